@@ -1,1 +1,1 @@
-"""From a Compose file to placed tasks: parsing, admission, scheduling, controllers, secrets and Kubernetes export."""
+"""Workload management: Compose parsing, admission, scheduling, controllers, secrets and Kubernetes export."""

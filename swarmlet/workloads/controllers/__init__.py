@@ -1,7 +1,7 @@
-"""The leader's loops, pure: from what is agreed and what is observed to the next transactions.
+"""The leader's controllers: pure functions from desired and observed state to store transactions.
 
-`passes` keep nodes and tasks as they should be, and `reconcile` is one of them; `stacks` turns users' wishes into
-transactions and refuses what can't be; `voters` says which nodes should vote in the consensus.
+`passes` schedules the reconcile passes that `reconcile` computes. `stacks` turns user requests into transactions.
+`voters` selects the Raft voters.
 """
 
 from swarmlet.workloads.controllers.outcome import ControllerSettings, Outcome, Situation

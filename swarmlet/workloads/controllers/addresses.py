@@ -1,11 +1,11 @@
-"""Addresses that the cluster gives: to each service a virtual one, to each node a subnet for its containers. Pure.
+"""IP address management: allocate a service IP to each service and a container subnet to each node.
 
-They stay as long as their owner is there, and they are in the configured range. They follow from the owner's name where
-that place is free: a stack that is removed and deployed again mostly has its old addresses. Two leaders can't give one
-to two owners, since its key in the store is the address.
+An address is kept while its owner exists and it lies in the configured range. It is derived from a hash of the owner's
+name, so a redeployed stack usually gets its old addresses. The address is the store key, so two leaders cannot allocate
+it twice.
 
-A program may remember a removed service's address, and a forgotten node may still run containers. So a released address
-goes back to its owner, and to another one only when no other is left, the oldest first. Decision record 0160.
+Clients may cache a removed service's IP, and a forgotten node may still run containers. A released address is therefore
+held for its former owner, and reused for others (oldest first) only when no other is free.
 """
 
 import zlib
@@ -32,13 +32,13 @@ from swarmlet.model.transaction import Compare, Delete, Transaction, put, write
 from swarmlet.workloads.controllers.changes.steps import pack
 
 RESERVED = 2
-"""Of the virtual range: the network's own address, and that of the name server. The last one is nobody's either."""
+"""Addresses skipped at the start of the service IP range: network address and DNS server. The last is also unused."""
 RELEASED_MAX = 1_024
-"""Of each kind. The oldest beyond these count as never used."""
+"""Released addresses remembered per kind. Older ones count as never used."""
 
 
 def given_addresses(state: ClusterState, virtual: str) -> list[Transaction]:
-    """To services. `virtual`: the range; empty where the cluster gives none."""
+    """Allocate and release service IPs in the CIDR range `virtual`. An empty range disables service IPs."""
     usable = range(RESERVED, IPv4Network(virtual).num_addresses - 1) if virtual else range(0)
 
     def given(address: str, service: Any) -> Stored:
@@ -48,7 +48,7 @@ def given_addresses(state: ClusterState, virtual: str) -> list[Transaction]:
 
 
 def given_subnets(state: ClusterState, range_: str) -> list[Transaction]:
-    """To nodes. `range_`: of containers' own addresses in the whole cluster; empty where engines choose them."""
+    """Allocate and release node subnets in the CIDR range `range_`. If it is empty, the engines choose addresses."""
     first_ones = range(0, IPv4Network(range_).num_addresses, SUBNET_ADDRESSES) if range_ else range(0)
 
     def given(subnet: str, node: Any) -> Stored:
@@ -66,7 +66,7 @@ def _given(
     places: range,
     given: Callable[[str, str], Stored],
 ) -> list[Transaction]:
-    """`field`: of such an object, its owner. `places`: those of the range that can be given."""
+    """Allocate addresses to owners that lack one. `field` names the owner field; `places` are the usable offsets."""
     table = state.tables[prefix]
     if not range_:
         return []
@@ -79,16 +79,16 @@ def _given(
     by_age = sorted(released.values(), key=lambda each: (each.revision, each.key))
     oldest_first = {each.value.address: each.value.owner for each in by_age}
     taken = table.objects.keys() - {each.value.key.removeprefix(prefix) for each in outside}
-    found = dict(_found(without & set(owners), IPv4Network(range_), places, taken, oldest_first))
+    allocated = dict(_found(without & set(owners), IPv4Network(range_), places, taken, oldest_first))
     steps = [each.deleted() for each in outside]
-    steps += [write(given(address, owner), None) for owner, address in found.items()]
-    forgotten = {*found.values(), *list(oldest_first)[:-RELEASED_MAX]}
+    steps += [write(given(address, owner), None) for owner, address in allocated.items()]
+    forgotten = {*allocated.values(), *list(oldest_first)[:-RELEASED_MAX]}
     steps += [released[address].deleted() for address in sorted(forgotten & released.keys())]
     return releases + pack(steps, f"{len(without)} of {prefix.removesuffix('/')} given")
 
 
 def _releases(state: ClusterState, prefix: str, owners: Collection[str], range_: str) -> Iterator[Transaction]:
-    """Of owners that are gone. Garbage collection would delete their addresses without a trace."""
+    """Release the addresses of deleted owners. Garbage collection would delete them without remembering the owner."""
     (of,) = KINDS[prefix].owners
     owned = state.tables[prefix].by[of.field]
     for owner in sorted(owned.keys() - owners):
@@ -102,7 +102,7 @@ def _releases(state: ClusterState, prefix: str, owners: Collection[str], range_:
 def _found(
     owners: Collection[str], network: IPv4Network, places: range, taken: Collection[str], released: Mapping[str, str]
 ) -> Iterator[tuple[str, str]]:
-    """`released`: who had them, the oldest first. Who comes when all are taken gets none."""
+    """Yield (owner, free address) until the range is full. `released` maps address to former owner, oldest first."""
     taken, start = set(taken), int(network.network_address)
     spare = [each for each in released if int(IPv4Address(each)) - start in places]
     former = {released[each]: [each] for each in spare}
@@ -119,10 +119,10 @@ def _found(
 
 
 def without_subnet(state: ClusterState, node: NodeId, range_: str) -> list[str]:
-    """What to tell where there is none left for it."""
+    """Return a warning if the node has no subnet because the range is exhausted."""
     if not range_ or node not in state.nodes or state.subnet_of(node) is not None:
         return []
     most = IPv4Network(range_).num_addresses // SUBNET_ADDRESSES
     if len(state.tables[SUBNETS].objects) < most:
-        return []  # it gets one in a moment
+        return []  # the next pass allocates one
     return [f"tasks here have no addresses that other nodes know: {range_} has subnets for {most} nodes"]

@@ -1,24 +1,18 @@
-"""Start order: the tasks of a service wait for the services that it depends on.
+"""Start order (`depends_on`): delay a service's tasks until its dependencies meet their conditions.
 
-Rules:
-- The first start waits. A service that has had a task since it was deployed is not held up again, so a dependency that
-  fails later costs nothing more than itself.
-- A task is healthy enough when its check has passed as late as Docker would have run it (`node.tasks.health`).
-- Each new revision waits again for what runs before it (an init service) or is updated with it
-  (`restart: true`), until a task of that revision has been made. It does not wait where that run was meant for
-  another revision: the service was rolled back, and what ran for a later one has run.
-- Where an init service ended badly, waiting is in vain. A dependency that is not required is not waited for when it
-  fails.
+- Only the first start waits. Once a service has had a task since its deploy, a failing dependency no longer blocks it.
+- A task counts as healthy only after a check that ran no earlier than Docker would run it (`node.tasks.health`).
+- Each new revision waits again for init services and `restart: true` dependencies until it has its first task. It does
+  not wait if the dependency is bound to another revision, as after a rollback.
+- A failed init service blocks until a user acts. A failing optional dependency is not waited for.
 
-Init services are those whose end others wait for (`service_completed_successfully`):
-- An init service runs once before each new revision of a service that waits for its end, because a deploy binds it to
-  them (`model.bonds`). With nothing changed nothing runs; nor does it run for a task more, or for one that is
-  replaced after its node was lost.
-- How a task of it ended is stored, for its node may be lost. One that ended badly runs again with the next deploy, even
-  if nothing else has changed; one of which nobody saw how it ended, by itself.
-- It never runs twice at once, and its failure is not undone by running an older revision of it.
+An init service is one that others depend on with `service_completed_successfully`:
 
-Decision record 0058.
+- It runs once before each new revision of a dependent, because a deploy binds the two (`model.bonds`). It does not run
+  for an unchanged deploy, a scale-up or a task replaced after node failure.
+- Its exit code is stored, because its node may fail. After a failure it reruns with the next deploy, even an unchanged
+  one. If its exit code is unknown it reruns automatically.
+- It never runs twice at once, and a failure never causes an older revision of it to run.
 """
 
 from collections.abc import Iterable, Iterator
@@ -48,14 +42,15 @@ _EARLY = ": a health check counts after its first 'interval', or 'start_interval
 
 
 class DependencyWait(Struct, frozen=True):
-    """What a service's next tasks wait for, in words."""
+    """A description of the dependencies that block a service's next tasks."""
 
     text: str
     in_vain: bool = False
-    """Nothing will come of it unless somebody acts."""
+    """The wait cannot end without user action."""
 
 
 def waits_for(view: ClusterView, service: Service) -> DependencyWait | None:
+    """Return the unmet dependencies that block the service's new tasks, or None."""
     if not service.spec.depends_on:
         return None
     tasks = [each for each in view.tasks_of(service.id) if each.task.stop_reason != SERVICE_REMOVED]
@@ -69,7 +64,7 @@ def waits_for(view: ClusterView, service: Service) -> DependencyWait | None:
 
 
 def _has_begun(view: ClusterView, service: Service, tasks: list[TaskRecord]) -> bool:
-    """Whether it has had a task of its present revision since that one was deployed."""
+    """Return whether the service has had a task of its current revision since that revision was deployed."""
     stored = view.state.rollouts.get(service.id)
     if stored is None or stored.value.revision != service.revision:
         return False
@@ -106,32 +101,32 @@ def _wait(view: ClusterView, service: Service, name: str, is_first: bool) -> Dep
 
 
 def _concerns(service: Service, dependency: Service, condition: DependencyCondition) -> bool:
-    """Whether a new revision of a service that runs waits for it."""
+    """Return whether a new revision of a running service must wait for this dependency."""
     if condition is DependencyCondition.COMPLETED:
         return dependency.spec.template.bound_to.get(service.spec.name) == own_revision(service.spec.template)
     own = service.spec.template.bound_to.get(dependency.spec.name)
     return dependency.spec.name in service.spec.restarts_with and own == own_revision(dependency.spec.template)
 
 
-def _counts(each: TaskRecord, dependency: Service, service: Service) -> bool:
-    """What is to run before it, or is updated with it, has to be of its present revision."""
-    if each.task.revision == dependency.revision:
+def _counts(record: TaskRecord, dependency: Service, service: Service) -> bool:
+    """Return whether the task counts; init and `restart: true` dependencies need their current revision."""
+    if record.task.revision == dependency.revision:
         return True
     awaited = service.spec.depends_on[dependency.spec.name] is DependencyCondition.COMPLETED
     return not awaited and dependency.spec.name not in service.spec.restarts_with
 
 
-def _fails(each: TaskRecord) -> bool:
-    if each.standing is Standing.ENDED:
-        return not each.succeeded
-    unhealthy = each.status is not None and each.status.health is Health.UNHEALTHY
-    return unhealthy or each.phase is Phase.BACKOFF
+def _fails(record: TaskRecord) -> bool:
+    if record.standing is Standing.ENDED:
+        return not record.succeeded
+    unhealthy = record.status is not None and record.status.health is Health.UNHEALTHY
+    return unhealthy or record.phase is Phase.BACKOFF
 
 
 def _wait_for_run(
     view: ClusterView, job: Service, policy: JobPolicy, condition: DependencyCondition
 ) -> DependencyWait | None:
-    """For its run to have started; or succeeded, where more is asked for. Not for a clock."""
+    """Wait for a job's run to start or succeed, depending on the condition. Scheduled jobs never block."""
     if policy.schedule:
         return None
     run, missing = deployed_run(view.state, job), "succeeded"
@@ -161,10 +156,10 @@ def _is_early(record: TaskRecord) -> bool:
 
 
 def deployed_run(state: ClusterState, service: Service) -> JobRun | None:
-    """The run that stands for a job as it is deployed: what a deploy, and the services that depend on it, wait for.
+    """Return the job run that a deploy and the job's dependents wait for.
 
-    It is the latest run, whoever began it, once the present revision was run since it was deployed; None until then,
-    and for a job that goes by a clock. What came of an earlier deployment of this revision says nothing of this one.
+    This is the latest run, however it was triggered, once the current revision has run since its deploy. It is None
+    before that, and for scheduled jobs. Runs from an earlier deploy of the same revision do not count.
     """
     job = state.jobs.get(service.id)
     if job is None or job.value.deployed != service.revision:
@@ -176,15 +171,15 @@ def deployed_run(state: ClusterState, service: Service) -> JobRun | None:
 RUNS_AGAIN = "runs again: it ended badly"
 UNSEEN = "runs again: nobody saw how it ended"
 UNSEEN_FOR_S = 10.0
-"""The engine may have the exit status a moment later."""
+"""How long to wait for the engine to report a missing exit code."""
 UNSEEN_MAX = 2
-"""So often one runs again for that: hosts don't lose their power more often in a row."""
+"""Maximum reruns after an unknown exit code: hosts do not lose power more often in a row."""
 ENDS_RECORDED_MAX = 1_000
-"""By one pass; the rest follows with the next."""
+"""Per pass; the next pass records the rest."""
 
 
 def run_again(state: ClusterState, services: Iterable[Service], now: float) -> Iterator[Transaction]:
-    """Init services that ended badly, and that a deploy leaves as they are, run again."""
+    """Yield steps that rerun failed init services which a deploy leaves unchanged."""
     kept = {service.id: service.revision for service in services}
     for versioned in state.tasks.values():
         task = versioned.value
@@ -193,9 +188,9 @@ def run_again(state: ClusterState, services: Iterable[Service], now: float) -> I
 
 
 def init_ends(view: ClusterView, settled: Iterable[str]) -> list[Transaction]:
-    """How tasks of init services ended, as far as it is known and not stored. `settled` are the keys written anyway.
+    """Record the exit codes of finished init tasks, skipping the keys in `settled`, which this pass already writes.
 
-    One of which nobody saw how it ended, as its host lost its power, is told to stop, and another one follows.
+    A task whose exit code was lost, for example in a power failure, is stopped so that it gets replaced.
     """
     keys = frozenset(settled)
     tasks = (each for id_ in sorted(init_services(view.state)) for each in view.tasks_of(id_) if each.runs)
@@ -204,26 +199,26 @@ def init_ends(view: ClusterView, settled: Iterable[str]) -> list[Transaction]:
     return [change for each in islice(news, ENDS_RECORDED_MAX) if (change := _end_of(view, each)) is not None]
 
 
-def _end_of(view: ClusterView, each: TaskRecord) -> Transaction | None:
-    if each.exit_code is not None:
-        return each.stored.changed(ended_with=each.exit_code)
-    slot = slot_key(each.task, Mode.REPLICATED)  # of a global service's tasks, too: they have no slot
-    others = (other.task for other in view.tasks_of(each.task.service) if other.task.revision == each.task.revision)
+def _end_of(view: ClusterView, record: TaskRecord) -> Transaction | None:
+    if record.exit_code is not None:
+        return record.stored.changed(ended_with=record.exit_code)
+    slot = slot_key(record.task, Mode.REPLICATED)  # also correct for global services, whose tasks have no slot
+    others = (other.task for other in view.tasks_of(record.task.service) if other.task.revision == record.task.revision)
     if sum(other.stop_reason == UNSEEN and slot_key(other, Mode.REPLICATED) == slot for other in others) >= UNSEEN_MAX:
         return None
-    if may_yet_be_seen(view, each):
+    if may_yet_be_seen(view, record):
         return None
-    return each.stored.changed(desired=Desired.STOP, stop_reason=UNSEEN, stopped_at=view.now)
+    return record.stored.changed(desired=Desired.STOP, stop_reason=UNSEEN, stopped_at=view.now)
 
 
-def may_yet_be_seen(view: ClusterView, each: TaskRecord) -> bool:
-    """How a task ended a moment ago."""
-    unseen_until = changed_at(view, each) + UNSEEN_FOR_S
+def may_yet_be_seen(view: ClusterView, record: TaskRecord) -> bool:
+    """Return whether the task ended so recently that its exit code may still arrive, and schedule a wake-up."""
+    unseen_until = changed_at(view, record) + UNSEEN_FOR_S
     view.wake_after(unseen_until)
     return view.now < unseen_until
 
 
 def init_services(state: ClusterState) -> set[ServiceId]:
-    """Those for whose end others wait."""
+    """Return the services that others wait for with `service_completed_successfully`."""
     waiting = (each.value for each in state.services.values() if each.value.spec.depends_on)
     return {service_id(service.stack, name) for service in waiting for name in awaited_by(service.spec)}

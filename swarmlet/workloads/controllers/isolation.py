@@ -1,15 +1,12 @@
-"""Faults kept apart: an exception that nobody foresaw, in deciding about one service, costs no other one anything.
+"""Fault isolation: an unexpected exception while reconciling one service does not affect the others.
 
-Rules:
-- What goes wrong while one service is decided about ends the pass as a `ServiceFault`. The pass is repeated with that
-  service set aside: its tasks go on as they are and keep their room, and the service says what went wrong.
-- Services that share pods are set aside together: none of them can be placed without the others.
-- A service that was set aside is tried again after a while, which doubles each time; at once when it was changed.
-- A fault that belongs to no service fails the whole pass. A leader whose rounds keep failing hands over, for the fault
-  may lie in its own process or version; to the next voter in a ring, so that each has its turn, and then not again for
-  a long time, so that they don't pass the office around for ever where all of them fail.
-
-Decision record 0082.
+- The exception aborts the pass as a `ServiceFault`, and the pass is repeated with that service quarantined. Its tasks
+  keep running and keep their reservations, and the service reports the error.
+- Services that share a pod are quarantined together, because they can only be placed together.
+- A quarantined service is retried with exponential back-off, or at once when it changes.
+- Any other exception fails the whole pass. A leader whose passes keep failing transfers leadership, since the fault may
+  lie in its own process or version. It picks the next voter in a ring, so each gets a try, and transfers are
+  rate-limited in case all voters fail.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Set
@@ -25,15 +22,15 @@ from swarmlet.model.state import ClusterState
 
 RETRY = Backoff(first_s=1.0, longest_s=60.0)
 FAILED_ROUNDS_MAX = 5
-"""In a row; then the leader hands over."""
+"""Consecutive failed passes after which the leader transfers leadership."""
 HANDOVER_AGAIN_S = 600.0
-"""Each peer hands over for this reason at most so often."""
+"""Minimum interval between a peer's leadership transfers for this reason."""
 
 T = TypeVar("T")
 
 
 class ServiceFault(Exception):
-    """The cause is `__cause__`."""
+    """An unexpected exception, chained as `__cause__`, raised while reconciling one service."""
 
     def __init__(self, service: ServiceId, cause: Exception) -> None:
         super().__init__(f"{type(cause).__name__}: {cause}")
@@ -41,12 +38,12 @@ class ServiceFault(Exception):
 
 
 class NeedsWholePass(Exception):
-    """Nobody's fault: a decision concerns services that this pass does not look at."""
+    """Raised when an incremental pass needs services outside its scope, so a full pass must run."""
 
 
 @contextmanager
 def deciding_on(service: ServiceId) -> Iterator[None]:
-    """What goes wrong inside is the service's fault and nobody else's."""
+    """Wrap unexpected exceptions from the block in a `ServiceFault` for this service."""
     try:
         yield
     except (ServiceFault, NeedsWholePass):
@@ -56,7 +53,7 @@ def deciding_on(service: ServiceId) -> Iterator[None]:
 
 
 def isolated(decide: Callable[[Mapping[ServiceId, str]], T]) -> T:
-    """`decide`, repeated with one service more set aside each time that one is at fault."""
+    """Call `decide` until it succeeds, quarantining each service that raises a `ServiceFault`."""
     aside: dict[ServiceId, str] = {}
     while True:
         try:
@@ -70,23 +67,24 @@ def isolated(decide: Callable[[Mapping[ServiceId, str]], T]) -> T:
 class _Fault(Struct, frozen=True):
     text: str
     revision: int
-    """Of the service's object in the store: another one may do better."""
+    """Store revision of the service at the time of the fault. A newer one is retried at once."""
     times: int
     retry_at: float
 
 
 class Faults(Struct):
-    """What a leader remembers of them. Times are monotonic."""
+    """The leader's record of quarantined services and their retry times (monotonic)."""
 
     _known: dict[ServiceId, _Fault] = field(default_factory=dict)
 
     def note(self, service: ServiceId, text: str, state: ClusterState, now: float) -> None:
+        """Record a service's fault and schedule its retry with back-off."""
         revision, before = state.revision_of(SERVICES + service), self._known.get(service)
         times = before.times + 1 if before is not None and before.revision == revision else 1
         self._known[service] = _Fault(text, revision, times, now + RETRY.delay_s(times))
 
     def aside(self, state: ClusterState, now: float) -> dict[ServiceId, str]:
-        """Who is not tried now, and why."""
+        """Return the services that are currently quarantined, with their error messages."""
         return {
             service: fault.text
             for service, fault in self._known.items()
@@ -94,29 +92,31 @@ class Faults(Struct):
         }
 
     def texts(self) -> dict[ServiceId, str]:
+        """Return the last error message of every faulty service."""
         return {service: fault.text for service, fault in self._known.items()}
 
     def keep(self, still: Set[ServiceId]) -> None:
-        """All others were tried, and nothing went wrong."""
+        """Forget all faults except those of the given services; the others were retried successfully."""
         self._known = {service: fault for service, fault in self._known.items() if service in still}
 
     def retry_in_s(self, now: float) -> float | None:
-        """Until the next one is tried again; None where there is none."""
+        """Return the seconds until the next quarantined service is retried, or None if there is none."""
         return min((fault.retry_at - now for fault in self._known.values()), default=None)
 
 
 class Tenure(Struct):
-    """Whether a leader whose rounds fail stays in office. Times are monotonic."""
+    """A counter of failed passes that decides when the leader should step down. Times are monotonic."""
 
     failed: int = 0
-    """Rounds in a row."""
+    """Consecutive failed passes."""
     _handed_over_at: float | None = None
 
     def succeeded(self) -> None:
+        """Reset the failure count after a successful pass."""
         self.failed = 0
 
     def ends(self, now: float) -> bool:
-        """To be asked after each round that failed: whether to hand over now."""
+        """Count a failed pass and return whether to transfer leadership now."""
         self.failed += 1
         if self.failed < FAILED_ROUNDS_MAX:
             return False
@@ -127,5 +127,5 @@ class Tenure(Struct):
 
 
 def next_in_turn(own: NodeId, others: frozenset[NodeId]) -> NodeId | None:
-    """The next voter in a ring of all."""
+    """Return the voter that follows this node in id order, wrapping around."""
     return min((node for node in others if node > own), default=min(others, default=None))

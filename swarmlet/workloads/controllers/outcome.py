@@ -1,4 +1,4 @@
-"""What a pass is made from, and what it results in: changes to propose, and what people should know."""
+"""The inputs and results of a reconcile pass: settings, state, transactions to propose and problems to report."""
 
 from collections.abc import Iterator, Mapping
 
@@ -14,61 +14,63 @@ from swarmlet.model.transaction import Transaction
 
 
 class ControllerSettings(Struct, frozen=True):
+    """Timeouts, retention limits and address ranges of the leader's controllers."""
+
     agent_grace_s: float = 60.0
-    """How long the tasks of a node whose agent alone is gone, stopped or crashed, wait for its return before they are
-    replaced."""
+    """How long tasks stay on a node whose agent has stopped or crashed before they are replaced."""
     unseen_after_s: float = 30.0
-    """A node that is up on record, but that the leader's failure detector has not heard of at all for so long since
-    it reached others, is down (it never came back after the whole cluster was restarted)."""
+    """How long an UP node may stay unseen, once the leader has reached other peers, before it is down.
+
+    This covers nodes that never return after a full cluster restart.
+    """
     unknown_after_s: float = 30.0
-    """A stopped task of which its node says nothing for so long after it was told to stop is gone there."""
+    """A task that its node has not reported for this long after the stop request is considered gone."""
     dead_kept_max: int = 3
     """Dead tasks kept per slot, for their logs and reasons."""
     dead_kept_s: float = 900.0
     rebalance: bool = False
-    """Whether the leader moves tasks by itself to make the cluster even again (see `rebalance`)."""
+    """Whether the leader automatically moves tasks to even out the cluster (see `rebalance`)."""
     virtual_addresses: str = ""
-    """The range that services get their own ones from (`addresses`); empty: they have none."""
+    """The CIDR range of service IPs; empty disables them."""
     task_addresses: str = ""
-    """The one that nodes get subnets from, for their containers; empty: they have none."""
+    """The CIDR range of the nodes' container subnets; empty disables them."""
 
 
 DEFAULT_SETTINGS = ControllerSettings()
 LINES_MAX, NODES_SHOWN_MAX = 8, 50
-"""Of one service's problem: it is gossiped, and people read no more."""
+"""Limits per service problem, which is gossiped and must stay readable."""
 
 
 class Situation(Struct, frozen=True):
-    """All that a pass decides from. `now`, `listening_since` and `leapt_at` are wall time."""
+    """All inputs of a reconcile pass. `now`, `listening_since` and `leapt_at` are wall-clock times."""
 
     state: ClusterState
     observed: ObservedState
     now: float
     gone: frozenset[NodeId] = frozenset()
-    """Whom a majority of the voters holds for gone (`deaths.agreed_gone`)."""
+    """Nodes that a majority of voters reports as failed (`deaths.agreed_gone`)."""
     hosts_there: frozenset[NodeId] = frozenset()
-    """Whose host is there all the same (`deaths.HostPresence`)."""
+    """Nodes whose host is up although their agent is down (`deaths.HostPresence`)."""
     voters: frozenset[NodeId] = frozenset()
-    """What `node.role` tells apart."""
+    """The Raft voters, for `node.role` constraints."""
     listening_since: float | None = None
-    """From when on this peer would have heard of every node. Without it silence about a node never makes it down."""
+    """Since when this peer could have heard from every node. If None, unseen nodes are never marked down."""
     leases: Leases = NO_LEASES
     """Until when exclusive tasks may still run (`lease_book`)."""
     settings: ControllerSettings = DEFAULT_SETTINGS
     unused_s: Mapping[ServiceId, float] = field(default_factory=dict)
-    """For how long nobody has used each service that may sleep (`scaling.sleep.Uses`)."""
+    """Idle time of each scale-to-zero service (`scaling.sleep.Uses`)."""
     aside: Mapping[ServiceId, str] = field(default_factory=dict)
-    """Services that are left as they are, and what went wrong with them."""
+    """Quarantined services, which the pass leaves unchanged, with their errors."""
     leapt_at: float = 0.0
-    """Where the time last leapt to (`cluster_time`): deadlines that were running count from here."""
+    """The time after the last clock jump (`cluster_time`). Running deadlines restart from here."""
 
 
 def legible(situation: Situation) -> Situation:
-    """Keeps the leader's hands off what it can't read whole, because a newer agent has written it.
+    """Quarantine services with objects that a newer version wrote and this leader cannot decode.
 
-    A service of which anything can't be read is set aside, as one whose fault ends a pass (`isolation`): nothing of it
-    is started, stopped, replaced or cleared away, and all others are looked after as ever. So is one with a task on a
-    node of which nothing at all can be read: such a node is left out, and its tasks would count as lost.
+    As with a fault (`isolation`), none of their tasks is started, stopped or deleted. Services with a task on an
+    undecodable node are quarantined too, because that node is left out and its tasks would count as lost.
     """
     state, observed = situation.state, situation.observed
     if not state.unreadable:
@@ -84,17 +86,19 @@ def legible(situation: Situation) -> Situation:
 
 
 class Report(Struct):
-    """Why a service is not as declared, as a pass finds it out."""
+    """A collector of the reasons why a service has not reached its desired state."""
 
     lines: list[str] = field(default_factory=list)
     per_node: dict[str, str] = field(default_factory=dict)
     unplaceable: list[UnplaceableTasks] = field(default_factory=list)
 
     def say(self, line: str) -> None:
+        """Add a message, unless it is empty, a duplicate or over the limit."""
         if line and line not in self.lines and len(self.lines) < LINES_MAX:
             self.lines.append(line)
 
     def problem(self, service: ServiceId) -> ServiceProblem:
+        """Build the service's `ServiceProblem` from the collected messages."""
         shown = dict(list(self.per_node.items())[:NODES_SHOWN_MAX])
         left = len(self.per_node) - len(shown)
         lines = [*self.lines, f"{left} more nodes are not shown"] if left else self.lines
@@ -104,43 +108,45 @@ class Report(Struct):
 
 
 class Decisions(Struct):
-    """About the services and jobs that were asked about."""
+    """The transactions and problems that a pass produced for services and jobs."""
 
     asked: frozenset[ServiceId]
-    """Which these are, with those that have nothing to decide about; empty after a whole pass."""
+    """The services that an incremental pass covered, even without changes; empty after a full pass."""
     wanting: frozenset[ServiceId] = frozenset()
-    """Those that asked for room, whether they got it or not."""
+    """The services that requested capacity, whether or not they got it."""
     with_nodes: list[Transaction] = field(default_factory=list)
-    """To be one commit with changes of nodes that they rest on."""
+    """Steps that must commit together with the node updates they depend on."""
     of_services: dict[ServiceId, list[Transaction]] = field(default_factory=dict)
     problems: dict[ServiceId, ServiceProblem] = field(default_factory=dict)
 
 
 BATCH_OPERATIONS_MAX = 100
-"""Of transactions that are proposed at once: every node applies them in one turn of its event loop, some 10 ms."""
+"""Operations proposed concurrently. Each node applies them in one event loop iteration, about 10 ms."""
 
 
 class Outcome(Struct, frozen=True):
-    """Transactions are to be proposed in their order: the nodes' first, then each service's, then the others.
+    """The result of a reconcile pass: transactions to propose and problems to report.
 
-    When one of the nodes' fails nothing else is proposed. One that fails otherwise ends its own service's turn.
+    Propose the node transactions first, then each service's, then the others. A failed node transaction aborts
+    everything; any other failure aborts only that service's transactions.
     """
 
     of_nodes: list[Transaction]
-    """Changes of nodes, with what follows from them: all others rest on these."""
+    """Node updates and their consequences. All other transactions depend on these."""
     of_services: Mapping[ServiceId, list[Transaction]]
     others: list[Transaction] = field(default_factory=list)
-    """What is tidied up, and new numbers of replicas: each right by itself."""
+    """Independent transactions: cleanup and new replica counts."""
     problems: Mapping[ServiceId, ServiceProblem] = field(default_factory=dict)
     wake_at: float | None = None
-    """The wall time at which the passing of time alone may change the outcome; None if never."""
+    """The wall-clock time at which a timer requires the next pass, or None."""
 
     @property
     def transactions(self) -> list[Transaction]:
+        """All transactions, in the order in which they must be proposed."""
         return [*self.of_nodes, *(each for turn in self.of_services.values() for each in turn), *self.others]
 
     def batches(self) -> Iterator[list[ServiceId]]:
-        """Services whose turns go side by side: a lost node's tasks then take one round of the log, not one each."""
+        """Yield groups of services to propose concurrently, so that a node failure costs one Raft round trip."""
         batch, operations = list[ServiceId](), 0
         for service, turn in self.of_services.items():
             count = sum(len(transaction.operations) for transaction in turn)

@@ -1,21 +1,18 @@
-"""The leader's passes, one after the other: each costs what changed since the one before.
+"""Incremental reconciliation: each pass revisits only the services affected by changes since the last one.
 
-What a whole pass says of a service follows from the service's own objects, its tasks and what nodes say of them, the
-services that it depends on, and the nodes. So what was said is kept until one of these changes, or until its alarm, the
-moment from which on time alone may change it. Rules:
+The result for a service depends on its own objects, its tasks and their statuses, its dependencies and the nodes. It is
+cached until one of these changes or the service's timer (alarm) fires.
 
-- A service that had something written is due again, whatever became of that. So is one that is exclusive, since its
-  leases change without a word.
-- A service that found no room is due whenever the answer may be another: a task took or left room, agreed state of any
-  service changed (and with it who could give way), a node misses other images, another service is due by a write or by
-  its alarm (a silent task may count as gone by now), and every `ROOM_AGAIN_S`.
-- A pass that places or stops a task also decides about all services that want room, the important first.
-- Services that share pods are decided about together.
-- What concerns all services is answered by a whole pass: a change of nodes or of the cluster's settings, and somebody
-  who is to give way. So is everything each `WHOLE_EVERY_S`, so that nothing lingers.
+- A service is revisited after any write, successful or not. Exclusive services are always revisited, because their
+  leases change without an event.
+- A service without capacity is revisited when a task is placed or stopped, any service's desired state changes, a
+  node's failed image pulls change, another service is due by a write or timer, and every `ROOM_AGAIN_S`.
+- A pass that places or stops a task also covers all services that wait for capacity, by priority.
+- Services that share a pod are reconciled together.
+- Node changes, cluster settings and preemption need a full pass. One also runs every `WHOLE_EVERY_S`.
 
-An outcome is what a whole pass would say, whatever was kept: the tests compare the two after every step of their
-simulations. Only the end of a node's bad record (see `ROOM_AGAIN_S`) may be noticed later. Decision record 0099.
+An incremental pass gives the same result as a full one; simulation tests compare them after every step. Only the expiry
+of a node's penalty (see `ROOM_AGAIN_S`) may be noticed later.
 """
 
 from collections.abc import Iterable, Mapping
@@ -38,18 +35,18 @@ from swarmlet.workloads.controllers.view.pods import held_by_data, members, shar
 
 WHOLE_EVERY_S = 60.0
 ROOM_AGAIN_S = 5.0
-"""Nodes that could not get an image, or fell of late, count as other nodes after a while."""
+"""Retry interval for unplaced tasks: penalties for failed pulls and flapping expire without an event."""
 
 
 class _Bonds(Struct, frozen=True):
-    """What ties services to each other, by their specifications."""
+    """Relations between services, derived from their specs."""
 
     dependents: dict[ServiceId, set[ServiceId]]
-    """Who waits for a service."""
+    """The services that depend on each service."""
     in_pods: frozenset[ServiceId]
     exclusive: frozenset[ServiceId]
     held: frozenset[ServiceId]
-    """Whose tasks stay where their data is."""
+    """Services pinned by their data."""
 
     @classmethod
     def of(cls, state: ClusterState) -> "_Bonds":
@@ -66,27 +63,27 @@ class _Bonds(Struct, frozen=True):
 
 
 class _Kept(Struct):
-    """From one pass to the next."""
+    """The state cached from one pass to the next."""
 
     situation: Situation
     view: ClusterView
     allocations: Allocations
     bonds: _Bonds
     revision: int
-    """Of the state."""
+    """The store revision that the cache reflects."""
     whole_at: float
     room_at: float
-    """When all services that want room are due again."""
+    """When the services that wait for capacity are retried."""
     collected_at: int = 0
-    """Revision of the state in which nothing had lost its owner."""
+    """The last store revision at which there was no garbage to collect."""
     restless: frozenset[ServiceId] = frozenset()
-    """Those that had something written, or about which nothing could be decided."""
+    """Services that the last pass wrote to or failed to reconcile."""
     problems: Mapping[ServiceId, ServiceProblem] = field(default_factory=dict)
     wanting: frozenset[ServiceId] = frozenset()
 
     @property
     def in_pods(self) -> frozenset[ServiceId]:
-        """Those that share pods, or have tasks that do."""
+        """Services that share a pod, or have tasks that do."""
         return self.bonds.in_pods | self.view.in_pods
 
     def with_their_pods(self, services: frozenset[ServiceId]) -> frozenset[ServiceId]:
@@ -99,24 +96,24 @@ class _Kept(Struct):
 
 
 class Passes:
-    """Of one leader's time in office."""
+    """An incremental reconciler that caches results between the passes of one leader term."""
 
     def __init__(self) -> None:
         self._dirty = DirtySets()
         self._kept: _Kept | None = None
 
     def next(self, situation: Situation) -> Outcome:
-        """Raises `ServiceFault`; then nothing is kept."""
+        """Run an incremental pass if possible, otherwise a full one. Raises `ServiceFault`."""
         return self.part(situation) or self.whole(situation)
 
     def whole(self, situation: Situation) -> Outcome:
-        """After `part` has said None. The state may be a copy of the one that it saw, so this may run in a thread."""
+        """Run a full pass after `part` returned None. Given a copy of the state, this may run in a thread."""
         allocations = Allocations()
         outcome, view, decided = whole_pass(situation, allocations)
         if view is None or decided is None or outcome.of_nodes:
-            return outcome  # this has consequences for all, and they are not known yet
+            return outcome  # node updates affect all services, so cache nothing yet
         now, state = situation.now, situation.state
-        allocations.ledger(view)  # so that the next one who needs it does not have to wait for all of it
+        allocations.ledger(view)  # warm the cache, so the next placement need not build the whole ledger
         kept = _Kept(
             situation, view, allocations, _Bonds.of(state), state.revision, now + WHOLE_EVERY_S, now + ROOM_AGAIN_S
         )
@@ -125,7 +122,7 @@ class Passes:
         return outcome
 
     def part(self, situation: Situation) -> Outcome | None:
-        """Decides about those services of which something else may be said than before; None where that won't do."""
+        """Reconcile only the services affected by changes. Return None if a full pass is needed."""
         situation = legible(situation)
         dirty = self._dirty.take(situation.state, situation.observed)
         kept, self._kept = self._kept, None
@@ -148,7 +145,7 @@ class Passes:
 
 
 def _is_alike(kept: _Kept, now: Situation, dirty: Dirty) -> bool:
-    """Whether nothing has changed that concerns all services."""
+    """Return whether nothing has changed that affects all services."""
     before = kept.situation
     if dirty.cluster or dirty.nodes:
         return False
@@ -162,7 +159,7 @@ def _is_alike(kept: _Kept, now: Situation, dirty: Dirty) -> bool:
 
 
 def _due(kept: _Kept, situation: Situation, dirty: Dirty) -> frozenset[ServiceId] | None:
-    """Brings the view up to date. The services that are to be decided about; None where these are all."""
+    """Update the cached view and return the services to reconcile, or None for all."""
     view, state, now = kept.view, situation.state, situation.now
     may_fit_now = False
     if state.revision != kept.revision:
@@ -202,7 +199,7 @@ def _due(kept: _Kept, situation: Situation, dirty: Dirty) -> frozenset[ServiceId
 
 
 def _cache_changed(view: ClusterView, node: ObservedNode) -> bool:
-    """Whether it has other images or volumes now."""
+    """Return whether the node's cached images or volumes have changed."""
     known = view.nodes.get(node.id)
     return known is not None and known.observed is not None and known.observed.facts is not node.facts
 
@@ -214,7 +211,7 @@ def _misses_other_images(view: ClusterView, node: ObservedNode, now: float) -> b
 
 
 def _room(view: ClusterView, services: Iterable[ServiceId]) -> list[tuple[object, ...]]:
-    """What the tasks of these services take of their nodes, and what counts of them in the spread."""
+    """Return a fingerprint of how the services' tasks affect node capacity and spreading."""
     return [
         (each.id, each.runs, bool(each.eviction_reason), each.standing is Standing.ENDED, takes_nothing(view, each))
         for id_ in sorted(services)

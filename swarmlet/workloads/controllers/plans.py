@@ -1,14 +1,13 @@
-"""Planning, the first phase of a pass: what each service and each run needs, before anybody gets a place.
+"""The planning phase of a pass: determine what each service and job run needs before anything is placed.
 
-Tasks that leave their nodes before others take over from them stop in groups, each as a whole: the members of one pod
-instance, and mostly one task alone.
-- A task that serves (or may) needs its service's disruption budget for leaving; one that does not serve needs none.
-- A member that is missing in an instance which leaves, or does not serve there, can't come back before the instance has
-  left. Until then it counts against no budget: else two instances could wait for each other's missing member.
-- Groups that take the least go first. A task that need not go stays while no node suits all services of its group.
-- Past the deadline of a drain all tasks stop without this (see `plan`).
+Evicted tasks that must stop before their replacement starts are stopped in groups: a whole pod instance, or a single
+task.
 
-Decision record 0059.
+- A task that may be serving needs disruption budget to stop; an unready one does not.
+- A missing or unready member of an evicted pod cannot recover before the pod has moved, so it does not count against
+  the budget. Otherwise two pods could wait for each other.
+- Groups that need the least budget go first. A task that need not leave stays while no node suits its whole group.
+- After a drain's deadline tasks stop regardless (see `plan`).
 """
 
 from collections import Counter, defaultdict
@@ -27,14 +26,14 @@ from swarmlet.workloads.controllers.view.pods import PodKey, key_of
 
 
 class Plans(Struct, frozen=True):
-    """Of services and jobs that are declared and not set aside."""
+    """The plans of all services and job runs in a pass, except quarantined ones."""
 
     services: dict[ServiceId, ServicePlan] = field(default_factory=dict)
     runs: dict[RunId, RunPlan] = field(default_factory=dict)
 
     @classmethod
     def of(cls, view: ClusterView, among: Collection[ServiceId] | None = None) -> "Plans":
-        """Of all services, or of some of them: then all are among them that share pods with any."""
+        """Plan all services, or only those in `among`, which must include every service they share a pod with."""
         plans, declared = cls(), view.state.services
         for id_ in sorted(declared if among is None else among):
             if id_ in declared and id_ not in view.aside:
@@ -52,7 +51,7 @@ class Plans(Struct, frozen=True):
 
     @property
     def take_or_free_room(self) -> bool:
-        """An active run may: its vacancies are known only in its turn."""
+        """Whether any plan may start or stop tasks. Active runs count, as their vacancies are not known yet."""
         runs = (each.run.state.is_active or each.stops for each in self.runs.values())
         return any(each.vacancies or each.stops for each in self.services.values()) or any(runs)
 
@@ -61,7 +60,7 @@ Groups = Mapping[PodKey, Sequence[TaskRecord]]
 
 
 def let_leave(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> None:
-    """After the services' own plans: what they stop by themselves counts."""
+    """Stop evicted task groups within the disruption budgets. Call it after the per-service plans are made."""
     groups = _groups(view, plans)
     concerned = {key: _services_of(view, key, tasks) for key, tasks in groups.items()}
     budgets = {id_: _budget(plans[id_], groups) for ids in concerned.values() for id_ in ids}
@@ -100,7 +99,7 @@ def _groups(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> Groups
 
 
 def _services_of(view: ClusterView, key: PodKey, tasks: Iterable[TaskRecord]) -> set[ServiceId]:
-    """The members, and services that were some when these tasks were made."""
+    """Return the pod's current members and the services of its existing tasks."""
     return {each.id for each in view.pods.members.get((key.stack, key.pod), ())} | {each.task.service for each in tasks}
 
 

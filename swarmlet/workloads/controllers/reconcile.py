@@ -1,19 +1,17 @@
-"""The leader's pass over the cluster: what is agreed, what is observed, and the changes that follow.
+"""The reconcile pass: compute the transactions that move observed state towards desired state.
 
-Level-triggered and pure: it remembers nothing, so any peer can take over after any transaction; what it
-proposes, once applied, leaves it nothing to propose until something new is observed or `wake_at` has come.
-Every transaction is guarded by comparisons on the objects that it would be wrong without. What can't be
-guarded is observation (readiness, free room): a decision made on an old one is put right by the next pass.
+It is level-triggered and pure, so any peer can take over after any transaction. Once its transactions are applied it
+proposes nothing more until an observation changes or `wake_at` is reached. Each transaction is guarded by comparisons
+on the objects it depends on. Observations (readiness, free capacity) cannot be guarded; the next pass corrects stale
+decisions.
 
-The phases, each made of what the one before it gave: `Situation` -> `ClusterView` -> `Plans` -> `PlacedPlans` ->
-`Decisions` -> `Outcome`. Those from `Plans` to `Decisions` may concern some services alone: see `passes`, which costs
-what changed.
+Phases: `Situation` -> `ClusterView` -> `Plans` -> `PlacedPlans` -> `Decisions` -> `Outcome`. Those from `Plans` to
+`Decisions` can run for a subset of services (see `passes`).
 
-Order of the transactions: all changes of nodes come first, together with what follows from them (a lost node and the
-replacement of its tasks are one commit); then one or a few transactions a service; then new numbers of replicas, which
-the next pass acts on.
+Node updates come first, with their consequences, so a node failure and its replacement tasks are one commit. Then come
+each service's transactions, and last the new replica counts, which the next pass acts on.
 
-What goes wrong in deciding about one service is raised as its `ServiceFault` (see `isolation`).
+An exception while reconciling a service is raised as its `ServiceFault` (see `isolation`).
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -46,20 +44,20 @@ from swarmlet.workloads.controllers.view.cluster import ClusterView
 
 
 class PlacedPlans(Struct, frozen=True):
-    """Plans whose vacancies have had their turn at the scheduler."""
+    """Plans whose vacancies have been through the scheduler."""
 
     plans: Plans
     decisions: Decisions
-    """About the jobs so far: their runs are decided as they are placed."""
+    """So far only for jobs, whose runs are decided during placement."""
 
 
 def reconcile(situation: Situation) -> Outcome:
-    """A whole pass from nothing. Raises `ServiceFault` for a service that is not aside."""
+    """Run a full reconcile pass from scratch. Raises `ServiceFault` for a service that is not quarantined."""
     return whole_pass(situation, Allocations())[0]
 
 
 def whole_pass(situation: Situation, allocations: Allocations) -> tuple[Outcome, ClusterView | None, Decisions | None]:
-    """And what it was made of; None where a clock that was wrong is put right first."""
+    """Run a full pass and also return its view and decisions; those are None if it only repairs timestamps."""
     if corrections := taken_back(situation.state, situation.now):
         return Outcome([], {}, corrections, wake_at=situation.now), None, None
     situation = legible(situation)
@@ -70,8 +68,8 @@ def whole_pass(situation: Situation, allocations: Allocations) -> tuple[Outcome,
     disturbed = (id_ in view.aside or services[id_].value.spec.job is None for id_ in outcome.problems)
     if situation.settings.rebalance and not outcome.transactions and not any(disturbed):
         others = gently(view)
-        moments = [*view.alarms.values(), *([outcome.wake_at] if outcome.wake_at else [])]
-        outcome = replace(outcome, others=others, wake_at=min(moments, default=None))
+        wake_times = [*view.alarms.values(), *([outcome.wake_at] if outcome.wake_at else [])]
+        outcome = replace(outcome, others=others, wake_at=min(wake_times, default=None))
     return outcome, view, decided
 
 
@@ -81,9 +79,9 @@ def decide(
     among: Collection[ServiceId] | None = None,
     competing: Collection[ServiceId] = (),
 ) -> Decisions:
-    """About all services, or only `among` them: then also about the `competing` ones, once room is taken or freed.
+    """Plan and place all services, or only those in `among`, plus the `competing` ones if capacity changes.
 
-    Raises `NeedsWholePass` where some do not do, after all.
+    Raises `NeedsWholePass` if the subset turns out to be insufficient.
     """
     view.reset_alarms(among or ())
     plans = Plans.of(view, among)
@@ -98,12 +96,12 @@ def decide(
 def _place(
     view: ClusterView, planned: Plans, allocations: Allocations, among: Collection[ServiceId] | None
 ) -> PlacedPlans:
-    """The important first; all empty slots before what runs beside others."""
+    """Place tasks by priority, filling all empty slots before any surge tasks."""
     allocations.outdate(planned, view.with_tasks() if among is None else among)
     placing = Placing(view, ReservationLedger(view, planned, allocations, is_whole=among is None))
     plans, declared, decisions = planned.services, view.state.services, Decisions(frozenset(among or ()))
     ids = (declared.keys() if among is None else declared.keys() & among) - view.aside
-    # Among equals services come before jobs, which can wait.
+    # At equal priority services come before jobs, which can wait.
     ranks = (
         (-declared[id_].value.spec.priority, declared[id_].value.spec.job is not None, _claim(plans.get(id_)), id_)
         for id_ in ids
@@ -125,7 +123,7 @@ def _place(
 
 
 def _claim(plan: ServicePlan | None) -> int:
-    """The rank among services of equal priority: on a full cluster a new slot must not take the room of an old one."""
+    """Rank a service among equal priorities, so that on a full cluster new slots cannot displace existing ones."""
     vacancies = plan.vacancies if plan is not None else ()
     if plan is None or not any(each.key in plan.newest for each in vacancies):
         return 3
@@ -150,7 +148,7 @@ def _finish(view: ClusterView, placed: PlacedPlans, among: Collection[ServiceId]
             if stops := clear_removed(view, id_):
                 commit_removed(view, id_, stops, decisions)
     for id_, turn in of_jobs.items():
-        # What is left of runs that are no more stops before another one begins.
+        # Leftover tasks of removed runs stop before a new run starts.
         decisions.of_services.setdefault(id_, []).extend(turn)
     wanting = {id_ for id_, plan in plans.services.items() if plan.vacancies or plan.waits_for_data_node}
     decisions.wanting = frozenset(wanting | {run.service.id for run in plans.runs.values() if run.vacancies})
@@ -165,7 +163,10 @@ def outcome_of(
     *,
     collects: bool = True,
 ) -> Outcome:
-    """`known`: problems as they were before. `collects`: whether anything may have lost its owner."""
+    """Assemble a pass's result, adding autoscaling, address allocation and garbage collection to the decisions.
+
+    `known` holds the previous pass's problems. `collects` enables garbage collection.
+    """
     problems = {id_: each for id_, each in known.items() if id_ not in decided.asked}
     problems |= {id_: _left_alone(id_, situation.aside.get(id_, "")) for id_ in view.aside}
     problems |= decided.problems
@@ -175,14 +176,14 @@ def outcome_of(
     others = pack(init_ends(view, written), "how tasks ended that others wait for")
     others += pack(view.data.confirmations(written), "data is in use on its node")
     written |= _written(others)
-    scaled, moments = scale_all(situation, lambda id_: (each.task for each in view.tasks_of(id_)), written)
+    scaled, wake_times = scale_all(situation, lambda id_: (each.task for each in view.tasks_of(id_)), written)
     others += scaled
     asleep, idle = put_to_sleep(situation, written | _written(others))
-    others, moments = others + asleep, moments + idle
+    others, wake_times = others + asleep, wake_times + idle
     others += given_addresses(situation.state, situation.settings.virtual_addresses)
     others += given_subnets(situation.state, situation.settings.task_addresses)
     others += collected(situation.state, written | _written(others)) if collects else []
-    return Outcome(of_nodes, of_services, others, problems, min([*view.alarms.values(), *moments], default=None))
+    return Outcome(of_nodes, of_services, others, problems, min([*view.alarms.values(), *wake_times], default=None))
 
 
 def _written(transactions: Iterable[Transaction]) -> set[str]:
@@ -190,57 +191,59 @@ def _written(transactions: Iterable[Transaction]) -> set[str]:
 
 
 def _left_alone(service: ServiceId, why: str) -> ServiceProblem:
-    """`why` is empty for one that shares a pod with the service at fault."""
+    """Describe a quarantined service. `why` is empty if it only shares a pod with the faulty one."""
     cause = f"the leader fails to decide about it ({why})" if why else "the leader fails to decide about its pod"
     message = f"{cause}: what runs of it goes on as it is; this is tried again, and the leader's log says more"
     return ServiceProblem(service=service, message=message)
 
 
 SURVIVORS_COMPARED_MAX = 1_000
-"""A scale-down holds only if the tasks that are to stay still do. Of very large services not all are compared:
-one task too few of thousands is put right by the next pass."""
+"""Remaining tasks that guard a scale-down. Beyond this, the next pass corrects a missing task."""
 
 NODES_NAMED_MAX = 10
-"""In a transaction's reason."""
+"""Nodes listed in a transaction's reason."""
 
 
 def commit_service(view: ClusterView, plan: ServicePlan, decisions: Decisions) -> None:
+    """Turn a service's plan into ordered transactions and add them to `decisions`."""
     joined, alone, surplus = _steps(view, plan)
-    said = _reason(plan.service.id, plan.stops.values(), len(plan.creations), len(plan.spared))
-    reason, progress, of_rollout = said, plan.progress, plan.progress.step()
+    summary = _reason(plan.service.id, plan.stops.values(), len(plan.creations), len(plan.spared))
+    reason, progress, of_rollout = summary, plan.progress, plan.progress.step()
     if of_rollout and not progress.rolls_back:
-        # What a rollout comes to is known before its tasks move.
-        reason = f"{progress.describe()}; {said}" if alone else progress.describe()
+        # Store the rollout's state before moving its tasks.
+        reason = f"{progress.describe()}; {summary}" if alone else progress.describe()
         alone.insert(0, of_rollout)
     staying = (task.compare for task in view.tasks_of(plan.service.id) if task.runs and task.id not in plan.stops)
     survivors = tuple(islice(staying, SURVIVORS_COMPARED_MAX)) if surplus else ()
-    transactions = pack(alone, reason) + pack(surplus, said, survivors)
-    # Tasks that are left where they are may be among the survivors: written after these were compared.
-    transactions += pack([request_eviction(task.stored, "") for task in plan.spared if task.id not in plan.stops], said)
+    transactions = pack(alone, reason) + pack(surplus, summary, survivors)
+    # Spared tasks may guard the scale-down, so write them afterwards.
+    transactions += pack(
+        [request_eviction(task.stored, "") for task in plan.spared if task.id not in plan.stops], summary
+    )
     if of_rollout and progress.rolls_back:
-        # A service changes only after what compares it.
+        # Write the service only after the transactions that it guards.
         transactions += pack([of_rollout], progress.describe())
     decisions.with_nodes += joined
     decisions.of_services[plan.service.id] = transactions
 
 
 def commit_removed(view: ClusterView, service: ServiceId, stops: Sequence[StopDecision], decisions: Decisions) -> None:
-    """Tasks that are left of a service, or of a job's runs."""
+    """Add the transactions that stop the leftover tasks of a removed service or job run."""
     decisions.with_nodes += [stop.step(view.now) for stop in stops if stop.rests_on_change]
     alone = [stop.step(view.now) for stop in stops if not stop.rests_on_change]
     decisions.of_services.setdefault(service, []).extend(pack(alone, _reason(service, stops)))
 
 
 def commit_nodes(view: ClusterView, decisions: Decisions) -> list[Transaction]:
-    """The nodes' own objects come last: what compares them must be applied before they change."""
+    """Return the node transactions. Node objects are written last, after the steps that they guard."""
     changed = [record for record in view.nodes.values() if record.changes]
     steps = [Transaction((record.compare,), (put(record.node.key, record.node),)) for record in changed]
-    said = ", ".join(f"{record.node.name} is {record.node.status}" for record in changed[:NODES_NAMED_MAX])
-    return pack([*decisions.with_nodes, *steps], said)
+    summary = ", ".join(f"{record.node.name} is {record.node.status}" for record in changed[:NODES_NAMED_MAX])
+    return pack([*decisions.with_nodes, *steps], summary)
 
 
 def _steps(view: ClusterView, plan: ServicePlan) -> tuple[list[Transaction], list[Transaction], list[Transaction]]:
-    """The service's steps: those that go with a change of a node, those of its own, and those of a scale-down."""
+    """Split the service's steps into those tied to a node update, independent ones and scale-down stops."""
     joined: list[Transaction] = []
     alone: list[Transaction] = []
     surplus: list[Transaction] = []
@@ -252,7 +255,7 @@ def _steps(view: ClusterView, plan: ServicePlan) -> tuple[list[Transaction], lis
             successor = created.pop(successors[id_])
             step, touches = step.plus(successor.step), touches or successor.node.changes
         if stop.if_others_stay and not stop.drop:
-            if not touches:  # else it is for the next pass: it rests on its node as it was and on the others, both
+            if not touches:  # otherwise defer to the next pass: it depends on both the old node and the other tasks
                 surplus.append(step)
         else:
             (joined if touches else alone).append(step)

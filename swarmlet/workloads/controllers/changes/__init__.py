@@ -1,1 +1,1 @@
-"""From decisions to transactions: what all rooms write their changes with, and how a wish is refused."""
+"""Shared controller helpers: transaction packing, garbage collection and clock-skew repair."""

@@ -1,15 +1,11 @@
-"""Moments that lie in the future although they have passed: some leader's clock was ahead when it wrote them down.
+"""Repair stored timestamps that lie in the future because a former leader's clock was ahead.
 
-Rules:
-- Schedules, back-offs, deadlines and a canary's hold count from moments on record. From one that was written by a clock
-  two years ahead they would count for two years. So the next pass takes such moments back to now, says so in its
-  transaction, and decides nothing else.
-- Hosts differ by a little, which costs no more than itself: only what is more than `AHEAD_MAX_S` ahead is taken back.
-- A leader has no clock but its own. Where that one is behind, the moments become too early, like all that it writes.
-- A schedule alone is not taken back to a leader whose clock may be behind: it would run a second time what has run. It
-  waits, and the job says so.
-
-Decision record 0083.
+- Schedules, back-offs, deadlines and canary holds count from stored timestamps, so a clock two years ahead would stall
+  them for two years. The next pass resets such timestamps to now and decides nothing else.
+- Small skew is harmless: only timestamps more than `AHEAD_MAX_S` ahead are reset.
+- The leader can only trust its own clock. If that is behind, the timestamps become too early, like all it writes.
+- A job schedule is not reset by a leader whose clock may be behind, because runs would repeat. The job waits and
+  reports why.
 """
 
 from collections.abc import Iterable, Iterator
@@ -27,21 +23,22 @@ from swarmlet.workloads.controllers.view.cluster import ClusterView, TaskRecord
 
 AHEAD_MAX_S = 60.0
 BEHIND_MAX_S = 86_400.0
-"""No clock that anybody works with is further behind than this."""
+"""The largest plausible lag of a leader's clock."""
 
 
-def is_ahead(moment: float, now: float) -> bool:
-    return moment > now + AHEAD_MAX_S
+def is_ahead(timestamp: float, now: float) -> bool:
+    """Return whether a timestamp is further in the future than clock skew can explain."""
+    return timestamp > now + AHEAD_MAX_S
 
 
-def changed_at(view: ClusterView, each: TaskRecord) -> float:
-    """By its node's clock, unless that one is ahead."""
-    said = each.status.changed_at if each.status else 0.0
-    return each.task.created_at if is_ahead(said, view.now) else max(said, each.task.created_at)
+def changed_at(view: ClusterView, record: TaskRecord) -> float:
+    """Return when the task's status last changed; its creation time if its node's clock is ahead."""
+    reported_at = record.status.changed_at if record.status else 0.0
+    return record.task.created_at if is_ahead(reported_at, view.now) else max(reported_at, record.task.created_at)
 
 
 def schedule_held_up(job: Job, now: float) -> str | None:
-    """Why no run begins although moments come, where the leader's clock is behind the one that last decided."""
+    """Return a message if the job's schedule is stalled because this leader's clock is behind its predecessor's."""
     if not is_ahead(job.decided_until, now):
         return None
     until = f"{datetime.fromtimestamp(job.decided_until, UTC):%Y-%m-%d %H:%M:%S} UTC"
@@ -49,7 +46,7 @@ def schedule_held_up(job: Job, now: float) -> str | None:
 
 
 def is_any_ahead(state: ClusterState, services: Iterable[ServiceId], now: float) -> bool:
-    """Whether `taken_back` has to do with something of these services."""
+    """Return whether any of the services has a future timestamp that `taken_back` would reset."""
     only = ClusterState()
     for prefix, table in state.tables.items():
         for id_ in services if "service" in table.by else ():
@@ -59,10 +56,10 @@ def is_any_ahead(state: ClusterState, services: Iterable[ServiceId], now: float)
 
 
 def taken_back(state: ClusterState, now: float) -> list[Transaction]:
-    """Empty where no moment on record is ahead."""
+    """Return transactions that reset future timestamps to now; empty if there are none."""
     latest, steps = now, list[Transaction]()
     for stored, fields in _written(state, now):
-        moments = attrgetter(fields[0], *fields)  # of one field alone it would give no tuple
+        moments = attrgetter(fields[0], *fields)  # with a single field, attrgetter would not return a tuple
         for each in [each for each in stored if is_ahead(max(moments(each.value)), now)]:
             if each.value.key not in state.unreadable:
                 latest = max(latest, *moments(each.value))
@@ -71,7 +68,7 @@ def taken_back(state: ClusterState, now: float) -> list[Transaction]:
                     changes["downs"] = tuple(min(at, now) for at in each.value.downs)
                 steps.append(each.changed(**changes))
     for scaling in state.autoscaling.values():
-        if is_ahead(scaling.value.seen_at, now):  # made of many moments: its windows begin anew
+        if is_ahead(scaling.value.seen_at, now):  # it holds many timestamps, so restart its windows instead
             latest = max(latest, scaling.value.seen_at)
             steps.append(scaling.deleted())
     ahead_s = latest - now
@@ -80,7 +77,7 @@ def taken_back(state: ClusterState, now: float) -> list[Transaction]:
 
 
 def _written(state: ClusterState, now: float) -> Iterator[tuple[Iterable[Versioned[Any]], tuple[str, ...]]]:
-    """All that controllers count from, by kind, and the fields that hold it."""
+    """Yield, per kind, the stored objects and their timestamp fields that controllers count from."""
     yield state.tasks.values(), ("created_at", "stopped_at")
     yield state.nodes.values(), ("status_since",)
     yield (each for each in state.jobs.values() if _has_leapt(each.value, now)), ("decided_until", "missed_last")
@@ -90,8 +87,8 @@ def _written(state: ClusterState, now: float) -> Iterator[tuple[Iterable[Version
 
 
 def _has_leapt(job: Job, now: float) -> bool:
-    """Whether its schedule got ahead by a clock that was wrong, and not by its runs, seen by a clock that is behind.
+    """Return whether the job's schedule was advanced by a fast clock, as opposed to being read by a slow one.
 
-    A clock that leaps ahead leaves moments behind it that nobody saw: they were noted down as missed.
+    A forward clock jump skips scheduled times, which are recorded as missed.
     """
     return job.missed_last > now or job.decided_until > now + BEHIND_MAX_S

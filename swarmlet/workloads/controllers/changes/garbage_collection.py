@@ -1,8 +1,7 @@
-"""Garbage collection: what has lost its owner is deleted, as the table of kinds says who owns what. What others share
-(`model.references`) is deleted when nothing refers to it.
+"""Garbage collection of objects whose owner is gone, and of unreferenced shared objects (`model.references`).
 
-Rules: nothing goes before what it owns itself, and nothing that the same pass writes. An owner that can't be read is
-none that is gone. Tasks are stopped first (`services.dead_tasks`, `jobs.runs`), so they are left to that.
+An object is not deleted while it still owns others, or if the same pass writes it. An unreadable owner counts as
+present. Tasks must be stopped first, so `services.dead_tasks` and `jobs.runs` delete those.
 """
 
 from collections.abc import Collection, Iterator
@@ -17,7 +16,7 @@ COLLECTED = "forget what belongs to nothing any more"
 
 
 def collected(state: ClusterState, written: Collection[str]) -> list[Transaction]:
-    """`written`: the keys that others of this pass's transactions write."""
+    """Return transactions that delete orphaned objects, skipping the keys in `written`, which this pass writes."""
     steps = [
         step
         for table in state.tables.values()

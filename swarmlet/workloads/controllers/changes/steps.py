@@ -1,10 +1,8 @@
-"""From decisions to transactions: steps that must not be torn apart, packed into few transactions.
+"""Pack atomic steps into a few size-limited transactions.
 
-A step is the smallest thing that is right on its own; a transaction holds whole steps, up to a limit. Every
-transaction carries the comparisons of all its steps, each once. Within one outcome no object is written by
-two steps, and none that a later transaction compares is written by an earlier one.
-
-A stop decision says what becomes of a task that exists, why, and what must still hold for it to be right.
+A step is the smallest change that is correct by itself and is never split. A transaction carries the deduplicated
+comparisons of all its steps. Within one pass, no two steps write the same object, and no transaction compares an object
+that an earlier one writes.
 """
 
 from collections.abc import Iterable, Iterator
@@ -17,13 +15,13 @@ from swarmlet.model.transaction import Compare, Put, Transaction
 from swarmlet.workloads.controllers.view.cluster import TaskRecord
 
 OPERATIONS_MAX = 200
-"""Per transaction: a hundred tasks take one or two, and none keeps the log busy for long."""
+"""Per transaction: 100 tasks fit in one or two, and none blocks the Raft log for long."""
 BYTES_MAX = 1024 * 1024
-"""Likewise, for services with large templates. A single step may be larger than both limits."""
+"""Per transaction, for services with large templates. A single step may exceed both limits."""
 
 
 def pack(steps: Iterable[Transaction], reason: str, shared: tuple[Compare, ...] = ()) -> list[Transaction]:
-    """The steps in their order, as few transactions as the limits allow; `shared` must hold for each of them."""
+    """Merge steps, in order, into as few transactions as the limits allow, each guarded by `shared`."""
     packed = []
     for chunk in _chunks(steps):
         compares = dict.fromkeys((*shared, *(compare for step in chunk for compare in step.compares)))
@@ -51,23 +49,26 @@ SERVICE_REMOVED = "service removed"
 
 
 class StopDecision(Struct):
+    """A decision to stop or delete a task, with its reason and the comparisons that guard it."""
+
     record: TaskRecord
     reason: str
     because: tuple[Compare, ...]
     drop: bool = False
-    """Its object is deleted; otherwise it is told to stop."""
+    """Delete the task object instead of marking it to stop."""
     outcome: TaskOutcome = TaskOutcome.NONE
-    """Of a run's task, what is written down of how it ended."""
+    """The outcome to record for a job run's task."""
     if_others_stay: bool = False
-    """It is right only as long as the service's other tasks stay."""
+    """The stop is valid only while the service's other tasks keep running."""
 
     def step(self, now: float) -> Transaction:
+        """Return the guarded transaction that stops or deletes the task."""
         stored, outcome = self.record.stored, self.outcome or self.record.task.outcome
         stopped = {"desired": Desired.STOP, "stop_reason": self.reason, "stopped_at": now, "outcome": outcome}
         return (stored.deleted() if self.drop else stored.changed(**stopped)).given(*self.because)
 
     @property
     def rests_on_change(self) -> bool:
-        """Of its node, by this pass: then both are one commit."""
+        """Whether the stop depends on a node update of this pass, so that both must commit together."""
         node = self.record.node
         return node is not None and node.changes and node.compare in self.because

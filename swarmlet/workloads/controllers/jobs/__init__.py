@@ -1,1 +1,1 @@
-"""The runs of jobs: when one begins, what becomes of it, how long it is kept."""
+"""The job controller: start job runs, track their progress and expire their history."""

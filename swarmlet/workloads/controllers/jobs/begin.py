@@ -1,15 +1,13 @@
-"""When runs begin: once for each deployed revision, or at scheduled moments.
+"""Start job runs: once per deployed revision, on a cron schedule, or on request.
 
-Rules: what becomes of a scheduled moment is decided in one transaction with the job's `decided_until`, which only
-rises; so each moment is run at most once, whoever leads. Of the moments that passed unseen only the last one is run,
-and only if it is younger than `LATE_S`; the others are counted as missed and said so. One that finds an earlier run in
-its way is skipped (`forbid`), replaces it (`replace`: see `jobs.runs`) or is run beside it (`allow`, up to
-`admission.services.RUNS_AT_ONCE_MAX`). A new schedule counts from when it was deployed. What follows from a deploy was
-admitted with it.
+Each scheduled time is decided in the same transaction that advances the job's `decided_until`, so it runs at most once
+across leader changes. Of several overdue times only the latest runs, and only if it is less than `LATE_S` old; the
+others are counted as missed. A run that overlaps an earlier one is skipped (`forbid`), replaces it (`replace`, see
+`jobs.runs`) or runs concurrently (`allow`, up to `admission.services.RUNS_AT_ONCE_MAX`). A new schedule counts from its
+deploy. Runs triggered by a deploy were admitted with that deploy.
 
-People may begin a run, too, and cancel one. A run that is asked for has an id derived from the request's own token, so
-a request that is sent again finds the run that it began. A cancelled run is over at once; the leader then stops what of
-it still runs. A deploy runs a job again that failed at the last one, even if nothing else has changed.
+A requested run's id is derived from the request token, so retries are idempotent. A cancelled run ends at once, and the
+leader then stops its tasks. A deploy reruns a job that failed at the previous deploy, even if it is unchanged.
 """
 
 import hashlib
@@ -29,11 +27,14 @@ from swarmlet.workloads.controllers.jobs.runs import RunPlan
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 
 LATE_S = 60.0
-"""Longer than any change of the leader takes, shorter than anybody would call 'on time'."""
+"""How late a scheduled run may still start. Longer than any leader election."""
 
 
 def begin(view: ClusterView, service: Versioned[Service], runs: Iterable[RunPlan]) -> Transaction | None:
-    """The one run that is to be begun now, and what is noted down of the moments that passed. Raises `BadSchedule`."""
+    """Return the transaction that starts the job's due run and records missed times, or None.
+
+    Raises `BadSchedule` if the schedule is invalid.
+    """
     policy = service.value.spec.job
     assert policy is not None, f"{service.value.id} is no job"
     stored = view.state.jobs.get(service.value.id)
@@ -48,7 +49,7 @@ def begin(view: ClusterView, service: Versioned[Service], runs: Iterable[RunPlan
 def new_run(
     service: Service, job: Job, cause: Cause, basis: str, now: float, nodes: tuple[NodeId, ...], moment: float = 0.0
 ) -> tuple[Job, JobRun]:
-    """The next run of the job. `basis` tells it apart from all others of the same cause."""
+    """Return the updated job and its next run. `basis` makes the run id unique among runs of the same cause."""
     policy = service.spec.job
     assert policy is not None, f"{service.id} is no job"
     number = job.last_number + 1
@@ -67,11 +68,12 @@ def new_run(
 
 
 def run_id(service: ServiceId, cause: Cause, basis: str) -> RunId:
+    """Derive a deterministic run id from the service, the cause and a unique `basis`."""
     return RunId(hashlib.sha256("\n".join((service, cause, basis)).encode()).hexdigest()[:12])
 
 
 def last_number(state: ClusterState, job: Job) -> Job:
-    """Runs may be left from before the job was removed and deployed anew: their numbers are not given again."""
+    """Return the job with its run counter raised past any runs left from before it was removed and redeployed."""
     highest = max((run.value.number for run in state.runs_of(job.service)), default=0)
     return job if highest <= job.last_number else job.model_copy(update={"last_number": highest})
 
@@ -84,7 +86,7 @@ def _deployed(view: ClusterView, versioned: Versioned[Service], job: Job) -> tup
     if nodes is None:
         return job, None
     job = last_number(view.state, job).model_copy(update={"deployed": service.revision})
-    # Of a job that was removed, numbers come again. Its runs and tasks may still be known somewhere: no id does.
+    # Run numbers restart after a job is removed, but ids must not repeat: old runs and tasks may still exist.
     basis = f"{versioned.revision}\n{service.revision}\n{job.last_number + 1}"
     return new_run(service, job, Cause.DEPLOY, basis, view.now, nodes)
 
@@ -121,9 +123,9 @@ def _scheduled(view: ClusterView, service: Service, job: Job, runs: Iterable[Run
 
 
 def hosts(view: ClusterView, service: Service) -> tuple[NodeId, ...] | None:
-    """Of a global job: who is to do it, though silent for a moment; None while there is nobody.
+    """Return the nodes that a global job runs on, even if briefly unreachable, or None if there are none.
 
-    Of any other it need not be said.
+    Other jobs get an empty tuple.
     """
     if service.spec.mode is not Mode.GLOBAL:
         return ()
@@ -131,7 +133,7 @@ def hosts(view: ClusterView, service: Service) -> tuple[NodeId, ...] | None:
 
 
 def run_now(state: ClusterState, service: ServiceId, token: str, hosts: Sequence[NodeId], now: float) -> Transaction:
-    """Begin a run. `hosts`: where a global job is to be done. Raises `Refused`."""
+    """Return the transaction that starts a requested run, on `hosts` if the job is global. Raises `Refused`."""
     declared = known_job(state, service)
     if run_id(service, Cause.REQUEST, token) in state.job_runs:
         return Transaction((), (), reason=f"{service}: begun already")
@@ -146,19 +148,19 @@ def run_now(state: ClusterState, service: ServiceId, token: str, hosts: Sequence
 
 
 def cancel(state: ClusterState, run: RunId, now: float) -> Transaction:
-    """Raises `Refused`."""
+    """Return the transaction that cancels an active run. Raises `Refused` if it is unknown or has ended."""
     stored = known_run(state, run)
     if not stored.value.state.is_active:
         verb = "was" if stored.value.state is RunState.CANCELLED else "has"
         message = f"run {run} is over: it {verb} {stored.value.state}"
         raise Refused(AdmissionRefusal("run-is-over", stored.value.key, message, RefusalKind.IN_THE_WAY))
     reason = "cancelled on request"
-    said = f"{stored.value.service} run {stored.value.number}: {reason}"
-    return stored.changed(said, state=RunState.CANCELLED, ended_at=now, reason=reason)
+    description = f"{stored.value.service} run {stored.value.number}: {reason}"
+    return stored.changed(description, state=RunState.CANCELLED, ended_at=now, reason=reason)
 
 
 def again(state: ClusterState, services: Iterable[Service]) -> Iterator[Transaction]:
-    """Jobs whose run for the present revision did not succeed, and that a deploy leaves as they are, run again."""
+    """Yield steps that rerun failed or cancelled jobs which a deploy leaves unchanged."""
     for service in services:
         run = deployed_run(state, service) if service.spec.job is not None else None
         if run is not None and run.state in (RunState.FAILED, RunState.CANCELLED):

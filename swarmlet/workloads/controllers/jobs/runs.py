@@ -1,26 +1,24 @@
-"""One run of a job: how its tasks ended, what becomes of the run, and which completions are to be started.
+"""Plan one job run: record task outcomes, decide the run's state and choose the completions to start.
 
-Rules, in this order:
-- How a task ended is written down as soon as its node says so; from then on nothing of it hangs on that node. Exit
-  status 0 reaches its completion. What ended otherwise failed. A task whose node was lost, can't start it since the
-  disk is full, or had to be left (a no-execute taint, a drain past its deadline), that gave way to a more important
-  one, or that was stopped because its job was removed (and is there again), is neither: it is tried again without
-  counting. So is one that ended with its host, at a reboot say, where nobody saw how: twice at most.
-- A run is cancelled when another revision was deployed, or the same one anew, or when its policy says so and a later
-  run is there; it has succeeded when every completion is reached; it fails when one has used up its retries, and at its
-  deadline. The tasks of a run that is over are stopped.
-- A global job's completion belongs to its node, and starts nowhere else. It is given up where nothing of it runs and
-  the node is lost, drained, or no longer one for the job; with all the others reached, the run has succeeded.
-- Never more tasks at once than its parallelism, those that are still stopping included. The lowest completions first;
-  one that failed waits for its back-off, counted from when the failure was written down.
-- A pass writes a run once, together with its tasks: two leaders can't both start some.
+Rules, in order:
 
-How long runs are kept, with their result, their tasks and with those their logs:
-- of a job's finished runs the youngest are kept, so many that succeeded and so many that did not (`JobPolicy`). Of
-  a finished run the last `TASKS_KEPT_MAX` tasks are kept, those that failed first: while a task's object is there, its
-  node keeps its container and its logs. The latest run of a job without a schedule, which others may wait for, is
-  remembered in any case, if need be without its tasks. A job that is no more keeps nothing. Nothing is forgotten that
-  may still run.
+- A task's outcome is stored as soon as its node reports it. Exit code 0 fulfils its completion; any other exit is a
+  failure. A task is retried without counting as failed if its node failed, has a full disk or evicted it (no-execute
+  taint, overdue drain), if it was preempted, or if its job was removed and redeployed. The same holds, at most twice,
+  if its exit code was lost, as in a reboot.
+- A run is cancelled by a new deploy, or by a later run under the `replace` policy. It succeeds when all completions are
+  fulfilled. It fails when a completion exhausts its retries, or at its deadline. The tasks of a finished run are
+  stopped.
+- A global job's completion runs only on its own node. It is abandoned if it has no running task and the node is lost,
+  drained or ineligible. The run still succeeds if all other completions do.
+- Running and stopping tasks never exceed the parallelism. The lowest completions start first. A failed one backs off
+  from the time its failure was stored.
+- A pass writes a run once, together with its tasks, so two leaders cannot both start tasks.
+
+History: the newest succeeded and failed runs are kept, as `JobPolicy` specifies. A finished run keeps `TASKS_KEPT_MAX`
+tasks, preferring failed ones, because nodes keep a container and its logs while the task object exists. The latest run
+of an unscheduled job is always kept, if need be without tasks, since dependents may wait for it. A removed job keeps
+nothing. A task that may still be running is never deleted.
 """
 
 from collections.abc import Iterable, Iterator
@@ -40,30 +38,33 @@ from swarmlet.workloads.controllers.services.plan import Plan, Vacancy
 from swarmlet.workloads.controllers.view.cluster import ClusterView, Standing, TaskRecord
 
 GIVEN_UP = (TaskOutcome.LOST, TaskOutcome.STOPPED)
-"""How tasks end that may still run on their nodes when it is written down."""
+"""Outcomes that can be recorded while the task is still running on its node."""
 
 
 def _ending(record: TaskRecord, outcome: TaskOutcome, reason: str, *because: Compare) -> StopDecision:
-    """What is written down of a task that ended or has to."""
+    """Return the stop decision that records a task's outcome."""
     if record.on_lost_node:
         because += (record.node_compare,)
     return StopDecision(record, reason, because, outcome=outcome)
 
 
 class RunPlan(Plan, kw_only=True):
+    """The changes that a reconcile pass makes to one job run and its tasks."""
+
     before: Versioned[JobRun]
     run: JobRun
-    """As it will be."""
+    """The run as it will be after this pass."""
     tasks: list[TaskRecord]
     busy: bool = False
-    """Something of it is still to run, or may still be running somewhere."""
+    """The run is active, or one of its tasks may still be running."""
 
     def displace(self, record: TaskRecord, reason: str, compare: Compare) -> None:
-        """One of its tasks gives way to the service of `compare`."""
+        """Preempt one of the run's tasks in favour of the service that `compare` guards."""
         self.stops[record.id] = _ending(record, TaskOutcome.LOST, reason, compare)
         self.run = self.run.model_copy(update={"lost": self.run.lost + 1})
 
     def end(self, state: RunState, now: float, reason: str = "") -> None:
+        """Mark the run as finished with the given state."""
         self.run = self.run.model_copy(update={"state": state, "ended_at": now, "reason": reason})
 
 
@@ -74,12 +75,12 @@ class _Completion(Struct):
     why: str = ""
     lost: int = 0
     running: int = 0
-    """Tasks that may run. More than one only after a mishap."""
+    """Tasks that may be running. More than one only after a fault."""
     newest: TaskRecord | None = None
 
 
 def plan_runs(view: ClusterView, service: Versioned[Service]) -> dict[RunId, RunPlan]:
-    """Of one job, in their order."""
+    """Plan all runs of one job, oldest first."""
     stored = view.state.runs_of(service.value.id)
     deployed = [run.value.id for run in stored if run.value.cause is Cause.DEPLOY]
     superseded = frozenset(deployed[:-1])
@@ -92,7 +93,7 @@ def plan_runs(view: ClusterView, service: Versioned[Service]) -> dict[RunId, Run
 def plan_run(
     view: ClusterView, service: Versioned[Service], stored: Versioned[JobRun], *, is_latest: bool, redeployed: bool
 ) -> RunPlan:
-    """`redeployed`: it was begun because the job was deployed, and so was a later one."""
+    """Record a run's task outcomes and decide its state. `redeployed` means a later deploy has superseded it."""
     run, tasks = stored.value, view.run_tasks.get(stored.value.id, [])
     plan = RunPlan(service=service.value, compare=service.compare, run_id=run.id, before=stored, run=run, tasks=tasks)
     plan.stops = {each.record.id: each for each in _observed_endings(view, plan)}
@@ -112,7 +113,7 @@ def plan_run(
 
 
 def open_slots(view: ClusterView, plan: RunPlan) -> None:
-    """Which completions are to be started now. To be asked once it is known that the run may begin."""
+    """Add a vacancy to the plan for each completion that should start now. Call only once the run may begin."""
     if not plan.run.state.is_active:
         return
     slots, policy = _slots(view, plan), plan.run.policy
@@ -135,68 +136,70 @@ def open_slots(view: ClusterView, plan: RunPlan) -> None:
 
 
 def _observed_endings(view: ClusterView, plan: RunPlan) -> Iterable[StopDecision]:
-    for each in plan.tasks:
-        if each.task.outcome is not TaskOutcome.NONE:
+    for record in plan.tasks:
+        if record.task.outcome is not TaskOutcome.NONE:
             continue
-        if each.succeeded:
-            yield _ending(each, TaskOutcome.SUCCEEDED, "completed")
-        elif not each.runs:
-            yield _ending(each, TaskOutcome.STOPPED, each.task.stop_reason)
-        elif each.standing is Standing.ENDED:
-            yield from _bad_end(view, plan, each)
-        elif each.standing is Standing.LOST:
-            yield _ending(each, TaskOutcome.LOST, "node lost")
-        elif is_overdue(view, each):
-            yield _ending(each, TaskOutcome.LOST, f"{each.eviction_reason}, past its deadline")
-        elif _has_to_go(each, plan.service):
-            yield _ending(each, TaskOutcome.LOST, each.eviction_reason)
+        if record.succeeded:
+            yield _ending(record, TaskOutcome.SUCCEEDED, "completed")
+        elif not record.runs:
+            yield _ending(record, TaskOutcome.STOPPED, record.task.stop_reason)
+        elif record.standing is Standing.ENDED:
+            yield from _bad_end(view, plan, record)
+        elif record.standing is Standing.LOST:
+            yield _ending(record, TaskOutcome.LOST, "node lost")
+        elif is_overdue(view, record):
+            yield _ending(record, TaskOutcome.LOST, f"{record.eviction_reason}, past its deadline")
+        elif _has_to_go(record, plan.service):
+            yield _ending(record, TaskOutcome.LOST, record.eviction_reason)
 
 
-def _has_to_go(each: TaskRecord, job: Service) -> bool:
-    """At once: its node can't start it, and another one may; or it does not tolerate the node."""
-    node, status = each.node, each.status
+def _has_to_go(record: TaskRecord, job: Service) -> bool:
+    """Return whether the task must leave at once: its node cannot start it, or has a taint it does not tolerate."""
+    node, status = record.node, record.status
     if node is None:
         return False
-    is_stranded = each.eviction_reason != "" and node.disk_failed and status is not None and status.waits
+    is_stranded = record.eviction_reason != "" and node.disk_failed and status is not None and status.waits
     return is_stranded or repelled_by(node.node, job.spec) is not None
 
 
-def _bad_end(view: ClusterView, plan: RunPlan, each: TaskRecord) -> Iterable[StopDecision]:
-    status = each.status
+def _bad_end(view: ClusterView, plan: RunPlan, record: TaskRecord) -> Iterable[StopDecision]:
+    status = record.status
     assert status is not None, "ended, as its node says"
-    unseen_before = sum(one.task.slot == each.task.slot and one.task.stop_reason == UNSEEN for one in plan.tasks)
+    unseen_before = sum(
+        other.task.slot == record.task.slot and other.task.stop_reason == UNSEEN for other in plan.tasks
+    )
     if status.exit_code is not None:
-        yield _ending(each, TaskOutcome.FAILED, f"exit status {status.exit_code}")
-    elif status.never_served or unseen_before >= UNSEEN_MAX:  # it could not be started, as its agent has seen
-        yield _ending(each, TaskOutcome.FAILED, status.message)
-    elif not may_yet_be_seen(view, each):
-        yield _ending(each, TaskOutcome.LOST, UNSEEN)
+        yield _ending(record, TaskOutcome.FAILED, f"exit status {status.exit_code}")
+    elif status.never_served or unseen_before >= UNSEEN_MAX:  # its agent saw that it could not start
+        yield _ending(record, TaskOutcome.FAILED, status.message)
+    elif not may_yet_be_seen(view, record):
+        yield _ending(record, TaskOutcome.LOST, UNSEEN)
 
 
 def _slots(view: ClusterView, plan: RunPlan) -> dict[int, _Completion]:
     slots = {number: _Completion() for number in range(1, plan.run.completions + 1)}
-    for each in plan.tasks:
-        slot = slots.setdefault(each.task.slot, _Completion())
-        ending = plan.stops.get(each.id)
-        outcome = ending.outcome if ending else each.task.outcome
-        slot.newest = each
+    for record in plan.tasks:
+        slot = slots.setdefault(record.task.slot, _Completion())
+        ending = plan.stops.get(record.id)
+        outcome = ending.outcome if ending else record.task.outcome
+        slot.newest = record
         slot.done |= outcome is TaskOutcome.SUCCEEDED
         slot.lost += outcome is TaskOutcome.LOST
-        slot.running += _may_run(view, each, outcome)
+        slot.running += _may_run(view, record, outcome)
         if outcome is TaskOutcome.FAILED:
             slot.failures += 1
-            slot.failed_at = view.now if ending else each.task.stopped_at
-            reason = ending.reason if ending else each.task.stop_reason
-            slot.why = f"{reason} on {view.name_of(each.task.node)}"
+            slot.failed_at = view.now if ending else record.task.stopped_at
+            reason = ending.reason if ending else record.task.stop_reason
+            slot.why = f"{reason} on {view.name_of(record.task.node)}"
     return slots
 
 
-def _may_run(view: ClusterView, each: TaskRecord, outcome: TaskOutcome) -> bool:
+def _may_run(view: ClusterView, record: TaskRecord, outcome: TaskOutcome) -> bool:
     if outcome is TaskOutcome.NONE:
         return True
-    if outcome not in GIVEN_UP or each.on_lost_node or each.standing is Standing.ENDED:
+    if outcome not in GIVEN_UP or record.on_lost_node or record.standing is Standing.ENDED:
         return False
-    return each.runs or not view.is_dead(each)
+    return record.runs or not view.is_dead(record)
 
 
 def _judge(view: ClusterView, plan: RunPlan, slots: dict[int, _Completion], is_latest: bool, redeployed: bool) -> None:
@@ -227,7 +230,7 @@ def _judge(view: ClusterView, plan: RunPlan, slots: dict[int, _Completion], is_l
 
 
 def _is_given_up(view: ClusterView, plan: RunPlan, number: int, slot: _Completion) -> bool:
-    """Of a global job: its node will not do it, and nobody else can. What has failed for good stays a failure."""
+    """Return whether a global job's completion is abandoned with its node. Exhausted retries remain a failure."""
     if not plan.run.nodes or slot.running or slot.failures > plan.run.policy.retries:
         return False
     record = view.nodes.get(plan.run.nodes[number - 1])
@@ -237,10 +240,11 @@ def _is_given_up(view: ClusterView, plan: RunPlan, number: int, slot: _Completio
 
 
 TASKS_KEPT_MAX = 20
-"""Stopped containers of one run, over all nodes."""
+"""Stopped containers kept per run, across all nodes."""
 
 
 def expire_runs(view: ClusterView, job: ServiceId) -> list[Transaction]:
+    """Return transactions that delete the job's finished runs and tasks beyond its history limits."""
     policy, runs = view.state.services[job].value.spec.job, view.state.runs_of(job)
     assert policy is not None, f"{job} is no job"
     succeeded = [run.value.id for run in runs if run.value.state is RunState.SUCCEEDED]
@@ -255,10 +259,10 @@ def expire_runs(view: ClusterView, job: ServiceId) -> list[Transaction]:
 def _expire(view: ClusterView, run: Versioned[JobRun], is_kept: bool, is_awaited: bool) -> Iterator[Transaction]:
     tasks = view.run_tasks.get(run.value.id, [])
     if any(each.task.outcome is TaskOutcome.NONE for each in tasks):
-        return  # its end is being written down
+        return  # its outcome is still being recorded
     tasks = sorted(tasks, key=lambda each: (each.task.outcome is TaskOutcome.FAILED, each.task.created_at, each.id))
     for each in tasks[: -TASKS_KEPT_MAX if is_kept else None]:
-        if each.task.outcome not in GIVEN_UP or view.is_dead(each):  # else it may still run
+        if each.task.outcome not in GIVEN_UP or view.is_dead(each):  # otherwise it may still be running
             yield each.stored.deleted().given(run.compare)
     if not is_kept and not is_awaited and not tasks:
         yield run.deleted()

@@ -1,1 +1,1 @@
-"""Which nodes there are, which of them are gone, which tasks have to leave them, and what people may do with them."""
+"""The node controller: membership, node failure, eligibility, eviction and operator commands."""

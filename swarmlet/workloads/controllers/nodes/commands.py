@@ -1,9 +1,8 @@
-"""People's wishes about nodes as transactions: cordon, drain, labels, taints, and forgetting one that never returns.
+"""Operator commands on nodes as transactions: cordon, drain, label, taint and forget.
 
-Rules: a node is named by its name or its id; of several that share a name, the one that is up is meant. Each
-transaction writes that node's object only and is guarded by the revision it was read at; with nothing to change it has
-no operations. A drain cordons, and uncordoning ends the drain. Whether a node is up is the leader's word (see
-`nodes.records`), which keeps everything that is decided here.
+A node is identified by name or id; if several share a name, the one that is up is chosen. Each transaction writes only
+that node, is guarded by its revision, and is empty if nothing changes. Draining also cordons, and uncordoning ends a
+drain. The leader maintains the node's status (`nodes.records`) and preserves the fields set here.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -18,11 +17,14 @@ from swarmlet.workloads.admission import DesiredChange, admitted, named_node
 
 
 class UnwantedTaint(Struct, frozen=True):
+    """A selector for the taints to remove from a node."""
+
     key: str
     effect: TaintEffect | None = None
     """None means every effect."""
 
     def meets(self, taint: Taint) -> bool:
+        """Return whether the taint has this key and effect."""
         return taint.key == self.key and self.effect in (None, taint.effect)
 
 
@@ -35,7 +37,10 @@ def change(
     taints: Collection[Taint] = (),
     untaint: Collection[UnwantedTaint] = (),
 ) -> Transaction:
-    """A label of value None is removed; a taint replaces the one of the same key and effect. Raises `Refused`."""
+    """Return the transaction that updates a node's cordon, labels and taints. Raises `Refused`.
+
+    A label with the value None is removed. A taint replaces the one with the same key and effect.
+    """
     stored = find(state, name)
     before = stored.value
     after = before
@@ -50,7 +55,7 @@ def change(
 
 
 def drain(state: ClusterState, name: str, now: float, deadline_s: float | None) -> Transaction:
-    """Let everything leave the node. Of a node that drains already, only the deadline changes."""
+    """Return the transaction that cordons and drains a node. If it is draining already, only the deadline changes."""
     stored = find(state, name)
     before = stored.value
     since = before.drain.since if before.drain else now
@@ -61,15 +66,16 @@ def drain(state: ClusterState, name: str, now: float, deadline_s: float | None) 
 
 
 def forget(state: ClusterState, name: str) -> Transaction:
-    """Delete the object of a node that is gone and has no tasks. If it does return, it is a new member."""
+    """Return the transaction that deletes a failed node without tasks. If it returns, it counts as a new member."""
     node = find(state, name).value
     compares = admitted(state, DesiredChange(nodes={node.id: None})).compares
     return Transaction(compares, (Delete(node.key),), reason=f"node {node.name}: forgotten")
 
 
 def find(state: ClusterState, name: str) -> Versioned[Node]:
-    known = {id_: (node.value.name, node.value.status is NodeStatus.UP) for id_, node in state.nodes.items()}
-    return state.nodes[named_node(name, known)]
+    """Look up a node by name or id. Raises `Refused`."""
+    candidates = {id_: (node.value.name, node.value.status is NodeStatus.UP) for id_, node in state.nodes.items()}
+    return state.nodes[named_node(name, candidates)]
 
 
 def _write(state: ClusterState, stored: Versioned[Node], after: Node, reason: str) -> Transaction:
@@ -86,12 +92,12 @@ def _taints(before: Node, wanted: Iterable[Taint], unwanted: Collection[Unwanted
 
 
 def _what(before: Node, after: Node) -> str:
-    """For people who read the event stream."""
-    said = []
+    """Describe a node update for the event stream."""
+    changes = []
     if before.cordoned != after.cordoned or before.drain != after.drain:
-        said.append("cordoned" if after.cordoned else "uncordoned")
+        changes.append("cordoned" if after.cordoned else "uncordoned")
     if before.labels != after.labels:
-        said.append("labels changed")
+        changes.append("labels changed")
     if before.taints != after.taints:
-        said.append("taints changed")
-    return ", ".join(said) or "no change"
+        changes.append("taints changed")
+    return ", ".join(changes) or "no change"

@@ -27,6 +27,8 @@ NO_TASK = TaskId("")
 
 
 class DataLocations(Struct, frozen=True):
+    """Queries and updates of the records that pin replicas to the nodes holding their data."""
+
     state: ClusterState
     nodes: Mapping[NodeId, NodeRecord]
 
@@ -38,6 +40,7 @@ class DataLocations(Struct, frozen=True):
         return [each.value for each in stored if each is not None and not self._is_unused(each.value)]
 
     def nodes_of(self, service: Service, slot: int) -> frozenset[NodeId]:
+        """Return the nodes that hold the replica's data."""
         return frozenset(location.node for location in self.of(service, slot))
 
     def hold(self, service: Service, task: Task) -> bool:

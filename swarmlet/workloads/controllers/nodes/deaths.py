@@ -1,24 +1,20 @@
-"""When a node is gone: when a majority of the voters holds it for gone, each by its own failure detector.
+"""Node failure detection: a node has failed when a majority of voters' failure detectors agree.
 
-Rules:
-- One node's view never moves work, the leader's no more than another's: a cut near one node looks like the death of
-  everyone behind it.
-- A voter's opinion counts as long as it is fresh. A voter that says nothing (it may be the dead one) counts against the
-  quorum by its silence alone; learners have no say. While voters are being replaced, both sets must agree.
-- Nobody has an opinion of itself. A node that its agent stopped on purpose says so itself and needs no quorum.
-- A voter that knows a node from the log but not at all by gossip holds it for gone once it has listened long enough.
+- A single node's view, even the leader's, never moves work: to an isolated node, all others look dead.
+- Only fresh reports count, so a silent voter counts against the quorum. Learners do not vote. During joint consensus
+  both voter sets must agree.
+- No node votes on itself. An agent that stops on purpose announces that and needs no quorum.
+- A voter reports a node that it knows from the log but never heard through gossip, once it has listened long enough.
 
-Whether the host of an agent that does not answer is there: then its containers run on, and nothing has to move.
-- A host that refuses a connection to its agent's port is there, and its agent is not. Only silence makes a host lost.
-- Whoever is suspected is probed by TCP from that moment on, so that the answer is known before it is declared dead. One
-  that was declared dead by others first is undecided until the first probe ends, a moment later.
-- The latest probe counts: a host that falls silent after its agent is lost from then on. One that takes a connection
-  after it refused some has its agent back in a moment. One that only ever took them has an agent that stands still:
-  nobody knows what such a host does, and it counts as lost.
-- An agent that is back is still gone in the other voters' opinions for a while; so long its host has been there.
-- Nobody is probed by TCP for ever: once its agent's grace period is over it makes no difference.
+TCP probes tell a failed agent from a failed host. If only the agent is down, its containers keep running.
 
-Decision records 0038 and 0094.
+- A host that refuses a connection to the agent's port is up. Only a timeout marks the host as lost.
+- Probing starts when a node is suspected, so the result is known before it is declared dead. A node that others
+  declared dead first is undecided until the first probe ends.
+- The latest probe counts. A host that accepts connections after refusing some is restarting its agent. One that has
+  only ever accepted them has a hung agent and counts as lost.
+- A returned agent stays failed in other voters' reports for a while, and its host counts as up for that long.
+- Probing ends with the agent's grace period, after which the result no longer matters.
 """
 
 from collections.abc import Iterable, Mapping
@@ -31,44 +27,46 @@ from swarmlet.model.observed import Liveness, ObservedState
 from swarmlet.model.voting import majority
 
 FRESH_S = 3.0
-"""An opinion is repeated every second; two may get lost."""
+"""How long a report stays valid. Reports are sent every second, so two may be lost."""
 
 
 class Opinion(Struct, frozen=True):
+    """One voter's report of the nodes that it considers failed."""
+
     gone: frozenset[NodeId]
     heard_at: float
-    """In the clock of `now`."""
+    """When the report was received, on the same clock as `now`."""
 
 
 def held_for_gone(
-    own: NodeId, observed: ObservedState, agreed: Iterable[NodeId], listened_s: float, unseen_after_s: float
+    own: NodeId, observed: ObservedState, committed: Iterable[NodeId], listened_s: float, unseen_after_s: float
 ) -> frozenset[NodeId]:
-    """This node's opinion: whom its failure detector holds for dead, or never heard of in `listened_s`."""
+    """Return the nodes that the local failure detector declared dead, or never saw within `unseen_after_s`."""
     gone = {id_ for id_, node in observed.nodes.items() if node.liveness is Liveness.DEAD}
     if listened_s >= unseen_after_s:
-        gone |= set(agreed) - observed.nodes.keys()
+        gone |= set(committed) - observed.nodes.keys()
     return frozenset(gone - {own})
 
 
 def agreed_gone(
     voter_sets: Iterable[frozenset[NodeId]], opinions: Mapping[NodeId, Opinion], now: float
 ) -> frozenset[NodeId]:
-    """Whom a majority of every (non-empty) set of voters holds for gone."""
+    """Return the nodes that a majority of every non-empty voter set reports as failed."""
     fresh = {voter: opinion for voter, opinion in opinions.items() if now - opinion.heard_at <= FRESH_S}
     verdicts = [_majority_of(voters, fresh) for voters in voter_sets if voters]
     return frozenset.intersection(*verdicts) if verdicts else frozenset()
 
 
 def _majority_of(voters: frozenset[NodeId], opinions: Mapping[NodeId, Opinion]) -> frozenset[NodeId]:
-    said = [opinions[voter].gone for voter in voters if voter in opinions]
-    accused = frozenset[NodeId]().union(*said)
-    return frozenset(node for node in accused if sum(node in gone for gone in said) >= majority(len(voters)))
+    reports = [opinions[voter].gone for voter in voters if voter in opinions]
+    accused = frozenset[NodeId]().union(*reports)
+    return frozenset(node for node in accused if sum(node in gone for gone in reports) >= majority(len(voters)))
 
 
 def voters_in_reach(own: NodeId, voters: frozenset[NodeId], observed: ObservedState) -> int:
-    """How many of the voters answer as far as this node knows, itself included if it is one.
+    """Count the voters that this node sees as alive, including itself.
 
-    Suspects don't count: a node that hears nobody suspects all, and declares nobody dead for a while.
+    Suspected voters do not count: an isolated node suspects everyone but declares nobody dead for a while.
     """
     return sum(voter == own or observed.liveness(voter) is Liveness.ALIVE for voter in voters)
 
@@ -76,12 +74,12 @@ def voters_in_reach(own: NodeId, voters: frozenset[NodeId], observed: ObservedSt
 TCP_PROBE_EVERY_S = 1.0
 TCP_PROBE_WITHIN_S = 0.5
 AT_ONCE_MAX = 32
-"""Hosts probed by TCP side by side; each takes a few descriptors for half a second."""
+"""Concurrent TCP probes. Each holds a few file descriptors for half a second."""
 SILENT = (Liveness.SUSPECT, Liveness.DEAD)
 
 
 class TcpProbeResult(Enum):
-    """How one ended."""
+    """The result of a TCP connection attempt to an agent's port."""
 
     REFUSED = auto()
     TAKEN = auto()
@@ -93,16 +91,18 @@ class _Host(Struct):
     probed_at: float | None = None
     refused: bool = False
     back_at: float | None = None
-    """Since when its agent is heard again."""
+    """When its agent became reachable again."""
 
 
 class HostPresence:
+    """TCP probe state that tracks which hosts are still up although their agent is unreachable."""
+
     def __init__(self, agent_grace_s: float) -> None:
         self._agent_grace_s = agent_grace_s
         self._hosts: dict[NodeId, _Host] = {}
 
     def observe(self, liveness: Mapping[NodeId, Liveness], now: float) -> list[NodeId]:
-        """Whom to probe now, those who waited longest first."""
+        """Update the unreachable hosts from gossip liveness and return those due for a probe, longest wait first."""
         silent = {node for node, each in liveness.items() if each in SILENT}
         self._hosts = {node: host for node, host in self._hosts.items() if node in silent or self._lingers(host, now)}
         for node in silent:
@@ -113,11 +113,11 @@ class HostPresence:
 
     @property
     def is_needed(self) -> bool:
-        """Whether time may change something before anybody's liveness does."""
+        """Whether any host is tracked, so that `observe` must be called periodically."""
         return bool(self._hosts)
 
     def heard(self, node: NodeId, probe: TcpProbeResult, now: float) -> bool:
-        """Whether that is news."""
+        """Record a probe result and return whether it changed the host's state."""
         host = self._hosts.get(node)
         if host is None:
             return False
@@ -127,11 +127,11 @@ class HostPresence:
         return is_news
 
     def there(self, now: float) -> frozenset[NodeId]:
-        """Hosts that live without their agent."""
+        """Return the hosts that are up although their agent is down."""
         return frozenset(node for node, host in self._hosts.items() if host.refused and self._matters(host, now))
 
     def undecided(self, now: float) -> frozenset[NodeId]:
-        """Hosts of which nothing is known yet, but will be in a moment."""
+        """Return the hosts whose first probe is still in progress."""
         return frozenset(
             node
             for node, host in self._hosts.items()
@@ -139,7 +139,7 @@ class HostPresence:
         )
 
     def _lingers(self, host: _Host, now: float) -> bool:
-        """Of one that is no longer silent."""
+        """Return whether to keep tracking a host whose agent is reachable again."""
         host.back_at = now if host.back_at is None else host.back_at
         return host.refused and now - host.back_at < FRESH_S
 

@@ -1,20 +1,16 @@
-"""Which nodes a service's tasks may be on, by what these are and by what people say of them. Whether there is room, and
-all that concerns new tasks alone, is the scheduler's business.
+"""Decide which nodes may run a service's tasks, and which running tasks must be evicted.
 
-Tasks that are pinned by their data stay on a draining node until the drain's deadline: no other node can run them.
+Capacity, and rules that apply only to new tasks, belong to the scheduler.
 
-Rules: all others leave a draining node; what does not tolerate a no-execute taint leaves that node. A cordon, or a
-no-schedule taint, moves nothing. A task whose node is not (or no longer) what its service asks for leaves it, unless
-its data is there, which it would find nowhere else. Tasks of other revisions are left to the rollout, which replaces
-them anyway: those that stand in for them meanwhile are placed as they were. Only members of pods, which leave together,
-and tasks of global services, which nobody follows, do not wait for it.
-
-A global service belongs on every node that is up and what it asks for, unless it would have to leave it at once; that a
-node is cordoned does not keep it away: it is there for the node's own sake, as a daemon set of Kubernetes.
-
-What a node is: its platform and what constraints say, whatever became of it. A node whose facts have not arrived is
-what it should be, until it says otherwise. Who votes may change by itself; so `node.role` decides where a task is
-placed, and never that it has to leave. Nor has a task that would leave its data behind.
+- Tasks leave a draining node. Those pinned by their data stay until the drain's deadline.
+- A no-execute taint evicts tasks that do not tolerate it. A cordon or a no-schedule taint evicts nothing.
+- A task leaves a node that no longer matches its constraints or platform, unless its data is there. Tasks of other
+  revisions are left to the rollout, except pod members, which leave together, and global tasks, which get no
+  replacement.
+- A global service runs on every matching node that is up and would not evict it. Like a Kubernetes DaemonSet, it
+  ignores cordons.
+- A node whose facts have not arrived yet is assumed to match. Voters can change automatically, so `node.role` affects
+  placement but never causes an eviction.
 """
 
 from collections.abc import Container, Mapping
@@ -37,18 +33,20 @@ _NOBODY = ServiceId("")
 
 
 class Eligibility:
+    """Cached checks of whether a node matches a service's constraints, platform and tolerations."""
+
     def __init__(self, nodes: Mapping[NodeId, NodeAccount], held: Container[ServiceId] = ()) -> None:
-        """`held`: services whose tasks stay where their data is (`view.pods.held_by_data`)."""
+        """`held` lists the services that are pinned by their data (`view.pods.held_by_data`)."""
         self._nodes, self._held = nodes, held
         self._found: dict[tuple[int, NodeId], tuple[ServiceSpec, str]] = {}
-        """By the identity of the specification, which is kept so that it stays its own."""
+        """Keyed by the spec's `id()`. The spec is kept alive so that its id is not reused."""
 
     def update_caches(self, nodes: Mapping[NodeId, NodeAccount]) -> None:
-        """Take over nodes that have other images or volumes now; they are what they were in all else."""
+        """Replace nodes whose only change is their cached images or volumes."""
         self._nodes = {**self._nodes, **nodes}
 
     def ineligible_because(self, spec: ServiceSpec, node: NodeId) -> str:
-        """Empty where the node is one for the service."""
+        """Return why the node violates the service's constraints or platform; empty if it matches."""
         if not spec.placement.constraints and not spec.placement.platform:
             return ""
         account = self._nodes.get(node)
@@ -60,7 +58,7 @@ class Eligibility:
         return self._found[key][1]
 
     def takes(self, node: Node, spec: ServiceSpec, *, has_task: bool = False) -> bool:
-        """Whether a service belongs there that has a task on every node, or any other may go there, while it is up."""
+        """Return whether the node's constraints, taints and drain state allow a task of the service."""
         is_open = has_task or not any(_repels(taint, spec) for taint in node.taints)
         return is_open and not must_leave(node, spec) and not self.ineligible_because(spec, node.id)
 
@@ -69,19 +67,22 @@ class Eligibility:
         return service in self._held
 
     def why_misplaced(self, service: ServiceId, spec: ServiceSpec, node: NodeId) -> str:
-        """Why a task that is there has to leave it; empty where it may stay."""
+        """Return why a task must leave a node that no longer matches its service; empty if it may stay."""
         return "" if service in self._held else self.ineligible_because(spec, node)
 
     def is_open(self, node: NodeId, spec: ServiceSpec) -> bool:
-        """Whether it takes new tasks of the service, however full it is."""
+        """Return whether the node accepts new tasks of the service, ignoring capacity."""
         account = self._nodes[node]
         is_alive = account.status is NodeStatus.UP and account.liveness is Liveness.ALIVE
         is_closed = account.cordoned or account.disk_failed or any(_repels(taint, spec) for taint in account.taints)
         return is_alive and not is_closed and not self.ineligible_because(spec, node)
 
     def why_stranded(self, task: Task, spec: ServiceSpec, status: TaskStatus | None) -> str:
-        """Why a task has to leave a node that can't start it; empty where no other one is known to do better, or where
-        the task belongs there: by its pod or its service. The caller checks whether its data holds it."""
+        """Return why a task should move off a node that cannot start it (missing image, failed disk).
+
+        The result is empty if no other node would do better, or for pod members and global tasks. The caller checks
+        data pinning.
+        """
         account = self._nodes.get(task.node)
         if status is None or account is None or spec.mode is Mode.GLOBAL or task.template.pod:
             return ""
@@ -111,7 +112,7 @@ def _ineligible_because(spec: ServiceSpec, node: NodeAccount) -> str:
 def why_evicted(
     task: Task, record: NodeRecord | None, service: Service | None, eligibility: Eligibility, now: float
 ) -> str:
-    """Empty for a task that may stay where it is."""
+    """Return why the task must be evicted from its node; empty if it may stay."""
     spec = service.spec if service else None
     if record is not None:
         node = record.node
@@ -126,18 +127,18 @@ def why_evicted(
 
 
 def runs_alone(spec: ServiceSpec) -> bool:
-    """Whether no two tasks of one slot may run at once: a successor starts when its predecessor is gone."""
+    """Return whether a replica's old task must have stopped before its replacement starts."""
     stop_first = spec.rollout.update.order is Order.STOP_FIRST and not spec.rollout.blue_green
     return stop_first or spec.template.exclusive or any(mount.keeps_data for mount in spec.template.mounts)
 
 
 def must_leave(node: Node, spec: ServiceSpec | None) -> bool:
-    """Whether the service's tasks have to go from there even if no other node takes them."""
+    """Return whether a drain or taint evicts the service's tasks even if no other node accepts them."""
     return node.drain is not None or repelled_by(node, spec) is not None
 
 
 def repelled_by(node: Node, spec: ServiceSpec | None) -> Taint | None:
-    """The first taint for which a task that runs there has to go."""
+    """Return the node's first no-execute taint that the service does not tolerate."""
     found = (taint for taint in node.taints if taint.effect is TaintEffect.NO_EXECUTE and _repels(taint, spec))
     return next(found, None)
 

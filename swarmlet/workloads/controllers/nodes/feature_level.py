@@ -1,7 +1,7 @@
-"""The cluster's feature level: when the leader raises it, who holds it down, and who is too old for it.
+"""The cluster's feature level, which gates new features during a rolling upgrade.
 
-Rules: it is the least level of all members, dead and absent ones included, since they may come back and read what was
-written meanwhile; only who is forgotten no longer counts. It never sinks: what it allows may have been written by then.
+It is the minimum level of all members. Failed and absent members count until they are forgotten, because they may
+return and read the store. It never decreases, since data that needs it may already be written.
 """
 
 from collections.abc import Collection
@@ -15,7 +15,7 @@ from swarmlet.model.transaction import Transaction, write
 
 
 def raised(state: ClusterState, observed: ObservedState, members: Collection[NodeId]) -> Transaction | None:
-    """The change to the level that all understand by now; None where it is that. `members`: of the consensus."""
+    """Return the transaction that raises the feature level to what all nodes and Raft `members` support, or None."""
     everybody = _known(state, observed) | set(members)
     level = min((level_of(observed, node) for node in everybody), default=FIRST_LEVEL)
     if state.feature_level is not None and min(level, LEVEL) <= state.level:
@@ -25,14 +25,15 @@ def raised(state: ClusterState, observed: ObservedState, members: Collection[Nod
 
 
 def level_of(observed: ObservedState, node: NodeId) -> int:
-    found = observed.nodes.get(node)
-    return found.level if found else FIRST_LEVEL
+    """Return the feature level that a node advertises, or the lowest level if it is unknown."""
+    member = observed.nodes.get(node)
+    return member.level if member else FIRST_LEVEL
 
 
 def behind(state: ClusterState, observed: ObservedState) -> list[str]:
-    """By name, the nodes that are to be upgraded before all that this release has can be used.
+    """Return the names of the nodes that must be upgraded to enable all features of this release.
 
-    Not those that live and have not said anything yet: they may have just come.
+    Live nodes that have not reported their facts yet are omitted, since they may have just joined.
     """
     names = {id_: node.value.name for id_, node in state.nodes.items()}
     names |= {id_: node.name for id_, node in observed.nodes.items()}
@@ -41,20 +42,20 @@ def behind(state: ClusterState, observed: ObservedState) -> list[str]:
 
 
 def problems(state: ClusterState, observed: ObservedState) -> list[str]:
-    """For people: who is too old for what the cluster has agreed on; and who is absent and keeps it from agreeing."""
+    """Return warnings about nodes that are too old for the cluster, or absent and blocking an upgrade."""
     alive = {node.name: node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE}
     too_old = sorted(name for name, node in alive.items() if node.facts is not None and node.level < state.level)
-    told = [
+    messages = [
         f"{name} runs an older version than the cluster has agreed on, and can't read all that is written: upgrade it"
         for name in too_old
     ]
     absent = behind(state, observed) if state.level < LEVEL else []
     if absent and alive.keys().isdisjoint(absent):
-        told.append(
+        messages.append(
             f"what is new in this version waits for {', '.join(absent)}, last seen with an older one: upgrade them, or "
             "`swarmlet node forget` those that never return"
         )
-    return told
+    return messages
 
 
 def _known(state: ClusterState, observed: ObservedState) -> set[NodeId]:

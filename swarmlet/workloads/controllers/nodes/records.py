@@ -1,14 +1,12 @@
-"""Nodes: what the failure detectors say becomes what the cluster has agreed on.
+"""Derive each node's committed status from failure detection, and convert nodes and tasks for the scheduler.
 
-Rules: a member seen alive is UP (and gets its object when it is new), LEFT is LEFT; it is DOWN when a majority of
-the voters holds it for gone (see `deaths`), and that alone makes it so: what the leader's own failure detector says
-of it, DEAD or SUSPECT, changes nothing. One that is gone although its host is there (see `deaths`) has lost its
-agent alone: it is LEFT, as if that had been stopped on purpose. A node that the leader's own failure detector, which
-ran before it led, has not heard of for long enough is DOWN on the voters' word too. When it went down is kept a few
-times over. An object is written only when it differs. Decisions about tasks are made with the nodes as they will be,
-in the same transaction as the change of the node, so that a lost node costs one commit and not two.
+A member seen alive is UP and gets a `Node` object if it is new. One that announced its departure is LEFT. A node is
+DOWN only when a majority of voters reports it as failed (see `deaths`); the leader's own detector alone changes
+nothing. A failed node whose host still responds has only lost its agent and is LEFT. A node that the leader never heard
+from is also DOWN on the voters' report, once the leader has listened long enough. The last few failure times are kept.
 
-And what the scheduler looks at: nodes as accounts, and tasks as requests for a place.
+A node is written only when it changes. Task decisions use the updated nodes and commit in the same transaction, so a
+node failure costs one commit instead of two.
 """
 
 from collections.abc import Container, Iterable
@@ -29,43 +27,49 @@ from swarmlet.workloads.controllers.outcome import ControllerSettings, Situation
 from swarmlet.workloads.scheduler import NodeAccount, PlacementRequest
 
 DOWNS_KEPT_MAX = 5
-"""Of a node's falls, for the scheduler: so few tell whether it flaps."""
+"""Failure times kept per node, enough for the scheduler to detect flapping."""
 STATUS_OF = {Liveness.ALIVE: NodeStatus.UP, Liveness.LEFT: NodeStatus.LEFT}
 
 
 class NodeRecord(Struct, frozen=True):
-    """A node as it will be, and the store revision it was read at."""
+    """A node as it will be after this pass, with its observed state and the store revision it was read at."""
 
     node: Node
     revision: int
     changes: bool
-    """Its object is written by this outcome."""
+    """This pass writes the node."""
     observed: ObservedNode | None
     gone: bool
     """Its tasks are lost: it is down, or it left and its grace period is over."""
 
     @property
     def compare(self) -> Compare:
+        """The transaction guard that the stored node is unchanged."""
         return Compare(self.node.key, self.revision)
 
     @property
     def liveness(self) -> Liveness | None:
+        """The node's liveness according to gossip, or None if it was never seen."""
         return self.observed.liveness if self.observed else None
 
     @property
     def is_up(self) -> bool:
+        """Whether the node's status is UP."""
         return self.node.status is NodeStatus.UP
 
     @property
     def is_alive(self) -> bool:
+        """Whether the node is UP and gossip also sees it as alive."""
         return self.is_up and self.liveness is Liveness.ALIVE
 
     @property
     def disk_failed(self) -> bool:
+        """Whether the node reports a disk failure."""
         return self.observed is not None and self.observed.own_problems.disk_failed
 
 
 def node_records(situation: Situation) -> dict[NodeId, NodeRecord]:
+    """Compute every node's next state from the store, gossip and the voters' failure reports."""
     state, observed, now, settings = situation.state, situation.observed, situation.now, situation.settings
     listening_since, records = situation.listening_since, {}
     for id_ in sorted({*state.nodes, *observed.nodes}):
@@ -90,7 +94,7 @@ def node_records(situation: Situation) -> dict[NodeId, NodeRecord]:
 
 
 def _as_joined(node: Node, stored: Versioned[NodeIdentity] | None, *, is_new: bool) -> Node | None:
-    """Name, role and first labels are those of its identity, whatever the node says. Without one it gets no object."""
+    """Apply the name, role and initial labels from the node's identity. A new node without one gets no object."""
     if stored is None or stored.value.is_removed:
         return None if is_new else node
     identity = stored.value
@@ -101,26 +105,26 @@ def _as_joined(node: Node, stored: Versioned[NodeIdentity] | None, *, is_new: bo
 
 
 def unseen_until(node: Node, listening_since: float, settings: ControllerSettings) -> float:
-    """Until when silence about a node that is up on record says nothing: it may just have come up or be on its way."""
+    """Return the time until which a node that gossip has not seen may still be starting or joining."""
     return max(listening_since, node.status_since) + settings.unseen_after_s
 
 
 def _after(before: Node | None, seen: ObservedNode | None, now: float, gone_as: NodeStatus | None) -> Node | None:
     status = gone_as or (STATUS_OF.get(seen.liveness) if seen else None)
     if before is None:
-        # Whoever was never alive here is no member yet; an old acquaintance of the others may be dead for long.
+        # A node never seen alive here is not a member yet: gossip may still mention long-dead nodes.
         if seen is None or status is not NodeStatus.UP:
             return None
         return Node(id=seen.id, name=seen.name, status=status, status_since=now)
     if before.status is not NodeStatus.UP and seen is None:
         return before
     if before.status is NodeStatus.DOWN and status is NodeStatus.LEFT:
-        return before  # its tasks are replaced already; a farewell that arrives late changes nothing
+        return before  # its tasks were replaced already, so a late leave message changes nothing
     update: dict[str, object] = {}
     if status is not None and status is not before.status:
         update = {"status": status, "status_since": now}
         if gone_as is not None and before.status is NodeStatus.UP:
-            # Nobody there wanted it to go. A crashed agent makes a node as unsteady as a lost host.
+            # An unplanned exit: a crashed agent counts as flapping, like a failed host.
             update["downs"] = (*before.downs, now)[-DOWNS_KEPT_MAX:]
     if seen is not None and status is NodeStatus.UP and seen.name != before.name:
         update["name"] = seen.name
@@ -130,18 +134,17 @@ def _after(before: Node | None, seen: ObservedNode | None, now: float, gone_as: 
 MANAGER, WORKER = "manager", "worker"
 """Docker Swarm's words for who votes and who does not."""
 DOWNS_COUNT_S = 600.0
-"""A node that went down within so long did so of late."""
+"""How long a node failure counts as recent."""
 IMAGE_MISSED_S = 60.0
-"""So long a task is not placed again where its image could not be had: a minute, since it may be had there by then, and
-the others may be full."""
+"""How long to avoid a node that could not pull an image. Short, since the pull may recover and others may be full."""
 LINUX = "linux"
-"""What every agent runs on."""
+"""The only operating system that agents run on."""
 
 
 def node_account(
     node: Node, seen: ObservedNode | None, voters: Container[NodeId], now: float, level: int
 ) -> NodeAccount:
-    """The node without any task. `level`: the cluster's feature level."""
+    """Build the scheduler's view of a node, without tasks. `level` is the cluster's feature level."""
     facts = seen.facts if seen else None
     capacity = Resources(cpus=facts.cpus, memory_bytes=facts.memory_bytes, devices=facts.devices) if facts else None
     return NodeAccount(
@@ -168,14 +171,14 @@ def node_account(
 
 
 def images_missed(seen: ObservedNode, now: float) -> frozenset[str]:
-    """Of a task that was stopped for it, the node's word counts a while longer: else the next one would go there."""
+    """Return the images that the node failed to pull. Recently stopped tasks count, so replacements avoid it."""
     lacking = (status for status in seen.tasks.values() if status.lacks_image)
     still = (each for each in lacking if each.phase is not Phase.STOPPED or now - each.changed_at < IMAGE_MISSED_S)
     return frozenset(each.lacks_image for each in still)
 
 
 def request_of(service: ServiceId, template: TaskTemplate, spec: ServiceSpec | None = None) -> PlacementRequest:
-    """`spec` is None for a task whose service is no more."""
+    """Build the scheduler's placement request for a task. `spec` is None if its service was removed."""
     return PlacementRequest(
         service=service,
         reservations=template.reservations,
@@ -195,24 +198,24 @@ def _is_named(mount: Mount) -> bool:
 
 
 def together(own: PlacementRequest, members: Iterable[Service]) -> PlacementRequest:
-    """The request of a pod: all that its members ask for at once. Wishes are those of the member that is placed."""
-    asked = [request_of(member.id, member.spec.template, member.spec) for member in members]
+    """Merge the requirements of all pod members into one request, keeping the preferences of `own`."""
+    requests = [request_of(member.id, member.spec.template, member.spec) for member in members]
     return replace(
         own,
-        reservations=total([each.reservations for each in asked]),
-        placement=_all_of(own.placement, [each.placement for each in asked]),
-        volumes=tuple(sorted({volume for each in asked for volume in each.volumes})),
-        paths=tuple(sorted({path for each in asked for path in each.paths})),
-        host_ports=tuple(sorted({port for each in asked for port in each.host_ports})),
+        reservations=total([each.reservations for each in requests]),
+        placement=_all_of(own.placement, [each.placement for each in requests]),
+        volumes=tuple(sorted({volume for each in requests for volume in each.volumes})),
+        paths=tuple(sorted({path for each in requests for path in each.paths})),
+        host_ports=tuple(sorted({port for each in requests for port in each.host_ports})),
         on_every_node=False,
     )
 
 
 def _all_of(own: Placement, placements: Iterable[Placement]) -> Placement:
-    """What any of them demands; what one of them can't bear is borne by none."""
+    """Combine placements into the union of their requirements and the intersection of their tolerations."""
     placements = list(placements)
-    required = (wish for each in placements for wish in each.affinities if wish.required)
-    liked = (wish for wish in own.affinities if not wish.required)
+    required = (affinity for each in placements for affinity in each.affinities if affinity.required)
+    preferred = (affinity for affinity in own.affinities if not affinity.required)
     limits = [each.per_node_max for each in placements if each.per_node_max]
     return own.model_copy(
         update={
@@ -221,7 +224,7 @@ def _all_of(own: Placement, placements: Iterable[Placement]) -> Placement:
                 (each.platform for each in placements), key=lambda platform: platform.count("/"), default=""
             ),
             "tolerations": reduce(_borne_by_both, (each.tolerations for each in placements)),
-            "affinities": tuple(dict.fromkeys((*required, *liked))),
+            "affinities": tuple(dict.fromkeys((*required, *preferred))),
             "per_node_max": min(limits, default=0),
         }
     )

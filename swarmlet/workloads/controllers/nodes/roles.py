@@ -1,10 +1,10 @@
-"""Promoting, demoting and removing a node, as transactions.
+"""Promote, demote and remove nodes, as transactions.
 
-Rules:
-- A removed node's identity stays, so that all go on refusing it. Its `Node` goes, so its tasks are replaced at once.
-- Everybody refuses a removed voter before Raft has dropped it. So the other voters have to be a living majority.
-- Each change compares all voters' identities: two at once can't remove more than each would allow alone.
-- A former voter knows the keys of the present roots; its identity notes which (`security.peer_gate`).
+- A removed node's identity is kept, so peers keep rejecting it. Its `Node` is deleted, so its tasks are replaced at
+  once.
+- Peers reject a removed voter before Raft has dropped it, so the other voters must form a live majority.
+- Each change is guarded by all voters' identities, so concurrent changes cannot remove too many.
+- A former voter knows the current CA keys. Its identity records which (`security.peer_gate`).
 """
 
 from collections.abc import Iterable, Mapping
@@ -27,7 +27,7 @@ AFTER_A_VOTER = (
 
 
 def set_role(state: ClusterState, observed: ObservedState, name: str, role: NodeRole) -> Transaction:
-    """Raises `Refused`."""
+    """Return the transaction that promotes or demotes a node. Raises `Refused`."""
     stored = identity_called(state, name)
     reason = f"node {stored.value.name}: role {role}"
     if stored.value.role is role:
@@ -44,7 +44,10 @@ def set_role(state: ClusterState, observed: ObservedState, name: str, role: Node
 def remove(
     state: ClusterState, observed: ObservedState, quorums: Iterable[frozenset[NodeId]], name: str
 ) -> Transaction:
-    """`quorums`: those that vote now; two sets while they change. Raises `Refused`."""
+    """Return the transaction that removes a node from the cluster. Raises `Refused`.
+
+    `quorums` holds the current voter set, or both sets during joint consensus.
+    """
     stored = identity_called(state, name)
     id_, name = stored.value.node, stored.value.name
     if stored.value.role is NodeRole.VOTER:
@@ -63,7 +66,7 @@ def remove(
 
 
 def identity_called(state: ClusterState, name: str) -> Versioned[NodeIdentity]:
-    """By name or id, also of a node that has joined and never run. Raises `Refused`."""
+    """Look up a node identity by name or id, even if the node joined but never ran. Raises `Refused`."""
     members = _members(state)
     return members[named_node(name, {id_: (each.value.name, True) for id_, each in members.items()})]
 

@@ -1,1 +1,1 @@
-"""Where new tasks go, who gives way to them, and which tasks move to make the cluster even."""
+"""The placement controller: assign new tasks to nodes, preempt lower priorities and rebalance."""

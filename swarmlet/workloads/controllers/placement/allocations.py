@@ -1,15 +1,13 @@
-"""Allocations: what each task has of its node, kept from pass to pass, and the scheduler's ledgers that come of them.
+"""Track the node resources that each task holds, and build the scheduler's capacity ledger from them.
 
-Rules: what runs, and what was told to stop and is not gone yet, takes its room; what is about to be replaced is no part
-of the spread, so that a rollout ends as evenly as a fresh start. A task that ended keeps its part in the spread, but
-nothing of its node.
+A task holds its resources until it is gone, even after it was told to stop. A task about to be replaced does not count
+for spreading, so a rollout ends as balanced as a fresh deploy. An exited task counts for spreading but holds no
+resources.
 
-The account of a node is booked anew, always in the same order, when anything on it changed: so it is, to the last bit,
-what it would be if nothing had been kept.
+A node's account is rebuilt in a fixed order whenever it changes, so caching never alters floating-point results.
 
-They also tell people where a task would go if it were placed now, rule by rule and node by node. That is no second
-truth: nodes, tasks and rules are what the leader's next pass would see. A task that is there is looked at as if it were
-not, so that its own node is judged like any other.
+Placement explanations use the same nodes, tasks and rules as the leader's next pass. An existing task is left out of
+the ledger, so its own node is judged like any other.
 """
 
 from collections import defaultdict
@@ -31,18 +29,23 @@ from swarmlet.workloads.scheduler import ClusterCapacity, NodeAccount, NodeVerdi
 
 
 class Allocation(Struct, frozen=True):
+    """The resources that one task holds on its node."""
+
     task: TaskRecord
     request: PlacementRequest
     leaving: bool
     is_planned: bool
-    """Its service or run is decided about in this pass: it is declared, and not set aside."""
+    """Its service or run exists and is not quarantined, so this pass may change it."""
 
     @property
     def node(self) -> NodeId:
+        """The node that the task runs on."""
         return self.task.task.node
 
 
 class Allocations:
+    """A lazily updated cache of all tasks' allocations, by service and by node."""
+
     def __init__(self) -> None:
         self._of: dict[ServiceId, list[Allocation]] = {}
         self._on_node: dict[NodeId, dict[ServiceId, list[Allocation]]] = defaultdict(dict)
@@ -50,16 +53,16 @@ class Allocations:
         self._outdated: dict[ServiceId, ServicePlan | None] = {}
 
     def outdate(self, plans: Plans, services: Iterable[ServiceId]) -> None:
-        """The tasks of these services are others now, or it was decided about them anew. Most passes place nothing, and
-        so need to know no more."""
+        """Mark the services' allocations as stale. They are rebuilt on demand, since most passes place nothing."""
         self._outdated |= {id_: plans.services.get(id_) for id_ in services}
 
     def all(self, view: ClusterView) -> list[Allocation]:
+        """Return every task's allocation, ordered by service."""
         self._update(view)
         return [each for _, found in sorted(self._of.items()) for each in found]
 
     def ledger(self, view: ClusterView, without: Iterable[Allocation] = ()) -> ClusterCapacity:
-        """One that may be changed."""
+        """Return a new, mutable capacity ledger of all nodes, leaving out the allocations in `without`."""
         self._update(view)
         left_out: dict[NodeId, set[int]] = defaultdict(set)
         for each in without:
@@ -98,7 +101,7 @@ class Allocations:
 
 
 def _is_alike(before: Sequence[Allocation], after: Sequence[Allocation]) -> bool:
-    """Whether they come to the same account."""
+    """Return whether two allocation lists produce the same node account."""
     return len(before) == len(after) and all(
         one.leaving == other.leaving and one.request == other.request for one, other in zip(before, after, strict=True)
     )
@@ -121,34 +124,37 @@ def _of_service(view: ClusterView, service: ServiceId, plan: ServicePlan | None)
         stays = each.task.revision == revision and each.runs and not each.eviction_reason and each.id not in stopping
         yield Allocation(each, request, not stays, declared is not None and not is_aside)
     for each in view.run_tasks_of(service):
-        # One that has ended is no part of the spread: the next may well run in its place.
+        # An exited job task does not count for spreading: the next one may take its place.
         if not (each.standing is Standing.ENDED or each.is_gone or view.is_dead(each)):
             is_planned = spec is not None and spec.job is not None and each.task.run in view.state.job_runs
             request = _with_its_own(each, request_of(service, each.task.template, spec))
             yield Allocation(each, request, not each.runs or each.task.is_one_off, is_planned and not is_aside)
 
 
-def takes_nothing(view: ClusterView, each: TaskRecord) -> bool:
-    return each.is_gone or view.is_dead(each) or (not each.runs and each.standing is Standing.ENDED)
+def takes_nothing(view: ClusterView, record: TaskRecord) -> bool:
+    """Return whether the task is gone, dead or stopped after exiting, and so has no allocation."""
+    return record.is_gone or view.is_dead(record) or (not record.runs and record.standing is Standing.ENDED)
 
 
-def _with_its_own(each: TaskRecord, request: PlacementRequest) -> PlacementRequest:
-    """Of a revision's tasks each has its own."""
-    return replace(request, allocated=each.task.devices) if each.task.devices else request
+def _with_its_own(record: TaskRecord, request: PlacementRequest) -> PlacementRequest:
+    """Add the task's own device assignments to the request that its revision shares."""
+    return replace(request, allocated=record.task.devices) if record.task.devices else request
 
 
 def allocations_of(view: ClusterView, plans: Plans) -> Allocations:
-    """Of all services, from nothing."""
-    found = Allocations()
-    found.outdate(plans, view.with_tasks())
-    return found
+    """Build the allocations of all services from scratch."""
+    allocations = Allocations()
+    allocations.outdate(plans, view.with_tasks())
+    return allocations
 
 
 class PlacementVerdicts(Struct, frozen=True):
+    """The scheduler's verdict on every node for one task."""
+
     nodes: list[NodeVerdict]
-    """The best first, those that refuse last."""
+    """Best first; rejecting nodes last."""
     eviction_reason: str = ""
-    """Of a task: why it is to leave its node."""
+    """Why the existing task must leave its node, if it must."""
 
 
 def _next_slot(view: ClusterView, service: Service) -> int:
@@ -161,7 +167,7 @@ def _next_slot(view: ClusterView, service: Service) -> int:
 def explain_place(
     situation: Situation, service: ServiceId, template: TaskTemplate, task: TaskId | None = None
 ) -> PlacementVerdicts:
-    """Of a task that is there, or of one more."""
+    """Explain how the scheduler rates each node for an existing task, or for one more replica."""
     stored = situation.state.services.get(service)
     request = request_of(service, template, stored.value.spec if stored else None)
 
@@ -170,8 +176,8 @@ def explain_place(
         allocations = allocations_of(view, Plans.of(view))
         return view, allocations.all(view), allocations
 
-    view, there, allocations = isolated(allocate)
-    own = next((each for each in there if each.task.id == task), None)
+    view, existing, allocations = isolated(allocate)
+    own = next((each for each in existing if each.task.id == task), None)
     ledger = allocations.ledger(view, without=[own] if own else [])
     if stored is not None:
         slot = situation.state.tasks[task].value.slot if task else _next_slot(view, stored.value)

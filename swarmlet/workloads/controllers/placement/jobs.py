@@ -1,9 +1,8 @@
-"""All jobs in one pass: which runs begin, what becomes of each, where their tasks go, which are forgotten.
+"""Reconcile jobs within a pass: start runs, place their tasks, record outcomes and expire history.
 
-Rules: a run's task is placed by the scheduler like any other, in the same ledger. A run starts tasks only when nothing
-of an earlier run of its job is in its way (unless its policy allows several) and when what its service depends on is
-there. Per pass a run is written at most once, with at most `TASKS_PER_PASS_MAX` of its tasks; what is left follows with
-the next pass, which that change brings about.
+Job tasks share the scheduler's ledger with services. A run starts tasks only when its dependencies are met and no
+earlier run is still busy, unless its policy allows concurrency. A pass writes a run at most once, with at most
+`TASKS_PER_PASS_MAX` tasks; that write triggers the next pass.
 """
 
 from swarmlet.model.frozen import encode
@@ -24,11 +23,11 @@ from swarmlet.workloads.controllers.view.cluster import ClusterView
 
 NODES_SHOWN_MAX = 5
 TASKS_PER_PASS_MAX = 100
-"""Of one run: so many tasks fit into one transaction."""
+"""Tasks of one run that fit into one transaction."""
 
 
 def plan_job(view: ClusterView, service: Versioned[Service], placing: Placing, decisions: Decisions) -> None:
-    """Of one job: after all that is more important, so that it is known which of its tasks give way."""
+    """Reconcile one job. Call it after all higher priorities, so that its preempted tasks are known."""
     id_, report = service.value.id, Report()
     transactions = decisions.of_services[id_] = []
     runs = [placing.reservations.plans.runs[run.value.id] for run in view.state.runs_of(id_)]
@@ -65,7 +64,7 @@ def place_one_off_runs(view: ClusterView, service: ServiceId, placing: Placing, 
         open_slots(view, plan)
         _start(plan, placing)
         if plan.run.state.is_active:
-            # Not a problem of the service itself, so it is told through the run.
+            # Reported on the run, because it is not a problem of the service.
             nodes = [f"{node}: {why}" for node, why in plan.report.per_node.items()][:NODES_SHOWN_MAX]
             plan.run = plan.run.model_copy(update={"reason": "; ".join((*plan.report.lines, *nodes))})
         step, rests_on_change = _step(view, plan)
@@ -102,10 +101,10 @@ def _start(plan: RunPlan, placing: Placing) -> None:
 
 
 def _step(view: ClusterView, plan: RunPlan) -> tuple[Transaction | None, bool]:
-    """All that is written of a run in this pass, and whether it rests on a node that changes in the same one."""
+    """Return the run's transaction for this pass, and whether it depends on a node update of the same pass."""
     endings, created = list(plan.stops.values())[:TASKS_PER_PASS_MAX], plan.creations
     if len(endings) < len(plan.stops) and plan.run.state is not plan.before.value.state:
-        # Not all that it rests on fits: it is judged again when the rest is written down.
+        # Not all task outcomes fit, so decide the run's state after the rest is recorded.
         plan.run = plan.run.model_copy(update={"state": plan.before.value.state, "ended_at": 0.0, "reason": ""})
     if created:
         changes = {"state": RunState.RUNNING, "started": plan.run.started + len(created)}
@@ -122,8 +121,8 @@ def _step(view: ClusterView, plan: RunPlan) -> tuple[Transaction | None, bool]:
 
 def _describe(plan: RunPlan) -> str:
     run, created = plan.run, len(plan.creations)
-    said = [f"{created} tasks started"] if created else []
-    said += [f"{len(plan.stops)} tasks over"] if plan.stops else []
+    parts = [f"{created} tasks started"] if created else []
+    parts += [f"{len(plan.stops)} tasks over"] if plan.stops else []
     if run.state is not plan.before.value.state:
-        said.append(f"{run.state}{': ' if run.reason else ''}{run.reason}")
-    return f"{run.service} run {run.number}: {', '.join(said) or 'counted'}"
+        parts.append(f"{run.state}{': ' if run.reason else ''}{run.reason}")
+    return f"{run.service} run {run.number}: {', '.join(parts) or 'counted'}"

@@ -1,16 +1,11 @@
-"""Rebalancing: which tasks are to leave their nodes so that the cluster is even again, as requests for `eviction`.
+"""Rebalancing: choose tasks to move off crowded nodes and request their `eviction`.
 
-Rules:
-- Only tasks that serve, of services that are as declared, are moved; the youngest of a node first. Left alone are
-  global services and members of pods (their tasks have no other place), bin-packed ones, those that can't run beside
-  their successor (`runs_alone`: their data would stay behind), and whatever is moving already.
-- A move is a request for eviction and nothing else: the successor starts first, within the service's disruption budget
-  and surge. What the target refuses by then stays where it is.
-- By itself (`ControllerSettings.rebalance`) the leader moves one task at a time, and only in a cluster at rest: nothing
-  else to do, no problem, no task made or told to stop for a while. Nothing is remembered: the successor's age is the
-  pause.
-
-Decision record 0046.
+- Only ready tasks of converged services move, newest first. Global, pod, bin-packed and stop-first (`runs_alone`)
+  services are excluded, as are tasks that are already moving.
+- A move is only an eviction request: the replacement starts first, within the disruption budget and surge. If the
+  target rejects it by then, the task stays.
+- Automatic rebalancing (`ControllerSettings.rebalance`) moves one task at a time, and only while the cluster is idle
+  and problem-free. It is stateless: the replacement's age provides the pause.
 """
 
 from msgspec import Struct
@@ -32,28 +27,30 @@ from swarmlet.workloads.controllers.view.cluster import ClusterView, Standing
 from swarmlet.workloads.scheduler.rebalance import Movable, Move, moves
 
 MOVES_MAX = 50
-"""At once. After so many the cluster is another one, and looked at again."""
+"""Per request. After this many moves the cluster must be evaluated again."""
 CALM_S = 60.0
-"""So long nothing may have happened before the leader moves a task by itself."""
+"""How long no task may have started or stopped before an automatic move."""
 REASON = "rebalanced"
 INTERVAL_S = 5.0
 SERVICES_MAX = 20
-"""So many the leader examines unasked in one pass, since other work waits meanwhile; the next `INTERVAL_S` later."""
+"""Services examined per automatic pass, which blocks other work. The next batch follows `INTERVAL_S` later."""
 
 
 class Rebalancing(Struct, frozen=True):
+    """The planned task moves and the transaction that requests them."""
+
     moves: list[Move]
     transaction: Transaction
-    """Without operations where the cluster is even."""
+    """Empty if the cluster is balanced."""
 
 
 def rebalance(situation: Situation, moves_max: int = MOVES_MAX) -> Rebalancing:
-    """What people ask for: as many moves as it takes, up to a limit."""
+    """Plan the moves for an operator's rebalance request, up to `moves_max`."""
     return isolated(lambda aside: _rebalance(ClusterView.of(replace(situation, aside=aside)), moves_max))
 
 
 def gently(view: ClusterView) -> list[Transaction]:
-    """What the leader does by itself when it has nothing else to do."""
+    """Request at most one automatic move, if the cluster has been idle for `CALM_S`."""
     everyone = [each for tasks in view.tasks.values() for each in tasks]
     last = max((max(each.task.created_at, each.task.stopped_at) for each in everyone), default=0.0)
     if view.now < last + CALM_S:
@@ -83,7 +80,7 @@ def _rebalance(view: ClusterView, moves_max: int, turn: int | None = None) -> Re
 
 
 def _in_turn(plans: dict[ServiceId, ServicePlan], turn: int | None) -> list[tuple[ServiceId, ServicePlan]]:
-    """All of them, or a few from `turn` on, round and round."""
+    """Return all plans, or a round-robin batch that starts at offset `turn`."""
     everyone = list(plans.items())
     if turn is None or len(everyone) <= SERVICES_MAX:
         return everyone
@@ -99,7 +96,7 @@ def _may_move(plan: ServicePlan) -> bool:
 
 
 def _movable(view: ClusterView, plan: ServicePlan) -> Movable:
-    """By node, the oldest first."""
+    """Return the service's movable tasks by node, oldest first."""
     found: dict[NodeId, list[TaskId]] = {}
     for each in view.tasks_of(plan.service.id):
         if each.runs and not each.eviction_reason and each.standing is Standing.READY:

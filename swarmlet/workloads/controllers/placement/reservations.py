@@ -1,18 +1,16 @@
-"""Room for what is important: tasks of lower priority are told to stop, and what they leave is kept for it.
+"""Preemption: stop lower-priority tasks and reserve the capacity they free for the preemptor.
 
-Rules:
-- Services and jobs are filled in the order of their priority, so nobody takes what a more important one could have.
-- A task that is told to stop takes its room until it is gone. Until then its room is reserved: whoever waits for it is
-  counted as if it were there already (so nobody lesser moves in), and nobody else is displaced for it.
-- The service of a displaced task places a new one where there is room. A rollout's extra tasks displace
-  nobody. Nothing is remembered: the next pass finds the same ones stopping and makes the same reservations.
-- A pass displaces a limited number of tasks, since the agent stands still for it. Its writes bring about the next pass,
-  in which the remaining services have their turn. Until then no lesser service takes what is left, either.
-- A displaced task of a job has lost its work: its run starts it again where there is room, and counts no failure.
-- Members of pods neither displace nor are displaced: a pod is placed as a whole, and a part of it is no use. The room
-  that is kept for those of them which are still to come is nobody else's, however important: else both would wait for
-  what the other one has reserved.
-- Without services of different priorities nothing of this takes place.
+- Services and jobs are placed in priority order.
+- A stopping task holds its resources until it is gone. Meanwhile the waiting task is booked as if it ran there, so no
+  lower priority moves in and nothing else is preempted for it.
+- A preempted service places a replacement wherever it fits. A rollout's surge tasks never preempt. No state is kept:
+  the next pass sees the same stopping tasks and makes the same reservations.
+- Preemption per pass is limited because it blocks the agent. Once the limit is reached nothing else is placed; the
+  pass's writes trigger the next one.
+- A preempted job task is restarted and does not count as a failure.
+- Pod members neither preempt nor are preempted, since a partial pod is useless. Capacity held for pending members is
+  never given away, which could deadlock.
+- None of this happens if all services have the same priority.
 """
 
 from collections import defaultdict
@@ -33,68 +31,70 @@ from swarmlet.workloads.scheduler.preemption import Displacement, Preemption, Re
 ServiceSlot = tuple[ServiceId, int]
 
 SEARCHED_AGAIN_MAX = 32
-"""Nodes that one pass may search for tasks to displace, beyond as many as there are: one search of all of them, and
-some more for further tasks like the first. A node takes a quarter of a millisecond, and meanwhile the agent does
-nothing else."""
+"""Node searches for victims allowed per pass, in addition to one search of every node.
+
+Each search blocks the agent for about 0.25 ms.
+"""
 
 
 def lowest_priority(state: ClusterState, aside: Container[ServiceId] = ()) -> int:
-    """Of any service, or job that has runs: who is no more important than this displaces nobody."""
+    """Return the lowest priority of any service or job with runs. Only higher priorities can preempt."""
     services = (each.value for id_, each in state.services.items() if id_ not in aside)
     priorities = (each.spec.priority for each in services if each.spec.job is None or state.runs_of(each.id))
     return min(priorities, default=0)
 
 
 class ReservationLedger(Struct):
-    """The ledger in which a pass places all tasks, and who waits for what others leave."""
+    """One pass's capacity ledger, with reservations of capacity that stopping tasks will free."""
 
     view: ClusterView
     plans: Plans
     allocations: Allocations
     is_whole: bool = True
-    """The plans are those of all services, not of some."""
+    """The plans cover all services (a full pass)."""
     _ledger: ClusterCapacity | None = None
     _future: "_Future | None" = None
     _searched: int = 0
-    """Nodes, for those who made somebody give way."""
+    """Nodes searched by successful preemptions."""
     _placed: list[Placed] = field(default_factory=list)
     _kept: dict[ServiceSlot, Placed] = field(default_factory=dict)
 
     @property
     def ledger(self) -> ClusterCapacity:
-        """Made when somebody asks for the first time: most passes place nothing."""
+        """The current capacity ledger, built on first use because most passes place nothing."""
         if self._ledger is None:
             self._ledger = self.allocations.ledger(self.view)
         return self._ledger
 
     @property
     def used_up(self) -> bool:
-        """This pass has displaced what it may: nobody else has a turn in it."""
+        """Whether this pass has exhausted its preemption budget and must place nothing more."""
         return self._searched > len(self.view.nodes) + SEARCHED_AGAIN_MAX
 
     def note(self, placed: Placed) -> None:
-        """A task got a place in the ledger: it is there in the future, too."""
+        """Record a placed task in the projected ledger as well."""
         self._placed.append(placed)
         if self._future is not None:
             self._future.ledger.assign(placed.node, placed.request)
 
     def keep(self, slot: ServiceSlot, node: NodeId, room: PlacementRequest) -> None:
-        """Now and in the future, for a task that is to come there."""
+        """Hold capacity on a node, in the current and projected ledgers, for a pending pod member."""
         kept = self._kept[slot] = Placed(node, self.ledger.reserve(node, room, leaving=True))
         if self._future is not None:
             self._future.ledger.assign(node, kept.request, leaving=True)
 
     def keep_no_longer(self, slot: ServiceSlot) -> None:
+        """Release the capacity that `keep` held for the slot."""
         if kept := self._kept.pop(slot, None):
             for ledger in [self.ledger, *([self._future.ledger] if self._future else [])]:
                 ledger.release(kept.node, kept.request, leaving=True)
 
     def reserve(self, plan: Plan, request: PlacementRequest, only: NodeId | None) -> bool:
-        """Whether a task that finds no room now will have some: then it is kept for it."""
+        """Reserve future capacity for a task that does not fit now, preempting if needed. Return whether it worked."""
         if request.priority <= lowest_priority(self.view.state, self.view.aside):
             return False
         if not self.is_whole:
-            raise NeedsWholePass  # whoever is to give way may be of a service that this one does not look at
+            raise NeedsWholePass  # the victim may belong to a service outside this incremental pass
         future = self._projected()
         placed = future.place(request, only)
         if placed is None:
@@ -109,7 +109,7 @@ class ReservationLedger(Struct):
         return True
 
     def has_room_soon(self, request: PlacementRequest, only: NodeId | None) -> bool:
-        """Whether a task that finds no room now fits once those that are stopping have left. Nothing is kept for it."""
+        """Return whether the task will fit once stopping tasks are gone, without reserving anything."""
         if all(each.task.runs for each in self.allocations.all(self.view)):
             return False
         future = self._projected()
@@ -136,14 +136,14 @@ class ReservationLedger(Struct):
             return self._future
         plans = (*self.plans.services.values(), *self.plans.runs.values())
         stopping = {task for plan in plans for task in plan.stops}
-        there = self.allocations.all(self.view)
-        tasks = {each.task.id: each for each in there if each.task.runs and each.task.id not in stopping}
+        existing = self.allocations.all(self.view)
+        tasks = {each.task.id: each for each in existing if each.task.runs and each.task.id not in stopping}
         residents: dict[NodeId, list[Resident]] = defaultdict(list)
         for each in tasks.values():
-            # Those of what was removed go anyhow; about what is set aside nothing is decided.
+            # Tasks of removed services stop anyway, and quarantined services are left alone.
             if each.is_planned and not each.leaving and not each.task.task.template.pod:
                 residents[each.node].append(Resident(each.task.id, each.request))
-        ledger = self.allocations.ledger(self.view, without=(each for each in there if each.task.id not in tasks))
+        ledger = self.allocations.ledger(self.view, without=(each for each in existing if each.task.id not in tasks))
         for placed in self._placed:
             ledger.assign(placed.node, placed.request)
         for placed in self._kept.values():
@@ -153,7 +153,7 @@ class ReservationLedger(Struct):
 
 
 class _Future(Struct, frozen=True):
-    """As it will be when all that was told to stop is gone."""
+    """The cluster's projected capacity once all stopping tasks are gone."""
 
     ledger: ClusterCapacity
     residents: dict[NodeId, list[Resident]]

@@ -1,21 +1,18 @@
-"""Placing: what wants a task finds a node through the scheduler, in one ledger for all services and jobs.
+"""Create tasks for vacancies, using the scheduler and one capacity ledger for all services and jobs.
 
-Rules: empty slots of all services (and jobs) come before anyone's rollout, those of the more important ones first; for
-what finds no room some may be reserved (see `reservations`). Every creation is guarded by the service it was read from,
-the node it goes to, and the absence of its key.
+Empty slots are filled before any rollout, by priority. Tasks that do not fit may reserve capacity (see `reservations`).
+Each creation is guarded by its service, its node and the absence of its key. A replica whose data is on a node goes
+there or waits (see `data_locations`), and so does its pod.
 
-A replica whose data is on a node goes to that node or waits (see `data_locations`), and so does its whole pod.
+All members of a pod instance run on one node:
 
-All members of a pod instance are on one node, or none of them anywhere (decision record 0059):
-- The first member that is placed decides for all: the node has to have room for the whole pod and to be what every
-  member asks for. From then on the room of those that are still to come (they wait for each other by `depends_on`, or
-  are being replaced) is kept for them there.
-- A member whose pod is there already goes to that node and to no other, also if it is cordoned: the pod stays. While
-  the pod leaves its node, nothing is added to it.
+- The first member placed picks a node that fits the whole pod and satisfies every member. Capacity is then held there
+  for members that are pending (`depends_on`) or being replaced.
+- Later members join that node even if it is cordoned. Nothing is added while the pod is being evicted.
 
-Ids of new tasks are derived, not drawn: two leaders, or one with a stale view, that both find the same slot empty come
-to the same id, and the comparison 'this key must not exist' refuses the second. A later decision about the slot has
-another one, since the last task that held it is part of what is digested: that is never forgotten (see `dead_tasks`).
+Task ids are deterministic: two leaders that see the same empty slot derive the same id, and the store rejects the
+second creation. The id includes the slot's previous task, which is always kept (see `dead_tasks`), so later tasks get
+new ids.
 """
 
 import hashlib
@@ -40,35 +37,35 @@ from swarmlet.workloads.scheduler.filters import data_is_there
 from swarmlet.workloads.scheduler.rules import name_of
 
 COLLISIONS_MAX = 100
-"""48 bits hardly ever collide once; a hundred times in a row is a fault of ours."""
+"""48-bit ids rarely collide; 100 collisions in a row indicate a bug."""
 
 
 class _Answers(Struct):
-    """To equal tasks that want a place."""
+    """The scheduler's results for a group of identical tasks."""
 
     placed: list[tuple[Vacancy, Placed]] = field(default_factory=list)
     reserved: int = 0
-    """Those that get the room of others that are stopping."""
+    """Tasks that wait for capacity which stopping tasks will free."""
     refused: list[Unplaceable] = field(default_factory=list)
     unplaced: int = 0
 
 
 class Placing:
-    """The tasks of one pass."""
+    """The placer that assigns one pass's new tasks to nodes."""
 
     def __init__(self, view: ClusterView, reservations: ReservationLedger) -> None:
         self.view, self.reservations = view, reservations
         self._pods: dict[PodKey, NodeId] = {}
-        """Where each is, or will be."""
+        """The current or planned node of each pod instance."""
         self._witnesses: dict[PodKey, Compare] = {}
-        """Of a task that is there and stays: it has to hold for another one to be placed beside it."""
+        """Per pod, a guard that an existing member is unchanged, required to place another beside it."""
         self._data_written: set[str] = set()
         """Keys of the data locations that this pass writes."""
         plans = reservations.plans.services
         for key, anchor in view.pods.anchors.items():
             members = view.pods.members.get((key.stack, key.pod), ())
             if any(member.id not in plans for member in members):
-                continue  # nobody is placed in this pass, else they would be there
+                continue  # this pass places nothing; otherwise all members would be planned
             there = (each for member in members for each in plans[member.id].slots.get((key.slot, NO_NODE), ()))
             staying = [each for each in there if key_of(each.task) == key and each.task.node == anchor.task.node]
             if staying:
@@ -78,7 +75,7 @@ class Placing:
                         self._keep_room(key, member)
 
     def fill(self, plan: ServicePlan, *, beside: bool) -> None:
-        """Create the tasks of the plan's vacancies of one kind, as far as there is room; say what did not fit."""
+        """Create tasks for the plan's surge (`beside`) or empty-slot vacancies, and report those that do not fit."""
         leaving = self.view.pods.leaving
         vacancies = [each for each in plan.vacancies if each.beside is beside and each.pod not in leaving]
         for declared in dict.fromkeys(each.service.revision for each in vacancies):
@@ -86,7 +83,7 @@ class Placing:
             self.place(plan, alike, f"{plan.wanted} tasks")
 
     def place(self, plan: Plan, alike: Sequence[Vacancy], of: str) -> None:
-        """Vacancies that ask for the same. `of`: how many tasks there are to be in all, for people."""
+        """Place vacancies with identical requirements. `of` describes the total task count for messages."""
         if not alike:
             return
         service = alike[0].service
@@ -137,35 +134,35 @@ class Placing:
         plan.creations += [self._creation(plan, vacancy, placed) for vacancy, placed in answers.placed]
 
     def _ask(self, plan: Plan, alike: Sequence[Vacancy], request: PlacementRequest) -> _Answers:
-        found, ledger = _Answers(), self.reservations.ledger
+        results, ledger = _Answers(), self.reservations.ledger
         no_room: Unplaceable | None = None
         """As an equal task was told, since when no more than reservations were made."""
-        for number, each in enumerate(alike):
+        for number, vacancy in enumerate(alike):
             if self.reservations.used_up:
                 break
-            if each.node:
-                answer = ledger.place_on(each.node, request)
-            elif each.pod:
-                answer = self._place_in_pod(each.pod, each.service, request)
+            if vacancy.node:
+                answer = ledger.place_on(vacancy.node, request)
+            elif vacancy.pod:
+                answer = self._place_in_pod(vacancy.pod, vacancy.service, request)
             elif request.data_nodes:
                 answer = ledger.place_on(min(request.data_nodes), request)
             else:
                 answer = no_room or ledger.place(request)
             if isinstance(answer, Placed):
                 self.reservations.note(answer)
-                found.placed.append((each, answer))
-            elif each.leaving is not None and each.leaving.task.relocate_to:
-                plan.spared.append(each.leaving)
-            elif not each.beside and not each.pod and self.reservations.reserve(plan, request, each.node):
-                found.reserved += 1
-                no_room = no_room if each.node else answer
+                results.placed.append((vacancy, answer))
+            elif vacancy.leaving is not None and vacancy.leaving.task.relocate_to:
+                plan.spared.append(vacancy.leaving)
+            elif not vacancy.beside and not vacancy.pod and self.reservations.reserve(plan, request, vacancy.node):
+                results.reserved += 1
+                no_room = no_room if vacancy.node else answer
             else:
-                found.refused.append(answer)
-                found.unplaced += 1
-                if each.node is None and not each.pod:
-                    found.unplaced += len(alike) - number - 1  # where one does not fit, its equals do not fit either
+                results.refused.append(answer)
+                results.unplaced += 1
+                if vacancy.node is None and not vacancy.pod:
+                    results.unplaced += len(alike) - number - 1  # if one does not fit, identical ones do not either
                     break
-        return found
+        return results
 
     def _place_in_pod(self, pod: PodKey, service: Service, request: PlacementRequest) -> Placed | Unplaceable:
         ledger = self.reservations.ledger
@@ -189,10 +186,12 @@ class Placing:
         room = PlacementRequest(service.id, request.reservations, host_ports=request.host_ports)
         self.reservations.keep((service.id, pod.slot), self._pods[pod], room)
 
-    def _report(self, plan: Plan, last: Vacancy, request: PlacementRequest, answers: _Answers, what: str) -> None:
+    def _report(
+        self, plan: Plan, last: Vacancy, request: PlacementRequest, answers: _Answers, description: str
+    ) -> None:
         report = plan.report
         if not last.beside and self.reservations.has_room_soon(request, last.node):
-            report.say(f"{what} wait until others that are stopping have left")
+            report.say(f"{description} wait until others that are stopping have left")
             return
         wanted, closest = request.placement, answers.refused[-1]
         asked = {"reservations": request.reservations, "constraints": wanted.constraints, "platform": wanted.platform}
@@ -206,7 +205,7 @@ class Placing:
         elif not self.view.nodes:
             report.say("there is no node")
         else:
-            report.say(f"{what} can't be placed" if last.key[1] else f"no node can take {what}")
+            report.say(f"{description} can't be placed" if last.key[1] else f"no node can take {description}")
         refused = {node: reason for each in answers.refused for node, reason in each.reasons.items()}
         for node, reason in refused.items():
             report.per_node.setdefault(self.view.name_of(node), reason)
@@ -223,7 +222,7 @@ class Placing:
             revision=service.revision,
             template=service.spec.template,
             image_digest=_image_digest(self.view, service, node),
-            # Never before what it follows from: another leader, whose clock is ahead, may have dated that.
+            # Never earlier than its predecessors, which a leader with a fast clock may have timestamped.
             created_at=max(self.view.now, plan.begun_at, follows_at),
             generation=predecessor.task.generation + 1 if predecessor else 0,
             run=plan.run_id,
@@ -246,7 +245,7 @@ class Placing:
 
 
 def _image_digest(view: ClusterView, service: Service, node: NodeRecord) -> str:
-    """Later tasks of a revision get the image that its first ones fetched, though the tag may have moved on."""
+    """Return the digest that the revision's first tasks pulled, so later tasks ignore a moved tag."""
     facts = node.observed.facts if node.observed else None
     digests = revision_history.image_digests(view.state, service.id, service.revision)
     return digests.get(facts.architecture, "") if facts else ""
@@ -255,7 +254,7 @@ def _image_digest(view: ClusterView, service: Service, node: NodeRecord) -> str:
 def derived_task_id(
     service: ServiceId, service_revision: int, slot: str, predecessor: TaskId | None, taken: Container[TaskId]
 ) -> TaskId:
-    """`slot` tells apart what the predecessor alone does not: the slot, or the node and since when it is up."""
+    """Derive a deterministic, unused task id. `slot` names the replica index, or the node and its uptime start."""
     for attempt in range(COLLISIONS_MAX):
         basis = "\n".join((service, str(service_revision), slot, predecessor or "", str(attempt)))
         derived = TaskId(hashlib.sha256(basis.encode()).hexdigest()[:12])

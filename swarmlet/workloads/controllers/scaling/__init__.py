@@ -1,1 +1,1 @@
-"""How many replicas an autoscaled service has."""
+"""Horizontal autoscaling and scale-to-zero."""

@@ -1,15 +1,15 @@
-"""Horizontal autoscaling: how many replicas a service has, by what its tasks use. Level-triggered and pure.
+"""Horizontal autoscaling: set a service's replica count from its tasks' metrics. Level-triggered and pure.
 
-Each pass goes: metrics -> proposals (`proposals`) -> the largest of them -> windows and policies
-(`pacing`). `assess` says the outcome with every reason on the way; any peer can ask it, the leader acts on it.
-Rules:
-- The chosen number is the service's `replicas`; a deploy keeps it (`kept_replicas`). What windows and policies need to
-  know of earlier passes is the object `autoscaling/SERVICE`, so a new leader goes on where the last one was.
-- Outside of its bounds a service is brought to the nearest at once, whatever its metrics.
-- While a metric can't be had nothing is scaled down; while none can be had, what there is counts as recommended, so
-  that the window of scaling down begins anew.
-- A recommendation is written at most each `SETTLE_S`, however often it is looked at. While the window of scaling down
-  runs, `seen_at` is written each `SEEN_S`: where nobody looked for longer (the cluster had no leader), it begins anew.
+Each metric proposes a count (`proposals`); the largest then passes through stabilization windows and rate policies
+(`pacing`). Any peer can call `assess` for the result and its reasons; the leader acts on it.
+
+- The result is stored as the service's `replicas` and survives deploys (`kept_replicas`). History is stored in
+  `autoscaling/SERVICE`, so a new leader continues where the last one stopped.
+- A count outside the bounds is clamped at once, regardless of metrics.
+- Nothing scales down while a metric is missing. If all are missing, the current count is recommended, which restarts
+  the scale-down window.
+- A recommendation is written at most every `SETTLE_S`. During the scale-down window `seen_at` is written every
+  `SEEN_S`; a longer gap (no leader) restarts the window.
 """
 
 import math
@@ -31,41 +31,41 @@ from swarmlet.workloads.controllers.scaling.pacing import limited, recent_moves,
 from swarmlet.workloads.controllers.scaling.proposals import ReplicaProposal, ScaledTask, proposals
 
 SETTLE_S = 5.0
-"""Nodes measure as often; what they say does not arrive at one moment."""
+"""Equal to the nodes' measuring interval, since their reports do not arrive together."""
 SEEN_S = 30.0
 CHANGES_KEPT_MAX = 20
 REFUSED = "refused: "
-"""Before the reason of a change that was not made. It is told once, until something else is."""
+"""Prefix of the reason for a rejected scaling change. Repeats are recorded only once."""
 WHY_CHARS_MAX = 400
-"""Of what is kept of a change."""
+"""Length limit of a stored scaling reason."""
 
 
 class Assessment(Struct, frozen=True):
-    """What the metrics, windows and policies of one service come to now."""
+    """The autoscaler's result for one service, with its reasons."""
 
     current: int
     proposals: tuple[ReplicaProposal, ...]
     recommended: int
-    """By the metrics alone, within the bounds."""
+    """The replica count from the metrics alone, within the bounds."""
     wanted: int
-    """After windows and policies."""
+    """The replica count after stabilization windows and rate policies."""
     reasons: tuple[str, ...]
-    """Why it is not what was recommended; empty where it is."""
+    """Why the count differs from what the metrics proposed; empty if it does not."""
     record: Autoscaling
-    """As it is to be."""
+    """The updated autoscaling history."""
     worth_writing: bool
     wake_at: float | None
-    """When time alone may change it."""
+    """When a timer may change the result."""
 
     @property
     def why(self) -> str:
-        """The proposals that led there, for people."""
+        """A human-readable explanation of the result."""
         deciding = [each.why for each in self.proposals if each.replicas is not None]
         return "; ".join([*deciding, *self.reasons])[:WHY_CHARS_MAX]
 
 
 def autoscaled_on(node: NodeId, state: ClusterState) -> dict[TaskId, tuple[PrometheusMetric, ...]]:
-    """The node's tasks of autoscaled services, and the metrics they are to be asked for."""
+    """Return the node's tasks of autoscaled services, with the Prometheus metrics to scrape from each."""
     scalings = {id_: autoscaled(each.value.spec) for id_, each in state.services.items()}
     chosen = {id_: scaling.metrics for id_, scaling in scalings.items() if scaling is not None}
     tasks = (task for task in state.tasks_on(node) if task.service in chosen and not task.is_one_off)
@@ -73,7 +73,7 @@ def autoscaled_on(node: NodeId, state: ClusterState) -> dict[TaskId, tuple[Prome
 
 
 def kept_replicas(wanted: ServiceSpec, before: ServiceSpec | None) -> int:
-    """What a deploy makes of an autoscaled service's number: the one it has, within the bounds it will have."""
+    """Return the replica count for a deploy: an autoscaled service keeps its count, clamped to the new bounds."""
     scaling = autoscaled(wanted)
     present = before if before is not None and before.mode is Mode.REPLICATED else wanted
     return scaling.bounded(present.replicas) if scaling else wanted.replicas
@@ -82,17 +82,18 @@ def kept_replicas(wanted: ServiceSpec, before: ServiceSpec | None) -> int:
 def assess(
     service: Service, tasks: Iterable[Task], record: Autoscaling | None, observed: ObservedState, now: float
 ) -> Assessment:
+    """Compute an autoscaled service's desired replica count from its metrics, windows and policies."""
     scaling = autoscaled(service.spec)
     assert scaling is not None, f"{service.id} is not autoscaled"
     current = service.spec.replicas
     before = record or Autoscaling(service=service.id, levels=(_level(now, current),), seen_at=now)
-    found = proposals(scaling, current, service.spec.template, list(_scaled(tasks, observed)))
-    recommended, reasons = _recommended(scaling, found, current)
-    known = before.levels
-    if known[-1].high < current and now > before.seen_at + 2 * SEEN_S:
-        known = (*known, _level(before.seen_at, current))  # nobody knows what was wanted since
+    metric_proposals = proposals(scaling, current, service.spec.template, list(_scaled(tasks, observed)))
+    recommended, reasons = _recommended(scaling, metric_proposals, current)
+    history = before.levels
+    if history[-1].high < current and now > before.seen_at + 2 * SEEN_S:
+        history = (*history, _level(before.seen_at, current))  # the recommendations since then are unknown
     window_s = max(scaling.scale_up.stabilization_s, scaling.scale_down.stabilization_s)
-    levels = with_level(known, recommended, now, window_s)
+    levels = with_level(history, recommended, now, window_s)
     waits: list[float] = []
     if scaling.bounded(current) != current:
         wanted = recommended = scaling.bounded(current)
@@ -106,11 +107,13 @@ def assess(
     after = before.model_copy(update={"levels": levels, "seen_at": now})
     due_at = now if record is None or wanted != current else _due_at(scaling, before, after, recommended < current)
     wake_at = min((moment for moment in (*waits, due_at) if now < moment < math.inf), default=None)
-    return Assessment(current, tuple(found), recommended, wanted, tuple(reasons), after, now >= due_at, wake_at)
+    return Assessment(
+        current, tuple(metric_proposals), recommended, wanted, tuple(reasons), after, now >= due_at, wake_at
+    )
 
 
 def _due_at(scaling: Autoscale, before: Autoscaling, after: Autoscaling, fewer_wanted: bool) -> float:
-    """When it is worth writing though the number stays."""
+    """Return when the history must be written even though the replica count is unchanged."""
     last, present = before.levels[-1], after.levels[-1]
     if (last.low, last.high) != (present.low, present.high):
         return last.since + SETTLE_S
@@ -123,10 +126,12 @@ def _level(since: float, replicas: int) -> Level:
     return Level(since=since, low=replicas, high=replicas)
 
 
-def _recommended(scaling: Autoscale, found: Sequence[ReplicaProposal], current: int) -> tuple[int, list[str]]:
-    """The largest of the proposals, within the bounds, and why it is not."""
-    numbers = [proposal.replicas for proposal in found if proposal.replicas is not None]
-    unknown = [proposal.why for proposal in found if proposal.replicas is None]
+def _recommended(
+    scaling: Autoscale, metric_proposals: Sequence[ReplicaProposal], current: int
+) -> tuple[int, list[str]]:
+    """Return the largest proposal within the bounds, and the reasons for any deviation."""
+    numbers = [proposal.replicas for proposal in metric_proposals if proposal.replicas is not None]
+    unknown = [proposal.why for proposal in metric_proposals if proposal.replicas is None]
     if not numbers:
         return current, [*unknown, "without any figure the number stays"]
     largest = max(numbers)
@@ -150,18 +155,23 @@ def _scaled(tasks: Iterable[Task], observed: ObservedState) -> Iterator[ScaledTa
 def scale_all(
     situation: Situation, tasks_of: Callable[[ServiceId], Iterable[Task]], written: Collection[str]
 ) -> tuple[list[Transaction], list[float]]:
-    """And when to look again. What others of the pass's transactions write (`written`) is left for the next one."""
+    """Return the autoscaling transactions of all services, and the times to check again.
+
+    Services whose keys are in `written` are left to the next pass.
+    """
     state, now = situation.state, situation.now
-    transactions, moments = list[Transaction](), list[float]()
+    transactions, wake_times = list[Transaction](), list[float]()
     for id_, versioned in sorted(state.services.items()):
         if not autoscaled(versioned.value.spec) or versioned.value.key in written or id_ in situation.aside:
             continue
         stored = state.autoscaling.get(id_)
         with deciding_on(id_):
-            found = assess(versioned.value, tasks_of(id_), stored.value if stored else None, situation.observed, now)
-            transactions += _transaction(state, versioned, stored, found, now)
-        moments += [] if found.wake_at is None else [found.wake_at]
-    return transactions, moments
+            assessment = assess(
+                versioned.value, tasks_of(id_), stored.value if stored else None, situation.observed, now
+            )
+            transactions += _transaction(state, versioned, stored, assessment, now)
+        wake_times += [] if assessment.wake_at is None else [assessment.wake_at]
+    return transactions, wake_times
 
 
 def _transaction(
@@ -171,7 +181,7 @@ def _transaction(
     found: Assessment,
     now: float,
 ) -> Iterator[Transaction]:
-    """What is worth writing: another number, or another recommendation once the last one had time to settle."""
+    """Yield the write for a new replica count, or for a new recommendation once the last has settled."""
     spec = service.value.spec
     if found.wanted == found.current:
         if found.worth_writing:
@@ -181,19 +191,21 @@ def _transaction(
     scaling, id_ = autoscaled(spec), service.value.id
     assert scaling is not None
     change = DesiredChange({id_: spec.model_copy(update={"replicas": found.wanted})}, scales=id_)
-    what = f"autoscaling of {id_} from {found.current} to {found.wanted}"
+    summary = f"autoscaling of {id_} from {found.current} to {found.wanted}"
     try:
         services = admitted(state, change, Who.CLUSTER, now=now).change.services
     except Refused as refused:
-        told = ScaleChange(at=now, before=found.current, after=found.current, why=f"{REFUSED}{refused}"[:WHY_CHARS_MAX])
-        if not found.record.changes or found.record.changes[-1].why != told.why:
-            record = _with_change(found.record, told)
-            yield write(record, stored, f"{what} is refused: {refused}").given(service.compare)
+        rejected = ScaleChange(
+            at=now, before=found.current, after=found.current, why=f"{REFUSED}{refused}"[:WHY_CHARS_MAX]
+        )
+        if not found.record.changes or found.record.changes[-1].why != rejected.why:
+            record = _with_change(found.record, rejected)
+            yield write(record, stored, f"{summary} is refused: {refused}").given(service.compare)
         return
     moves = recent_moves(scaling, (*found.record.moves, (now, found.wanted - found.current)), now)
     record = found.record.model_copy(update={"moves": moves})
     record = _with_change(record, ScaleChange(at=now, before=found.current, after=found.wanted, why=found.why))
-    yield service.changed(f"{what}: {found.why}", spec=services[id_]).plus(write(record, stored))
+    yield service.changed(f"{summary}: {found.why}", spec=services[id_]).plus(write(record, stored))
 
 
 def _with_change(record: Autoscaling, change: ScaleChange) -> Autoscaling:

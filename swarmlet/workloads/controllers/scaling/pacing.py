@@ -1,13 +1,11 @@
-"""What stands between a recommended number of replicas and the chosen one: windows, and how much may change at a time.
+"""Stabilization windows and rate limits between the recommended and the applied replica count.
 
-Rules:
-- Recommendations are kept as levels, each of which holds until the next one's moment: so a new leader knows as much as
-  the one before it, and something is written only when the recommendation changes.
-- Where they are too many, those that end within one slice of the window become one: a recommendation then counts for
-  the window's length and a slice at most.
-- Fewer replicas than there are: the highest level within the window of `scale_down`. More: the lowest one within the
-  window of `scale_up`.
-- A policy allows a change, within its period, of so many tasks or so many percent of what there was at its beginning.
+- Recommendations are stored as levels, each valid until the next begins. A new leader thus has the full history, and a
+  write is needed only when the recommendation changes.
+- If there are too many levels, those that end in the same slice of the window are merged, so a recommendation may count
+  for one extra slice.
+- Scaling down uses the highest level in the `scale_down` window; scaling up, the lowest in the `scale_up` window.
+- A policy limits the change per period, in tasks or as a percentage of the count at the period's start.
 
 Source: kubernetes/kubernetes pkg/controller/podautoscaler/horizontal.go (stabilizeRecommendationWithBehaviors,
 convertDesiredReplicasWithBehaviorRate).
@@ -21,15 +19,15 @@ from swarmlet.model.service.autoscale import Autoscale, Level, ScalePolicy, Scal
 
 LEVELS_MAX = 64
 SLICES = 60
-"""Of a window; that many, the one in which the window begins, and the present level are not too many."""
+"""Slices per window. With the partial first slice and the current level, they fit in `LEVELS_MAX`."""
 MOVES_MAX = 128
 
 Limited = tuple[int, str, float | None]
-"""The number, why it is not the wanted one (empty where it is), and when time alone may change it."""
+"""The replica count, why it was limited (or empty), and when the limit may lift."""
 
 
 def with_level(levels: Sequence[Level], replicas: int, now: float, window_s: float) -> tuple[Level, ...]:
-    """The levels with the present recommendation as the last, as far back as the window reaches."""
+    """Append the current recommendation to the history and drop levels older than the window."""
     kept = list(levels)
     if not kept or (kept[-1].low, kept[-1].high) != (replicas, replicas):
         kept.append(Level(since=now, low=replicas, high=replicas))
@@ -37,11 +35,11 @@ def with_level(levels: Sequence[Level], replicas: int, now: float, window_s: flo
         del kept[0]
     if len(kept) > LEVELS_MAX:
         kept = _coarser(kept, window_s / SLICES)
-    return tuple(kept[-LEVELS_MAX:])  # more than that only if the clock was set back
+    return tuple(kept[-LEVELS_MAX:])  # exceeded only if the clock was set back
 
 
 def _coarser(levels: Sequence[Level], slice_s: float) -> list[Level]:
-    """The levels that ended within one slice as one that covers them; the last one goes on."""
+    """Merge the levels that ended in the same time slice. The current level is kept as it is."""
     ended = groupby(pairwise(levels), key=lambda pair: pair[1].since // slice_s)
     slices = [[level for level, _ in pairs] for _, pairs in ended]
     covering = [
@@ -52,7 +50,7 @@ def _coarser(levels: Sequence[Level], slice_s: float) -> list[Level]:
 
 
 def stabilized(scaling: Autoscale, levels: Sequence[Level], current: int, wanted: int, now: float) -> Limited:
-    """`levels` with the present recommendation as the last."""
+    """Apply the stabilization window to the wanted count. `levels` ends with the current recommendation."""
     up = wanted > current
     window_s = (scaling.scale_up if up else scaling.scale_down).stabilization_s
     ended = [(level, following.since) for level, following in pairwise(levels) if following.since > now - window_s]
@@ -68,7 +66,7 @@ def stabilized(scaling: Autoscale, levels: Sequence[Level], current: int, wanted
 
 
 def limited(rules: ScalingRules, moves: Sequence[tuple[float, int]], current: int, wanted: int, now: float) -> Limited:
-    """How far one change may go now."""
+    """Apply the scaling rate policies to the wanted replica count."""
     if wanted == current:
         return current, "", None
     direction = "up" if wanted > current else "down"
@@ -83,7 +81,7 @@ def limited(rules: ScalingRules, moves: Sequence[tuple[float, int]], current: in
     if number == wanted:
         return number, "", None
     waits = [at + policy.period_s for policy in rules.policies for at, _ in moves if at + policy.period_s > now]
-    # Where this very change uses the policy up, its period begins now.
+    # If this change exhausts the policy, its period starts now.
     frees_at = min(waits, default=now + min(policy.period_s for policy in rules.policies))
     return number, f"the policies of scaling {direction} allow no more than {number} now", frees_at
 
@@ -96,6 +94,7 @@ def _reach(policy: ScalePolicy, moves: Sequence[tuple[float, int]], current: int
 
 
 def recent_moves(scaling: Autoscale, moves: Sequence[tuple[float, int]], now: float) -> tuple[tuple[float, int], ...]:
+    """Return the (timestamp, replica delta) changes that lie within the longest policy period."""
     policies = (*scaling.scale_up.policies, *scaling.scale_down.policies)
     longest_s = max((policy.period_s for policy in policies), default=0.0)
     return tuple(move for move in moves if move[0] > now - longest_s)[-MOVES_MAX:]

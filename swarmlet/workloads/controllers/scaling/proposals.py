@@ -1,12 +1,11 @@
-"""How many replicas each metric of an autoscaled service asks for, and why. Kubernetes' replica calculator.
+"""Compute the replica count that each autoscaling metric calls for, like Kubernetes' replica calculator.
 
-Rules, for each metric:
-- The ratio is what the ready tasks use together over what they would use on target; so many times their number is
-  proposed, rounded up. A ratio within the tolerance of 1 proposes what there is.
-- A ready task without a figure is assumed to use all that it reserves (at least its target) where fewer tasks would be
-  proposed, and nothing where more would be. A task that is not ready is assumed to use nothing where more would be.
-- Assumptions only ever dampen: where they turn the direction, what there is stays.
-- A metric that no ready task has a figure of proposes nothing.
+- The usage ratio is the ready tasks' total usage over their total target. The proposal is that ratio times their
+  number, rounded up. A ratio within the tolerance of 1 keeps the current count.
+- A ready task without a sample is assumed to use its full reservation (at least its target) when scaling down, and
+  nothing when scaling up. An unready task is assumed idle when scaling up.
+- Assumptions only dampen: if they reverse the direction, the current count stays.
+- A metric without any sample from a ready task proposes nothing.
 
 Source: kubernetes/kubernetes pkg/controller/podautoscaler/replica_calculator.go (calcPlainMetricReplicas).
 """
@@ -22,42 +21,44 @@ from swarmlet.model.service.autoscale import Autoscale
 from swarmlet.model.spec import TaskTemplate
 
 DIGITS = 6
-"""A number of tasks is rounded up after so many: 3.0000000004 is three."""
+"""Decimal places kept before rounding up, so that 3.0000000004 gives 3."""
 
 
 class ScaledTask(Struct, frozen=True):
-    """A task that counts: it is to run, and has not ended for good."""
+    """A task that counts for autoscaling: desired to run and not exited."""
 
     template: TaskTemplate
     ready: bool
     usage: TaskUsage | None
-    """None where its node has said nothing that counts now."""
+    """None if its node has reported no current sample."""
 
 
 class ReplicaProposal(Struct, frozen=True):
+    """The replica count that one metric calls for, with an explanation."""
+
     metric: str
     replicas: int | None
-    """None: nothing can be said."""
+    """None if the metric is unavailable."""
     why: str
 
 
 class _Part(Struct, frozen=True):
-    """One task's part in an average."""
+    """One task's contribution to a metric's average."""
 
     ready: bool
     value: float | None
     target: float
     assumed: float
-    """What it uses at least, where it has no figure and fewer tasks would be proposed."""
+    """The usage assumed for a missing sample when scaling down."""
 
 
 def proposals(
     scaling: Autoscale, current: int, template: TaskTemplate, tasks: Sequence[ScaledTask]
 ) -> list[ReplicaProposal]:
-    """One for each metric, in the order declared. A slot without a task counts as a task that isn't ready."""
+    """Return one replica proposal per metric, in declared order. An empty slot counts as an unready task."""
     unplaced = max(0, current - len(tasks))
     everyone = [*tasks, *(ScaledTask(template, ready=False, usage=None) for _ in range(unplaced))]
-    found: list[ReplicaProposal] = []
+    results: list[ReplicaProposal] = []
     for name, percent, base, used in (
         ("cpu", scaling.cpu_percent, _cpu_base_milli, attrgetter("cpu_milli")),
         ("memory", scaling.memory_percent, _memory_base_bytes, attrgetter("memory_bytes")),
@@ -66,21 +67,21 @@ def proposals(
         parts = [
             _Part(task.ready, used(task.usage) if task.usage else None, whole * share, whole * max(1.0, share))
             for task in everyone
-            if (whole := base(task.template))  # else it is of an older revision, which nothing can be said of
+            if (whole := base(task.template))  # otherwise an older revision without a reservation or limit
         ]
         if percent:
-            found.append(_propose(name, percent, " %", parts, current, scaling.tolerance))
+            results.append(_propose(name, percent, " %", parts, current, scaling.tolerance))
     problem = next((task.usage.problem for task in tasks if task.usage is not None and task.usage.problem), "")
     for metric in scaling.metrics:
         key, target = metric.key, metric.target_average
         values = [task.usage.metrics.get(key) if task.usage else None for task in everyone]
         parts = [_Part(task.ready, value, target, target) for task, value in zip(everyone, values, strict=True)]
-        found.append(_propose(metric.name, target, "", parts, current, scaling.tolerance, problem))
-    return found
+        results.append(_propose(metric.name, target, "", parts, current, scaling.tolerance, problem))
+    return results
 
 
 def _cpu_base_milli(template: TaskTemplate) -> float:
-    """What percentages are of: the reservation, else the limit; 0 where neither is said."""
+    """Return the base of CPU percentages: the reservation, else the limit, else 0."""
     return (template.reservations.cpus or template.limits.cpus) * 1000
 
 
@@ -91,7 +92,7 @@ def _memory_base_bytes(template: TaskTemplate) -> float:
 def _propose(
     metric: str, target: float, unit: str, parts: list[_Part], current: int, tolerance: float, problem: str = ""
 ) -> ReplicaProposal:
-    """`problem`: why tasks have no figure, where that was said."""
+    """Compute one metric's proposal. `problem` is the reported reason for missing samples."""
     ready = [part for part in parts if part.ready]
     measured = [part for part in ready if part.value is not None]
     missing = [part for part in ready if part.value is None]

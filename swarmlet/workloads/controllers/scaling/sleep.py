@@ -1,11 +1,10 @@
-"""Services that sleep, without tasks, while nobody uses them (`ServiceSpec.idle_s`). Pure.
+"""Scale to zero: stop all tasks of an idle service (`ServiceSpec.idle_s`) until it is used again. Pure.
 
-Rules:
-- Nodes count how often their clients use such a service, and the leader goes by when it saw a count change: no other
-  node's clock matters. Its term in office, and a task that has just become ready, count as uses.
-- A service sleeps only as what it was rolled out to be: not while a rollout is under way, paused or judged.
-- That it sleeps is an object of its own. So its number of replicas stays what people said, in its history, too; and
-  where either changes, it is awake (`ClusterState.replicas_of`).
+- Nodes count uses of such a service, and the leader notes when a count changes, so other clocks do not matter. The
+  start of its term and a task becoming ready also count as uses.
+- A service sleeps only after its rollout is done.
+- Sleep is stored as a separate object, so the configured replica count and its history are unchanged. A new count or
+  revision wakes the service (`ClusterState.replicas_of`).
 """
 
 from collections.abc import Collection
@@ -22,17 +21,17 @@ from swarmlet.workloads.controllers.outcome import Situation
 
 
 class Uses:
-    """When each service was last used, as one leader has seen it."""
+    """The leader's record of when each scale-to-zero service was last used."""
 
     def __init__(self, now: float) -> None:
-        """`now`: monotonic, as below."""
+        """`now` is monotonic time, as in `observe`."""
         self._began = now
         self._counts: dict[tuple[NodeId, ServiceId], int] = {}
         self._ready: frozenset[TaskId] = frozenset()
         self._last: dict[ServiceId, float] = {}
 
     def observe(self, state: ClusterState, observed: ObservedState, now: float) -> dict[ServiceId, float]:
-        """For how long nobody has used each service that may sleep, in seconds."""
+        """Update the last-use times and return the idle seconds of each scale-to-zero service."""
         sleepers = [id_ for id_, each in state.services.items() if each.value.spec.idle_s]
         if not sleepers:
             return {}
@@ -59,8 +58,11 @@ def _is_ready(observed: ObservedState, task: Task) -> bool:
 
 
 def put_to_sleep(situation: Situation, written: Collection[str]) -> tuple[list[Transaction], list[float]]:
-    """And when to look again. What others of the pass's transactions write (`written`) is left for the next one."""
-    state, transactions, moments = situation.state, list[Transaction](), list[float]()
+    """Return transactions that scale idle services to zero, and the times to check again.
+
+    Services whose keys are in `written` are left to the next pass.
+    """
+    state, transactions, wake_times = situation.state, list[Transaction](), list[float]()
     awake = [each for id_, each in state.asleep.items() if id_ in state.services and not state.is_asleep(id_)]
     transactions += pack([each.deleted() for each in awake], "they are others than those that fell asleep")
     for id_, unused_s in sorted(situation.unused_s.items()):
@@ -72,12 +74,12 @@ def put_to_sleep(situation: Situation, written: Collection[str]) -> tuple[list[T
                 continue
             idle_s = stored.value.spec.idle_s
             if unused_s < idle_s:
-                moments.append(situation.now + idle_s - unused_s)
+                wake_times.append(situation.now + idle_s - unused_s)
                 continue
             asleep = Asleep(service=id_, revision=stored.value.revision, replicas=stored.value.spec.replicas)
             reason = f"{id_} sleeps: nobody has used it for {idle_s:g} s"
             transactions.append(write(asleep, None, reason).given(stored.compare))
-    return transactions, moments
+    return transactions, wake_times
 
 
 def _may_sleep(state: ClusterState, observed: ObservedState, service: Service) -> bool:
@@ -92,9 +94,9 @@ def _is_rolled_out(state: ClusterState, service: ServiceId, revision: RevisionHa
 
 
 def is_woken(state: ClusterState, task: Task) -> bool:
-    """Whether a new task runs what has served before, for a client who waits: it is not monitored.
+    """Return whether a new task wakes an already rolled-out service and so skips the monitor period.
 
-    One with ports has to stand it all the same: whoever calls those may not learn that nobody listens yet.
+    Tasks that publish ports are still monitored: their clients may not notice that nothing listens yet.
     """
     stored = state.services.get(task.service)
     may_sleep = stored is not None and stored.value.spec.idle_s > 0 and not task.template.ports
@@ -102,5 +104,5 @@ def is_woken(state: ClusterState, task: Task) -> bool:
 
 
 def woken(state: ClusterState, service: ServiceId) -> Transaction | None:
-    """None where it does not sleep."""
+    """Return the transaction that wakes a sleeping service, or None if it is awake."""
     return state.asleep[service].deleted(f"{service} is used again") if service in state.asleep else None

@@ -1,1 +1,1 @@
-"""One service: its rollout, the tasks that it stops, and the slots that wait for a task."""
+"""The service controller: rollouts, evictions, tasks to stop and slots to fill."""

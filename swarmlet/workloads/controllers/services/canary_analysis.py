@@ -1,12 +1,8 @@
-"""Canary analysis: judges the new tasks of a rollout by the errors and the latency that the ingress sees. Pure.
+"""Canary analysis: judge a rollout's new tasks by the error rate and latency measured at the ingress. Pure.
 
-Rules:
-- Each canary step has a window of its own, and a rollout that is resumed gets a new one. The leader adds up the counts
-  of all nodes for the present window, and ignores all others.
-- Below the minimum of requests a step neither passes nor fails. From there on it fails as soon as it exceeds a limit.
-- A rollback is not analysed, nor is a service that has no healthy revision to go back to.
-
-Decision record 0142.
+- Each canary step, and each resume, starts a new window. The leader sums all nodes' counts for the current window only.
+- A step neither passes nor fails below the minimum request count. Above it, it fails as soon as a limit is exceeded.
+- Rollbacks, and services without a healthy revision to return to, are not analysed.
 """
 
 from collections.abc import Iterable
@@ -21,12 +17,14 @@ from swarmlet.model.service.rollout import CanaryAnalysis
 from swarmlet.model.state import ClusterState
 
 PERCENT_DIGITS = 9
-"""Shares are compared after rounding: in floating point 100 - 99.9 is less than 0.1."""
+"""Percentages are rounded before comparing: in floating point, 100 - 99.9 is less than 0.1."""
 
 
 class CanaryVerdict(Struct, frozen=True):
+    """The result of a canary analysis: passed, pending or failed."""
+
     objection: str = ""
-    """Why the step may not end, with the figures; empty where it may."""
+    """Why the step may not complete, with the measurements; empty if it may."""
     has_failed: bool = False
 
 
@@ -39,6 +37,7 @@ class AnalysisRun(Struct, frozen=True):
 
     @classmethod
     def of(cls, state: ClusterState, service: Service, rollout: Rollout) -> "AnalysisRun | None":
+        """Return the analysis of the rollout's current canary step, or None if none applies."""
         canary = service.spec.rollout.canary
         if canary is None or canary.analysis is None or rollout.step >= len(canary.steps):
             return None
@@ -46,15 +45,17 @@ class AnalysisRun(Struct, frozen=True):
             return None
         if state.last_healthy(service.id, service.revision) is None:
             return None
-        # Under another latency limit other requests are slow.
+        # A different latency limit changes which requests count as slow.
         window = f"{rollout.step}/{rollout.judged_from or rollout.begun_at:.3f}/{canary.analysis.latency_s_max:g}"
         return cls(service, canary.analysis, window)
 
     def new_tasks(self, state: ClusterState) -> list[TaskId]:
+        """Return the ids of the canary tasks, which run the new revision."""
         tasks = (each.value for each in state.tasks_of(self.service.id))
         return [task.id for task in tasks if task.revision == self.service.revision]
 
     def verdict(self, nodes: Iterable[ObservedNode]) -> CanaryVerdict:
+        """Sum the nodes' request counts for this window and compare them with the limits."""
         total = CanaryCounts(window=self.window)
         for node in nodes:
             counts = node.canaries.get(self.service.id)
@@ -64,13 +65,13 @@ class AnalysisRun(Struct, frozen=True):
 
 
 def running_analyses(state: ClusterState) -> dict[ServiceId, AnalysisRun]:
-    """The nodes count requests for these."""
-    found = (
+    """Return the active canary analyses, for which the nodes must count requests."""
+    analyses = (
         AnalysisRun.of(state, state.services[id_].value, rollout.value)
         for id_, rollout in state.rollouts.items()
         if rollout.value.state is RolloutState.RUNNING and id_ in state.services
     )
-    return {run.service.id: run for run in found if run is not None}
+    return {run.service.id: run for run in analyses if run is not None}
 
 
 def _judged(total: CanaryCounts, limits: CanaryAnalysis) -> CanaryVerdict:

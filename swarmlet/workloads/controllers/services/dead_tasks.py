@@ -1,8 +1,8 @@
-"""Retention: dead tasks are kept a while for their logs and reasons, then deleted.
+"""Task history: keep dead tasks for a while for their logs and stop reasons, then delete them.
 
-Rules: a task is dead when it was told to stop and nothing of it runs any more (its node says so, or is lost,
-or has not known it for a while). A living service keeps a few per slot for a quarter of an hour; a removed one
-keeps none. The youngest task of a wanted slot stays whatever its age: its successor's id is derived from its.
+A task is dead when it was told to stop and its node confirms that, is lost, or has not reported it for a while. A
+service keeps a few per slot for 15 minutes; a removed service keeps none. The newest task of a desired slot is always
+kept, because its successor's id is derived from it.
 """
 
 from collections import defaultdict
@@ -17,7 +17,7 @@ from swarmlet.workloads.controllers.view.task import SlotKey, slot_key
 
 
 def expire(view: ClusterView, plan: ServicePlan) -> None:
-    """Add to the plan's stops the dead tasks of a living service that are not kept any longer."""
+    """Add deletions to the plan for the service's dead tasks that exceed the retention limits."""
     mode, succeeded = plan.service.spec.mode, {creation.vacancy.key for creation in plan.creations}
     dead: dict[SlotKey, list[TaskRecord]] = defaultdict(list)
     for each in view.tasks_of(plan.service.id):
@@ -32,20 +32,19 @@ def expire(view: ClusterView, plan: ServicePlan) -> None:
             _expire_one(view, plan, each, rank)
 
 
-def _expire_one(view: ClusterView, plan: ServicePlan, each: TaskRecord, rank: int) -> None:
-    expires_at = _stopped_at(view, each) + view.settings.dead_kept_s
+def _expire_one(view: ClusterView, plan: ServicePlan, record: TaskRecord, rank: int) -> None:
+    expires_at = _stopped_at(view, record) + view.settings.dead_kept_s
     if rank < view.settings.dead_kept_max and view.now < expires_at:
         view.wake_after(expires_at)
         return
-    if each.id in plan.stops:
-        plan.stops[each.id].drop = True
+    if record.id in plan.stops:
+        plan.stops[record.id].drop = True
     else:
-        plan.stops[each.id] = StopDecision(each, "kept long enough", (), drop=True)
+        plan.stops[record.id] = StopDecision(record, "kept long enough", (), drop=True)
 
 
 def clear_removed(view: ClusterView, service: ServiceId) -> list[StopDecision]:
-    """Tasks of a service or run that is no more: told to stop, and deleted once they are gone. The runs go after them
-    (`collection`)."""
+    """Stop the tasks of a removed service or run and delete them once dead. Garbage collection deletes the runs."""
     stored = view.state.services.get(service)
     because, is_job = Compare(SERVICES + service, stored.revision if stored else 0), stored and stored.value.spec.job
     runs = view.state.job_runs if is_job else {}
@@ -62,5 +61,5 @@ def clear_removed(view: ClusterView, service: ServiceId) -> list[StopDecision]:
     return stops
 
 
-def _stopped_at(view: ClusterView, each: TaskRecord) -> float:
-    return view.now if each.runs else each.task.stopped_at
+def _stopped_at(view: ClusterView, record: TaskRecord) -> float:
+    return view.now if record.runs else record.task.stopped_at

@@ -1,17 +1,15 @@
-"""Eviction: how tasks leave their nodes. `eligibility` says which tasks leave and why, `placement` where they go.
+"""Eviction: move tasks off their nodes. `eligibility` decides which tasks leave and `placement` where they go.
 
-Rules:
-- A successor starts elsewhere beside the task, which stops when the successor is ready: it counts as outdated in its
-  slot (`view.task.Slot`), and ends like any outdated task. As many tasks may leave at once as a rollout may replace,
-  whether or not one is under way.
-- Where both must not be at once (`runs_alone`) it is stopped first, within the disruption budget, and its slot is
-  filled again when nothing of it runs any more. One that need not go stays while no node is what its service asks for.
-- Members of a pod leave together (see `plans`).
-- A task that a rollout has given up, or that never served, uses up no budget: nobody knows whether it ever will serve.
-- A task that serves nobody stops at once. Past the deadline of a drain everything does.
-- A global service's task belongs to its node and has no successor. It goes last: others may need it till they are gone.
-- A request for eviction that names a target is a proposal: where the target refuses the task, the request is withdrawn
-  and the task stays. Other tasks get its part of the surge in the next pass.
+- A replacement starts elsewhere first. The evicted task counts as outdated in its slot (`view.task.Slot`) and stops
+  when the replacement is ready. The rollout's parallelism limits concurrent evictions.
+- A stop-first task (`runs_alone`) stops within the disruption budget, and its slot is refilled once it is gone. If it
+  need not leave, it stays while no node is eligible.
+- Pod members leave together (see `plans`).
+- A task that failed its rollout or never served uses no budget, since it may never serve.
+- An unready task stops at once. After a drain's deadline all tasks do.
+- A global service's task gets no replacement. It leaves last, because other tasks may need it.
+- If the target of an eviction request rejects the task, the request is withdrawn and the task stays. The next pass
+  gives its share of the surge to others.
 """
 
 from collections.abc import Collection, Container, Iterable
@@ -33,32 +31,31 @@ SERVING = (Standing.READY, Standing.ENDED)
 
 
 class DisruptionBudget(Struct):
-    """The disruption budget: how many of a service's slots may be kept from serving by the cluster's own doing.
+    """The number of a service's replicas that voluntary disruptions may make unavailable.
 
-    `max_unavailable` holds for all that swarmlet does by itself or on people's behalf: evictions, rollouts that stop
-    first. Slots that do not serve already, whatever the cause, count against it. A task of which its node says that it
-    does not serve may go at any time; one of which nothing is known is taken for one that serves, and its slot for one
-    that does not. What people ask for by number (a scale-down), and a drain past its deadline, need no budget.
+    `max_unavailable` applies to evictions and stop-first rollouts. Slots that are already unavailable count against it.
+    An unready task may stop at any time. A task of unknown status needs budget to stop, and its slot counts as
+    unavailable. Scale-downs and overdue drains ignore the budget.
     """
 
     allowed: int
     unavailable: int
-    """Slots that do not serve, as far as is known, and those taken by this pass."""
+    """Slots not known to be serving, including those that this pass stops."""
 
     @classmethod
     def of(
         cls, limit: MaxUnavailable, slots: Collection[Slot], wanted: int, excused: Container[TaskId] = ()
     ) -> "DisruptionBudget":
-        """`excused`: tasks that count against nobody, though they do not serve."""
+        """Compute the budget from the service's slots. Tasks in `excused` count as serving."""
         serving = sum(slot.best.standing in SERVING or slot.best.id in excused for slot in slots)
         return cls(limit.of(wanted), max(0, wanted - serving))
 
     def allows(self, record: TaskRecord) -> bool:
-        """Whether the only task of its slot may be stopped now."""
+        """Return whether the slot's only task may be stopped now."""
         return record.standing is Standing.UNREADY or self.unavailable < self.allowed
 
     def take(self, record: TaskRecord) -> bool:
-        """The same; if so, its slot is counted, unless it was already: as one that is not known to serve."""
+        """Return whether the task may be stopped, and if so count its slot as unavailable."""
         allowed = self.allows(record)
         if allowed and record.standing in SERVING:
             self.unavailable += 1
@@ -69,30 +66,33 @@ class DisruptionBudget(Struct):
 
 
 def request_eviction(task: Versioned[Task], reason: str, to: NodeId = NO_NODE) -> Transaction:
-    """Let the task leave its node, for a given node or for the one that the scheduler finds best."""
+    """Return the transaction that asks a task to move to node `to`, or to wherever the scheduler chooses."""
     return task.changed(relocate=reason, relocate_to=to)
 
 
 def is_overdue(view: ClusterView, task: TaskRecord) -> bool:
-    """The deadline of its node's drain has passed."""
+    """Return whether the drain deadline of the task's node has passed."""
     drain = task.node.node.drain if task.node else None
     return drain is not None and drain.is_overdue(view.now)
 
 
 def may_stop_first(view: ClusterView, task: TaskRecord, services: Collection[Service]) -> bool:
-    """Whether the task has to go in any case, or some node is what all of these services ask for."""
+    """Return whether the task may stop before it is replaced: it must leave, or another node is eligible."""
     if task.node is None or any(must_leave(task.node.node, service.spec) for service in services):
         return True
     return has_somewhere_to_go(view, services)
 
 
 def has_somewhere_to_go(view: ClusterView, services: Collection[Service]) -> bool:
-    """Whether some node is what all of these ask for and open to them, however full it is."""
+    """Return whether any node accepts new tasks of all the services, ignoring capacity."""
     return any(all(view.eligibility.is_open(node, service.spec) for service in services) for node in view.nodes)
 
 
 def leaves_with_its_pod(view: ClusterView, service: Service, slot: Slot) -> bool:
-    """The task of the slot; of two there, the one that leaves makes place for the other like any outdated task."""
+    """Return whether the slot's only task is evicted together with its pod.
+
+    If the slot has two tasks, the evicted one is replaced like any outdated task.
+    """
     if not view.pods.leaving:
         return False
     tasks = leaving(slot)
@@ -100,7 +100,7 @@ def leaves_with_its_pod(view: ClusterView, service: Service, slot: Slot) -> bool
 
 
 def to_be_followed(service: Service, slots: Iterable[Slot], context: RolloutContext) -> list[tuple[Slot, TaskRecord]]:
-    """Slots that wait for a successor to start beside the leaving task: not beside two of them."""
+    """Return the slots, with their evicted task, that need a replacement started beside it."""
     if service.spec.mode is Mode.GLOBAL or runs_alone(service.spec):
         return []
     waiting = [slot for slot in slots if len(leaving(slot)) == 1 and len(slot) <= 2 and follower(slot, context) is None]
@@ -108,4 +108,5 @@ def to_be_followed(service: Service, slots: Iterable[Slot], context: RolloutCont
 
 
 def leaving(slot: Slot) -> list[TaskRecord]:
+    """Return the slot's tasks that are being evicted."""
     return [each for each in slot.outdated if each.eviction_reason]

@@ -1,12 +1,10 @@
-"""The leader's book of leases: which exclusive tasks it let run, and when last. Pure; times are of one monotonic clock.
+"""The leader's table of leases for exclusive (at-most-one) tasks. Pure; times are monotonic.
 
-Rules:
-- A lease is granted to a task that is on record for the node that asks, and only while no other task of its service is
-  to run. Whoever grants has made sure, after it was asked, that it still leads.
-- A task that was told to stop gets leases as long as its grace period lasts (and a while), so that it can end in peace.
-- Once a task that was told to stop is taken for gone, it gets no lease any more: `leases` closes it, and the decision
-  to replace it is made after that.
-- The book is of one term. What was granted in earlier ones, by whomever, was granted before this term began.
+- A lease is granted only to a task assigned to the requesting node, and only while no other task of its service is
+  desired to run. The caller must confirm its leadership after receiving the request.
+- A stopping task gets leases for its grace period plus some slack, so it can shut down cleanly.
+- Once a stopping task's lease has expired, `leases` closes it for good. Only then is it replaced.
+- The table covers one Raft term. Leases of earlier terms are assumed to date from this term's start.
 """
 
 from collections import defaultdict
@@ -21,40 +19,42 @@ Tasks = Mapping[TaskId, Versioned[Task]]
 
 
 class LeaseBook:
+    """The leases that the leader granted to exclusive tasks in the current Raft term."""
+
     def __init__(self) -> None:
         self._term = 0
         self._began = 0.0
         self._granted: dict[TaskId, float] = {}
-        """When last."""
+        """The time of each task's latest lease."""
         self._stopping: dict[TaskId, float] = {}
-        """Tasks that were told to stop, and when that was first seen here."""
+        """When each stopping task was first seen as such."""
         self._closed: set[TaskId] = set()
 
     def lead(self, term: int, now: float) -> None:
-        """To be called before anything else while this peer leads, with `now` after it was elected."""
+        """Reset the table if the term is new. Call this first, with a `now` later than the election."""
         if term != self._term:
             self._term, self._began = term, now
             self._granted, self._stopping, self._closed = {}, {}, set()
 
     def grant(self, node: NodeId, asked: Collection[TaskId], tasks: Tasks, now: float) -> list[TaskId]:
-        """Which of the tasks may go on; `tasks` is what is on record now that this peer's leadership is confirmed."""
+        """Renew the requested leases and return those granted. Read `tasks` after confirming leadership."""
         exclusive, wanted = self._observe(tasks, now), defaultdict[ServiceId, set[TaskId]](set)
         for id_, task in exclusive.items():
             if task.desired is Desired.RUN:
-                wanted[task.service].add(id_)  # one at most, unless it has just become exclusive
-        known = (exclusive[id_] for id_ in asked if id_ in exclusive)
-        granted = [task.id for task in known if self._may_run(node, task, wanted[task.service], now)]
+                wanted[task.service].add(id_)  # at most one, unless the service has just become exclusive
+        requested_tasks = (exclusive[id_] for id_ in asked if id_ in exclusive)
+        granted = [task.id for task in requested_tasks if self._may_run(node, task, wanted[task.service], now)]
         self._granted |= dict.fromkeys(granted, now)
         return granted
 
     def leases(self, tasks: Tasks, now: float, wall_now: float) -> Leases:
-        """Until when each may still run. Those that are told to stop and are over by now get no more."""
+        """Return each lease's wall-clock expiry, and close the expired leases of stopping tasks."""
         ends = {id_: self._end(id_) for id_ in self._observe(tasks, now)}
         self._closed |= {id_ for id_ in self._stopping if ends[id_] <= now}
         return Leases({id_: wall_now + end - now for id_, end in ends.items()}, wall_now + self._last_of_before() - now)
 
     def _observe(self, tasks: Tasks, now: float) -> dict[TaskId, Task]:
-        """Those that are exclusive."""
+        """Drop stale entries and return the exclusive tasks."""
         exclusive = {id_: task.value for id_, task in tasks.items() if task.value.template.exclusive}
         stopping = {id_ for id_, task in exclusive.items() if task.desired is Desired.STOP}
         self._stopping = {id_: self._stopping.get(id_, now) for id_ in stopping}
@@ -63,7 +63,7 @@ class LeaseBook:
         return exclusive
 
     def _may_run(self, node: NodeId, task: Task, wanted: set[TaskId], now: float) -> bool:
-        """`wanted`: the tasks of its service that are to run."""
+        """Return whether the task may get a lease. `wanted` holds its service's tasks that should run."""
         if task.node != node or task.id in self._closed or wanted - {task.id}:
             return False
         patience_s = task.template.stop_grace_period_s + STOPPING_SLACK_S

@@ -1,20 +1,17 @@
-"""What one service needs: which of its tasks have to stop, and which slots wait for a task.
+"""Plan one service: decide which tasks must stop and which slots (replica indexes) need a new task.
 
-Read top to bottom, the rules take effect in this order: lost tasks are given up; a slot has one updated task;
-slots above the wanted number are cleared, the least valuable first; the rollout is judged and moves on (see
-`rollout_progress` and `rollout`); tasks leave their nodes (see `eviction`); slots open. Who goes where is for
-`placement`.
+In order: give up lost tasks; keep one updated task per slot; clear surplus slots, least valuable first; evaluate and
+advance the rollout (see `rollout_progress` and `rollout`); evict tasks (see `eviction`); list vacancies. `placement`
+then chooses the nodes.
 
-How slots open:
-- An empty slot opens at once; where two tasks must not run side by side (`runs_alone`), when those that are to stop
-  are gone for good. A slot with an outdated task gets a new one beside it in its turn of the rollout, within the surge.
-- Successors of tasks that leave their nodes have room of their own. Where the new tasks of a rollout fail, a successor
-  is what the leaving task was.
-- While the rollout may not have every slot (it is paused or waits for others, its canary step is reached, blue-green
-  has not switched) what goes missing is replaced as the last healthy revision, not by more of the new one. A slot that
-  had its new task before gets a new one again.
-- So do slots that only a new task is left in, and nobody who serves: before a blue-green switch all of those; in a
-  paused rollout those whose new task is failing.
+- An empty slot is filled at once, or, for stop-first services (`runs_alone`), when its old tasks are gone. An outdated
+  slot gets a new task beside the old one when the rollout reaches it, within the surge.
+- Replacements for evicted tasks do not count against the surge. If the rollout's new tasks are failing, a replacement
+  keeps the evicted task's revision.
+- While the rollout is partial (paused, waiting for dependencies, at a canary step, before a blue-green switch), lost
+  tasks are replaced with the last healthy revision, unless the slot was already updated.
+- That revision is also started in slots that have only a new task which is not serving: all of them before a blue-green
+  switch, and the failing ones in a paused rollout.
 """
 
 from collections import defaultdict
@@ -48,29 +45,30 @@ MAKES_ROOM = "makes room for a new revision"
 
 
 class Vacancy(Struct, frozen=True):
-    """A slot that is to get a task."""
+    """A replica slot that needs a new task."""
 
     key: SlotKey
     service: Service
-    """What the task will be: the service as it is declared, or as it was."""
+    """The service at the revision to start: the current one or an earlier one."""
     beside: bool
-    """Another task of the slot serves until this one is ready."""
+    """The slot's old task keeps serving until the new one is ready."""
     leaving: TaskRecord | None = None
-    """The evicted task that the new one follows, if any."""
+    """The evicted task that the new one replaces, if any."""
 
     @property
     def node(self) -> NodeId | None:
-        """The only node that will do."""
+        """The node that the new task must run on, or None if the scheduler may choose."""
         return self.key[1] or (self.leaving.task.relocate_to if self.leaving else None) or None
 
     @property
     def pod(self) -> PodKey | None:
+        """The pod instance that the new task belongs to, if any."""
         slot, spec = self.key[0], self.service.spec
         return PodKey(self.service.stack, spec.template.pod, slot) if slot and shares(spec) else None
 
 
 class Creation(Struct, frozen=True):
-    """A task that is to be, and what it was made for."""
+    """A placed new task, with its vacancy, node and creating transaction."""
 
     vacancy: Vacancy
     task: Task
@@ -79,58 +77,63 @@ class Creation(Struct, frozen=True):
 
 
 class Plan(Struct, kw_only=True):
-    """What a service, or one run of a job, needs."""
+    """The tasks to stop and start for one service or job run in a pass."""
 
     service: Service
     compare: Compare
-    """That it is still declared so."""
+    """The guard that the stored service is unchanged."""
     newest: dict[SlotKey, TaskRecord] = field(default_factory=dict)
-    """Per slot the youngest task that is on record, running or not."""
+    """The newest stored task of each slot, running or not."""
     run_id: RunId = NO_RUN
     begun_at: float = 0.0
-    """New tasks are younger than that."""
+    """Lower bound for the creation time of new tasks."""
     stops: dict[TaskId, StopDecision] = field(default_factory=dict)
     vacancies: list[Vacancy] = field(default_factory=list)
     creations: list[Creation] = field(default_factory=list)
-    """Those that got a place."""
+    """The new tasks that were placed."""
     spared: list[TaskRecord] = field(default_factory=list)
-    """Tasks that stay although their eviction was requested: the node that they were to go to refuses them."""
+    """Tasks whose eviction request is withdrawn because the target node rejects them."""
     report: Report = field(default_factory=Report)
     waits_because: str = ""
-    """Why something that is due can't be done."""
+    """Why a pending change is blocked."""
 
     def made_room(self, vacancy: Vacancy) -> TaskRecord | None:
-        """The last task of that slot, if it has stopped so that the next one may start."""
+        """Return the slot's previous task if a stop-first rollout stopped it to start this one."""
         last = None if vacancy.beside else self.newest.get(vacancy.key)
         return last if last is not None and last.task.stop_reason == MAKES_ROOM else None
 
 
 class ServicePlan(Plan, kw_only=True):
+    """The plan of a long-running service, with its slots and rollout progress."""
+
     slots: dict[SlotKey, Slot]
-    """As they will be, once the stops have taken effect."""
+    """The slots as they will be after the planned stops."""
     wanted_slots: list[SlotKey]
-    """Which ones it is to have."""
+    """The slots that the service should have."""
     progress: RolloutProgress
     leaving: list[TaskRecord] = field(default_factory=list)
-    """Tasks that are to leave their nodes before others take over from them, if they may."""
+    """Evicted tasks that must stop before they are replaced, budget permitting."""
     excused: frozenset[TaskId] = frozenset()
-    """Tasks that do not serve, and count against no budget of those who leave their nodes."""
+    """Tasks that are not serving but do not count against the disruption budget of evictions."""
     waits_for_data_node: bool = False
     """An old task keeps running because the node with its data would refuse the replacement."""
 
     @property
     def is_global(self) -> bool:
+        """Whether the service runs one task on every node."""
         return self.service.spec.mode is Mode.GLOBAL
 
     @property
     def wanted(self) -> int:
+        """The desired number of replicas."""
         return len(self.wanted_slots)
 
     def stop(self, record: TaskRecord, reason: str, *because: Compare, if_others_stay: bool = False) -> None:
+        """Plan to stop a task, guarded by the comparisons in `because`."""
         self.stops[record.id] = StopDecision(record, reason, because, if_others_stay=if_others_stay)
 
     def stay(self, view: ClusterView, count: int) -> None:
-        """So many tasks have nowhere to go: say so, and for each node why it is not what the service asks for."""
+        """Report that `count` tasks have no eligible node to move to, with each node's reason."""
         what = "task stays where it is" if count == 1 else "tasks stay where they are"
         self.waits_because = f"{count} {what}: no node is what the service asks for"
         self.report.say(self.waits_because)
@@ -141,7 +144,7 @@ class ServicePlan(Plan, kw_only=True):
                 self.report.per_node.setdefault(view.name_of(id_), why)
 
     def clear_slots(self) -> None:
-        """Take the tasks that are to stop out of their slots."""
+        """Remove the tasks that are planned to stop from their slots, and drop empty slots."""
         if not self.stops:
             return
         for slot in list(self.slots.values()):
@@ -152,6 +155,7 @@ class ServicePlan(Plan, kw_only=True):
 
 
 def plan_service(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan:
+    """Decide which of the service's tasks to stop and which slots to fill."""
     plan = _start(view, versioned)
     _one_new_task_per_slot(plan)
     if not plan.is_global:
@@ -161,7 +165,7 @@ def plan_service(view: ClusterView, versioned: Versioned[Service]) -> ServicePla
 
 
 def _move_on(view: ClusterView, plan: ServicePlan) -> None:
-    """The rollout, and the slots that are to be filled."""
+    """Advance the rollout, evict tasks and list the vacancies."""
     progress = plan.progress
     progress.judge(plan.slots.values())
     wait = waits_for(view, plan.service)
@@ -191,9 +195,9 @@ def _move_on(view: ClusterView, plan: ServicePlan) -> None:
 
 
 def _waits_for_its_last(view: ClusterView, service: Service) -> str:
-    """Why no task of an exclusive service may be made now, since another one may run anywhere; empty where one may.
+    """Return why an exclusive service must wait for its previous task; empty if it need not.
 
-    What counts is what was on record before this pass: a task that it tells to stop may have got a lease a moment ago.
+    This uses the state before the pass, because a task that the pass stops may just have renewed its lease.
     """
     for each in view.tasks_of(service.id) if service.spec.template.exclusive else ():
         if each.runs or not view.is_dead(each):
@@ -203,7 +207,7 @@ def _waits_for_its_last(view: ClusterView, service: Service) -> str:
 
 
 def finish(plan: ServicePlan) -> None:
-    """After placing: what could not be placed may have waited for too long. To be called once."""
+    """Check the rollout's deadline for blocked changes and report its status. Call once, after placement."""
     if plan.waits_because and plan.progress.rolls_back is None:
         plan.progress.judge_waiting(plan.waits_because)
     plan.report.say(plan.progress.message)
@@ -213,7 +217,7 @@ def _start(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan:
     service, mode = versioned.value, versioned.value.spec.mode
     everyone = view.tasks_of(service.id)
     running = [each for each in everyone if each.runs]
-    # A global service's task belongs to its node, even one that ended; any other that ended has done its work.
+    # A global task is lost with its node even if it has exited; any other exited task has done its work.
     is_global = mode is Mode.GLOBAL
     lost = {each.id for each in running if each.standing is Standing.LOST or (is_global and each.on_lost_node)}
     if is_global:
@@ -266,8 +270,7 @@ def _clear_surplus_slots(plan: ServicePlan) -> None:
 
 
 def _least_valuable(slots: Collection[Slot], count: int) -> list[Slot]:
-    """Slots that are not ready, then those not yet rolled out or to be evicted, then those on the most crowded nodes:
-    each that is cleared makes its node less crowded."""
+    """Choose slots to remove: unready first, then outdated or evicted, then those on the most crowded nodes."""
     if count <= 0:
         return []
     worth = {slot.key: (slot.best.standing, bool(slot.updated)) for slot in slots}
@@ -332,7 +335,7 @@ def _report_held_drains(view: ClusterView, plan: ServicePlan) -> None:
 
 
 def _let_leave(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:
-    """Stop the evicted tasks that may or must stop now. Those that stop before a successor starts are for `plans`."""
+    """Stop the evicted tasks that may or must stop now. Stop-first evictions are left to `plans`."""
     slots, spec = plan.slots.values(), plan.service.spec
     if not any(each.eviction_reason for slot in slots for each in slot.outdated):
         return
@@ -355,18 +358,18 @@ def _let_leave(view: ClusterView, plan: ServicePlan, context: RolloutContext) ->
 
 
 def _report_stuck_rollout(view: ClusterView, plan: ServicePlan) -> None:
-    """New tasks that keep an old one from stopping and have a reason, not merely a little more time to go."""
+    """Report the failing new tasks that keep old ones from being stopped."""
     waited_for = [slot.new_task for slot in plan.slots.values() if slot.outdated and slot.new_task is not None]
     stuck = [(each, why) for each in waited_for if (why := rollout.failure_reason(each))]
     if stuck:
-        # Without a number: the rollout's own message counts those that have failed, which may be fewer.
+        # No count here: the rollout's own message counts failed tasks, which may be fewer.
         plan.report.say("the rollout waits for new tasks that do not become ready; the old ones are kept")
         for each, why in stuck:
             plan.report.per_node.setdefault(view.name_of(each.task.node), f"task {each.id} {why}")
 
 
 class _Vacancies(Struct, frozen=True):
-    """Which slots wait for a task, and of which revision."""
+    """A calculator of the slots that need a task, and the revision for each."""
 
     view: ClusterView
     plan: ServicePlan
@@ -396,7 +399,7 @@ class _Vacancies(Struct, frozen=True):
         return empty[: max(0, self.plan.wanted - len(slots) - len(lingering))]
 
     def _lingering(self) -> set[SlotKey]:
-        """Slots whose last task is not gone for good, where the next one may not start before that."""
+        """Return the stop-first slots whose previous task is not gone yet."""
         if not (self.context.stop_first or runs_alone(self.plan.service.spec)):
             return set()
         tasks = self.view.tasks_of(self.plan.service.id)
@@ -413,8 +416,8 @@ class _Vacancies(Struct, frozen=True):
                 yield Vacancy(slot.key, declared, beside=True, leaving=task)
 
     def _successor(self, slot: Slot, task: TaskRecord) -> Service | None:
-        """As what it is to come; None where it can't be what it would have to be."""
-        if slot.updated or self.context.failed:  # the new revision does not take over there, or fails elsewhere
+        """Return the service at the revision for an evicted task's replacement, or None if it is unavailable."""
+        if slot.updated or self.context.failed:  # the new revision is not taking over here, or fails elsewhere
             before = revision_history.as_it_was(self.view.state, self.plan.service, task.task.revision)
             if before is not None or slot.updated:
                 return before
@@ -422,7 +425,7 @@ class _Vacancies(Struct, frozen=True):
         return self.plan.service if earlier is None or task.task.revision == self.plan.service.revision else earlier
 
     def _stand_ins(self) -> Iterator[Vacancy]:
-        """For tasks of the earlier revision that are lost beside a new one which does not serve in their stead."""
+        """Yield old-revision vacancies for slots that have only a new task which is not serving."""
         context, earlier = self.context, self.context.earlier
         if earlier is None or not (context.blue_green or context.held):
             return
@@ -432,14 +435,14 @@ class _Vacancies(Struct, frozen=True):
                 yield Vacancy(slot.key, earlier, beside=True)
 
     def _turns(self, taken: int) -> Iterator[Vacancy]:
-        """Start-first: the slots whose turn it is to get a new task beside the old one."""
+        """Yield the slots that a start-first rollout updates next."""
         if self.context.held or self.context.stop_first:
             return
         slots, is_global = self.plan.slots.values(), self.plan.is_global
         waiting = [
             slot
             for slot in slots
-            # A global service's slot goes with its node: a new task would have to leave that at once.
+            # A global slot is tied to its node, so a new task would be evicted at once.
             if not eviction.leaving(slot) or (not is_global and rollout.is_freed_by_switch(slot, self.context))
         ]
         context = replace(self.context, surge=self.context.surge - taken)

@@ -1,12 +1,11 @@
-"""The history of a service: what is noted down when a revision is begun, proves healthy or fails, and where to go back.
+"""A service's revision history, and the rollout commands pause, resume, abort and rollback.
 
-Rules: numbers rise and are never given twice while the service exists; going back to an old revision makes a new one
-with the old spec, so that the history reads as what happened. Kept are the last `HISTORY_MAX`, and the last healthy one
-whatever its age: without it nothing could be rolled back to. All of it goes when its service does (`collection`).
+Revision numbers increase and are never reused while the service exists. A rollback adds a new revision with the old
+spec. The last `HISTORY_MAX` revisions are kept, and always the last healthy one, as a rollback target. The history is
+garbage-collected with its service.
 
-What people may do with a rollout: pause it, let it go on, take it back; and go back to any revision on record.
-Each is a transaction on what was read, refused with a reason where it makes no sense. A word from somebody never
-touches a task: the controllers do, at their next pass.
+Each command returns a guarded transaction or raises `Refused`. Commands never touch tasks; the next reconcile pass
+does.
 """
 
 from collections.abc import Iterator, Mapping
@@ -36,29 +35,30 @@ from swarmlet.workloads.controllers.scaling.autoscale import kept_replicas
 from swarmlet.workloads.controllers.view.pods import members
 
 HISTORY_MAX = 10
-"""Revisions kept a service, besides the last healthy one: each is a whole spec, with its configs and secrets."""
+"""Revisions kept per service besides the last healthy one. Each is a full spec with configs and secrets."""
 BASELINE_NODES_MAX = 16
-"""A service that was healthy on more nodes hardly depends on which they are."""
+"""A service that was healthy on more nodes than this hardly depends on specific ones."""
 INSTANT_S = 0.001
-"""What follows from something is dated later than that."""
+"""The minimum gap that orders a timestamp after its cause."""
 
 History = Mapping[int, Versioned[Revision]]
 
 
 def history_of(state: ClusterState, service: ServiceId) -> History:
+    """Return the service's stored revisions by number."""
     return state.history.get(service, {})
 
 
 def before(state: ClusterState, service: Service) -> Service | None:
-    """The service as its last healthy revision, where a task of that one could sit in a slot of the present one."""
+    """Return the service at its last healthy revision, or None if there is none with compatible slots."""
     return _as(service, state.last_healthy(service.id, service.revision))
 
 
 def as_it_was(state: ClusterState, service: Service, revision: RevisionHash) -> Service | None:
-    """The service as an earlier revision, of which a task serves and needs a successor; None where that can't be."""
-    known = (each.value for each in history_of(state, service.id).values() if each.value.revision == revision)
-    found = max(known, key=lambda each: each.number, default=None)
-    return _as(service, found) if revision != service.revision else None
+    """Return the service at an earlier revision, to replace one of its tasks; None if unknown or incompatible."""
+    matching = (each.value for each in history_of(state, service.id).values() if each.value.revision == revision)
+    latest = max(matching, key=lambda each: each.number, default=None)
+    return _as(service, latest) if revision != service.revision else None
 
 
 def _as(service: Service, found: Revision | None) -> Service | None:
@@ -72,16 +72,16 @@ def _kind(spec: ServiceSpec) -> tuple[object, ...]:
 
 
 def image_digests(state: ClusterState, service: ServiceId, revision: RevisionHash) -> dict[str, str]:
-    """What a revision's image is pinned to, by architecture."""
-    found: dict[str, str] = {}
+    """Return the image digests that a revision is pinned to, by architecture."""
+    digests: dict[str, str] = {}
     for _, each in sorted(history_of(state, service).items()):
         if each.value.revision == revision:
-            found = {**each.value.image_digests, **found}
-    return found
+            digests = {**each.value.image_digests, **digests}
+    return digests
 
 
 def baseline(state: ClusterState, service: Service, now: float) -> RevisionBaseline:
-    """Of the service's present revision, which has just become healthy."""
+    """Record the network policy and nodes under which the current revision has just become healthy."""
     tasks = (each.value for each in state.tasks_of(service.id))
     nodes = {task.node for task in tasks if task.desired is Desired.RUN and task.revision == service.revision}
     names = tuple(sorted(state.nodes[node].value.name for node in nodes if node in state.nodes))
@@ -90,18 +90,18 @@ def baseline(state: ClusterState, service: Service, now: float) -> RevisionBasel
 
 
 def new_rollout(state: ClusterState, service: Service, now: float, **more: Any) -> Rollout:
-    """Of the service as it is to be."""
+    """Create the rollout record for the service's new revision."""
     stored = state.rollouts.get(service.id)
     before = stored.value if stored else None
     serving = NOBODY
     if before is not None and service.spec.rollout.blue_green:
-        # The one revision whose tasks get all connections; nobody's where it is no single one.
+        # The single revision that gets all connections, if there is one.
         serving = before.serving or (before.revision if before.state is RolloutState.DONE else NOBODY)
     return Rollout(
         service=service.id,
         number=max((*history_of(state, service.id), before.number if before else 0)) + 1,
         revision=service.revision,
-        # Later than all of its tasks, whose leader's clock may have been ahead.
+        # Later than all existing tasks, which a leader with a fast clock may have created.
         begun_at=max([now, *(each.value.created_at + INSTANT_S for each in state.tasks_of(service.id))]),
         replicas=service.spec.replicas,
         serving=serving,
@@ -117,7 +117,7 @@ def begin(
     closing: RevisionOutcome = RevisionOutcome.SUPERSEDED,
     why: str = "",
 ) -> Transaction:
-    """Note a rollout down with its revision, close the unfinished one before it, and forget what is too old."""
+    """Return the step that stores a rollout and its revision, closes the previous one and prunes the history."""
     history, stored = history_of(state, service.id), state.rollouts.get(service.id)
     revision = Revision(
         service=service.id,
@@ -142,32 +142,32 @@ def begin(
 def going_back(
     state: ClusterState, service: Versioned[Service], to: int, now: float, why: str, who: Who, *, keep_replicas: bool
 ) -> Transaction:
-    """The whole service becomes what it was as a revision on record (`to`: its number), by a rollout of its own.
+    """Return the step that starts a rollback of the whole service to revision number `to`.
 
-    Raises `Refused`: what it was then may be somebody else's by now.
+    Raises `Refused` if admission rejects the old spec, for example because another service now has its ports.
     """
     before, target = service.value, history_of(state, service.value.id)[to]
     stored = state.rollouts.get(before.id)
-    # How many there are is no part of a version; what somebody said since the rollout began stays said.
+    # The replica count is not part of a revision, so keep any scaling done since the rollout began.
     keeps = keep_replicas or (stored is not None and stored.value.replicas != before.spec.replicas)
     spec = target.value.spec
     spec = spec.model_copy(update={"replicas": _replicas_after(state, before, spec, keeps=keeps)})
     may_stop = spec.max_unavailable.of(spec.replicas) > 0
     if spec.keeps_writes and may_stop and before.spec.rollout.update.order is Order.STOP_FIRST:
-        spec = spec.model_copy(update={"rollout": spec.rollout.stop_first()})  # written when that was no rule yet
-    found = admitted(state, DesiredChange({before.id: spec}), who, now=now)
-    spec = found.change.services[before.id]
+        spec = spec.model_copy(update={"rollout": spec.rollout.stop_first()})  # the old spec predates this rule
+    admission = admitted(state, DesiredChange({before.id: spec}), who, now=now)
+    spec = admission.change.services[before.id]
     after = before.model_copy(update={"spec": spec, "revision": target.value.revision})
     reason = f"back to revision {to}: {why}"[:REASON_CHARS_MAX]
     rollout = new_rollout(state, after, now, rollback=True, undoes=before.revision, reason=reason)
-    # What people take back has not failed.
+    # A manual rollback does not mark the revision as failed.
     closing = RevisionOutcome.FAILED if who is Who.CLUSTER else RevisionOutcome.ABORTED
     step = begin(state, after, rollout, closing=closing, why=why)
-    return Transaction((target.compare, *found.compares), (put(after.key, after), *found.operations)).plus(step)
+    return Transaction((target.compare, *admission.compares), (put(after.key, after), *admission.operations)).plus(step)
 
 
 def _replicas_after(state: ClusterState, before: Service, spec: ServiceSpec, *, keeps: bool) -> int:
-    """How many tasks a service that goes back to `spec` will have, within what that allows."""
+    """Return the replica count after a rollback to `spec`, within that spec's limits."""
     if keeps:
         spec = spec.model_copy(update={"replicas": before.spec.replicas})
     if spec.template.exclusive:
@@ -178,7 +178,7 @@ def _replicas_after(state: ClusterState, before: Service, spec: ServiceSpec, *, 
 
 
 def _too_old(history: History) -> Iterator[Versioned[Revision]]:
-    """What has to go to make room for one more."""
+    """Yield the revisions to delete so that one more fits."""
     numbers = sorted(history)
     healthy = [number for number in numbers if history[number].value.outcome is RevisionOutcome.HEALTHY]
     for number in numbers[: max(0, len(numbers) + 1 - HISTORY_MAX)]:
@@ -187,7 +187,7 @@ def _too_old(history: History) -> Iterator[Versioned[Revision]]:
 
 
 def noted(history: History, number: int, changes: Mapping[str, object]) -> Transaction:
-    """A change of what is on record of a revision; an empty one where nothing changes."""
+    """Return the step that updates a stored revision; empty if nothing changes."""
     before = history.get(number)
     if before is None or before.value.model_copy(update=changes) == before.value:
         return Transaction((), ())
@@ -195,6 +195,7 @@ def noted(history: History, number: int, changes: Mapping[str, object]) -> Trans
 
 
 def pause(state: ClusterState, service: ServiceId, reason: str) -> Transaction:
+    """Return the transaction that pauses a running rollout."""
     stored = _rollout(state, service, "pause")
     if stored.value.state is not RolloutState.RUNNING:
         raise _nothing_to(service, "pause")
@@ -202,7 +203,7 @@ def pause(state: ClusterState, service: ServiceId, reason: str) -> Transaction:
 
 
 def resume(state: ClusterState, service: ServiceId, now: float) -> Transaction:
-    """Go on with a paused rollout, or from a canary step that waits for somebody."""
+    """Return the transaction that resumes a paused rollout or promotes a waiting canary step."""
     stored = _rollout(state, service, "resume")
     rollout, why = stored.value, f"resume the rollout of {service}"
     if rollout.state is RolloutState.PAUSED:
@@ -213,7 +214,7 @@ def resume(state: ClusterState, service: ServiceId, now: float) -> Transaction:
 
 
 def abort(state: ClusterState, service: ServiceId, now: float) -> Transaction:
-    """Take back a rollout that is not done: the whole service becomes the last healthy revision again."""
+    """Return the transaction that aborts an unfinished rollout and restores the last healthy revision."""
     stored = _rollout(state, service, "abort")
     if stored.value.state is RolloutState.DONE or stored.value.rollback:
         raise _nothing_to(service, "abort")
@@ -222,10 +223,10 @@ def abort(state: ClusterState, service: ServiceId, now: float) -> Transaction:
 
 
 def rollback(state: ClusterState, service: ServiceId, number: int | None, now: float) -> Transaction:
-    """Go back to a revision on record, whatever became of it; None: to the last healthy one before the present."""
-    found, history = known_service(state, service).value, history_of(state, service)
-    target = state.last_healthy(service, found.revision) if number is None else _target(service, history, number)
-    if target is not None and target.revision == found.revision:
+    """Return the transaction that rolls back to revision `number`, or to the previous healthy one if None."""
+    current, history = known_service(state, service).value, history_of(state, service)
+    target = state.last_healthy(service, current.revision) if number is None else _target(service, history, number)
+    if target is not None and target.revision == current.revision:
         raise _refused("is-revision-already", service, f"is as in revision {target.number} already")
     return _go_back(state, service, target, now, "asked for", keep_replicas=True)
 
@@ -247,16 +248,18 @@ def _target(service: ServiceId, history: History, number: int) -> Revision:
     return history[number].value
 
 
-def _rollout(state: ClusterState, service: ServiceId, what: str) -> Versioned[Rollout]:
-    found = known_service(state, service)
+def _rollout(state: ClusterState, service: ServiceId, action: str) -> Versioned[Rollout]:
+    current = known_service(state, service)
     stored = state.rollouts.get(service)
-    if stored is None or stored.value.revision != found.value.revision:
-        raise _nothing_to(service, what)
+    if stored is None or stored.value.revision != current.value.revision:
+        raise _nothing_to(service, action)
     return stored
 
 
-def _nothing_to(service: ServiceId, what: str) -> Refused:
-    return _refused("no-rollout", service, f"has no rollout to {what}: see 'swarmlet service rollout status {service}'")
+def _nothing_to(service: ServiceId, action: str) -> Refused:
+    return _refused(
+        "no-rollout", service, f"has no rollout to {action}: see 'swarmlet service rollout status {service}'"
+    )
 
 
 def _refused(rule: str, service: ServiceId, why: str) -> Refused:

@@ -1,21 +1,18 @@
-"""The moves of a rollout: which old tasks stop, and whose turn it is. `plan` makes room, and opens slots, by them.
+"""Rolling updates: decide which old tasks stop and which slots are updated next. `plan` applies the result.
 
-Rules:
-- Start-first: a new task starts beside the old one of its slot, which stops when the new one is available (or
-  has ended, where the old one serves nobody either). So a rollout never costs a ready slot. At most `surge` slots hold
-  more than one task.
-- Stop-first: a slot's old task stops, within the disruption budget, then its slot is empty and gets a new one.
-- Blue-green: every slot gets its new task; when all are available, all old ones stop.
-- The successor of an evicted task (see `eviction`) is none of the rollout's extra tasks, and has room of its
-  own: a rollout that is stuck holds up no drain.
-- No more than `at_once` slots are in transition: their new task is not there yet, or is not yet available and past the
-  delay after that. So a new task that does not become ready holds the rollout up, and the old ones serve on.
-- When a newer revision arrives midway, the unfinished tasks of the one in between stop first; of several old tasks in
-  a slot the youngest ready one is kept.
-- A new task is available (ready for all of the monitor period), under way, or failed. Silence is no verdict: a task on
-  a node that does not speak is under way. Failures count once a task is old enough to have had a second try
-  (`patience_s`, after its start period); slowness once its `deadline_s` is over. All of it is read off the task's
-  record and its node's last word, so any leader comes to the same verdict.
+- Start-first: a new task starts beside the old one, which stops when the new one is available (or has exited, if the
+  old one is not serving either). No ready slot is lost. At most `surge` slots hold more than one task.
+- Stop-first: the old task stops within the disruption budget, then the empty slot gets a new one.
+- Blue-green: every slot gets a new task, and all old ones stop when all new ones are available.
+- Replacements for evicted tasks (see `eviction`) do not count against the surge, so a stuck rollout never blocks a
+  drain.
+- At most `at_once` slots are in transition, until their new task is available and the delay has passed. A task that
+  never becomes ready thus halts the rollout while the old ones keep serving.
+- If a newer revision arrives midway, the intermediate revision's unfinished tasks stop first. Of several old tasks in a
+  slot the newest ready one is kept.
+- A new task is available (ready for the whole monitor period), in progress, or failed. On an unreachable node it stays
+  in progress. Failures count after `patience_s` plus the start period, and slowness after `deadline_s`. All of this
+  derives from the task and its last status, so every leader reaches the same verdict.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -35,7 +32,7 @@ from swarmlet.workloads.controllers.view.task import Slot
 
 
 class RolloutContext(Struct, frozen=True):
-    """How the rollout goes on from here: its policy, and what is stored of it, made one."""
+    """The effective parameters of a rollout, combined from its policy and its stored state."""
 
     revision: RevisionHash
     policy: UpdatePolicy
@@ -43,41 +40,43 @@ class RolloutContext(Struct, frozen=True):
     at_once: int
     surge: int
     held: bool = False
-    """Nothing new is begun."""
+    """The rollout must not update further slots."""
     new_max: int | None = None
-    """So many slots may have a task of the new revision for now."""
+    """The current limit on slots with a task of the new revision."""
     blue_green: bool = False
     serving: RevisionHash = NOBODY
-    """Blue-green: whose tasks have the traffic."""
+    """Blue-green: the revision that receives the traffic."""
     before: Service | None = None
-    """The service as its last healthy revision; None where there is none to replace anything by."""
+    """The service at its last healthy revision, if one is usable."""
     failed: frozenset[TaskId] = frozenset()
-    """New tasks of which nothing is to be expected any more."""
+    """New tasks that are considered failed."""
 
     @property
     def switched(self) -> bool:
+        """Whether blue-green traffic has switched to the new revision."""
         return self.serving == self.revision
 
     @property
     def awaits_switch(self) -> bool:
-        """Blue-green: until then a new task takes over from nobody."""
+        """Whether this is a blue-green rollout whose new tasks do not receive traffic yet."""
         return self.blue_green and not self.switched
 
     @property
     def earlier(self) -> Service | None:
-        """What goes missing is replaced as this, where the rollout may not have every slot yet; None where it may."""
+        """The old revision that replaces lost tasks while the rollout is partial; otherwise None."""
         partial = self.held or self.new_max is not None or self.awaits_switch
         return self.before if partial else None
 
     @property
     def stop_first(self) -> bool:
+        """Whether an old task stops before its replacement starts."""
         return self.policy.order is Order.STOP_FIRST and not self.blue_green
 
 
 def no_longer_needed(
     view: ClusterView, slots: Collection[Slot], context: RolloutContext, service: Compare
 ) -> list[StopDecision]:
-    """The tasks that the rollout no longer needs. Slots are left as they are; the caller takes the tasks out."""
+    """Return stop decisions for the tasks that the rollout no longer needs. The slots are not modified."""
     stops: list[StopDecision] = []
     beside: list[TaskRecord] = []
     following: list[TaskRecord] = []
@@ -113,9 +112,9 @@ def _stops_in(view: ClusterView, slot: Slot, context: RolloutContext, service: C
         if keeper is None or old is keeper:
             continue
         if old.standing is Standing.UNKNOWN and keeper.standing is not Standing.READY:
-            continue  # its node has not spoken yet: it may be the one that serves
+            continue  # its node has not reported yet, and it may be the serving task
         if keeper.eviction_reason and not old.eviction_reason and _is_as_before(old, keeper, context):
-            continue  # it is to follow the keeper, and will be ready
+            continue  # it replaces the evicted task and will become ready
         reason = old.eviction_reason or "superseded by a newer revision"
         yield StopDecision(old, reason, (service, keeper.compare))
 
@@ -126,7 +125,7 @@ def _is_as_before(old: TaskRecord, keeper: TaskRecord, context: RolloutContext) 
 
 
 def follower(slot: Slot, context: RolloutContext) -> TaskRecord | None:
-    """The task that is to take over from an evicted one; None where there is none, or no task is evicted."""
+    """Return the task that replaces the slot's evicted task, or None."""
     if not any(old.eviction_reason for old in slot.outdated):
         return None
     tasks = slot.outdated if context.awaits_switch else slot
@@ -134,22 +133,23 @@ def follower(slot: Slot, context: RolloutContext) -> TaskRecord | None:
 
 
 def is_freed_by_switch(slot: Slot, context: RolloutContext) -> bool:
-    """Blue-green, and nothing is in the way of the switch there: the slot's old tasks go with all others."""
+    """Return whether the pending blue-green switch will stop the slot's old tasks anyway."""
     fails = slot.new_task is not None and slot.new_task.id in context.failed
     return context.awaits_switch and not context.held and not fails
 
 
 def replaces(view: ClusterView, new_task: TaskRecord, old: TaskRecord, context: RolloutContext) -> bool:
+    """Return whether the new task has taken over, so that the old one can stop."""
     if is_available(view, new_task, context.policy.monitor_s):
         return True
     if new_task.standing is not Standing.ENDED:
         return False
-    # One that has ended serves nobody: it takes over from one that has ended too, or that is no use anyway.
+    # An exited task serves nothing, so it only replaces one that has also exited or is unready.
     return old.standing is Standing.ENDED or (new_task.succeeded and old.standing is Standing.UNREADY)
 
 
 def _keeper(outdated: list[TaskRecord], context: RolloutContext) -> TaskRecord | None:
-    """One that has the traffic; else the youngest that is ready and may stay; else the oldest, which once served."""
+    """Choose the old task to keep: from the serving revision, the newest ready unevicted one, else the oldest."""
     if context.blue_green:
         outdated = [old for old in outdated if old.task.revision == context.serving] or outdated
     ready = [old for old in outdated if old.standing is Standing.READY]
@@ -159,7 +159,7 @@ def _keeper(outdated: list[TaskRecord], context: RolloutContext) -> TaskRecord |
 
 
 def _holder(slot: Slot, outdated: list[TaskRecord], context: RolloutContext) -> TaskRecord | None:
-    """The task that holds the slot for now, with all others beside it. One that serves comes first."""
+    """Return the slot's primary task, preferring a ready one. All others count as surge."""
     keeper, new_task = _keeper(outdated, context), slot.new_task
     if keeper is None:
         return new_task
@@ -168,24 +168,24 @@ def _holder(slot: Slot, outdated: list[TaskRecord], context: RolloutContext) -> 
 
 
 def _above_surge(beside: list[TaskRecord], excess: int, service: Compare) -> list[StopDecision]:
-    """After a scale-down fewer tasks may run beside others: the least worthy give way, the youngest first."""
+    """Stop surge tasks that exceed the limit after a scale-down, least healthy and newest first."""
     beside = sorted(beside, key=lambda each: (each.standing, -each.task.created_at, each.id))
     reason = "held back: fewer tasks may be replaced at a time"
     return [StopDecision(each, reason, (service,)) for each in beside[: max(excess, 0)]]
 
 
 def room(slots: Collection[Slot], context: RolloutContext) -> int:
-    """How many more tasks may start beside others."""
+    """Return how many more surge tasks may start."""
     return context.surge - sum(len(slot) - 1 for slot in slots) + following(slots, context)
 
 
 def following(slots: Collection[Slot], context: RolloutContext) -> int:
-    """How many tasks are to take over from such as leave their nodes: `at_once` at most."""
+    """Count the replacements in progress for evicted tasks. At most `at_once` are allowed."""
     return sum(len(slot) > 1 and follower(slot, context) is not None for slot in slots)
 
 
 def turns(view: ClusterView, slots: Collection[Slot], context: RolloutContext, among: Collection[Slot]) -> list[Slot]:
-    """The slots whose turn it is: those that serve least first, then in order."""
+    """Return the slots to update next, least healthy first, then by index."""
     free = context.wanted
     if not context.blue_green:
         ready = settled(view, slots, context.policy.monitor_s + context.policy.delay_s)
@@ -198,7 +198,7 @@ def turns(view: ClusterView, slots: Collection[Slot], context: RolloutContext, a
 
 
 def share(slots: Collection[Slot], context: RolloutContext) -> int:
-    """How many more slots may have a task of the new revision for now."""
+    """Return how many more slots may get a task of the new revision now."""
     if context.held or context.awaits_switch:
         return 0
     having = sum(any(each.task.revision == context.revision for each in slot) for slot in slots)
@@ -206,61 +206,62 @@ def share(slots: Collection[Slot], context: RolloutContext) -> int:
 
 
 def missing(slots: Collection[Slot], context: RolloutContext) -> int:
+    """Count the desired slots that have no task."""
     return max(0, context.wanted - len(slots))
 
 
 FAILING_RESTARTS = 3
-"""So many restarts without getting ready are no accident."""
+"""Restarts without becoming ready after which a task counts as failing."""
 
 
 def settled(view: ClusterView, slots: Iterable[Slot], monitor_s: float) -> list[TaskRecord]:
-    """The new tasks that are available, or have done their work."""
+    """Return the new tasks that are available or have exited successfully."""
     updated = [slot.new_task for slot in slots if slot.new_task is not None]
     return [each for each in updated if each.succeeded or is_available(view, each, monitor_s)]
 
 
-def is_available(view: ClusterView, each: TaskRecord, monitor_s: float) -> bool:
-    """It has been ready for so long without a break, by its node's clock."""
-    if each.standing is not Standing.READY:
+def is_available(view: ClusterView, record: TaskRecord, monitor_s: float) -> bool:
+    """Return whether the task has been ready for `monitor_s` without interruption, by its node's clock."""
+    if record.standing is not Standing.READY:
         return False
-    available_at = changed_at(view, each) + monitor_s
+    available_at = changed_at(view, record) + monitor_s
     view.wake_after(available_at)
     return monitor_s <= 0 or view.now >= available_at
 
 
-def failure(view: ClusterView, each: TaskRecord, policy: RolloutPolicy, judged_from: float) -> str:
-    """Why it has failed, in words; empty while it has not."""
-    if each.standing is Standing.ENDED:
-        return "" if each.succeeded else failure_reason(each)
-    if each.standing is not Standing.UNREADY:
+def failure(view: ClusterView, record: TaskRecord, policy: RolloutPolicy, judged_from: float) -> str:
+    """Return why a new task counts as failed for the rollout; empty if it does not yet."""
+    if record.standing is Standing.ENDED:
+        return "" if record.succeeded else failure_reason(record)
+    if record.standing is not Standing.UNREADY:
         return ""
-    begun_at = max(each.task.created_at, judged_from)
-    check = each.task.template.health_check
-    if is_failing(each.status):
+    begun_at = max(record.task.created_at, judged_from)
+    check = record.task.template.health_check
+    if is_failing(record.status):
         patient_until = begun_at + policy.patience_s + (check.start_period_s if check else 0.0)
         view.wake_after(patient_until)
         if view.now >= patient_until:
-            return failure_reason(each)
-    if is_overdue(view, each, policy, judged_from):
-        return failure_reason(each) or f"is not ready after {policy.deadline_s:g} s"
+            return failure_reason(record)
+    if is_overdue(view, record, policy, judged_from):
+        return failure_reason(record) or f"is not ready after {policy.deadline_s:g} s"
     return ""
 
 
-def is_overdue(view: ClusterView, each: TaskRecord, policy: RolloutPolicy, judged_from: float) -> bool:
-    """Its time is over. One that was ready before, and has only now stopped being so, gets it anew."""
-    if each.standing is not Standing.UNREADY:
+def is_overdue(view: ClusterView, record: TaskRecord, policy: RolloutPolicy, judged_from: float) -> bool:
+    """Return whether an unready task has missed its readiness deadline, which restarts if it was ready before."""
+    if record.standing is not Standing.UNREADY:
         return False
-    since = max(each.task.created_at, judged_from)
-    if each.status is not None and not each.status.never_served and not is_failing(each.status):
-        if is_ahead(each.status.changed_at, view.now):
-            return False  # it has served, and when it stopped to its node's clock can't say
-        since = max(since, changed_at(view, each))
+    since = max(record.task.created_at, judged_from)
+    if record.status is not None and not record.status.never_served and not is_failing(record.status):
+        if is_ahead(record.status.changed_at, view.now):
+            return False  # it has served, but its node's clock cannot tell when it stopped
+        since = max(since, changed_at(view, record))
     view.wake_after(since + policy.deadline_s)
     return view.now >= since + policy.deadline_s
 
 
 def is_failing(status: TaskStatus | None) -> bool:
-    """A task that won't get ready unless something changes about its service; it is still tried again."""
+    """Return whether the task is unlikely to become ready without a change, although it is still retried."""
     if status is None or status.ready or status.out_of_sight:
         return False
     is_lacking = status.phase in (Phase.PENDING, Phase.PULLING) and bool(status.lacks_image)
@@ -268,22 +269,22 @@ def is_failing(status: TaskStatus | None) -> bool:
 
 
 def is_stuck(status: TaskStatus | None) -> bool:
-    """It, or its node, which can't start anything now: another one might."""
+    """Return whether the task is failing, or its node currently cannot start it."""
     if status is None or status.out_of_sight:
         return False
     return is_failing(status) or (status.phase in (Phase.PENDING, Phase.PULLING) and bool(status.message))
 
 
-def never_served(view: ClusterView, each: TaskRecord, policy: RolloutPolicy) -> bool:
-    """It is the first task of its slot, has failed from the beginning, and is old enough for a second try."""
-    if each.status is None or not each.status.never_served or each.task.generation:
+def never_served(view: ClusterView, record: TaskRecord, policy: RolloutPolicy) -> bool:
+    """Return whether the slot's first task has been stuck from the start, for longer than `patience_s`."""
+    if record.status is None or not record.status.never_served or record.task.generation:
         return False
-    return is_stuck(each.status) and view.now >= each.task.created_at + policy.patience_s
+    return is_stuck(record.status) and view.now >= record.task.created_at + policy.patience_s
 
 
-def failure_reason(each: TaskRecord) -> str:
-    """Why it does not get ready; empty where it may merely need a little more time."""
-    status = each.status
+def failure_reason(record: TaskRecord) -> str:
+    """Describe why the task is not becoming ready; empty if it may just need more time."""
+    status = record.status
     if status is None:
         return ""
     if status.phase is Phase.EXITED:
