@@ -1,8 +1,7 @@
-"""What may enter the desired state: one chain that every change of services, nodes and jobs passes, whoever makes it.
+"""Admission control: validate every change to services, nodes and jobs before it enters the desired state.
 
-Deploy, remove, scale, restart, rollback (by hand and by the leader), autoscaling, what people say of nodes, runs of
-jobs: all ask `admitted`, and write what it returns. A dry run asks, too, and writes nothing.
-Pure.
+Deploy, remove, scale, restart, rollback, autoscaling, node updates and job runs all call `admitted` and write its
+result. A dry run calls it without writing. The package is pure.
 """
 
 from swarmlet.workloads.admission.chain import Admitted, admitted

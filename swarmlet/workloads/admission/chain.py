@@ -1,9 +1,9 @@
-"""The chain itself: defaults first, then rules, then policies; all that speaks against a change is told at once.
+"""The admission chain: apply defaults, then validation rules, then security policies.
 
-A rule is a small named function: from what it reviews to refusals, which say why in one line. It judges what the change
-brings, never what is so already: nobody is kept from scaling by an old fault. What was admitted holds as long as what
-was read stays as it was, so `admitted` gives the comparisons to write it with. Policies are stricter: they judge
-the whole of a service that changes or grows.
+A rule is a small function from a review to one-line refusals; all are reported together. It checks only what the change
+introduces, so an existing problem never blocks scaling. Policies are stricter and check the whole of a service that
+changes or grows. The result is valid only while the state it read is unchanged, so `admitted` returns transaction
+guards.
 """
 
 import math
@@ -38,15 +38,17 @@ RULES: tuple[Rule, ...] = (
     services.runs_have_their_turn,
 )
 POLICIES: tuple[Rule, ...] = (policies_allow_it,)
-"""What is possible and yet not allowed here. They are asked about changes that break no rule."""
+"""Security policy checks, which run only if the change passes all rules."""
 
 
 class Admitted(NamedTuple):
+    """An accepted change, with the guards and extra operations to commit it with."""
+
     change: DesiredChange
     compares: tuple[Compare, ...]
-    """Of all that was read for it: it is written only where that is still so."""
+    """Guards on everything that admission read."""
     operations: tuple[Operation, ...]
-    """To be written with it: what tells others that it took something."""
+    """Extra writes that make concurrent claims of ports or routes conflict."""
 
 
 def admitted(
@@ -56,14 +58,14 @@ def admitted(
     context: AdmissionContext = NOTHING_KNOWN,
     now: float = math.inf,
 ) -> Admitted:
-    """The change as it may be made, with what it leaves open filled in. Raises `Refused`.
+    """Validate a change and return it with defaults filled in. Raises `Refused`.
 
-    `now`: wall time. Without it no exception from a policy counts.
+    `now` is wall-clock time. Without it, no policy exception applies.
     """
     review = Review(state, change, who, context, now)
     review = replace(review, change=ports.with_numbers(review))
-    for judges in (RULES, POLICIES):
-        if refusals := [refusal for rule in judges for refusal in rule(review)]:
+    for checks in (RULES, POLICIES):
+        if refusals := [refusal for rule in checks for refusal in rule(review)]:
             raise Refused(*refusals)
     compares, operations = _of_others(review)
     compares += tuple(Compare(key, state.revision_of(key)) for key in sorted(policy_keys(review)))
@@ -71,18 +73,18 @@ def admitted(
 
 
 def _of_others(review: Review) -> tuple[tuple[Compare, ...], tuple[Operation, ...]]:
-    """Rules that look at other stacks hold only as long as these take no port meanwhile, and no host and path."""
+    """Return the guard and write that serialize claims of ports and ingress routes across stacks."""
     places = ingress.new_places(review)
     if not places and not ports.new_claims(review):
         return (), ()
     taken = write(PortsTaken(by=min(review.change.services)), review.state.ports_taken)
-    # What was kept for a service needs no word to others; and of two that go back at once neither is in the way.
+    # Reclaiming ports reserved for a rollback needs no write, so concurrent rollbacks do not conflict.
     takes_any = bool(places or ports.new_claims(review, but_returned=True))
     return taken.compares, taken.operations if takes_any else ()
 
 
 def _read(state: ClusterState, change: DesiredChange) -> list[Compare]:
-    """What changes, and beside what it was judged: the rest of a stack that is declared, and of its pods."""
+    """Guard the changed objects, the rest of a deployed stack and the other members of affected pods."""
     ids, stacks = {*change.services}, [change.declares] if change.declares else []
     pods = {(id_.partition(".")[0], spec.template.pod) for id_, spec in change.services.items() if spec.template.pod}
     if pods or stacks:

@@ -1,4 +1,4 @@
-"""What is admitted: services, nodes and runs as somebody wants them, beside all that is agreed already."""
+"""The inputs of admission control: the requested change, its initiator and facts about the nodes."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -14,44 +14,47 @@ from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
 
 FREE_PORTS = range(30_000, 32_768)
-"""As Kubernetes' node ports: below those that Linux gives to outgoing connections."""
+"""The same range as Kubernetes' node ports, below Linux's ephemeral ports."""
 HTTP_PORTS = (80, 443)
 
 
 class Who(StrEnum):
-    """Who wants a change."""
+    """The initiator of a change: a user or the cluster itself."""
 
     PERSON = "person"
     CLUSTER = "cluster"
-    """The leader, by a rule that somebody gave it: autoscaling, a rollback, a schedule."""
+    """The leader, acting on autoscaling, an automatic rollback or a schedule."""
 
 
 class DesiredChange(Struct, frozen=True):
+    """A requested change to services, nodes or job runs, to be checked by admission."""
+
     services: Mapping[ServiceId, ServiceSpec] = field(default_factory=dict)
-    """As they are to be; all others stay as they are."""
+    """The new specs. Other services stay unchanged."""
     nodes: Mapping[NodeId, Node | None] = field(default_factory=dict)
-    """Likewise; None for one that is to be forgotten."""
+    """The updated nodes; None deletes a node."""
     run: JobRun | None = None
-    """To be begun."""
+    """A job run to start."""
     beside: Sequence[RunId] = ()
-    """Earlier runs of the same job that are not over."""
+    """Earlier runs of the same job that are still active."""
     declares: StackName | None = None
-    """A stack that is declared as a whole: its services that are not among these go."""
+    """The stack being deployed as a whole. Its services that are not in `services` are removed."""
     scales: ServiceId | None = None
-    """Whose number of tasks is set. It is among the services, as are those that have as many tasks as it."""
+    """The service being scaled. It is in `services`, with the other members of its pod."""
     restarts: ServiceId | None = None
-    """Likewise, whose tasks are to be replaced."""
+    """The service being restarted. It is in `services`."""
     rotates_to: str = ""
-    """The id of a secret's value that is written with the change; nothing else of the services changes."""
+    """The id of a new secret value written with this change, which alters nothing else."""
 
     @classmethod
     def of_stack(cls, spec: StackSpec) -> "DesiredChange":
+        """Build the change that deploys a whole stack."""
         name = StackName(spec.name)
         services = {service_id(name, each): service for each, service in sorted(spec.services.items())}
         return cls(services, declares=name)
 
     def others(self, state: ClusterState) -> list[ServiceId]:
-        """The services that stay as they are."""
+        """Return the existing services that this change does not touch."""
         return [
             id_
             for id_, each in sorted(state.services.items())
@@ -60,24 +63,24 @@ class DesiredChange(Struct, frozen=True):
 
 
 class AdmissionContext(Struct, frozen=True):
-    """What the agreed state does not say of the nodes."""
+    """Observed node facts and settings that admission needs in addition to the committed state."""
 
     agents: Mapping[int, Sequence[str]] = field(default_factory=dict)
-    """By port: the names of the nodes whose agent listens there itself."""
+    """By port, the names of the nodes whose agent listens on it."""
     others: Mapping[int, Sequence[str]] = field(default_factory=dict)
-    """Likewise, where programs listen that are none of the cluster's."""
+    """By port, the names of the nodes where an unrelated program listens on it."""
     nodes: int = 0
-    """How many are known."""
+    """The number of live nodes."""
     free: range = FREE_PORTS
-    """Where a port is picked from that is published at no number of its own."""
+    """The range from which unspecified published ports are allocated."""
     http_ports: Sequence[int] = HTTP_PORTS
-    """Where nodes answer for services that have an ingress."""
+    """The ports on which nodes serve the ingress."""
     behind: Sequence[str] = ()
-    """The names of those that are to be upgraded before all that is new can be used."""
+    """The names of the nodes that must be upgraded before new features can be used."""
     unverified: Mapping[str, str] = field(default_factory=dict)
     """By image: why its signature could not be verified."""
     addresses: frozenset[str] = frozenset()
-    """Of the nodes, floating ones included."""
+    """The nodes' IP addresses, including floating IPs."""
 
     @classmethod
     def of(
@@ -87,6 +90,7 @@ class AdmissionContext(Struct, frozen=True):
         http_ports: Sequence[int] = HTTP_PORTS,
         behind: Sequence[str] = (),
     ) -> "AdmissionContext":
+        """Build the context from the observed state of the nodes."""
         agents: dict[int, list[str]] = defaultdict(list)
         others: dict[int, list[str]] = defaultdict(list)
         alive = [node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE]
@@ -107,7 +111,7 @@ NOTHING_KNOWN = AdmissionContext()
 
 
 class Review(Struct, frozen=True):
-    """What a rule judges."""
+    """The input of an admission rule: the change, its initiator and the current state."""
 
     state: ClusterState
     change: DesiredChange

@@ -1,7 +1,7 @@
-"""Who answers HTTP at which host and path: one service in the whole cluster.
+"""Admission rule: each ingress host and path belongs to one service in the cluster.
 
-As with ports, who answers there keeps it, also what it may have to go back to while its rollout is not done. Only
-places that a change brings are judged.
+As with ports, the current owner keeps a route, including routes it needs for a rollback until its rollout is done. Only
+newly added routes are checked.
 """
 
 from collections.abc import Iterator
@@ -16,6 +16,8 @@ from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind
 
 
 class IngressLocation(NamedTuple):
+    """The host and path that an ingress route matches."""
+
     host: str
     path: str
     is_exact: bool
@@ -25,6 +27,7 @@ class IngressLocation(NamedTuple):
 
 
 def places_are_free(review: Review) -> Iterator[AdmissionRefusal]:
+    """Reject new ingress routes whose host and path belong to another service."""
     new = new_places(review)
     if not new:
         return
@@ -42,7 +45,7 @@ def places_are_free(review: Review) -> Iterator[AdmissionRefusal]:
 
 
 def new_places(review: Review) -> list[tuple[ServiceId, IngressLocation]]:
-    """Where its services do not answer yet, nor may have to again."""
+    """Return the ingress routes that the change adds, excluding those reserved for a rollback."""
     state, wanted = review.state, review.change.services
     before = {
         (id_, place)

@@ -1,7 +1,4 @@
-"""What people may say of a node: labels and taints that constraints and tolerations can name, and not too many.
-
-And that it is to be forgotten, once it is gone.
-"""
+"""Admission rules for nodes: valid and limited labels and taints, and deletion only of failed nodes."""
 
 import re
 from collections.abc import Iterator
@@ -13,13 +10,14 @@ from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind
 
 LABELS_MAX = 64
 TAINTS_MAX = 16
-"""Each node carries them in every peer's memory, and each placement looks at them."""
+"""Limited because every peer keeps them in memory and every placement checks them."""
 LABEL_CHARS_MAX = 253
 _KEY = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._/-]*[A-Za-z0-9])?")
 _VALUE = re.compile(r"([A-Za-z0-9]([A-Za-z0-9._/-]*[A-Za-z0-9])?)?")
 
 
 def labels_can_be_named(review: Review) -> Iterator[AdmissionRefusal]:
+    """Reject new labels and taints with an invalid key or value."""
     for id_, node in _changed(review):
         stored = review.state.nodes.get(id_)
         known = _words(stored.value) if stored else []
@@ -29,6 +27,7 @@ def labels_can_be_named(review: Review) -> Iterator[AdmissionRefusal]:
 
 
 def labels_are_few(review: Review) -> Iterator[AdmissionRefusal]:
+    """Reject changes that grow a node's labels or taints beyond the limit."""
     for id_, node in _changed(review):
         stored = review.state.nodes.get(id_)
         for what, count_max in (("labels", LABELS_MAX), ("taints", TAINTS_MAX)):
@@ -39,6 +38,7 @@ def labels_are_few(review: Review) -> Iterator[AdmissionRefusal]:
 
 
 def only_the_gone_are_forgotten(review: Review) -> Iterator[AdmissionRefusal]:
+    """Reject deleting a node that is up or still has tasks."""
     for id_ in (id_ for id_, after in review.change.nodes.items() if after is None):
         node = review.state.nodes[id_].value
         if node.status is NodeStatus.UP:

@@ -1,25 +1,21 @@
-"""Who should vote: one change of the consensus' membership at a time, or none.
+"""Automatic Raft membership: choose the voters and learners, one change at a time.
 
-Rules:
-- Every live member takes part, at least as a learner: adding a learner touches no quorum.
-- The wanted number of voters is odd: 1 below three live nodes, 3 from three, 5 from seven. Five stay five while five
-  nodes last, and three never become fewer by deaths alone: a quorum is not made smaller because some of it can't be
-  heard. Nodes that left on purpose don't count.
-- A voter that has been dead for long enough gives its place to a live learner that has caught up, in one change.
-  It stays while nobody can take its place, unless fewer voters are wanted.
-- Voters are spread over failure domains: a place goes to the zone with the fewest voters, and a voter of a crowded
-  zone gives its place to a learner of an emptier one. A node without a zone is a zone of its own.
-- Workers never vote, and count for none of these numbers. A voter that becomes one, or is removed, is replaced at once.
-- The leader keeps its vote unless it is demoted. No number of voters is made even.
-- Where people have listed the voters, the list is kept to: as soon as all on it can vote, they do, dead or alive.
-- No change that its own voters could not commit: before and after it a majority of the voters lives. None while
-  another change is in flight.
-- Who left for good is removed, so that it does not stay a learner for ever.
+- Every live member joins at least as a learner, which does not affect the quorum.
+- The target voter count is odd: 1 below three live nodes, 3 from three, 5 from seven. Five voters stay five while five
+  nodes remain, and failures alone never reduce three. Nodes that left on purpose do not count.
+- A voter that has been dead long enough is swapped for a live, caught-up learner in one change. Without a replacement
+  it stays, unless fewer voters are wanted.
+- Voters are spread across zones: a vacancy goes to the zone with the fewest, and voters in crowded zones are swapped
+  for learners in emptier ones. A node without a zone is its own zone.
+- Workers never vote and are not counted. A demoted or removed voter is replaced at once.
+- The leader keeps its vote unless it is demoted. No change makes the count even.
+- A change needs a live majority before and after it, and no other change in flight.
+- A node that left for good is removed instead of staying a learner.
 
-People may choose the voters themselves. Who does not vote yet has to be alive then, and so has a majority of those that
-are named. The leader follows the list as soon as all on it have the log, and keeps to it until it is taken back.
+Operators can list the voters explicitly. New voters, and a majority of the list, must be alive at that time. The leader
+applies the list once all on it have caught up, and keeps to it, dead or alive, until it is cleared.
 
-Source: Ongaro's dissertation §4; etcd's learners; Consul's autopilot for the stabilisation time, redundancy zones.
+Source: Ongaro's dissertation §4; etcd's learners; Consul's autopilot for stabilization time and redundancy zones.
 """
 
 from collections import Counter
@@ -41,51 +37,55 @@ GONE = (Liveness.DEAD, Liveness.LEFT)
 
 
 class VoterSettings(Struct, frozen=True):
+    """Thresholds for replacing voters and promoting learners."""
+
     dead_after_s: float = 10.0
-    """Longer than an agent's restart, shorter than what a second failure would take on average."""
+    """Longer than an agent restart, shorter than the expected time to a second failure."""
     left_after_s: float = 30.0
-    """After so long a node that left is not expected to return soon: another one votes in its place."""
+    """After this long, a node that left is not expected back and loses its membership."""
     lag_entries_max: int = 100
-    """A learner this close to the commit index has caught up: a tenth of a second's work of the log."""
+    """A learner this close to the commit index has caught up: about 0.1 s of log replication."""
 
 
 DEFAULT_SETTINGS = VoterSettings()
 
 
 class ConsensusStatus(Struct, frozen=True):
-    """What the leader's own consensus knows."""
+    """The leader's view of Raft membership and replication progress."""
 
     leader: NodeId
     voters: frozenset[NodeId]
     learners: frozenset[NodeId]
     commit_index: int
     match_index: Mapping[NodeId, int]
-    """How far the log of each peer that answers the leader is known to agree with the leader's own."""
+    """The Raft match index of each peer that responds to the leader."""
     change_in_flight: bool = False
 
 
 class GossipView(Struct, frozen=True):
-    """What gossip says: the failure detector's verdicts, and what nodes say of themselves."""
+    """Each node's liveness, zone and role, as input to voter selection."""
 
     of: Mapping[NodeId, Liveness]
     gone_since: Mapping[NodeId, float] = field(default_factory=dict)
-    """For nodes that are DEAD or LEFT: since when, in the clock of `now`. A missing one has died this moment."""
+    """When each DEAD or LEFT node became so, on the clock of `now`. A missing entry means just now."""
     zones: Mapping[NodeId, str] = field(default_factory=dict)
     workers: frozenset[NodeId] = frozenset()
-    """Not by gossip: the nodes whose identities don't allow them to vote."""
+    """Nodes whose identity does not allow them to vote. This does not come from gossip."""
 
     def gone_for_s(self, node: NodeId, now: float) -> float:
+        """Return how long the node has been dead or departed; 0 if it is neither."""
         if self.of.get(node) not in GONE:
             return 0.0
         return now - self.gone_since.get(node, now)
 
     def zone(self, node: NodeId) -> Zone:
+        """Return the node's failure domain: its zone, or the node itself if it has none."""
         name = self.zones.get(node, "")
         return ("zone", name) if name else ("node", node)
 
 
 def voters_wanted(live: int, lasting: int, staying: int, voters: int) -> int:
-    """How many, of: nodes alive; nodes not given up as dead; nodes that have not left for good; present voters."""
+    """Return the target voter count, given the counts of live, not-yet-dead and not-departed nodes and of voters."""
     if live >= 7 or (voters >= 5 and lasting >= 5):
         return 5
     if live >= 3 or (voters >= 3 and staying >= 3):
@@ -100,9 +100,9 @@ def next_change(
     listed: frozenset[NodeId] | None = None,
     settings: VoterSettings = DEFAULT_SETTINGS,
 ) -> MembershipChange | None:
-    """The one change that is most wanted and safe; the leader's own node always counts as alive.
+    """Return the next safe Raft membership change, or None. The leader always counts as alive.
 
-    `listed` are the voters that people have chosen; None leaves the choice to the rules.
+    `listed` holds the voters chosen by an operator; None selects them automatically.
     """
     if consensus.change_in_flight:
         return None
@@ -114,7 +114,7 @@ def next_change(
         target = listed
     elif listed is None or consensus.voters & members.workers:
         target = _chosen(scene)
-    else:  # until everybody on the list can vote
+    else:  # until every listed node can vote
         target = consensus.voters
     is_safe = has_majority(consensus.voters, scene.live) and has_majority(target, scene.live)
     if target != consensus.voters and is_safe:
@@ -126,7 +126,7 @@ def next_change(
 def next_change_s(
     consensus: ConsensusStatus, members: GossipView, now: float, settings: VoterSettings = DEFAULT_SETTINGS
 ) -> float | None:
-    """In how many seconds the passing of time alone may change the answer; None if never."""
+    """Return the seconds until a timeout may make a membership change due, or None."""
     limits = {Liveness.DEAD: (settings.dead_after_s,), Liveness.LEFT: (settings.dead_after_s, settings.left_after_s)}
     ahead = [
         limit - members.gone_for_s(node, now)
@@ -137,7 +137,7 @@ def next_change_s(
 
 
 class _Scene:
-    """Who is what, at one moment."""
+    """A snapshot that classifies the nodes for voter selection."""
 
     def __init__(self, consensus: ConsensusStatus, members: GossipView, now: float, settings: VoterSettings) -> None:
         self.consensus, self.members = consensus, members
@@ -159,13 +159,13 @@ class _Scene:
         self.able = (consensus.voters - members.workers) | self.ready
 
     def best(self, candidates: Iterable[NodeId], beside: Iterable[NodeId]) -> NodeId:
-        """Of the emptiest zone; of equals the one with the longest log."""
+        """Pick the candidate to promote: from the emptiest zone, then with the longest log."""
         crowd = Counter(map(self.members.zone, beside))
         match = self.consensus.match_index
         return min(candidates, key=lambda node: (crowd[self.members.zone(node)], -match.get(node, 0), node))
 
     def worst(self, candidates: Iterable[NodeId], among: Iterable[NodeId]) -> NodeId:
-        """One that can't be heard, else of the most crowded zone, else with the shortest log."""
+        """Pick the voter to demote: unreachable first, then from the most crowded zone, then with the shortest log."""
         crowd = Counter(map(self.members.zone, among))
         match = self.consensus.match_index
         return min(
@@ -175,6 +175,7 @@ class _Scene:
 
 
 def has_majority(voters: frozenset[NodeId], live: frozenset[NodeId]) -> bool:
+    """Return whether a majority of the voters is alive."""
     return len(voters & live) >= majority(len(voters))
 
 
@@ -185,7 +186,7 @@ def _chosen(scene: _Scene) -> frozenset[NodeId]:
         target.discard(scene.worst(target - {scene.consensus.leader}, target))
     added: list[NodeId] = []
     for spare in (scene.ready, voters & scene.given_up):
-        # A voter that was given up keeps its place while nobody can take it.
+        # A dead voter keeps its seat while there is no replacement.
         while len(target) < scene.wanted and spare - target:
             added.append(scene.best(spare - target, target))
             target.add(added[-1])
@@ -197,7 +198,7 @@ def _chosen(scene: _Scene) -> frozenset[NodeId]:
 
 
 def _spread(scene: _Scene, voters: frozenset[NodeId]) -> frozenset[NodeId]:
-    """One voter exchanged for a learner of an emptier zone, where that spreads them better and all are well."""
+    """Swap one voter for a learner in an emptier zone, if all voters are alive and it improves the spread."""
     others = voters - {scene.consensus.leader}
     if not (others and scene.ready and voters <= scene.live):
         return voters
@@ -208,19 +209,19 @@ def _spread(scene: _Scene, voters: frozenset[NodeId]) -> frozenset[NodeId]:
 
 
 def _crowding(scene: _Scene, voters: frozenset[NodeId]) -> int:
-    """Least where all zones have equally many; an exchange that makes it smaller can't be followed by its reverse."""
+    """Measure zone imbalance. Each swap must lower it, so swaps cannot oscillate."""
     return sum(count * count for count in Counter(map(scene.members.zone, voters)).values())
 
 
 VOTER_LIST = VOTERS + "list"
 VOTERS_MAX = 9
-"""Each commit waits for a majority of them; more bear no failure that people have to fear."""
+"""Each commit waits for a majority, and more voters add no useful fault tolerance."""
 
 
 def choose(
     state: ClusterState, observed: ObservedState, voters: frozenset[NodeId], names: Sequence[str]
 ) -> Transaction:
-    """Let exactly the named nodes vote; `voters` are the present ones. Raises `Refused`."""
+    """Return the transaction that pins the voters to the named nodes. `voters` are the current ones. Raises `Refused`."""
     known = {id_: (node.name, node.liveness is Liveness.ALIVE) for id_, node in observed.nodes.items()}
     known = {id_: each for id_, each in known.items() if state.role_of(id_)}
     chosen = {named_node(name, known): name for name in names}
@@ -252,7 +253,7 @@ def choose(
 
 
 def release(state: ClusterState) -> Transaction:
-    """Leave the choice to the leader again."""
+    """Return the transaction that clears the pinned voter list, restoring automatic selection."""
     stored = state.voter_list
     if stored is None:
         return Transaction((), (), reason="voters: chosen by the leader already")
@@ -260,7 +261,7 @@ def release(state: ClusterState) -> Transaction:
 
 
 def warnings(count: int) -> list[str]:
-    """What is allowed and yet seldom meant."""
+    """Return warnings about a voter count that is allowed but unwise: one, or an even number."""
     if count == 1:
         return ["with one voter alone nothing can be changed while that node is down"]
     if count % 2 == 0:

@@ -1,1 +1,1 @@
-"""Security policies: the levels (`standards`), further `requirements`, rules in CEL, and their `enforcement`."""
+"""Security policies: levels (`standards`), additional `requirements`, custom CEL rules and their `enforcement`."""

@@ -1,10 +1,8 @@
-"""An upper bound of what a CEL expression costs, known before it runs.
+"""Static worst-case cost estimation for CEL expressions.
 
-Nothing interrupts the evaluator, and it only counts iterations: thirty of them can double a string to gigabytes. So
-the tree is evaluated here over sizes instead of values, as Kubernetes' cost estimator does it. Every branch is taken,
-and every loop runs to its end. A step is at most about 0.1 µs; whatever is built is paid for, which bounds memory too.
-
-Decision record 0180.
+The evaluator cannot be interrupted and only limits iterations, yet thirty of them can double a string to gigabytes.
+Like Kubernetes' cost estimator, this module evaluates the tree over sizes instead of values, taking every branch and
+running every loop to its end. A step is at most about 0.1 µs. Building a value costs steps, which also bounds memory.
 """
 
 import re
@@ -18,10 +16,10 @@ from swarmlet.workloads.admission.policies.cel_tree import CelKind, CelNode, Inv
 NODE_STEPS = 4
 BYTES_PER_STEP = 16
 NUMBER_BYTES = 32
-"""Of a number as text."""
+"""The maximum length of a number as text."""
 PATTERN_SIZE_MAX = 4_000
 ACCUMULATOR = "@result"
-"""Of all macros. No expression can name it."""
+"""The accumulator variable of all macros. Expressions cannot refer to it."""
 # fmt: off
 _CONSTANT_TIME = frozenset({
     "_&&_", "_||_", "!_", "-_", "_-_", "_*_", "_/_", "_%_", "@not_strictly_false", "type",
@@ -34,29 +32,31 @@ _LINEAR = frozenset({
 
 
 class Extent(NamedTuple):
-    """How large a value is at most."""
+    """An upper bound on the size of a CEL value."""
 
     lengths: tuple[int, ...] = ()
-    """Of a list or map, then of those in it, and so on."""
+    """The maximum length of a list or map at each nesting level."""
     text_bytes: int = 0
-    """Of each text in it."""
+    """The maximum size of any string in the value."""
 
     @property
     def length(self) -> int:
+        """The maximum length of the outermost list or map; 0 for a scalar."""
         return self.lengths[0] if self.lengths else 0
 
     @property
     def element(self) -> "Extent":
+        """The size bound of one element."""
         return Extent(self.lengths[1:], self.text_bytes)
 
     @property
     def steps(self) -> int:
-        """To read or copy all of it."""
+        """The cost of reading or copying the whole value."""
         return prod(max(1, each) for each in self.lengths) * (2 + self.text_bytes // BYTES_PER_STEP)
 
 
 def extent_of(value: object) -> Extent:
-    """Rounded up to powers of two, so that similar services share an estimate."""
+    """Return a value's size bound, rounded up to powers of two so that similar services share a cached estimate."""
     if isinstance(value, str):
         return Extent((), _rounded(max(BYTES_PER_STEP, len(value) * (1 if value.isascii() else 4))))
     if isinstance(value, dict):
@@ -67,11 +67,11 @@ def extent_of(value: object) -> Extent:
 
 
 def estimate(node: CelNode, variables: Mapping[str, Extent]) -> tuple[int, Extent]:
-    """Its steps and its result. Raises `InvalidExpression`, whatever the sizes, for what has no known cost."""
+    """Return an expression's worst-case steps and result size. Raises `InvalidExpression` if the cost is unknown."""
     if node.kind is CelKind.CONSTANT:
         return 1, Extent((), len(node.text))
     if node.kind is CelKind.IDENTIFIER:
-        return NODE_STEPS, variables.get(node.text, Extent())  # else the name of a type
+        return NODE_STEPS, variables.get(node.text, Extent())  # otherwise it names a type
     if node.kind is CelKind.COMPREHENSION:
         return _comprehension(node, variables)
     children = [estimate(each, variables) for each in node.children]
@@ -85,15 +85,15 @@ def estimate(node: CelNode, variables: Mapping[str, Extent]) -> tuple[int, Exten
 
 
 def _comprehension(node: CelNode, variables: Mapping[str, Extent]) -> tuple[int, Extent]:
-    """A macro's accumulator is a truth, a count, or a list that each turn makes longer by the same."""
+    """Estimate a macro. Its accumulator is a boolean, a count, or a list that grows equally per iteration."""
     over, condition, step = node.children
     steps, items = estimate(over, variables)
     inner = {**variables, node.text: items.element, ACCUMULATOR: Extent()}
-    turn, added = estimate(step, inner)
-    turn += estimate(condition, inner)[0] + items.element.steps
+    iteration_steps, added = estimate(step, inner)
+    iteration_steps += estimate(condition, inner)[0] + items.element.steps
     result = _collection(items.length * added.length, [added.element]) if added.lengths else Extent()
-    copies = result.length  # the evaluator may copy the list at each turn
-    return steps + 2 * NODE_STEPS + items.length * (turn + copies), result
+    copies = result.length  # the evaluator may copy the list in each iteration
+    return steps + 2 * NODE_STEPS + items.length * (iteration_steps + copies), result
 
 
 def _call(node: CelNode, values: Sequence[Extent]) -> tuple[int, Extent]:
@@ -121,7 +121,7 @@ def _call(node: CelNode, values: Sequence[Extent]) -> tuple[int, Extent]:
 
 
 def _pattern_size(pattern: CelNode) -> int:
-    """Of RE2's program for it. Compiling takes time by that size, matching by that size times the text's."""
+    """Estimate the RE2 program size. Compiling costs that size; matching, that size times the text length."""
     text = pattern.text
     if (
         pattern.kind is not CelKind.CONSTANT

@@ -10,7 +10,7 @@ from swarmlet.model.policy import POLICIES
 from swarmlet.model.state import ClusterState
 
 NEEDS_CEL = "needs-cel"
-"""The `rule` of such a refusal."""
+"""The `rule` of a refusal caused by the missing library."""
 
 
 def missing_cel_message(state: ClusterState) -> str:

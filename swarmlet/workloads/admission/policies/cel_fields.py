@@ -1,7 +1,7 @@
-"""What a CEL rule sees of a service: `service.NAME`, each with a type, so that a misspelt rule is refused when written.
+"""The typed `service.*` fields available to CEL rules. Types let a misspelt rule be rejected when it is added.
 
-Admins' rules outlive releases: a field may be added here, never changed or removed. Of the environment a rule sees
-the names, never the values.
+Rules outlive releases, so fields may be added but never changed or removed. Rules see only the names of environment
+variables, never their values.
 """
 
 from collections.abc import Callable, Mapping
@@ -13,9 +13,11 @@ _TEXTS, _PAIRS, _RECORDS = "list<string>", "map<string,string>", "list<map<strin
 
 
 class CelField(NamedTuple):
+    """A service field exposed to CEL rules: its type, Compose key and getter."""
+
     type: str
     key: str
-    """Where a Compose file says it."""
+    """The Compose key that sets the field."""
     read: Callable[[ServiceSpec], object]
 
 

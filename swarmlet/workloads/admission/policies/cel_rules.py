@@ -1,12 +1,11 @@
-"""Admins' own rules, in the Common Expression Language: each must be true of every service.
+"""Custom admission rules in the Common Expression Language (CEL), each of which must hold for every service.
 
-Rules:
-- A rule is type-checked when it is written. One that fails for a service (a missing key, say) refuses that service.
-- So does one that reads a field which is still sealed: a placeholder must not pass for the value.
-- All rules share one budget for each service. The cheapest run first; a rule that does not fit is not run, and
-  refuses the service. The budget counts steps, not time, so all nodes come to the same verdict.
+- A rule is type-checked when it is added. An evaluation error, such as a missing key, rejects the service.
+- So does reading a field that is still encrypted, because its placeholder must not pass for the value.
+- All rules share one cost budget per service and run cheapest first. A rule that exceeds it is not run and rejects the
+  service. The budget counts steps, not time, so all nodes agree.
 
-Import this module only where there are rules: the library is 15 MB, and optional (see `cel_extra`).
+Import this module only if rules exist: the library takes 15 MB and is optional (see `cel_extra`).
 """
 
 import re
@@ -27,7 +26,7 @@ from swarmlet.workloads.admission.policies.cel_tree import CelKind, CelNode, Inv
 from swarmlet.workloads.admission.policies.standards import RuleViolation
 
 STEPS_MAX = 100_000
-"""For one service: about 10 ms at worst, which the leader's loop can spare for an autoscaler or a rollback."""
+"""Per service: at worst about 10 ms, which the leader's loop can afford for autoscaling or a rollback."""
 PROGRAMS_KEPT_MAX = 2_048
 ESTIMATES_KEPT_MAX = 8_192
 ERROR_CHARS_MAX = 200
@@ -42,20 +41,21 @@ class _CompiledRule(NamedTuple):
 
 
 def check_rules(rules: Sequence[CelRule]) -> None:
-    """Raises `InvalidExpression` unless all compile, and together fit the budget for a small service."""
+    """Raise `InvalidExpression` unless all rules compile and together fit the budget for a small service."""
     small = {name: Extent((4,) * kind.count("<"), 32) for name, kind in _TYPES.items()}
     if sum(estimate(_compiled(each.expression).tree, small)[0] for each in rules) > STEPS_MAX:
         raise InvalidExpression(f"the rules would be over their budget of {STEPS_MAX:,} steps, write fewer loops")
 
 
 def compile_ahead(expressions: Iterable[str]) -> None:
+    """Compile expressions into the cache, ignoring invalid ones."""
     for each in expressions:
-        with suppress(InvalidExpression):  # `violations` tells it
+        with suppress(InvalidExpression):  # `violations` reports it
             _compiled(each)
 
 
 def violations(rules: Sequence[CelRule], stack: str, spec: ServiceSpec) -> Iterator[tuple[str, RuleViolation]]:
-    """With the names of their rules."""
+    """Evaluate the rules for a service and yield (rule name, violation) pairs."""
     compiled: list[tuple[CelRule, _CompiledRule]] = []
     for rule in rules:
         try:
@@ -82,7 +82,7 @@ def violations(rules: Sequence[CelRule], stack: str, spec: ServiceSpec) -> Itera
 
 
 def _problem(rule: CelRule, program: cel.Expression, activation: cel.Activation) -> str:
-    """Empty where the rule holds."""
+    """Evaluate one rule and return its failure message; empty if it holds."""
     try:
         result = program.eval(activation).value()
     except RuntimeError as error:
@@ -115,7 +115,7 @@ def _compiled(expression: str) -> _CompiledRule:
 
 
 def _check_syntax(expression: str) -> None:
-    """The type checker has no budget either: each `.map(x, {x: x})` doubles the size of a type."""
+    """Reject constructs that could overload the type checker: each `.map(x, {x: x})` doubles a type's size."""
     nodes = [*tree_of(_environment().compile(expression, disable_check=True).serialize(), is_checked=False).walk()]
     for node in nodes:
         if node.kind is CelKind.MAP and any(key.kind is not CelKind.CONSTANT for key in node.children[::2]):

@@ -1,7 +1,7 @@
-"""The syntax tree of a checked CEL expression, with its macros expanded, as the evaluator will run it.
+"""Decode the syntax tree of a CEL expression, with macros expanded, as the evaluator runs it.
 
-The library hands it out only as a protocol buffer. Seven small messages are read here, which spares each agent the
-protobuf package. What is unknown is refused, since nobody could say what it costs.
+The library exposes the tree only as a protocol buffer. Decoding seven small messages here avoids a protobuf dependency.
+Unknown nodes are rejected because their cost is unknown.
 
 Source: the field numbers of `cel/expr/checked.proto` and `syntax.proto` in the CEL specification.
 """
@@ -17,15 +17,15 @@ from swarmlet.errors import SwarmletError
 
 DEPTH_MAX = 48
 _VARINT, _DOUBLE = 0, 1
-"""Wire types. All other fields of these messages begin with their length."""
+"""Protobuf wire types. All other fields of these messages are length-delimited."""
 
 
 class InvalidExpression(SwarmletError):
-    """It can't be a rule."""
+    """A CEL expression cannot be used as a policy rule."""
 
 
 class CelKind(IntEnum):
-    """By the fields of `Expr`."""
+    """The kind of a syntax node, numbered like the fields of the protobuf message `Expr`."""
 
     CONSTANT = 3
     IDENTIFIER = 4
@@ -37,20 +37,23 @@ class CelKind(IntEnum):
 
 
 class CelNode(Struct, frozen=True):
+    """A node of a CEL syntax tree."""
+
     kind: CelKind
     text: str = ""
     """A constant's bytes, or the name of an identifier, of a function, or of a comprehension's variable."""
     children: tuple["CelNode", ...] = ()
-    """Of a call: target and arguments. Of a comprehension: range, condition and step."""
+    """For a call, the target and arguments; for a comprehension, the range, condition and step."""
 
     def walk(self) -> Iterator["CelNode"]:
+        """Yield this node and all its descendants in pre-order."""
         yield self
         for child in self.children:
             yield from child.walk()
 
 
 def tree_of(serialized: bytes, *, is_checked: bool) -> CelNode:
-    """From a `CheckedExpr` or a `ParsedExpr` in an `Any`. Raises `InvalidExpression`."""
+    """Decode a `CheckedExpr` or `ParsedExpr` wrapped in a protobuf `Any`. Raises `InvalidExpression`."""
     whole = _fields(_fields(serialized)[2][0])
     return _node(whole[4 if is_checked else 2][0], 0)
 
@@ -80,7 +83,7 @@ def _node(expression: bytes, depth: int) -> CelNode:
 
 
 def _fields(message: bytes) -> defaultdict[int, list[bytes]]:
-    """Its texts and messages, by field. Numbers are left out."""
+    """Decode a message's length-delimited fields by field number, skipping numeric ones."""
     found, rest = defaultdict[int, list[bytes]](list), iter(message)
     while tag := _varint(rest):
         number, wire_type = divmod(tag, 8)
@@ -94,7 +97,7 @@ def _fields(message: bytes) -> defaultdict[int, list[bytes]]:
 
 
 def _varint(rest: Iterator[int]) -> int:
-    """0 at the end."""
+    """Read a protobuf varint, or return 0 at the end of the input."""
     value = 0
     for place, byte in enumerate(rest):
         value |= (byte & 0x7F) << 7 * place

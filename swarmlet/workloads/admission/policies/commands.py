@@ -1,4 +1,4 @@
-"""Changes of policies as transactions."""
+"""Build the transactions that change security policies."""
 
 from collections.abc import Sequence
 from typing import TypeVar
@@ -21,17 +21,17 @@ from swarmlet.workloads.admission.policies.enforcement import BUILT_IN_RULES, ef
 from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind, Refused, unknown
 
 EXPRESSIONS_CHARS_MAX = 20_000
-"""Of one policy: a new leader compiles them all when it first needs them."""
+"""Per policy, because a new leader compiles all rules on first use."""
 Named = TypeVar("Named", CelRule, ImageSigner)
 
 
 def configure(state: ClusterState, scope: str, **settings: object) -> Transaction:
-    """Set the level, the registries or the requirements; None inherits one again."""
+    """Set a policy's level, allowed registries or requirements. None restores the inherited value."""
     return _written(state, scope, f"set {', '.join(settings)}", **settings)
 
 
 def add_rule(state: ClusterState, scope: str, rule: CelRule) -> Transaction:
-    """In the place of one of the same name."""
+    """Validate a CEL rule and add it to a policy, replacing one of the same name."""
     try:
         from swarmlet.workloads.admission.policies.cel_rules import check_rules
     except ImportError as error:
@@ -50,22 +50,25 @@ def add_rule(state: ClusterState, scope: str, rule: CelRule) -> Transaction:
 
 
 def remove_rule(state: ClusterState, scope: str, name: str) -> Transaction:
+    """Remove a CEL rule from a policy by name."""
     rules = _without(stored_policy(state, scope).rules, name, "rule", scope)
     return _written(state, scope, f"remove the rule {name}", rules=rules)
 
 
 def add_signer(state: ClusterState, scope: str, signer: ImageSigner) -> Transaction:
+    """Add a trusted image signer to a policy, replacing one of the same name."""
     signers = _with(stored_policy(state, scope).signers, signer)
     return _written(state, scope, f"add the signer {signer.name}", signers=signers)
 
 
 def remove_signer(state: ClusterState, scope: str, name: str) -> Transaction:
+    """Remove a trusted image signer from a policy by name."""
     signers = _without(stored_policy(state, scope).signers, name, "signer", scope)
     return _written(state, scope, f"remove the signer {name}", signers=signers)
 
 
 def allow(state: ClusterState, stack: str, wanted: PolicyException) -> Transaction:
-    """In the place of one for the same rule and service."""
+    """Grant a stack or service an exception from a rule, replacing any existing one."""
     if stack == CLUSTER_SCOPE:
         raise _invalid(stack, "an exception is for a stack or a service, name one")
     policy = effective_policy(state, stack)
@@ -77,6 +80,7 @@ def allow(state: ClusterState, stack: str, wanted: PolicyException) -> Transacti
 
 
 def revoke(state: ClusterState, stack: str, service: str, rule: str) -> Transaction:
+    """Remove a stack's or service's exception from a rule."""
     before = stored_policy(state, stack).exceptions
     after = tuple(each for each in before if (each.rule, each.service) != (rule, service))
     if after == before:

@@ -1,12 +1,10 @@
-"""Which policy a stack is under, what its services violate, and which changes are refused for that.
+"""Enforce security policies: resolve a stack's policy, find violations and reject changes.
 
-Rules:
-- A service is judged whole when it is new, changes, or gets more replicas, whoever asks for that.
-- What runs may go on: restarts, rotated secrets, new tasks, runs of jobs, fewer replicas, the same file again.
-- Until all nodes can store policies nobody could allow anything, so nothing is refused. A cluster that has no feature
-  level yet is new, and under `baseline`.
-
-Decision record 0179.
+- A service is checked in full when it is new, changed or scaled up, whoever initiates that.
+- Running services may continue: restarts, secret rotation, replacement tasks, job runs, scale-downs and unchanged
+  deploys are not checked.
+- Nothing is rejected until all nodes can store policies, because no exception could be granted. A new cluster without a
+  feature level uses `baseline`.
 """
 
 from collections.abc import Callable, Iterator
@@ -50,36 +48,41 @@ BUILT_IN_RULES = (*RESTRICTED, *REQUIREMENTS, REGISTRIES, SIGNATURE)
 
 
 class PolicyFinding(Struct, frozen=True):
+    """A service's violation of a policy rule, with any exception granted for it."""
+
     service: ServiceId
     rule: str
     key: str
     message: str
     exception: PolicyException | None
-    """The one for it that ends last; it may have ended."""
+    """The matching exception that expires last. It may have expired already."""
     is_evaluated: bool = True
     """False if this node lacks the CEL library. The rule then counts as broken."""
 
     def is_allowed(self, now: float) -> bool:
+        """Return whether an unexpired exception covers this violation."""
         return self.exception is not None and now < self.exception.ends_at
 
     def refusal(self) -> AdmissionRefusal:
+        """Build the admission refusal for this violation."""
         if not self.is_evaluated:
             message = f"'{self.service}' is under the policy rule {self.rule}, but {self.message}"
             return AdmissionRefusal(NEEDS_CEL, SERVICES + self.service, message, RefusalKind.IN_THE_WAY)
         ended = f" The exception of {self.exception.owner} has ended." if self.exception else ""
         command = f"swarmlet policy allow {self.service} {self.rule} --owner NAME --for 30d"
-        told = f"'{self.service}' breaks the policy rule {self.rule}: {self.message}.{ended}"
-        told += f" An admin can allow it: {command}"
-        return AdmissionRefusal(f"policy:{self.rule}", SERVICES + self.service, told, key=self.key)
+        explanation = f"'{self.service}' breaks the policy rule {self.rule}: {self.message}.{ended}"
+        explanation += f" An admin can allow it: {command}"
+        return AdmissionRefusal(f"policy:{self.rule}", SERVICES + self.service, explanation, key=self.key)
 
 
 def stored_policy(state: ClusterState, scope: str) -> SecurityPolicy:
-    found = state.tables[POLICIES].objects.get(scope)
-    return found.value if found else SecurityPolicy(scope=scope)
+    """Return the policy stored for a stack or the cluster, or an empty one."""
+    stored = state.tables[POLICIES].objects.get(scope)
+    return stored.value if stored else SecurityPolicy(scope=scope)
 
 
 def effective_policy(state: ClusterState, stack: str) -> SecurityPolicy:
-    """The stack's own on top of the cluster's."""
+    """Return the stack's policy merged over the cluster's."""
     cluster = stored_policy(state, CLUSTER_SCOPE)
     own = SecurityPolicy(scope=stack) if stack == CLUSTER_SCOPE else stored_policy(state, stack)
     return own.model_copy(
@@ -94,7 +97,7 @@ def effective_policy(state: ClusterState, stack: str) -> SecurityPolicy:
 
 
 def rules_to_run(state: ClusterState) -> int:
-    """How many rules in CEL it takes to judge every service once."""
+    """Count the CEL rule evaluations needed to check every service once."""
     rules = {scope: len(each.value.rules) for scope, each in state.tables[POLICIES].objects.items() if each.value.rules}
     of_stacks = sum(
         count * len(state.stacks[StackName(each)].value.services)
@@ -105,12 +108,13 @@ def rules_to_run(state: ClusterState) -> int:
 
 
 class PolicyChecker(Struct, frozen=True, dict=True):
-    """Judges services by the policies of one state."""
+    """A checker of services against the security policies in a cluster state."""
 
     state: ClusterState
     context: AdmissionContext = NOTHING_KNOWN
 
     def findings(self, id_: ServiceId, spec: ServiceSpec) -> Iterator[PolicyFinding]:
+        """Yield a service's violations of built-in and CEL rules, including those with exceptions."""
         policy = effective_policy(self.state, id_.partition(".")[0])
         spec = self._opened(id_, spec) if policy.rules else spec
 
@@ -131,12 +135,13 @@ class PolicyChecker(Struct, frozen=True, dict=True):
             yield from (finding(*found) for found in cel_rules.violations(policy.rules, policy.scope, spec))
 
     def of_running(self, is_wanted: Callable[[str], bool] = lambda _stack: True) -> Iterator[PolicyFinding]:
+        """Yield the violations of all deployed services in the stacks that `is_wanted` selects."""
         for id_, each in sorted(self.state.services.items()):
             if is_wanted(each.value.stack):
                 yield from self.findings(id_, each.value.spec)
 
     def _opened(self, id_: ServiceId, spec: ServiceSpec) -> ServiceSpec:
-        """Rules in CEL read commands and the values of labels; the built-in ones read only names."""
+        """Decrypt the template for CEL rules, which read commands and label values. Built-in rules read only names."""
         if self.state.unseal is None:
             return spec
         template = spec.template.model_copy(update=self.state.unseal(self.state, id_, spec.template))
@@ -154,7 +159,7 @@ class PolicyChecker(Struct, frozen=True, dict=True):
         yield from ((SIGNATURE, found) for found in signed(spec, policy.signers, self.context.unverified))
 
     def _borrowed_host_paths(self, spec: ServiceSpec) -> Iterator[RuleViolation]:
-        """An engine keeps the options that a volume was made with, whoever names it later."""
+        """Flag volumes that another mount binds to a host path: the engine keeps a volume's original options."""
         for mount in spec.template.mounts:
             if mount.kind is MountKind.VOLUME and not host_path_of(mount) and mount.source in self._host_volumes:
                 message = f"the volume {mount.source} was made of a path of its host; write another name"
@@ -167,6 +172,7 @@ class PolicyChecker(Struct, frozen=True, dict=True):
 
 
 def policies_allow_it(review: Review) -> Iterator[AdmissionRefusal]:
+    """Reject changed services that violate a security policy without a valid exception."""
     judged = _judged(review)
     for key in sorted(policy_keys(review) & review.state.unreadable.keys()) if judged else ():
         message = f"a newer release wrote {key}: upgrade this node, or ask another one"
@@ -177,7 +183,7 @@ def policies_allow_it(review: Review) -> Iterator[AdmissionRefusal]:
 
 
 def policy_keys(review: Review) -> set[str]:
-    """Of the policies that a change is under, stored or not."""
+    """Return the store keys of the policies that apply to a change, whether or not they exist."""
     return {POLICIES + scope for id_ in review.change.services for scope in (CLUSTER_SCOPE, id_.partition(".")[0])}
 
 
@@ -200,6 +206,6 @@ def _judged(review: Review) -> dict[ServiceId, ServiceSpec]:
 
 
 def _declared(spec: ServiceSpec) -> ServiceSpec:
-    """Without what the cluster changes by itself."""
+    """Return the spec without the fields that the cluster changes by itself."""
     template = spec.template.model_copy(update={"salt": "", "bound_to": {}})
     return spec.model_copy(update={"template": template, "replicas": 0})

@@ -1,4 +1,4 @@
-"""What people are told of policies without being refused: where they don't hold, and what is about to end."""
+"""Policy warnings that reject nothing: nodes without enforcement and expiring exceptions."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -12,11 +12,13 @@ WARNED_BEFORE_S = 7 * 24 * 3600
 
 
 def gaps(observed: ObservedState) -> Iterator[str]:
+    """Yield a warning if nodes run tasks as plain processes, which no security level confines."""
     if bare := sorted(each.name for each in observed.nodes.values() if each.facts and each.facts.runtime == "process"):
         yield f"no level confines tasks on {named(bare)}: they are plain processes there"
 
 
 def ending_exceptions(state: ClusterState, stack: str, now: float) -> Iterator[str]:
+    """Yield a warning for each of the stack's policy exceptions that has expired or does so within a week."""
     for each in stored_policy(state, stack).exceptions:
         if each.ends_at < now + WARNED_BEFORE_S:
             target = f"{stack}.{each.service}" if each.service else stack

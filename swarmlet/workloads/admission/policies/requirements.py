@@ -1,7 +1,7 @@
-"""Rules beside the levels: where images come from, who signed them, and what each service has to declare.
+"""Optional policy rules: allowed registries, image signatures and required service settings.
 
-No signature is verified here. A deploy does that before admission and notes the key in the template
-(`security.images.verifier`), so a rollback is judged without a registry, and refused once the key is withdrawn.
+Signatures are not verified here. A deploy does that before admission and records the key in the template
+(`security.images.verifier`), so a rollback needs no registry and is rejected once the key is withdrawn.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,6 +18,7 @@ REGISTRIES, SIGNATURE = "registries", "signature"
 
 
 def from_registries(spec: ServiceSpec, allowed: Sequence[str]) -> Iterator[RuleViolation]:
+    """Yield a violation if the image is outside the allowed registries. An empty list allows all."""
     image = ImageReference.parse(spec.template.image)
     if allowed and (image is None or not any(map(image.is_within, allowed))):
         instead = f"write the full name of an image below {named(allowed)}"
@@ -25,17 +26,17 @@ def from_registries(spec: ServiceSpec, allowed: Sequence[str]) -> Iterator[RuleV
 
 
 def signers_of(image: ImageReference, signers: Sequence[ImageSigner]) -> list[ImageSigner]:
-    """The signature of any one of them is enough."""
+    """Return the signers that apply to an image. A signature from any one of them suffices."""
     return [each for each in signers if each.images is None or image.is_within(each.images)]
 
 
 def signed(spec: ServiceSpec, signers: Sequence[ImageSigner], unverified: Mapping[str, str]) -> Iterator[RuleViolation]:
-    """`unverified`: why verification failed, by image."""
+    """Yield a violation if the image lacks a required signature. `unverified` maps images to verification errors."""
     if not signers:
         return
     template, image = spec.template, ImageReference.parse(spec.template.image)
     if image is None or not image.registry:
-        # A host may take a short name, or an id, for an image that needs a signature.
+        # A host could resolve a short name or an id to an image that needs a signature.
         yield RuleViolation("image", f"{shown(template.image)} names no registry; write REGISTRY/NAME:TAG")
     elif wanted := signers_of(image, signers):
         if not image.digest or template.signed_by not in (each.public_key for each in wanted):

@@ -1,7 +1,7 @@
-"""The levels `baseline` and `restricted`: Kubernetes' Pod Security Standards, for all that Compose can ask for.
+"""The `baseline` and `restricted` security levels: Kubernetes' Pod Security Standards, applied to Compose.
 
-A check is a function from a service to its violations. Compose reaches a host in more ways than a pod does (volume
-drivers, annotations for the OCI runtime, image transports), so `baseline` has more rules than the standard.
+A check is a function from a service to its violations. Compose can reach the host in more ways than a pod (volume
+drivers, OCI runtime annotations, image transports), so `baseline` has more rules than the standard.
 
 Source: https://kubernetes.io/docs/concepts/security/pod-security-standards/
 """
@@ -19,8 +19,10 @@ from swarmlet.model.spec import Mount, MountKind, ServiceSpec
 
 
 class RuleViolation(NamedTuple):
+    """A service's violation of one policy rule."""
+
     key: str
-    """Of the service in its Compose file."""
+    """The offending key in the service's Compose definition."""
     message: str
     """What the service does, and what to write instead."""
 
@@ -42,10 +44,10 @@ ENGINE_PREFIXES = (
     "run.oci.", "io.podman.", "io.containers.", "io.container.", "io.kubernetes.cri", "io.katacontainers.",
     "org.systemd.", "org.criu.", "org.opencontainers.runc.", "cdi.k8s.io/", "module.wasm.", "PODMAN_",
 )
-"""Annotations and labels that an engine or an OCI runtime takes as orders."""
+"""Prefixes of annotations and labels that a container engine or OCI runtime acts on."""
 # fmt: on
 SECCOMP_FOLDERS = ("/etc/swarmlet/seccomp/", "/usr/share/containers/")
-"""Only a host's owner writes there. Any other path might be a file that a task left in a volume."""
+"""Only the host's administrator can write here. Any other path might be a file that a task left in a volume."""
 SAFE_FILE_SYSTEMS = frozenset({"tmpfs", "nfs", "nfs4", "cifs", "smb3", "ceph"})
 ID_MAX = 2**31 - 1
 """Larger ids wrap around to root in some runtimes (CVE-2024-40635)."""
@@ -53,11 +55,11 @@ _SAFE_SELINUX = r"type:container(_init|_kvm|_engine)?_t|level:.+"
 _REACHES_HOST = r"""(?i)["'\\]|(^|,)\s*(r?bind|move|remount|loop|cred|secretfile|conf|u?helper|x-)"""
 """Options with which mount(8) ignores the type, or reads a file of the host."""
 _ENGINE_SOCKET = r".*/(docker|podman|containerd|crio)\.sock|/|/var|(/var)?/run(/user(/[0-9]+)?)?(/podman|/containerd)?"
-"""And the folders above it."""
+"""Container engine sockets and their parent directories."""
 
 
 def host_path_of(mount: Mount) -> str:
-    """What of its host a mount hands over; empty: nothing."""
+    """Return the host path that a mount exposes, or an empty string."""
     if mount.kind is MountKind.BIND:
         return mount.source
     options = mount.driver_options
@@ -85,7 +87,7 @@ def _host_namespaces(spec: ServiceSpec) -> Iterator[RuleViolation]:
 
 
 def opened_nodes(spec: ServiceSpec, addresses: Container[str]) -> Iterator[RuleViolation]:
-    """A node that `extra_hosts` names is open to the task (`traffic.egress`)."""
+    """Flag `extra_hosts` entries that name a node, which opens its ports to the task (`traffic.egress`)."""
     for line in spec.template.options.extra_hosts:
         if line.partition(":")[2] in addresses:
             yield RuleViolation("extra_hosts", f"{shown(line)} opens a host's ports to it; remove that line")
@@ -199,7 +201,7 @@ def _privilege_escalation(spec: ServiceSpec) -> Iterator[RuleViolation]:
 
 
 def _is_unprivileged(id_: str) -> bool:
-    """A name proves nothing: the image says which number it stands for."""
+    """Return whether the id is numeric and not root. A name proves nothing, since the image resolves it."""
     return re.fullmatch(r"[0-9]{1,10}", id_) is not None and 0 < int(id_) <= ID_MAX
 
 

@@ -1,18 +1,14 @@
-"""How far a rollout is: when it begins, holds, switches, fails, is done; each time a change of what is stored of it.
+"""The rollout state machine: start, canary steps, blue-green switch, failure and completion.
 
-Rules:
-- A service whose revision is not the one of its stored rollout begins one, and the old one's revision is closed.
-- It fails when a larger share of its new tasks has failed than the policy puts up with, or one of them is overdue, or
-  nothing moves for as long. Then the whole service goes back to its last healthy revision, or the rollout pauses, as
-  the policy says; a rollback is not rolled back. While it is paused nothing is judged.
-- With `on_crash_loop: rollback` a crash loop fails it also when it is done, within `PROBATION_S` of its beginning.
-- Canary: no more slots get the new revision than the present step allows; when all of them are available the
-  step is reached, and when they have been ready for all of its hold (or by a word from somebody) the next one begins.
-  With an analysis (`canary_analysis`) a step also has to pass that, even where it has every slot.
-- Blue-green: the traffic stays with the revision that had it until every new task is available.
-- It is done when every slot is held by a new task that is available, and by nobody else.
-
-Decision records 0047 to 0049.
+- A rollout starts when the service's revision differs from that of its stored rollout, whose revision is then closed.
+- It fails when the share of failed new tasks exceeds the policy, or a task or the whole rollout misses its deadline.
+  The policy then either rolls back to the last healthy revision or pauses. A rollback is never rolled back, and a
+  paused rollout is not evaluated.
+- With `on_crash_loop: rollback`, a crash loop fails even a finished rollout within `PROBATION_S` of its start.
+- Canary: the current step limits the updated slots. It is reached when they are all available, and ends after its hold
+  time or on manual promotion. With `canary_analysis`, each step must also pass that, even at 100 %.
+- Blue-green: traffic stays with the old revision until every new task is available.
+- A rollout is done when every slot holds only an available new task.
 """
 
 import math
@@ -38,26 +34,27 @@ from swarmlet.workloads.controllers.view.task import Slot
 
 FAILURES_SHOWN_MAX = 3
 PROBATION_S = 3600.0
-"""A revision that has worked for so long is seldom the cause of a crash loop."""
+"""A revision that has worked this long is rarely the cause of a crash loop."""
 
 
 class RolloutProgress(Struct):
-    """Of one service, within one pass."""
+    """The state of one service's rollout as it advances during a pass."""
 
     view: ClusterView
     service: Versioned[Service]
     wanted: int
     rollout: Rollout
-    """As it will be, once the change is applied."""
+    """The rollout record as it will be after this pass."""
     rolls_back: Transaction | None = None
-    """The rollout has failed: the service goes back, and nothing else of it moves by this pass."""
+    """The rollback transaction if the rollout has failed; this pass then changes nothing else of the service."""
     message: str = ""
-    """What holds the rollout up, for people."""
+    """A human-readable reason why the rollout is blocked."""
     is_proven: bool = False
-    """A task of the revision is available: one that is rolled out to no slots has yet to show that it works."""
+    """A task of the revision is available. A rollout to zero replicas does not prove that it works."""
 
     @classmethod
     def of(cls, view: ClusterView, service: Versioned[Service], wanted: int) -> "RolloutProgress":
+        """Load the service's rollout, or start a new one if its revision has changed."""
         stored = view.state.rollouts.get(service.value.id)
         if stored is None or stored.value.revision != service.value.revision:
             return cls(view, service, wanted, revision_history.new_rollout(view.state, service.value, view.now))
@@ -65,11 +62,12 @@ class RolloutProgress(Struct):
 
     @property
     def _goes_back(self) -> bool:
-        """A rollback that is done is in force no longer: what moves from then on keeps to the update's policy."""
+        """Whether a rollback is in progress. Once it is done, the update policy applies again."""
         return self.rollout.rollback and self.rollout.state is not RolloutState.DONE
 
     @property
     def policy(self) -> UpdatePolicy:
+        """The update or rollback policy in effect, with parallelism 1 during a rolling restart."""
         paced = self.service.value.spec.rollout.paced(self._goes_back)
         one_by_one = self.rollout.one_by_one and self.rollout.state is not RolloutState.DONE
         return paced.model_copy(update={"parallelism": 1}) if one_by_one else paced
@@ -80,7 +78,7 @@ class RolloutProgress(Struct):
 
     @property
     def _analysis(self) -> AnalysisRun | None:
-        """A service without tasks gets no requests to be judged by."""
+        """The current canary analysis; None for a service without replicas, which gets no requests."""
         return AnalysisRun.of(self.view.state, self.service.value, self.rollout) if self.wanted else None
 
     def _canary_verdict(self) -> CanaryVerdict:
@@ -89,9 +87,9 @@ class RolloutProgress(Struct):
         return analysis.verdict(node.observed for node in self.view.nodes.values() if node.observed is not None)
 
     def context(self, slots: Collection[Slot]) -> RolloutContext:
-        """How the rollout goes on; its canary step and its switch are looked after on the way."""
+        """Advance the canary step or blue-green switch, and return the rollout's current parameters."""
         declared, is_done = self.service.value.spec.rollout, self.rollout.state is RolloutState.DONE
-        # A rollback is the way back, and what it takes back is no help.
+        # A rollback must not fall back to the revision that it undoes.
         no_way_back = is_done or self.rollout.rollback
         failed = (slot.new_task.id for slot in slots if slot.new_task is not None and self._failure(slot))
         context = RolloutContext(
@@ -148,7 +146,7 @@ class RolloutProgress(Struct):
     # Failure
 
     def judge(self, slots: Collection[Slot]) -> None:
-        """Before anything moves: has it failed?"""
+        """Check for failure, and pause or roll back if needed. Call it before any task is changed."""
         if (why := self._crash_loop(slots)) and (target := self._target()) is not None:
             self._roll_back(target, why)
             return
@@ -170,7 +168,7 @@ class RolloutProgress(Struct):
             self._fail(verdict.objection)
 
     def _crash_loop(self, slots: Collection[Slot]) -> str:
-        """Why the crash-loop policy takes the revision back; mostly empty."""
+        """Return why the crash-loop policy rolls the revision back; empty if it does not."""
         is_asked = self.service.value.spec.template.restart.on_crash_loop is CrashLoopAction.ROLLBACK
         if not is_asked or self.rollout.rollback or self.rollout.state is RolloutState.PAUSED:
             return ""
@@ -193,21 +191,21 @@ class RolloutProgress(Struct):
         return failure(self.view, new_task, declared, self.rollout.judged_from)
 
     def judge_waiting(self, why: str) -> None:
-        """It is somebody's turn, and nothing has moved for as long as a single task may take."""
+        """Fail a blocked rollout that has made no progress for a task's whole deadline."""
         nodes = self.view.up_nodes()
         if not self._judges or any(node.observed is None or node.observed.facts is None for node in nodes):
-            return  # what isn't known yet may have room
-        moments = [self.rollout.begun_at, self.rollout.judged_from, self.rollout.step_reached_at]
+            return  # a node that has not reported yet may have capacity
+        timestamps = [self.rollout.begun_at, self.rollout.judged_from, self.rollout.step_reached_at]
         for each in self.view.tasks_of(self.service.value.id):
-            moments += [each.task.stopped_at, changed_at(self.view, each)]
+            timestamps += [each.task.stopped_at, changed_at(self.view, each)]
         deadline_s = self.service.value.spec.rollout.deadline_s
-        stalled_at = max(moments) + self.policy.monitor_s + self.policy.delay_s + deadline_s
+        stalled_at = max(timestamps) + self.policy.monitor_s + self.policy.delay_s + deadline_s
         self.view.wake_after(stalled_at)
         if self.view.now >= stalled_at and (self._target() or self.policy.failure_action is FailureAction.PAUSE):
             self._fail(f"nothing has moved for {deadline_s:g} s: {why}")
 
     def give_up(self, why: str) -> None:
-        """What it waits for will not come."""
+        """Fail the rollout because a dependency can never be met, unless its policy is to continue."""
         if self._judges:
             self._fail(why)
 
@@ -221,7 +219,7 @@ class RolloutProgress(Struct):
             self._roll_back(target, why)
 
     def _target(self) -> Revision | None:
-        """The revision to go back to."""
+        """Return the revision to roll back to."""
         service = self.service.value
         return self.view.state.last_healthy(service.id, service.revision)
 
@@ -236,10 +234,10 @@ class RolloutProgress(Struct):
         else:
             self.message = f"revision {self.rollout.number} is rolled back: {why}"
 
-    # The end, and what is written
+    # Completion and persistence
 
     def finish(self, slots: Collection[Slot], context: RolloutContext) -> None:
-        """It is done when every slot is held by a new task that is available, and by nobody else."""
+        """Mark the rollout as done if every slot holds only an available new task."""
         settled = rollout.settled(self.view, slots, context.policy.monitor_s)
         self.is_proven = bool(settled)
         is_complete = len(settled) == len(slots) >= self.wanted and not any(slot.outdated for slot in slots)
@@ -251,13 +249,13 @@ class RolloutProgress(Struct):
         self.rollout = self.rollout.model_copy(update=changes)
 
     def _image_digests(self) -> dict[str, str]:
-        """The first task that fetched the image says for all later ones of its platform what its name stands for.
+        """Pin the image, per architecture, to the digest that the first task pulled.
 
-        A stolen worker could name any image of the repository. So a worker needs a second one that agrees, unless it
-        has all of the service's tasks anyway.
+        A compromised worker could report any digest, so a second node must agree unless that worker runs all of the
+        service's tasks.
         """
         service = self.service.value
-        found = revision_history.image_digests(self.view.state, service.id, service.revision)
+        digests = revision_history.image_digests(self.view.state, service.id, service.revision)
         tasks = self.view.tasks_of(service.id)
         witnesses: dict[tuple[str, str], set[NodeId]] = {}
         needed = min(2, len({each.task.node for each in tasks}))
@@ -268,18 +266,18 @@ class RolloutProgress(Struct):
                 agreeing = witnesses.setdefault((facts.architecture, each.status.image_digest), set())
                 agreeing.add(each.task.node)
                 if not each.node.node.is_worker or len(agreeing) >= needed:
-                    found.setdefault(facts.architecture, each.status.image_digest)
-        return found
+                    digests.setdefault(facts.architecture, each.status.image_digest)
+        return digests
 
     def describe(self) -> str:
-        """For people who read the event stream."""
+        """Describe the rollout's state for the event stream."""
         what = f"the rollout of revision {self.rollout.number}"
         if self.rolls_back is not None:
             return f"{self.service.value.id}: {what} has failed and is taken back"
         return f"{self.service.value.id}: {what} is {self.rollout.state}"
 
     def step(self) -> Transaction | None:
-        """What is to be written of it, as one: None when nothing changed."""
+        """Return the transaction that stores the rollout's changes, or None if there are none."""
         if self.rolls_back is not None:
             return self.rolls_back
         state, service = self.view.state, self.service.value
@@ -302,19 +300,19 @@ class RolloutProgress(Struct):
 
 
 def _diagnosed(failed: Iterable[TaskRecord]) -> str:
-    """The end of a reason: the cause, where a node knows it."""
+    """Return a message suffix with the failure cause that a node diagnosed, if any."""
     return next((f"; {each.status.verdict}" for each in failed if each.status and each.status.verdict), "")
 
 
 def _as_declared(rollout: Rollout, service: Service) -> Rollout:
-    """Under another policy by now: what began as blue-green, and has not switched, goes on as any other."""
+    """Continue an unswitched blue-green rollout as a normal one if the service is no longer blue-green."""
     if service.spec.rollout.blue_green or rollout.serving in (NOBODY, rollout.revision):
         return rollout
     return rollout.model_copy(update={"serving": NOBODY})
 
 
 def _after_leap(rollout: Rollout, leapt_at: float) -> Rollout:
-    """Its deadlines and its canary's hold begin anew. That is written down, since the next leader may not know."""
+    """Restart deadlines and the canary hold after a clock jump. This is stored for the next leader."""
     if rollout.state is not RolloutState.RUNNING or leapt_at <= max(rollout.begun_at, rollout.judged_from):
         return rollout
     return rollout.model_copy(update={"judged_from": leapt_at, "step_reached_at": rollout.step_reached_at and leapt_at})

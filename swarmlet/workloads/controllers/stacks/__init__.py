@@ -1,1 +1,1 @@
-"""Users' wishes about stacks and services as transactions, and what would become of them."""
+"""Stack and service commands as transactions, with diffs and dry runs."""

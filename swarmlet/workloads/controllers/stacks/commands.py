@@ -1,9 +1,8 @@
-"""Users' wishes as transactions: deploy, remove, scale, restart. What can't be is refused before it enters the log.
+"""Turn deploy, remove, scale and restart requests into transactions, after admission control.
 
-Rules: a deploy writes only what differs, and deletes the services that the file no longer has; with nothing
-changed the transaction has no operations. Every object of the stack that was read is compared, so that of two
-deploys at once one is refused and can be tried again. Of other stacks only one thing is compared: that none of them
-took a port meanwhile, where this one takes any.
+A deploy writes only what differs and deletes services that the file no longer has; without changes it is empty. It is
+guarded by every object of the stack that it read, so one of two concurrent deploys fails and can be retried. If it
+claims ports, it is also guarded against other stacks claiming any meanwhile.
 """
 
 import math
@@ -40,10 +39,10 @@ from swarmlet.workloads.controllers.view import pods
 def deploy(
     state: ClusterState, spec: StackSpec, now: float, context: AdmissionContext = NOTHING_KNOWN, salt: str = ""
 ) -> Transaction:
-    """Make the stack what the file says. `salt`: random, for the revisions that are new. Raises `Refused`."""
+    """Return the transaction that deploys a stack. `salt` is a random value for new revisions. Raises `Refused`."""
     name = StackName(spec.name)
-    found = admitted(state, DesiredChange.of_stack(spec), Who.PERSON, context, now)
-    lowered = {id_: at_level(each, state.level) for id_, each in found.change.services.items()}
+    admission = admitted(state, DesiredChange.of_stack(spec), Who.PERSON, context, now)
+    lowered = {id_: at_level(each, state.level) for id_, each in admission.change.services.items()}
     salted = {each.name: _salted(state, id_, each, salt) for id_, each in lowered.items()}
     spec = as_stored(at_level(spec.model_copy(update={"services": salted}), state.level))
     before = services_of(state, name)
@@ -60,14 +59,14 @@ def deploy(
     if operations or stored is None or stored.value.services != stack.services:
         operations.append(put(stack.key, stack))
     reason = f"deploy {name}: {len(changed)} services changed, {len(removed)} removed"
-    deployed = Transaction(found.compares, (*operations, *found.operations), reason=reason)
+    deployed = Transaction(admission.compares, (*operations, *admission.operations), reason=reason)
     for step in (*dependencies.run_again(state, after.values(), now), *jobs.again(state, after.values())):
         deployed = deployed.plus(step)
     return deployed
 
 
 def _salted(state: ClusterState, service: ServiceId, wanted: ServiceSpec, salt: str) -> ServiceSpec:
-    """What the service was before gets the salt that it had then, and so is the same revision."""
+    """Reuse the salt of an identical earlier template, so that it yields the same revision."""
     stored = state.services.get(service)
     before = [stored.value.spec.template] if stored else []
     before += [each.value.spec.template for _, each in sorted(state.history.get(service, {}).items(), reverse=True)]
@@ -89,7 +88,7 @@ def _wanted(stack: StackName, wanted: ServiceSpec, before: Mapping[ServiceId, Ve
 
 
 def revisions_after(state: ClusterState, stack: StackName, deployed: Transaction) -> dict[ServiceId, RevisionHash]:
-    """What each service of the stack is to become by the transaction, which was made from this state."""
+    """Return each service's revision after the deploy transaction, which must be based on `state`."""
     revisions = {id_: each.value.revision for id_, each in services_of(state, stack).items()}
     for operation in deployed.operations:
         if operation.key.startswith(SERVICES):
@@ -101,46 +100,46 @@ def revisions_after(state: ClusterState, stack: StackName, deployed: Transaction
 
 
 def remove(state: ClusterState, stack: StackName) -> Transaction:
-    """Delete the stack and all its services; their tasks follow. Raises `Refused`."""
+    """Return the transaction that deletes a stack and its services; their tasks stop later. Raises `Refused`."""
     services = services_of(state, stack)
     if not services:
         known_stack(state, stack)
     compares = admitted(state, DesiredChange(declares=stack)).compares
     operations: list[Operation] = [Delete(SERVICES + id_) for id_ in services]
-    # Deployed anew, a job is another one that has not run yet.
+    # A redeployed job starts fresh, as if it had never run.
     operations += [Delete(JOBS + id_) for id_ in services if id_ in state.jobs]
     operations.append(Delete(STACKS + stack))
     return Transaction(compares, tuple(operations), reason=f"remove {stack}")
 
 
 def scale(state: ClusterState, service: ServiceId, replicas: int, now: float = math.inf) -> Transaction:
-    """Change how many tasks a replicated service has, and all that share a pod with it. Raises `Refused`."""
+    """Return the transaction that sets the replica count of a service and its pod's members. Raises `Refused`."""
     stored = known_service(state, service).value
     before = stored.spec.replicas
-    together = pods.members(state).get((stored.stack, stored.spec.template.pod), [stored])
-    wanted = {each.id: each.spec.model_copy(update={"replicas": replicas}) for each in together}
-    found = admitted(state, DesiredChange(wanted, scales=service), now=now)
-    woken = tuple(Delete(ASLEEP + each.id) for each in together if each.id in state.asleep)
+    pod_members = pods.members(state).get((stored.stack, stored.spec.template.pod), [stored])
+    wanted = {each.id: each.spec.model_copy(update={"replicas": replicas}) for each in pod_members}
+    admission = admitted(state, DesiredChange(wanted, scales=service), now=now)
+    woken = tuple(Delete(ASLEEP + each.id) for each in pod_members if each.id in state.asleep)
     if replicas == before:
-        return Transaction(found.compares, woken, reason=f"scale {service}: it has {replicas} replicas already")
-    scaled = [each.model_copy(update={"spec": found.change.services[each.id]}) for each in together]
+        return Transaction(admission.compares, woken, reason=f"scale {service}: it has {replicas} replicas already")
+    scaled = [each.model_copy(update={"spec": admission.change.services[each.id]}) for each in pod_members]
     operations: tuple[Operation, ...] = (*(put(each.key, each) for each in scaled), *woken)
-    return Transaction(found.compares, operations, reason=f"scale {service} from {before} to {replicas}")
+    return Transaction(admission.compares, operations, reason=f"scale {service} from {before} to {replicas}")
 
 
 def restart(state: ClusterState, service: ServiceId, salt: str) -> Transaction:
-    """Replace all tasks of a service: with another `salt` it is a new revision of the same. Raises `Refused`."""
-    found = known_service(state, service).value
-    before = services_of(state, found.stack)
+    """Return the transaction that replaces all tasks of a service by changing its `salt`. Raises `Refused`."""
+    current = known_service(state, service).value
+    before = services_of(state, current.stack)
     specs = {each.value.spec.name: each.value.spec for each in before.values()}
-    template = found.spec.template.model_copy(update={"salt": salt})
-    specs[found.spec.name] = found.spec.model_copy(update={"template": template})
-    revised = _revised(state, StackSpec(name=found.stack, services=specs), DesiredChange(restarts=service))
+    template = current.spec.template.model_copy(update={"salt": salt})
+    specs[current.spec.name] = current.spec.model_copy(update={"template": template})
+    revised = _revised(state, StackSpec(name=current.stack, services=specs), DesiredChange(restarts=service))
     return replace(revised, reason=f"restart {service}")
 
 
 def rolling_restart(state: ClusterState, service: ServiceId, salt: str, now: float) -> Transaction:
-    """A restart that begins its rollout itself, to set the pace. Raises `Refused`."""
+    """Return the transaction that restarts a service's tasks one at a time. Raises `Refused`."""
     change = restart(state, service, salt)
     written = change.written()[SERVICES + service]
     assert written is not None
@@ -153,7 +152,7 @@ def rolling_restart(state: ClusterState, service: ServiceId, salt: str, now: flo
 
 
 def with_value(state: ClusterState, stack: StackName, secret: str, value: str) -> Transaction:
-    """The stack's services that mount a secret get this value of it. Raises `Refused`."""
+    """Return the transaction that points the stack's mounts of a secret at a new value id. Raises `Refused`."""
     specs = {
         spec.name: spec.with_files(
             file.referring(file.source, value) if file.secret_id == secret else file for file in spec.template.files
@@ -164,7 +163,7 @@ def with_value(state: ClusterState, stack: StackName, secret: str, value: str) -
 
 
 def _revised(state: ClusterState, spec: StackSpec, why: DesiredChange) -> Transaction:
-    """Services that differ get new revisions, and so do those that are bound to them."""
+    """Write new revisions of the changed services and of those bound to them."""
     before, stack = services_of(state, StackName(spec.name)), as_stored(spec)
     wanted = {id_: stack.services[each.value.spec.name] for id_, each in before.items()}
     wanted = {id_: each for id_, each in wanted.items() if each != before[id_].value.spec}
@@ -177,4 +176,5 @@ def _revised(state: ClusterState, spec: StackSpec, why: DesiredChange) -> Transa
 
 
 def services_of(state: ClusterState, stack: StackName) -> dict[ServiceId, Versioned[Service]]:
+    """Return the stack's stored services, ordered by id."""
     return {id_: each for id_, each in sorted(state.services.items()) if each.value.stack == stack}

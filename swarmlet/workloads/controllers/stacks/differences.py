@@ -1,11 +1,9 @@
-"""What a deploy changes of a stack's services, field by field, in words for people: old and new values as short texts.
+"""A human-readable, field-by-field diff of a stack's services before and after a deploy.
 
-Rules:
-- Derived from the stored objects before and after the transaction, not from what anybody meant to write.
-- What may be secret is not shown: contents of secrets and configs not at all (a digest of a short one would be as
-  good as the content); variables whose names sound like secrets, passwords in URLs, and hashes of those
-  of an ingress' users, as `(hidden)`.
-- Fields are called as a Compose file calls them, where it has a name for them.
+- The diff compares the stored objects before and after the transaction.
+- Contents of secrets and configs are never shown, not even as a digest, which could be brute-forced. Secret-looking
+  variables, passwords in URLs and ingress password hashes appear as `(hidden)`.
+- Fields carry their Compose names where they have one.
 """
 
 import json
@@ -25,9 +23,9 @@ from swarmlet.model.state import Versioned
 
 HIDDEN = "(hidden)"
 NO_IMAGE = "-"
-"""Every service names one."""
+"""A placeholder, because `image` is required."""
 TEXT_CHARS_MAX = 200
-"""Of one value in a change: `declared` has all of it."""
+"""Length limit of a value in a diff. `declared` returns full values."""
 _SOUNDS_SECRET = re.compile(r"(?i)pass|pwd|secret|token|credential|private|api_?key|_key$|^key$|auth")
 _URL_PASSWORD = re.compile(r"(://[^/\s:@]*:)[^/\s@]+@")
 _USERS = re.compile(r"ingress\..*\.users\..*")
@@ -55,12 +53,14 @@ _NAMES = (
         for key in ("autoscale", "ingress", "job", "max_unavailable", "pin_to_data", "priority", "rollout")
     ),
 )
-"""The first prefix that fits is replaced."""
+"""Internal field paths and their Compose names. The first matching prefix is replaced."""
 _IDENTITIES = ("published", "target", "name", "key")
-"""What tells the items of a list apart, where all have it and it is distinct."""
+"""Keys that identify list items, used if every item has a distinct value."""
 
 
 class Action(StrEnum):
+    """The effect of a deploy on one service."""
+
     ADD = "add"
     CHANGE = "change"
     REMOVE = "remove"
@@ -68,14 +68,18 @@ class Action(StrEnum):
 
 
 class FieldChange(Struct, frozen=True):
+    """The old and new value of one field, as display text."""
+
     key: str
     before: str | None
-    """None: it was not set."""
+    """None if it was unset."""
     after: str | None
-    """None: it is set no longer."""
+    """None if it is now unset."""
 
 
 class ServiceChange(Struct, frozen=True):
+    """The difference that a deploy makes to one service."""
+
     service: ServiceId
     action: Action
     before: Service | None
@@ -84,24 +88,25 @@ class ServiceChange(Struct, frozen=True):
 
     @property
     def replaces_tasks(self) -> bool:
-        """Tasks that run are replaced: another revision. Without it only their number, or what goes on around them."""
+        """Whether the revision changes, so that running tasks are replaced."""
         return bool(self.before and self.after and self.before.revision != self.after.revision)
 
 
 def service_changes(
     before: Mapping[ServiceId, Versioned[Service]], after: Mapping[ServiceId, Versioned[Service]]
 ) -> list[ServiceChange]:
-    """Of the services of one stack, in the order of their names."""
+    """Diff the services of one stack, ordered by name."""
     return [_change(id_, before.get(id_), after.get(id_)) for id_ in sorted({*before, *after})]
 
 
 def declared(spec: ServiceSpec) -> dict[str, str]:
-    """All that was said of a service, by what a Compose file calls it; what may be secret is hidden here, too."""
-    unsaid = ServiceSpec(name=spec.name, template=TaskTemplate(image=NO_IMAGE))
-    return {each.key: each.after for each in _differing("", _plain(unsaid), _plain(spec)) if each.after is not None}
+    """Return the service's non-default fields by their Compose names, with secrets redacted."""
+    defaults = ServiceSpec(name=spec.name, template=TaskTemplate(image=NO_IMAGE))
+    return {each.key: each.after for each in _differing("", _plain(defaults), _plain(spec)) if each.after is not None}
 
 
 def field_changes(old: ServiceSpec, new: ServiceSpec) -> tuple[FieldChange, ...]:
+    """Diff two service specs field by field, with secrets redacted and long values truncated."""
     before, after = sealed_texts(old.template), sealed_texts(new.template)
     unread = (FieldChange(each.value, SEALED, SEALED) for each, text in after.items() if before.get(each, text) != text)
     return tuple(map(_in_short, (*_differing("", _plain(old), _plain(new)), *unread)))
@@ -130,12 +135,16 @@ def _plain(spec: ServiceSpec) -> dict[str, Any]:
 
 
 def _route(route: HttpRoute) -> tuple[str, dict[str, Any]]:
-    """By its place, with what is said of it."""
-    place, said = (route.host or "*") + route.path, {"port": route.port}
+    """Return a route's host and path, and its settings."""
+    location, settings = (route.host or "*") + route.path, {"port": route.port}
     if route.policy is None:
-        return place, said
+        return location, settings
     conditions = route.policy.model_dump(mode="json", exclude_defaults=True)
-    return f"{place} (exact)" if route.policy.is_exact else place, {**said, "plain": route.policy.plain, **conditions}
+    return f"{location} (exact)" if route.policy.is_exact else location, {
+        **settings,
+        "plain": route.policy.plain,
+        **conditions,
+    }
 
 
 def _differing(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
@@ -173,7 +182,7 @@ def _name(path: str) -> str:
 
 def _shown(path: str, value: Any) -> str | None:
     if value == [] and path.startswith("networks."):
-        return "[]"  # a member without aliases
+        return "[]"  # attached to the network without aliases
     if value == "" and path.startswith(_MAPPINGS):
         return '""'
     if value is None or value == [] or value == {} or value == "":
@@ -192,7 +201,7 @@ def _shown(path: str, value: Any) -> str | None:
 
 
 def _file(value: Mapping[str, Any]) -> str:
-    """A config or a secret as a whole, contents included; said is only what may be."""
-    rights = f"owner {value['uid']}:{value['gid']}, mode {value['mode']:04o}"
-    called = f"{'secret' if value['secret'] else 'config'} {value['source']}".strip()
-    return f"{called}, {rights}, contents {HIDDEN}"
+    """Describe a config or secret file without its contents."""
+    permissions = f"owner {value['uid']}:{value['gid']}, mode {value['mode']:04o}"
+    label = f"{'secret' if value['secret'] else 'config'} {value['source']}".strip()
+    return f"{label}, {permissions}, contents {HIDDEN}"

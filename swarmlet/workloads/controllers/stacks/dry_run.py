@@ -1,15 +1,11 @@
-"""A dry run: what would become of a transaction, played to its end on a copy of the agreed state. Nothing is done.
+"""Dry run: simulate a transaction and the reconcile passes that follow it on a copy of the committed state.
 
-Rules:
-- No second truth: the transaction is the one that would be committed, and the leader's own `reconcile` decides, pass by
-  pass, as it would. Only the nodes are imagined, as one would wish them: each task that they are given is ready at the
-  next pass, each that is to stop is gone, and one that others wait for ends well. What has ended stays ended; who is
-  dead does nothing.
-- Time jumps to the moment for which a controller waits (a delay, a canary's step), never further than `HORIZON_S`.
-- It ends when the watched services are as declared, or when nothing moves any more, or when the leader would take the
-  deploy back; then the controllers' own problems say what is in the way. Both passes and time are bounded.
-
-Decision record 0060.
+- It uses the real transaction and the real `reconcile`. Only the nodes are simulated, optimistically: by the next pass
+  new tasks are ready, stopped tasks are gone and init tasks have succeeded. Exited tasks and dead nodes stay as they
+  are.
+- Time jumps to the next controller timer (a delay, a canary hold), but never beyond `HORIZON_S`.
+- It ends when the watched services converge, nothing changes any more, or the leader would roll back. The controllers'
+  problems then explain what blocks the deploy. Passes and time are bounded.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -32,30 +28,31 @@ from swarmlet.workloads.controllers.outcome import Outcome, Situation
 from swarmlet.workloads.controllers.reconcile import reconcile
 
 PASSES_MAX = 500
-"""A rollout of a thousand tasks one by one is seen to its middle; more would take too long to wait for."""
+"""Covers half of a one-by-one rollout of 1,000 tasks; more would take too long."""
 HORIZON_S = 24 * 3_600.0
 PASS_S = 1.0
-"""How much time is taken to pass between two passes: ages of tasks decide some things."""
+"""Simulated time between passes, since some decisions depend on task age."""
 
 
 class DryRun(Struct):
+    """The state and result of a simulated deploy."""
+
     before: ClusterState
     after: ClusterState
     created: dict[TaskId, Task] = field(default_factory=dict)
-    """In the order of their making."""
+    """New tasks, in order of creation."""
     stopped: dict[TaskId, Task] = field(default_factory=dict)
-    """Those there were before: as they are told to stop, with the reason; or, for tasks that are forgotten with their
-    node, as they were."""
+    """Existing tasks that were stopped, with their stop reason, or deleted with their node."""
     problems: Mapping[ServiceId, ServiceProblem] = field(default_factory=dict)
-    """At the end: what is still in the way."""
+    """The problems that remain at the end."""
     settled: bool = False
-    """The watched services are as declared; else they wait for something, or the play was too long."""
+    """The watched services reached their desired state."""
     cut_short: bool = False
-    """It was too long, and nothing is in the watched services' way as far as it went."""
+    """The pass limit was reached before the watched services had any problem."""
     passes: int = 0
 
     def apply(self, transaction: Transaction) -> None:
-        """What the store would do, all of whose comparisons hold here: nobody else writes to the copy."""
+        """Apply a transaction to the simulated state. Guards are not checked, as there is no other writer."""
         revision = self.after.revision + 1
         for operation in transaction.operations:
             name = TaskId(operation.key.removeprefix(TASKS))
@@ -79,12 +76,12 @@ class DryRun(Struct):
 
     @property
     def moved(self) -> dict[TaskId, Task]:
-        """All that start or stop."""
+        """All tasks that were created or stopped."""
         return self.created | self.stopped
 
     @property
     def staying(self) -> dict[TaskId, Task]:
-        """The created ones that are to run in the end, or have done a job's work: a rollout may make and stop some."""
+        """The created tasks that still run at the end or completed a job; a rollout may stop others again."""
         found = [self.after.tasks[task].value for task in self.created if task in self.after.tasks]
         done = TaskOutcome.SUCCEEDED
         return {each.id: each for each in found if each.desired is Desired.RUN or each.outcome is done}
@@ -98,7 +95,7 @@ def simulate(
     now: float,
     voters: Collection[NodeId] = (),
 ) -> DryRun:
-    """Play `transaction` (None: no change) until the watched services are as declared. `state` stays as it is."""
+    """Simulate `transaction` (None for no change) until the watched services converge. `state` is not modified."""
     played = DryRun(before=state, after=state.copy())
     if transaction is not None:
         played.apply(transaction)
@@ -139,7 +136,7 @@ def _reconcile(state: ClusterState, observed: ObservedState, now: float, voters:
 def _taken_back(
     played: DryRun, transactions: Iterable[Transaction], watched: Collection[ServiceId]
 ) -> dict[ServiceId, ServiceProblem]:
-    """Of the watched services those that the controllers would make another revision again: what was in the way."""
+    """Return a problem for each watched service that the transactions would roll back."""
     puts = {each.key: each.value for done in transactions for each in done.operations if isinstance(each, Put)}
     failed = {}
     for service in watched:
@@ -154,8 +151,7 @@ def _taken_back(
 
 
 def _as_declared(played: DryRun, service: ServiceId) -> bool:
-    """As many tasks of the service's revision as wanted are to run, and no others. Of a global one, the controller
-    says what is missing."""
+    """Return whether the service has exactly its desired tasks; for a global one, whether it has no problem."""
     found = played.after.services.get(service)
     running = [each.value for each in played.after.tasks_of(service) if each.value.desired is Desired.RUN]
     if found is None:
@@ -173,7 +169,7 @@ def _as_declared(played: DryRun, service: ServiceId) -> bool:
 
 
 def obey(state: ClusterState, observed: ObservedState, completing: Collection[ServiceId], now: float) -> ObservedState:
-    """What is observed once every living node has done what is agreed. `completing`: services whose tasks end well."""
+    """Simulate the observed state after all live nodes have converged. Tasks of `completing` services exit with 0."""
     nodes = {id_: _obeyed(node, state.tasks_on(id_), completing, now) for id_, node in observed.nodes.items()}
     return replace(observed, nodes=nodes)
 

@@ -1,1 +1,1 @@
-"""One pass sees the cluster here, indexed: tasks with what their nodes say of them, slots, pods."""
+"""The indexed view of the cluster that a reconcile pass reads: tasks with their statuses, slots and pods."""

@@ -1,4 +1,4 @@
-"""The cluster as a pass sees it, indexed: the nodes, and all tasks with what their nodes say of them (`view.task`)."""
+"""The indexed view of all nodes and tasks (`view.task`) that a reconcile pass reads."""
 
 import math
 from collections import defaultdict
@@ -30,6 +30,8 @@ NO_RUN = RunId("")
 
 
 class ClusterView(Struct):
+    """Desired and observed state, joined and indexed for a reconcile pass, with the pass's wake-up timers."""
+
     now: float
     settings: ControllerSettings
     state: ClusterState
@@ -37,30 +39,31 @@ class ClusterView(Struct):
     voters: Container[NodeId]
     eligibility: Eligibility
     aside: frozenset[ServiceId] = frozenset()
-    """Services about which nothing is decided in this pass (see `isolation`)."""
+    """Quarantined services, which this pass leaves unchanged (see `isolation`)."""
     leapt_at: float = 0.0
-    """As in the `Situation`."""
+    """The time after the last clock jump, as in `Situation`."""
     tasks: dict[ServiceId, list[TaskRecord]] = field(default_factory=dict)
-    """Of services; sorted by age, the oldest first."""
+    """Each service's tasks, oldest first."""
     run_tasks: dict[RunId, list[TaskRecord]] = field(default_factory=dict)
-    """Of jobs' runs, likewise."""
+    """Each job run's tasks, oldest first."""
     pods: PodTasks = field(default_factory=PodTasks)
     alarms: dict[ServiceId | None, float] = field(default_factory=dict)
-    """When the passing of time alone may change what is decided about a service; under None, about any of them."""
+    """When each service must next be reconciled. The key None applies to all services."""
     unfinished_drains: frozenset[NodeId] = frozenset()
-    """Draining nodes on which others than global services' tasks still run."""
+    """Draining nodes that still run non-global tasks."""
     node_names: dict[NodeId, str] = field(default_factory=dict)
-    """For people: the name where it is the only one of its kind, else the id."""
+    """Display names: the node's name if it is unique, else its id."""
     lacking_images: set[ServiceId] = field(default_factory=set)
-    """Services with tasks whose nodes can't get their image."""
+    """Services with tasks whose image cannot be pulled."""
     in_pods: set[ServiceId] = field(default_factory=set)
     """Services with tasks that share pods."""
     _subject: ServiceId | None = None
     _runs: dict[ServiceId, set[RunId]] = field(default_factory=dict)
-    """Those of each job that have tasks."""
+    """Each job's runs that have tasks."""
 
     @classmethod
     def of(cls, situation: Situation) -> "ClusterView":
+        """Build the view from a pass's inputs and set the node-related timers."""
         state, observed, now, since = situation.state, situation.observed, situation.now, situation.listening_since
         nodes, aside = node_records(situation), sharing_with(state, situation.aside)
         voters, level = situation.voters, state.level
@@ -84,30 +87,31 @@ class ClusterView(Struct):
 
     @property
     def data(self) -> DataLocations:
+        """The records of which nodes hold the replicas' data."""
         return DataLocations(self.state, self.nodes)
 
     def refresh(self, services: Iterable[ServiceId], observed: ObservedState, leases: Leases) -> None:
-        """Take the tasks of these services as they are now. Those that share pods have to be told so afterwards."""
+        """Rebuild the task records of these services. Pod membership must be recomputed afterwards."""
         for id_ in sorted(services):
             for run in self._runs.pop(id_, ()):
                 del self.run_tasks[run]
             self.tasks.pop(id_, None)
-            found: dict[RunId, list[TaskRecord]] = defaultdict(list)
+            by_run: dict[RunId, list[TaskRecord]] = defaultdict(list)
             for task in self.state.all_tasks_of(id_):
-                found[task.value.run].append(self._seen(task, observed, leases))
-            for siblings in found.values():
+                by_run[task.value.run].append(self._seen(task, observed, leases))
+            for siblings in by_run.values():
                 siblings.sort(key=lambda each: (each.task.created_at, each.id))
-            everyone = [each for siblings in found.values() for each in siblings]
-            for kind, is_one in (
-                (self.lacking_images, any(each.status and each.status.lacks_image for each in everyone)),
-                (self.in_pods, any(key_of(each.task) for each in everyone)),
+            records = [each for siblings in by_run.values() for each in siblings]
+            for kind, applies in (
+                (self.lacking_images, any(each.status and each.status.lacks_image for each in records)),
+                (self.in_pods, any(key_of(each.task) for each in records)),
             ):
-                (kind.add if is_one else kind.discard)(id_)
-            if NO_RUN in found:
-                self.tasks[id_] = found.pop(NO_RUN)
-            if found:
-                self.run_tasks |= found
-                self._runs[id_] = set(found)
+                (kind.add if applies else kind.discard)(id_)
+            if NO_RUN in by_run:
+                self.tasks[id_] = by_run.pop(NO_RUN)
+            if by_run:
+                self.run_tasks |= by_run
+                self._runs[id_] = set(by_run)
 
     def _seen(self, versioned: Versioned[Task], observed: ObservedState, leases: Leases) -> TaskRecord:
         task, record = versioned.value, self.nodes.get(versioned.value.node)
@@ -116,7 +120,7 @@ class ClusterView(Struct):
         service = stored.value if stored else None
         end = leases.end_of(task.id) if task.template.exclusive else 0.0
         standing, eviction_reason = standing_of(task, record, status, end <= self.now), ""
-        # One that has ended does nothing there any more: to do its work again elsewhere would be once too often.
+        # An exited task is not evicted: that would repeat its work elsewhere.
         if standing is not Standing.ENDED and task.service not in self.aside:
             try:
                 eviction_reason = why_evicted(task, record, service, self.eligibility, self.now)
@@ -129,7 +133,7 @@ class ClusterView(Struct):
         return TaskRecord(task, versioned, status, standing, record, eviction_reason, end, over)
 
     def hear_of(self, nodes: Mapping[NodeId, ObservedNode]) -> None:
-        """Take over what they say now of themselves: others than before are at most their images and volumes."""
+        """Update the nodes' observed state. Of their facts, only images and volumes may have changed."""
         records = {id_: replace(self.nodes[id_], observed=node) for id_, node in nodes.items() if id_ in self.nodes}
         self.nodes = {**self.nodes, **records}
         level = self.state.level
@@ -138,7 +142,7 @@ class ClusterView(Struct):
         )
 
     def drained_from(self) -> Iterator[NodeId]:
-        """Where drains are unfinished, as the tasks are now."""
+        """Yield the draining nodes that still run non-global tasks, possibly repeatedly."""
         drained = {id_ for id_, record in self.nodes.items() if record.node.drain is not None}
         for tasks in (*self.tasks.values(), *self.run_tasks.values()) if drained else ():
             stored = self.state.services.get(tasks[0].task.service)
@@ -150,7 +154,7 @@ class ClusterView(Struct):
 
     @contextmanager
     def deciding_on(self, service: ServiceId) -> Iterator[None]:
-        """What goes wrong inside is that service's fault, and its alarms are its."""
+        """Attribute exceptions and timers in the block to this service."""
         before, self._subject = self._subject, service
         try:
             with deciding_on(service):
@@ -159,25 +163,25 @@ class ClusterView(Struct):
             self._subject = before
 
     def wake_after(self, moment: float) -> None:
-        """Ask for another pass when `moment` comes, if it is still ahead."""
+        """Request another pass at the given time, if that is in the future."""
         if moment > self.now and moment < self.alarms.get(self._subject, math.inf):
             self.alarms[self._subject] = moment
 
     def reset_alarms(self, services: Iterable[ServiceId]) -> None:
-        """They are decided about anew."""
+        """Clear the services' timers before they are reconciled again."""
         for id_ in services:
             self.alarms.pop(id_, None)
 
     def is_dead(self, task: TaskRecord) -> bool:
-        """It was told to stop, and nothing of it runs any more: its node says so, is lost, or does not know it."""
+        """Return whether the task was told to stop and its node confirms that, is lost, or does not know it."""
         return not task.runs and (task.is_gone or self._is_unknown_there(task))
 
     def _is_unknown_there(self, task: TaskRecord) -> bool:
-        """Its node's records have arrived and do not mention it, long after it could have stopped."""
+        """Return whether the node's reports omit the task long after it was told to stop."""
         if task.status is not None or task.node is None or task.node.liveness is not Liveness.ALIVE:
             return False
         if task.task.template.exclusive:
-            return False  # its lease tells
+            return False  # its lease decides
         if task.node.observed is None or task.node.observed.facts is None or task.node.observed.facts.is_new:
             return False
         unknown_at = task.task.stopped_at + self.settings.unknown_after_s
@@ -185,24 +189,28 @@ class ClusterView(Struct):
         return self.now >= unknown_at
 
     def tasks_of(self, service: ServiceId) -> list[TaskRecord]:
+        """Return the service's replica tasks, oldest first."""
         return self.tasks.get(service, [])
 
     def run_tasks_of(self, job: ServiceId) -> Iterator[TaskRecord]:
+        """Yield the tasks of all of a job's runs."""
         for run in sorted(self._runs.get(job, ())):
             yield from self.run_tasks[run]
 
     def with_tasks(self) -> set[ServiceId]:
-        """The services and jobs that have any, whether they are still declared or not."""
+        """Return the services and jobs that have tasks, including removed ones."""
         return self.tasks.keys() | self._runs.keys()
 
     def name_of(self, node: NodeId) -> str:
+        """Return a node's display name."""
         return self.node_names.get(node, node)
 
     def up_nodes(self) -> list[NodeRecord]:
+        """Return the nodes whose status is UP."""
         return [record for record in self.nodes.values() if record.is_up]
 
     def hosts_of(self, service: Service) -> list[NodeRecord]:
-        """Where a global service is to have a task each."""
+        """Return the nodes on which a global service should have a task."""
         has_task = {each.task.node for each in self.tasks_of(service.id) if each.runs}
         takes, spec = self.eligibility.takes, service.spec
         return [each for each in self.up_nodes() if takes(each.node, spec, has_task=each.node.id in has_task)]

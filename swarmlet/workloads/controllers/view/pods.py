@@ -1,11 +1,9 @@
-"""Pods as they stand: which tasks share one network, on which node, and which of them have to go together.
+"""Pod instances: the tasks that share a network namespace, their node, and their joint eviction.
 
-Rules:
-- A pod instance is the tasks of one slot of all services with the same `pod` in a stack. It is where its oldest task
-  is; a task of it elsewhere (after a mishap) leaves its node for that one.
-- When one of its tasks has to leave its node, all of them have to (see `plans`).
-- A task that has ended does nothing on its node any more and holds nobody there. Global services share by node, with no
-  need of any of this.
+- A pod instance consists of the same slot's tasks of all services in a stack with the same `pod`. It is on the node of
+  its oldest task; a member found elsewhere is moved there.
+- If one member is evicted, all are (see `plans`).
+- An exited task does not tie the pod to its node. Global services share pods per node and need none of this.
 """
 
 from collections import defaultdict
@@ -23,7 +21,7 @@ from swarmlet.workloads.controllers.view.task import Standing, TaskRecord
 
 
 class PodKey(NamedTuple):
-    """One instance of a pod."""
+    """The identity of a pod instance: stack, pod name and replica index."""
 
     stack: StackName
     pod: str
@@ -31,52 +29,53 @@ class PodKey(NamedTuple):
 
 
 def key_of(task: Task) -> PodKey | None:
-    """None for what shares its network with nobody, or by being on one node."""
+    """Return the task's pod instance, or None if it is global or in no pod."""
     pod, slot = task.template.pod, task.slot
     return PodKey(StackName(task.service.partition(".")[0]), pod, slot) if pod and slot else None
 
 
 def members(state: ClusterState) -> dict[tuple[StackName, str], list[Service]]:
-    """By stack and pod, the replicated services that share it, sorted by name."""
-    found: dict[tuple[StackName, str], list[Service]] = defaultdict(list)
+    """Return the replicated services of each (stack, pod), sorted by name."""
+    by_pod: dict[tuple[StackName, str], list[Service]] = defaultdict(list)
     for _, versioned in sorted(state.services.items()):
         service = versioned.value
         if shares(service.spec):
-            found[service.stack, service.spec.template.pod].append(service)
-    return dict(found)
+            by_pod[service.stack, service.spec.template.pod].append(service)
+    return dict(by_pod)
 
 
 def shares(spec: ServiceSpec) -> bool:
+    """Return whether the spec is a replicated, non-job member of a pod."""
     return bool(spec.template.pod) and spec.mode is Mode.REPLICATED and spec.job is None
 
 
 def sharing_with(state: ClusterState, services: Collection[ServiceId]) -> frozenset[ServiceId]:
-    """These services, and all that share a pod with one of them."""
+    """Return the given services and all that share a pod with any of them."""
     pods = [{each.id for each in sharing} for sharing in members(state).values()] if services else []
     return frozenset(services).union(*(pod for pod in pods if not pod.isdisjoint(services)))
 
 
 def held_by_data(state: ClusterState) -> frozenset[ServiceId]:
-    """Services whose tasks stay where their volumes are, and all that share a pod with one of them."""
+    """Return the services that are pinned by their data, and all that share a pod with them."""
     specs = ((id_, each.value.spec) for id_, each in state.services.items())
     return sharing_with(state, {id_ for id_, spec in specs if spec.is_pinned_by_data and spec.job is None})
 
 
 class PodTasks(Struct, frozen=True):
-    """All pod instances, at one moment."""
+    """A snapshot of all pod instances."""
 
     members: Mapping[tuple[StackName, str], list[Service]] = field(default_factory=dict)
     anchors: Mapping[PodKey, TaskRecord] = field(default_factory=dict)
-    """The task that says where the instance is."""
+    """The oldest task of each instance, which determines its node."""
     leaving: frozenset[PodKey] = frozenset()
 
 
 def stand_together(
     state: ClusterState, tasks: Mapping[ServiceId, list[TaskRecord]], aside: frozenset[ServiceId] = frozenset()
 ) -> PodTasks:
-    """Looks at all tasks. Those in `tasks` that go with others of their pod are replaced by ones that say so.
+    """Group tasks into pod instances and mark, in `tasks`, the members that are evicted with their pod.
 
-    `aside`: services, with all that share their pods, that are left out.
+    Services in `aside`, which must include their pod partners, are skipped.
     """
     sharing = {pod: services for pod, services in members(state).items() if services[0].id not in aside}
     if not sharing:
@@ -103,15 +102,17 @@ def stand_together(
     return PodTasks(sharing, anchors, frozenset(leaving))
 
 
-def _holds(each: TaskRecord) -> bool:
-    return each.runs and each.standing not in (Standing.LOST, Standing.ENDED)
+def _holds(record: TaskRecord) -> bool:
+    return record.runs and record.standing not in (Standing.LOST, Standing.ENDED)
 
 
-def _with_its_pod(each: TaskRecord, anchors: Mapping[PodKey, TaskRecord], leaving: Mapping[PodKey, str]) -> TaskRecord:
-    key = key_of(each.task)
-    if key is None or not _holds(each) or each.eviction_reason:
-        return each
+def _with_its_pod(
+    record: TaskRecord, anchors: Mapping[PodKey, TaskRecord], leaving: Mapping[PodKey, str]
+) -> TaskRecord:
+    key = key_of(record.task)
+    if key is None or not _holds(record) or record.eviction_reason:
+        return record
     anchor = anchors[key]
-    if each.task.node != anchor.task.node:
-        return replace(each, eviction_reason=f"its pod {key.pod} is on another node")
-    return replace(each, eviction_reason=leaving[key]) if key in leaving else each
+    if record.task.node != anchor.task.node:
+        return replace(record, eviction_reason=f"its pod {key.pod} is on another node")
+    return replace(record, eviction_reason=leaving[key]) if key in leaving else record

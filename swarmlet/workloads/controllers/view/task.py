@@ -1,14 +1,10 @@
-"""One task with what its node says of it and what that means.
+"""Task records, which join a task with its reported status, and the replica slots that hold them.
 
-Rules: silence is no verdict. A task without a status on a living node is presumed to be starting; the word of
-a node that is suspected, or that left a moment ago, is out of date and counts as silence. What has ended for
-good (EXITED) stays ended, even when its node is lost.
+A missing status is not a failure: on a live node the task is presumed to be starting. Reports from a suspected or
+recently departed node are stale and count as missing. An EXITED task stays ended even if its node is lost.
 
-Slots: the places a service has to fill, and the tasks in each.
-
-A replicated service has N slots, told apart by number; which numbers they carry does not matter. A global
-service has one slot per node. A slot holds one task, and for the length of a rollout or an eviction two: the outdated
-one, of an old revision or on a node that it is to leave, beside the updated one.
+A replicated service has N numbered slots, whose numbers need not be consecutive. A global service has one slot per
+node. A slot holds one task, or during a rollout or eviction an outdated and an updated one.
 """
 
 from collections.abc import Iterable, Iterator
@@ -25,112 +21,124 @@ from swarmlet.workloads.controllers.nodes.records import NodeRecord
 
 
 class Standing(IntEnum):
-    """What a task is worth to its service; the higher, the dearer."""
+    """A task's readiness rank for its service; higher is more valuable."""
 
     LOST = 0
     UNREADY = 1
-    """Its node says that it does not (yet) serve."""
+    """Its node reports that it is not ready."""
     UNKNOWN = 2
-    """Its node has not said anything that counts."""
+    """Its node has reported no current status."""
     ENDED = 3
     READY = 4
 
 
 class TaskRecord(Struct, frozen=True):
+    """A stored task joined with its observed status and its node."""
+
     task: Task
     stored: Versioned[Task]
-    """The same, as it was read."""
+    """The task with its store revision."""
     status: TaskStatus | None
     standing: Standing
     node: NodeRecord | None
     eviction_reason: str = ""
-    """Why it is to leave its node; empty while it may stay, and for one that has ended."""
+    """Why it must leave its node; empty if it may stay or has exited."""
     lease_end: float = 0.0
-    """Of an exclusive task: until when (wall time) it may still run, whatever its node says or does not say."""
+    """The wall-clock time until which an exclusive task may still be running, whatever its node reports."""
     lease_is_over: bool = False
-    """So it was told to stop, and that time has come."""
+    """The task was told to stop and its lease has expired."""
 
     @property
     def id(self) -> TaskId:
+        """The task's id."""
         return self.task.id
 
     @property
     def runs(self) -> bool:
-        """It is meant to run; whether it does is another matter."""
+        """Whether the task's desired state is to run, regardless of its observed state."""
         return self.task.desired is Desired.RUN
 
     @property
     def compare(self) -> Compare:
+        """The transaction guard that the stored task is unchanged."""
         return self.stored.compare
 
     @property
     def node_compare(self) -> Compare:
+        """The transaction guard that the task's node is unchanged, or still absent."""
         return self.node.compare if self.node else Compare(NODES + self.task.node, 0)
 
     @property
     def on_lost_node(self) -> bool:
+        """Whether the task's node has failed or been removed."""
         return self.node is None or self.node.gone
 
     @property
     def phase(self) -> Phase | None:
+        """The task's reported lifecycle phase, or None without a status."""
         return self.status.phase if self.status else None
 
     @property
     def is_gone(self) -> bool:
-        """Nothing of it runs any more, as far as anyone can know; of an exclusive task, for certain."""
+        """Whether the task has stopped or its node is lost. An exclusive task must have stopped or lost its lease."""
         if self.task.template.exclusive:
             return self.lease_is_over or (self.phase is Phase.STOPPED and not self.runs)
         return self.on_lost_node or self.phase is Phase.STOPPED
 
     @property
     def succeeded(self) -> bool:
+        """Whether the task has exited with code 0."""
         return self.exit_code == 0
 
     @property
     def exit_code(self) -> int | None:
-        """With which it ended for good; None while it has not, or nobody saw how."""
+        """The task's final exit code; None if it has not exited or the code is unknown."""
         if self.task.ended_with is not None or self.status is None or self.phase is not Phase.EXITED:
             return self.task.ended_with
         return self.status.exit_code
 
 
 def standing_of(task: Task, node: NodeRecord | None, status: TaskStatus | None, lease_is_over: bool) -> Standing:
+    """Classify a task as lost, unready, unknown, ended or ready from its status and its node."""
     if task.ended_with is not None or (status is not None and status.phase is Phase.EXITED):
         return Standing.ENDED
     if node is None or node.gone:
         return Standing.LOST
     if task.template.exclusive and lease_is_over and node.node.status is NodeStatus.LEFT:
-        return Standing.LOST  # killed by its guard: its agent's return would find nothing
+        return Standing.LOST  # its lease watchdog has killed it, so a returning agent would find nothing
     if status is None or not node.is_alive or status.out_of_sight:
         return Standing.UNKNOWN
     return Standing.READY if status.ready else Standing.UNREADY
 
 
 SlotKey = tuple[int, NodeId]
-"""The slot and no node, or slot 0 and the node."""
+"""(replica index, no node) for a replicated service, or (0, node) for a global one."""
 
 
 def slot_key(task: Task, mode: Mode) -> SlotKey:
-    """A service that changed its mode keeps its tasks: a global one's are slots of their own in a replicated one."""
+    """Return the task's slot. After a change from global to replicated mode, old tasks keep slots of their own."""
     if mode is Mode.GLOBAL or task.slot == 0:
         return 0, task.node
     return task.slot, NO_NODE
 
 
 class Slot(Struct):
+    """One replica of a service, with its updated and outdated tasks."""
+
     key: SlotKey
     updated: list[TaskRecord] = field(default_factory=list)
-    """Tasks of the wanted revision. More than one only after a mishap."""
+    """Tasks of the desired revision. More than one only after a fault."""
     outdated: list[TaskRecord] = field(default_factory=list)
-    """Tasks of older revisions, and those that are to leave their node: both serve until another one does. The oldest
-    first."""
+    """Evicted tasks and tasks of older revisions, oldest first. They serve until they are replaced."""
 
     @property
     def new_task(self) -> TaskRecord | None:
+        """The slot's best task of the desired revision, if any."""
         return self.updated[0] if len(self.updated) == 1 else max(self.updated, key=worth, default=None)
 
     @property
     def best(self) -> TaskRecord:
+        """The slot's highest-ranked task of any revision."""
         tasks = [*self.updated, *self.outdated]
         return tasks[0] if len(tasks) == 1 else max(tasks, key=worth)
 
@@ -143,11 +151,12 @@ class Slot(Struct):
 
 
 def worth(record: TaskRecord) -> tuple[Standing, float, str]:
-    """The better standing, then the older, then the smaller id: the same on every peer."""
+    """Return a deterministic sort key that ranks tasks by standing, then age, then id."""
     return record.standing, -record.task.created_at, record.id
 
 
 def slots_of(tasks: Iterable[TaskRecord], mode: Mode, revision: RevisionHash) -> dict[SlotKey, Slot]:
+    """Group a service's tasks into slots, as updated or outdated."""
     slots: dict[SlotKey, Slot] = {}
     for each in tasks:
         key = slot_key(each.task, mode)
