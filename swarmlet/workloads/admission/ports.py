@@ -1,20 +1,17 @@
-"""Who holds which port of the nodes, and who may not have it.
+"""Admission rules for published ports: conflict detection and dynamic port allocation.
 
-Rules:
-- A published port listens on every node, so in the whole cluster it is one service's. Who had it first keeps it: only
-  ports that a change brings are judged, never those that its service publishes already.
-- Until a rollout is done its service also holds the ports of the revision that it may have to go back to.
-- A task on its node's own network (`network_mode: host`) listens there itself: its ports can't be published by others.
-  Two such services may want the same port, on different nodes; that is for the scheduler.
-- All nodes answer HTTP at two ports together, for every service that has an ingress: while one has, nobody publishes
-  them.
-- What the agents listen on themselves is nobody's; nor is what other programs have on every node, such as port 22.
-  Where they have it on some nodes, it is published on the rest.
+- A published port listens on every node, so it belongs to one service. The first owner keeps it: only newly added ports
+  are checked.
+- Until its rollout is done, a service also holds the ports of its rollback revision.
+- Ports of a `network_mode: host` service cannot be published by others. Two such services may use the same port; the
+  scheduler keeps them on different nodes.
+- The two HTTP ports are shared by all services with an ingress, and cannot be published while any has one.
+- The agents' own ports are reserved, as are ports that other programs use on every node (such as 22). A port that is in
+  use on only some nodes is published on the rest.
 
-Ports that are published without a number (`ports: ["80"]`) get one:
-a service keeps the one that it has, for as long as that is in the range. A new one is derived from the
-service's name, so that what is removed and deployed again mostly has its old port, and a plan foresees the same as a
-deploy. It is one that nobody holds or has on record, since everybody may go back to what is on record.
+A port published without a number (`ports: ["80"]`) keeps its previous one while that is in range. A new one is derived
+from the service's name, so redeploys usually get the same port and a dry run predicts it. Ports in any revision history
+are avoided, since a rollback may need them.
 """
 
 import zlib
@@ -37,29 +34,31 @@ INGRESS = "x-swarmlet.ingress"
 
 
 class Claim(Struct, frozen=True):
-    """A service holds a port, or wants it."""
+    """A service's current or requested use of a node port."""
 
     service: ServiceId
     number: int
     port: PublishedPort
     on_host: bool = False
-    """Its tasks listen there themselves, each on its node."""
+    """Its tasks bind the port directly on their nodes (host networking)."""
     by_ingress: bool = False
-    """Nodes answer there for it, and for others."""
+    """The port is one of the shared ingress ports."""
     for_return: bool = False
-    """It is the port of the revision that the service may have to go back to."""
+    """The port is reserved for a possible rollback."""
 
     @property
     def key(self) -> tuple[object, ...]:
-        """What makes it the same claim: where the port leads does not."""
+        """The claim's identity, which ignores the target port."""
         port = self.port
         return self.service, self.number, port.host_address, port.protocol, self.on_host, self.by_ingress
 
     def excludes(self, other: "Claim") -> bool:
+        """Return whether the two claims conflict."""
         is_shared = (self.on_host and other.on_host) or (self.by_ingress and other.by_ingress)
         return not is_shared and self.port.clashes_with(other.port)
 
     def refused(self, rule: str, why: str, kind: RefusalKind = RefusalKind.INVALID) -> AdmissionRefusal:
+        """Build the admission refusal for this claim."""
         message, key = f"can't have port {self.number}: {why}; choose another port", f"ports.{self.number}"
         if self.by_ingress:
             message, key = f"can't have an ingress, for which nodes need port {self.number}: {why}", INGRESS
@@ -67,6 +66,7 @@ class Claim(Struct, frozen=True):
 
 
 def ports_are_free(review: Review) -> Iterator[AdmissionRefusal]:
+    """Reject new port claims that conflict with another claim."""
     new = new_claims(review)
     if not new:
         return
@@ -83,20 +83,18 @@ def ports_are_free(review: Review) -> Iterator[AdmissionRefusal]:
 
 
 def ports_are_not_the_nodes(review: Review) -> Iterator[AdmissionRefusal]:
-    known = review.context
+    """Reject new claims of ports that an agent uses, or that other programs use on every node."""
+    context = review.context
     for claim in new_claims(review):
-        agents, others = known.agents.get(claim.number, ()), known.others.get(claim.number, ())
+        agents, others = context.agents.get(claim.number, ()), context.others.get(claim.number, ())
         if agents and not claim.on_host:
             yield claim.refused("port-reserved", f"swarmlet's own agent listens there on {named(agents)}")
-        if others and len(others) == known.nodes and claim.port.protocol == "tcp":
+        if others and len(others) == context.nodes and claim.port.protocol == "tcp":
             yield claim.refused("port-reserved", f"another program listens there on every node ({named(others)})")
 
 
 def new_claims(review: Review, *, but_returned: bool = False) -> list[Claim]:
-    """The ports that the change brings: those that its services do not publish now.
-
-    `but_returned`: without those that were kept for the way back.
-    """
+    """Return the port claims that the change adds. `but_returned` excludes ports reserved for a rollback."""
     held_before = _held(review, [id_ for id_ in review.change.services if id_ in review.state.services])
     own = {claim.key for claim in held_before if but_returned or not claim.for_return}
     return [claim for claim in _wanted(review) if claim.key not in own]
@@ -108,7 +106,7 @@ def _held(review: Review, services: Iterable[ServiceId]) -> Iterator[Claim]:
 
 
 def held(state: ClusterState, services: Iterable[ServiceId]) -> Iterator[tuple[ServiceId, ServiceSpec, bool]]:
-    """What services are, and what they may have to go back to (`True`), so that nobody else gets what they had then."""
+    """Yield (service, spec, is rollback spec) for each current spec and each spec that a rollback may restore."""
     for id_ in services:
         service = state.services[id_].value
         yield id_, service.spec, False
@@ -120,7 +118,7 @@ def held(state: ClusterState, services: Iterable[ServiceId]) -> Iterator[tuple[S
 
 
 def who_answers_http(state: ClusterState, known: AdmissionContext, besides: StackName) -> str:
-    """Who has a port that nodes need for an ingress; empty where they can have them all."""
+    """Return the service or program outside stack `besides` that occupies an ingress port; empty if none does."""
     for id_, spec, _ in held(state, [id_ for id_, each in state.services.items() if each.value.stack != besides]):
         if any(claim.number in known.http_ports and claim.port.protocol == "tcp" for claim in _claims(id_, spec, ())):
             return id_
@@ -162,7 +160,7 @@ def _why(claim: Claim, other: Claim) -> str:
 
 
 def with_numbers(review: Review) -> DesiredChange:
-    """Raises `Refused`."""
+    """Return the change with a number allocated to each dynamically published port. Raises `Refused`."""
     state, change, nodes = review.state, review.change, review.context
     if all(port.published for spec in change.services.values() for port in spec.template.ports):
         return change
@@ -190,7 +188,7 @@ def _number(
     given: Container[int],
     taken: Container[int],
 ) -> int:
-    """The one that the port has, unless the change gives it to another one, or a new one that is not `taken`."""
+    """Return the port's previous number unless the change reassigns it, otherwise one that is not `taken`."""
     choice = range(port.choice[0], port.choice[1] + 1) if port.choice else free
     protocol = "" if port.protocol == "tcp" else f"/{port.protocol}"
     first = zlib.crc32(f"{service} {port.host_address} {port.target}{protocol}".encode())

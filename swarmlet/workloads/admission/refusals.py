@@ -1,4 +1,4 @@
-"""Why a change of the desired state is refused: as data, so that the API and the command line phrase it once."""
+"""Structured reasons for rejecting a change, shared by the API and the CLI, and lookups that raise them."""
 
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
@@ -13,37 +13,42 @@ from swarmlet.model.service.job import JOB_RUNS, JobRun, RunId
 from swarmlet.model.state import ClusterState, Versioned
 
 REFUSALS_MAX = 100
-"""A stack may want a thousand ports of others: nobody reads that."""
+"""Limits the output: a stack could have a thousand port conflicts."""
 NAMES_SHOWN_MAX = 10
 
 
 class RefusalKind(StrEnum):
+    """The category of a rejection: invalid, conflict, not found or forbidden."""
+
     INVALID = "invalid"
-    """It is refused for what it says."""
+    """The request itself is invalid."""
     IN_THE_WAY = "in-the-way"
-    """Something else has what it needs, or is not over: the same may be admitted later."""
+    """The request conflicts with the current state and may succeed later."""
     UNKNOWN = "unknown"
-    """What it is about is not there."""
+    """The object does not exist."""
     FORBIDDEN = "forbidden"
-    """The same would be admitted from somebody with more rights."""
+    """The caller lacks the required permission."""
 
 
 class AdmissionRefusal(Struct, frozen=True):
+    """One reason why a change was rejected."""
+
     rule: str
-    """A word for programs: `port-taken`."""
+    """A machine-readable rule name, such as `port-taken`."""
     object: str
-    """The key in the store of what would change: `services/shop.web`."""
+    """The store key of the affected object, such as `services/shop.web`."""
     message: str
-    """The cause, and what to write or to do instead."""
+    """The cause and how to fix it."""
     kind: RefusalKind = RefusalKind.INVALID
     key: str = ""
-    """What of the object is refused, as a Compose file calls it: `ports.8080`."""
+    """The offending Compose key, such as `ports.8080`."""
     file: str = ""
     line: int = 0
-    """And column: from 1; 0 where it is not known where somebody wrote it."""
+    """Line and column count from 1; 0 means unknown."""
     column: int = 0
 
     def at(self, file: str, line: int, column: int) -> "AdmissionRefusal":
+        """Return a copy with its position in the source file."""
         return replace(self, file=file, line=line, column=column)
 
     def __str__(self) -> str:
@@ -51,7 +56,7 @@ class AdmissionRefusal(Struct, frozen=True):
 
 
 class Refused(SwarmletError):
-    """A change that can't be made as it was asked for, with all that speaks against it."""
+    """A change was rejected; `refusals` lists the reasons."""
 
     def __init__(self, *refusals: AdmissionRefusal) -> None:
         more = f" (and {len(refusals) - 1} more)" if len(refusals) > 1 else ""
@@ -60,68 +65,74 @@ class Refused(SwarmletError):
 
 
 def unknown(what: str, key: str, name: str, known: Sequence[str]) -> Refused:
-    """`what`: in the singular. `key`: of its object, if there were one."""
+    """Build a not-found error for an object of kind `what` (singular) at store key `key`, listing the known names."""
     return Refused(
         AdmissionRefusal(f"unknown-{what}", key, f"there is no {what} '{name}'; {among(known)}", RefusalKind.UNKNOWN)
     )
 
 
 def named_node(name: str, nodes: Mapping[NodeId, tuple[str, bool]]) -> NodeId:
-    """By id or name; of several that share a name, the one that is up. `nodes`: their names, and whether they are."""
+    """Resolve a node id or name, preferring the node that is up. `nodes` maps ids to (name, is up)."""
     if name in nodes:
         return NodeId(name)
-    called = sorted(node for node, (its_name, _) in nodes.items() if its_name == name)
-    if not called:
+    matches = sorted(node for node, (its_name, _) in nodes.items() if its_name == name)
+    if not matches:
         raise unknown("node", NODES + name, name, sorted({its_name for its_name, _ in nodes.values()}))
-    meant = called if len(called) == 1 else [node for node in called if nodes[node][1]]
-    if len(meant) != 1:
-        message = f"several nodes are called '{name}': name one by its id, {' or '.join(called)}"
+    chosen = matches if len(matches) == 1 else [node for node in matches if nodes[node][1]]
+    if len(chosen) != 1:
+        message = f"several nodes are called '{name}': name one by its id, {' or '.join(matches)}"
         raise Refused(AdmissionRefusal("ambiguous-node", NODES + name, message))
-    return meant[0]
+    return chosen[0]
 
 
 def among(known: Sequence[str]) -> str:
+    """Format the existing names for a not-found message."""
     return f"there is {named(known) or 'none at all'}"
 
 
 def named(names: Sequence[str]) -> str:
+    """Join names with commas, truncating a long list."""
     return ", ".join(names[:NAMES_SHOWN_MAX]) + (", …" if len(names) > NAMES_SHOWN_MAX else "")
 
 
-# What somebody names, from the agreed state; or who there is instead, as `Refused`
+# Lookups in the committed state that raise `Refused` for unknown names
 
 
 def known_service(state: ClusterState, service: ServiceId) -> Versioned[Service]:
-    found = state.services.get(service)
-    if found is None:
+    """Return the stored service, or raise `Refused` listing the existing ones."""
+    stored = state.services.get(service)
+    if stored is None:
         of_stack = [id_ for id_, each in sorted(state.services.items()) if each.value.stack == StackName(service)]
         if of_stack:
             message = f"'{service}' is a stack, name one of its services; {among(of_stack)}"
             raise Refused(AdmissionRefusal("unknown-service", SERVICES + service, message, RefusalKind.UNKNOWN))
         raise unknown("service", SERVICES + service, service, sorted(state.services))
-    return found
+    return stored
 
 
 def known_job(state: ClusterState, service: ServiceId) -> Versioned[Service]:
-    found = state.services.get(service)
-    if found is None or found.value.spec.job is None:
-        known = sorted(id_ for id_, each in state.services.items() if each.value.spec.job is not None)
-        raise unknown("job", SERVICES + service, service, known)
-    return found
+    """Return the stored job service, or raise `Refused` listing the existing jobs."""
+    stored = state.services.get(service)
+    if stored is None or stored.value.spec.job is None:
+        job_ids = sorted(id_ for id_, each in state.services.items() if each.value.spec.job is not None)
+        raise unknown("job", SERVICES + service, service, job_ids)
+    return stored
 
 
 def known_run(state: ClusterState, run: RunId) -> Versioned[JobRun]:
-    found = state.job_runs.get(run)
-    if found is None:
+    """Return the stored job run, or raise `Refused`."""
+    stored = state.job_runs.get(run)
+    if stored is None:
         message = (
             f"no run has the id '{run}', or it is forgotten by now; a job is written STACK.JOB: see 'swarmlet job ls'"
         )
         raise Refused(AdmissionRefusal("unknown-run", JOB_RUNS + run, message, RefusalKind.UNKNOWN))
-    return found
+    return stored
 
 
 def known_stack(state: ClusterState, stack: StackName) -> Versioned[Stack]:
-    found = state.stacks.get(stack)
-    if found is None:
+    """Return the stored stack, or raise `Refused` listing the existing ones."""
+    stored = state.stacks.get(stack)
+    if stored is None:
         raise unknown("stack", STACKS + stack, stack, sorted(state.stacks))
-    return found
+    return stored

@@ -1,6 +1,6 @@
-"""Which secrets and configs a service may mount: those of its own stack, and external ones that name its stack.
+"""Admission rule: a service may mount its own stack's secrets and configs, and external ones shared with it.
 
-The rule also judges rollbacks, which may bring back a secret that was removed or taken from the stack since.
+Rollbacks are checked too, since they may refer to a secret that was removed or unshared since.
 """
 
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ from swarmlet.workloads.admission.refusals import AdmissionRefusal
 
 
 def secrets_are_granted(review: Review) -> Iterator[AdmissionRefusal]:
-    """One that is not there and one that is another's get the same words."""
+    """Reject mounts of external secrets that are missing or not shared with the stack, using the same message."""
     state = review.state
     for id_, spec in review.change.services.items():
         stack, stored = id_.partition(".")[0], state.services.get(id_)

@@ -1,7 +1,4 @@
-"""What services must be, alone and together: numbers of tasks that can be, dependencies that end, pods that fit.
-
-And when a run of a job may begin: there is somebody to do it, and no earlier run is in the way.
-"""
+"""Admission rules for services and job runs: replica counts, dependencies, pods and run concurrency."""
 
 from collections.abc import Iterator
 
@@ -16,6 +13,7 @@ from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind
 
 
 def everybody_can_read_them(review: Review) -> Iterator[AdmissionRefusal]:
+    """Reject services that use features above the cluster's feature level."""
     for id_, spec in review.change.services.items():
         try:
             at_level(spec, review.state.level)
@@ -25,7 +23,7 @@ def everybody_can_read_them(review: Review) -> Iterator[AdmissionRefusal]:
 
 
 def numbers_can_be_set(review: Review) -> Iterator[AdmissionRefusal]:
-    """Of a service that is scaled: whether it has a number that is this one's to set."""
+    """Reject scaling a job or global service, and manual scaling of an autoscaled one."""
     id_ = review.change.scales
     if id_ is None:
         return
@@ -46,6 +44,7 @@ def numbers_can_be_set(review: Review) -> Iterator[AdmissionRefusal]:
 
 
 def numbers_are_possible(review: Review) -> Iterator[AdmissionRefusal]:
+    """Reject replica counts that are out of range, or above one for an exclusive service."""
     for id_, spec in review.change.services.items():
         stored = review.state.services.get(id_)
         before = stored.value.spec if stored else None
@@ -60,6 +59,7 @@ def numbers_are_possible(review: Review) -> Iterator[AdmissionRefusal]:
 
 
 def jobs_are_not_restarted(review: Review) -> Iterator[AdmissionRefusal]:
+    """Reject restarting a job, which has runs instead of replicas."""
     id_ = review.change.restarts
     if id_ is not None and review.state.services[id_].value.spec.job is not None:
         message = f"'{id_}' is a job, which has runs: begin one with 'swarmlet job run {id_}'"
@@ -67,7 +67,7 @@ def jobs_are_not_restarted(review: Review) -> Iterator[AdmissionRefusal]:
 
 
 def dependencies_end(review: Review) -> Iterator[AdmissionRefusal]:
-    """Asked of a whole stack only: a service that goes back to an earlier revision waits for nobody who is gone."""
+    """Reject unknown and circular dependencies. Only deploys are checked, not rollbacks."""
     stack = review.change.declares
     if stack is None:
         return
@@ -84,24 +84,25 @@ def dependencies_end(review: Review) -> Iterator[AdmissionRefusal]:
 
 
 def pods_fit(review: Review) -> Iterator[AdmissionRefusal]:
-    """Judged with those members that stay as they are."""
+    """Reject changes that make a pod's members incompatible, including its unchanged members."""
     state, change = review.state, review.change
     in_pods = (id_ for id_, spec in change.services.items() if spec.template.pod)
     for stack in dict.fromkeys(id_.partition(".")[0] for id_ in in_pods):
         before = {id_: each.value.spec for id_, each in state.services.items() if each.value.stack == stack}
         staying = [before[id_] for id_ in change.others(state) if id_ in before]
         changed = [spec for id_, spec in change.services.items() if id_.partition(".")[0] == stack]
-        known = set(pod_faults(before.values()))
+        existing_faults = set(pod_faults(before.values()))
         for fault in pod_faults([*changed, *staying]):
-            if fault not in known:
+            if fault not in existing_faults:
                 yield AdmissionRefusal("pod", f"{SERVICES}{stack}.{fault.service}", str(fault), key="x-swarmlet.pod")
 
 
 RUNS_AT_ONCE_MAX = 10
-"""Of one job whose policy allows several."""
+"""Concurrent runs of one job whose policy allows them."""
 
 
 def runs_have_their_turn(review: Review) -> Iterator[AdmissionRefusal]:
+    """Reject a job run that violates the concurrency policy, or a global run without eligible nodes."""
     run, beside = review.change.run, review.change.beside
     if run is None:
         return

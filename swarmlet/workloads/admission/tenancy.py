@@ -1,13 +1,12 @@
-"""What the deployer of some stacks may not take from the others: networks, volumes, ingress hosts, and room on nodes.
+"""Tenant isolation: stop a stack-scoped deployer from using other stacks' networks, volumes, hosts or capacity.
 
-Rules:
-- A network or volume belongs to the stack whose name it begins with (`shop_data`).
-- An ingress host belongs to the stacks that answer there, by its name or by a wildcard.
-- A network file system belongs to nobody here: its server trusts the node, which mounts it as root.
-- A required anti-affinity holds for both sides, so it may name the deployer's own stacks only.
-- A stack keeps what it has. So a deployer of the whole cluster shares something by deploying the stack with it once.
+- A network or volume belongs to the stack whose name prefixes it (`shop_data`).
+- An ingress host belongs to the stacks that serve it, by name or by wildcard.
+- Network file systems are not allowed: their server trusts the node, which mounts them as root.
+- A required anti-affinity is symmetric, so it may name only the deployer's own stacks.
+- A stack keeps what it already uses, so a cluster-wide deployer can grant access by deploying it once.
 
-Access to the hosts themselves (privileges, host paths, host networks) is the subject of the security policies.
+Access to the hosts (privileges, host paths, host networks) is covered by the security policies.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -34,16 +33,16 @@ COMPOSE_KEYS = {
 
 
 class SharedName(NamedTuple):
-    """Something that a service uses, and that has one meaning in the whole cluster."""
+    """A resource that a service uses and whose name is global to the cluster."""
 
     kind: str
     name: str
     options: str = ""
-    """Of a mount. They may name its server, and hold a password."""
+    """Mount options, which may contain a server name and a password."""
 
 
 def within_own_stacks(state: ClusterState, principal: Principal, transaction: Transaction) -> Transaction:
-    """The same transaction. Raises `Refused`."""
+    """Return the transaction unchanged, or raise `Refused` if it uses resources of another tenant's stacks."""
     if principal.may(Right.DEPLOY):
         return transaction
     tenancy = _Tenancy(state, principal)
@@ -66,7 +65,7 @@ def within_own_stacks(state: ClusterState, principal: Principal, transaction: Tr
 
 
 def check_certificates(state: ClusterState, principal: Principal, stack: StackSpec, names: Collection[str]) -> None:
-    """`names`: of the certificates that a stack brings. They are served for all these. Raises `Refused`."""
+    """Raise `Refused` unless every certificate host in `names` belongs to this stack alone."""
     if principal.may(Right.DEPLOY) or not names:
         return
     tenancy = _Tenancy(state, principal)
@@ -109,7 +108,7 @@ class _Tenancy:
         return any(_includes(other, host) or _includes(host, other) for other in self._foreign_hosts)
 
     def _owns(self, used: SharedName) -> bool:
-        """`shop_db_data` may be of `shop` or of `shop_db`: it is of the one that uses it, or else of the longer."""
+        """Return whether the name is the deployer's. An ambiguous prefix goes to its user, else to the longer stack."""
         stacks = [used.name[:end] for end, letter in enumerate(used.name[:64]) if letter == "_"]
         if any(stack in self._foreign and (stack, used) in self._used for stack in stacks):
             return False

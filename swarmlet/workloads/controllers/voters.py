@@ -165,7 +165,7 @@ class _Scene:
         return min(candidates, key=lambda node: (crowd[self.members.zone(node)], -match.get(node, 0), node))
 
     def worst(self, candidates: Iterable[NodeId], among: Iterable[NodeId]) -> NodeId:
-        """Pick the voter to demote: unreachable first, then from the most crowded zone, then with the shortest log."""
+        """Pick the voter to demote: an unreachable one, else by most crowded zone, then by shortest log."""
         crowd = Counter(map(self.members.zone, among))
         match = self.consensus.match_index
         return min(

@@ -1,10 +1,8 @@
-"""Who is gone: tells the leader whom this voter holds for it, and the leader whom a majority of voters does, and which
-silent agents' hosts are there.
+"""Exchange voters' failure reports with the leader, and probe the hosts of unreachable agents.
 
-Rules:
-- A voter's opinion goes to the leader over its peer stream: at once when it changes or when another peer leads, and
-  every `REPEAT_S` while it names anybody. So the leader waits for nobody's answer, and needs no datagram to learn it.
-- Opinions are kept of voters only, whoever leads: one may come before this peer knows that it leads.
+- A voter sends its report over the peer stream when it changes or the leader does, and every `REPEAT_S` while it is not
+  empty. The leader thus never has to poll and does not depend on UDP.
+- Only voters' reports are kept, also by non-leaders: one may arrive before this peer knows that it leads.
 """
 
 import asyncio
@@ -39,9 +37,11 @@ log = structlog.get_logger()
 
 
 class DeathQuorum:
+    """The service that collects voters' failure reports to confirm node failures by majority."""
+
     def __init__(self, consensus: Consensus, membership: Memberlist, network: PeerNetwork) -> None:
         self.changed = Signal()
-        """A voter's opinion is another than before."""
+        """Set when a voter's report changes."""
         self.malformed = 0
         self._consensus, self._membership, self._network = consensus, membership, network
         self._opinions: dict[NodeId, deaths.Opinion] = {}
@@ -49,31 +49,32 @@ class DeathQuorum:
         network.on_notify(GONE, self._on_opinion)
 
     async def run(self) -> None:
-        told: tuple[NodeId | None, frozenset[NodeId]] = (None, frozenset())
+        """Keep sending this voter's failure report to the leader."""
+        last_sent: tuple[NodeId | None, frozenset[NodeId]] = (None, frozenset())
         with listening(self._membership.liveness_changed, self._consensus.role_changed) as woken:
             while True:
                 woken.clear()
                 if not self._consensus.votes:
-                    told = None, frozenset()
+                    last_sent = None, frozenset()
                     await next_multiple_of(REPEAT_S)
                     continue
                 leader, own = self._consensus.leader_id, self._opinion()
-                if leader is not None and leader != self._consensus.node_id and (own or (leader, own) != told):
+                if leader is not None and leader != self._consensus.node_id and (own or (leader, own) != last_sent):
                     self._network.notify(leader, GONE, packed_ids(sorted(own)))
-                told = leader, own
+                last_sent = leader, own
                 await wait_at_most(woken, REPEAT_S)
 
     def confirmed(self) -> frozenset[NodeId]:
-        """Whom a majority of the voters holds for gone, as this peer knows it: meant for the leader."""
+        """Return the nodes that a majority of voters reports as failed. Meaningful on the leader."""
         own, now = self._consensus.node_id, time.monotonic()
         membership = self._consensus.raft.membership
         self._opinions = {voter: each for voter, each in self._opinions.items() if membership.is_voter(voter)}
         opinions = self._opinions | {own: deaths.Opinion(self._opinion(), now)}
-        # Whoever leads is followed by a majority at this moment, whatever their failure detectors say.
+        # A leader has a majority right now, whatever the failure detectors report.
         return deaths.agreed_gone((membership.voters, membership.outgoing), opinions, now) - {own}
 
     def tempered(self, liveness: Mapping[NodeId, Liveness]) -> dict[NodeId, Liveness]:
-        """What this peer's failure detector says, but nobody is DEAD without the voters' majority."""
+        """Return the liveness map with DEAD downgraded to SUSPECT unless a majority of voters confirms it."""
         confirmed = self.confirmed()
         return {
             node: Liveness.SUSPECT if live is Liveness.DEAD and node not in confirmed else live
@@ -81,23 +82,24 @@ class DeathQuorum:
         }
 
     def problems(self) -> list[str]:
+        """Return warnings about a lost quorum and, on the leader, unconfirmed node failures."""
         voters, observed = self._consensus.raft.membership.voters, self._membership.observed()
-        found = []
+        messages = []
         reached = deaths.voters_in_reach(self._consensus.node_id, voters, observed)
         if reached < majority(len(voters)) and voters:
-            found.append(
+            messages.append(
                 f"alone: {reached} of {len(voters)} voters in reach, {majority(len(voters))} are needed: "
                 "what runs here goes on and is served, nothing is changed or moved"
             )
         if self._consensus.is_leader:
-            found += [
+            messages += [
                 f"{name} seems dead from here, but no majority of the voters says so: its tasks are not replaced"
                 for name in self._doubtful()
             ]
-        return found
+        return messages
 
     def _doubtful(self) -> list[str]:
-        """Nodes that this peer holds for gone, and the cluster for up."""
+        """Return the names of UP nodes that this peer considers failed without a majority."""
         doubted, nodes = self._opinion() - self.confirmed(), self._consensus.replica.state.nodes
         up = (nodes[id_].value for id_ in doubted if id_ in nodes and nodes[id_].value.status is NodeStatus.UP)
         return sorted(node.name for node in up)
@@ -128,15 +130,16 @@ class DeathQuorum:
 
 
 class HostProbes:
-    """Probes the hosts of silent agents, so that whoever leads knows which are lost (`HostPresence`)."""
+    """TCP probes of unreachable agents, which tell a failed host from a stopped agent (`HostPresence`)."""
 
     def __init__(self, membership: Memberlist, agent_grace_s: float, may_lead: Callable[[], bool]) -> None:
         self.changed = Signal()
-        """Of a silent agent's host it is now known whether it is there, or that has changed."""
+        """Set when a host's probe result is first known or changes."""
         self._membership, self._may_lead = membership, may_lead
         self.presence = HostPresence(agent_grace_s)
 
     async def run(self) -> None:
+        """Keep probing the hosts of unreachable agents while this node is eligible to lead."""
         with listening(self._membership.liveness_changed) as woken:
             while True:
                 woken.clear()
@@ -151,17 +154,17 @@ class HostProbes:
 
     async def _probe_host(self, node: NodeId) -> None:
         address = self._membership.address(node)
-        ended = TcpProbeResult.UNANSWERED
+        result = TcpProbeResult.UNANSWERED
         if address is not None:
             try:
                 if await takes_connections(address, TCP_PROBE_WITHIN_S):
-                    ended = TcpProbeResult.TAKEN
+                    result = TcpProbeResult.TAKEN
             except ConnectionRefusedError:
-                ended = TcpProbeResult.REFUSED
+                result = TcpProbeResult.REFUSED
             except OSError as error:
                 log.warning("cannot_knock", node=node, problem=error.strerror)
                 await asyncio.sleep(TCP_PROBE_WITHIN_S)
                 return
-        if self.presence.heard(node, ended, time.monotonic()):
-            log.info("silent_host_knocked_at", node=node, knock=ended.name.lower())
+        if self.presence.heard(node, result, time.monotonic()):
+            log.info("silent_host_knocked_at", node=node, knock=result.name.lower())
             self.changed.set()

@@ -1,12 +1,11 @@
-"""Runs the controllers while this peer leads.
+"""The leader's control loop: run the controllers while this node is the Raft leader.
 
-Level-triggered: every change of agreed or observed state, and the moment that a controller named, makes it look again,
-at what changed (see `controllers.passes`). A new leader first makes sure that its replica holds all that was ever
-committed, then acts at once on what gossip already knows. It takes over no decision of an earlier term, and begins no
-wait anew: since when a node is dead, this peer knows from before it led (`sightings`). Whom it holds for dead is the
-voters' word, not its own.
+The loop is level-triggered: each change of committed or observed state, and each controller timer, starts a pass (see
+`controllers.passes`). A new leader first applies all committed entries, then acts at once on what gossip knows. It
+inherits no decisions and restarts no timeouts, because it tracked node failures before it led (`Sightings`). Failures
+need a majority of the voters.
 
-Nothing that goes wrong in a round ends it for the others, or ends this agent: see `controllers.isolation`.
+An error in one round stops neither the other services nor the agent (see `controllers.isolation`).
 """
 
 import asyncio
@@ -40,26 +39,25 @@ from swarmlet.workloads.controllers.scaling.sleep import Uses
 from swarmlet.workloads.leader.death_quorum import DeathQuorum, HostProbes
 
 RESYNC_S = 5.0
-"""Nothing urgent waits for this: every change wakes the leader, and controllers name the time they wait for."""
+"""The fallback interval between rounds. Changes and controller timers wake the leader sooner."""
 SHORTEST_WAIT_S = 0.05
 REST_S_MAX = 0.1
-"""After a pass the leader rests for as long as that took: what changes meanwhile is one pass together, and others have
-their turn. Of a whole pass of a large cluster, which has a thread of its own, not longer than this."""
+"""The longest pause after a pass. Pausing as long as the pass took batches changes and yields to other work."""
 FAILED_WAIT_S = 1.0
-"""After a fault that looking again at once won't mend, whatever changes meanwhile."""
+"""The pause after an error that an immediate retry would not fix."""
 INTERRUPTED = (NoLeader, NotTaken, TimeoutError)
-"""Another peer leads by now, or will, or what Raft waits for isn't there yet: the next round sees."""
+"""Errors from a leader change or a Raft timeout. The next round retries."""
 
 TASKS_ON_LOOP_MAX = 500
-"""A whole pass over so many keeps the event loop for some 20 ms; over more it has a thread of its own."""
+"""A full pass over this many tasks blocks the event loop for about 20 ms. Larger ones run in a thread."""
 RULES_ON_LOOP_MAX = 1_000
-"""Services times their rules in CEL. One pass may judge them all, which takes some 15 ms for so many."""
+"""CEL evaluations (services times rules) that take about 15 ms. With more, passes run in a thread."""
 
 log = structlog.get_logger()
 
 
 async def decide(passes: Passes, situation: Situation) -> Outcome:
-    """Raises `ServiceFault`."""
+    """Run one reconcile pass, in a thread if it would block the event loop too long. Raises `ServiceFault`."""
     if rules_to_run(situation.state) > RULES_ON_LOOP_MAX:
         return await _in_thread(passes.next, situation)
     outcome = passes.part(situation)
@@ -71,11 +69,13 @@ async def decide(passes: Passes, situation: Situation) -> Outcome:
 
 
 async def _in_thread(a_pass: Callable[[Situation], Outcome], situation: Situation) -> Outcome:
-    """What the thread reads may not change meanwhile. What it decides is compared when it is committed, as ever."""
+    """Run a pass in a thread on a copy of the state. Transaction guards catch stale decisions."""
     return await asyncio.to_thread(a_pass, replace(situation, state=situation.state.copy()))
 
 
 class Leadership:
+    """The control loop that reconciles services and manages Raft membership while this node leads."""
+
     def __init__(
         self,
         consensus: Consensus,
@@ -87,7 +87,7 @@ class Leadership:
         settings: ControllerSettings = DEFAULT_SETTINGS,
         leases: Callable[[float], Leases] = lambda _now: NO_LEASES,
     ) -> None:
-        """`leases`: until when exclusive tasks may run, given the wall time by which that is told."""
+        """`leases` returns the lease expiries of exclusive tasks, given the current wall-clock time."""
         self._consensus, self._membership, self._deaths, self._hosts = consensus, membership, deaths, hosts
         self._clocks = clocks
         self._voter_settings, self._settings = voter_settings, settings
@@ -100,10 +100,11 @@ class Leadership:
         self._published: Mapping[ServiceId, ServiceProblem] = {}
         self._faults, self._tenure = Faults(), Tenure()
         self._failure = ""
-        """Why the last round came to nothing."""
+        """The error of the last round, if it failed."""
         self.counters = {"rounds": 0, "stale_transactions": 0, "interrupted_rounds": 0, "failed_rounds": 0}
 
     async def run(self) -> None:
+        """Run the controllers whenever this node is the leader, until cancelled."""
         consensus = self._consensus
         with listening(consensus.role_changed, self._membership.liveness_changed) as woken:
             while True:
@@ -115,7 +116,7 @@ class Leadership:
                 await woken.wait()
 
     async def _lead(self) -> None:
-        """Until this peer leads no more. Those who only follow are not woken by every task's status."""
+        """Run rounds until leadership is lost. Only the leader subscribes to task status changes."""
         consensus = self._consensus
         observed = (self._membership.changed, self._deaths.changed, self._hosts.changed)
         with listening(consensus.role_changed, consensus.replica.changed, *observed) as woken:
@@ -127,7 +128,7 @@ class Leadership:
                 await wait_at_most(woken, wait_s)
 
     async def _round(self) -> float:
-        """One round of all duties; for how long nothing will have to be done if nothing changes, in seconds."""
+        """Run all leader duties once and return the seconds until the next round is due."""
         self.counters["rounds"] += 1
         waits_s, failures = [RESYNC_S], list[Exception]()
         duties: tuple[Callable[[], Awaitable[float]], ...] = (self._raise_level, self._decide, self._look_after_voters)
@@ -149,10 +150,10 @@ class Leadership:
         return min(waits_s)
 
     async def _bear(self, failure: Exception) -> None:
-        """The round came to nothing, and one right after it would do no better."""
+        """Record a failed round, transfer leadership after repeated failures, and pause."""
         self.counters["failed_rounds"] += 1
-        known, self._failure = self._failure, f"{type(failure).__name__}: {failure}"
-        log.error("leader_round_failed", error=self._failure, exc_info=failure if self._failure != known else None)
+        previous, self._failure = self._failure, f"{type(failure).__name__}: {failure}"
+        log.error("leader_round_failed", error=self._failure, exc_info=failure if self._failure != previous else None)
         if self._tenure.ends(time.monotonic()):
             voters, progress = self._consensus.raft.membership.voters, self._consensus.raft.progress()
             others = frozenset(node for node, each in progress.items() if node in voters and each.recently_active)
@@ -162,20 +163,20 @@ class Leadership:
         await asyncio.sleep(FAILED_WAIT_S)
 
     def problems(self) -> list[str]:
+        """Return the leader's current problems: quarantined services, failed rounds and clock skew."""
         if not self._consensus.is_leader:
             return []
-        told = [f"{service}: nothing is decided about it ({text})" for service, text in self._faults.texts().items()]
+        messages = [
+            f"{service}: nothing is decided about it ({text})" for service, text in self._faults.texts().items()
+        ]
         if self._failure:
-            told.append(f"the leader fails to decide ({self._failure}): what runs goes on, its log says more")
+            messages.append(f"the leader fails to decide ({self._failure}): what runs goes on, its log says more")
         if (clock := self._clocks.problem()) is not None:
-            told.append(clock)
-        return told
+            messages.append(clock)
+        return messages
 
     async def _learn(self) -> None:
-        """Once a term: what earlier leaders committed is applied here before this one decides anything.
-
-        And what time it is, whenever that is in doubt.
-        """
+        """Apply earlier leaders' commits once per term, and check the clock against the voters' when in doubt."""
         term = self._consensus.raft.term
         if self._learned_term != term:
             await self._consensus.barrier()
@@ -211,7 +212,7 @@ class Leadership:
                 raise
             log.error("service_set_aside", service=fault.service, exc_info=fault)
             self._faults.note(fault.service, str(fault), state, now)
-            return SHORTEST_WAIT_S  # then for all others
+            return SHORTEST_WAIT_S  # retry at once for the other services
         refused = await self._commit(outcome)
         self._faults.keep(aside.keys() | refused)
         waits_s = [RESYNC_S]
@@ -230,30 +231,30 @@ class Leadership:
         return RESYNC_S
 
     async def _commit(self, outcome: Outcome) -> set[ServiceId]:
-        """Whose transactions were refused, which is noted."""
+        """Propose a pass's transactions, and quarantine and return the services whose writes were rejected."""
         refused = set[ServiceId]()
         are_nodes_settled = await self._propose(outcome.of_nodes)
         for services in outcome.batches() if are_nodes_settled else ():
-            turns = (self._propose(outcome.of_services[service]) for service in services)
-            for service, ended in zip(services, await asyncio.gather(*turns, return_exceptions=True), strict=True):
-                if isinstance(ended, SwarmletError) and not isinstance(ended, INTERRUPTED):
-                    # Beyond the store's limits, mostly: the others' may fit.
-                    log.error("transaction_refused", service=service, error=str(ended))
-                    self._faults.note(service, str(ended), self._consensus.replica.state, time.monotonic())
+            proposals = (self._propose(outcome.of_services[service]) for service in services)
+            for service, result in zip(services, await asyncio.gather(*proposals, return_exceptions=True), strict=True):
+                if isinstance(result, SwarmletError) and not isinstance(result, INTERRUPTED):
+                    # Usually a store size limit; other services' transactions may still fit.
+                    log.error("transaction_refused", service=service, error=str(result))
+                    self._faults.note(service, str(result), self._consensus.replica.state, time.monotonic())
                     refused.add(service)
-                elif isinstance(ended, BaseException):
-                    raise ended
+                elif isinstance(result, BaseException):
+                    raise result
         self._publish(outcome.problems)
         for transaction in outcome.others if are_nodes_settled else ():
             await self._propose([transaction])
         return refused
 
     async def _propose(self, transactions: Iterable[Transaction]) -> bool:
-        """In their order, up to the first that fails; whether none did."""
+        """Submit transactions in order until one fails, and return whether all succeeded."""
         for transaction in transactions:
             result = await self._consensus.submit(transaction)
             if not result.succeeded:
-                # Somebody wrote in between; the change that this makes wakes the next round.
+                # A concurrent write, which also triggers the next round.
                 self.counters["stale_transactions"] += 1
                 return False
             log.info("transaction_committed", reason=transaction.reason, revision=result.revision)
@@ -287,8 +288,8 @@ class Leadership:
         )
         listed = frozenset(state.voter_list.value.nodes) if state.voter_list else None
         view = self._view()
-        if view.leader in members.workers and (heirs := (view.voters - members.workers) & view.match_index.keys()):
-            self._consensus.transfer_leadership(min(heirs))
+        if view.leader in members.workers and (successors := (view.voters - members.workers) & view.match_index.keys()):
+            self._consensus.transfer_leadership(min(successors))
             return FAILED_WAIT_S
         change = voters.next_change(view, members, now, listed, self._voter_settings)
         if change is None:
@@ -299,13 +300,13 @@ class Leadership:
         return SHORTEST_WAIT_S
 
     def _forgotten(self, liveness: Mapping[NodeId, Liveness]) -> list[NodeId]:
-        """Members of the consensus that are gone, or unknown here, and that people have struck off: they have left."""
+        """Return the dead or unknown Raft members that have no `Node` object, which count as departed."""
         membership, nodes = self._consensus.raft.membership, self._consensus.replica.state.nodes
         known = membership.voters | membership.learners
         return [node for node in known - nodes.keys() if liveness.get(node) in (None, Liveness.DEAD)]
 
     def _too_old(self, liveness: Mapping[NodeId, Liveness]) -> list[NodeId]:
-        """Nodes that would join, and could not read what the cluster has agreed on."""
+        """Return the joining nodes that are below the cluster's feature level."""
         membership, observed = self._consensus.raft.membership, self._membership.observed()
         joining = liveness.keys() - membership.voters - membership.learners
         level = self._consensus.replica.state.level
@@ -330,29 +331,27 @@ GONE = (Liveness.DEAD, Liveness.LEFT)
 
 
 class Sightings:
-    """What this peer has seen by gossip, and since when. Kept whoever leads, so that a new leader begins no wait anew.
+    """The times at which gossip first reported nodes as gone, tracked on followers too.
 
-    - A node is gone since this peer's own gossip said so. Where the cluster agreed on it earlier (this peer may have
-      started since), that counts: both are past, and the earlier is the truth.
-    - Silence about a node says something only once this peer's gossip has reached others at all.
-    Times are monotonic unless they are called wall time.
+    A new leader therefore restarts no timeouts. If the store has an earlier failure time, that one counts. A node's
+    absence means nothing until gossip has reached another peer. Times are monotonic unless named wall time.
     """
 
     def __init__(self, node_id: NodeId) -> None:
         self._node_id = node_id
         self._gone_since: dict[NodeId, float] = {}
         self.listening_since: float | None = None
-        """When this peer first knew of another one; None before."""
+        """When this peer first learned of another; None until then."""
 
     def observe(self, liveness: Mapping[NodeId, Liveness], now: float) -> None:
-        """To be told of every change, whether this peer leads or not."""
+        """Record the current liveness of all nodes. Call it on every change, even on followers."""
         gone = [node for node, each in liveness.items() if each in GONE]
         self._gone_since = {node: self._gone_since.get(node, now) for node in gone}
         if self.listening_since is None and liveness.keys() - {self._node_id}:
             self.listening_since = now
 
     def gone_since(self, agreed: Mapping[NodeId, Versioned[Node]], now: float, wall_now: float) -> dict[NodeId, float]:
-        """Since when each node that is gone has been so."""
+        """Return the time since which each dead or departed node has been gone."""
         return {
             node: min(seen, _agreed_since(agreed.get(node), now, wall_now)) for node, seen in self._gone_since.items()
         }

@@ -1,4 +1,4 @@
-"""Compiles rules in CEL as soon as they are stored, in a thread, so that a new leader need not do it on its loop."""
+"""Precompile stored CEL rules in a thread, so that a new leader need not do so on its event loop."""
 
 import asyncio
 from collections.abc import Set
@@ -8,11 +8,11 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.model.policy import POLICIES
 
 PAUSE_S = 0.5
-"""Between two looks: the state may change thousands of times a second."""
+"""The minimum interval between checks: the state may change thousands of times per second."""
 
 
 async def keep_rules_compiled(consensus: Consensus) -> None:
-    """Only voters pay for the library's memory."""
+    """Compile CEL rules as they are stored. Only voters do so, to spare other nodes the library's memory."""
     compiled: Set[str] = set()
     with listening(consensus.replica.changed) as changed:
         while True:

@@ -1,7 +1,7 @@
-"""Which node a new task goes to: filter, then score, in the form of Kubernetes' scheduler framework.
+"""The scheduler: choose a node for a task by filtering and then scoring, like Kubernetes' scheduling framework.
 
-Pure. Rules: a filter refuses a node and says why; a score ranks the nodes that are left, lower is better;
-equal nodes are told apart by name and id, so that the same question has the same answer on every peer.
+A filter rejects a node with a reason. Scores rank the remaining nodes; lower is better. Ties are broken by name and id,
+so every peer gets the same result. The package is pure.
 """
 
 from swarmlet.workloads.scheduler.nodes import Cluster, NodeAccount, PlacementRequest

@@ -1,12 +1,11 @@
-"""The candidates for one request, in the order of their rank, for many equal tasks in a row.
+"""A priority queue of candidate nodes for placing many identical tasks in a row.
 
-A placement changes what rules say of the node that got the task, and where rules look at wider places (a zone), of all
-nodes in its place alike. So nodes stand in cells: those of one cell are in the same place by every attribute that the
-request's rules look at. Within a cell only what is said of single nodes tells them apart: that order, a heap, changes
-for one node at a time. The cells stand in a heap of their own by the full rank of their best node; what rules say of
-places never gets better, so a cell whose rank is out of date is put right when it comes to the top.
+A placement changes the scores of its node, and equally those of all nodes in the same topology domain (such as a zone).
+Nodes that share all relevant domains form a cell, a heap ordered by node-level scores. The cells form another heap,
+ordered by the full rank of their best node. Domain scores never improve, so a stale cell is simply re-ranked when it
+reaches the top.
 
-N nodes and T equal tasks cost about N + T·log N.
+N nodes and T identical tasks cost about N + T·log N.
 """
 
 import heapq
@@ -19,12 +18,14 @@ from swarmlet.workloads.scheduler.nodes import Cluster, NodeAccount
 from swarmlet.workloads.scheduler.rules import Prepared, Rank
 
 _Entry = tuple[Rank, NodeAccount]
-"""A rank ends with the node's id, so none are equal."""
+"""A rank ends with the node id, so there are no ties."""
 
 
 class Candidates:
+    """The feasible nodes for one placement request, ordered by rank."""
+
     def __init__(self, prepared: Prepared, nodes: Iterable[NodeAccount], cluster: Cluster) -> None:
-        """`nodes`: those that no fixed filter refuses."""
+        """`nodes` must already have passed the fixed filters."""
         self._rankings = [ranking for _, ranking in prepared.scores]
         self._own_values = [ranking.own or ranking.value for ranking in self._rankings if NODE_ID in ranking.per]
         changing = [refusing for _, refusing in prepared.filters if not refusing.fixed]
@@ -41,6 +42,7 @@ class Candidates:
         heapq.heapify(self._best)
 
     def best(self) -> NodeAccount | None:
+        """Return the best feasible node, or None."""
         while self._best:
             rank, number = self._best[0]
             current = self._rank(number)
@@ -53,7 +55,7 @@ class Candidates:
         return None
 
     def best_got_the_task(self) -> None:
-        """The node that `best` gave was assigned a task of this request."""
+        """Re-rank the node that `best` returned after a task was assigned to it."""
         number = self._best[0][1]
         cell = self._cells[number]
         node = cell[0][1]
@@ -81,7 +83,7 @@ class Candidates:
         return (*[value(node) for value in self._own_values], node.name, node.id), node
 
     def _rank(self, number: int) -> Rank | None:
-        """The full rank of the cell's best node; None if nobody there can take a task any more."""
+        """Return the full rank of the cell's best node, or None if the cell has no feasible node."""
         cell = self._cells[number]
         if not cell:
             return None

@@ -1,11 +1,8 @@
-"""GPUs and whatever else a node has in pieces: whether they fit, and which of the named ones the leader gives to a
-task: those that it asks for by their ids, and the first free ones besides. `node.devices` has the last word.
+"""Device scheduling (GPUs and others): check availability and assign device ids to tasks.
 
-Rules: where numbers fit, names do: whoever holds a name is counted, too. Nothing is chosen of a kind that the node only
-counts, nor while tasks hold some of which nobody knows which (they were placed before the node named them):
-then the node chooses, as it does for those.
-
-Decision record 0065.
+A task gets the ids it asks for, then the first free ones. `node.devices` makes the final decision. Named devices are
+counted too, so if the counts fit, the ids do. The leader assigns no ids for a kind that the node only counts, or while
+tasks hold unidentified devices of it; the node then chooses.
 """
 
 from collections.abc import Iterable, Iterator
@@ -18,7 +15,7 @@ NOT_KNOWN = "its capacity is not known yet"
 
 
 def devices_fit(request: PlacementRequest, cluster: Cluster) -> Iterator[Refusing]:
-    """Enough of them are free, and those that are asked for by their ids."""
+    """Reject nodes without enough free devices, or without the requested device ids."""
     wanted, ids = request.reservations.devices, request.reservations.device_ids
 
     def refusal(node: NodeAccount) -> str | None:
@@ -41,7 +38,7 @@ def devices_fit(request: PlacementRequest, cluster: Cluster) -> Iterator[Refusin
 
 
 def _ids_refusal(node: NodeAccount, kind: str, wanted: Iterable[str]) -> str | None:
-    """Why a task can't have the devices that it asks for by their ids."""
+    """Return why the requested device ids are unavailable on the node, or None."""
     if kind not in node.device_ids:
         return f"does not name its {kind}" if node.devices(kind) else f"has no {kind}"
     found: set[str] = set()
@@ -60,6 +57,7 @@ def _ids_refusal(node: NodeAccount, kind: str, wanted: Iterable[str]) -> str | N
 
 
 def own_devices(request: PlacementRequest, node: NodeAccount, cluster: Cluster) -> Allocated:
+    """Choose the device ids that the task gets on this node, by kind."""
     chosen = {}
     for kind, count in request.reservations.devices.items():
         ids = node.device_ids.get(kind, ())
@@ -69,6 +67,6 @@ def own_devices(request: PlacementRequest, node: NodeAccount, cluster: Cluster) 
         number = len(ids) if count == ALL_DEVICES else count
         free = [each for each in ids if not node.is_held(kind, each) and each not in own]
         found = (*own, *free[: max(number - len(own), 0)])
-        if len(found) >= number:  # else its facts contradict each other: the node says what it lacks
+        if len(found) >= number:  # otherwise its facts are inconsistent, and the node reports what is missing
             chosen[kind] = found
     return chosen

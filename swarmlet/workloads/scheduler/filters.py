@@ -1,7 +1,7 @@
-"""Filters: each says no to a node with a reason in words for people, or nothing at all. `FILTERS` has them all.
+"""Scheduler filters, listed in `FILTERS`. Each can reject a node with a human-readable reason.
 
-What keeps a service away keeps it away from both sides, as in Kubernetes: a task never comes to where one is that does
-not bear it. A service is no neighbour of itself here but for being kept away from itself.
+As in Kubernetes, anti-affinity is symmetric: a task is never placed beside one that excludes it. A service's own tasks
+count only for an anti-affinity to itself.
 """
 
 from collections.abc import Callable, Iterator
@@ -20,7 +20,7 @@ from swarmlet.workloads.scheduler.nodes import Cluster, NodeAccount, PlacementRe
 from swarmlet.workloads.scheduler.rules import Refusing
 
 CPU_ROUNDING = 1e-6
-"""Sums of fractions such as 0.1 are not exact; a millionth of a core decides nothing."""
+"""Tolerance for floating-point sums of CPU fractions such as 0.1."""
 MIB = 1024 * 1024
 GIB = 1024 * MIB
 DISK_FAILED = "takes no writes to its disk, or did not a moment ago"
@@ -29,7 +29,7 @@ Refusals = Iterator[Refusing]
 
 
 def data_is_there(request: PlacementRequest, cluster: Cluster) -> Refusals:
-    """The node holds all of the task's data. Elsewhere the task would start on an empty or stale copy."""
+    """Reject nodes that do not hold all of the task's data, where it would start on an empty or stale copy."""
     holders = request.data_nodes
 
     def refusal(node: NodeAccount) -> str | None:
@@ -41,39 +41,39 @@ def data_is_there(request: PlacementRequest, cluster: Cluster) -> Refusals:
         yield Refusing(refusal)
 
 
-# What became of a node, and what people said of it
+# Node status, cordons and taints
 
 
 def node_is_up(request: PlacementRequest, cluster: Cluster) -> Refusals:
-    """The cluster agreed that the node is a working member."""
-    said = {NodeStatus.DOWN: "is down", NodeStatus.LEFT: "has left"}
-    yield Refusing(lambda node: said.get(node.status), fixed=True)
+    """Reject nodes whose committed status is down or left."""
+    reasons = {NodeStatus.DOWN: "is down", NodeStatus.LEFT: "has left"}
+    yield Refusing(lambda node: reasons.get(node.status), fixed=True)
 
 
 def node_is_alive(request: PlacementRequest, cluster: Cluster) -> Refusals:
-    """The failure detector has no doubt about the node right now."""
-    said = {
+    """Reject nodes that the failure detector does not currently see as alive."""
+    reasons = {
         None: "has not been heard of yet",
         Liveness.SUSPECT: "does not answer (suspected dead)",
         Liveness.DEAD: "does not answer",
         Liveness.LEFT: "does not answer",
     }
-    yield Refusing(lambda node: said.get(node.liveness), fixed=True)
+    yield Refusing(lambda node: reasons.get(node.liveness), fixed=True)
 
 
 def node_is_new_enough(request: PlacementRequest, cluster: Cluster) -> Refusals:
-    """Its agent understands what the cluster has agreed to write; it might not be able to read the task otherwise."""
+    """Reject nodes below the cluster's feature level, which might be unable to decode the task."""
     yield Refusing(lambda node: "runs an older version than the cluster needs" if node.too_old else None, fixed=True)
 
 
 def node_is_not_cordoned(request: PlacementRequest, cluster: Cluster) -> Refusals:
-    """People allow new tasks there; a global service's, which are there for the node's own sake, need not be told."""
+    """Reject cordoned nodes, except for global services."""
     if not request.on_every_node:
         yield Refusing(lambda node: "is cordoned" if node.cordoned else None, fixed=True)
 
 
 def taints_are_tolerated(request: PlacementRequest, cluster: Cluster) -> Refusals:
-    """The task puts up with every taint of the node."""
+    """Reject nodes with a taint that the task does not tolerate."""
     placement = request.placement
 
     def refusal(node: NodeAccount) -> str | None:
@@ -85,11 +85,11 @@ def taints_are_tolerated(request: PlacementRequest, cluster: Cluster) -> Refusal
     yield Refusing(refusal, fixed=True)
 
 
-# What a node is
+# Node attributes
 
 
 def platform_matches(request: PlacementRequest, cluster: Cluster) -> Refusals:
-    """`platform`: the operating system, and the architecture where one is named."""
+    """Reject nodes whose operating system or architecture differs from the service's `platform`."""
     if not request.placement.platform:
         return
     os, wanted = platform_parts(request.placement.platform)
@@ -104,7 +104,7 @@ def platform_matches(request: PlacementRequest, cluster: Cluster) -> Refusals:
 
 
 def constraints_hold(request: PlacementRequest, cluster: Cluster) -> Refusals:
-    """`deploy.placement.constraints`: all of them."""
+    """Reject nodes that violate any of `deploy.placement.constraints`."""
     constraints = request.placement.constraints
 
     def refusal(node: NodeAccount) -> str | None:
@@ -120,31 +120,33 @@ def constraints_hold(request: PlacementRequest, cluster: Cluster) -> Refusals:
         yield Refusing(refusal, fixed=True)
 
 
-# Who else is there
+# Affinity and anti-affinity
 
 
 def beside_others(request: PlacementRequest, cluster: Cluster) -> Refusals:
-    """`affinity` to a service, required."""
-    for wish in request.placement.affinities:
-        if wish.required and not wish.away:
-            yield _counting(neighbours(wish, cluster), f"no task of {wish.service}", wish.per, refused=False)
+    """Reject nodes that violate a required affinity to another service."""
+    for affinity in request.placement.affinities:
+        if affinity.required and not affinity.away:
+            yield _counting(
+                neighbours(affinity, cluster), f"no task of {affinity.service}", affinity.per, refused=False
+            )
 
 
 def away_from_others(request: PlacementRequest, cluster: Cluster) -> Refusals:
-    """`anti_affinity` to a service, required."""
-    for wish in request.placement.affinities:
-        if wish.required and wish.away:
-            yield _counting(neighbours(wish, cluster), f"a task of {wish.service}", wish.per, refused=True)
+    """Reject nodes that violate a required anti-affinity to a service."""
+    for affinity in request.placement.affinities:
+        if affinity.required and affinity.away:
+            yield _counting(neighbours(affinity, cluster), f"a task of {affinity.service}", affinity.per, refused=True)
 
 
 def not_repelled(request: PlacementRequest, cluster: Cluster) -> Refusals:
-    """No task that is there already asked to be away from this service."""
+    """Reject nodes where an existing task has a required anti-affinity to this service."""
     for per, places in cluster.repelled(request.service).items():
         yield _counting(places.count, "a task that keeps away from it", per, refused=True)
 
 
 def neighbours(wish: ServiceAffinity, cluster: Cluster) -> Callable[[NodeAccount], int]:
-    """How many tasks of the other service are in a node's place."""
+    """Return a function that counts the affinity's target tasks in a node's topology domain."""
     service = ServiceId(wish.service)
     if wish.per == NODE_ID:
         return lambda node: node.tasks_of.get(service, 0)
@@ -152,19 +154,20 @@ def neighbours(wish: ServiceAffinity, cluster: Cluster) -> Callable[[NodeAccount
 
 
 def _counting(count: Callable[[NodeAccount], int], who: str, per: str, *, refused: bool) -> Refusing:
-    """Of places, those that have such tasks are `refused`, or else those that have none."""
+    """Build a filter that rejects domains with such tasks if `refused`, otherwise domains without them."""
     return Refusing(lambda node: f"{who} is {place_text(per, node)}" if (count(node) > 0) is refused else None, per)
 
 
 def place_text(per: str, node: NodeAccount) -> str:
+    """Describe the node's topology domain for a message."""
     return "there" if per == NODE_ID else f"where {per} is {node.attribute(per) or 'not set'}"
 
 
-# What is left of a node
+# Remaining capacity
 
 
 def per_node_limit(request: PlacementRequest, cluster: Cluster) -> Refusals:
-    """`max_replicas_per_node`."""
+    """Reject nodes that have reached the service's `max_replicas_per_node`."""
     limit, service = request.placement.per_node_max, request.service
 
     def refusal(node: NodeAccount) -> str | None:
@@ -176,7 +179,7 @@ def per_node_limit(request: PlacementRequest, cluster: Cluster) -> Refusals:
 
 
 def image_can_be_had(request: PlacementRequest, cluster: Cluster) -> Refusals:
-    """The node did not fail to get the task's image of late, or has it by now."""
+    """Reject nodes that recently failed to pull the task's image and still lack it."""
     image = request.image
 
     def refusal(node: NodeAccount) -> str | None:
@@ -188,7 +191,7 @@ def image_can_be_had(request: PlacementRequest, cluster: Cluster) -> Refusals:
 
 
 def disk_takes_writes(request: PlacementRequest, cluster: Cluster) -> Refusals:
-    """The node may not be able to start it. What belongs there goes there all the same, above all to its data."""
+    """Reject nodes with a failed disk, unless the task is global or its data is there."""
     volumes = frozenset(request.volumes)
 
     def refusal(node: NodeAccount) -> str | None:
@@ -200,7 +203,7 @@ def disk_takes_writes(request: PlacementRequest, cluster: Cluster) -> Refusals:
 
 
 def host_ports_free(request: PlacementRequest, cluster: Cluster) -> Refusals:
-    """A port that a task binds on the node itself (`network_mode: host`) is nobody else's."""
+    """Reject nodes on which a host port of the task (`network_mode: host`) is already in use."""
     ports = request.host_ports
 
     def refusal(node: NodeAccount) -> str | None:
@@ -212,7 +215,7 @@ def host_ports_free(request: PlacementRequest, cluster: Cluster) -> Refusals:
 
 
 def resources_fit(request: PlacementRequest, cluster: Cluster) -> Refusals:
-    """What the task reserves is free: the node's capacity less the reservations of all tasks assigned to it."""
+    """Reject nodes without enough unreserved CPU or memory for the task's reservations."""
     cpus, memory_bytes = request.reservations.cpus, request.reservations.memory_bytes
     if not cpus and not memory_bytes:
         return
@@ -242,7 +245,7 @@ def _number(value: float) -> str:
 
 
 def size_text(size_bytes: int) -> str:
-    """`512 MiB`, `1.5 GiB`; sizes below one MiB in bytes."""
+    """Format a size as `512 MiB` or `1.5 GiB`, or in bytes below 1 MiB."""
     if size_bytes >= GIB:
         return f"{_number(size_bytes / GIB)} GiB"
     if size_bytes >= MIB:
@@ -251,7 +254,7 @@ def size_text(size_bytes: int) -> str:
 
 
 ELIGIBILITY = (platform_matches, constraints_hold)
-"""What a node has to be for a service, however full it is, whether or not it answers, whatever people said of it."""
+"""The filters on a node's static attributes, regardless of load, liveness, cordons and taints."""
 
 FILTERS = (
     data_is_there,
@@ -271,5 +274,4 @@ FILTERS = (
     devices_fit,
     resources_fit,
 )
-"""In the order in which they are asked: the first refusal is the reason given. What people decided comes before what
-only happens to be so."""
+"""In evaluation order: the first rejection is reported. Operator decisions come before transient conditions."""

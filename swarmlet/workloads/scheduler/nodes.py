@@ -1,8 +1,7 @@
-"""What the rules look at: one task that wants a place, one node with what is assigned to it, and all nodes together.
+"""The scheduler's data model: a placement request, a node's resource account and the whole cluster.
 
-Only `book` changes a `NodeAccount`; everything else about it stays as it is for as long as the account is used. A task
-that is `leaving` (told to stop, or about to be replaced) takes its room until it is gone, but is no part of the spread
-and keeps nobody away.
+Only `book` modifies a `NodeAccount`. A task that is `leaving` (stopping or about to be replaced) holds its resources
+until it is gone, but does not count for spreading or anti-affinity.
 """
 
 from collections import Counter, defaultdict
@@ -18,13 +17,15 @@ from swarmlet.model.service.placement import ARCHITECTURE, HOSTNAME, LABEL_PREFI
 from swarmlet.model.spec import ALL_DEVICES, Resources
 
 Allocated = Mapping[str, tuple[str, ...]]
-"""By kind, the ids of things of which each is one task's at a time."""
+"""The ids of exclusively assigned devices, by kind."""
 
 NOTHING_RESERVED = Resources()
 ANYWHERE = Placement()
 
 
 class PlacementRequest(Struct, frozen=True):
+    """The resources and placement rules of a task to be scheduled."""
+
     service: ServiceId
     reservations: Resources = NOTHING_RESERVED
     placement: Placement = ANYWHERE
@@ -32,83 +33,85 @@ class PlacementRequest(Struct, frozen=True):
     image: str = ""
     volumes: tuple[str, ...] = ()
     paths: tuple[str, ...] = ()
-    """Of its node, which it writes to."""
+    """Host paths that the task writes to."""
     host_ports: tuple[int, ...] = ()
-    """Bound on the node itself, which has each of them once."""
+    """Ports that the task binds directly on its node."""
     allocated: Allocated = field(default_factory=dict)
-    """Of a task that has a place: what is its own."""
+    """The devices assigned to an already placed task."""
     on_every_node: bool = False
-    """It is a global service's and for its node's own sake: a cordon does not keep it away."""
+    """The task belongs to a global service, so it ignores cordons."""
     is_single: bool = False
-    """Its service has no other task, which could have the same volumes on another node."""
+    """The service has a single replica, so no other node should have its volumes."""
     data_nodes: frozenset[NodeId] = frozenset()
     """The nodes that hold its data. With one it can run only there; with several, nowhere."""
 
     @property
     def repels(self) -> list[tuple[str, ServiceId]]:
-        """What it does not bear beside it: the attribute that makes a place, and the service."""
+        """The required anti-affinities, as (topology key, service)."""
         return [
             (wish.per, ServiceId(wish.service)) for wish in self.placement.affinities if wish.away and wish.required
         ]
 
 
 class NodeAccount(Struct):
+    """The scheduler's view of a node: its attributes, capacity and reserved resources."""
+
     id: NodeId
     name: str
     status: NodeStatus
     liveness: Liveness | None
-    """None: the failure detector here has not heard of it yet."""
+    """None if the local failure detector has not seen the node yet."""
     capacity: Resources | None
     """None: its facts have not arrived yet."""
     labels: Mapping[str, str] = field(default_factory=dict)
-    """Those in effect: its own, with those that people set over them, and `zone` from its configuration."""
+    """The node's own labels and configured `zone`, overridden by those that operators set."""
     role: str = ""
     os: str = ""
     architecture: str = ""
     taints: tuple[Taint, ...] = ()
     cordoned: bool = False
     too_old: bool = False
-    """It does not understand the cluster's feature level."""
+    """The node is below the cluster's feature level."""
     disk_failed: bool = False
     downs: int = 0
-    """How often it went down of late."""
+    """The number of recent failures."""
     images: frozenset[str] = frozenset()
     images_missed: frozenset[str] = frozenset()
-    """Those that it has tried to get of late, and could not."""
+    """Images that the node recently failed to pull."""
     volumes: frozenset[str] = frozenset()
-    """And paths that tasks have written to."""
+    """Its volumes, and the host paths that tasks have written to."""
     reserved_cpus: float = 0.0
     reserved_memory_bytes: int = 0
     reserved_devices: dict[str, int] = field(default_factory=dict)
     device_ids: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """Of the kinds that it names."""
+    """Device ids by kind, for the kinds that have ids."""
     held: dict[tuple[str, str], int] = field(default_factory=dict)
-    """By kind and id, to how many tasks it is allocated; to more than one after a mishap."""
+    """The number of tasks holding each (kind, id). More than one only after a fault."""
     unnamed_devices: dict[str, int] = field(default_factory=dict)
-    """By kind, how many tasks reserve some of which nobody here can say which they are."""
+    """By kind, the number of tasks that reserve devices with unknown ids."""
     host_ports: dict[int, int] = field(default_factory=dict)
-    """How many want each: tasks, and the host itself; more than one after a mishap."""
+    """The number of users of each port, including the host. More than one only after a fault."""
     tasks: int = 0
     tasks_of: dict[ServiceId, int] = field(default_factory=dict)
-    """Per service, the tasks that are to stay."""
+    """The task count per service, excluding leaving tasks."""
     repelled: dict[tuple[str, ServiceId], int] = field(default_factory=dict)
-    """How many of its tasks keep a service away, by the attribute that makes a place."""
+    """The number of tasks here with an anti-affinity, by (topology key, service)."""
     bookings: int = 0
-    """How often something was assigned or released: whether it is as it was when somebody looked."""
+    """A counter of assignments and releases, used to detect changes."""
 
     def devices(self, kind: str) -> int:
-        """How many it has, whoever has reserved them."""
+        """Return the node's total number of devices of a kind, reserved or not."""
         return self.capacity.devices.get(kind, 0) if self.capacity else 0
 
     def attribute(self, name: str) -> str:
-        """Empty where the node has nothing to say there."""
+        """Return a label or built-in attribute by its constraint name; empty if unset."""
         if name.startswith(LABEL_PREFIX):
             return self.labels.get(name[len(LABEL_PREFIX) :], "")
         own = {NODE_ID: self.id, HOSTNAME: self.name, ROLE: self.role, OS: self.os, ARCHITECTURE: self.architecture}
         return own.get(name, "")
 
     def book(self, request: PlacementRequest, count: int = 1, leaving: bool = False) -> None:
-        """Count one more task (1), or one less (-1), which is the exact inverse."""
+        """Add (`count` 1) or remove (-1) a task's resources in this account."""
         reserved = request.reservations
         self.bookings += 1
         self.reserved_cpus += count * reserved.cpus
@@ -131,7 +134,7 @@ class NodeAccount(Struct):
                     self.repelled[place] = self.repelled.get(place, 0) + count
 
     def with_tasks_of(self, account: "NodeAccount") -> Self:
-        """Count what another account of the same node does, and go on from there alone."""
+        """Copy the task bookings from another account of the same node, and return self."""
         self.reserved_cpus, self.reserved_memory_bytes = account.reserved_cpus, account.reserved_memory_bytes
         self.reserved_devices, self.held = dict(account.reserved_devices), dict(account.held)
         self.unnamed_devices, self.host_ports = dict(account.unnamed_devices), dict(account.host_ports)
@@ -139,39 +142,41 @@ class NodeAccount(Struct):
         return self
 
     def find_device(self, kind: str, wanted: str) -> str:
-        """The id that is meant by what a task asks for: the same, or a CDI name that ends so. Empty: there is none."""
+        """Resolve a device id or CDI name suffix to the node's device id; empty if there is no match."""
         ids = self.device_ids.get(kind, ())
         return wanted if wanted in ids else next((each for each in ids if each.endswith(f"={wanted}")), "")
 
     def is_held(self, kind: str, id_: str) -> bool:
+        """Return whether a task holds this device."""
         return self.held.get((kind, id_), 0) > 0
 
 
 Counts = dict[str, int]
-"""By the value of the attribute that makes a place."""
+"""Task counts by topology domain."""
 
 
 class Places(Struct, frozen=True):
-    """One attribute's values, and how many tasks of one kind are in each place. Live."""
+    """A live view of task counts per topology domain, with each node's domain."""
 
     of: Mapping[NodeId, str]
     counts: Counts
 
     def count(self, node: NodeAccount) -> int:
+        """Return the task count in the node's topology domain."""
         return self.counts.get(self.of[node.id], 0)
 
 
 class Cluster:
-    """All nodes, and what is counted over places: groups of them with one value of an attribute.
+    """All node accounts, with task counts per topology domain (nodes that share an attribute value).
 
-    Counts are made when first asked for and kept up to date as tasks are booked through here.
+    Counts are computed on first use and updated by `book`.
     """
 
     def __init__(self, nodes: Iterable[NodeAccount]) -> None:
         self.nodes = {node.id: node for node in nodes}
         self.downs_max = max((node.downs for node in self.nodes.values()), default=0)
         self._total: Counter[ServiceId] = Counter()
-        """Tasks of each service that are to stay: most services are asked for before they have any."""
+        """Non-leaving tasks per service, to skip counting for services that have none."""
         self._values: dict[str, dict[NodeId, str]] = {}
         self._tasks: dict[ServiceId, dict[str, Counts]] = defaultdict(dict)
         self._repelled: dict[ServiceId, dict[str, Counts]] = defaultdict(dict)
@@ -181,13 +186,13 @@ class Cluster:
                 self._repel(node, per, service, count)
 
     def values(self, per: str) -> Mapping[NodeId, str]:
-        """The attribute's value on every node."""
+        """Return every node's value of an attribute."""
         if per not in self._values:
             self._values[per] = {node.id: node.attribute(per) for node in self.nodes.values()}
         return self._values[per]
 
     def tasks(self, per: str, service: ServiceId) -> Places:
-        """Tasks of the service that are to stay."""
+        """Count the service's non-leaving tasks per topology domain."""
         values = self.values(per)
         if per not in self._tasks[service]:
             counts: Counts = {}
@@ -198,12 +203,13 @@ class Cluster:
         return Places(values, self._tasks[service][per])
 
     def repelled(self, service: ServiceId) -> dict[str, Places]:
-        """By attribute, the tasks that keep the service away from their places."""
+        """Return, by topology key, the counts of tasks with an anti-affinity to the service."""
         if service not in self._repelled:
             return {}
         return {per: Places(self.values(per), counts) for per, counts in self._repelled[service].items()}
 
     def book(self, node: NodeAccount, request: PlacementRequest, count: int, leaving: bool) -> None:
+        """Add or remove a task on a node and update the per-domain counts."""
         node.book(request, count, leaving)
         if leaving:
             return

@@ -1,13 +1,9 @@
-"""The answer to a task that wants a place: the node that it got, or why each node refuses it.
+"""Place tasks on nodes, or explain why each node rejects them.
 
-`explain` gives the verdict of every rule on every node, for people.
-
-`ClusterCapacity` is the ledger for many placements in a row: every node's account, and the candidates by rank.
-
-Nothing is counted twice: the nodes' accounts are kept as placements are made. For the first task of a request the rules
-narrow the nodes down one after the other, which asks the later ones about few. Only with a second, equal request right
-after it are candidates brought into an order, which is kept for as long as nothing but its own placements happens. The
-answers of fixed filters are kept for all requests that ask the same of the nodes.
+`ClusterCapacity` is the ledger for a series of placements and updates the node accounts incrementally. For a request's
+first task the rules narrow the nodes down one by one. Only if an identical request follows are the candidates ordered,
+and that order is kept until anything else changes. Results of fixed filters are cached across requests. `explain` gives
+every rule's verdict on every node.
 """
 
 from collections.abc import Iterable, Mapping
@@ -29,26 +25,34 @@ RULES = Rules(FILTERS, SCORES, allocators=(own_devices,))
 
 
 class Placed(Struct, frozen=True):
+    """A successful placement: the chosen node and the booked request."""
+
     node: NodeId
     request: PlacementRequest
-    """As it is counted there: with what was allocated to the task."""
+    """The request as booked, with its allocated devices."""
 
 
 class Unplaceable(Struct, frozen=True):
+    """A failed placement, with each node's reason for rejecting the task."""
+
     reasons: Mapping[NodeId, str]
     rule: str = NO_NODE
-    """The name of the filter that refuses those which are closest to taking the task: no earlier one refuses them."""
+    """The name of the filter that rejected the nodes which came closest to fitting."""
 
 
 class RuleVerdict(Struct, frozen=True):
+    """The result of one filter or score for one node."""
+
     rule: str
     refused: bool
     text: str
     value: float | None = None
-    """Of a score, lower is better; None for a filter."""
+    """The score (lower is better), or None for a filter."""
 
 
 class NodeVerdict(Struct, frozen=True):
+    """The results of all scheduler rules for one node."""
+
     node: NodeId
     name: str
     accepted: bool
@@ -56,10 +60,7 @@ class NodeVerdict(Struct, frozen=True):
 
 
 def explain(request: PlacementRequest, cluster: Cluster) -> list[NodeVerdict]:
-    """Every rule's word on every node, the best node first and the refused ones last.
-
-    Rules that have nothing to do with such a task are not mentioned.
-    """
+    """Evaluate every applicable rule on every node, listing the best node first and rejected ones last."""
     prepared = Prepared.of(request, cluster, RULES)
 
     def order(node: NodeAccount) -> tuple[bool, Rank]:
@@ -79,7 +80,7 @@ def _verdict(prepared: Prepared, node: NodeAccount) -> NodeVerdict:
 
 
 def refused_by(prepared: Prepared, nodes: Iterable[NodeAccount]) -> Unplaceable:
-    """The reason of each node that refuses the task."""
+    """Collect each node's first reason for rejecting the task."""
     reasons: dict[NodeId, str] = {}
     closest = -1
     for node in nodes:
@@ -92,10 +93,12 @@ def refused_by(prepared: Prepared, nodes: Iterable[NodeAccount]) -> Unplaceable:
 
 
 _Asked = tuple[tuple[Constraint, ...], str, tuple[Toleration, ...], bool]
-"""All that fixed filters look at of a request."""
+"""The parts of a request that fixed filters depend on."""
 
 
 class ClusterCapacity:
+    """The scheduler's ledger of node resources, updated as tasks are placed and released."""
+
     def __init__(self, nodes: Iterable[NodeAccount], rules: Rules = RULES) -> None:
         self.cluster = Cluster(nodes)
         self._rules = rules
@@ -104,15 +107,16 @@ class ClusterCapacity:
         self._candidates: Candidates | None = None
 
     def assign(self, node: NodeId, request: PlacementRequest, *, leaving: bool = False) -> None:
-        """Count a task that is there already. Tasks on nodes that the ledger does not know are no one's load."""
-        if found := self.cluster.nodes.get(node):
-            self.cluster.book(found, request, 1, leaving)
+        """Book an existing task on its node. Unknown nodes are ignored."""
+        if account := self.cluster.nodes.get(node):
+            self.cluster.book(account, request, 1, leaving)
             self._candidates = None
 
     def release(self, node: NodeId, request: PlacementRequest, *, leaving: bool = False) -> None:
-        if found := self.cluster.nodes.get(node):
-            assert found.tasks > 0, f"released more tasks than were assigned to {found.name}"
-            self.cluster.book(found, request, -1, leaving)
+        """Remove a booked task's resources from its node."""
+        if account := self.cluster.nodes.get(node):
+            assert account.tasks > 0, f"released more tasks than were assigned to {account.name}"
+            self.cluster.book(account, request, -1, leaving)
             self._candidates = None
 
     def place(self, request: PlacementRequest) -> Placed | Unplaceable:
@@ -123,7 +127,7 @@ class ClusterCapacity:
         return refused_by(self.filters(request), nodes)
 
     def take_best(self, request: PlacementRequest) -> Placed | None:
-        """`place` for who does not ask why there is no room: to say so takes longer than to find out."""
+        """Place a task on the best node, or return None. Faster than `place`, which collects reasons."""
         if self._request is not request and self._request != request:
             self._candidates = None
             best = self._first(request)
@@ -138,23 +142,23 @@ class ClusterCapacity:
         return placed
 
     def place_on(self, node: NodeId, request: PlacementRequest) -> Placed | Unplaceable:
-        """The same for a task whose node is given (one task on every node): filters still hold."""
-        found = self.cluster.nodes.get(node)
-        if found is None:
+        """Place a task on the given node if it passes the filters."""
+        account = self.cluster.nodes.get(node)
+        if account is None:
             return Unplaceable({node: "is not a member"})
-        answer = refused_by(self.filters(request), [found])
-        if answer.reasons:
-            return answer
+        rejection = refused_by(self.filters(request), [account])
+        if rejection.reasons:
+            return rejection
         self._candidates = None
-        return self._reserve(found, request)
+        return self._reserve(account, request)
 
     def reserve(self, node: NodeId, request: PlacementRequest, *, leaving: bool = False) -> PlacementRequest:
-        """Keep a place on a node, whatever the filters say of it now. To be released as what is returned."""
+        """Book a task on a node without filtering, and return the request to pass to `release`."""
         self._candidates = None
         return self._reserve(self.cluster.nodes[node], request, leaving).request
 
     def _reserve(self, node: NodeAccount, request: PlacementRequest, leaving: bool = False) -> Placed:
-        """Allocate what is to be the task's own on the node that was chosen for it, and count the task there."""
+        """Allocate the task's devices on the node and book it there."""
         found = [allocated(request, node, self.cluster) for allocated in self._rules.allocators]
         if any(found):
             request = replace(request, allocated={kind: ids for each in found for kind, ids in each.items()})
@@ -162,7 +166,7 @@ class ClusterCapacity:
         return Placed(node.id, request)
 
     def filters(self, request: PlacementRequest) -> Prepared:
-        """To ask many nodes, or one again after some of those that are counted now were released or came back."""
+        """Prepare the request's filters for repeated checks, which reflect later bookings."""
         return Prepared.of(request, self.cluster, Rules(self._rules.filters, ()))
 
     def _first(self, request: PlacementRequest) -> NodeAccount | None:
@@ -188,7 +192,7 @@ class ClusterCapacity:
         return self._candidates
 
     def _open_nodes(self, request: PlacementRequest, prepared: Prepared) -> list[NodeAccount]:
-        """Those that no fixed filter refuses, by name and id."""
+        """Return the nodes that pass all fixed filters, ordered by name and id."""
         wanted = request.placement
         asked = (wanted.constraints, wanted.platform, wanted.tolerations, request.on_every_node)
         if asked not in self._open:

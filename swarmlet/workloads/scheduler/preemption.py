@@ -1,11 +1,10 @@
-"""Preemption: which tasks of lesser priority give way to one that finds no room, never more than it needs.
+"""Preemption: choose a minimal set of lower-priority tasks to stop so that a task fits.
 
-Rules: only tasks of a lower priority give way, all of them on one node, and only where the task then fits by every
-filter. The highest priority among those that give way is the lowest that will do, anywhere. Of the set none can be
-spared: with any of them back, the task would not fit. Fewer come before more, small ones before large ones.
-As in Kubernetes, those that can stay are found by putting them back one by one.
+All victims are on one node, and the task must then pass every filter there. The highest victim priority is as low as
+possible across all nodes, and no victim can be spared. Fewer victims are preferred, then smaller ones. As in
+Kubernetes, the survivors are found by adding tasks back one by one.
 
-Equal tasks come in rows: what was found on a node is kept for the next one as long as nothing was booked there.
+Results are cached per node for identical requests until that node's bookings change.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -19,43 +18,45 @@ from swarmlet.workloads.scheduler.rules import Prepared
 
 
 class Resident(Struct, frozen=True):
-    """A task that runs on a node and is to stay there."""
+    """A running task that is a candidate for preemption."""
 
     task: TaskId
     request: PlacementRequest
 
 
 class Displacement(Struct, frozen=True):
+    """A node and the tasks to preempt on it."""
+
     node: NodeId
     victims: tuple[Resident, ...]
 
 
 _Cost = tuple[int, int, float, str, str]
-"""The highest priority that gives way, how many do, how much they reserve, and the node's name and id."""
+"""The highest victim priority, the victim count, their reserved share, and the node's name and id."""
 
 
 class _Found(Struct, frozen=True):
     bookings: int
-    """Of the node, up to when this holds."""
+    """The node's booking counter for which this result is valid."""
     cost: _Cost | None
-    """None: nobody there can make room."""
+    """None if preemption cannot help on this node."""
     victims: tuple[Resident, ...]
 
 
 class Preemption:
-    """The ledger is as before whenever this has answered."""
+    """A search for preemption victims. It leaves the ledger unchanged."""
 
     def __init__(self, ledger: ClusterCapacity, residents: Mapping[NodeId, Sequence[Resident]]) -> None:
-        """`residents`: of the nodes that come into question, all of whom the ledger has counted. Live."""
+        """`residents` is a live mapping of the candidate tasks by node; all must be booked in the ledger."""
         self._ledger = ledger
         self._residents = residents
         self._request: PlacementRequest | None = None
         self._found: dict[NodeId, _Found] = {}
         self.searched = 0
-        """Nodes so far, for whose victims something had to be tried out."""
+        """The number of node searches so far."""
 
     def displace(self, request: PlacementRequest, only: NodeId | None = None) -> Displacement | None:
-        """The cheapest way to make room, anywhere or on the only node that will do; None if there is none."""
+        """Return the cheapest victims that make room, on any node or on `only`; None if there are none."""
         filters = self._ledger.filters(request)
         if self._request != request or filters.looks_beyond_nodes:
             self._found.clear()
@@ -82,14 +83,14 @@ class Preemption:
 
 
 class _Search(Struct, frozen=True):
-    """On one node. Tasks of one service are mostly alike: what one of them could not do, its equals need not try."""
+    """The victim search on one node. Once a task has been ruled out, identical ones are skipped."""
 
     ledger: ClusterCapacity
     node: NodeAccount
     filters: Prepared
 
     def victims(self, lesser: list[Resident]) -> tuple[Resident, ...]:
-        """Empty if the task would not fit with all of them gone, or fits as it is."""
+        """Return the tasks to preempt; empty if the task fits already or would not fit without them all."""
         if self._fits():
             return ()
         for level in sorted({each.request.priority for each in lesser}):
@@ -100,7 +101,7 @@ class _Search(Struct, frozen=True):
         return ()
 
     def _one_alone(self, residents: Iterable[Resident]) -> tuple[Resident, ...]:
-        """The smallest one whose place alone is enough."""
+        """Return the smallest task whose preemption alone suffices."""
         tried: set[int] = set()
         for each in sorted(residents, key=lambda each: (_size(each, self.node), each.task)):
             if id(each.request) in tried:
@@ -114,8 +115,7 @@ class _Search(Struct, frozen=True):
         return ()
 
     def _sets(self, residents: list[Resident]) -> list[tuple[Resident, ...]]:
-        """Of whom none can be spared, one for each order in which the others come back. Empty if the task would not fit
-        with all of them gone."""
+        """Return one minimal victim set per add-back order; empty if removing all tasks does not suffice."""
         sets: list[tuple[Resident, ...]] = []
         for order in _orders(residents, self.node):
             self._release(order)
@@ -128,7 +128,7 @@ class _Search(Struct, frozen=True):
         return sets
 
     def _unspared(self, order: list[Resident]) -> tuple[Resident, ...]:
-        """All of them are gone; whoever can come back does, and the others are the victims."""
+        """Add the released tasks back where possible, and return the rest as victims."""
         victims = []
         refused: set[int] = set()
         for each in order:
@@ -154,7 +154,7 @@ class _Search(Struct, frozen=True):
 
 
 def _orders(residents: list[Resident], node: NodeAccount) -> list[list[Resident]]:
-    """In which they come back: the important ones first; the small ones of these first, or the large ones."""
+    """Return the add-back orders: by descending priority, then smallest first or largest first."""
     small_first, large_first = (
         sorted(residents, key=lambda each, sign=sign: (-each.request.priority, sign * _size(each, node), each.task))  # type: ignore[misc]
         for sign in (1, -1)

@@ -1,9 +1,8 @@
-"""Rebalancing: few moves that make a lopsided cluster even again, by the rules by which its tasks were placed.
+"""Find a few task moves that rebalance the cluster, using the scheduler's own rules.
 
-Rules: a task is moved only where the scheduler, asked anew, would rather have it elsewhere for a reason that lasts: a
-wish, or evenness; never for an image, a name or a little more room. Taken away from its node first, the other node has
-to be strictly better, so a move is never undone by the next one, and an even cluster has none.
-Bin-packed services are not moved for the sake of packing.
+A task moves only for a lasting reason (a preference or spreading), never for a cached image or slightly more capacity.
+With the task removed, the target must be strictly better than its current node, so moves never oscillate and a balanced
+cluster has none. Bin-packed services are not moved for tighter packing.
 """
 
 from collections.abc import Mapping, Sequence
@@ -17,36 +16,38 @@ from swarmlet.workloads.scheduler.rules import Prepared, Rules, name_of
 from swarmlet.workloads.scheduler.scores import LASTING
 
 SOURCES_MAX = 3
-"""Of a service's nodes, so many of the worst are tried: the others are on better ones."""
+"""Only this many of a service's worst-ranked nodes are tried as sources."""
 _JUDGED = Rules(RULES.filters, LASTING)
 
 
 class Move(Struct, frozen=True):
+    """A proposed move of a task from one node to another."""
+
     task: TaskId
     source: NodeId
     target: NodeId
     why: str
-    """The rule that tells the two nodes apart, and what it says of each."""
+    """The score that favours the target, with its value on both nodes."""
 
 
 Movable = Mapping[NodeId, Sequence[TaskId]]
-"""Of one service: its tasks that may be moved, by node; the one to be moved first comes last."""
+"""A service's movable tasks by node. The last one moves first."""
 
 
 def moves(ledger: ClusterCapacity, services: Sequence[tuple[PlacementRequest, Movable]], moves_max: int) -> list[Move]:
-    """At most so many. The ledger is as it will be when they are done."""
-    found: list[Move] = []
+    """Return up to `moves_max` rebalancing moves, and apply them to the ledger."""
+    planned: list[Move] = []
     for request, movable in services:
         left = {node: list(tasks) for node, tasks in movable.items() if tasks}
-        while left and len(found) < moves_max:
+        while left and len(planned) < moves_max:
             move = _next(ledger, request, left)
             if move is None:
                 break
-            found.append(move)
+            planned.append(move)
             left[move.source].pop()
             if not left[move.source]:
                 del left[move.source]
-    return found
+    return planned
 
 
 def _next(ledger: ClusterCapacity, request: PlacementRequest, movable: dict[NodeId, list[TaskId]]) -> Move | None:
@@ -66,7 +67,7 @@ def _next(ledger: ClusterCapacity, request: PlacementRequest, movable: dict[Node
 def _better(
     ledger: ClusterCapacity, request: PlacementRequest, prepared: Prepared, source: NodeAccount
 ) -> NodeAccount | None:
-    """Where the task, which is nowhere at the moment, had better be; None if its old node is as good as any."""
+    """Return a strictly better node for the released task, or None."""
     placed = ledger.take_best(request)
     if placed is None:
         return None

@@ -1,14 +1,14 @@
-"""The form of the rules: filters that refuse nodes, scores that rank those which are left, and allocators, which give
-the task on the chosen node what no other task may have at the same time.
+"""The scheduler's plugin types: filters reject nodes, scores rank them and allocators assign exclusive devices.
 
-A rule is asked once per request what it has to do with such a task (as `PreFilter` and `PreScore` of Kubernetes'
-framework are) and answers with what is then asked per node; a rule that has nothing to do with it costs nothing.
+A rule is prepared once per request, like `PreFilter` and `PreScore` in Kubernetes, and yields per-node functions. A
+rule that does not apply yields nothing and costs nothing.
 
-What `ClusterCapacity` relies on:
-- A filter never turns from no to yes because another task of the same request was placed.
-- What a rule says of a node changes only when a task is placed in the node's place: on the node itself, or, where it
-  names an attribute in `per`, on any node with the same value of it; there it says the same of all these nodes.
-- What a rule `per` an attribute says never gets better when a task of the same request is placed.
+`ClusterCapacity` relies on these invariants:
+
+- Placing another task of the same request never makes a filter accept a node that it rejected.
+- A rule's result for a node changes only when a task is placed on that node or, if `per` names an attribute, in its
+  topology domain. The result is then the same for all nodes of the domain.
+- A per-domain result never improves when a task of the same request is placed.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -20,56 +20,62 @@ from swarmlet.workloads.scheduler.nodes import Allocated, Cluster, NodeAccount, 
 
 
 class Refusing(Struct, frozen=True):
+    """A filter prepared for one request, to be evaluated per node."""
+
     refusal: Callable[[NodeAccount], str | None]
-    """Why the task can't go there, in words for people; None if this rule has nothing against it."""
+    """Returns a human-readable reason for rejecting the node, or None."""
     per: str = NODE_ID
     fixed: bool = False
-    """It looks at nothing that changes as tasks are placed."""
+    """The result does not change as tasks are placed."""
 
 
 class Ranking(Struct, frozen=True):
+    """A score prepared for one request, to be evaluated per node."""
+
     value: Callable[[NodeAccount], float]
     """Lower is better."""
     explain: Callable[[NodeAccount], str]
-    """What the number is made of, in words for people."""
+    """Returns a human-readable explanation of the value."""
     per: tuple[str, ...] = (NODE_ID,)
-    """The attributes whose values make the places that it looks at."""
+    """The topology keys that the score depends on."""
     own: Callable[[NodeAccount], float] | None = None
-    """Where these are the node and wider places: the node's part. The rest is the same all over a place."""
+    """The node-level part of a score that also depends on wider topology domains."""
 
 
 Filter = Callable[[PlacementRequest, Cluster], Iterable[Refusing]]
 Score = Callable[[PlacementRequest, Cluster], Iterable[Ranking]]
 Allocator = Callable[[PlacementRequest, NodeAccount, Cluster], Allocated]
-"""By kind, the ids of what is to be the task's own on the node; nothing where it asks for none. They are held, as
-`NodeAccount.is_held` says, until the task is gone."""
+"""Chooses the device ids that a task gets on a node. They stay held (`NodeAccount.is_held`) until it is gone."""
 
 
 class Rules(Struct, frozen=True):
+    """A set of scheduler filters, scores and allocators."""
+
     filters: Sequence[Filter]
-    """In the order in which they are asked: the first refusal is the reason given."""
+    """In evaluation order: the first rejection is reported."""
     scores: Sequence[Score]
-    """A later one decides only what earlier ones leave equal."""
+    """In priority order: a later score only breaks ties."""
     allocators: Sequence[Allocator] = ()
 
 
 def name_of(rule: Filter | Score) -> str:
-    """For people."""
+    """Return a rule's user-visible name, derived from its function name."""
     return rule.__name__.replace("_", "-")
 
 
 Rank = tuple[float | str, ...]
-"""What nodes are ordered by: the scores, then name and id."""
+"""The sort key of a node: its scores, then name and id."""
 
 
 class Prepared(Struct, frozen=True):
-    """All rules that have to do with one request."""
+    """The filters and scores that apply to one placement request."""
 
     filters: Sequence[tuple[Filter, Refusing]]
     scores: Sequence[tuple[Score, Ranking]]
 
     @classmethod
     def of(cls, request: PlacementRequest, cluster: Cluster, rules: Rules) -> "Prepared":
+        """Prepare each rule for the request."""
         return cls(
             [(rule, refusing) for rule in rules.filters for refusing in rule(request, cluster)],
             [(rule, ranking) for rule in rules.scores for ranking in rule(request, cluster)],
@@ -77,10 +83,11 @@ class Prepared(Struct, frozen=True):
 
     @property
     def looks_beyond_nodes(self) -> bool:
-        """What a filter says of a node may change with what happens on another one."""
+        """Whether any filter's result for a node depends on tasks on other nodes."""
         return any(refusing.per != NODE_ID for _rule, refusing in self.filters)
 
     def refusal(self, node: NodeAccount) -> str | None:
+        """Return the first filter's reason for rejecting the node, or None."""
         for _rule, refusing in self.filters:
             reason = refusing.refusal(node)
             if reason is not None:
@@ -88,4 +95,5 @@ class Prepared(Struct, frozen=True):
         return None
 
     def rank(self, node: NodeAccount) -> Rank:
+        """Return the node's sort key; lower is better."""
         return (*[ranking.value(node) for _rule, ranking in self.scores], node.name, node.id)

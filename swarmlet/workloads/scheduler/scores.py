@@ -1,6 +1,6 @@
-"""Scores: each gives a node a number, lower is better; a later score decides only what earlier ones leave equal.
+"""Scheduler scores, listed in `SCORES`. Lower is better, and a later score only breaks ties.
 
-So what people wish comes before evenness, evenness before what merely saves time. `SCORES` has them all.
+User preferences rank before spreading, and spreading before optimizations such as cached images.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -11,13 +11,13 @@ from swarmlet.workloads.scheduler.nodes import Cluster, NodeAccount, PlacementRe
 from swarmlet.workloads.scheduler.rules import Ranking
 
 FLAPPING_DOWNS = 3
-"""So often down within the time that `NodeAccount.downs` counts: more than a reboot and a mishap."""
+"""Recent failures at which a node counts as flapping: more than a reboot plus one incident."""
 
 Rankings = Iterator[Ranking]
 
 
 def steady_nodes(request: PlacementRequest, cluster: Cluster) -> Rankings:
-    """A node that flaps is avoided: it gets tasks only when no steady one can take them."""
+    """Avoid flapping nodes unless no stable node can take the task."""
 
     def explain(node: NodeAccount) -> str:
         times = f"went down {node.downs} times of late" if node.downs else "did not go down of late"
@@ -27,36 +27,38 @@ def steady_nodes(request: PlacementRequest, cluster: Cluster) -> Rankings:
         yield Ranking(lambda node: float(node.downs >= FLAPPING_DOWNS), explain)
 
 
-# What people wish without requiring it: the weights of all wishes add up
+# Preferences, whose weights add up
 
 
 def most_wished(request: PlacementRequest, cluster: Cluster) -> Rankings:
-    """`affinity` and `anti_affinity` that are not required, to nodes and to services."""
+    """Score nodes by the summed weights of preferred node and service affinities and anti-affinities."""
     placement = request.placement
-    wishes = [_of_nodes(wish) for wish in placement.preferences]
-    wishes += [_of_services(wish, cluster) for wish in placement.affinities if not wish.required]
-    if wishes:
-        own = [wish.value for wish in wishes if wish.per == (NODE_ID,)]
+    preferences = [_of_nodes(wish) for wish in placement.preferences]
+    preferences += [_of_services(wish, cluster) for wish in placement.affinities if not wish.required]
+    if preferences:
+        own = [wish.value for wish in preferences if wish.per == (NODE_ID,)]
         yield Ranking(
-            lambda node: sum([wish.value(node) for wish in wishes]),
-            lambda node: ", ".join(filter(None, (wish.explain(node) for wish in wishes))) or "nothing is wished here",
-            tuple({NODE_ID, *(per for wish in wishes for per in wish.per)}),
+            lambda node: sum([wish.value(node) for wish in preferences]),
+            lambda node: (
+                ", ".join(filter(None, (wish.explain(node) for wish in preferences))) or "nothing is wished here"
+            ),
+            tuple({NODE_ID, *(per for wish in preferences for per in wish.per)}),
             lambda node: sum([value(node) for value in own]),
         )
 
 
 def _of_nodes(wish: NodePreference) -> Ranking:
-    liked, weight = wish.constraint, wish.weight if wish.away else -wish.weight
-    said = f"{'avoided' if wish.away else 'preferred'}: {wish.constraint}"
+    constraint, weight = wish.constraint, wish.weight if wish.away else -wish.weight
+    description = f"{'avoided' if wish.away else 'preferred'}: {wish.constraint}"
 
     def is_met(node: NodeAccount) -> bool:
-        return liked.holds(node.attribute(liked.attribute))
+        return constraint.holds(node.attribute(constraint.attribute))
 
-    return Ranking(lambda node: weight * is_met(node), lambda node: said if is_met(node) else "")
+    return Ranking(lambda node: weight * is_met(node), lambda node: description if is_met(node) else "")
 
 
 def _of_services(wish: ServiceAffinity, cluster: Cluster) -> Ranking:
-    """Beside: that there is a task; away: how many there are."""
+    """Score an affinity by whether a task is present, and an anti-affinity by how many are."""
     count, how = neighbours(wish, cluster), "away" if wish.away else "beside"
 
     def value(node: NodeAccount) -> float:
@@ -68,24 +70,24 @@ def _of_services(wish: ServiceAffinity, cluster: Cluster) -> Ranking:
     return Ranking(value, explain, (wish.per,))
 
 
-# Spread: the loss of one node, or of one failure domain, should cost a service as little as possible
+# Spreading, so that losing a node or a failure domain costs a service as little as possible
 
 
 def even_over_domains(request: PlacementRequest, cluster: Cluster) -> Rankings:
-    """`placement.preferences`: the fewest tasks of the service in the node's domain, label by label."""
+    """Prefer the topology domains with the fewest tasks of the service, for each `placement.preferences` label."""
     for per in request.placement.spread:
         yield _over(request, per, cluster)
 
 
 def fewest_tasks_of_service(request: PlacementRequest, cluster: Cluster) -> Rankings:
-    """The fewest tasks of the service on the node itself."""
+    """Prefer the nodes with the fewest tasks of the service."""
     service = request.service
     if request.placement.strategy is Strategy.SPREAD:
         yield _tasks(lambda node: node.tasks_of.get(service, 0), lambda _: f"of {service}")
 
 
 def even_over_zones(request: PlacementRequest, cluster: Cluster) -> Rankings:
-    """Nobody has to ask for it: of nodes equal so far, one in the zone with the fewest tasks of the service."""
+    """Prefer the zones with the fewest tasks of the service, even without a spread preference."""
     is_spread = request.placement.strategy is Strategy.SPREAD and ZONE not in request.placement.spread
     if is_spread and len(set(cluster.values(ZONE).values())) > 1:
         yield _over(request, ZONE, cluster)
@@ -97,7 +99,7 @@ def _over(request: PlacementRequest, per: str, cluster: Cluster) -> Ranking:
 
 
 def _tasks(count: Callable[[NodeAccount], int], which: Callable[[NodeAccount], str], per: str = NODE_ID) -> Ranking:
-    """The fewer the better."""
+    """Build a score that prefers fewer tasks."""
 
     def explain(node: NodeAccount) -> str:
         number = count(node)
@@ -106,11 +108,11 @@ def _tasks(count: Callable[[NodeAccount], int], which: Callable[[NodeAccount], s
     return Ranking(count, explain, (per,))
 
 
-# What a node has already
+# Data and image locality
 
 
 def volumes_are_there(request: PlacementRequest, cluster: Cluster) -> Rankings:
-    """Of nodes that are even so far, the one that has the data. Paths come second: several services may share one."""
+    """Prefer nodes that have the task's volumes, then its host paths, which several services may share."""
     if not any(node.volumes for node in cluster.nodes.values()):
         return
     if request.volumes:
@@ -120,7 +122,7 @@ def volumes_are_there(request: PlacementRequest, cluster: Cluster) -> Rankings:
 
 
 def data_of_single_task(request: PlacementRequest, cluster: Cluster) -> Rankings:
-    """Before all wishes: people wish for a node by deploying from it, and the data stays where it is."""
+    """Prefer the node with a single replica's data over all affinities, which deploying from a node can add."""
     if request.is_single:
         yield from volumes_are_there(request, cluster)
 
@@ -133,7 +135,7 @@ def _most_of(keys: Collection[str], what: str) -> Ranking:
 
 
 def image_is_there(request: PlacementRequest, cluster: Cluster) -> Rankings:
-    """Of nodes with equally many tasks, one that need not fetch the image."""
+    """Prefer nodes that already have the image."""
     image = request.image
     if image and any(node.images for node in cluster.nodes.values()):
         yield Ranking(
@@ -142,11 +144,11 @@ def image_is_there(request: PlacementRequest, cluster: Cluster) -> Rankings:
         )
 
 
-# Load: even over the nodes, or as few nodes as will do, as the service chose
+# Load: spread or bin-pack, as the service specifies
 
 
 def tightest_fit(request: PlacementRequest, cluster: Cluster) -> Rankings:
-    """Bin-packing: the node that has the least left (processors and memory in shares of its own)."""
+    """Prefer the node with the smallest free share of CPU and memory, when bin-packing."""
     if request.placement.strategy is Strategy.BINPACK:
         yield Ranking(
             lambda node: 2.0 - sum(_reserved(node, 0.0)), lambda node: f"{1 - sum(_reserved(node, 0.0)) / 2:.0%} free"
@@ -154,19 +156,19 @@ def tightest_fit(request: PlacementRequest, cluster: Cluster) -> Rankings:
 
 
 def most_tasks(request: PlacementRequest, cluster: Cluster) -> Rankings:
-    """Bin-packing of tasks that reserve nothing: where most are already."""
+    """Prefer the node with the most tasks, when bin-packing tasks without reservations."""
     if request.placement.strategy is Strategy.BINPACK:
         yield Ranking(lambda node: -node.tasks, _ALL_TASKS.explain)
 
 
 def fewest_tasks(request: PlacementRequest, cluster: Cluster) -> Rankings:
-    """Of the nodes that are as good for the service, the one with the fewest tasks of all."""
+    """Prefer the node with the fewest tasks of all services, when spreading."""
     if request.placement.strategy is Strategy.SPREAD:
         yield _ALL_TASKS
 
 
 def least_reserved(request: PlacementRequest, cluster: Cluster) -> Rankings:
-    """Most room: the share of its scarcer resource (CPU or memory) that is reserved already."""
+    """Prefer the node whose scarcer resource (CPU or memory) is least reserved, when spreading."""
     if request.placement.strategy is Strategy.SPREAD:
         yield Ranking(lambda node: max(_reserved(node, 1.0)), lambda node: f"{max(_reserved(node, 1.0)):.0%} reserved")
 
@@ -175,7 +177,7 @@ _ALL_TASKS = _tasks(lambda node: node.tasks, lambda _: "in all")
 
 
 def _reserved(node: NodeAccount, unknown: float) -> tuple[float, float]:
-    """The shares of its processors and of its memory; `unknown` where its facts have not arrived."""
+    """Return the node's reserved shares of CPU and memory, or `unknown` if its facts have not arrived."""
     capacity = node.capacity
     if capacity is None:
         return unknown, unknown
@@ -184,7 +186,7 @@ def _reserved(node: NodeAccount, unknown: float) -> tuple[float, float]:
 
 
 LASTING = (steady_nodes, most_wished, even_over_domains, fewest_tasks_of_service, even_over_zones, fewest_tasks)
-"""For whose sake a task that runs may be moved: what people wish, and evenness."""
+"""The scores that justify moving a running task: preferences and spreading."""
 
 SCORES = (
     LASTING[0],

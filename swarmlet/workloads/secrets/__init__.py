@@ -1,1 +1,1 @@
-"""Secrets and configs: how they are stored, looked after, and brought to the tasks that mount them."""
+"""Secrets and configs: encrypted storage, rotation, cleanup and delivery to tasks."""

@@ -38,7 +38,7 @@ T = TypeVar("T", bound=Sequence[str])
 
 
 class KeysRefused(SwarmletError):
-    """The caller is not to have what it asks for, or nobody can give it now."""
+    """A key request was denied, or no voter can currently serve it."""
 
 
 def _own_task(state: ClusterState, node: NodeId, task_id: TaskId) -> Task:
@@ -51,7 +51,7 @@ def _own_task(state: ClusterState, node: NodeId, task_id: TaskId) -> Task:
 
 
 def values_for(state: ClusterState, node: NodeId, task_id: TaskId) -> list[SecretValue]:
-    """Those that a node may open for a task. Raises `KeysRefused`."""
+    """Return the secret values that a node may decrypt for one of its tasks. Raises `KeysRefused`."""
     task = _own_task(state, node, task_id)
     values, secrets, stack = (
         state.tables[SECRET_VALUES].objects,
@@ -131,7 +131,7 @@ class VoterCalls:
                         changed.clear()
                         await changed.wait()
         except TimeoutError:
-            if self._consensus.store.revision < revision:  # people's own objects wake nobody
+            if self._consensus.store.revision < revision:  # writes to user-owned objects do not fire the change signal
                 raise KeysRefused("the voter that was asked is behind") from None
 
 

@@ -1,8 +1,7 @@
-"""What people do with secrets and configs, as transactions: create, rotate, allow, remove, and deploy with them.
+"""Build the transactions that create, rotate, share, remove and deploy secrets and configs.
 
-Rules:
-- A template names a value by its id. A new value is a new revision, which is rolled out and back like any other.
-- A value that the secret has had, and that is still kept, is used again: the same files change nothing.
+- A template refers to a value by id, so a new value is a new revision with a normal rollout and rollback.
+- An identical value that is still stored is reused, so redeploying the same files changes nothing.
 - No value is decrypted here.
 """
 
@@ -35,31 +34,31 @@ NOTHING = Transaction((), ())
 
 
 class SecretWrites:
-    """The secrets and values that one transaction writes."""
+    """A collector of the secrets and secret values that one transaction writes."""
 
     def __init__(self, state: ClusterState, vault: Vault, now: float) -> None:
         self._state, self._vault, self._now = state, vault, now
         self._secrets: dict[str, Secret] = {}
         self._read: dict[str, Versioned[Secret] | None] = {}
-        """As they were at first: the state goes on while a deploy waits."""
+        """Each secret as first read, since the state may change while a deploy waits."""
         self._values: list[tuple[SecretValue, Envelope]] = []
         self._sealing: tuple[Transaction, Callable[[bytes], Sealed]] | None = None
 
     def use(self, secret: Secret) -> Secret:
-        """As it is stored or written here; as given where it is new."""
+        """Add a secret to the transaction and return its pending or stored version, or the given one if it is new."""
         stored = self._read.setdefault(secret.id, self._state.tables[SECRETS].objects.get(secret.id))
         return self._secrets.setdefault(secret.id, stored.value if stored else secret)
 
     def find(self, secret: str, envelope: Envelope) -> str | None:
-        """The id of the secret's latest value that is the same."""
+        """Return the id of the secret's latest value with the same content, or None."""
         state, vault = self._state, self._vault
-        known = [each for each in self._values if each[0].secret == secret]
+        candidates = [each for each in self._values if each[0].secret == secret]
         readable = (each for each in values_of(state, secret) if not vault.is_lost(state, each.value_key))
-        known += [(each, vault.envelope(state, each)) for each in readable]
-        return next((value.id for value, other in known if other.has_value_of(envelope)), None)
+        candidates += [(each, vault.envelope(state, each)) for each in readable]
+        return next((value.id for value, other in candidates if other.has_value_of(envelope)), None)
 
     def set(self, secret: Secret, envelope: Envelope) -> str:
-        """Makes it the secret's current value, and returns its id."""
+        """Make the envelope the secret's current value, reusing an identical one, and return the value's id."""
         id_ = self.find(secret.id, envelope)
         if id_ is None:
             id_ = secrets.token_hex(ID_BYTES)
@@ -68,6 +67,7 @@ class SecretWrites:
         return id_
 
     def write_version(self, secret: Secret, id_: str, envelope: Envelope, signal: int = 0) -> None:
+        """Store the envelope under `id_` as the secret's next version, encrypting its key with the data key."""
         _, seal = self._sealing = self._sealing or self._vault.sealing(self._state)
         secret = self.use(secret)
         value = SecretValue(
@@ -83,7 +83,7 @@ class SecretWrites:
         self._secrets[secret.id] = secret.model_copy(update={"versions": value.version})
 
     def beside(self, change: Transaction) -> Transaction:
-        """The change with all of this; without operations where neither changes anything."""
+        """Return the change with all collected writes added; it stays empty if nothing changes."""
         tables = self._state.tables
         steps = [self._sealing[0]] if self._sealing else []
         steps += [write(value, tables[SECRET_VALUES].objects.get(value.id)) for value, _ in self._values]
@@ -97,9 +97,10 @@ class SecretWrites:
 
 
 def sealed_stack(state: ClusterState, writes: SecretWrites, spec: StackSpec, sent: Mapping[str, Envelope]) -> StackSpec:
-    """With references in the place of its files' contents. `sent`: what came sealed, by the secret's id.
+    """Store the stack's secret and config contents encrypted, and return its spec with references to them.
 
-    An external secret that the stack can't have gets no reference, and admission refuses it.
+    `sent` holds the values that arrived encrypted, by secret id. An unavailable external secret gets no reference, and
+    admission rejects it.
     """
 
     def sealed(file: FileMount) -> FileMount:
@@ -114,7 +115,7 @@ def sealed_stack(state: ClusterState, writes: SecretWrites, spec: StackSpec, sen
 
 
 def created(state: ClusterState, writes: SecretWrites, secret: Secret, envelope: Envelope) -> Transaction:
-    """Raises `Refused`."""
+    """Return the transaction that creates a secret or config. Raises `Refused` if it exists."""
     if secret.id in state.tables[SECRETS].objects:
         raise _refused(secret, "secret-exists", f"is there already: `swarmlet {secret.kind} rotate` changes its value")
     writes.set(secret, envelope)
@@ -122,9 +123,9 @@ def created(state: ClusterState, writes: SecretWrites, secret: Secret, envelope:
 
 
 def rotated(state: ClusterState, writes: SecretWrites, id_: str, envelope: Envelope, signal: int) -> Transaction:
-    """With a signal the current value is overwritten. Services that have another one get a new revision.
+    """Return the transaction that rotates a secret's value. Raises `Refused`.
 
-    Raises `Refused`.
+    With a signal the current value is overwritten in place. Services that refer to another value get a new revision.
     """
     secret = known_secret(state, id_).value
     current = secret.current
@@ -139,7 +140,7 @@ def rotated(state: ClusterState, writes: SecretWrites, id_: str, envelope: Envel
 
 
 def allowed(state: ClusterState, id_: str, stacks: Sequence[str]) -> Transaction:
-    """These stacks may mount it, and no others. Raises `Refused`."""
+    """Return the transaction that sets which stacks may mount an external secret. Raises `Refused`."""
     stored = known_secret(state, id_)
     after = stored.value.model_copy(update={"stacks": tuple(stacks)})
     if owner_of(after.name):
@@ -149,7 +150,7 @@ def allowed(state: ClusterState, id_: str, stacks: Sequence[str]) -> Transaction
 
 
 def removed(state: ClusterState, id_: str) -> Transaction:
-    """With all its values. Raises `Refused`."""
+    """Return the transaction that deletes an unused external secret and all its values. Raises `Refused`."""
     stored = known_secret(state, id_)
     if owner_of(stored.value.name):
         raise _refused(stored.value, "secret-of-stack", "belongs to its stack, and goes when no revision mounts it")
@@ -161,22 +162,23 @@ def removed(state: ClusterState, id_: str) -> Transaction:
 
 
 def known_secret(state: ClusterState, id_: str) -> Versioned[Secret]:
-    """Raises `Refused`, which names no others: the caller may have no right to know them."""
-    found = state.tables[SECRETS].objects.get(id_)
-    if found is None:
+    """Return the stored secret, or raise `Refused` without listing others, which the caller may not see."""
+    stored = state.tables[SECRETS].objects.get(id_)
+    if stored is None:
         kind, _, name = id_.partition("/")
         message = f"there is no {kind} '{name}': see `swarmlet {kind} ls`"
         raise Refused(AdmissionRefusal("unknown-secret", SECRETS + id_, message, RefusalKind.UNKNOWN))
-    return found
+    return stored
 
 
 def values_of(state: ClusterState, secret: str) -> list[SecretValue]:
-    """Those that are kept, the latest first."""
+    """Return the secret's stored values, newest first."""
     found = state.tables[SECRET_VALUES].by["secret"].get(secret, {}).values()
     return sorted((each.value for each in found), key=lambda each: -each.version)
 
 
 def users_of(state: ClusterState, secret: str) -> list[Service]:
+    """Return the services that mount the secret."""
     services = (each.value for _, each in sorted(state.services.items()))
     return [each for each in services if any(file.secret_id == secret for file in each.spec.template.files)]
 
@@ -188,5 +190,5 @@ def _refuse_in_use(secret: Secret, users: Sequence[Service]) -> None:
 
 
 def _refused(secret: Secret, rule: str, message: str) -> Refused:
-    told = f"the {secret.kind} '{secret.name}' {message}"
-    return Refused(AdmissionRefusal(rule, secret.key, told, RefusalKind.IN_THE_WAY))
+    text = f"the {secret.kind} '{secret.name}' {message}"
+    return Refused(AdmissionRefusal(rule, secret.key, text, RefusalKind.IN_THE_WAY))

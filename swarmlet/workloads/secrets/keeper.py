@@ -1,9 +1,8 @@
-"""What voters do for secrets unasked: share the data key and forget unused values.
+"""Background secret maintenance on voters: share the data key and delete unused values.
 
-Rules:
-- Any holder wraps the data key for a voter that lacks it: the leader may be that voter.
-- A value is kept while a template names it: of a service, of a task, or of a revision that a rollback may bring back.
-  An external secret also keeps its current value.
+- Any key holder wraps the data key for a voter that lacks it, since that voter may be the leader.
+- A value is kept while the template of a service, task or stored revision refers to it. An external secret also keeps
+  its current value.
 """
 
 import asyncio
@@ -24,7 +23,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 
 REST_S, STEP_S = 1.0, 0.02
-"""Between two looks, however much changes; and where one has just written something."""
+"""The pause between checks, and the shorter pause after a successful write."""
 VALUES_AT_ONCE, FORGOTTEN_AT_ONCE = 8, 100
 """Limits for one transaction: values of each secret, and secrets."""
 
@@ -32,11 +31,14 @@ log = structlog.get_logger()
 
 
 class SecretKeeper:
+    """The controller that shares the data key among voters and garbage-collects secret values."""
+
     def __init__(self, consensus: Consensus, vault: Vault) -> None:
         self._consensus, self._vault = consensus, vault
         self._failure = ""
 
     async def run(self) -> None:
+        """Submit maintenance transactions whenever the state changes, until cancelled."""
         with listening(self._consensus.role_changed, self._consensus.replica.changed) as woken:
             while True:
                 woken.clear()
@@ -64,12 +66,13 @@ class SecretKeeper:
         return forgotten(state)
 
     def problems(self) -> list[str]:
+        """Return warnings about failed maintenance and secrets whose encryption key is lost."""
         state, vault = self._consensus.replica.state, self._vault
-        told = [f"secrets are not looked after: {self._failure}"] if self._failure else []
+        messages = [f"secrets are not looked after: {self._failure}"] if self._failure else []
         if not vault.is_ready(state):
-            return told
+            return messages
         values = state.tables[SECRET_VALUES].objects
-        return told + [
+        return messages + [
             f"the {each.kind} {each.name} is sealed with a key that is not here: deploy or rotate it again"
             for each in (stored.value for stored in state.tables[SECRETS].objects.values())
             if each.current in values and vault.is_lost(state, values[each.current].value.value_key)
@@ -77,7 +80,7 @@ class SecretKeeper:
 
 
 def forgotten(state: ClusterState) -> Transaction | None:
-    """The next few values that nothing needs, and the secrets that their stacks mount no more."""
+    """Return a transaction that deletes a batch of unused values and unmounted stack secrets, or None."""
     steps = list(islice(_unused(state), FORGOTTEN_AT_ONCE))
     return replace(reduce(Transaction.plus, steps), reason="forget values that nothing mounts") if steps else None
 

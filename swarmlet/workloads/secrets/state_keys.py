@@ -1,11 +1,10 @@
-"""Encrypts what workers replicate and need not read: templates' sealed fields and the key-value store's values.
+"""Encrypt the replicated data that workers need not read: private template fields and key-value store values.
 
-Rules:
-- AES-256-SIV (RFC 5297) under a state key, which is sealed under the data key. A text opens only at its own place.
-- Equal values at one place give equal texts, so a service, its tasks and its history still share one template.
-- When the data key is replaced, new texts get a new state key. Older texts stay, and so do their revisions.
-
-Decision record 0202.
+- The cipher is AES-256-SIV (RFC 5297) under a state key, which is encrypted with the data key. A ciphertext is bound to
+  its location.
+- Equal values at one location give equal ciphertexts, so a service, its tasks and its history still share one template.
+- After the data key is rotated, new values use a new state key. Existing ciphertexts, and thus revisions, are
+  unchanged.
 """
 
 import secrets
@@ -21,39 +20,40 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, write
 
 KEY_BYTES, ID_BYTES, TAG_BYTES = 64, 16, 16
-"""A text begins with its key's id. That is random, and so tells it from any value that was stored in clear before."""
+"""A ciphertext starts with its key's random id, which distinguishes it from older plaintext values."""
 OVERHEAD_BYTES = ID_BYTES + TAG_BYTES
 
 _cipher = lru_cache(maxsize=16)(AESSIV)
 
 
 def current_key(state: ClusterState, vault: Vault) -> StateKey | None:
-    """One that no former voter knows."""
+    """Return a usable state key that no former voter knows, or None."""
     keys = (each.value for each in state.tables[STATE_KEYS].objects.values())
     fresh = (each for each in keys if each.secret.by == each.first_sealed_by)
     return next((each for each in fresh if not vault.is_lost(state, each.secret)), None)
 
 
 def new_key(state: ClusterState, vault: Vault) -> Transaction:
-    """Of two at once one fails. Raises `NoDataKey`."""
+    """Return the transaction that creates a state key. One of two concurrent ones fails. Raises `NoDataKey`."""
     step, seal = vault.sealing(state)
     secret = seal(secrets.token_bytes(KEY_BYTES))
-    made = StateKey(id=secrets.token_hex(ID_BYTES), secret=secret, first_sealed_by=secret.by)
-    return replace(step.plus(write(made, None)), reason="make a state key")
+    state_key = StateKey(id=secrets.token_hex(ID_BYTES), secret=secret, first_sealed_by=secret.by)
+    return replace(step.plus(write(state_key, None)), reason="make a state key")
 
 
 def key_of(state: ClusterState, text: bytes) -> StateKey | None:
-    """None for a value in clear."""
-    found = state.tables[STATE_KEYS].objects.get(text[:ID_BYTES].hex())
-    return found.value if found else None
+    """Return the state key that encrypted a value, or None if the value is plaintext."""
+    stored = state.tables[STATE_KEYS].objects.get(text[:ID_BYTES].hex())
+    return stored.value if stored else None
 
 
 def encrypt(state: ClusterState, vault: Vault, key: StateKey, place: str, value: bytes) -> bytes:
+    """Encrypt a value deterministically, bound to the location `place` and prefixed with the key's id."""
     return bytes.fromhex(key.id) + _cipher(vault.open(state, key.secret)).encrypt(value, [_label(place)])
 
 
 def decrypt(state: ClusterState, vault: Vault, place: str, text: bytes) -> bytes:
-    """Raises `NoDataKey` where another node may open it, else `SecretLost`."""
+    """Decrypt a stored value. Raises `NoDataKey` if another node may be able to, otherwise `SecretLost`."""
     key = key_of(state, text)
     if key is None or vault.is_lost(state, key.secret):
         raise SecretLost if vault.is_ready(state) else NoDataKey
@@ -64,7 +64,10 @@ def decrypt(state: ClusterState, vault: Vault, place: str, text: bytes) -> bytes
 
 
 def keys_for_backup(state: ClusterState, vault: Vault) -> dict[str, str]:
-    """In clear, unless a recipient can open the backup: else it would be lost with the voters. Raises `NoDataKey`."""
+    """Return the plaintext state keys for a backup, unless a recipient can decrypt it. Raises `NoDataKey`.
+
+    Without them, such a backup would be unreadable once the voters are lost.
+    """
     keys = [each.value for each in state.tables[STATE_KEYS].objects.values()]
     if not keys or recipients_of(state):
         return {}
@@ -74,4 +77,4 @@ def keys_for_backup(state: ClusterState, vault: Vault) -> dict[str, str]:
 
 
 def _label(place: str) -> bytes:
-    return place.encode(errors="surrogatepass")  # the store refuses such a key later, in its own words
+    return place.encode(errors="surrogatepass")  # the store rejects such a key later, with its own message

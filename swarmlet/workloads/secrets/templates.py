@@ -1,7 +1,6 @@
-"""Seals and opens a template's environment, commands and labels (`model.sealed_fields`).
+"""Encrypt and decrypt a template's environment, commands and labels (`model.sealed_fields`).
 
-Rules:
-- A value that the service has, or had, is stored as it was then: the same file changes nothing.
+A value that the service has or once had keeps its stored form, so redeploying the same file changes nothing.
 """
 
 from base64 import b64decode, b64encode
@@ -43,7 +42,7 @@ async def key_to_write_with(consensus: Consensus, vault: Vault) -> StateKey:
 def sealed_fields(
     state: ClusterState, vault: Vault, key: StateKey, service: ServiceId, template: TaskTemplate
 ) -> dict[str, object]:
-    """An update of the template that seals what it has in clear."""
+    """Return the template update that encrypts its plaintext private fields."""
     update: dict[str, object] = {}
     for field, value in to_be_sealed(template).items():
         text = state_keys.encrypt(state, vault, key, _place(service, field), msgpack.encode(value, order="sorted"))
@@ -52,7 +51,7 @@ def sealed_fields(
 
 
 def sealed_templates(state: ClusterState, vault: Vault, key: StateKey | None, stack: StackSpec) -> StackSpec:
-    """For a deploy. Without a key, as in a dry run, new values stay in clear."""
+    """Encrypt the private fields of a stack for a deploy. Without a key (dry run), new values stay plaintext."""
     services = {}
     for name, spec in stack.services.items():
         service = service_id(StackName(stack.name), name)
@@ -63,11 +62,11 @@ def sealed_templates(state: ClusterState, vault: Vault, key: StateKey | None, st
 
 
 def _as_stored_before(state: ClusterState, vault: Vault, service: ServiceId, wanted: TaskTemplate) -> dict[str, object]:
-    known = [state.services[service].value.spec.template] if service in state.services else []
-    known += [each.value.spec.template for _, each in sorted(state.history.get(service, {}).items(), reverse=True)]
+    previous = [state.services[service].value.spec.template] if service in state.services else []
+    previous += [each.value.spec.template for _, each in sorted(state.history.get(service, {}).items(), reverse=True)]
     update: dict[str, object] = {}
     for field, value in to_be_sealed(wanted).items():
-        if same := next((each for each in known if _readable(state, vault, service, each, field) == value), None):
+        if same := next((each for each in previous if _readable(state, vault, service, each, field) == value), None):
             update |= {name: getattr(same, name) for name in (field.value, field.twin)}
     return update
 
@@ -75,24 +74,24 @@ def _as_stored_before(state: ClusterState, vault: Vault, service: ServiceId, wan
 def value_of(
     state: ClusterState, vault: Vault, service: ServiceId, template: TaskTemplate, field: PrivateField
 ) -> FieldValue:
-    """In clear. Raises `NoDataKey`, `SecretLost`."""
+    """Return the plaintext of a private template field. Raises `NoDataKey` or `SecretLost`."""
     stored: FieldValue = getattr(template, field) or ()
     if not (text := getattr(template, field.twin)):
         return stored
-    opened = state_keys.decrypt(state, vault, _place(service, field), b64decode(text))
+    plaintext = state_keys.decrypt(state, vault, _place(service, field), b64decode(text))
     if isinstance(stored, dict):
-        return stored | msgpack.decode(opened, type=dict[str, str])  # in the file's order
-    return msgpack.decode(opened, type=tuple[str, ...])
+        return stored | msgpack.decode(plaintext, type=dict[str, str])  # in the file's order
+    return msgpack.decode(plaintext, type=tuple[str, ...])
 
 
 def opened_fields(vault: Vault, state: ClusterState, service: ServiceId, template: TaskTemplate) -> dict[str, object]:
-    """An update of the template that opens what this node can open."""
-    found = {field: _readable(state, vault, service, template, field) for field in sealed_texts(template)}
-    return as_opened({field: value for field, value in found.items() if value is not None})
+    """Return the template update that decrypts the fields this node has the key for."""
+    values = {field: _readable(state, vault, service, template, field) for field in sealed_texts(template)}
+    return as_opened({field: value for field, value in values.items() if value is not None})
 
 
 def opened_spec(state: ClusterState, vault: Vault, service: ServiceId, spec: ServiceSpec) -> ServiceSpec:
-    """To be shown, and never to be stored. Where this node can't open them, the values stay sealed."""
+    """Return the spec with its fields decrypted where possible. It is for display and must never be stored."""
     update = opened_fields(vault, state, service, spec.template)
     return spec.model_copy(update={"template": spec.template.model_copy(update=update)}) if update else spec
 

@@ -1,9 +1,8 @@
-"""The policy that one service is under, in a few short texts: small enough to keep with a revision, and to compare.
+"""A compact summary of a service's security policy, stored with each revision for later comparison.
 
-Rules:
-- A summary holds only what a viewer of the service's stack may read, and nothing of other stacks or services.
-- An exception counts until it ends. Renewing one changes nothing.
-- A short digest stands for an expression, a key, and the rest of a long list.
+- It holds only what a viewer of the service's stack may read.
+- An exception is listed until it expires. Renewing it does not change the summary.
+- Short digests stand in for expressions, keys and the tail of long lists.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -18,7 +17,7 @@ PART_CHARS_MAX = 200
 
 
 def policy_summary(state: ClusterState, service: Service, now: float) -> dict[str, str]:
-    """Never empty: there is always a level. Summaries are stored, so their wording must stay."""
+    """Summarize the service's effective policy. Summaries are stored, so their wording must not change."""
     policy = effective_policy(state, service.stack)
     own = (each for each in policy.exceptions if each.service in ("", service.spec.name))
     parts = {
@@ -33,6 +32,7 @@ def policy_summary(state: ClusterState, service: Service, now: float) -> dict[st
 
 
 def policy_changes(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[str]:
+    """Yield an "old -> new" line for each part that differs between two policy summaries."""
     for part in sorted({*before, *after}):
         if before.get(part) != after.get(part):
             yield f"{part} {before.get(part, 'none')} -> {after.get(part, 'none')}"
