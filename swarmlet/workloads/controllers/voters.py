@@ -85,7 +85,7 @@ class GossipView(Struct, frozen=True):
 
 
 def voters_wanted(live: int, lasting: int, staying: int, voters: int) -> int:
-    """Return the target voter count, given the counts of live, not-yet-dead and not-departed nodes and of voters."""
+    """Return the target voter count from the numbers of live, not-yet-dead, not-departed and voting nodes."""
     if live >= 7 or (voters >= 5 and lasting >= 5):
         return 5
     if live >= 3 or (voters >= 3 and staying >= 3):
@@ -165,7 +165,7 @@ class _Scene:
         return min(candidates, key=lambda node: (crowd[self.members.zone(node)], -match.get(node, 0), node))
 
     def worst(self, candidates: Iterable[NodeId], among: Iterable[NodeId]) -> NodeId:
-        """Pick the voter to demote: an unreachable one, else by most crowded zone, then by shortest log."""
+        """Pick the voter to demote: unreachable first, then by most crowded zone and shortest log."""
         crowd = Counter(map(self.members.zone, among))
         match = self.consensus.match_index
         return min(
@@ -221,7 +221,10 @@ VOTERS_MAX = 9
 def choose(
     state: ClusterState, observed: ObservedState, voters: frozenset[NodeId], names: Sequence[str]
 ) -> Transaction:
-    """Return the transaction that pins the voters to the named nodes. `voters` are the current ones. Raises `Refused`."""
+    """Return the transaction that pins the voters to the named nodes. Raises `Refused`.
+
+    `voters` holds the current voters.
+    """
     known = {id_: (node.name, node.liveness is Liveness.ALIVE) for id_, node in observed.nodes.items()}
     known = {id_: each for id_, each in known.items() if state.role_of(id_)}
     chosen = {named_node(name, known): name for name in names}
