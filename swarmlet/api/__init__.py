@@ -1,6 +1,5 @@
-"""The HTTP API that every peer serves, versioned under `/v1`. Answers come from this peer's memory.
+"""The HTTP API that every node serves under `/v1`, from its in-memory state.
 
-`resources/` has the routes and how their answers are made; `schema/` what is said and taken there, also for the command
-line. All answers derive from one `peer.Moment`; `requests` has what routes have in common, `problems` phrases every
-error once (RFC 9457).
+`resources/` holds the routes, and `schema/` the request and response models, which the CLI shares. Each response is
+built from one `peer.Moment`. `requests` has helpers for handlers, and `problems` formats errors (RFC 9457).
 """

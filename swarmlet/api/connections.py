@@ -1,11 +1,10 @@
-"""Who may talk to the API at once: accepts its clients and hands them to the HTTP server.
+"""Accepts API connections within their limit and hands them to the HTTP server.
 
-Rules:
-- So many connections as the budget says. One more takes the place of one that has not authenticated (`access.limits`);
-  where all have, it is answered `503` with `Retry-After`, never left waiting.
-- Whoever comes by the Unix socket is counted apart: no stranger can keep the people on this host out.
-- A connection has `REQUEST_WITHIN_S` to authenticate, and for each body; one that is idle is kept for `IDLE_S`.
-- The port speaks TLS and plain HTTP, told apart by the first byte: a client that forgot TLS gets an answer.
+- At the limit, a new connection evicts an unauthenticated one (`access.limits`). If there is none, it gets `503` with
+  `Retry-After` instead of waiting.
+- The Unix socket has its own limit, so remote clients cannot lock out local users.
+- A connection has `REQUEST_WITHIN_S` to authenticate and to send each body. Idle connections are kept for `IDLE_S`.
+- The port serves both TLS and plain HTTP, detected by the first byte, so a client that forgot TLS gets a response.
 """
 
 import asyncio
@@ -28,17 +27,17 @@ from swarmlet.cluster.transport.sockets import refuse
 
 REQUEST_WITHIN_S = 30.0
 IDLE_S = 75.0
-"""Longer than reverse proxies keep theirs (nginx: 60 s): whoever asks is to be the one who closes."""
+"""Longer than reverse proxies' idle timeouts (nginx: 60 s), so that the client closes first."""
 FAREWELLS_MAX = 16
-"""Clients that are being told that there are too many. More are reset."""
+"""The limit on connections being sent a 503 at once. Further ones are reset."""
 FAREWELL_S = 1.0
 HANDSHAKE_WITHIN_S = 10.0
 TLS_HANDSHAKE = b"\x16"
-"""The type of a record (RFC 8446, section 5.1)."""
+"""The TLS record type of a handshake (RFC 8446, section 5.1)."""
 
 
 class ApiConnections:
-    """Those of one listening socket. Answers from `open` on."""
+    """Accepts the connections of one API listening socket, starting at `open`."""
 
     def __init__(
         self,
@@ -47,7 +46,7 @@ class ApiConnections:
         account: Account,
         gate: Gatekeeper | None = None,
     ) -> None:
-        """`gate`: None for the Unix socket, which no stranger can open."""
+        """Wrap a listener. `gate` is None for the Unix socket, which file permissions protect."""
         self._listener = listener
         self._server = server
         self._account = account
@@ -57,14 +56,15 @@ class ApiConnections:
         self._owners = gate.connections if gate is not None else ConnectionOwners()
         self._owners.limit = account.limit
         self._deadlines: dict[int, asyncio.TimerHandle] = {}
-        """By descriptor, so there are never more than the process has."""
+        """Authentication deadlines by file descriptor, which bounds their number."""
         self._farewells = TaskScope("api farewells")
 
     def open(self) -> None:
+        """Start accepting connections."""
         self._acceptor = Acceptor(self._listener, self._on_accepted, COSTLY_BATCH_MAX)
 
     async def close(self) -> None:
-        """Those who are served go on: the server ends them."""
+        """Stop accepting connections. Established ones are left for the HTTP server to close."""
         if self._acceptor is not None:
             self._acceptor.close()
         self._listener.close()
@@ -87,15 +87,15 @@ class ApiConnections:
 
     async def _serve(self, accepted: socket.socket, address: str) -> None:
         try:
-            said = await first_bytes(accepted, REQUEST_WITHIN_S)
+            first = await first_bytes(accepted, REQUEST_WITHIN_S)
             if self._gate is None:
                 self._owners.claim(accepted.fileno(), "", is_limited=False)
-            elif said.startswith(TLS_HANDSHAKE):
+            elif first.startswith(TLS_HANDSHAKE):
                 await self._serve_tls(accepted, address, self._gate)
                 return
             await asyncio.get_running_loop().connect_accepted_socket(self._server, accepted)
         except OSError:
-            accepted.close()  # it has gone, had nothing to say, or failed the handshake
+            accepted.close()  # disconnected, silent or failed handshake
 
     async def _serve_tls(self, accepted: socket.socket, address: str, gate: Gatekeeper) -> None:
         if not gate.may_shake_hands(address):
@@ -131,12 +131,12 @@ class ApiConnections:
 
 @web.middleware
 async def body_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Handlers don't wait for the body: it is all here."""
+    """Read the whole request body under a timeout, so that handlers never wait for it."""
     if request.headers.get("Content-Encoding", "identity") != "identity":
         raise web.HTTPUnsupportedMediaType(text="the API takes no compressed bodies: send it without Content-Encoding")
     if (size_bytes := request.content_length or 0) > request.client_max_size:
         raise web.HTTPRequestEntityTooLarge(request.client_max_size, size_bytes)
-    # A small body comes with its head and needs no timer. That of a stranger is never kept.
+    # A small body arrives with the headers and needs no timer. Unauthenticated bodies are never buffered.
     if not request.content.is_eof() and PRINCIPAL in request:
         try:
             async with asyncio.timeout(REQUEST_WITHIN_S):
@@ -147,12 +147,15 @@ async def body_middleware(request: web.Request, handler: Handler) -> web.StreamR
     return await handler(request)
 
 
-async def _say(accepted: socket.socket, answer: bytes) -> None:
-    """What the client says is read to its end: otherwise the kernel would reset the connection under our answer."""
+async def _say(accepted: socket.socket, response: bytes) -> None:
+    """Send a response and drain the input.
+
+    With unread input the kernel would reset the connection and lose the response.
+    """
     loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout(FAREWELL_S):
-            await loop.sock_sendall(accepted, answer)
+            await loop.sock_sendall(accepted, response)
             accepted.shutdown(socket.SHUT_WR)
             while await loop.sock_recv(accepted, 1 << 16):
                 pass

@@ -25,6 +25,8 @@ SESSION = "session"
 
 
 class Contract(Struct, frozen=True):
+    """The request body, query parameters and responses that a route declares."""
+
     body: tuple[Payload, ...]
     """Alternatives, of which the client sends one."""
     query: tuple[type[Query], ...]
@@ -64,6 +66,7 @@ def enforce(contract: Contract, handler: Handler) -> Handler:
 
 
 def contract_of(handler: object) -> Contract | None:
+    """Return the contract attached to a handler, if any."""
     return getattr(handler, "contract", None)
 
 

@@ -1,4 +1,4 @@
-"""Prometheus metrics of this peer, read from its state at the moment of the scrape: nothing is counted twice."""
+"""This node's Prometheus metrics, read from its state at scrape time instead of being counted separately."""
 
 import asyncio
 from collections import Counter
@@ -21,13 +21,17 @@ from swarmlet.network.ingress.measures import BOUNDS_S, Measured
 
 
 class PeerCollector(Collector):
+    """The Prometheus collector for an agent's Raft, store, task and ingress metrics."""
+
     def __init__(self, peer: Peer, counters: Counters) -> None:
         self._peer, self._counters = peer, counters
 
     def describe(self) -> Iterable[Metric]:
+        """Return no descriptions, so that registration does not trigger a collection."""
         return ()
 
     def collect(self) -> Iterator[Metric]:
+        """Yield the current metrics."""
         consensus = self._peer.consensus
         yield _gauge("swarmlet_raft_term", "Raft term", consensus.raft.term)
         yield _gauge("swarmlet_raft_commit_index", "Raft commit index", consensus.raft.commit_index)
@@ -64,7 +68,7 @@ def _gauge(name: str, text: str, value: float) -> GaugeMetricFamily:
 
 
 def metrics_page(peer: Peer, counters: Counters) -> bytes:
-    """In Prometheus' text format 0.0.4."""
+    """Render all metrics in the Prometheus text format 0.0.4."""
     registry = CollectorRegistry()
     registry.register(PeerCollector(peer, counters))
     ProcessCollector(registry=registry)
@@ -73,7 +77,7 @@ def metrics_page(peer: Peer, counters: Counters) -> bytes:
 
 
 def _observed(peer: Peer) -> Iterator[Metric]:
-    """Of tasks: this node's own, so that scraping every peer counts none twice."""
+    """Yield node and task metrics. Only local tasks are included, so that scraping all nodes counts none twice."""
     observed = peer.membership.observed()
     own = observed.nodes.get(peer.node_id)
     tasks, problems = (own.tasks, own.problems) if own else ({}, {})
@@ -84,8 +88,8 @@ def _observed(peer: Peer) -> Iterator[Metric]:
     yield _gauges("swarmlet_tasks", "Tasks of this node by phase", "phase", phases)
     waiting = Counter[tuple[str, ...]]()
     for service, problem in problems.items():
-        for each in problem.unplaceable:
-            waiting[service, each.reason] += each.count
+        for unplaceable in problem.unplaceable:
+            waiting[service, unplaceable.reason] += unplaceable.count
     text = "Tasks that no node can take, by the rule that refuses the closest ones; told by the leader"
     yield _gauges("swarmlet_unplaceable_tasks", text, "service reason", waiting)
     cpus, memory = dict[tuple[str, ...], float](), dict[tuple[str, ...], float]()
@@ -98,17 +102,17 @@ def _observed(peer: Peer) -> Iterator[Metric]:
 
 
 def _served(routes: Iterable[Measured]) -> Iterator[Metric]:
-    """By the ingress, a route each."""
+    """Yield the ingress request metrics of each route."""
     labels = ["host", "path", "service"]
     text = "Requests to the ingress, by class of their response"
     counted = CounterMetricFamily("swarmlet_ingress_requests", text, labels=[*labels, "status"])
     text = "Time until the ingress began to respond"
     took = HistogramMetricFamily("swarmlet_ingress_response_seconds", text, labels=labels)
-    for each in routes:
-        for number, count in enumerate(each.by_status, 1):
-            counted.add_metric([*each[:3], f"{number}xx"], count)
+    for route in routes:
+        for number, count in enumerate(route.by_status, 1):
+            counted.add_metric([*route[:3], f"{number}xx"], count)
         bounds = [*map(str, BOUNDS_S), "+Inf"]
-        took.add_metric(each[:3], list(zip(bounds, accumulate(each.by_time), strict=True)), each.seconds)
+        took.add_metric(route[:3], list(zip(bounds, accumulate(route.by_time), strict=True)), route.seconds)
     yield counted
     yield took
 
@@ -126,6 +130,6 @@ def _replicas(state: ClusterState) -> Metric:
 
 def _gauges(name: str, text: str, labels: str, values: Mapping[tuple[str, ...], float]) -> GaugeMetricFamily:
     family = GaugeMetricFamily(name, text, labels=labels.split())
-    for of, value in sorted(values.items()):
-        family.add_metric(of, value)
+    for label_values, value in sorted(values.items()):
+        family.add_metric(label_values, value)
     return family

@@ -39,10 +39,10 @@ def openapi_document(routes: Iterable[web.AbstractRoute]) -> bytes:
         contracts[path, method] = contract
     payloads = [payload for contract in contracts.values() for payload in (*contract.body, *contract.returns)]
     models = [model for model in dict.fromkeys([Problem, *payloads]) if not isinstance(model, str)]
-    found, schemas = models_json_schema(
+    by_model, schemas = models_json_schema(
         [(model, "validation") for model in models], ref_template="#/components/schemas/{model}"
     )
-    references = {model: found[model, "validation"] for model in models}
+    references = {model: by_model[model, "validation"] for model in models}
     paths: dict[str, Json] = {}
     for (path, method), contract in sorted(contracts.items()):
         operation = _heading(handlers[path, method]) | _operation(path, method, contract, references)
@@ -63,11 +63,11 @@ def _heading(handler: Callable[..., Any]) -> Json:
         "description": inspect.getdoc(handler) or "",
         "tags": [handler.__module__.rpartition(".")[2]],
     }
-    if (needed := requirement_of(handler)) is None:
+    if (requirement := requirement_of(handler)) is None:
         return heading
-    if needed.right is None:
+    if requirement.right is None:
         return heading | {"security": []}
-    return heading | {"x-right": needed.right, "x-scope": needed.scope}
+    return heading | {"x-right": requirement.right, "x-scope": requirement.scope}
 
 
 def _operation(path: str, method: str, contract: Contract, references: References) -> Json:

@@ -1,4 +1,4 @@
-"""What the API needs of the peer that serves it, and the moment of its knowledge that an answer derives from."""
+"""The API's interface to the agent that serves it, and the cluster snapshot from which responses are built."""
 
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable, Mapping
@@ -33,56 +33,62 @@ from swarmlet.workloads.controllers.nodes.records import node_account
 from swarmlet.workloads.controllers.view.pods import held_by_data
 
 Logs = Callable[[Task, int | None, bool], AsyncGenerator[LogLine, None]]
-"""Log lines of a task, wherever it runs: (task, tail, follow)."""
+"""Streams a task's log lines from whichever node runs it. Takes (task, tail, follow)."""
 
 
 class Moment(Struct, frozen=True, dict=True):
+    """A snapshot of the cluster as seen by this node: desired state, observed state and Raft roles."""
+
     state: ClusterState
     observed: ObservedState
     roles: Mapping[NodeId, RaftRole]
     leader: NodeId | None
     now: float
     http_ports: tuple[int, ...] = HTTP_PORTS
-    """Where nodes answer for services that have an ingress."""
+    """The ports on which nodes serve ingress traffic."""
 
     def is_member(self, node: NodeId) -> bool:
-        """Not so one that was forgotten by the cluster, or never belonged to it, and is gone."""
-        is_heard = self.observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT)
-        return node in self.state.nodes or (is_heard and self.state.role_of(node) is not None)
+        """Return True if the node is in the cluster state, or is reachable and has a role."""
+        is_reachable = self.observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT)
+        return node in self.state.nodes or (is_reachable and self.state.role_of(node) is not None)
 
     @property
     def voters(self) -> frozenset[NodeId]:
+        """The ids of the Raft voters, including the leader."""
         return frozenset(node for node, role in self.roles.items() if role in (RaftRole.LEADER, RaftRole.VOTER))
 
     @property
     def situation(self) -> Situation:
-        """As the leader would decide from it."""
+        """This snapshot in the form that the leader's controllers take as input."""
         return Situation(self.state, self.observed, self.now, voters=self.voters)
 
     def node_name(self, node: NodeId) -> str:
+        """Return a node's name, or its id if the name is unknown."""
         if node in self.state.identities:
             return self.state.identities[node].value.name
         if (observed := self.observed.nodes.get(node)) is not None:
             return observed.name
-        agreed = self.state.nodes.get(node)
-        return agreed.value.name if agreed else node
+        stored = self.state.nodes.get(node)
+        return stored.value.name if stored else node
 
     def status(self, task: Task) -> TaskStatus | None:
+        """Return a task's observed status, if its node has reported one."""
         return self.observed.status(task.node, task.id)
 
     def problem(self, service: ServiceId) -> ServiceProblem:
-        """As the present leader says it; what a former one said no longer counts. Without a word where all is well."""
+        """Return a service's problem as reported by the current leader. The message is empty if there is none."""
         node = self.observed.nodes.get(self.leader) if self.leader else None
-        found = node.problems.get(service) if node else None
-        return found or ServiceProblem(service=service, message="")
+        problem = node.problems.get(service) if node else None
+        return problem or ServiceProblem(service=service, message="")
 
     def is_ready(self, task: Task) -> bool:
+        """Return True if the task is ready and its node is alive."""
         status = self.status(task)
         return status is not None and status.ready and self.observed.liveness(task.node) is Liveness.ALIVE
 
     @cached_property
     def eligibility(self) -> Eligibility:
-        """Which nodes that are up may have which tasks."""
+        """The placement eligibility of the nodes that are up."""
         voters, now, level = self.voters, self.now, self.state.level
         seen = self.observed.nodes
         return Eligibility(
@@ -91,15 +97,18 @@ class Moment(Struct, frozen=True, dict=True):
         )
 
     def nodes_up(self) -> list[Node]:
+        """Return the nodes whose committed status is up."""
         return [node.value for node in self.state.nodes.values() if node.value.status is NodeStatus.UP]
 
     def hosts_of(self, service: Service, has_task: Container[NodeId] = ()) -> list[NodeId]:
-        """Where a global service or job is to have a task. `has_task`: where it has one."""
+        """Return the nodes that should run a task of a global service or job. `has_task` lists those that do."""
         takes, spec = self.eligibility.takes, service.spec
         return [node.id for node in self.nodes_up() if takes(node, spec, has_task=node.id in has_task)]
 
 
 class Peer(Struct, frozen=True):
+    """The agent's subsystems and callbacks that API handlers use."""
+
     cluster: str
     name: str
     consensus: Consensus
@@ -109,40 +118,43 @@ class Peer(Struct, frozen=True):
     authority: AuthorityKeeper
     logs: Logs
     evidence: Callable[[NodeId, EvidenceQuery], Awaitable[NodeEvidence]]
-    """What a node knows about its tasks and their deaths. Raises the node's refusal."""
+    """Fetches a node's diagnostic data about its tasks and their crashes. Raises the node's error."""
     retry: Callable[[Task], Awaitable[None]]
-    """Has the task's node try now what waits for another attempt. Raises the node's refusal."""
+    """Makes a task's node retry it now instead of after the backoff. Raises the node's error."""
     traffic: Callable[[NodeId], Awaitable[list[ShownPort]]]
-    """What a node's traffic process carries. Raises the node's refusal."""
+    """Fetches the ports that a node's data plane proxies. Raises the node's error."""
     vault: Vault
     imports: Imports
-    """Takes certificates that people bring."""
+    """Imports user-supplied certificates."""
     problems: Callable[[], list[str]]
-    """What keeps this agent from doing its work, a line each; empty when all is well."""
+    """Returns this agent's current problems, one line each."""
     audit: AuditLog
     audit_calls: AuditCalls
 
     served: Callable[[], Iterable[Measured]] = tuple
-    """What this node's ingress has served."""
+    """Returns this node's ingress request metrics."""
     links: Callable[[], Mapping[NodeId, LinkReport]] = dict
-    """From this node to the others."""
+    """Returns the state of the links from this node to the others."""
     free_ports: range = FREE_PORTS
-    """Where the ports are picked from that are published at no number of their own."""
+    """The range from which published ports are assigned automatically."""
     http_ports: tuple[int, ...] = HTTP_PORTS
-    """Where nodes answer for services that have an ingress."""
+    """The ports on which nodes serve ingress traffic."""
     is_worker: Callable[[], bool] = bool
-    """Whether this node may not write desired state itself."""
+    """Returns True if this node may not write desired state itself."""
 
     def admission_context(self) -> AdmissionContext:
+        """Return the node-dependent inputs for admission checks."""
         observed = self.membership.observed()
         absent = behind(self.consensus.replica.state, observed)
         return AdmissionContext.of(observed, self.free_ports, self.http_ports, absent)
 
     @property
     def node_id(self) -> NodeId:
+        """This node's id."""
         return self.consensus.node_id
 
     def moment(self) -> Moment:
+        """Return a snapshot of the cluster as this node sees it now."""
         return Moment(
             state=self.consensus.replica.state,
             observed=self.membership.observed(),
@@ -153,6 +165,7 @@ class Peer(Struct, frozen=True):
         )
 
     def roles(self) -> dict[NodeId, RaftRole]:
+        """Return the Raft role of each member."""
         membership = self.consensus.raft.membership
         voters = membership.voters | membership.outgoing
         roles = dict.fromkeys(membership.learners, RaftRole.LEARNER) | dict.fromkeys(voters, RaftRole.VOTER)

@@ -1,4 +1,4 @@
-"""Every error the API can give, phrased once, as RFC 9457 problem documents."""
+"""Conversion of API errors to RFC 9457 problem documents."""
 
 from collections.abc import Mapping
 
@@ -25,7 +25,7 @@ KEPT_HEADERS = (REVISION_HEADER, "Allow", "WWW-Authenticate")
 
 
 class CompareFailed(SwarmletError):
-    """The object is not at the revision that the write was meant for. Nothing was changed."""
+    """A conditional write found the object at another revision. Nothing was changed."""
 
     def __init__(self, key: str, wanted: int, present: int) -> None:
         meant = f"store revision {wanted}" if wanted else "no such object"
@@ -35,7 +35,7 @@ class CompareFailed(SwarmletError):
 
 
 class Superseded(SwarmletError):
-    """A later request of the same client was applied already, so this one's own outcome is not remembered."""
+    """A later request from the same client was already applied, so this one's outcome is no longer known."""
 
     def __init__(self, request: str) -> None:
         super().__init__(
@@ -71,7 +71,7 @@ STATUS_OF: tuple[tuple[type[SwarmletError], int, str], ...] = (
     (NothingToRetry, 409, "Refused"),
     (SwarmletError, 409, "Refused"),
 )
-"""First match wins: a more special error comes first."""
+"""The HTTP status and title for each error type. The first match wins, so subclasses come first."""
 TOLD_BY_A_PEER: Mapping[str, type[SwarmletError]] = {
     StoreFull.__name__: StoreFull,
     TooManyWrites.__name__: TooManyWrites,
@@ -80,17 +80,21 @@ TOLD_BY_A_PEER: Mapping[str, type[SwarmletError]] = {
     NoContainerYet.__name__: NoContainerYet,
     NothingToRetry.__name__: NothingToRetry,
 }
-"""By the code that a peer gives instead of an answer."""
+"""Error types by the code that another node returns."""
 
 
 class NotFound(web.HTTPNotFound):
+    """An HTTP 404 response with a message."""
+
     def __init__(self, what: str, headers: Mapping[str, str] | None = None) -> None:
         super().__init__(text=what, headers=headers)
 
 
-def problem_response(problem: Problem, told: Mapping[str, str] | None = None) -> web.Response:
-    """`told`: the headers of the answer that it takes the place of."""
-    headers = {name: told[name] for name in KEPT_HEADERS if name in told} if told else {}
+def problem_response(problem: Problem, original_headers: Mapping[str, str] | None = None) -> web.Response:
+    """Build the HTTP response for a problem. `told` holds the headers of the response that it replaces."""
+    headers = (
+        {name: original_headers[name] for name in KEPT_HEADERS if name in original_headers} if original_headers else {}
+    )
     if problem.status in (429, 503):
         headers["Retry-After"] = str(RETRY_AFTER_S)
     return web.Response(
@@ -103,10 +107,11 @@ def problem_response(problem: Problem, told: Mapping[str, str] | None = None) ->
 
 @web.middleware
 async def problem_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Convert exceptions from handlers into problem responses."""
     try:
         return await handler(request)
     except ConnectionError:
-        raise  # the client is gone: nobody is left to be told
+        raise  # the client has disconnected
     except Exception as error:
         if isinstance(error, web.HTTPException) and error.status < 400:
             raise
@@ -114,7 +119,7 @@ async def problem_middleware(request: web.Request, handler: Handler) -> web.Stre
 
 
 def _error_response(error: Exception, method: str, path: str) -> web.Response:
-    """For the client whose request it has ended."""
+    """Build the problem response for an exception."""
     match error:
         case web.HTTPException():
             problem = Problem(title=error.reason, status=error.status, detail=error.text or error.reason)
@@ -131,7 +136,7 @@ def _error_response(error: Exception, method: str, path: str) -> web.Response:
                 title=title, status=status, detail=str(error), revision=present, nothing_done=nothing_done
             )
         case _:
-            # A fault of ours. The client gets no more than its kind: the rest is for the log.
+            # An internal bug. The client gets only the exception type; the details go to the log.
             log.error("request_failed", method=method, path=path, exc_info=error)
             detail = f"{type(error).__name__}: the agent's log has the details"
             problem = Problem(title="Internal fault", status=500, detail=detail)
@@ -141,9 +146,13 @@ def _error_response(error: Exception, method: str, path: str) -> web.Response:
 def _of_refusals(refused: Refused) -> Problem:
     views = [
         RefusalView.of(
-            each, detail=str(each), file=each.file or None, line=each.line or None, column=each.column or None
+            refusal,
+            detail=str(refusal),
+            file=refusal.file or None,
+            line=refusal.line or None,
+            column=refusal.column or None,
         )
-        for each in refused.refusals
+        for refusal in refused.refusals
     ]
     status, title = OF_REFUSALS[refused.refusals[0].kind]
     return Problem.of(views[0], title=title, status=status, detail=str(refused), refusals=views)
@@ -154,7 +163,7 @@ def _nothing_done(error: SwarmletError) -> bool:
 
 
 def _is_a(error: SwarmletError, kind: type[SwarmletError]) -> bool:
-    """Also where it is the error of the leader, or of a task's node, to which the request was passed."""
+    """Check an error's type, including errors relayed from the leader or a task's node."""
     if isinstance(error, RemoteError) and error.code in TOLD_BY_A_PEER:
         return kind is TOLD_BY_A_PEER[error.code]
     return isinstance(error, kind)

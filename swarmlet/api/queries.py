@@ -11,22 +11,25 @@ NUMBER_MAX = 2**63 - 1
 FLAGS = {"1": True, "true": True, "0": False, "false": False}
 
 
-def flag(text: str, what: str) -> bool:
+def flag(text: str, name: str) -> bool:
+    """Parse a boolean query parameter. Raises `HTTPBadRequest`."""
     if text not in FLAGS:
-        raise web.HTTPBadRequest(text=f"{what} is {text!r}; write 1 or true, 0 or false")
+        raise web.HTTPBadRequest(text=f"{name} is {text!r}; write 1 or true, 0 or false")
     return FLAGS[text]
 
 
-def whole_number(text: str, what: str) -> int:
+def whole_number(text: str, name: str) -> int:
+    """Parse a non-negative integer query parameter. Raises `HTTPBadRequest`."""
     if text.isascii() and text.isdigit() and len(text) <= len(str(NUMBER_MAX)) and int(text) <= NUMBER_MAX:
         return int(text)
-    raise web.HTTPBadRequest(text=f"{what} is {text!r}; write a whole number from 0 to {NUMBER_MAX}")
+    raise web.HTTPBadRequest(text=f"{name} is {text!r}; write a whole number from 0 to {NUMBER_MAX}")
 
 
-def unix_time(text: str, what: str) -> float:
+def unix_time(text: str, name: str) -> float:
+    """Parse a query parameter that holds a Unix time in seconds. Raises `HTTPBadRequest`."""
     if re.fullmatch(r"[0-9]{1,12}(\.[0-9]{1,12})?", text, re.ASCII):
         return float(text)
-    raise web.HTTPBadRequest(text=f"{what} is {text!r}; write seconds since 1970, as in 1767225600.5")
+    raise web.HTTPBadRequest(text=f"{name} is {text!r}; write seconds since 1970, as in 1767225600.5")
 
 
 def parsed_by(parse: Callable[[str, str], object]) -> BeforeValidator:
@@ -45,9 +48,9 @@ UnixTime = Annotated[NonNegativeFloat, parsed_by(unix_time)]
 Consistency = Literal["local", "linearizable"]
 
 
-def _consistency(text: str, what: str) -> str:
+def _consistency(text: str, name: str) -> str:
     if text not in get_args(Consistency):
-        raise web.HTTPBadRequest(text=f"{what}: '{text}' is unknown; write local or linearizable")
+        raise web.HTTPBadRequest(text=f"{name}: '{text}' is unknown; write local or linearizable")
     return text
 
 
@@ -63,8 +66,12 @@ class Query(BaseModel):
 
 
 class ReadQuery(Query):
+    """The query parameter that selects a read's consistency."""
+
     consistency: Annotated[Consistency | None, parsed_by(_consistency)] = None
 
 
 class StackQuery(Query):
+    """The query parameter that filters a listing by stack."""
+
     stack: str | None = None

@@ -1,9 +1,9 @@
-"""What routes have in common: read a request, look at one moment or commit a change, answer.
+"""Helpers for route handlers: parse a request, read a snapshot or commit a change, and respond.
 
-- A view of the whole cluster is made `aside`, from a copy, one at a time: it may keep a core busy for
-  seconds, and meanwhile a peer has heartbeats to answer and bytes to carry.
-- Once a `streamed` answer has begun, an error can't be told in it any more: the connection ends without the body's end
-  then, so that nobody takes a part for the whole.
+- Cluster-wide views are computed by `aside` in a thread, on a copy, one at a time. They can take seconds of CPU, during
+  which the agent must keep serving heartbeats and traffic.
+- A `streamed` response cannot report an error once it has started. The connection is aborted instead, so that the
+  client does not mistake a partial body for a complete one.
 """
 
 import asyncio
@@ -49,14 +49,14 @@ if TYPE_CHECKING:
 
 PEER = web.AppKey("peer", Peer)
 PLAN = ROOT + "stacks/{stack}/plan"
-"""The dry run of a deploy."""
+"""The path of a deploy's dry run."""
 COMMITTED = re.compile(
     ROOT + "((stacks|services|nodes|jobs|runs|policies|secrets|configs|access|certificates)/"
     "|voters|recipients|oidc|silences|receivers/[^/]+$)"
 )
-"""The beginnings of the paths that are written by `commit`."""
+"""Matches the paths whose handlers write through `commit`."""
 CHECKED_BY_HANDLER = re.compile(ROOT + "(tasks/[^/]+/retry$|join-tokens$|ca/)")
-"""Those of other changes with a dry run: their handlers stop after the checks, and answer by `would`."""
+"""Matches the other paths that have a dry run. Their handlers validate, then respond with `would`."""
 ModelT = TypeVar("ModelT", bound=BaseModel)
 View = TypeVar("View", bound=Callable[[Moment, web.Request], BaseModel | Sequence[BaseModel]])
 ONE_AT_A_TIME = web.AppKey("one view at a time", asyncio.Lock)
@@ -67,6 +67,8 @@ log = structlog.get_logger()
 
 
 class Route(Struct, frozen=True):
+    """An API route: its method, path, handler and contract."""
+
     method: str
     path: str
     handler: Handler
@@ -92,18 +94,23 @@ class ApiRoutes:
         self._routes: list[Route] = []
 
     def get(self, path: str, **options: Unpack[RouteOptions]) -> Callable[[Handler], Handler]:
+        """Register a `GET` route."""
         return partial(self._add, "GET", path, options)
 
     def put(self, path: str, **options: Unpack[RouteOptions]) -> Callable[[Handler], Handler]:
+        """Register a `PUT` route."""
         return partial(self._add, "PUT", path, options)
 
     def post(self, path: str, **options: Unpack[RouteOptions]) -> Callable[[Handler], Handler]:
+        """Register a `POST` route."""
         return partial(self._add, "POST", path, options)
 
     def patch(self, path: str, **options: Unpack[RouteOptions]) -> Callable[[Handler], Handler]:
+        """Register a `PATCH` route."""
         return partial(self._add, "PATCH", path, options)
 
     def delete(self, path: str, **options: Unpack[RouteOptions]) -> Callable[[Handler], Handler]:
+        """Register a `DELETE` route."""
         return partial(self._add, "DELETE", path, options)
 
     def shows(self, path: str, *, query: type[Query] | None = None, takes_long: bool = False) -> Callable[[View], View]:
@@ -117,7 +124,7 @@ class ApiRoutes:
             if get_origin(returns) is list:
                 returns = Listing.__class_getitem__(get_args(returns)[0])
 
-            @wraps(view)  # with the right that it needs
+            @wraps(view)  # keeps the view's required permission
             async def handle(request: web.Request) -> web.Response:
                 if takes_long:
                     moment, result = await aside(request, lambda moment: view(moment, request))
@@ -169,21 +176,22 @@ def _dry_run_contract(route: Route) -> Contract | None:
 
 
 def answer(model: BaseModel, revision: int) -> web.Response:
+    """Build a JSON response with the store revision in its header."""
     response = web.Response(text=model.model_dump_json(), content_type=JSON, headers={REVISION_HEADER: str(revision)})
     response[PAYLOAD] = type(model)
     return response
 
 
 async def read(request: web.Request) -> Moment:
-    """The moment to answer from: this peer's own, or one that is linearizable with the request where asked for."""
+    """Return a cluster snapshot with the consistency that the request specifies."""
     peer = request.app[PEER]
     await ensure_consistency(query(request, ReadQuery), peer)
     return peer.moment()
 
 
-async def ensure_consistency(wanted: ReadQuery, peer: Peer, default: Consistency = "local") -> None:
-    """After it, this peer's replica is as fresh as the request demands."""
-    if (wanted.consistency or default) == "linearizable":
+async def ensure_consistency(options: ReadQuery, peer: Peer, default: Consistency = "local") -> None:
+    """Wait until the local replica is as fresh as the request requires."""
+    if (options.consistency or default) == "linearizable":
         await peer.consensus.barrier()
     else:
         await peer.consensus.recall()
@@ -202,7 +210,7 @@ def query(request: web.Request, kind: type[QueryT]) -> QueryT:
 
 
 def stack_asked_for(request: web.Request, state: ClusterState) -> StackName | None:
-    """The only one that is to be listed. Raises `Refused`."""
+    """Return the stack by which the request filters, if any. Raises `Refused` if it is unknown or forbidden."""
     text = query(request, StackQuery).stack
     if text is None:
         return None
@@ -219,6 +227,7 @@ async def commit(request: web.Request, build: BuildTransaction) -> tuple[int, Tr
 
 
 def note_for_audit(request: web.Request, transaction: Transaction) -> None:
+    """Attach the transaction's reason to the request for the audit log."""
     request[COMMITTED_AS] = transaction.reason
 
 
@@ -237,7 +246,7 @@ async def respond_with_plan(
 
 
 def would(request: web.Request, summary: str, *, changes: bool = True, warnings: Iterable[str] = ()) -> web.Response:
-    """The answer to the dry run of a change that places no task."""
+    """Build the dry-run response for a change that schedules no tasks."""
     revision = request.app[PEER].consensus.store.revision
     view = PlanView(
         stack="",
@@ -255,42 +264,43 @@ def would(request: web.Request, summary: str, *, changes: bool = True, warnings:
 
 
 def is_dry_run(request: web.Request) -> bool:
+    """Return True if the request was routed to a dry-run path."""
     resource = request.match_info.route.resource
     return resource is not None and resource.canonical.startswith((DRY_RUNS, PLAN))
 
 
 async def write(request: web.Request, make: Callable[[ClusterState], Transaction]) -> web.Response:
-    """`commit`, answered by the revision that it made."""
+    """Commit a change and respond with the resulting store revision."""
     revision, _ = await commit(request, make)
     return answer(WriteReply(revision=revision), revision)
 
 
 async def aside(request: web.Request, view: Callable[[Moment], T]) -> tuple[Moment, T]:
-    """The moment that was read, and what `view` made of it."""
-    turn = request.app[ONE_AT_A_TIME]
-    await turn.acquire()
+    """Run `view` on a copy of the cluster snapshot in a thread; return the snapshot and the result."""
+    lock = request.app[ONE_AT_A_TIME]
+    await lock.acquire()
     try:
         moment = await read(request)
-        moment = replace(moment, state=moment.state.copy())  # the replica goes on changing meanwhile
-        working = asyncio.get_running_loop().run_in_executor(None, view, moment)
+        moment = replace(moment, state=moment.state.copy())  # the live state keeps changing
+        future = asyncio.get_running_loop().run_in_executor(None, view, moment)
     except BaseException:
-        turn.release()
+        lock.release()
         raise
-    # A thread can't be ended: the next view waits for it also where this client has gone.
-    working.add_done_callback(lambda _: turn.release())
-    return moment, await asyncio.shield(working)
+    # A thread cannot be cancelled, so the next view waits for it even if this client has disconnected.
+    future.add_done_callback(lambda _: lock.release())
+    return moment, await asyncio.shield(future)
 
 
 @asynccontextmanager
 async def streamed(request: web.Request, headers: Mapping[str, str]) -> AsyncIterator[web.StreamResponse]:
-    """A response that has begun. What is raised within ends it, and is logged."""
+    """Yield a started streaming response. An exception in the block is logged and aborts the connection."""
     response = web.StreamResponse(headers=headers)
     check_output(request, response.content_type)  # now, because a stream may never end
     await response.prepare(request)
     try:
         yield response
     except ConnectionError:
-        raise  # the client is gone: nobody is left to be told
+        raise  # the client has disconnected
     except Exception as error:
         expected = isinstance(error, SwarmletError)
         log.warning("answer_broke_off", path=request.path, error=str(error), exc_info=not expected)

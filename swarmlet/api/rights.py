@@ -1,4 +1,4 @@
-"""How a route names its right, and whether a principal has it. A route that names none is refused to everybody.
+"""RBAC for routes: each route declares its required permission. A route that declares none is denied to everyone.
 
 @routes.delete("/v1/stacks/{stack}")
 @needs(Right.DEPLOY, Scope.STACK)
@@ -24,26 +24,28 @@ from swarmlet.model.service.job import RunId
 from swarmlet.model.state import ClusterState
 
 PRINCIPAL = web.RequestKey("principal", Principal)
-"""Set once a request is authenticated, also where it is then refused."""
+"""Set once a request is authenticated, even if it is then denied."""
 CATCH_UP_S = 1.0
 ByVoter = bool | Callable[[web.Request], bool]
-"""Whether a worker passes a read to a voter, as it does with every change."""
+"""Whether a worker forwards a read to a voter, as it does every write."""
 HandlerT = TypeVar("HandlerT", bound=Callable[..., object])
 
 
 class Scope(StrEnum):
-    """Where a principal must have a route's right."""
+    """Where a principal must hold a route's permission."""
 
     CLUSTER = "cluster"
     STACK = "stack"
     """In the stack of the path's `{stack}`, `{service}`, `{job}`, `{task}` or `{run}`."""
     FILTERED = "filtered"
-    """In any stack. The handler leaves out what belongs to the others."""
+    """In any stack. The handler filters out the objects of other stacks."""
 
 
 class Requirement(Struct, frozen=True):
+    """The permission that a route requires, and its scope."""
+
     right: Right | None
-    """None: the route needs no credential."""
+    """None if the route needs no credential."""
     scope: Scope = Scope.CLUSTER
     by_voter: ByVoter = False
 
@@ -51,6 +53,8 @@ class Requirement(Struct, frozen=True):
 def needs(
     right: Right | None, scope: Scope = Scope.CLUSTER, *, by_voter: ByVoter = False
 ) -> Callable[[HandlerT], HandlerT]:
+    """Return a decorator that declares a route's required permission."""
+
     def mark(handler: HandlerT) -> HandlerT:
         vars(handler)["requirement"] = Requirement(right, scope, by_voter)
         return handler
@@ -59,25 +63,31 @@ def needs(
 
 
 def public(handler: HandlerT) -> HandlerT:
+    """Mark a route as accessible without a credential."""
     return needs(None)(handler)
 
 
 def requirement_of(handler: object) -> Requirement | None:
+    """Return the permission requirement attached to a handler, if any."""
     return getattr(handler, "requirement", None)
 
 
 def principal_of(request: web.Request) -> Principal:
+    """Return the authenticated principal of a request."""
     return request[PRINCIPAL]
 
 
 def check_right(principal: Principal, right: Right, stack: str | None = None) -> None:
-    """Raises `HTTPForbidden`."""
+    """Raise `HTTPForbidden` unless the principal has the permission in the stack, or else cluster-wide."""
     if not principal.may(right, stack):
         raise _lacks(principal, right, "the cluster" if stack is None else f"the stack {stack!r}")
 
 
 async def authorize(peer: Peer, principal: Principal, right: Right, scope: Scope, path: Mapping[str, str]) -> None:
-    """`path`: its variable parts. Raises `HTTPForbidden`, and `NotFound` for a task or run of no known stack."""
+    """Check a principal against a route's permission and scope. `path` holds the path parameters.
+
+    Raises `HTTPForbidden`, or `NotFound` for an unknown task or run.
+    """
     if scope is Scope.CLUSTER or principal.may(right):
         check_right(principal, right)
     elif not principal.may_anywhere(right):
@@ -92,7 +102,10 @@ async def authorize(peer: Peer, principal: Principal, right: Right, scope: Scope
 
 
 async def catch_up(peer: Peer) -> None:
-    """Before something unknown is refused: another peer may just have made it. Without a leader the refusal stands."""
+    """Try to bring the local replica up to date with the leader, ignoring failure.
+
+    Call this before rejecting an unknown object, which may just have been created through another node.
+    """
     with suppress(NoLeader, RemoteError):
         await peer.consensus.barrier(CATCH_UP_S)
 
@@ -102,10 +115,10 @@ def _stack_in(path: Mapping[str, str], state: ClusterState) -> str | None:
         return path["stack"]
     service = path.get("service") or path.get("job")
     if service is None:
-        found = state.tasks.get(TaskId(path.get("task", ""))) or state.job_runs.get(RunId(path.get("run", "")))
-        if found is None:
+        stored = state.tasks.get(TaskId(path.get("task", ""))) or state.job_runs.get(RunId(path.get("run", "")))
+        if stored is None:
             return None
-        service = found.value.service
+        service = stored.value.service
     return service.partition(".")[0]
 
 

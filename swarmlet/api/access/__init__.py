@@ -1,5 +1,6 @@
-"""Who may use the API.
+"""Authentication, rate limiting and authorization of API requests.
 
-`tls` protects a connection and `callers` says what it proves. `gate` authenticates a request, `limits` counts it,
-`rights` authorizes it, and on a worker `forwarding` passes it to a voter. `middleware` puts them in this order.
+`tls` secures a connection and `callers` extracts the client's identity from it. `gate` authenticates a request,
+`limits` rate-limits it, `rights` authorizes it, and on a worker `forwarding` passes it to a voter. `middleware` applies
+them in this order.
 """

@@ -1,8 +1,8 @@
-"""Which requests the audit log records: every change, every denial, and every read of secrets or of a backup.
+"""Audit logging of API requests: every change, every denial, and every read of secrets or a backup.
 
-A record has the method and the path, never the query, a header or the body. Of an error it has the status and the
-names of the broken rules, never the message: that may quote what was sent.
-A change is answered only when its record is on disk; writes of `/v1/kv` do not wait for that.
+A record has the method and path, never the query, headers or body. For an error it has the status and the names of the
+violated rules, but not the message, which may quote the request. The response to a change is sent only once its record
+is on disk, except for writes to `/v1/kv`.
 """
 
 import re
@@ -24,7 +24,7 @@ DENIALS = (401, 403, 429)
 IS_RECORDED = web.RequestKey("its handler has made the records", bool)
 BACKUP = "/v1/backup"
 TOKEN_LIKE = re.compile(f"(?:{API_TOKEN_PREFIX}|{JOIN_TOKEN_PREFIX}|eyJ)[^/]{{16,}}")
-"""People paste a token where its name belongs."""
+"""Matches a token in a path, for redaction: users sometimes paste a token instead of its name."""
 
 
 def record_request(
@@ -37,6 +37,7 @@ def record_request(
     revision: int = 0,
     reason: str = "",
 ) -> None:
+    """Write an audit record for a request, redacting tokens in its path."""
     who = principal.name if principal else ""
     audit.record(who, method, TOKEN_LIKE.sub("(token)", path), outcome, source, revision, reason)
 
@@ -50,7 +51,7 @@ def _record_failure(
     response: web.StreamResponse,
     may_change: bool,
 ) -> None:
-    """`may_change`: the request is a change, and its caller has the right to it."""
+    """Audit a failed request. `may_change` means that it is a write that the caller is authorized to make."""
     status = response.status
     if method in READING and status not in DENIALS:
         return
@@ -58,7 +59,7 @@ def _record_failure(
     body = response.body if isinstance(response, web.Response) and response.content_type == PROBLEM_TYPE else None
     if status not in DENIALS and isinstance(body, bytes):
         problem = Problem.model_validate_json(body)
-        reason = ", ".join([reason, *sorted({each.rule for each in problem.refusals or ()})])
+        reason = ", ".join([reason, *sorted({refusal.rule for refusal in problem.refusals or ()})])
         is_certain = is_certain or bool(problem.nothing_done)
     outcome: AuditOutcome = "denied" if status in DENIALS else "unknown" if may_change and not is_certain else "refused"
     record_request(audit, principal, source, method, path, outcome, reason=reason)
@@ -66,7 +67,7 @@ def _record_failure(
 
 @web.middleware
 async def audit_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """The outermost one: errors have become answers here."""
+    """Audit each request. This is the outermost middleware, so it sees errors as responses."""
     response = None
     try:
         response = await handler(request)
@@ -78,21 +79,24 @@ async def audit_middleware(request: web.Request, handler: Handler) -> web.Stream
 
 
 def _record(request: web.Request, response: web.StreamResponse | None) -> bool:
-    """Whether it has recorded a change. Without a response the client has gone, which undoes nothing."""
-    principal, needed = request.get(PRINCIPAL), requirement_of(request.match_info.handler)
+    """Audit a request and return True if it was a change.
+
+    `response` is None if the client disconnected, which does not undo the change.
+    """
+    principal, requirement = request.get(PRINCIPAL), requirement_of(request.match_info.handler)
     source = request[CALLER].source if CALLER in request else request.remote or ""
-    asked = (request.app[PEER].audit, principal, source, request.method, request.path)
-    right = needed.right if needed else None
+    fields = (request.app[PEER].audit, principal, source, request.method, request.path)
+    right = requirement.right if requirement else None
     has_right = principal is not None and right is not None and principal.may_anywhere(right)
     may_change = has_right and request.method not in READING and not is_dry_run(request)
     if response is not None and response.status >= 400:
-        _record_failure(*asked, response, may_change)
+        _record_failure(*fields, response, may_change)
         return False
     revision = int(response.headers.get(REVISION_HEADER, 0)) if response is not None else 0
     if response is None and principal is None and right is not None:
-        record_request(*asked, "denied", reason="the client left before it was authenticated")
+        record_request(*fields, "denied", reason="the client left before it was authenticated")
     elif may_change:
-        record_request(*asked, "unknown" if response is None else "done", revision, request.get(COMMITTED_AS, ""))
+        record_request(*fields, "unknown" if response is None else "done", revision, request.get(COMMITTED_AS, ""))
     elif has_right and (right in (Right.READ_SECRETS, Right.EXEC) or request.path == BACKUP):
-        record_request(*asked, "read", revision)
+        record_request(*fields, "read", revision)
     return may_change

@@ -1,7 +1,7 @@
-"""What a connection proves about its client, and the checks that keep web pages away from the API.
+"""The connection-level identity of an API client, and protection against cross-site requests.
 
-The Unix socket may be forwarded to a browser's host (`ssh -L`), so its requests must name a local host (no DNS
-rebinding). A page of another origin is refused on every connection: a browser may hold a client certificate.
+The Unix socket may be forwarded to a browser's host (`ssh -L`), so its requests must name a local host, which prevents
+DNS rebinding. Cross-origin requests are rejected on every connection, because a browser may hold a client certificate.
 """
 
 import asyncio
@@ -22,25 +22,28 @@ PEER_CREDENTIALS = struct.Struct("iII")
 
 
 class ApiCaller(Struct, frozen=True):
+    """The facts that a connection establishes about its client."""
+
     source: str
-    """An IP address, or `unix`; followed by `via NODE` where a worker has passed the request on."""
+    """An IP address or `unix`, followed by `via NODE` if a worker forwarded the request."""
     user: int | None = None
-    """As the kernel reports it on the Unix socket."""
+    """The client's uid, as reported by the kernel for a Unix socket."""
     certificate: bytes | None = None
-    """In DER. The client has proved that it holds the key."""
+    """The client certificate in DER. The client has proved that it holds the key."""
     worker: str = ""
     descriptor: int = -1
-    """Of its TCP connection."""
+    """The file descriptor of the TCP connection."""
     is_exposed: bool = False
-    """It has crossed a network without encryption."""
+    """True if the request crossed a network unencrypted."""
 
     @classmethod
     def of(cls, transport: asyncio.BaseTransport) -> "ApiCaller":
+        """Identify the client of a connection."""
         if isinstance(forwarded := transport.get_extra_info("caller"), cls):
             return forwarded
         connected = transport.get_extra_info("socket")
         if connected.family == socket.AF_UNIX:
-            # Without another descriptor: the administrator has to get in also when there are none left.
+            # Avoid duplicating the descriptor: administrators need access even when descriptors are exhausted.
             with borrowed(connected) as connection:
                 credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER_CREDENTIALS.size)
             return cls("unix", user=PEER_CREDENTIALS.unpack(credentials)[1])
@@ -58,7 +61,7 @@ CALLER = web.RequestKey("caller", ApiCaller)
 
 
 def check_browser_headers(caller: ApiCaller, headers: Mapping[str, str]) -> None:
-    """Raises `HTTPForbidden`."""
+    """Raise `HTTPForbidden` for a cross-site or DNS-rebinding request from a browser."""
     host, origin = headers.get("Host", ""), headers.get("Origin")
     if caller.user is not None and not _is_local(host):
         raise web.HTTPForbidden(text=f"the Host header says {host!r}; on this socket only 'localhost' answers")

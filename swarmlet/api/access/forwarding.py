@@ -1,10 +1,9 @@
-"""A worker passes what it may not do itself to a voter, over their peer connection.
+"""Forwarding of API requests from a worker to a voter over their peer connection.
 
-Rules (decision 172):
-- The request goes with the caller's bearer token, and the voter serves it like any other. The worker's own identity
-  gives it no right, so a stolen worker gains nothing by making requests up.
-- A client certificate or a Unix socket proves nothing to the voter. Such a caller is told which nodes to ask (421).
-- A request goes to a second voter only when the first certainly did not get it.
+- The request carries the caller's bearer token, and the voter serves it like any other. The worker's own identity
+  grants no permission, so a compromised worker gains nothing by forging requests.
+- A client certificate or Unix socket proves nothing to the voter. Such callers get a 421 that lists the voters.
+- A request is retried on a second voter only if the first certainly did not receive it.
 """
 
 import asyncio
@@ -38,86 +37,94 @@ API_REQUEST, API_SESSION = "api.request", "api.session"
 READS = ("GET", "HEAD")
 PASSED_HEADERS = ("Authorization", "Content-Type", "If-Match", "If-None-Match", "Last-Event-ID", "Swarmlet-Request")
 CHANGE_WITHIN_S = 60.0
-"""A read has no deadline, since a log may be silent: it ends with the client's connection or the voter's."""
+"""The timeout for writes. Reads have none, since a log stream may be idle for long."""
 OPEN_MAX = 256
-"""Requests of one worker at one voter."""
+"""The limit on concurrent requests from one worker to one voter."""
 NETWORK = web.AppKey("network", PeerNetwork)
 
 
 class ForwardedRequest(Struct, frozen=True):
-    """The patterns keep a worker from hiding a second request in the first."""
+    """An HTTP request that a worker forwards to a voter. The patterns prevent request smuggling."""
 
     method: Annotated[str, Meta(pattern=r"\A[A-Z]{3,7}\Z")]
     target: Annotated[str, Meta(pattern=r"\A/[!-~]*\Z", max_length=8192)]
     headers: dict[str, Annotated[str, Meta(pattern=r"\A[ -~]*\Z", max_length=8192)]]
     body: bytes
     source: Annotated[str, Meta(pattern=r"\A[!-~]*\Z", max_length=64)]
-    """The caller's address, as the worker claims it."""
+    """The caller's address, as claimed by the worker."""
 
     def as_http(self) -> bytes:
+        """Serialize the request as HTTP/1.1."""
         fields = "".join(f"{name}: {self.headers[name]}\r\n" for name in PASSED_HEADERS if name in self.headers)
         framing = f"Host: localhost\r\nConnection: close\r\nContent-Length: {len(self.body)}\r\n"
         return f"{self.method} {self.target} HTTP/1.1\r\n{fields}{framing}\r\n".encode() + self.body
 
 
 class NotForwarded(SwarmletError):
-    """The voter does not take the request from this worker."""
+    """The voter rejected a request forwarded by a worker."""
 
 
 @web.middleware
 async def forwarding_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """On a worker, forward writes and voter-only reads to a voter."""
     peer = request.app[PEER]
     if not peer.is_worker() or not _is_for_a_voter(request):
         return await handler(request)
     if "Authorization" not in request.headers:
         raise web.HTTPMisdirectedRequest(text=ask_a_voter(peer))
     headers = {name: request.headers[name] for name in PASSED_HEADERS if name in request.headers}
-    if not all(each.isascii() and each.isprintable() for each in (request.raw_path, *headers.values())):
+    if not all(text.isascii() and text.isprintable() for text in (request.raw_path, *headers.values())):
         raise web.HTTPBadRequest(text="write the path and the headers in printable ASCII")
-    asked = ForwardedRequest(request.method, request.raw_path, headers, await request.read(), request[CALLER].source)
-    why = "none is known"
+    forwarded = ForwardedRequest(
+        request.method, request.raw_path, headers, await request.read(), request[CALLER].source
+    )
+    reason = "none is known"
     for voter in _voters(peer):
         try:
             if wants_session(request):
-                return await _relay_session(request, voter, asked)
+                return await _relay_session(request, voter, forwarded)
             async with aclosing(
-                request.app[NETWORK].stream(voter, API_REQUEST, msgspec.msgpack.encode(asked))
+                request.app[NETWORK].stream(voter, API_REQUEST, msgspec.msgpack.encode(forwarded))
             ) as parts:
                 return await _relay(request, parts)
         except (CallFailed, TimeoutError) as error:
-            why = str(error) or f"no answer within {CHANGE_WITHIN_S:g} s"
+            reason = str(error) or f"no answer within {CHANGE_WITHIN_S:g} s"
             if not isinstance(error, NoConnection):
                 break
-    raise web.HTTPServiceUnavailable(text=f"{peer.name} is a worker, and no voter has answered this request: {why}")
+    raise web.HTTPServiceUnavailable(text=f"{peer.name} is a worker, and no voter has answered this request: {reason}")
 
 
 def ask_a_voter(peer: Peer) -> str:
+    """Return the error message that directs a worker's client to the voters."""
     names = ", ".join(sorted(map(peer.moment().node_name, _voters(peer)))) or "none is known"
     return f"{peer.name} is a worker: ask a voter ({names}), or give a token (SWARMLET_TOKEN), which it can pass on"
 
 
 class ForwardedCalls:
-    """The voter's side. It answers with the status and headers, and then with the parts of the body."""
+    """The voter's handler for forwarded requests. It yields the status and headers, then body chunks."""
 
     def __init__(self, peer: Peer, server: Callable[[], asyncio.Protocol]) -> None:
         self._peer, self._server = peer, server
         self._open = Counter[NodeId]()
 
     async def session(self, worker: NodeId, message: bytes, channel: Channel) -> None:
-        """The route's handler serves the channel. Its refusal is raised, with the HTTP status as the code."""
+        """Serve a forwarded interactive session on `channel`.
+
+        Raises `RemoteError`, with the HTTP status as its code, if the route rejects the session.
+        """
         async with aclosing(self(worker, message, channel)) as parts:
             status, _ = msgspec.msgpack.decode(await anext(parts))
             if status >= HTTPStatus.BAD_REQUEST:
-                told = b"".join([part async for part in parts])
+                body = b"".join([part async for part in parts])
                 try:
-                    raise RemoteError(str(status), Problem.model_validate_json(told).detail)
+                    raise RemoteError(str(status), Problem.model_validate_json(body).detail)
                 except ValueError:
                     raise NotForwarded("the request is malformed") from None
 
     async def __call__(
         self, worker: NodeId, message: bytes, channel: Channel | None = None
     ) -> AsyncGenerator[bytes, None]:
-        # A cluster without workers does without the parser.
+        # Imported lazily: a cluster without workers never needs the parser.
         from swarmlet.api.access.memory_connection import MemoryConnection
 
         if self._peer.is_worker():
@@ -125,14 +132,14 @@ class ForwardedCalls:
         if self._open[worker] >= OPEN_MAX:
             raise NotForwarded(f"{OPEN_MAX} requests of this worker are open already")
         try:
-            asked = msgspec.msgpack.decode(message, type=ForwardedRequest)
+            forwarded = msgspec.msgpack.decode(message, type=ForwardedRequest)
         except (msgspec.DecodeError, UnicodeError) as error:
             raise NotForwarded("the request is malformed") from error
-        caller = ApiCaller(f"{asked.source} via {self._peer.moment().node_name(worker)}", worker=worker)
+        caller = ApiCaller(f"{forwarded.source} via {self._peer.moment().node_name(worker)}", worker=worker)
         connection = MemoryConnection(self._server(), caller, channel)
         self._open[worker] += 1
         try:
-            async with aclosing(connection.exchange(asked.as_http())) as parts:
+            async with aclosing(connection.exchange(forwarded.as_http())) as parts:
                 async for part in parts:
                     yield part
         finally:
@@ -147,19 +154,19 @@ def _is_for_a_voter(request: web.Request) -> bool:
 
 
 def _voters(peer: Peer) -> list[NodeId]:
-    """Those that live come first, and of those the leader."""
+    """Return the other voters: live nodes first, and among them the leader."""
     moment = peer.moment()
     others = moment.voters - {peer.node_id}
     return sorted(
-        others, key=lambda each: (moment.observed.liveness(each) is not Liveness.ALIVE, each != moment.leader)
+        others, key=lambda voter: (moment.observed.liveness(voter) is not Liveness.ALIVE, voter != moment.leader)
     )
 
 
-async def _relay_session(request: web.Request, voter: NodeId, asked: ForwardedRequest) -> web.Response:
-    message = msgspec.msgpack.encode(asked)
+async def _relay_session(request: web.Request, voter: NodeId, forwarded: ForwardedRequest) -> web.Response:
+    message = msgspec.msgpack.encode(forwarded)
 
     async def converse(client: Channel) -> None:
-        request[IS_RECORDED] = True  # by the voter, which knows how the session ends
+        request[IS_RECORDED] = True  # audited by the voter, which knows the outcome
         await request.app[NETWORK].duplex(voter, API_SESSION, message, client)
 
     try:
@@ -178,7 +185,7 @@ async def _relay(request: web.Request, parts: AsyncGenerator[bytes, None]) -> we
         if not is_read or status != web.HTTPOk.status_code:
             whole = web.Response(status=status, headers=headers, body=b"".join([part async for part in parts]))
             if status == web.HTTPOk.status_code:
-                await catch_up(request.app[PEER])  # the caller's next read here shows the change
+                await catch_up(request.app[PEER])  # read-your-writes on this node
             return whole
     async with streamed(request, headers) as response:
         async for part in parts:

@@ -1,12 +1,14 @@
-"""Authentication: whose request this is. The first of these that a request has decides, and a bad one is refused.
+"""Authentication of API requests.
 
-1. A **bearer token**: the one in `api.token_file` (an admin), one that the cluster issued, or an identity provider's.
-2. A **client certificate** that the cluster issued and still lists. A signature of the authority is not enough, so a
-   node's certificate opens nothing.
-3. The **Unix socket**, for root and the agent's own user: an admin on a voter, a viewer on a worker.
+The first of these credentials that a request has is used; an invalid one is rejected without trying the next.
 
-Loopback proves nothing: every local user and every container on the host's network reaches it.
-Only digests of tokens are compared, so the time of an answer reveals nothing of a token.
+1. A bearer token: the one in `api.token_file` (an admin), one issued by the cluster, or an OIDC ID token.
+2. A client certificate that the cluster issued and still lists. A CA signature alone is not enough, so a node's
+certificate grants no access.
+3. The Unix socket, for root and the agent's own user: an admin on a voter, a viewer on a worker.
+
+Loopback is not trusted: every local user and every host-network container can reach it. Only token digests are
+compared, so response times reveal nothing about a token.
 """
 
 import hashlib
@@ -26,9 +28,9 @@ from swarmlet.model.access import CREDENTIALS, AccessGrant, AccessRole, Credenti
 from swarmlet.model.token_forms import API_TOKEN_PREFIX
 
 FAILURES_PART = 0.1
-"""Of the rate of requests: so many of one address may fail to authenticate."""
+"""The allowed rate of authentication failures per address, as a fraction of the request rate limit."""
 REPORTS_PER_S = 1.0
-"""Audit records about the handshakes of one address."""
+"""The rate limit for audit records about one address's TLS handshakes."""
 ROOT_USER = 0
 ADMIN, VIEWER = (AccessGrant(role=AccessRole.ADMIN),), (AccessGrant(role=AccessRole.VIEWER),)
 OF_TOKEN_FILE = Principal("token-file", ADMIN)
@@ -39,21 +41,26 @@ HOW_TO = (
 NEEDS_TLS = "this API takes no plain HTTP from the network: write https://…, and revoke a token that was sent this way"
 
 Bearer = Callable[[str], Awaitable[Principal | None]]
-"""Knows another kind of token: None for one that is not of its kind. Raises `Unauthenticated`."""
+"""An authenticator for another kind of token. It returns None for other kinds, or raises `Unauthenticated`."""
 
 
 class Unauthenticated(web.HTTPUnauthorized):
+    """An HTTP 401 response with a bearer challenge."""
+
     def __init__(self, text: str) -> None:
         super().__init__(text=text, headers={"WWW-Authenticate": "Bearer"})
 
 
 def digest_of(credential: bytes) -> str:
+    """Return the SHA-256 hex digest of a token or certificate."""
     return hashlib.sha256(credential).hexdigest()
 
 
 class Gatekeeper:
+    """Authenticates and rate-limits API requests and TLS handshakes."""
+
     def __init__(self, peer: Peer, token: str | None, tls: ApiTls, requests_per_s: float) -> None:
-        """`token`: that of `api.token_file`."""
+        """Create the authenticator. `token` is the content of `api.token_file`."""
         self.bearers: list[Bearer] = []
         self._peer, self.tls, self.connections = peer, tls, ConnectionOwners()
         self._requests, self._failures = RequestRates(requests_per_s), RequestRates(requests_per_s * FAILURES_PART)
@@ -61,7 +68,10 @@ class Gatekeeper:
         self._file_digest = digest_of(token.encode()) if token else ""
 
     async def authenticate(self, caller: ApiCaller, headers: Mapping[str, str]) -> Principal:
-        """Raises `Unauthenticated`, `HTTPForbidden` and `HTTPTooManyRequests`."""
+        """Return the principal that made a request.
+
+        Raises `Unauthenticated`, `HTTPForbidden` or `HTTPTooManyRequests`.
+        """
         try:
             return await self._identify(caller, headers)
         except Unauthenticated:
@@ -70,7 +80,7 @@ class Gatekeeper:
         raise web.HTTPTooManyRequests(text=f"too many requests from {caller.source} had no valid credential: {HOW_TO}")
 
     def count(self, caller: ApiCaller, principal: Principal) -> None:
-        """One request. Raises `HTTPTooManyRequests`."""
+        """Count a request against its principal's limits. Raises `HTTPTooManyRequests`."""
         is_limited = caller.user is None and principal is not OF_TOKEN_FILE and not principal.may(Right.ADMINISTER)
         is_first = self.connections.is_stranger(caller.descriptor)
         self.connections.claim(caller.descriptor, principal.name, is_limited=is_limited)
@@ -80,13 +90,14 @@ class Gatekeeper:
             raise web.HTTPTooManyRequests(text=f"{principal.name} asks more often than api.requests_per_s allows")
 
     def may_shake_hands(self, source: str) -> bool:
+        """Return True if the address is within its TLS handshake rate limit."""
         has_room = self._handshakes.has_room(source, time.monotonic())
         if not has_room:
             self._report(source, "too many handshakes without a credential")
         return has_room
 
     def count_handshake(self, source: str, error: OSError | None = None) -> None:
-        """It counts against its address until its client authenticates."""
+        """Count a TLS handshake against its address. It is refunded when the client authenticates."""
         self._handshakes.take(source, time.monotonic())
         if error is not None:
             of_openssl = getattr(error, "verify_message", None) or getattr(error, "reason", None)
@@ -130,21 +141,21 @@ class Gatekeeper:
         raise Unauthenticated(f"{self._peer.name} does not know this token: {HOW_TO}")
 
     async def _issued(self, caller: ApiCaller, kind: CredentialKind, digest: str) -> Principal:
-        await self._peer.consensus.recall()  # after a start, a revocation may be in the end of the log
-        found = self._find(digest)
-        if found is None and self._failures.has_room(caller.worker or caller.source, time.monotonic()):
+        await self._peer.consensus.recall()  # after a restart, the log's tail may hold a revocation
+        credential = self._find(digest)
+        if credential is None and self._failures.has_room(caller.worker or caller.source, time.monotonic()):
             await catch_up(self._peer)
-            found = self._find(digest)
-        if found is None or found.kind is not kind:
+            credential = self._find(digest)
+        if credential is None or credential.kind is not kind:
             remedy = f"an admin makes one by 'swarmlet auth {kind}'"
             raise Unauthenticated(f"this {kind} is expired, unknown or revoked: {remedy}")
-        return found.principal
+        return credential.principal
 
     def _find(self, digest: str) -> Credential | None:
-        """Not one that is only partly understood: a newer release may have restricted it."""
+        """Look up a credential by digest, ignoring one with unknown fields: a newer release may have restricted it."""
         state = self._peer.consensus.replica.state
-        found = next(iter(state.tables[CREDENTIALS].by["digest"].get(digest, {}).values()), None)
-        return None if found is None or (state.unreadable and found.key in state.unreadable) else found.value
+        stored = next(iter(state.tables[CREDENTIALS].by["digest"].get(digest, {}).values()), None)
+        return None if stored is None or (state.unreadable and stored.key in state.unreadable) else stored.value
 
 
 GATE = web.AppKey("gate", Gatekeeper)

@@ -1,4 +1,4 @@
-"""Bearer tokens that are ID tokens of the cluster's provider. Roles follow the mappings as they are at each request."""
+"""Authentication with OIDC ID tokens. Role mappings are evaluated on every request."""
 
 import asyncio
 import time
@@ -20,10 +20,13 @@ if TYPE_CHECKING:
 
 
 def provider_of(state: ClusterState) -> Versioned[OidcProvider] | None:
+    """Return the cluster's OIDC provider, if one is configured."""
     return state.tables[OIDC].objects.get(PROVIDER)
 
 
 class IdTokenBearer:
+    """Authenticates bearer tokens that are ID tokens from the cluster's OIDC provider."""
+
     def __init__(self, peer: Peer) -> None:
         self._peer = peer
         self._keys: ProviderKeys | None = None
@@ -32,7 +35,7 @@ class IdTokenBearer:
     async def __call__(self, token: str) -> Principal | None:
         if token.count(".") != 2:
             return None
-        await self._peer.consensus.recall()  # after a start, the removal of a mapping may be in the end of the log
+        await self._peer.consensus.recall()  # after a restart, the log's tail may remove a mapping
         state = self._peer.consensus.replica.state
         if (stored := provider_of(state)) is None or stored.key in state.unreadable:
             return None
@@ -43,12 +46,13 @@ class IdTokenBearer:
             raise Unauthenticated(str(refused)) from None
 
     async def close(self, _app: web.Application | None = None) -> None:
+        """Release the provider's key cache."""
         keys, self._keys = self._keys, None
         if keys is not None:
             await keys.close()
 
     async def _keys_of(self, client: OidcClient) -> "ProviderKeys":
-        """Only an agent that meets an ID token loads joserfc."""
+        """Return the provider's key cache, importing joserfc on first use."""
         async with self._changing:
             if self._keys is None or self._keys.client != client:
                 await self.close()

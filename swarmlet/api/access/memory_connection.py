@@ -1,7 +1,7 @@
-"""A connection to this agent's own HTTP server that needs no socket, for one request that a worker has passed on.
+"""An in-memory connection to this agent's HTTP server, for one request forwarded by a worker.
 
-The request so meets the same parser, limits, checks and audit as one from the network. The server waits while the
-worker does not take the answer, and its handler is cancelled when the worker gives up.
+The request passes through the same parser, limits, checks and audit as one from the network. The server is paused while
+the worker is not reading, and the handler is cancelled if the worker gives up.
 """
 
 import asyncio
@@ -20,13 +20,17 @@ OF_THE_CONNECTION = frozenset({b"connection", b"content-length", b"date", b"serv
 
 
 class AnswerCutShort(SwarmletError):
+    """The voter's response ended before it was complete."""
+
     def __init__(self) -> None:
         super().__init__("the voter's answer broke off")
 
 
 class MemoryConnection(asyncio.Transport):
+    """An in-memory asyncio transport that carries one HTTP request and its response."""
+
     def __init__(self, server: asyncio.Protocol, caller: ApiCaller, channel: Channel | None = None) -> None:
-        """`channel`: to the client, where the request opens a session."""
+        """Create the transport. `channel` leads to the client if the request opens a session."""
         super().__init__({"caller": caller, "channel": channel})
         self._server, self._parser = server, HttpResponseParser(self)
         self._headers: dict[str, str] = {}
@@ -35,7 +39,7 @@ class MemoryConnection(asyncio.Transport):
         self._is_closed = self._is_complete = self._is_paused = self._is_head = False
 
     async def exchange(self, request: bytes) -> AsyncGenerator[bytes, None]:
-        """Status and headers in msgpack, then the body in parts. Raises `AnswerCutShort`."""
+        """Send a request; yield the status and headers as msgpack, then body chunks. Raises `AnswerCutShort`."""
         self._is_head = request.startswith(b"HEAD ")
         self._server.connection_made(self)
         try:
@@ -55,9 +59,10 @@ class MemoryConnection(asyncio.Transport):
         finally:
             self.close()
 
-    # What the server calls
+    # Transport interface, called by the server
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Parse response bytes, and pause the server until they are consumed."""
         if self._is_closed or self._is_complete:
             return
         self._parser.feed_data(data)
@@ -67,36 +72,43 @@ class MemoryConnection(asyncio.Transport):
             self._server.pause_writing()
 
     def close(self) -> None:
+        """Close the transport and notify the server."""
         if not self._is_closed:
             self._is_closed = True
             self._changed.set()
             asyncio.get_running_loop().call_soon(self._server.connection_lost, None)
 
     def abort(self) -> None:
+        """Close the transport."""
         self.close()
 
     def is_closing(self) -> bool:
+        """Return True once the transport is closed."""
         return self._is_closed
 
     def pause_reading(self) -> None:
-        """The whole request is there already."""
+        """Do nothing: the whole request has been delivered already."""
 
     def resume_reading(self) -> None:
-        """Nothing follows it."""
+        """Do nothing: no data follows the request."""
 
-    # What the parser calls
+    # Callbacks of the response parser
 
     def on_header(self, name: bytes, value: bytes) -> None:
+        """Collect a response header unless it is specific to this connection."""
         if name.lower() not in OF_THE_CONNECTION:
             self._headers[name.decode()] = value.decode()
 
     def on_headers_complete(self) -> None:
+        """Queue the response's status and headers."""
         self._parts.append(msgspec.msgpack.encode((self._parser.get_status_code(), self._headers)))
         self._is_complete = self._is_head
 
     def on_body(self, body: bytes) -> None:
+        """Queue response body data in chunks."""
         if not self._is_head:
             self._parts.extend(body[start : start + PART_BYTES] for start in range(0, len(body), PART_BYTES))
 
     def on_message_complete(self) -> None:
+        """Mark the response as complete."""
         self._is_complete = True

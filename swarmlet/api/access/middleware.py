@@ -1,7 +1,7 @@
-"""The way of each request to its handler: it is authenticated, counted and authorized before its body is read.
+"""Middleware that authenticates, rate-limits and authorizes each request before its body is read.
 
-A request that lasts is authenticated again each second. Its connection is cut when its credential is revoked or has
-expired, or its roles have changed.
+A long-running request is re-authenticated every second. Its connection is aborted if the credential is revoked or
+expires, or if its roles change.
 """
 
 import asyncio
@@ -24,22 +24,23 @@ log = structlog.get_logger()
 
 @web.middleware
 async def access_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Authenticate, rate-limit and authorize a request, then call its handler."""
     if request.transport is None:
         raise ConnectionResetError
     caller = request[CALLER] = ApiCaller.of(request.transport)
-    needed = requirement_of(request.match_info.handler)
-    if needed is not None and needed.right is None:
+    requirement = requirement_of(request.match_info.handler)
+    if requirement is not None and requirement.right is None:
         return await handler(request)
     principal = request[PRINCIPAL] = await request.app[GATE].authenticate(caller, request.headers)
     request.app[GATE].count(caller, principal)
     if request.match_info.http_exception is not None:
         raise request.match_info.http_exception
-    if needed is None or needed.right is None:
+    if requirement is None or requirement.right is None:
         raise web.HTTPForbidden(text="this route names no right, so nobody may use it")
     peer = request.app[PEER]
-    if principal.grants is VIEWER and not principal.may(needed.right):
+    if principal.grants is VIEWER and not principal.may(requirement.right):
         raise web.HTTPForbidden(text=f"root is only a viewer here, since {ask_a_voter(peer)}")
-    await authorize(peer, principal, needed.right, needed.scope, request.match_info)
+    await authorize(peer, principal, requirement.right, requirement.scope, request.match_info)
     watching = asyncio.create_task(_end_when_revoked(request)) if principal.expires_at is not None else None
     try:
         return await handler(request)
@@ -47,7 +48,7 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
         first = refused.refusals[0]
         if first.kind is not RefusalKind.UNKNOWN or principal.may(Right.READ):
             raise
-        # The rest of the message lists what there is instead, in all stacks.
+        # The rest of the message lists existing objects in all stacks, which this caller may not see.
         raise Refused(replace(first, message=first.message.partition("; there is ")[0])) from None
     finally:
         if watching is not None:
@@ -55,12 +56,12 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
 
 
 async def _end_when_revoked(request: web.Request) -> None:
-    now = request[PRINCIPAL]
+    principal = request[PRINCIPAL]
     try:
-        while now.grants == request[PRINCIPAL].grants:
+        while principal.grants == request[PRINCIPAL].grants:
             await asyncio.sleep(RECHECK_EVERY_S)
-            now = await request.app[GATE].authenticate(request[CALLER], request.headers)
+            principal = await request.app[GATE].authenticate(request[CALLER], request.headers)
     except Exception as error:
-        log.info("request_cut_off", who=now.name, exc_info=not isinstance(error, web.HTTPException))
+        log.info("request_cut_off", who=principal.name, exc_info=not isinstance(error, web.HTTPException))
     if request.transport is not None:
         request.transport.abort()

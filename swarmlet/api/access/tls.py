@@ -1,10 +1,9 @@
-"""The API's TLS: which certificate it shows, which client certificates it asks for, and where plain HTTP is taken.
+"""TLS for the API: the server certificate, the accepted client CAs, and the plain HTTP policy.
 
-Rules (decision 173):
-- The certificate is that of `api.cert_file`, or else one of the cluster's authority for a key that is only in memory.
-  It is made and renewed when a client begins a handshake, so an API that nobody calls by TLS costs nothing.
-- Plain HTTP is taken on loopback. From the network it is taken only with `api.allow_plain`.
-- A client certificate outlives the root that signed it, since its digest in the log authenticates it (`gate`).
+- The certificate comes from `api.cert_file`, or else from the cluster CA, with a key kept only in memory. It is issued
+  and renewed on demand at a handshake, so unused TLS costs nothing.
+- Plain HTTP is accepted on loopback, and from the network only with `api.allow_plain`.
+- A client certificate outlives the root that signed it, because its digest in the log authenticates it (`gate`).
 """
 
 import asyncio
@@ -29,19 +28,19 @@ from swarmlet.model.state import ClusterState
 from swarmlet.node.config import ApiSettings
 
 LOOK_EVERY_S = 1.0
-"""At most, at the files; and the pause after a failure."""
+"""The minimum interval between reads of the certificate files, and the delay after a failure."""
 NO_AUTHORITY = "this API has no certificate authority"
 
 log = structlog.get_logger()
 
 
 def roots_in_use(state: ClusterState) -> set[str]:
-    """The present ones, and those under which credentials were issued."""
-    return {*(each.value.certificate for each in roots_of(state)), *state.tables[CREDENTIALS].by["root"]} - {""}
+    """Return the current CA roots and the roots of all issued credentials."""
+    return {*(root.value.certificate for root in roots_of(state)), *state.tables[CREDENTIALS].by["root"]} - {""}
 
 
 def outdated_credentials(state: ClusterState, *, after_rotation: bool = False) -> set[str]:
-    """The names of those whose root is so many rotations ago that it no longer verifies the API's certificate."""
+    """Return the names of credentials whose root is too many rotations old to verify the API's certificate."""
     if not (roots := roots_of(state)):
         return set()
     signing, issued = roots[0].value, state.tables[CREDENTIALS].by["root"]
@@ -51,13 +50,15 @@ def outdated_credentials(state: ClusterState, *, after_rotation: bool = False) -
 
 
 class ApiTls:
+    """Provides the API server's TLS context and renews its certificate."""
+
     def __init__(
         self, settings: ApiSettings, state: Callable[[], ClusterState], issuer: ApiCertificates | None = None
     ) -> None:
         self._settings, self._state, self._issuer = settings, state, issuer
         self._renewing = asyncio.Lock()
         self._chain = b""
-        """With its key."""
+        """The certificate chain and its private key, in PEM."""
         self._signed_under, self._signed_at, self._looked_at = "", -inf, -inf
         self._context: ssl.SSLContext | None = None
         self._context_of: tuple[bytes, set[str]] = (b"", set())
@@ -65,27 +66,31 @@ class ApiTls:
 
     @property
     def takes_plain(self) -> bool:
-        """From the network."""
+        """True if plain HTTP is accepted from the network."""
         return self._settings.allow_plain
 
     @property
     def vouching_root(self) -> str:
-        """Empty where the API's certificate is not of the cluster's authority."""
+        """The cluster CA root that signs the API's certificate, or empty if the certificate is external."""
         return self._issuer.root if self._issuer is not None and self._settings.cert_file is None else ""
 
     def authority(self) -> ClusterCa:
-        """Raises `AuthorityRefused`."""
+        """Return the cluster CA. Raises `AuthorityRefused`."""
         if self._issuer is None:
             raise AuthorityRefused(NO_AUTHORITY)
         return self._issuer.authority()
 
     def problems(self) -> list[str]:
+        """Return a message if certificate renewal is failing."""
         return [f"the API gets no new certificate for TLS: {self._problem}"] if self._problem else []
 
     async def context(self) -> ssl.SSLContext | None:
-        """For the next connection; None without a certificate. After a failure the last good one serves."""
+        """Return the TLS context for a new connection, or None without a certificate.
+
+        If renewal fails, the last good certificate stays in use.
+        """
         if self._renewing.locked() and (self._context is not None or self._problem):
-            return self._context  # connections must not pile up behind a voter that does not answer
+            return self._context  # do not queue connections behind an unresponsive voter
         async with self._renewing:
             if time.monotonic() >= self._looked_at + LOOK_EVERY_S:
                 try:
@@ -126,5 +131,5 @@ class ApiTls:
 
 
 def _read_files(certificates: Path, key: Path) -> bytes:
-    """The key is parsed first: OpenSSL would wait for its passphrase."""
+    """Read a certificate chain and key. The key is parsed first, because OpenSSL would prompt for a passphrase."""
     return certificates.read_bytes() + b"\n" + key_pem(read_key(key.read_bytes()))

@@ -1,10 +1,10 @@
-"""A typed API client, blocking and for asyncio, which the CLI uses too. See docs/guides/python-client.md.
+"""Typed API clients, blocking and asyncio, also used by the CLI.
 
     client = ApiClient.from_environment()
     client.services.scale("shop.web", 3)
 
-`resources/` describes each request once, as a value (`calls`). `peers` decides which peer is asked next. `blocking` and
-`asynchronous` only move the bytes.
+`resources/` describes each request once, as a value (`calls`). `peers` handles failover between nodes. `blocking` and
+`asynchronous` only do the I/O.
 """
 
 from typing import TYPE_CHECKING

@@ -1,4 +1,4 @@
-"""The client for asyncio, on aiohttp. Each request has a connection of its own, which a cancellation closes."""
+"""The asyncio API client, built on aiohttp. Each request uses its own connection, which cancellation closes."""
 
 import asyncio
 import http.client
@@ -20,13 +20,15 @@ NOT_CONNECTED = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 
 
 class AsyncApiClient(ApiPeers, ApiResources["AsyncApiClient"]):
-    """`await client.services.list()`: it has the methods of `ApiClient`."""
+    """The asyncio API client, with the same methods as `ApiClient`: `await client.services.list()`."""
 
     async def send(self, wanted: Call[T]) -> T:
+        """Send a request and return its parsed response."""
         async with self._open(wanted.request) as (address, response):
             return wanted.read(await response.read(), address)
 
     async def stream(self, wanted: CallStream[T]) -> AsyncGenerator[T, None]:
+        """Send a request and yield the items of its streamed response."""
         async with self._open(wanted.request) as (address, response):
             decoder = StreamDecoder(wanted, address, response.content_type)
             async for part in response.content.iter_any():
@@ -37,13 +39,17 @@ class AsyncApiClient(ApiPeers, ApiResources["AsyncApiClient"]):
 
     @property
     def sessions(self) -> AsyncSessionsApi:
+        """Interactive sessions with tasks: exec, attach, debug, copy and port forwarding."""
         blocking = ApiClient.__new__(ApiClient)
-        vars(blocking).update(vars(self))  # the same peers and the same credential
+        vars(blocking).update(vars(self))  # share the addresses and credential
         return AsyncSessionsApi(blocking)
 
     @asynccontextmanager
     async def _open(self, request: ApiRequest) -> AsyncIterator[tuple[str, aiohttp.ClientResponse]]:
-        """The peer's address and its answer. Raises `ApiError`, `NoPeer`, `BrokenOff`, `OutcomeUnknown`."""
+        """Try each address in order; yield the one that responds and its response.
+
+        Raises `ApiError`, `NoPeer`, `BrokenOff` or `OutcomeUnknown`.
+        """
         request, attempts = await asyncio.to_thread(self._prepared, request), PeerAttempts(request, self._ruled_out)
         for address in self.addresses:
             session = None
@@ -51,10 +57,10 @@ class AsyncApiClient(ApiPeers, ApiResources["AsyncApiClient"]):
                 try:
                     session = await opened.enter_async_context(await self._session(address, request))
                     url = self._url(address, request)
-                    asked = session.request(request.method, url, data=request.content, allow_redirects=False)
-                    # aiohttp's own time-outs don't cover a peer that never reads the body.
+                    pending = session.request(request.method, url, data=request.content, allow_redirects=False)
+                    # aiohttp's timeouts do not cover a server that never reads the body.
                     async with asyncio.timeout(request.silence_s and request.silence_s + TIMEOUT_S):
-                        response = await opened.enter_async_context(asked)
+                        response = await opened.enter_async_context(pending)
                 except NOT_CONNECTED as error:
                     attempts.unanswered(address, error.__cause__ or error, was_connected=False)
                     continue
@@ -87,14 +93,14 @@ class AsyncApiClient(ApiPeers, ApiResources["AsyncApiClient"]):
         return URL(f"{origin}{request.target}", encoded=True)
 
 
-def _kept_alive(found: aiohttp.AddrInfoType) -> socket.socket:
-    made = socket.socket(*found[:3])
-    notice_lost_host(made)
-    return made
+def _kept_alive(address_info: aiohttp.AddrInfoType) -> socket.socket:
+    sock = socket.socket(*address_info[:3])
+    notice_lost_host(sock)
+    return sock
 
 
 async def _once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-    """aiohttp repeats a PUT or a DELETE after these errors. Only `PeerAttempts` may decide that."""
+    """Disable aiohttp's automatic retry of PUT and DELETE: only `PeerAttempts` may decide to retry."""
     try:
         return await send(request)
     except NOT_CONNECTED:

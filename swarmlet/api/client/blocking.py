@@ -1,4 +1,4 @@
-"""The blocking client, on `http.client`, which loads fast. Each request has a connection of its own."""
+"""The blocking API client, built on `http.client` for fast startup. Each request uses its own connection."""
 
 import http.client
 import socket
@@ -19,13 +19,15 @@ PART_BYTES = 256 * 1024
 
 
 class ApiClient(ApiPeers, ApiResources["ApiClient"]):
-    """`client.services.list()`: see `resources` for all that it can ask."""
+    """The blocking API client: `client.services.list()`. See `resources` for the available calls."""
 
     def send(self, wanted: Call[T]) -> T:
+        """Send a request and return its parsed response."""
         with self._open(wanted.request) as (address, response):
             return wanted.read(b"".join(_parts(wanted.request, address, response)), address)
 
     def stream(self, wanted: CallStream[T]) -> Generator[T, None, None]:
+        """Send a request and yield the items of its streamed response."""
         with self._open(wanted.request) as (address, response):
             decoder = StreamDecoder(wanted, address, response.headers.get_content_type())
             for part in _parts(wanted.request, address, response):
@@ -34,13 +36,14 @@ class ApiClient(ApiPeers, ApiResources["ApiClient"]):
 
     @property
     def sessions(self) -> "SessionsApi":
+        """Interactive sessions with tasks: exec, attach, debug, copy and port forwarding."""
         from swarmlet.api.client.sessions.blocking import SessionsApi
 
         return SessionsApi(self)
 
     @contextmanager
     def upgrade(self, request: ApiRequest) -> Iterator[tuple[str, socket.socket]]:
-        """The peer's address, and the connection once it speaks the protocol of the request's `Upgrade` header."""
+        """Perform an HTTP upgrade; yield the node's address and the upgraded socket."""
         with self._open(request) as (address, response):
             if response.status != HTTPStatus.SWITCHING_PROTOCOLS or not isinstance(response, _UpgradeResponse):
                 raise NotAPeer("it opens no session", address)
@@ -48,7 +51,10 @@ class ApiClient(ApiPeers, ApiResources["ApiClient"]):
 
     @contextmanager
     def _open(self, request: ApiRequest) -> Iterator[tuple[str, http.client.HTTPResponse]]:
-        """The peer's address and its answer. Raises `ApiError`, `NoPeer`, `OutcomeUnknown`."""
+        """Try each address in order; yield the one that responds and its response.
+
+        Raises `ApiError`, `NoPeer` or `OutcomeUnknown`.
+        """
         request, attempts = self._prepared(request), PeerAttempts(request, self._ruled_out)
         for address in self.addresses:
             is_connected = False
@@ -75,7 +81,7 @@ class ApiClient(ApiPeers, ApiResources["ApiClient"]):
         raise attempts.exhausted()
 
     def _connection(self, address: ApiAddress) -> http.client.HTTPConnection:
-        """Not opened yet."""
+        """Create an HTTP connection object without connecting it."""
         if address.socket_path is not None:
             return _UnixConnection(address.socket_path)
         if not self._uses_tls(address):
@@ -85,7 +91,7 @@ class ApiClient(ApiPeers, ApiResources["ApiClient"]):
 
 
 class _UpgradeResponse(http.client.HTTPResponse):
-    """It does not read ahead: what follows its head is no HTTP."""
+    """A response that does not read ahead, since the bytes after its headers are not HTTP."""
 
     def __init__(self, connected: socket.socket, *args: Any, **kwargs: Any) -> None:
         super().__init__(connected, *args, **kwargs)
@@ -105,7 +111,7 @@ class _UnixConnection(http.client.HTTPConnection):
 
 
 def _parts(request: ApiRequest, address: str, response: http.client.HTTPResponse) -> Iterator[bytes]:
-    """A body to its end. Raises if the end does not come, so that nobody takes a part for the whole."""
+    """Yield a response body in chunks, and raise if it is truncated."""
     try:
         while part := response.read1(PART_BYTES):
             yield part

@@ -1,7 +1,7 @@
-"""A request to the API and the reading of its answer, as a value without I/O.
+"""API requests and their response parsers, described as values without I/O.
 
-A resource's method returns such a value. `@call` and `@stream` hand it to the client that the resource belongs to. So
-one definition is both a blocking method and a coroutine, and a type checker knows which of the two it is.
+A resource method returns such a value, and `@call` or `@stream` passes it to the resource's client. One definition thus
+serves as both a blocking method and a coroutine, and type checkers can tell which.
 """
 
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Mapping, Sequence
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from swarmlet.api.schema.stacks import PlanView
 
 TIMEOUT_S = 15.0
-"""Longer than a peer takes to say that there is no leader."""
+"""Longer than a node takes to report that there is no leader."""
 LINE_BYTES_MAX = 16 * 1024 * 1024
 JSON_HEADERS = {"Content-Type": "application/json"}
 JSON_LINES = "application/x-ndjson"
@@ -33,84 +33,100 @@ ModelT = TypeVar("ModelT", bound=BaseModel)
 ModeT = TypeVar("ModeT")
 """`ApiClient` or `AsyncApiClient`."""
 QueryValue = str | int | None
-"""None and False leave a name out."""
+"""A query parameter's value. None and False omit the parameter."""
 
 
 class ApiRequest(NamedTuple):
+    """An HTTP request to the API, independent of the node that receives it."""
+
     method: str
     path: str
     query: Mapping[str, QueryValue] = {}
     content: bytes | None = None
     headers: Mapping[str, str] = {}
     shown_by: str | None = None
-    """Set if it must not be done twice: the command that shows its outcome."""
+    """The CLI command that shows the outcome. Set only for requests that are unsafe to retry."""
     silence_s: float | None = TIMEOUT_S
-    """How long the peer may send nothing. None waits as long as its host is there."""
+    """The read timeout. None waits for as long as the server's host is reachable."""
 
     @property
     def target(self) -> str:
+        """The path with its encoded query string."""
         given = {name: value for name, value in self.query.items() if value is not None and value is not False}
-        wanted = {name: 1 if value is True else value for name, value in given.items()}
-        return f"{self.path}?{urlencode(wanted, errors='surrogateescape')}" if wanted else self.path
+        parameters = {name: 1 if value is True else value for name, value in given.items()}
+        return f"{self.path}?{urlencode(parameters, errors='surrogateescape')}" if parameters else self.path
 
     def as_dry_run(self) -> "ApiRequest":
-        """It has a path of its own, so an agent that has no such dry run refuses it and changes nothing."""
+        """Return the dry-run variant of this request.
+
+        It has a separate path, so an agent that does not support the dry run rejects it instead of applying it.
+        """
         return self._replace(path=DRY_RUNS + self.path.removeprefix(ROOT), shown_by=None)
 
 
 class Call(NamedTuple, Generic[T]):
+    """An API request together with the parser for its response."""
+
     request: ApiRequest
     read: Callable[[bytes, str], T]
-    """Takes the answer's body and the peer's address."""
+    """Parses the response body, given the body and the node's address."""
 
     def within(self, silence_s: float) -> "Call[T]":
+        """Return a copy with another read timeout."""
         return Call(self.request._replace(silence_s=silence_s), self.read)
 
     def planned(self) -> "Call[PlanView]":
+        """Return the dry-run variant of this call, which responds with a plan."""
         from swarmlet.api.schema.stacks import PlanView
 
         return Call(self.request.as_dry_run(), partial(parsed, PlanView))
 
 
 class CallStream(NamedTuple, Generic[T]):
+    """An API request together with the parser for its streamed response."""
+
     request: ApiRequest
     read: Callable[[bytes, str], T | None]
-    """Takes a line and the peer's address. None skips the line."""
+    """Parses one line, given the line and the node's address. Returning None skips the line."""
     lines_type: str | None = None
-    """The content type. Without one the answer has no lines, and `read` takes the parts as they arrive."""
+    """The expected content type of a line-based stream. If None, `read` receives raw chunks."""
 
 
 class StreamDecoder(Generic[T]):
-    """Turns the parts of one streamed answer into items. Raises `NotAPeer`."""
+    """Decodes the chunks of a streamed response into items. Raises `NotAPeer`."""
 
-    def __init__(self, wanted: CallStream[T], address: str, content_type: str) -> None:
-        if wanted.lines_type not in (None, content_type):
+    def __init__(self, api_call: CallStream[T], address: str, content_type: str) -> None:
+        if api_call.lines_type not in (None, content_type):
             raise NotAPeer(f"it sends {content_type}", address)
-        self._wanted, self._address, self._begun = wanted, address, b""
+        self._wanted, self._address, self._begun = api_call, address, b""
 
     def feed(self, part: bytes) -> Generator[T, None, None]:
-        whole = [part]
+        """Yield the items that this chunk completes."""
+        complete = [part]
         if self._wanted.lines_type is not None:
-            *whole, self._begun = (self._begun + part).split(b"\n")
-        for each in whole:
-            if (item := self._wanted.read(each, self._address)) is not None:
+            *complete, self._begun = (self._begun + part).split(b"\n")
+        for line in complete:
+            if (item := self._wanted.read(line, self._address)) is not None:
                 yield item
         if len(self._begun) > LINE_BYTES_MAX:
             raise NotAPeer(f"a line has more than {LINE_BYTES_MAX} bytes", self._address)
 
     def end(self) -> Generator[T, None, None]:
+        """Yield the item in an unterminated last line, if any."""
         if self._begun:
             yield from self.feed(b"\n")
 
 
 class Calls(Generic[ModeT]):
-    """The methods of one resource."""
+    """The base class for the client methods of one API resource."""
 
     def __init__(self, client: Any) -> None:
         self._client = client
 
 
 class BoundCall(Generic[P, T, PlanT]):
+    """A resource method bound to a client, which can be called or dry-run."""
+
     def __init__(self, send: Callable[[Call[Any]], Any], make: Callable[P, Call[Any]]) -> None:
         self._send: Callable[[Call[Any]], T] = send
         self._plan: Callable[[Call[Any]], PlanT] = send
@@ -121,11 +137,13 @@ class BoundCall(Generic[P, T, PlanT]):
         return self._send(self._make(*args, **kwargs))
 
     def dry_run(self, *args: P.args, **kwargs: P.kwargs) -> PlanT:
-        """Change nothing, and return what would come of the change."""
+        """Return the plan for the change without applying it."""
         return self._plan(self._make(*args, **kwargs).planned())
 
 
 class call(Generic[P, T]):  # noqa: N801  (a decorator, like `property`)
+    """A decorator that turns a method returning a `Call` into one that sends it."""
+
     def __init__(self, make: Callable[Concatenate[Any, P], Call[T]]) -> None:
         self._make = make
 
@@ -140,6 +158,8 @@ class call(Generic[P, T]):  # noqa: N801  (a decorator, like `property`)
 
 
 class stream(Generic[P, T]):  # noqa: N801  (a decorator, like `property`)
+    """A decorator that turns a method returning a `CallStream` into one that yields its items."""
+
     def __init__(self, make: Callable[Concatenate[Any, P], CallStream[T]]) -> None:
         self._make = make
 
@@ -155,10 +175,12 @@ class stream(Generic[P, T]):  # noqa: N801  (a decorator, like `property`)
 
 
 def get(path: str, kind: type[ModelT], /, **query: QueryValue) -> Call[ModelT]:
+    """Describe a GET request whose response is a `kind`."""
     return Call(ApiRequest("GET", path, query), partial(parsed, kind))
 
 
 def items(path: str, kind: type[ModelT], /, **query: QueryValue) -> Call[Sequence[ModelT]]:
+    """Describe a GET request whose response is a list of `kind`."""
     listing: Any = Listing
     return Call(ApiRequest("GET", path, query), lambda body, address: parsed(listing[kind], body, address).items)
 
@@ -173,7 +195,10 @@ def change(
     shown_by: str | None = None,
     **query: QueryValue,
 ) -> Call[ModelT]:
-    """`kind` is the answer's type. With `shown_by` the call is never repeated, and may raise `OutcomeUnknown`."""
+    """Describe a write request whose response is a `kind`.
+
+    With `shown_by` the request is never retried, and may raise `OutcomeUnknown`.
+    """
     try:
         content = None if body is None else body.model_dump_json().encode()
     except ValueError as error:
@@ -183,23 +208,23 @@ def change(
 
 
 def json_lines(path: str, kind: type[ModelT], /, silence_s: float | None, **query: QueryValue) -> CallStream[ModelT]:
-    """Empty lines only keep the connection alive."""
+    """Describe a GET request that streams JSON lines. Empty lines are keep-alives."""
     request = ApiRequest("GET", path, query, silence_s=silence_s)
     return CallStream(request, lambda line, address: parsed(kind, line, address) if line else None, JSON_LINES)
 
 
 def wall_time(at: float | None) -> str | None:
-    """As a query takes it."""
+    """Format a Unix time as a query parameter."""
     return None if at is None else f"{max(at, 0):.9f}"
 
 
 def path_to(*parts: str) -> str:
-    """Of the parts of a path under /v1, as they are: whatever is in a name, it stays one part."""
+    """Build a path under `/v1`, percent-encoding each segment."""
     return ROOT + "/".join(quote(part, safe="", errors="surrogateescape") for part in parts)
 
 
 def parsed(kind: type[ModelT], text: str | bytes, address: str = "") -> ModelT:
-    """Raises `NotAPeer`."""
+    """Parse a JSON response into a model. Raises `NotAPeer` if it does not match."""
     try:
         return kind.model_validate_json(text)
     except ValidationError as error:

@@ -1,8 +1,8 @@
-"""Contexts: the saved addresses and credential of each cluster, and the choice of one for a command.
+"""Client contexts: the saved addresses and credential of each cluster, and the selection of a context.
 
-Precedence: `--context`, then `SWARMLET_ADDR` or `SWARMLET_CONTEXT`, then the current context, then the local agent.
-A context's credential goes only to its own addresses, and credentials from the environment never go to a context's.
-Only its owner may read the file. It changes under a lock, because a refresh token may be valid for a single use.
+Precedence: `--context`, then `SWARMLET_ADDR` or `SWARMLET_CONTEXT`, then the current context, then the local agent. A
+context's credential is sent only to its own addresses, and credentials from the environment never are. The file is
+readable only by its owner and is updated under a lock, because a refresh token may be single-use.
 """
 
 import base64
@@ -23,14 +23,16 @@ from swarmlet.model.oidc import OidcClient
 
 CONTEXT_VARIABLE = "SWARMLET_CONTEXT"
 LOCAL = "local"
-"""Stands for the agent on this host."""
+"""The context name that means the agent on this host."""
 RENEWED_AFTER = 0.75
-"""Of an ID token's life."""
+"""The fraction of an ID token's lifetime after which it is refreshed."""
 
 
 class SavedLogin(Schema):
+    """The tokens of an OIDC login."""
+
     client: OidcClient
-    """As at the login: the refresh token goes to no provider that the cluster names later."""
+    """The provider at login time. The refresh token is never sent to a provider configured later."""
     id_token: str
     refresh_token: str
     received_at: float
@@ -38,7 +40,7 @@ class SavedLogin(Schema):
 
     @classmethod
     def received(cls, client: OidcClient, id_token: str, refresh_token: str) -> "SavedLogin":
-        """The token's life counts from now, so this host's clock need not agree with the provider's."""
+        """Create a login from fresh tokens. The lifetime counts from now, which tolerates clock skew."""
         try:
             claims = json.loads(base64.urlsafe_b64decode(id_token.split(".")[1] + "=="))
             lifetime_s = float(claims["exp"] - claims["iat"])
@@ -52,11 +54,14 @@ class SavedLogin(Schema):
             lifetime_s=lifetime_s,
         )
 
-    def has_lived(self, part: float) -> bool:
-        return time.time() >= self.received_at + part * self.lifetime_s
+    def has_lived(self, fraction: float) -> bool:
+        """Return True if the given fraction of the ID token's lifetime has elapsed."""
+        return time.time() >= self.received_at + fraction * self.lifetime_s
 
 
 class SavedContext(Schema):
+    """The addresses and credential of one cluster."""
+
     addresses: tuple[str, ...]
     ca_file: Path | None = None
     cert_file: Path | None = None
@@ -66,24 +71,27 @@ class SavedContext(Schema):
 
 
 class SavedContexts(Schema):
+    """The contents of the contexts file."""
+
     current: str = LOCAL
     contexts: dict[str, SavedContext]
 
     def named(self, name: str) -> SavedContext:
+        """Return the context with this name. Raises `Failed` if there is none."""
         if name not in self.contexts:
             raise Failed("NoSuchContext", f"no context is called {name!r}: see 'swarmlet context ls'")
         return self.contexts[name]
 
 
 def read_contexts() -> SavedContexts:
-    """Raises `Failed`."""
+    """Read the contexts file. Raises `Failed` if it is invalid or accessible to other users."""
     path = contexts_path()
     try:
         with path.open("rb") as file:
-            found = os.fstat(file.fileno())
-            if found.st_mode & 0o077 or found.st_uid != os.geteuid():
-                told = f"{path} holds credentials, so it must be yours and closed to others: chmod 600 {path}"
-                raise Failed("OpenContexts", told)
+            stat = os.fstat(file.fileno())
+            if stat.st_mode & 0o077 or stat.st_uid != os.geteuid():
+                message = f"{path} holds credentials, so it must be yours and closed to others: chmod 600 {path}"
+                raise Failed("OpenContexts", message)
             return SavedContexts.model_validate_json(file.read())
     except FileNotFoundError:
         return SavedContexts(contexts={})
@@ -93,7 +101,7 @@ def read_contexts() -> SavedContexts:
 
 @contextmanager
 def changing_contexts() -> Iterator[SavedContexts]:
-    """They are saved when the block ends well."""
+    """Yield the contexts for editing under a lock, and save them if the block succeeds."""
     path = contexts_path()
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with os.fdopen(os.open(path.with_suffix(".lock"), os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
@@ -103,7 +111,10 @@ def changing_contexts() -> Iterator[SavedContexts]:
 
 
 def present_token(name: str, context: SavedContext) -> str | None:
-    """For the next request. A login is refreshed when that is due, in the file and in `context`. Raises `Failed`."""
+    """Return the bearer token for the next request, refreshing an OIDC login if due.
+
+    A refresh updates both the file and `context`. Raises `Failed`.
+    """
     if context.login is None:
         return context.token
     if context.login.refresh_token and context.login.has_lived(RENEWED_AFTER):
@@ -126,18 +137,19 @@ def _refreshed(login: SavedLogin) -> SavedLogin:
         issued = asyncio.run(refresh(login.client, login.refresh_token))
     except SwarmletError as error:
         if not login.has_lived(1):
-            return login  # the provider may be back before the token ends
+            return login  # the provider may recover before the token expires
         raise Failed("LoginEnded", f"your login can't be renewed ({error}): run 'swarmlet auth login'") from error
     return SavedLogin.received(login.client, issued.id_token, issued.refresh_token)
 
 
 def contexts_path() -> Path:
+    """Return the path of the contexts file."""
     home = os.environ.get("XDG_CONFIG_HOME") or Path(os.environ.get("HOME", "/"), ".config")
     return Path(home, "swarmlet", "contexts.json")
 
 
 def chosen_context(named: str | None) -> str | None:
-    """None where no context applies. Raises `Failed` where the environment says two things."""
+    """Return the name of the context to use, or None. Raises `Failed` if environment variables conflict."""
     if named is not None:
         return named
     name = os.environ.get(CONTEXT_VARIABLE) or None
@@ -145,6 +157,6 @@ def chosen_context(named: str | None) -> str | None:
         name = None if (current := read_contexts().current) == LOCAL else current
     for variable in ("SWARMLET_ADDR", "SWARMLET_TOKEN", "SWARMLET_CERT_FILE"):
         if name is not None and os.environ.get(variable):
-            told = f"{variable} is set, and so is the context {name!r}: unset one, or decide by --context"
-            raise Failed("AmbiguousContext", told)
+            message = f"{variable} is set, and so is the context {name!r}: unset one, or decide by --context"
+            raise Failed("AmbiguousContext", message)
     return name

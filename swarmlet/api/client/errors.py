@@ -1,4 +1,4 @@
-"""The errors of a request. Each is a `SwarmletError` whose text names the cause and the next step."""
+"""API client errors. Each is a `SwarmletError` whose message gives the cause and the next step."""
 
 from http import HTTPStatus
 
@@ -7,12 +7,14 @@ from swarmlet.errors import SwarmletError
 
 ADDRESS_VARIABLE = "SWARMLET_ADDR"
 PASSING = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
-"""The peer that answers can't have what is asked for now, from the leader or from a task's node."""
+"""Statuses that mean the leader or a task's node is temporarily unavailable."""
 
 
 class NoPeer(SwarmletError):
+    """No node responded at any of the client's addresses."""
+
     def __init__(self, failures: list[str], *, was_distrusted: bool = False, advice: str = "") -> None:
-        """`was_distrusted`: an agent runs there, but the client could not verify it. `advice`: a better next step."""
+        """Build the message. `was_distrusted` means TLS verification failed; `advice` replaces the default hint."""
         next_step = (
             "is an agent running? one that was just started takes a few seconds; "
             f"for one on another host, set {ADDRESS_VARIABLE} to its address, and open its API there (api.listen)"
@@ -23,7 +25,7 @@ class NoPeer(SwarmletError):
 
 
 class ApiError(SwarmletError):
-    """The peer refused, in its own words."""
+    """An error response from the API, with its problem document."""
 
     def __init__(self, problem: Problem) -> None:
         super().__init__(problem.detail)
@@ -31,7 +33,7 @@ class ApiError(SwarmletError):
 
 
 class OutcomeUnknown(SwarmletError):
-    """It may have been done or not, and must not be done twice."""
+    """A request that is unsafe to retry may or may not have been applied."""
 
     def __init__(self, address: str, why: str, shown_by: str) -> None:
         super().__init__(f"{address}: {why}; it may have been done or not: see '{shown_by}' before you do it again")
@@ -39,17 +41,21 @@ class OutcomeUnknown(SwarmletError):
 
 
 class BrokenOff(SwarmletError):
+    """The connection failed in the middle of a response."""
+
     def __init__(self, address: str, why: str) -> None:
         super().__init__(f"the answer of {address} broke off ({why}): try again")
         self.address = address
 
 
 def may_pass(error: SwarmletError) -> bool:
-    """Whether the same request may be answered in a moment: an agent restarts, say, or a leader is being elected."""
+    """Return True if a retry may succeed soon, for example after an agent restart or a leader election."""
     return isinstance(error, NoPeer | BrokenOff) or (isinstance(error, ApiError) and error.problem.status in PASSING)
 
 
 class NotAPeer(SwarmletError):
+    """The server is not a swarmlet agent of a compatible version."""
+
     def __init__(self, what: str, address: str = "") -> None:
         where = f" at {address}" if address else ""
         super().__init__(

@@ -1,10 +1,9 @@
-"""What both clients share: where the peers are, the credential, and which peer is asked next.
+"""Logic shared by both clients: node addresses, credentials and failover.
 
-People write where peers are as HOST:PORT, http(s)://HOST:PORT, or unix:///PATH of a socket on this host.
+An address is HOST:PORT, http(s)://HOST:PORT or unix:///PATH.
 
-What did not reach a peer, or was certainly not done there, goes to the next address. Where that is uncertain (no
-answer came, or a leader may have done it) it depends: most requests may be done twice, and also go on to the next. What
-must not be done twice comes with the command that shows its outcome (`shown_by`): people are told that it is unknown.
+A request that certainly was not applied is retried at the next address. If the outcome is uncertain, only idempotent
+requests are retried. The others raise `OutcomeUnknown` with the command that shows their outcome (`shown_by`).
 """
 
 import copy
@@ -30,31 +29,33 @@ from swarmlet.model.ids import API_PORT, PEER_PORT
 
 SYSTEM_SOCKET = "/var/lib/swarmlet/api.sock"
 USER_SOCKETS = ".local/share/swarmlet/*/api.sock"
-"""Where agents put their sockets, unless told otherwise: root's, and in another user's home one a node."""
+"""The default socket locations of non-root agents, one per node, relative to the home directory."""
 PORT_MAX = 65_535
 ADDRESS = re.compile(r"(?:https?://)?(\[[^\x00-\x20\x7f\[\]]+\]|[^\x00-\x20\x7f/:\[\]?#@]+)(?::([0-9]{1,5}))?/?")
 TOKEN_VARIABLE = "SWARMLET_TOKEN"
 FOREIGN_TEXT_MAX = 200
-"""Characters shown of an error that is no problem document: it may be a whole web page."""
+"""Characters shown of an error body that is not a problem document; it may be a whole web page."""
 ASK_ANOTHER = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.MISDIRECTED_REQUEST)
 
 
 class ApiAddress(NamedTuple):
+    """The parsed address of a node's API."""
+
     text: str
-    """As the user wrote it."""
+    """The address as the user wrote it."""
     host: str = "localhost"
     port: int = 80
     socket_path: str | None = None
 
     @classmethod
     def parse(cls, text: str) -> "ApiAddress":
-        """Raises `NoPeer`."""
+        """Parse an address. Raises `NoPeer` if it is malformed."""
         if text.startswith("unix:"):
             path = text.removeprefix("unix:").removeprefix("//")
             if path and "\0" not in path:
                 return cls(text, socket_path=path)
-        elif found := ADDRESS.fullmatch(text):
-            host, port = found[1], int(found[2] or API_PORT)
+        elif match := ADDRESS.fullmatch(text):
+            host, port = match[1], int(match[2] or API_PORT)
             with suppress(UnicodeError):
                 host.encode("idna")
                 if 0 < port <= PORT_MAX:
@@ -63,12 +64,15 @@ class ApiAddress(NamedTuple):
 
 
 class ApiPeers:
-    """It holds no connection: threads and tasks may share a client, and nobody has to close it."""
+    """The addresses and credential of an API client.
+
+    It holds no connection, so threads and tasks can share a client and it needs no closing.
+    """
 
     def __init__(
         self, addresses: str | Sequence[str], token: str | None = None, *, tls: TlsFiles | None = None
     ) -> None:
-        """Raises `NoPeer` for a malformed address, `Failed` for a malformed token."""
+        """Create a client. Raises `NoPeer` for a malformed address and `Failed` for a malformed token."""
         self.addresses = tuple(map(ApiAddress.parse, [addresses] if isinstance(addresses, str) else addresses))
         if token is not None and (not (token.isascii() and token.isprintable()) or " " in token):
             remedy = "set it to the one word that 'swarmlet auth token' has printed"
@@ -76,12 +80,12 @@ class ApiPeers:
         self._token: Callable[[], str | None] = lambda: token
         self._tls = ClientTls(TlsFiles.from_environment() if tls is None else tls, token)
         self._ruled_out: tuple[str, ...] = ()
-        """Where else a peer was looked for, and why in vain."""
+        """Locations already searched for an agent in vain, for error messages."""
         self._is_linearizable = False
 
     @classmethod
     def from_environment(cls, context: str | None = None) -> Self:
-        """Finds the cluster as the command does: by a context, by the environment, or else on this host."""
+        """Create a client as the CLI does: from a context, environment variables or the local agent."""
         if (name := chosen_context(context)) == LOCAL:
             return cls(addresses_here(), None, tls=TlsFiles())
         if name is not None:
@@ -95,20 +99,21 @@ class ApiPeers:
 
     @classmethod
     def of_context(cls, name: str, context: SavedContext) -> Self:
+        """Create a client from a saved context."""
         files = TlsFiles(context.ca_file, context.cert_file, context.key_file)
         client = cls(context.addresses, context.token, tls=files)
-        client._token = lambda: present_token(name, context)  # a command may last longer than an ID token
+        client._token = lambda: present_token(name, context)  # a command may outlive an ID token
         return client
 
     @property
     def latest(self) -> Self:
-        """The same client with linearizable reads: they show every write acknowledged before, and need a leader."""
+        """A copy of the client with linearizable reads, which see all acknowledged writes and need a leader."""
         client = copy.copy(self)
         client._is_linearizable = True
         return client
 
     def _prepared(self, request: ApiRequest) -> ApiRequest:
-        """With its credential. It blocks while a login is renewed."""
+        """Add the credential and read consistency to a request. Blocks while a login is refreshed."""
         headers = {"Accept": "application/json", **request.headers}
         if token := self._token():
             headers["Authorization"] = f"Bearer {token}"
@@ -121,7 +126,7 @@ class ApiPeers:
 
 
 class PeerAttempts:
-    """The failures of one request. A method returns if the next peer is to be asked, and raises otherwise."""
+    """Failover state of one request. Each method returns to try the next node, or raises to give up."""
 
     def __init__(self, request: ApiRequest, ruled_out: Sequence[str]) -> None:
         self._shown_by = request.shown_by
@@ -131,6 +136,7 @@ class PeerAttempts:
         self._advice = ""
 
     def unanswered(self, address: ApiAddress, error: BaseException, was_connected: bool) -> None:
+        """Record that a node did not respond. Raises `OutcomeUnknown` if a retry is unsafe."""
         advice = _port_advice(address)
         if was_connected and self._shown_by is not None:
             raise OutcomeUnknown(address.text, _why(error) + (advice and f" ({advice})"), self._shown_by) from error
@@ -139,26 +145,29 @@ class PeerAttempts:
         self._was_distrusted |= isinstance(error, (ssl.SSLCertVerificationError, PinMismatch))
 
     def refused(self, address: str, status: int, reason: str, body: bytes) -> None:
+        """Record an error response, and raise unless another node may succeed."""
         problem = _problem(address, status, reason, body.decode(errors="replace"))
         if status not in ASK_ANOTHER:
             raise ApiError(problem)
         if self._shown_by is not None and status == HTTPStatus.SERVICE_UNAVAILABLE and not problem.nothing_done:
             raise OutcomeUnknown(address, problem.detail, self._shown_by)
-        # Another peer may know a leader that this one does not, or be a voter.
+        # Another node may know the leader, or be a voter.
         self._unavailable = ApiError(problem)
 
     def exhausted(self) -> SwarmletError:
+        """Return the error to raise after every address has failed."""
         return self._unavailable or NoPeer(self._failures, was_distrusted=self._was_distrusted, advice=self._advice)
 
 
 def broken_off(request: ApiRequest, address: str, error: Exception) -> SwarmletError:
+    """Return the error for a response that was interrupted."""
     if request.shown_by is not None:
         return OutcomeUnknown(address, "its answer broke off", request.shown_by)
     return BrokenOff(address, _why(error))
 
 
 def notice_lost_host(connection: socket.socket) -> None:
-    """Within half a minute: a host without power says nothing, nor may a peer for hours that is there."""
+    """Enable TCP keep-alive to detect a dead host within 30 seconds, even on an idle stream."""
     if connection.family is not socket.AF_UNIX:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in ((socket.TCP_KEEPIDLE, 15), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3)):
@@ -166,21 +175,22 @@ def notice_lost_host(connection: socket.socket) -> None:
 
 
 def addresses_here() -> tuple[str, ...]:
-    """Of the agent on this host: the socket that this user may use, else its port. Raises `Failed` for several.
+    """Return the local agent's address: its Unix socket if accessible, else its TCP port.
 
-    Never both: behind them is the same agent, which would ask for a token where the socket's answer says what is wrong.
+    Never both: the port would demand a token and hide the socket's more useful error. Raises `Failed` if the user has
+    several agents.
     """
     if os.access(SYSTEM_SOCKET, os.W_OK):
         return (f"unix://{SYSTEM_SOCKET}",)
     own = sorted(map(str, Path(os.environ.get("HOME", "/")).glob(USER_SOCKETS)))
     if len(own) > 1:
-        told = f"{len(own)} agents of yours have run on this host: say which one is meant, as in "
-        raise Failed("SeveralAgents", f"{told}{ADDRESS_VARIABLE}=unix://{own[0]}")
+        message = f"{len(own)} agents of yours have run on this host: say which one is meant, as in "
+        raise Failed("SeveralAgents", f"{message}{ADDRESS_VARIABLE}=unix://{own[0]}")
     return (f"unix://{own[0]}",) if own else (f"127.0.0.1:{API_PORT}",)
 
 
 def _port_advice(address: ApiAddress) -> str:
-    """It goes by the number: the peers' port tells a client of the API nothing."""
+    """Return a hint if the address uses the default peer port instead of the API port."""
     if address.port != PEER_PORT:
         return ""
     meant = f"{address.text.rpartition(':')[0]}:{API_PORT}"
@@ -194,13 +204,13 @@ def _no_socket() -> str:
 
 
 def _problem(address: str, status: int, reason: str, text: str) -> Problem:
-    """The peer's own, or one made of whatever came in its place."""
+    """Parse a problem document, or synthesize one from any other error body."""
     try:
         return Problem.model_validate_json(text)
     except ValidationError:
-        told = " ".join(text.split())[:FOREIGN_TEXT_MAX] or reason
-        whose = f"status {status} from {address}, not in a peer's words"
-        detail = f"{told} ({whose}: if it is none, set {ADDRESS_VARIABLE} to a peer's address)"
+        excerpt = " ".join(text.split())[:FOREIGN_TEXT_MAX] or reason
+        origin = f"status {status} from {address}, not in a peer's words"
+        detail = f"{excerpt} ({origin}: if it is none, set {ADDRESS_VARIABLE} to a peer's address)"
         return Problem(title=reason, status=status, detail=detail)
 
 

@@ -1,4 +1,4 @@
-"""Seals values on the user's own machine, so that the peers which take and store them never see them."""
+"""Client-side encryption of secret values, so that the nodes that receive and store them never see plaintext."""
 
 from base64 import b64decode
 from collections.abc import Mapping, Sequence
@@ -16,6 +16,8 @@ from swarmlet.workloads.compose import Given, RecordedLookups, check_stack
 
 
 class NoSealingKeys(SwarmletError):
+    """The node does not know the voters' encryption keys yet."""
+
     def __init__(self) -> None:
         super().__init__(
             "this node does not know the voters' encryption keys yet: check `swarmlet status` and try again"
@@ -31,29 +33,30 @@ def sealing_keys(client: ApiClient) -> list[str]:
 
 
 def sealed(keys: Sequence[str], secret: str, value: bytes) -> SealedValue:
+    """Encrypt a secret's value for the given public keys."""
     envelope = Envelope.of(value)
-    return SealedValue(text=envelope.text, keys={each: envelope.key_for(each, secret) for each in keys})
+    return SealedValue(text=envelope.text, keys={key: envelope.key_for(key, secret) for key in keys})
 
 
 def sealed_contents(
     client: ApiClient, stack: str, given: Given, sealable: Mapping[str, str]
 ) -> tuple[Given, dict[str, SealedValue]]:
-    """What a peer still needs in clear to read the stack, and the rest by the secrets' ids."""
-    values = {id_: b64decode(each) for id_, each in sealable.items()}
+    """Encrypt a stack's secret values; return the remaining plaintext inputs and the ciphertexts by secret id."""
+    values = {id_: b64decode(value) for id_, value in sealable.items()}
     keys = sealing_keys(client)
     rest = replace(
         given,
         variables=RecordedLookups(given.variables.get),
         contents=RecordedLookups(given.contents.get),
-        sealed={id_: len(each) for id_, each in values.items()},
+        sealed={id_: len(value) for id_, value in values.items()},
     )
     check_stack(stack, rest)
-    return rest, {id_: sealed(keys, id_, each) for id_, each in values.items()}
+    return rest, {id_: sealed(keys, id_, value) for id_, value in values.items()}
 
 
 def revealed(secrets: SecretsApi[ApiClient], name: str) -> bytes:
-    """Asked for with a key that is made for this one answer."""
+    """Fetch and decrypt a secret's value, using an ephemeral key."""
     private = X25519PrivateKey.generate()
-    found = secrets.sealed_for(name, public_of(private))
+    encrypted = secrets.sealed_for(name, public_of(private))
     secret = secret_id(secrets.kind, name)
-    return Envelope.unwrapped(found.text, found.keys.get(public_of(private), ""), private, secret).opened()
+    return Envelope.unwrapped(encrypted.text, encrypted.keys.get(public_of(private), ""), private, secret).opened()

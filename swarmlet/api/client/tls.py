@@ -1,7 +1,7 @@
-"""How a client verifies a peer's certificate, and shows its own.
+"""Client-side TLS: verification of the server's certificate, and client certificates.
 
-It trusts the first of these that there is: the roots in `SWARMLET_CA_FILE`; the root whose digest the token carries;
-the system's roots. The pinned root is fetched without a credential, and used only if its digest is right.
+The client trusts the first of these that is available: the roots in `SWARMLET_CA_FILE`, the root whose digest is pinned
+in the token, or the system's roots. A pinned root is fetched without a credential and used only if its digest matches.
 """
 
 import hashlib
@@ -21,23 +21,24 @@ ROOTS_BYTES_MAX = 64 * 1024
 
 
 class PinMismatch(ConnectionError):
-    """The peer lacks the root that the token names."""
+    """The server does not have the CA root that the token pins."""
 
 
 class TlsFiles(NamedTuple):
-    """In PEM."""
+    """The paths of a client's CA bundle, certificate and key, all in PEM."""
 
     ca: Path | None = None
     certificate: Path | None = None
     key: Path | None = None
-    """None also where it is in the certificate's file."""
+    """May be None if the key is in the certificate's file."""
 
     @classmethod
     def from_environment(cls) -> "TlsFiles":
-        return cls(*(Path(found) if (found := os.environ.get(name)) else None for name in VARIABLES))
+        """Read the paths from the `SWARMLET_*_FILE` environment variables."""
+        return cls(*(Path(path) if (path := os.environ.get(name)) else None for name in VARIABLES))
 
     def loaded(self, root: bytes | None = None) -> ssl.SSLContext:
-        """`root`: one more to trust, in DER. Raises `Failed`."""
+        """Create a TLS context from the files, also trusting `root` (DER). Raises `Failed`."""
         try:
             context = ssl.create_default_context(cafile=self.ca, cadata=root)
         except OSError as error:
@@ -47,29 +48,37 @@ class TlsFiles(NamedTuple):
             if self.certificate is not None:
                 context.load_cert_chain(self.certificate, self.key)
         except OSError as error:
-            named = ", ".join(str(each) for each in (self.certificate, self.key) if each)
+            named = ", ".join(str(path) for path in (self.certificate, self.key) if path)
             why = "that is no certificate with its key in PEM" if isinstance(error, ssl.SSLError) else error.strerror
             remedy = "give what 'swarmlet auth certificate' prints, and the key of its signing request"
             raise Failed("BadTlsFiles", f"{named}: {why}: {remedy}") from error
-        # The common name of a node's certificate is a name that the node chose itself.
+        # A node chooses its certificate's common name itself, so that name proves nothing.
         context.hostname_checks_common_name = False
         return context
 
 
 class ClientTls:
+    """Decides whether a client uses TLS, and caches its TLS context."""
+
     def __init__(self, files: TlsFiles, token: str | None) -> None:
         self._files, self._issued = files, ISSUED_TOKEN.fullmatch(token or "")
         self._context: ssl.SSLContext | None = None
 
     def is_meant(self, address: str, host: str) -> bool:
-        """Without a scheme, only the token of `api.token_file` leaves this host unencrypted, as it always did."""
+        """Return True if the address should be reached over TLS.
+
+        Without a scheme, TLS is used if TLS files are configured or an issued token would leave this host.
+        """
         if "://" in address:
             return address.startswith("https://")
         is_local = re.fullmatch(r"localhost|::1|127(\.[0-9]+){3}", host) is not None
         return any(self._files) or (self._issued is not None and not is_local)
 
     def context(self, host: str, port: int, timeout_s: float) -> ssl.SSLContext:
-        """It may block. Raises `Failed` for files that can't be used, `OSError` and `HTTPException` for the peer."""
+        """Return the TLS context, first fetching the pinned root if needed (blocking).
+
+        Raises `Failed` for unusable files, and `OSError` or `HTTPException` if the fetch fails.
+        """
         if self._context is None:
             pin = self._issued["pin"] if self._issued and self._files.ca is None else None
             self._context = self._files.loaded(_pinned_root(host, port, pin, timeout_s) if pin else None)
@@ -77,6 +86,7 @@ class ClientTls:
 
 
 def explained(error: ssl.SSLError) -> str:
+    """Describe a TLS error together with its remedy."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return (
             f"its certificate is not trusted ({error.verify_message}): use the node's own address or one of its "
@@ -88,7 +98,7 @@ def explained(error: ssl.SSLError) -> str:
 
 
 def _pinned_root(host: str, port: int, pin: str, timeout_s: float) -> bytes:
-    """In DER, so that exactly the bytes that have the digest are trusted."""
+    """Fetch the CA root that matches the pin. It is returned as DER, so exactly the hashed bytes are trusted."""
     from swarmlet.api.schema.access import ROOTS_PATH, ApiRootsView
 
     unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -98,7 +108,7 @@ def _pinned_root(host: str, port: int, pin: str, timeout_s: float) -> bytes:
         with connection.getresponse() as response:
             text = response.read(ROOTS_BYTES_MAX)
     try:
-        roots = [ssl.PEM_cert_to_DER_cert(each) for each in ApiRootsView.model_validate_json(text).certificates]
+        roots = [ssl.PEM_cert_to_DER_cert(pem) for pem in ApiRootsView.model_validate_json(text).certificates]
     except ValueError as error:
         raise ConnectionError(f"it answers {response.status} and shows no root certificate") from error
     for root in roots:

@@ -1,4 +1,4 @@
-"""The slow parts of a deploy's admission, kept off the loop: registries are asked, and CEL rules run in a thread."""
+"""The slow parts of deploy admission, kept off the event loop: registry queries and CEL rule evaluation."""
 
 import asyncio
 import time
@@ -16,7 +16,7 @@ from swarmlet.workloads.controllers.stacks import commands as stacks
 
 
 class DeployAdmission:
-    """Of one request. Its transaction may be made several times; registries are asked once for each policy."""
+    """Admission checks for one deploy request. Image verification is cached across transaction retries."""
 
     def __init__(self) -> None:
         self._verified_under: SecurityPolicy | None = None
@@ -24,11 +24,11 @@ class DeployAdmission:
         self._unverified: Mapping[str, str] = {}
 
     async def deploy(self, state: ClusterState, spec: StackSpec, context: AdmissionContext, salt: str) -> Transaction:
-        """Raises `Refused`."""
+        """Verify image signatures and policy rules, and return the deploy's transaction. Raises `Refused`."""
         policy = effective_policy(state, spec.name)
         if not policy.signers and not policy.rules:
             return stacks.deploy(state, spec, time.time(), context, salt)
-        state = state.copy()  # the replica goes on changing meanwhile
+        state = state.copy()  # the live state keeps changing
         if policy.signers:
             spec = await self._pinned(spec, policy)
             context = replace(context, unverified=self._unverified)
@@ -38,11 +38,11 @@ class DeployAdmission:
         from swarmlet.images.signing.verifier import verify_images
 
         if policy != self._verified_under:
-            images = {each.template.image for each in spec.services.values()}
+            images = {service.template.image for service in spec.services.values()}
             self._pins, self._unverified = await verify_images(images, policy)
             self._verified_under = policy
         services = {}
-        for name, each in spec.services.items():
-            template = each.template.model_copy(update=self._pins.get(each.template.image))
-            services[name] = each.model_copy(update={"template": template})
+        for name, service in spec.services.items():
+            template = service.template.model_copy(update=self._pins.get(service.template.image))
+            services[name] = service.model_copy(update={"template": template})
         return spec.model_copy(update={"services": services})

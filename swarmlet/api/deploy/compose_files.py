@@ -26,7 +26,7 @@ def parse_request(
     given = Given(
         sources=(
             ComposeSource(request.filename, request.compose),
-            *(ComposeSource(each.filename, each.compose) for each in request.overrides),
+            *(ComposeSource(override.filename, override.compose) for override in request.overrides),
         ),
         variables=request.variables,
         files=request.files,
@@ -36,12 +36,12 @@ def parse_request(
         node=own_name if os.path.isdir(request.folder) else "",  # noqa: PTH112  (`Path.is_dir` may raise)
         unbuilt=Unbuilt(request.unbuilt),
         proxy=proxy,
-        sealed={id_: each.size_bytes for id_, each in secrets.items()},
+        sealed={id_: envelope.size_bytes for id_, envelope in secrets.items()},
     )
     try:
         return parse_stack(stack, given)
     except ComposeError as error:
-        raise Refused(*(_file_refusal(stack, each) for each in (error, *error.others))) from error
+        raise Refused(*(_file_refusal(stack, problem) for problem in (error, *error.others))) from error
 
 
 def check_stack_certificates(parsed: "ParsedStack") -> list[CheckedCertificate]:
@@ -49,14 +49,14 @@ def check_stack_certificates(parsed: "ParsedStack") -> list[CheckedCertificate]:
     from swarmlet.workloads.compose.reading import refused
 
     by_host: dict[str, CheckedCertificate] = {}
-    for each in parsed.certificates:
+    for certificate in parsed.certificates:
         try:
-            checked = CheckedCertificate.of(each.hosts, each.chain_pem, each.key_pem, time.time())
+            checked = CheckedCertificate.of(certificate.hosts, certificate.chain_pem, certificate.key_pem, time.time())
         except CertificateRefused as error:
-            raise Refused(_file_refusal(parsed.name, refused(each.node, str(error)))) from error
+            raise Refused(_file_refusal(parsed.name, refused(certificate.node, str(error)))) from error
         if by_host.setdefault(checked.host, checked).chain != checked.chain:
             message = f"another route has another certificate for {checked.host}, write the same secrets in both"
-            raise Refused(_file_refusal(parsed.name, refused(each.node, message)))
+            raise Refused(_file_refusal(parsed.name, refused(certificate.node, message)))
     return list(by_host.values())
 
 
@@ -73,5 +73,5 @@ def _with_location(refusal: AdmissionRefusal, parsed: "ParsedStack") -> Admissio
 
 def _file_refusal(stack: str, error: "ComposeError") -> AdmissionRefusal:
     message = f"{error.key_path}: {error.message}" if error.key_path else error.message
-    found = AdmissionRefusal("compose-file", STACKS + stack, message, key=error.key_path)
-    return found.at(error.place.filename, error.place.line, error.place.column)
+    refusal = AdmissionRefusal("compose-file", STACKS + stack, message, key=error.key_path)
+    return refusal.at(error.place.filename, error.place.line, error.place.column)

@@ -1,4 +1,4 @@
-"""What would come of a change, without making it: the dry run of every write."""
+"""Dry-run plans: simulates a write and describes its effects without applying it."""
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
@@ -32,20 +32,21 @@ def plan_change(moment: Moment, vault: Vault, transaction: Transaction, parsed: 
 
     `parsed` is the stack, if the change is a deploy.
     """
-    state, keys = moment.state, [each.key for each in transaction.operations]
+    state, keys = moment.state, [operation.key for operation in transaction.operations]
     written = {ServiceId(key.removeprefix(SERVICES)) for key in keys if key.startswith(SERVICES)}
-    stacks = {parsed.spec.name} if parsed else {each.partition(".")[0] for each in written}
-    stack = StackName(min(stacks) if len(stacks) == 1 else "")  # several may mount a secret that is rotated
+    stacks = {parsed.spec.name} if parsed else {service.partition(".")[0] for service in written}
+    stack = StackName(min(stacks) if len(stacks) == 1 else "")  # a rotated secret may affect several stacks
     own = written | services_of(state, stack).keys()
-    played = simulate(state, moment.observed, transaction, own, moment.now, moment.voters)
-    is_wider = bool(played.problems) or any(each.service not in own for each in played.moved.values())
-    anyway = simulate(state, moment.observed, None, (), moment.now, moment.voters) if is_wider else None
-    settled = played.settled
+    simulation = simulate(state, moment.observed, transaction, own, moment.now, moment.voters)
+    is_wider = bool(simulation.problems) or any(task.service not in own for task in simulation.moved.values())
+    baseline = simulate(state, moment.observed, None, (), moment.now, moment.voters) if is_wider else None
+    settled = simulation.settled
     if not stack:
-        own = written | _concerned(played, anyway)
-        settled = settled and not own & played.problems.keys()
+        own = written | _concerned(simulation, baseline)
+        settled = settled and not own & simulation.problems.keys()
     before, after = (
-        {id_: _opened(each, vault, id_) for id_ in own & each.services.keys()} for each in (state, played.after)
+        {id_: _opened(version, vault, id_) for id_ in own & version.services.keys()}
+        for version in (state, simulation.after)
     )
     return PlanView(
         stack=stack,
@@ -53,13 +54,13 @@ def plan_change(moment: Moment, vault: Vault, transaction: Transaction, parsed: 
         changes=bool(keys),
         summary=transaction.reason,
         settled=settled,
-        cut_short=played.cut_short,
-        services=[_service(played, each) for each in service_changes(before, after)],
-        tasks=_tasks(moment, played, own),
-        elsewhere=_elsewhere(moment, played, anyway, own),
+        cut_short=simulation.cut_short,
+        services=[_service(simulation, change) for change in service_changes(before, after)],
+        tasks=_tasks(moment, simulation, own),
+        elsewhere=_elsewhere(moment, simulation, baseline, own),
         images=_images(
             moment,
-            [each for each in played.staying.values() if each.service in own],
+            [task for task in simulation.staying.values() if task.service in own],
             parsed.unbuilt.values() if parsed else (),
         ),
         warnings=[str(warning) for warning in parsed.warnings] if parsed else [],
@@ -72,19 +73,19 @@ def _opened(state: ClusterState, vault: Vault, id_: ServiceId) -> Versioned[Serv
     return Versioned(stored.value.model_copy(update={"spec": spec}), stored.revision, stored.created)
 
 
-def _concerned(played: DryRun, anyway: DryRun | None) -> set[ServiceId]:
-    """The services of which tasks start or stop, or that get a problem, by the change alone."""
-    usual, known = (anyway.moved, anyway.problems) if anyway else ({}, {})
-    moved = {task.service for id_, task in played.moved.items() if id_ not in usual}
-    return moved | (played.problems.keys() - known.keys())
+def _concerned(simulation: DryRun, baseline: DryRun | None) -> set[ServiceId]:
+    """Return the services whose tasks start or stop, or that gain a problem, because of the change alone."""
+    usual, existing_problems = (baseline.moved, baseline.problems) if baseline else ({}, {})
+    moved = {task.service for id_, task in simulation.moved.items() if id_ not in usual}
+    return moved | (simulation.problems.keys() - existing_problems.keys())
 
 
-def _service(played: DryRun, change: ServiceChange) -> ServicePlanView:
+def _service(simulation: DryRun, change: ServiceChange) -> ServicePlanView:
     shown = change.after or change.before
     assert shown is not None, "a change is about a service that was or will be"
-    problem = played.problems.get(change.service)
-    before, _ = _standing(played.before, change.before)
-    after, wanted = _standing(played.after, change.after)
+    problem = simulation.problems.get(change.service)
+    before, _ = _standing(simulation.before, change.before)
+    after, wanted = _standing(simulation.after, change.after)
     return ServicePlanView.of(
         change,
         shown.spec,
@@ -101,36 +102,36 @@ def _service(played: DryRun, change: ServiceChange) -> ServicePlanView:
 
 
 def _standing(state: ClusterState, service: Service | None) -> tuple[int, int]:
-    """How many tasks it has, or completions that its latest run has reached, and how many are wanted."""
+    """Return a service's current and desired task count, or for a job its completion counts."""
     if service is None:
         return 0, 0
     if service.spec.job is not None:
         progress = job_progress(state, service)
         return progress.ready, progress.wanted
-    running = sum(each.value.desired is Desired.RUN for each in state.tasks_of(service.id))
+    running = sum(task.value.desired is Desired.RUN for task in state.tasks_of(service.id))
     return running, running if service.spec.mode is Mode.GLOBAL else state.replicas_of(service)
 
 
-def _tasks(moment: Moment, played: DryRun, own: Collection[ServiceId]) -> list[TaskPlanView]:
-    """Every task that stops, and every one that starts and stays; a new one beside the one that it replaces."""
-    stopped = [each for each in played.stopped.values() if each.service in own]
-    leaving = {(each.service, _slot(played, each)): each for each in stopped}
+def _tasks(moment: Moment, simulation: DryRun, own: Collection[ServiceId]) -> list[TaskPlanView]:
+    """List the tasks that stop or that start and remain, pairing each replacement with the task it replaces."""
+    stopped = [task for task in simulation.stopped.values() if task.service in own]
+    leaving = {(task.service, _slot(simulation, task)): task for task in stopped}
     views: list[TaskPlanView] = []
     paired: set[TaskId] = set()
-    for task in played.staying.values():
+    for task in simulation.staying.values():
         if task.service in own:
-            outdated = leaving.get((task.service, _slot(played, task)))
+            outdated = leaving.get((task.service, _slot(simulation, task)))
             paired |= {outdated.id} if outdated else set()
             views.append(_starting(moment, task, outdated))
     views += [_stopping(moment, task) for task in stopped if task.id not in paired]
     return sorted(views, key=lambda view: (view.service, view.slot, view.node, view.action))
 
 
-def _slot(played: DryRun, task: Task) -> SlotKey:
+def _slot(simulation: DryRun, task: Task) -> SlotKey:
     service: Service | None = next(
         (
             state.services[task.service].value
-            for state in (played.after, played.before)
+            for state in (simulation.after, simulation.before)
             if task.service in state.services
         ),
         None,
@@ -148,24 +149,26 @@ def _stopping(moment: Moment, task: Task) -> TaskPlanView:
     return _move(moment, task, action="stop", task=task.id, reason=task.stop_reason)
 
 
-def _move(moment: Moment, moved: Task, **told: str) -> TaskPlanView:
-    return TaskPlanView.of(moved, node=moment.node_name(moved.node), image=moved.template.image, **told)
+def _move(moment: Moment, moved: Task, **fields: str) -> TaskPlanView:
+    return TaskPlanView.of(moved, node=moment.node_name(moved.node), image=moved.template.image, **fields)
 
 
-def _elsewhere(moment: Moment, played: DryRun, anyway: DryRun | None, own: Collection[ServiceId]) -> list[TaskPlanView]:
-    """What moves of other stacks, less what would have moved without the deploy, too."""
-    usual = anyway.moved if anyway else {}
-    stopping = [task for id_, task in played.stopped.items() if task.service not in own and id_ not in usual]
-    starting = [task for id_, task in played.staying.items() if task.service not in own and id_ not in usual]
+def _elsewhere(
+    moment: Moment, simulation: DryRun, baseline: DryRun | None, own: Collection[ServiceId]
+) -> list[TaskPlanView]:
+    """List task changes in other stacks, excluding those that would happen without the deploy."""
+    usual = baseline.moved if baseline else {}
+    stopping = [task for id_, task in simulation.stopped.items() if task.service not in own and id_ not in usual]
+    starting = [task for id_, task in simulation.staying.items() if task.service not in own and id_ not in usual]
     return [_stopping(moment, task) for task in stopping] + [_starting(moment, task, None) for task in starting]
 
 
 def _images(moment: Moment, tasks: Iterable[Task], unbuilt: Collection[str]) -> list[ImagePlanView]:
-    known = _known_images(moment)
+    present = _known_images(moment)
     wanted: dict[tuple[str, PullPolicy], set[NodeId]] = defaultdict(set)
     for task in tasks:
         image, policy = task.template.image, task.template.pull_policy
-        if policy is PullPolicy.ALWAYS or image not in known.get(task.node, ()):
+        if policy is PullPolicy.ALWAYS or image not in present.get(task.node, ()):
             wanted[image, policy].add(task.node)
     return [
         ImagePlanView(
@@ -179,10 +182,10 @@ def _images(moment: Moment, tasks: Iterable[Task], unbuilt: Collection[str]) -> 
 
 
 def _known_images(moment: Moment) -> Mapping[NodeId, set[str]]:
-    """A node that runs, or ran, a task of an image had it then."""
-    known: dict[NodeId, set[str]] = defaultdict(set)
+    """Return the images presumed present on each node, because it runs or ran a task with them."""
+    images: dict[NodeId, set[str]] = defaultdict(set)
     for versioned in moment.state.tasks.values():
         status = moment.status(versioned.value)
         if status is not None and status.phase in HAS_ITS_IMAGE:
-            known[versioned.value.node].add(versioned.value.template.image)
-    return known
+            images[versioned.value.node].add(versioned.value.template.image)
+    return images

@@ -1,1 +1,1 @@
-"""Gathers the facts of a diagnosis: what this peer knows (`known`), then what the nodes answer (`asking`)."""
+"""Collects the facts for a diagnosis: first from this node's state (`known`), then from other nodes (`asking`)."""

@@ -1,7 +1,7 @@
-"""Asks the nodes about their tasks: one call a node, all at once, under one deadline.
+"""Queries nodes for evidence about their tasks: one concurrent call per node, under one deadline.
 
-A node that does not answer in time is named in `missing`, and its tasks are judged by what it has gossiped. Voters are
-asked for their clocks, too: the median of those is the right time.
+A node that does not respond in time is listed in `missing`, and its tasks are judged by their gossiped status. Voters
+also report their clocks; the median is taken as the correct time.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from swarmlet.model.observed import Liveness
 from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts, DiagnosisScope, HostFacts, TaskFacts
 
 ANSWER_WITHIN_S = 1.6
-"""A node gives what it has after 1.2 s, and the whole diagnosis may take 2 s."""
+"""A node returns partial results after 1.2 s, and the whole diagnosis may take 2 s."""
 EXAMINED_OF_A_SERVICE_MAX = 6
 EXAMINED_MAX = 120
 ERROR_CHARS_MAX = 200
@@ -33,16 +33,17 @@ ERROR_CHARS_MAX = 200
 class _NodeAnswer(Struct, frozen=True):
     evidence: NodeEvidence
     ahead_s: float
-    """At least, of this node's clock."""
+    """A lower bound on how far the node's clock is ahead of ours."""
 
 
 async def gather_facts(peer: Peer, moment: Moment, scope: DiagnosisScope, asker: Principal) -> DiagnosisFacts:
-    moment = replace(moment, state=moment.state.copy())  # the replica goes on changing meanwhile
+    """Collect the facts for a diagnosis from local state and the nodes, limited to what `asker` may see."""
+    moment = replace(moment, state=moment.state.copy())  # the live state keeps changing
     facts = await to_side_thread(known_facts, moment, peer.vault, scope, asker)
     questions, missing = _questions(moment, facts)
-    asked = (_ask(peer, moment, node, tasks) for node, tasks in questions.items())
+    queries = (_ask(peer, moment, node, tasks) for node, tasks in questions.items())
     answers = {}
-    for node, answer in zip(questions, await asyncio.gather(*asked), strict=True):
+    for node, answer in zip(questions, await asyncio.gather(*queries), strict=True):
         if isinstance(answer, str):
             missing.append(f"{moment.node_name(node)} {answer}")
             continue
@@ -53,7 +54,7 @@ async def gather_facts(peer: Peer, moment: Moment, scope: DiagnosisScope, asker:
 
 
 def _questions(moment: Moment, facts: DiagnosisFacts) -> tuple[dict[NodeId, list[TaskId]], list[str]]:
-    """The tasks that each node is asked about, and what is left out."""
+    """Return the tasks to query on each node, and notes about omitted tasks."""
     named = (node for node in moment.state.nodes if moment.node_name(node) in facts.scope.hosts)
     alive = (node for node in (*moment.voters, *named) if moment.observed.liveness(node) is Liveness.ALIVE)
     questions: dict[NodeId, list[TaskId]] = {node: [] for node in alive}
@@ -72,7 +73,7 @@ def _questions(moment: Moment, facts: DiagnosisFacts) -> tuple[dict[NodeId, list
 
 
 async def _ask(peer: Peer, moment: Moment, node: NodeId, tasks: list[TaskId]) -> _NodeAnswer | str:
-    """Or why there is no answer."""
+    """Query one node for evidence. On failure, return the reason instead."""
     if moment.observed.liveness(node) not in (Liveness.ALIVE, Liveness.SUSPECT):
         return "is down: its records can't be read"
     sent_at = time.time()
@@ -96,23 +97,23 @@ def _completed(
 ) -> DiagnosisFacts:
     clocks = [answer.ahead_s for node, answer in answers.items() if node in moment.voters]
     right_s = median_low(clocks) if len(clocks) > 2 else 0.0
-    hosts, told = dict(facts.hosts), dict[tuple[str, str], TaskEvidence]()
+    hosts, by_task = dict(facts.hosts), dict[tuple[str, str], TaskEvidence]()
     for node, answer in answers.items():
         name, evidence = moment.node_name(node), answer.evidence
-        told |= {(name, each.task): each for each in evidence.tasks}
+        by_task |= {(name, each.task): each for each in evidence.tasks}
         if name in hosts:
             measured = {"clock_ahead_s": answer.ahead_s - right_s, "pressure": evidence.pressure, "disk": evidence.disk}
             hosts[name] = hosts[name].model_copy(update=measured)
     services = {
         id_: each.model_copy(
-            update={"tasks": tuple(_with(task, told.get((task.node, task.id)), asker) for task in each.tasks)}
+            update={"tasks": tuple(_with(task, by_task.get((task.node, task.id)), asker) for task in each.tasks)}
         )
         for id_, each in facts.services.items()
     }
-    runs = [(node, run) for (node, _), each in told.items() for run in (each.now, *each.deaths[:1]) if run]
+    runs = [(node, run) for (node, _), each in by_task.items() for run in (each.now, *each.deaths[:1]) if run]
     names = (lookup.name.split(".") for _, run in runs for lookup in run.lookups)
     for id_ in {ServiceId(f"{labels[1]}.{labels[0]}") for labels in names if len(labels) > 1}:
-        if id_ not in services and id_ in moment.state.services and asker.sees(id_):  # called, but in no common network
+        if id_ not in services and id_ in moment.state.services and asker.sees(id_):  # called, but shares no network
             services[id_] = service_facts(moment, vault, moment.state.services[id_].value, facts.scope)
     gaps = sorted(
         {
@@ -123,7 +124,7 @@ def _completed(
         }
     )
     shown = {*facts.scope.hosts, *(task.node for each in services.values() for task in each.tasks)}
-    for name in hosts.keys() - shown:  # how other nodes fare is not for the viewer of one stack
+    for name in hosts.keys() - shown:  # a viewer of one stack may not see other nodes' health
         hosts[name] = HostFacts(**hosts[name].model_dump(include={"name", "address", "is_alive", "changed_at"}))
     update = {
         "at": facts.at + right_s,
@@ -140,7 +141,7 @@ def _with(task: TaskFacts, evidence: TaskEvidence | None, asker: Principal) -> T
     may_inspect = asker.may(Right.INSPECT, evidence.service.partition(".")[0])
 
     def shown(run: TaskSnapshot) -> TaskSnapshot:
-        """Commands and what probes print may hold passwords."""
+        """Remove the command and probe output, which may contain passwords."""
         probes = (each if may_inspect else each.model_copy(update={"output": ""}) for each in run.probes)
         return run.model_copy(update={"command": (), "probes": tuple(probes)})
 

@@ -1,4 +1,4 @@
-"""The facts that a peer has in memory. They hold only what a viewer of those stacks may see."""
+"""Diagnosis facts from this node's in-memory state, limited to what a viewer of the stacks may see."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
@@ -35,26 +35,26 @@ TASKS_OF_A_SERVICE_MAX = 50
 REVISIONS_MAX = 3
 CHANGES_MAX = 12
 OVER_AFTER_S = 900.0
-"""A rollback, or a task that was killed at its stop, is worth a finding for so long."""
+"""How long a rollback, or a task killed while stopping, is still reported."""
 SpecOpener = Callable[[ServiceSpec], ServiceSpec]
-"""Sealed values all look alike, so specs are opened before they are compared."""
+"""Decrypts a spec. Encrypted values all look alike, so specs are decrypted before comparison."""
 
 
 def known_facts(moment: Moment, vault: Vault, scope: DiagnosisScope, asker: Principal) -> DiagnosisFacts:
-    """Of the services of the scope and their neighbours: those of the same stacks and networks."""
-    visible = [each.value for id_, each in sorted(moment.state.services.items()) if asker.sees(id_)]
-    asked = frozenset(scope.services)
-    stacks = {each.stack for each in visible if each.id in asked}
-    networks = {name for each in visible if each.stack in stacks for name in each.networks}
-    chosen = [each for each in visible if not networks.isdisjoint(each.networks)]
-    chosen.sort(key=lambda each: (each.id not in asked, _seems_well(moment, each)))
-    published = tuple(port.published for each in visible for port in each.spec.template.ports if port.published)
-    services = {each.id: service_facts(moment, vault, each, scope) for each in chosen[:SERVICES_MAX]}
+    """Return the facts about the services in scope and those that share their stacks or networks."""
+    visible = [stored.value for id_, stored in sorted(moment.state.services.items()) if asker.sees(id_)]
+    in_scope = frozenset(scope.services)
+    stacks = {service.stack for service in visible if service.id in in_scope}
+    networks = {name for service in visible if service.stack in stacks for name in service.networks}
+    chosen = [service for service in visible if not networks.isdisjoint(service.networks)]
+    chosen.sort(key=lambda service: (service.id not in in_scope, _seems_well(moment, service)))
+    published = tuple(port.published for service in visible for port in service.spec.template.ports if port.published)
+    services = {service.id: service_facts(moment, vault, service, scope) for service in chosen[:SERVICES_MAX]}
     hosts = sorted((_host(moment, node, asker) for node in moment.state.nodes), key=lambda host: host.is_alive)
     left_out = len(chosen) - len(services)
     return DiagnosisFacts(
         at=moment.now,
-        scope=scope.model_copy(update={"services": tuple(id_ for id_ in services if id_ in asked)}),
+        scope=scope.model_copy(update={"services": tuple(id_ for id_ in services if id_ in in_scope)}),
         services=services,
         hosts={host.name: host for host in hosts},
         published_ports=(*published, *moment.http_ports),
@@ -63,6 +63,7 @@ def known_facts(moment: Moment, vault: Vault, scope: DiagnosisScope, asker: Prin
 
 
 def service_facts(moment: Moment, vault: Vault, service: Service, scope: DiagnosisScope) -> ServiceFacts:
+    """Return the diagnosis facts about one service, its revisions and its tasks."""
     state, spec, problem = moment.state, service.spec, moment.problem(service.id)
     failure, attempt = _failed_attempt(moment, service)
     tasks = [
@@ -101,7 +102,7 @@ def service_facts(moment: Moment, vault: Vault, service: Service, scope: Diagnos
 
 
 def suspicion(task: TaskFacts) -> int:
-    """The lower, the sooner a task is examined."""
+    """Return a task's examination priority. Lower values are examined first."""
     if not task.is_wanted:
         return 1 if task.is_of_failed_attempt else 4
     if not task.is_ready:
@@ -110,7 +111,7 @@ def suspicion(task: TaskFacts) -> int:
 
 
 def _mixed(tasks: list[TaskFacts]) -> list[TaskFacts]:
-    """One of each degree of suspicion, then the second of each: the first few stand for all."""
+    """Interleave tasks by priority, so that the first few are a representative sample."""
     seen, places = Counter[int](), {}
     for task in tasks:
         seen[suspicion(task)] += 1
@@ -128,7 +129,7 @@ def _seems_well(moment: Moment, service: Service) -> bool:
 
 
 def _failed_attempt(moment: Moment, service: Service) -> tuple[str, str]:
-    """Why it failed, and the id of that run or the hash of that revision."""
+    """Return the reason for the latest failure, and its run id or revision hash."""
     state = moment.state
     for run in (each.value for each in state.runs_of(service.id)[-1:]):
         if run.state in (RunState.FAILED, RunState.RUNNING):
@@ -169,11 +170,11 @@ def _changes(old: Revision, new: Revision, opened: SpecOpener) -> Iterator[str]:
             yield f"image digest {before[:19]} -> {digest[:19]}"
     fields = field_changes(opened(old.spec), opened(new.spec))
     # Variables and labels come last: many of them must not push a limit or a mount off the list.
-    for each in sorted(fields, key=lambda each: each.key.startswith(("environment.", "labels."))):
-        if each.key.startswith(SHOWN_TO_VIEWERS):
-            yield f"{each.key} {each.before or 'unset'} -> {each.after or 'unset'}"
+    for field in sorted(fields, key=lambda field: field.key.startswith(("environment.", "labels."))):
+        if field.key.startswith(SHOWN_TO_VIEWERS):
+            yield f"{field.key} {field.before or 'unset'} -> {field.after or 'unset'}"
         else:
-            yield f"{each.key} {'added' if each.before is None else 'removed' if each.after is None else 'changed'}"
+            yield f"{field.key} {'added' if field.before is None else 'removed' if field.after is None else 'changed'}"
 
 
 def _host(moment: Moment, node: NodeId, asker: Principal) -> HostFacts:
@@ -185,5 +186,6 @@ def _host(moment: Moment, node: NodeId, asker: Principal) -> HostFacts:
         architecture=seen.facts.architecture if seen and seen.facts else "",
         is_alive=seen is not None and seen.liveness in (Liveness.ALIVE, Liveness.SUSPECT),
         changed_at=moment.state.nodes[node].value.status_since,
-        problems=tuple(each for each in problems if asker.may(Right.READ) or ENGINE_DOWN in each),  # others name stacks
+        # other messages name stacks
+        problems=tuple(problem for problem in problems if asker.may(Right.READ) or ENGINE_DOWN in problem),
     )

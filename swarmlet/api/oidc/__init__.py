@@ -1,1 +1,1 @@
-"""People log in by OpenID Connect: what a provider says of itself, its keys, its ID tokens, the device flow."""
+"""OpenID Connect login: provider discovery, signing keys, ID token validation and the device flow."""

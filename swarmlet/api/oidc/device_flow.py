@@ -1,6 +1,6 @@
-"""The command's side of a login: the device flow (RFC 8628), refresh (RFC 6749, §6) and revocation (RFC 7009).
+"""The CLI's side of OIDC login: the device flow (RFC 8628), refresh (RFC 6749, §6) and revocation (RFC 7009).
 
-The command is a public client. It does not judge the ID token; each node does. All of this raises `HttpsFailed` and
+The CLI is a public client. It does not validate the ID token; each node does. All functions raise `HttpsFailed` or
 `GrantRefused`.
 """
 
@@ -19,10 +19,12 @@ DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
 SLOW_DOWN_S = 5.0
 INTERVAL_S_MIN, WAIT_S_MAX = 0.1, 1_800.0
 FAILURES_MAX = 3
-"""Of polls in a row that get no answer."""
+"""The limit on consecutive failed polls."""
 
 
 class DeviceCode(Struct, frozen=True):
+    """The provider's device authorization response (RFC 8628, §3.2)."""
+
     device_code: str
     user_code: str
     verification_uri: str
@@ -32,6 +34,8 @@ class DeviceCode(Struct, frozen=True):
 
 
 class IssuedTokens(Struct, frozen=True):
+    """The tokens in the provider's token response."""
+
     id_token: str
     refresh_token: str = ""
 
@@ -42,6 +46,8 @@ class _Error(Struct):
 
 
 class GrantRefused(SwarmletError):
+    """The provider returned an OAuth error."""
+
     def __init__(self, code: str, description: str = "") -> None:
         super().__init__(one_line(f"the provider refuses: {code} {description}".strip()[:500]))
         self.code = code
@@ -50,7 +56,7 @@ class GrantRefused(SwarmletError):
 async def log_in(
     client: OidcClient, show: Callable[[DeviceCode], None], sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
 ) -> IssuedTokens:
-    """`show` tells the person where to confirm."""
+    """Run the device flow and return the tokens. `show` tells the user where to confirm the code."""
     provider = await discover(client)
     if not (url := provider.device_authorization_endpoint):
         raise HttpsFailed(client.issuer, "the provider offers no device flow (RFC 8628); turn it on there")
@@ -61,7 +67,7 @@ async def log_in(
     while time.monotonic() + interval_s < deadline:
         await sleep(interval_s)
         try:
-            answer = await _post(client, url, grant_type=DEVICE_GRANT, device_code=code.device_code)
+            response = await _post(client, url, grant_type=DEVICE_GRANT, device_code=code.device_code)
         except GrantRefused as refused:
             if refused.code not in ("authorization_pending", "slow_down"):
                 raise
@@ -71,18 +77,20 @@ async def log_in(
             if failures >= FAILURES_MAX:
                 raise
         else:
-            return document(url, *answer, IssuedTokens)
+            return document(url, *response, IssuedTokens)
     raise GrantRefused("expired_token", "(nobody has confirmed the code in time)")
 
 
 async def refresh(client: OidcClient, refresh_token: str) -> IssuedTokens:
+    """Exchange a refresh token for new tokens."""
     url = (await discover(client)).token_endpoint
-    answer = await _post(client, url, grant_type="refresh_token", refresh_token=refresh_token)
-    issued = document(url, *answer, IssuedTokens)
+    response = await _post(client, url, grant_type="refresh_token", refresh_token=refresh_token)
+    issued = document(url, *response, IssuedTokens)
     return IssuedTokens(issued.id_token, issued.refresh_token or refresh_token)
 
 
 async def revoke(client: OidcClient, refresh_token: str) -> None:
+    """Revoke a refresh token at the provider."""
     if not (url := (await discover(client)).revocation_endpoint):
         raise HttpsFailed(client.issuer, "the provider offers no revocation (RFC 7009)")
     await _post(client, url, token=refresh_token)
@@ -91,8 +99,8 @@ async def revoke(client: OidcClient, refresh_token: str) -> None:
 async def _post(client: OidcClient, url: str, **form: str) -> tuple[int, bytes]:
     status, body = await https_request(url, client.ca, {"client_id": client.client_id, **form})
     if 400 <= status < 500:
-        said = document(url, 200, body, _Error)
-        raise GrantRefused(said.error, said.error_description)
+        error = document(url, 200, body, _Error)
+        raise GrantRefused(error.error, error.error_description)
     if status != 200:
         raise HttpsFailed(url, f"it answers with status {status}")
     return status, body

@@ -1,4 +1,4 @@
-"""What a provider says of itself (OpenID Connect Discovery 1.0, §4). Agents and the command both begin here."""
+"""OIDC provider discovery (OpenID Connect Discovery 1.0, §4), used by both agents and the CLI."""
 
 from typing import TypeVar
 
@@ -12,6 +12,8 @@ T = TypeVar("T")
 
 
 class ProviderMetadata(Struct, frozen=True):
+    """The endpoints in an OIDC provider's discovery document."""
+
     issuer: str
     jwks_uri: str
     token_endpoint: str = ""
@@ -20,16 +22,16 @@ class ProviderMetadata(Struct, frozen=True):
 
 
 async def discover(client: OidcClient) -> ProviderMetadata:
-    """Raises `HttpsFailed`."""
+    """Fetch and validate the provider's discovery document. Raises `HttpsFailed`."""
     url = client.issuer.removesuffix("/") + "/.well-known/openid-configuration"
-    found = document(url, *await https_request(url, client.ca), ProviderMetadata)
-    if found.issuer != client.issuer:
-        raise HttpsFailed(url, f"the provider calls itself {found.issuer[:500]!r}; write the issuer exactly so")
-    return found
+    metadata = document(url, *await https_request(url, client.ca), ProviderMetadata)
+    if metadata.issuer != client.issuer:
+        raise HttpsFailed(url, f"the provider calls itself {metadata.issuer[:500]!r}; write the issuer exactly so")
+    return metadata
 
 
 def document(url: str, status: int, body: bytes, kind: type[T]) -> T:
-    """Raises `HttpsFailed`."""
+    """Decode a provider's JSON response. Raises `HttpsFailed`."""
     if status != 200:
         raise HttpsFailed(url, f"it answers with status {status}")
     try:

@@ -1,9 +1,8 @@
-"""Whom an ID token stands for (OpenID Connect Core 1.0, §3.1.3.7; RFC 8725). Pure: keys and time are arguments.
+"""ID token validation (OpenID Connect Core 1.0, §3.1.3.7; RFC 8725). Keys and the time are passed in.
 
-Rules:
-- Only the provider's published RSA and EC keys verify. Keys and URLs in a token's header are never used.
-- The token is for this cluster's client: `aud` has it, and `azp` is it where there is one or `aud` has others too.
-- No refusal repeats anything of the token.
+- Only the provider's published RSA and EC keys are trusted, never keys or URLs in a token's header.
+- `aud` must contain this cluster's client id. `azp` must equal it if present, or if there are several audiences.
+- Error messages never quote the token.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -22,7 +21,7 @@ from swarmlet.model.oidc import OidcProvider, claim_of
 ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512")
 REGISTRY = jws.JWSRegistry(algorithms=ALGORITHMS, strict_check_header=False)
 CLOCK_SKEW_S = 60.0
-"""The provider's clock may be ahead by so much. A token's end has no such allowance."""
+"""How far ahead the provider's clock may be. Expiry gets no such tolerance."""
 MODULUS_LENGTH_MIN = 342
 """2048 bits in base64."""
 NAME_LENGTH_MAX = 255
@@ -32,6 +31,8 @@ ProviderKey = RSAKey | ECKey
 
 
 class IdTokenRefused(SwarmletError):
+    """An ID token failed validation."""
+
     def __init__(self, cause: str) -> None:
         super().__init__(f"the ID token is refused: {cause}")
 
@@ -54,8 +55,10 @@ class _Claims(Struct):
 
 
 class IdToken:
+    """A parsed but not yet verified OIDC ID token."""
+
     def __init__(self, text: str) -> None:
-        """Raises `IdTokenRefused`."""
+        """Parse a token. Raises `IdTokenRefused`."""
         try:
             self._signed = jws.extract_compact(text.encode("ascii"), registry=REGISTRY)
             self._header = msgspec.convert(self._signed.headers(), _Header)
@@ -69,10 +72,11 @@ class IdToken:
             raise IdTokenRefused("it is another kind of token, such as an access or a logout token")
 
     def is_signed_by(self, keys: Sequence[ProviderKey]) -> bool:
+        """Return True if one of the keys verifies the token's signature."""
         return any(self._verifies(key) for key in keys if self._header.kid in (None, key.kid))
 
     def principal(self, provider: OidcProvider, now: float) -> Principal:
-        """Of a token whose signature is good. Raises `IdTokenRefused`."""
+        """Validate the claims and return the principal. Verify the signature first. Raises `IdTokenRefused`."""
         claims, client = self._claims, provider.client
         audience = {claims.aud} if isinstance(claims.aud, str) else set(claims.aud)
         if claims.iss != client.issuer:
@@ -89,7 +93,7 @@ class IdToken:
         if not (isinstance(name, str) and 0 < len(name) <= NAME_LENGTH_MAX and name.isprintable()):
             wanted = "verified email" if provider.username_claim == "email" else f"'{provider.username_claim}'"
             raise IdTokenRefused(f"it has no {wanted}; an admin can name people by another claim (--username-claim)")
-        grants = tuple(each.grant for each in provider.mappings if each.holds_for(self._all))
+        grants = tuple(mapping.grant for mapping in provider.mappings if mapping.holds_for(self._all))
         return Principal(f"oidc:{name}", grants, claims.exp)
 
     def _verifies(self, key: ProviderKey) -> bool:
@@ -100,14 +104,14 @@ class IdToken:
 
 
 def usable_keys(published: Iterable[dict[str, Any]]) -> Iterator[ProviderKey]:
-    """Keys that are weak or not understood are left out, and spoil no other (RFC 7517, §5)."""
-    for each in published:
+    """Yield a JWK set's usable keys, skipping weak or unsupported ones (RFC 7517, §5)."""
+    for jwk in published:
         try:
-            if "d" in each:
-                continue  # the private half is published: anybody can sign
-            if each["kty"] == "RSA" and len(each["n"]) >= MODULUS_LENGTH_MIN:
-                yield RSAKey.import_key(each)
-            elif each["kty"] == "EC":
-                yield ECKey.import_key(each)
+            if "d" in jwk:
+                continue  # the private key is published, so anyone could sign
+            if jwk["kty"] == "RSA" and len(jwk["n"]) >= MODULUS_LENGTH_MIN:
+                yield RSAKey.import_key(jwk)
+            elif jwk["kty"] == "EC":
+                yield ECKey.import_key(jwk)
         except MALFORMED:
             continue

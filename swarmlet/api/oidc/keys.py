@@ -1,10 +1,9 @@
-"""A provider's signing keys, as one node remembers them (OpenID Connect Core 1.0, §10.1.1).
+"""A node's cache of the OIDC provider's signing keys (OpenID Connect Core 1.0, §10.1.1).
 
-Rules:
-- Keys are fetched when they are older than `FRESH_S`, so a withdrawn key ends, and when none of them verifies a token,
-  so a new key works. Strangers can cause the latter, so fetches are `PAUSE_S` apart.
-- A fetch belongs to no request: a client that hangs up does not end it, and so can't keep new keys away.
-- While the provider is away, the known keys hold for `USABLE_S`, and their tokens do not wait for further attempts.
+- Keys are refetched after `FRESH_S`, so that withdrawn keys expire, and when none verifies a token, so that new keys
+  work. Unauthenticated clients can trigger the latter, so fetches are at least `PAUSE_S` apart.
+- A fetch is independent of its request, so a client cannot block new keys by disconnecting.
+- While the provider is unreachable, cached keys stay valid for `USABLE_S`, and their tokens do not wait for retries.
 """
 
 import asyncio
@@ -30,12 +29,14 @@ class _KeySet(Struct):
 
 
 async def fetch_keys(client: OidcClient) -> list[ProviderKey]:
-    """Raises `HttpsFailed`."""
+    """Fetch the provider's signing keys. Raises `HttpsFailed`."""
     url = (await discover(client)).jwks_uri
     return list(usable_keys(document(url, *await https_request(url, client.ca), _KeySet).keys[:KEYS_MAX]))
 
 
 class ProviderKeys:
+    """A cache of one OIDC provider's signing keys."""
+
     def __init__(self, client: OidcClient) -> None:
         self.client = client
         self._keys: list[ProviderKey] = []
@@ -44,7 +45,7 @@ class ProviderKeys:
         self._fetching: asyncio.Task[None] | None = None
 
     async def authenticate(self, text: str, provider: OidcProvider, now: float, monotonic: float) -> Principal:
-        """Raises `IdTokenRefused`."""
+        """Verify an ID token, refetching keys if needed, and return its principal. Raises `IdTokenRefused`."""
         token = IdToken(text)
         is_signed = self._has_signed(token, monotonic)
         if not is_signed or monotonic - self._fetched_at >= FRESH_S:
@@ -60,6 +61,7 @@ class ProviderKeys:
         raise IdTokenRefused("no key of the provider has signed it")
 
     async def close(self) -> None:
+        """Cancel a fetch in progress."""
         if self._fetching is not None:
             self._fetching.cancel()
             await asyncio.wait([self._fetching])

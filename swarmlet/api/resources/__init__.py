@@ -1,1 +1,1 @@
-"""A resource a file: its routes, and how their answers are made."""
+"""The API's route handlers, one module per resource."""

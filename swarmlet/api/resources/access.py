@@ -1,4 +1,4 @@
-"""Tokens and client certificates for the API: issuing, listing and revoking them; and who the caller is."""
+"""Routes that issue, list and revoke API tokens and client certificates, and identify the caller."""
 
 import secrets
 import time
@@ -35,74 +35,82 @@ from swarmlet.workloads.admission import AdmissionRefusal, RefusalKind, Refused,
 SECRET_BYTES = 32
 CREDENTIALS_MAX = 1_000
 PRUNED_MAX = 50
-"""Expired credentials that are deleted with each new one."""
+"""The most expired credentials that are deleted when a new one is issued."""
 routes = ApiRoutes()
 
 
 class RootsQuery(Query):
+    """The query parameter that selects a CA root by its SHA-256 digest."""
+
     pin: str | None = None
 
 
 @routes.shows("/v1/whoami")
 @needs(Right.READ, Scope.FILTERED)
 def whoami(_moment: Moment, request: web.Request) -> WhoAmIView:
-    """The caller's name and roles."""
+    """Return the caller's name and roles."""
     return WhoAmIView.of(principal_of(request))
 
 
 @routes.get(ROOTS_PATH, query=RootsQuery, returns=ApiRootsView)
 @public
 async def show_roots(request: web.Request) -> web.Response:
-    """The roots that verify the API's certificate. With `pin=SHA256`: the one that a token names, even if retired."""
+    """Return the CA roots that verify the API's certificate.
+
+    With `pin=SHA256`, return the root that a token pins, even if it is retired.
+    """
     state, pin = request.app[PEER].consensus.replica.state, query(request, RootsQuery).pin
-    found = [each.value.certificate for each in roots_of(state)]
+    roots = [root.value.certificate for root in roots_of(state)]
     if pin is not None:
-        found = [each for each in roots_in_use(state) if fingerprint(each).hex() == pin]
-    return answer(ApiRootsView(certificates=found), 0)  # a stranger does not learn the revision
+        roots = [root for root in roots_in_use(state) if fingerprint(root).hex() == pin]
+    return answer(ApiRootsView(certificates=roots), 0)  # hide the revision from unauthenticated clients
 
 
 @routes.shows("/v1/access/credentials")
 @needs(Right.ADMINISTER)
 def list_credentials(moment: Moment, _request: web.Request) -> list[CredentialView]:
-    """Tokens and client certificates, without their digests."""
-    found = sorted(moment.state.tables[CREDENTIALS].objects.items())
+    """List API tokens and client certificates, without their digests."""
+    credentials = sorted(moment.state.tables[CREDENTIALS].objects.items())
     outdated = outdated_credentials(moment.state)
-    return [CredentialView.of(each.value, each.value.grant, is_outdated=name in outdated) for name, each in found]
+    return [
+        CredentialView.of(stored.value, stored.value.grant, is_outdated=name in outdated)
+        for name, stored in credentials
+    ]
 
 
 @routes.post("/v1/access/tokens", body=CredentialRequest, returns=IssuedCredential)
 @needs(Right.ADMINISTER)
 async def issue_token(request: web.Request) -> web.Response:
-    """Make a token. Only this answer has it."""
+    """Issue an API token. Its value appears only in this response."""
     wanted, root = await body(request, CredentialRequest), request.app[GATE].tls.vouching_root
     token = API_TOKEN_PREFIX + secrets.token_hex(SECRET_BYTES) + (f"_{fingerprint(root).hex()}" if root else "")
-    made, revision = await _store(request, wanted, CredentialKind.TOKEN, digest_of(token.encode()), root)
-    return answer(IssuedCredential.of(made, made.grant, credential=token), revision)
+    credential, revision = await _store(request, wanted, CredentialKind.TOKEN, digest_of(token.encode()), root)
+    return answer(IssuedCredential.of(credential, credential.grant, credential=token), revision)
 
 
 @routes.post("/v1/access/certificates", body=ClientCertificateRequest, returns=IssuedCredential)
 @needs(Right.ADMINISTER)
 async def issue_certificate(request: web.Request) -> web.Response:
-    """Sign a client certificate for the key of a certificate signing request."""
+    """Issue a client certificate for a certificate signing request."""
     wanted = await body(request, ClientCertificateRequest)
     key, authority = _requested_key(wanted.csr), request.app[GATE].tls.authority()
     chain = authority.sign_client(key, wanted.name, time.time(), wanted.ttl_s)
     digest = fingerprint(chain).hex()
-    made, revision = await _store(request, wanted, CredentialKind.CERTIFICATE, digest, authority.certificate)
-    return answer(IssuedCredential.of(made, made.grant, credential=chain), revision)
+    credential, revision = await _store(request, wanted, CredentialKind.CERTIFICATE, digest, authority.certificate)
+    return answer(IssuedCredential.of(credential, credential.grant, credential=chain), revision)
 
 
 @routes.delete("/v1/access/credentials/{name}")
 @needs(Right.ADMINISTER)
 async def revoke_credential(request: web.Request) -> web.Response:
-    """Revoke a token or a client certificate. Its open streams end."""
+    """Revoke an API token or client certificate, and close its open streams."""
     name = request.match_info["name"]
 
     def make(state: ClusterState) -> Transaction:
-        known = state.tables[CREDENTIALS].objects
-        if name not in known:
-            raise unknown("credential", CREDENTIALS + name, name, sorted(known))
-        return known[name].deleted(f"revoke the credential {name}")
+        credentials = state.tables[CREDENTIALS].objects
+        if name not in credentials:
+            raise unknown("credential", CREDENTIALS + name, name, sorted(credentials))
+        return credentials[name].deleted(f"revoke the credential {name}")
 
     return await write(request, make)
 
@@ -111,7 +119,7 @@ async def _store(
     request: web.Request, wanted: CredentialRequest, kind: CredentialKind, digest: str, root: str
 ) -> tuple[Credential, int]:
     now = time.time()
-    made = Credential(
+    credential = Credential(
         name=wanted.name,
         kind=kind,
         digest=digest,
@@ -121,22 +129,22 @@ async def _store(
         created_at=now,
         expires_at=now + wanted.ttl_s,
     )
-    revision, _ = await commit(request, lambda state: _added(state, made))
-    return made, revision
+    revision, _ = await commit(request, lambda state: _added(state, credential))
+    return credential, revision
 
 
 def _added(state: ClusterState, new: Credential) -> Transaction:
-    known = state.tables[CREDENTIALS].objects
-    valid = {name for name, each in known.items() if each.value.expires_at > new.created_at}
+    credentials = state.tables[CREDENTIALS].objects
+    valid = {name for name, stored in credentials.items() if stored.value.expires_at > new.created_at}
     if new.name in valid:
         message = f"a credential is called '{new.name}' already: use another name, or 'swarmlet auth rm' it"
         raise Refused(AdmissionRefusal("name-taken", new.key, message, RefusalKind.IN_THE_WAY))
     if len(valid) >= CREDENTIALS_MAX:
         message = f"the cluster has {CREDENTIALS_MAX} credentials already: revoke some"
         raise Refused(AdmissionRefusal("too-many", new.key, message, RefusalKind.IN_THE_WAY))
-    transaction = written(new, known.get(new.name), f"issue the {new.kind} {new.name}")
-    for name in sorted(known.keys() - valid - {new.name})[:PRUNED_MAX]:
-        transaction = transaction.plus(known[name].deleted())
+    transaction = written(new, credentials.get(new.name), f"issue the {new.kind} {new.name}")
+    for name in sorted(credentials.keys() - valid - {new.name})[:PRUNED_MAX]:
+        transaction = transaction.plus(credentials[name].deleted())
     return transaction
 
 

@@ -1,4 +1,4 @@
-"""Incidents, their receivers, and silences. Receivers are for admins: voters connect to wherever they point."""
+"""Routes for alerts, receivers and silences. Only admins may set receivers, since voters connect to their addresses."""
 
 import re
 import secrets
@@ -27,43 +27,49 @@ from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind,
 
 RECEIVERS_MAX, SILENCES_MAX = 16, 100
 RETRIED_MAX = 100
-"""Incidents whose delivery begins anew when their receiver is set again."""
+"""The most incidents whose delivery is retried when their receiver is updated."""
 routes = ApiRoutes()
 
 
 class AlertsQuery(Query):
+    """The query parameter that includes resolved incidents."""
+
     all: Flag = False
 
 
 @routes.shows("/v1/alerts", query=AlertsQuery)
 @needs(Right.READ, Scope.FILTERED)
 def list_alerts(moment: Moment, request: web.Request) -> list[IncidentView]:
-    """The open incidents, the newest first; with `all`, the resolved ones too. None without a receiver."""
+    """List open incidents, newest first, and with `all` also resolved ones.
+
+    The list is empty if no receiver is configured.
+    """
     principal, everything = principal_of(request), query(request, AlertsQuery).all
     incidents = stored_incidents(moment.state) if moment.state.tables[RECEIVERS].objects else []
     return [
-        _view(moment, each)
-        for each in sorted(incidents, key=lambda each: -each.opened_at)
-        if (everything or each.resolved_at is None) and principal.may(Right.READ, each.stack or None)
+        _view(moment, incident)
+        for incident in sorted(incidents, key=lambda incident: -incident.opened_at)
+        if (everything or incident.resolved_at is None) and principal.may(Right.READ, incident.stack or None)
     ]
 
 
 def _view(moment: Moment, incident: Incident) -> IncidentView:
     state = "silenced" if silence_of(moment.state, incident, moment.now) else "firing"
-    deliveries = {name: delivery_text(each) for name, each in incident.deliveries.items()}
+    deliveries = {name: delivery_text(delivery) for name, delivery in incident.deliveries.items()}
     return IncidentView.of(incident, state="resolved" if incident.resolved_at else state, deliveries=deliveries)
 
 
 @routes.shows("/v1/receivers")
 @needs(Right.READ)
 def list_receivers(moment: Moment, _request: web.Request) -> list[ReceiverView]:
-    return [ReceiverView.of(each.value) for _, each in sorted(moment.state.tables[RECEIVERS].objects.items())]
+    """List the alert receivers."""
+    return [ReceiverView.of(stored.value) for _, stored in sorted(moment.state.tables[RECEIVERS].objects.items())]
 
 
 @routes.put("/v1/receivers/{receiver}", body=ReceiverRequest)
 @needs(Right.ADMINISTER)
 async def set_receiver(request: web.Request) -> web.Response:
-    """It is told of the open incidents that have not reached it."""
+    """Create or replace an alert receiver. It is notified of open incidents that it has not received."""
     name, wanted = request.match_info["receiver"], await body(request, ReceiverRequest)
     if not re.fullmatch(NAME_PATTERN, name):
         raise web.HTTPBadRequest(text=f"{shown(name)} is no name: write lower-case letters, digits, - and _")
@@ -82,15 +88,16 @@ async def set_receiver(request: web.Request) -> web.Response:
 
 def _without_failures(state: ClusterState, receiver: str) -> list[Transaction]:
     return [
-        each.changed(deliveries={name: to for name, to in each.value.deliveries.items() if name != receiver})
-        for each in state.tables[INCIDENTS].objects.values()
-        if each.value.resolved_at is None and (last := each.value.deliveries.get(receiver)) and last.problem
+        stored.changed(deliveries={name: to for name, to in stored.value.deliveries.items() if name != receiver})
+        for stored in state.tables[INCIDENTS].objects.values()
+        if stored.value.resolved_at is None and (last := stored.value.deliveries.get(receiver)) and last.problem
     ][:RETRIED_MAX]
 
 
 @routes.delete("/v1/receivers/{receiver}")
 @needs(Right.ADMINISTER)
 async def remove_receiver(request: web.Request) -> web.Response:
+    """Remove an alert receiver."""
     name = request.match_info["receiver"]
     return await write(request, lambda state: _known(state, RECEIVERS, name).deleted(f"remove the receiver {name}"))
 
@@ -98,7 +105,7 @@ async def remove_receiver(request: web.Request) -> web.Response:
 @routes.post("/v1/receivers/{receiver}/test")
 @needs(Right.OPERATE)
 async def send_test(request: web.Request) -> web.Response:
-    """One attempt, from the voter that is asked. 409 says why it failed."""
+    """Send a test notification to a receiver, once, from the responding voter. A 409 explains a failure."""
     peer, name = request.app[PEER], request.match_info["receiver"]
     await catch_up(peer)
     state, summary = peer.consensus.replica.state, f"{principal_of(request).name} sent this test from {peer.name}"
@@ -117,13 +124,15 @@ async def send_test(request: web.Request) -> web.Response:
 @routes.shows("/v1/silences")
 @needs(Right.READ)
 def list_silences(moment: Moment, _request: web.Request) -> list[SilenceView]:
-    views = (SilenceView.of(each.value) for each in moment.state.tables[SILENCES].objects.values())
-    return sorted((each for each in views if each.ends_at > moment.now), key=lambda each: each.ends_at)
+    """List the active alert silences."""
+    views = (SilenceView.of(stored.value) for stored in moment.state.tables[SILENCES].objects.values())
+    return sorted((view for view in views if view.ends_at > moment.now), key=lambda view: view.ends_at)
 
 
 @routes.post("/v1/silences", body=SilenceRequest, returns=SilenceView)
 @needs(Right.OPERATE)
 async def add_silence(request: web.Request) -> web.Response:
+    """Mute matching alerts for a period."""
     wanted, now = await body(request, SilenceRequest), time.time()
     silence = AlertSilence(
         id=secrets.token_hex(4),
@@ -136,7 +145,7 @@ async def add_silence(request: web.Request) -> web.Response:
 
     def make(state: ClusterState) -> Transaction:
         stored = state.tables[SILENCES].objects
-        ended = [each.deleted() for each in stored.values() if each.value.ends_at <= now]
+        ended = [silence_entry.deleted() for silence_entry in stored.values() if silence_entry.value.ends_at <= now]
         _check_room(SILENCES, len(stored) - len(ended), SILENCES_MAX)
         reason = f"silence {wanted.rule or 'all alerts'} of {wanted.subject or 'everything'}"
         return reduce(Transaction.plus, ended, transaction.write(silence, None, reason))
@@ -148,16 +157,17 @@ async def add_silence(request: web.Request) -> web.Response:
 @routes.delete("/v1/silences/{silence}")
 @needs(Right.OPERATE)
 async def remove_silence(request: web.Request) -> web.Response:
+    """End an alert silence."""
     id_ = request.match_info["silence"]
     return await write(request, lambda state: _known(state, SILENCES, id_).deleted(f"end the silence {id_}"))
 
 
 def _known(state: ClusterState, prefix: str, name: str) -> Versioned[Any]:
-    found, kind = state.tables[prefix].objects.get(name), prefix.removesuffix("s/")
-    if found is None:
+    stored, kind = state.tables[prefix].objects.get(name), prefix.removesuffix("s/")
+    if stored is None:
         message = f"there is no {kind} {shown(name)}: see 'swarmlet alert {kind} ls'"
         raise Refused(AdmissionRefusal(f"unknown-{kind}", prefix + name, message, kind=RefusalKind.UNKNOWN))
-    return found
+    return stored
 
 
 def _check_room(prefix: str, count: int, most: int) -> None:

@@ -1,4 +1,4 @@
-"""The audit log of the whole cluster. A voter asks each node for its part."""
+"""The route for the cluster-wide audit log, which a voter gathers from every node."""
 
 import asyncio
 from collections.abc import Mapping
@@ -19,7 +19,7 @@ from swarmlet.model.ids import NodeId
 
 POLL_S = 1.0
 FOLLOWED_MAX = 3_000
-"""Records of all nodes in one line of a stream."""
+"""The most records, across all nodes, in one line of a stream."""
 routes = ApiRoutes()
 
 
@@ -39,6 +39,8 @@ FilterText = Annotated[str, parsed_by(_text)]
 
 
 class AuditLogQuery(Query):
+    """The query parameters that filter the audit log."""
+
     who: FilterText = ""
     action: FilterText = ""
     target: FilterText = ""
@@ -54,20 +56,23 @@ class AuditLogQuery(Query):
 @routes.get("/v1/audit", query=AuditLogQuery, returns=(AuditView, AUDIT_LINES_TYPE))
 @needs(Right.OPERATE, by_voter=True)
 async def read_audit(request: web.Request) -> web.StreamResponse:
-    """The last `limit` records. With `follow`: all since `since` (or from now on), and then the new ones."""
+    """Return the last `limit` audit records.
+
+    With `follow`, stream all records from `since` (by default from now) as they are written.
+    """
     options = query(request, AuditLogQuery)
-    peer, wanted, only = request.app[PEER], _wanted(options), options.node
+    peer, audit_query, only = request.app[PEER], _wanted(options), options.node
     if not (names := _names(peer, only)):
         raise NotFound(f"no node is called {only!r}: see 'swarmlet node ls'")
     if not options.follow:
-        return answer(_view(await peer.audit_calls.gather(names, wanted), names), peer.consensus.store.revision)
+        return answer(_view(await peer.audit_calls.gather(names, audit_query), names), peer.consensus.store.revision)
     cursors: dict[NodeId, int] = {}
     if options.since is None:
         cursors = (await peer.audit_calls.gather(names, AuditQuery(limit=0))).cursors
     async with streamed(request, {"Content-Type": AUDIT_LINES_TYPE, "Cache-Control": "no-store"}) as response:
         while names := _names(peer, only):
             limit = min(FOLLOWED_MAX // len(names) + 1, PAGE_MAX)
-            gathered = await peer.audit_calls.gather(names, replace(wanted, limit=limit), cursors)
+            gathered = await peer.audit_calls.gather(names, replace(audit_query, limit=limit), cursors)
             cursors |= gathered.cursors
             await response.write(_view(gathered, names).model_dump_json().encode() + b"\n")
             if len(gathered.records) < limit:
@@ -89,10 +94,10 @@ def _wanted(options: AuditLogQuery) -> AuditQuery:
 
 
 def _names(peer: Peer, only: str | None) -> dict[NodeId, str]:
-    names = {node: each.value.name for node, each in peer.consensus.replica.state.nodes.items()}
+    names = {node: stored.value.name for node, stored in peer.consensus.replica.state.nodes.items()}
     return {node: name for node, name in (names | {peer.node_id: peer.name}).items() if only in (None, node, name)}
 
 
 def _view(gathered: GatheredRecords, names: Mapping[NodeId, str]) -> AuditView:
     missing = {names[node]: why for node, why in gathered.missing.items()}
-    return AuditView(items=[AuditRecordView.model_validate(each) for each in gathered.records], missing=missing)
+    return AuditView(items=[AuditRecordView.model_validate(record) for record in gathered.records], missing=missing)

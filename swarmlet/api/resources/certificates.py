@@ -1,4 +1,4 @@
-"""Certificates of hosts: which there are, those that people bring, and that of the cluster's own authority."""
+"""Routes for ingress TLS certificates and the cluster's internal ingress CA."""
 
 import time
 
@@ -23,31 +23,33 @@ routes = ApiRoutes()
 @routes.shows("/v1/certificates")
 @needs(Right.READ)
 def list_certificates(moment: Moment, _request: web.Request) -> list[CertificateView]:
-    """A row for each host that a route or a certificate names."""
+    """List the certificate status of each host that a route or certificate names."""
     state, hosts = moment.state, hosts_of(moment.state)
-    found = served(state, hosts, moment.now)
-    orders = {name: each.value for each in state.tables[ORDERS].objects.values() for name in each.value.names}
-    return [_view(state, host, found.get(host), orders.get(host)) for host in sorted({*hosts, *found})]
+    by_host = served(state, hosts, moment.now)
+    orders = {name: order.value for order in state.tables[ORDERS].objects.values() for name in order.value.names}
+    return [_view(state, host, by_host.get(host), orders.get(host)) for host in sorted({*hosts, *by_host})]
 
 
-def _view(state: ClusterState, host: str, found: Certificate | None, order: CertificateOrder | None) -> CertificateView:
-    renewal_at = found.renew_at if found is not None else 0.0
+def _view(
+    state: ClusterState, host: str, certificate: Certificate | None, order: CertificateOrder | None
+) -> CertificateView:
+    renewal_at = certificate.renew_at if certificate is not None else 0.0
     if order is not None:
         renewal_at, problem = order.wait_until or time.time(), order.problem
     else:
-        problem = _why_none(state, host) if found is None else ""
+        problem = _why_none(state, host) if certificate is None else ""
     return CertificateView(
         host=host,
-        source=found.source if found is not None else Source.AUTHORITY,
-        issuer=found.issuer if found is not None else "",
-        valid_until=found.ends_at if found is not None else None,
+        source=certificate.source if certificate is not None else Source.AUTHORITY,
+        issuer=certificate.issuer if certificate is not None else "",
+        valid_until=certificate.ends_at if certificate is not None else None,
         renewal_at=renewal_at or None,
         problem=problem,
     )
 
 
 def _why_none(state: ClusterState, host: str) -> str:
-    """Nor is one under way."""
+    """Explain why a host has neither a certificate nor a pending order."""
     reason = why_not_public(host, by_dns=False)
     return reason or ("" if state.tables[ACCOUNTS].objects else "no authority is asked: see ingress.acme")
 
@@ -55,6 +57,7 @@ def _why_none(state: ClusterState, host: str) -> str:
 @routes.put("/v1/certificates/{host}", body=CertificateImport)
 @needs(Right.OPERATE)
 async def import_certificate(request: web.Request) -> web.Response:
+    """Import a certificate and private key for a host."""
     peer, wanted = request.app[PEER], await body(request, CertificateImport)
     host = request.match_info["host"].lower()
     if is_dry_run(request):
@@ -70,7 +73,7 @@ async def import_certificate(request: web.Request) -> web.Response:
 @routes.delete("/v1/certificates/{host}")
 @needs(Right.OPERATE)
 async def remove_certificate(request: web.Request) -> web.Response:
-    """One that was imported; the host has the next best one then."""
+    """Remove a host's imported certificate. The host falls back to the next best one."""
     host = request.match_info["host"]
     return await write(request, lambda state: commands.removed(state, host))
 
@@ -78,6 +81,7 @@ async def remove_certificate(request: web.Request) -> web.Response:
 @routes.post("/v1/certificates/{host}/renew")
 @needs(Right.OPERATE)
 async def renew_certificate(request: web.Request) -> web.Response:
+    """Request renewal of a host's certificate."""
     host = request.match_info["host"]
     return await write(request, lambda state: commands.renewed(state, host))
 
@@ -85,7 +89,8 @@ async def renew_certificate(request: web.Request) -> web.Response:
 @routes.shows("/v1/certificate-authority")
 @needs(Right.READ, Scope.FILTERED)
 def show_authority(moment: Moment, _request: web.Request) -> AuthorityView:
-    found = own_authority(moment.state)
-    if found is None:
+    """Return the certificate of the cluster's internal ingress CA."""
+    authority = own_authority(moment.state)
+    if authority is None:
         raise NotFound("the cluster makes its own authority with the first ingress: no service has one yet")
-    return AuthorityView(certificate=found.chain)
+    return AuthorityView(certificate=authority.chain)

@@ -1,7 +1,7 @@
-"""The records of deaths, gathered from the nodes that keep them, and the same facts of a task as it is now.
+"""Routes for task crash reports, which are gathered from the nodes, and for snapshots of running tasks.
 
-Whoever may read a stack's logs may read its records. Commands and the output of probes are declared values, or may
-quote some: they need the right to inspect.
+Permission to read a stack's logs includes its crash reports. Commands and probe output may contain configured values,
+so they require the inspect permission.
 """
 
 import asyncio
@@ -31,6 +31,8 @@ routes = ApiRoutes()
 
 
 class DeathsQuery(Query):
+    """The query parameters that filter crash reports."""
+
     stack: str | None = None
     service: str | None = None
     task: str | None = None
@@ -41,10 +43,10 @@ class DeathsQuery(Query):
 @routes.get("/v1/deaths", query=(ReadQuery, DeathsQuery), returns=DeathsView)
 @needs(Right.READ, Scope.FILTERED, by_voter=True)
 async def list_deaths(request: web.Request) -> web.Response:
-    """Failures of a `stack`, a `service` or a `task`, also of removed ones; with `all=1` ordinary ends, too."""
+    """List the crash reports of a `stack`, `service` or `task`, even a removed one. `all=1` includes normal exits."""
     moment, principal, options = await read(request), principal_of(request), query(request, DeathsQuery)
-    wanted, limit = _wanted(options, principal), min(options.limit, DEATHS_MAX)
-    view, turns, older = DeathsView(items=[], missing=[]), asyncio.Semaphore(NODES_AT_ONCE), list[int]()
+    evidence_query, limit = _wanted(options, principal), min(options.limit, DEATHS_MAX)
+    view, concurrency, older = DeathsView(items=[], missing=[]), asyncio.Semaphore(NODES_AT_ONCE), list[int]()
 
     async def ask(node: NodeId) -> None:
         name = moment.node_name(node)
@@ -52,20 +54,20 @@ async def list_deaths(request: web.Request) -> web.Response:
             view.missing.append(f"the records of {name}, which is down")
             return
         try:
-            async with turns:
-                told = await request.app[PEER].evidence(node, wanted)
+            async with concurrency:
+                evidence = await request.app[PEER].evidence(node, evidence_query)
         except SwarmletError as error:
             view.missing.append(f"the records of {name}: {printable(str(error))}")
             return
-        if told.left_out:
-            view.missing.append(f"the records of {told.left_out} more tasks on {name}: name a service or a task")
-        for task in (each for each in told.tasks if principal.sees(each.service)):
+        if evidence.left_out:
+            view.missing.append(f"the records of {evidence.left_out} more tasks on {name}: name a service or a task")
+        for task in (each for each in evidence.tasks if principal.sees(each.service)):
             view.items += [_view(task, death, name, principal) for death in task.deaths]
         view.items.sort(key=lambda each: -each.record.at)
         older.append(len(view.items[limit:]))
         del view.items[limit:]
 
-    await asyncio.gather(*map(ask, _nodes(moment, wanted)))
+    await asyncio.gather(*map(ask, _nodes(moment, evidence_query)))
     if sum(older):
         view.missing.append(f"{sum(older)} older records, beyond the limit of {limit}")
     return answer(DeathsView(items=view.items, missing=sorted(view.missing)), moment.state.revision)
@@ -74,14 +76,14 @@ async def list_deaths(request: web.Request) -> web.Response:
 @routes.get("/v1/tasks/{task}/snapshot", query=ReadQuery, returns=SnapshotView)
 @needs(Right.READ, Scope.STACK, by_voter=True)
 async def get_snapshot(request: web.Request) -> web.Response:
-    """What the record of its death would hold if the task died now."""
+    """Return the data that a crash report would contain if the task crashed now."""
     moment = await read(request)
     task = named_task(request, moment.state)
     name = moment.node_name(task.node)
-    told = await request.app[PEER].evidence(task.node, EvidenceQuery(tasks=(task.id,), deaths_max=0))
-    if not told.tasks or (now := told.tasks[0].now) is None:
+    evidence = await request.app[PEER].evidence(task.node, EvidenceQuery(tasks=(task.id,), deaths_max=0))
+    if not evidence.tasks or (now := evidence.tasks[0].now) is None:
         raise NotFound(f"{name} knows nothing of task {task.id} yet: ask again in a moment")
-    return answer(_view(told.tasks[0], now, name, principal_of(request)), moment.state.revision)
+    return answer(_view(evidence.tasks[0], now, name, principal_of(request)), moment.state.revision)
 
 
 def _wanted(options: DeathsQuery, principal: Principal) -> EvidenceQuery:
@@ -90,7 +92,7 @@ def _wanted(options: DeathsQuery, principal: Principal) -> EvidenceQuery:
         check_right(principal, Right.READ, named.partition(".")[0])
         services = [glob.escape(named) + ("" if service else ".*")]
     else:
-        services = [f"{each}.*" for grant in principal.grants for each in grant.stacks or ("*",)]
+        services = [f"{pattern}.*" for grant in principal.grants for pattern in grant.stacks or ("*",)]
     return EvidenceQuery(
         tasks=(TaskId(task),) if task else (),
         services=() if task else tuple(services),
@@ -100,13 +102,13 @@ def _wanted(options: DeathsQuery, principal: Principal) -> EvidenceQuery:
 
 
 def _nodes(moment: Moment, wanted: EvidenceQuery) -> Iterable[NodeId]:
-    """A task that the cluster has forgotten may have been anywhere."""
-    known = [moment.state.tasks[each].value.node for each in wanted.tasks if each in moment.state.tasks]
-    return known or list(moment.state.nodes)
+    """Return the nodes to query: the task's node, or all nodes if the task is no longer known."""
+    nodes = [moment.state.tasks[task].value.node for task in wanted.tasks if task in moment.state.tasks]
+    return nodes or list(moment.state.nodes)
 
 
 def _view(task: TaskEvidence, record: TaskSnapshot, node: str, principal: Principal) -> SnapshotView:
     if not principal.may(Right.INSPECT, task.service.partition(".")[0]):
-        probes = tuple(each.model_copy(update={"output": each.output and HIDDEN}) for each in record.probes)
+        probes = tuple(probe.model_copy(update={"output": probe.output and HIDDEN}) for probe in record.probes)
         record = record.model_copy(update={"command": (HIDDEN,), "probes": probes})
     return SnapshotView.of(task, node=node, record=record)

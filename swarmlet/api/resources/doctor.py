@@ -1,4 +1,4 @@
-"""The cluster's half of `swarmlet doctor`. It needs no leader: it is wanted most when there is none."""
+"""The route for the cluster checks of `swarmlet doctor`. It works without a leader, when it is needed most."""
 
 import asyncio
 
@@ -25,9 +25,9 @@ routes = ApiRoutes()
 @routes.get("/v1/doctor", returns=Listing[CheckResultView])
 @needs(Right.OPERATE, by_voter=True)
 async def examine_cluster(request: web.Request) -> web.Response:
-    """Checks quorum, nodes, lag, versions, clocks, certificates and links. Every node tries its links for this."""
+    """Check quorum, nodes, replication lag, versions, clocks and certificates, and probe the links between nodes."""
     peer = request.app[PEER]
-    items = [CheckResultView.of(each, scope="cluster") for each in check_cluster(await _facts(peer))]
+    items = [CheckResultView.of(result, scope="cluster") for result in check_cluster(await _facts(peer))]
     revision = peer.consensus.replica.state.revision
     return answer(Listing[CheckResultView](revision=revision, items=items), revision)
 
@@ -37,7 +37,7 @@ async def _facts(peer: Peer) -> ExaminedCluster:
     members = sorted({peer.node_id, *moment.state.nodes, *moment.voters}, key=moment.node_name)
     alive = [node for node in members if moment.observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT)]
     positions, surveys = await asyncio.gather(peer.log_positions.ask(), peer.surveyor.survey(alive))
-    logs = {each.id: each for each in voters_view(moment, raft.membership, raft.term, positions).items}
+    logs = {voter.id: voter for voter in voters_view(moment, raft.membership, raft.term, positions).items}
     return ExaminedCluster(
         nodes=tuple(_node(moment, node, logs.get(node), surveys.get(node)) for node in members),
         leader=moment.node_name(moment.leader) if moment.leader else None,

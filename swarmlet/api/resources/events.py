@@ -1,12 +1,11 @@
-"""One event stream (server-sent events) of what is agreed and of what is observed.
+"""The server-sent event stream of committed changes and observed status changes.
 
-Agreed changes carry their revision as the event's id, so a client resumes with `Last-Event-ID` or `?from=REVISION`
-and misses none: only the last change of a transaction has an id, so one that was cut off within a transaction gets
-all of it again. Observed changes (task and node status) are sent as they are seen from here and are not replayed: a
-client that resumes reads the present status instead.
+Committed changes use their revision as the event id, so a client can resume with `Last-Event-ID` or `?from=REVISION`
+without missing any. Only a transaction's last change has an id, so an interrupted transaction is replayed in full.
+Observed changes (task and node status) are not replayed: a client that resumes should read the current status.
 
-A client that can't be told all it missed is told so, never silently left out: 410 when it asks, and a last event
-`compacted` when it falls behind while it follows (it was too slow, or this peer took over a snapshot).
+A gap is never silent. The client gets 410 if its start revision was compacted, or a final `compacted` event if it falls
+behind while following (it was too slow, or this node installed a snapshot).
 """
 
 import time
@@ -37,12 +36,15 @@ routes = ApiRoutes()
 
 
 class EventsQuery(Query):
+    """The query parameter that gives the revision after which the event stream resumes."""
+
     from_: WholeNumber | None = None
 
 
 @routes.get("/v1/events", query=EventsQuery, returns=EVENTS_TYPE)
 @needs(Right.READ, Scope.FILTERED)
 async def stream_events(request: web.Request) -> web.StreamResponse:
+    """Stream state changes and task and node status changes as server-sent events."""
     peer = request.app[PEER]
     last = await _start_revision(request, peer)
     async with streamed(request, {"Content-Type": EVENTS_TYPE, "Cache-Control": "no-store"}) as response:
@@ -51,7 +53,7 @@ async def stream_events(request: web.Request) -> web.StreamResponse:
 
 
 async def _follow(peer: Peer, principal: Principal, last: int, response: web.StreamResponse) -> None:
-    """Until there is a gap."""
+    """Write events until the client falls behind the retained history."""
     await response.write(f"id: {last}\n: follow\n\n".encode())
     observed, epoch = peer.membership.observed(), peer.consensus.machine.epoch
     alive_at = time.monotonic() + KEEPALIVE_S
@@ -61,13 +63,13 @@ async def _follow(peer: Peer, principal: Principal, last: int, response: web.Str
             try:
                 changes = _changes_after(peer, last, epoch)
             except Compacted as error:
-                told = EventView(
+                last_event = EventView(
                     revision=peer.consensus.store.revision, kind="compacted", key="", message=str(error), at=time.time()
                 )
-                await response.write(_frame(told))
+                await response.write(_frame(last_event))
                 return
             last = changes[-1].revision if changes else last
-            shown = [each for each in changes if _may_see(principal, each)]
+            shown = [candidate for candidate in changes if _may_see(principal, candidate)]
             for change, following in pairwise((*shown, None)):
                 assert change is not None, "only the end has nothing"
                 kind = "put" if change.value is not None else "delete"
@@ -78,16 +80,16 @@ async def _follow(peer: Peer, principal: Principal, last: int, response: web.Str
             for event in observed_events(observed, now_observed, peer.consensus.replica.state, last, principal.sees):
                 await response.write(_frame(event))
             observed = now_observed
-            # Also while much happens: it may all be of stacks that this client does not see.
+            # Send keep-alives even when busy: all changes may be in stacks that this client cannot see.
             if time.monotonic() >= alive_at or not await wait_at_most(woken, alive_at - time.monotonic()):
                 await response.write(b": alive\n\n")
                 alive_at = time.monotonic() + KEEPALIVE_S
 
 
 def _may_see(principal: Principal, change: Change) -> bool:
-    """The deletion of a task or run does not say whose it was, so only readers of the whole cluster see it."""
+    """Check whether a principal may see a change. Deleted tasks and runs name no stack, so they need cluster-wide read."""
     if change.key.startswith(TEMPLATES):
-        return principal.may(Right.INSPECT)  # their names are digests of declared values
+        return principal.may(Right.INSPECT)  # template names are digests of configured values
     if principal.may(Right.READ):
         return True
     if change.key.startswith(NAMED_BY_STACK):
@@ -98,7 +100,7 @@ def _may_see(principal: Principal, change: Change) -> bool:
 
 
 def _changes_after(peer: Peer, revision: int, epoch: int) -> list[Change]:
-    """Raises `Compacted`, also where the store was replaced by one that has not come so far."""
+    """Return the changes after a revision. Raises `Compacted`, also if the store was replaced by an older one."""
     store = peer.consensus.store
     if peer.consensus.machine.epoch != epoch and revision > store.revision:
         raise Compacted(revision, store.revision)
@@ -106,14 +108,14 @@ def _changes_after(peer: Peer, revision: int, epoch: int) -> list[Change]:
 
 
 async def _start_revision(request: web.Request, peer: Peer) -> int:
-    """Raises 400 for what is no revision, 410 for one that can't be followed from."""
+    """Return the revision to stream from. Raises 400 if it is malformed and 410 if it is unavailable."""
     revision = query(request, EventsQuery).from_
     if last_event := request.headers.get("Last-Event-ID"):
         revision = whole_number(last_event, "from")
     if revision is None:
         return peer.consensus.store.revision
     if revision > peer.consensus.store.revision:
-        # This peer may be behind. If all that was ever acknowledged does not reach it, it is of another history.
+        # This node may be lagging. If the revision is still ahead after a barrier, it belongs to another history.
         await peer.consensus.barrier()
     try:
         _changes_after(peer, revision, epoch=-1)
@@ -131,13 +133,13 @@ def _frame(event: EventView, event_id: int | None = None) -> bytes:
 def observed_events(
     before: ObservedState, after: ObservedState, state: ClusterState, revision: int, sees: Callable[[str], bool] = bool
 ) -> Iterator[EventView]:
-    """What differs between two moments, a line for each node and task that changed. `sees`: a service."""
+    """Yield an event for each node and task whose observed status changed. `sees` filters by service id."""
     now = time.time()
     for node_id, node in after.nodes.items():
-        known = before.nodes.get(node_id)
-        if known is node:
+        previous_node = before.nodes.get(node_id)
+        if previous_node is node:
             continue
-        if known is None or known.liveness is not node.liveness:
+        if previous_node is None or previous_node.liveness is not node.liveness:
             yield EventView(
                 revision=revision, kind="node", key=node_id, message=f"{node.name} is {node.liveness}", at=now
             )
@@ -145,9 +147,13 @@ def observed_events(
             assigned = state.tasks.get(task)
             if not sees(status.service) or (assigned is not None and assigned.value.node != node_id):
                 continue
-            was = known.tasks.get(task) if known else None
-            if was is None or (was.phase, was.health, was.message) != (status.phase, status.health, status.message):
+            previous = previous_node.tasks.get(task) if previous_node else None
+            if previous is None or (previous.phase, previous.health, previous.message) != (
+                status.phase,
+                status.health,
+                status.message,
+            ):
                 health = "" if status.health is Health.UNKNOWN else status.health
-                words = (f"{status.service} on {node.name}:", status.phase, health, status.message)
-                message = " ".join(word for word in words if word)
+                parts = (f"{status.service} on {node.name}:", status.phase, health, status.message)
+                message = " ".join(part for part in parts if part)
                 yield EventView(revision=revision, kind="task", key=task, message=message, at=now)

@@ -1,5 +1,4 @@
-"""Why things are as they are, as this peer would decide it now: where a task is, every rule's word on every node; and
-how many replicas an autoscaled service has."""
+"""Routes that explain scheduling and autoscaling decisions, as this node would make them now."""
 
 from aiohttp import web
 
@@ -21,15 +20,16 @@ routes = ApiRoutes()
 @routes.shows("/v1/explain/tasks/{task}", takes_long=True)
 @needs(Right.READ, Scope.STACK)
 def explain_one_task(moment: Moment, request: web.Request) -> PlacementExplanation:
+    """Explain a task's placement, with each scheduling rule's verdict on each node."""
     task = named_task(request, moment.state)
     verdicts = explain_place(moment.situation, task.service, task.template, task.id)
     shown = task_view(moment, task)
     service = moment.state.services.get(task.service)
-    told = "is to run" if task.desired is Desired.RUN else f"was told to stop ({task.stop_reason})"
+    desired = "is to run" if task.desired is Desired.RUN else f"was told to stop ({task.stop_reason})"
     return PlacementExplanation.of(
         shown,
         task=task.id,
-        state=f"{told}; {shown.phase}, {shown.health}{f': {shown.message}' if shown.message else ''}",
+        state=f"{desired}; {shown.phase}, {shown.health}{f': {shown.message}' if shown.message else ''}",
         leaves=verdicts.eviction_reason,
         priority=service.value.spec.priority if service else 0,
         nodes=_nodes(verdicts),
@@ -39,7 +39,7 @@ def explain_one_task(moment: Moment, request: web.Request) -> PlacementExplanati
 @routes.shows("/v1/explain/services/{service}", takes_long=True)
 @needs(Right.READ, Scope.STACK)
 def explain_one_service(moment: Moment, request: web.Request) -> PlacementExplanation:
-    """Where one more task of it would go."""
+    """Explain where the scheduler would place one more task of a service."""
     service = named_service(request, moment.state)
     nodes = _nodes(explain_place(moment.situation, service.id, service.spec.template))
     problem = moment.problem(service.id)
@@ -53,27 +53,30 @@ def explain_one_service(moment: Moment, request: web.Request) -> PlacementExplan
 
 
 def _nodes(verdicts: PlacementVerdicts) -> list[NodeVerdictView]:
-    return [NodeVerdictView.of(each, node=each.name, node_id=each.node) for each in verdicts.nodes]
+    return [NodeVerdictView.of(verdict, node=verdict.name, node_id=verdict.node) for verdict in verdicts.nodes]
 
 
 @routes.shows("/v1/services/{service}/scaling")
 @needs(Right.READ, Scope.STACK)
 def explain_scaling(moment: Moment, request: web.Request) -> ScalingView:
+    """Explain a service's replica count and the autoscaler's recommendations."""
     service = named_service(request, moment.state)
     scaling = autoscaled(service.spec)
     if scaling is None:
         return ScalingView(service=service.id, replicas=service.spec.replicas, autoscaled=False)
     stored = moment.state.autoscaling.get(service.id)
     tasks = [task.value for task in moment.state.tasks_of(service.id)]
-    found = assess(service, tasks, stored.value if stored else None, moment.observed, moment.now)
+    assessment = assess(service, tasks, stored.value if stored else None, moment.observed, moment.now)
     return ScalingView.of(
-        found,
+        assessment,
         service=service.id,
-        replicas=found.current,
+        replicas=assessment.current,
         autoscaled=True,
         replicas_min=scaling.replicas_min,
         replicas_max=scaling.replicas_max,
-        changes_at=found.wake_at,
-        recommendations=[RecommendationView(since=level.since, replicas=level.high) for level in found.record.levels],
-        changes=found.record.changes[::-1],
+        changes_at=assessment.wake_at,
+        recommendations=[
+            RecommendationView(since=level.since, replicas=level.high) for level in assessment.record.levels
+        ],
+        changes=assessment.record.changes[::-1],
     )

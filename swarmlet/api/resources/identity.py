@@ -1,4 +1,4 @@
-"""Join tokens, and the cluster's certificate authority."""
+"""Routes for join tokens and the cluster CA."""
 
 import time
 from collections.abc import Iterable
@@ -32,17 +32,17 @@ routes = ApiRoutes()
 @routes.get("/v1/join-tokens", returns=Listing[JoinTokenView])
 @needs(Right.ADMINISTER)
 async def list_join_tokens(request: web.Request) -> web.Response:
-    """The join tokens, without their secrets."""
+    """List the join tokens, without their secrets."""
     await request.app[PEER].consensus.barrier()
     state = request.app[PEER].consensus.replica.state
     trusted = TrustedNodes.of(state)
     items = [
         JoinTokenView.of(
-            each.value,
-            used_by=[trusted.identities[node].name for node in each.value.used_by if node in trusted.identities],
-            state=why_invalid(each.value, state, trusted, time.time()) or "valid",
+            token.value,
+            used_by=[trusted.identities[node].name for node in token.value.used_by if node in trusted.identities],
+            state=why_invalid(token.value, state, trusted, time.time()) or "valid",
         )
-        for each in sorted(state.tables[JOIN_TOKENS].objects.values(), key=lambda each: each.created)
+        for token in sorted(state.tables[JOIN_TOKENS].objects.values(), key=lambda token: token.created)
     ]
     return answer(Listing[JoinTokenView](revision=state.revision, items=items), state.revision)
 
@@ -50,7 +50,7 @@ async def list_join_tokens(request: web.Request) -> web.Response:
 @routes.post("/v1/join-tokens", body=JoinTokenRequest, returns=NewJoinToken)
 @needs(Right.ADMINISTER)
 async def create_join_token(request: web.Request) -> web.Response:
-    """Make a token with which hosts join."""
+    """Create a token with which hosts can join the cluster."""
     peer, wanted = request.app[PEER], await body(request, JoinTokenRequest)
     terms = TokenTerms(wanted.role, wanted.ttl_s, wanted.uses, wanted.labels)
     text, stored = await peer.authority.create_token(terms, dry_run=is_dry_run(request))
@@ -68,7 +68,7 @@ async def create_join_token(request: web.Request) -> web.Response:
 @routes.delete("/v1/join-tokens/{id}")
 @needs(Right.ADMINISTER)
 async def revoke_join_token(request: web.Request) -> web.Response:
-    """Nodes that have joined with the token stay."""
+    """Revoke a join token. Nodes that have already joined with it are unaffected."""
     peer = request.app[PEER]
     if not await peer.authority.revoke_token(request.match_info["id"]):
         raise NotFound("there is no such join token: `swarmlet cluster join-token ls` shows their ids")
@@ -78,7 +78,7 @@ async def revoke_join_token(request: web.Request) -> web.Response:
 @routes.get("/v1/ca", returns=CaView)
 @needs(Right.READ)
 async def show_ca(request: web.Request) -> web.Response:
-    """The roots, and the certificate that each node uses."""
+    """Return the CA's root certificates and each node's certificate status."""
     await request.app[PEER].consensus.recall()
     return _ca(request)
 
@@ -86,7 +86,7 @@ async def show_ca(request: web.Request) -> web.Response:
 @routes.post("/v1/ca/rotate", body=RotationRequest, returns=CaView)
 @needs(Right.ADMINISTER)
 async def rotate_ca(request: web.Request) -> web.Response:
-    """Make a new root. The old one retires after the overlap."""
+    """Create a new root certificate. The old one is retired after the overlap period."""
     peer, wanted = request.app[PEER], await body(request, RotationRequest)
     await peer.authority.rotate(wanted.overlap_s, dry_run=is_dry_run(request))
     state = peer.consensus.replica.state

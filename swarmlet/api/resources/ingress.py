@@ -1,4 +1,4 @@
-"""The ingress: hosts and paths with their services, the nodes that answer, and what becomes of a request."""
+"""Routes that show the ingress's routing table and nodes, and trace a request through it."""
 
 from collections.abc import Iterator, Mapping
 
@@ -23,12 +23,15 @@ routes = ApiRoutes()
 
 
 class UrlQuery(Query):
+    """The query parameter that gives the URL to trace."""
+
     url: str = ""
 
 
 @routes.shows("/v1/ingress")
 @needs(Right.READ, Scope.FILTERED)
 def show_ingress(moment: Moment, request: web.Request) -> IngressView:
+    """Return the ingress routes, the nodes that serve them, and the floating IPs."""
     services = (each.value for id_, each in sorted(moment.state.services.items()) if principal_of(request).sees(id_))
     certificates = served(moment.state, hosts_of(moment.state), moment.now)
     places = [place for service in services for place in _places(moment, service, certificates)]
@@ -48,23 +51,23 @@ def show_ingress(moment: Moment, request: web.Request) -> IngressView:
 @routes.get("/v1/ingress/trace", query=(ReadQuery, UrlQuery), returns=RequestTrace)
 @needs(Right.READ)
 async def trace(request: web.Request) -> web.Response:
-    """`url=`: as a browser has it."""
-    # An agent that nobody asks for it does without the engine's modules.
+    """Trace how the ingress would route a request for `url`."""
+    # Imported lazily to save memory on agents that never trace.
     from swarmlet.network.routing.ingress_tracing import TracedRequest, trace_request
 
     url, node = query(request, UrlQuery).url, request.app[PEER].node_id
     try:
-        asked = TracedRequest.of(url)
+        traced = TracedRequest.of(url)
     except ValueError as error:
         raise web.HTTPBadRequest(text=str(error)) from None
-    moment, steps = await aside(request, lambda at: trace_request(at.state, at.observed, node, asked, at.now))
-    told = [TraceStep(**each._asdict()) for each in steps]
-    view = RequestTrace(url=url, arrives=all(step.passes for step in steps), steps=told)
+    moment, steps = await aside(request, lambda at: trace_request(at.state, at.observed, node, traced, at.now))
+    step_views = [TraceStep(**step._asdict()) for step in steps]
+    view = RequestTrace(url=url, arrives=all(step.passes for step in steps), steps=step_views)
     return answer(view, moment.state.revision)
 
 
 def _places(moment: Moment, service: Service, certificates: Mapping[str, Certificate]) -> Iterator[AnsweredPlace]:
-    running = [each.value for each in moment.state.tasks_of(service.id) if each.value.desired is Desired.RUN]
+    running = [task.value for task in moment.state.tasks_of(service.id) if task.value.desired is Desired.RUN]
     for route, policy in service.spec.answered:
         yield AnsweredPlace(
             host=route.host or ANY_HOST,
@@ -84,7 +87,7 @@ def _places(moment: Moment, service: Service, certificates: Mapping[str, Certifi
 
 def _ingress_nodes(moment: Moment) -> list[ObservedNode]:
     alive = (node for node in moment.observed.nodes.values() if node.liveness is Liveness.ALIVE)
-    return sorted((node for node in alive if node.takes_ingress), key=lambda each: each.name)
+    return sorted((node for node in alive if node.takes_ingress), key=lambda node: node.name)
 
 
 def _closed(moment: Moment, node: ObservedNode) -> list[str]:
@@ -92,12 +95,12 @@ def _closed(moment: Moment, node: ObservedNode) -> list[str]:
 
 
 def _vips(nodes: list[ObservedNode]) -> Iterator[FloatingAddress]:
-    told = {node.name: node.facts.vips for node in nodes if node.facts}
-    for address in sorted({address for vips in told.values() for address in vips}):
-        statuses = {name: vips.get(address, NOT_CONFIGURED) for name, vips in told.items()}
+    vips_by_node = {node.name: node.facts.vips for node in nodes if node.facts}
+    for address in sorted({address for vips in vips_by_node.values() for address in vips}):
+        statuses = {name: vips.get(address, NOT_CONFIGURED) for name, vips in vips_by_node.items()}
         yield FloatingAddress(
             address=address,
-            holder=next((name for name, each in statuses.items() if each.is_held), None),
-            standby=[name for name, each in statuses.items() if not each.is_held and not each.problem],
-            problems={name: each.problem for name, each in statuses.items() if each.problem},
+            holder=next((name for name, status in statuses.items() if status.is_held), None),
+            standby=[name for name, status in statuses.items() if not status.is_held and not status.problem],
+            problems={name: status.problem for name, status in statuses.items() if status.problem},
         )

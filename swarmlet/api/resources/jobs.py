@@ -1,4 +1,4 @@
-"""Jobs and their runs: what there is, running one now, cancelling one. Logs are those of a run's tasks."""
+"""Routes that list, run and cancel jobs. A run's logs are those of its tasks."""
 
 import secrets
 import time
@@ -28,8 +28,11 @@ routes = ApiRoutes()
 @routes.shows("/v1/jobs", query=StackQuery)
 @needs(Right.READ, Scope.FILTERED)
 def list_jobs(moment: Moment, request: web.Request) -> list[JobView]:
+    """List the jobs, optionally of one stack."""
     stack = stack_asked_for(request, moment.state)
-    declared = (each.value for _, each in sorted(moment.state.services.items()) if each.value.spec.job is not None)
+    declared = (
+        stored.value for _, stored in sorted(moment.state.services.items()) if stored.value.spec.job is not None
+    )
     return [
         job_view(moment, job)
         for job in declared
@@ -40,6 +43,7 @@ def list_jobs(moment: Moment, request: web.Request) -> list[JobView]:
 @routes.shows("/v1/jobs/{job}")
 @needs(Right.READ, Scope.STACK)
 def get_job(moment: Moment, request: web.Request) -> JobDetailView:
+    """Return a job and its retained runs."""
     declared = known_job(moment.state, ServiceId(request.match_info["job"]))
     runs = [run_view(moment, run.value) for run in reversed(moment.state.runs_of(declared.value.id))]
     return JobDetailView.of(job_view(moment, declared.value), runs=runs)
@@ -48,7 +52,7 @@ def get_job(moment: Moment, request: web.Request) -> JobDetailView:
 @routes.shows("/v1/jobs/{job}/runs")
 @needs(Right.READ, Scope.STACK)
 def list_runs(moment: Moment, request: web.Request) -> list[RunView]:
-    """The oldest first."""
+    """List a job's runs, oldest first."""
     declared = known_job(moment.state, ServiceId(request.match_info["job"]))
     return [run_view(moment, run.value) for run in moment.state.runs_of(declared.value.id)]
 
@@ -56,7 +60,7 @@ def list_runs(moment: Moment, request: web.Request) -> list[RunView]:
 @routes.post("/v1/jobs/{job}/runs", body=RunRequest, returns=RunReply)
 @needs(Right.DEPLOY, Scope.STACK)
 async def run_job(request: web.Request) -> web.Response:
-    """Begin a run now. With a `token` it may be sent again."""
+    """Start a run of a job now. A `token` makes the request safe to retry."""
     job, wanted = ServiceId(request.match_info["job"]), await body(request, RunRequest)
     token = wanted.token or secrets.token_hex(16)
     peer = request.app[PEER]
@@ -73,19 +77,22 @@ async def run_job(request: web.Request) -> web.Response:
 @routes.shows("/v1/runs/{run}")
 @needs(Right.READ, Scope.STACK)
 def get_run(moment: Moment, request: web.Request) -> RunDetailView:
-    found = known_run(moment.state, RunId(request.match_info["run"]))
-    tasks = task_views(moment, run_tasks(moment, found.value))
-    return RunDetailView.of(run_view(moment, found.value), tasks=tasks)
+    """Return a job run and its tasks."""
+    run = known_run(moment.state, RunId(request.match_info["run"]))
+    tasks = task_views(moment, run_tasks(moment, run.value))
+    return RunDetailView.of(run_view(moment, run.value), tasks=tasks)
 
 
 @routes.post("/v1/runs/{run}/cancel")
 @needs(Right.DEPLOY, Scope.STACK)
 async def cancel_run(request: web.Request) -> web.Response:
+    """Cancel a job run."""
     run = RunId(request.match_info["run"])
     return await write(request, lambda state: jobs.cancel(state, run, time.time()))
 
 
 def job_view(moment: Moment, service: Service) -> JobView:
+    """Build the API representation of a job."""
     policy, runs = service.spec.job, moment.state.runs_of(service.id)
     assert policy is not None, f"{service.id} is no job"
     stored = moment.state.jobs.get(service.id)
@@ -109,6 +116,7 @@ def job_view(moment: Moment, service: Service) -> JobView:
 
 
 def run_view(moment: Moment, run: JobRun) -> RunView:
+    """Build the API representation of a job run."""
     return RunView.of(
         run,
         job=run.service,
@@ -121,11 +129,12 @@ def run_view(moment: Moment, run: JobRun) -> RunView:
 
 
 def run_tasks(moment: Moment, run: JobRun) -> list[Task]:
-    return [each.value for each in moment.state.tasks.values() if each.value.run == run.id]
+    """Return the tasks of a job run."""
+    return [task.value for task in moment.state.tasks.values() if task.value.run == run.id]
 
 
 def _next_at(policy: JobPolicy, now: float) -> float | None:
     try:
         return schedule_of(policy.schedule, policy.time_zone).next_after(now) if policy.schedule else None
     except BadSchedule:
-        return None  # the leader says so as a problem of the job
+        return None  # the leader reports this as a problem of the job

@@ -1,14 +1,13 @@
-"""The store for everybody: small values under keys of their own choice, with revisions and compare-and-swap.
+"""Routes for the user key-value store, object listings and backups.
 
-Objects live in the store under `kv/`, apart from what the cluster keeps there of itself, and no part of an agent
-looks at them. A value is the body as it is. The store's limits hold; what is larger belongs elsewhere.
-Values are stored encrypted (`security.state_keys`), and voters read them.
-What the cluster keeps can be listed in the same way, kind by kind; a backup holds all of it, and is streamed as it is
-made: any peer gives one, and none has to hold it at once.
+Values are stored under `kv/`, apart from the cluster's own objects, and agents never interpret them. A value is the raw
+request body, within the store's size limits. Values are encrypted at rest (`security.state_keys`), so only voters can
+read them. A backup is streamed as it is produced, so no node holds it in memory at once.
 
-- `Swarmlet-Request: CLIENT:SEQUENCE` makes a retry harmless. A client numbers its writes upward and has one under
-  way at a time; a repeated number is answered with what it brought, and an older one is refused.
-- `If-Match: REVISION`, `If-None-Match: *` or `?revision=REVISION` (0: none) is the condition (RFC 9110, §13.1).
+- `Swarmlet-Request: CLIENT:SEQUENCE` makes retries idempotent. A client numbers its writes in increasing order and
+  sends one at a time. A repeated number returns the original result; an older one is rejected.
+- `If-Match: REVISION`, `If-None-Match: *` or `?revision=REVISION` (0: must not exist) makes a write conditional (RFC
+  9110, §13.1).
 """
 
 import asyncio
@@ -36,68 +35,75 @@ from swarmlet.workloads.secrets.templates import key_to_write_with
 ROOT = "/v1/kv/"
 PREFIX = "kv/"
 PAGE_MAX = 1_000
-"""Keys in one listing; a longer one goes on with `after`."""
+"""The most keys per page. Clients continue with `after`."""
 REQUEST_HEADER = "Swarmlet-Request"
 CLIENT_LENGTH_MAX = 100
 CLIENT_PREFIX = "kv/"
-"""Keeps the clients of this API apart from the agents' own, which the store remembers in the same table."""
+"""Separates API client ids from the agents' own in the store's deduplication table."""
 NONCE_BYTES = 16
-"""Are encrypted before each value, so that nobody sees whether it is one that the key had before."""
+"""Random bytes prepended to each value before encryption, to hide whether a key had that value before."""
 routes = ApiRoutes()
 
 
 class PageQuery(Query):
+    """The query parameters that filter and paginate a key listing."""
+
     prefix: str = ""
     after: str | None = None
     limit: WholeNumber = PAGE_MAX
 
 
 class RevisionQuery(Query):
+    """The query parameter that makes a write conditional on a revision."""
+
     revision: WholeNumber | None = None
 
 
 @routes.get("/v1/kv", query=(ReadQuery, PageQuery), returns=KeyListing)
 @needs(Right.READ)
 async def list_keys(request: web.Request) -> web.Response:
+    """List the keys of the key-value store, one page at a time."""
     return await _listing(request, PREFIX)
 
 
 @routes.get("/v1/objects/{kind}", query=(ReadQuery, PageQuery), returns=KeyListing)
 @needs(Right.OPERATE)
 async def list_objects(request: web.Request) -> web.Response:
-    """By their names. What is in them is shown elsewhere, without its secrets."""
+    """List the names of the cluster's objects of one kind, without their contents."""
     kind = request.match_info["kind"]
     if kind + "/" not in KINDS:
         raise NotFound(f"no kind of objects is called '{kind}'; there is {', '.join(sorted(KINDS)).replace('/', '')}")
     return await _listing(request, kind + "/")
 
 
-async def _listing(request: web.Request, all_below: str) -> web.Response:
-    """Keys, not values: a page of values could be a gigabyte."""
+async def _listing(request: web.Request, namespace: str) -> web.Response:
+    """Respond with one page of keys. Values are omitted, since a page of them could be a gigabyte."""
     peer = request.app[PEER]
     await ensure_consistency(query(request, ReadQuery), peer)
     page = query(request, PageQuery)
     limit, after = min(max(page.limit, 1), PAGE_MAX), page.after
-    found = peer.consensus.store.scan(
-        all_below + page.prefix, after=None if after is None else all_below + after, limit=limit + 1
+    entries = peer.consensus.store.scan(
+        namespace + page.prefix, after=None if after is None else namespace + after, limit=limit + 1
     )
     state = peer.consensus.replica.state
     lost = peer.vault.lost_keys(state)
     items = [
         KeyView.of(
-            one,
-            key=one.key.removeprefix(all_below),
-            size_bytes=_size_bytes(peer, one.value),
-            revision=one.modified_revision,
-            is_lost=(key := state_keys.key_of(state, one.value)) is not None and key.secret.by in lost,
+            entry,
+            key=entry.key.removeprefix(namespace),
+            size_bytes=_size_bytes(peer, entry.value),
+            revision=entry.modified_revision,
+            is_lost=(key := state_keys.key_of(state, entry.value)) is not None and key.secret.by in lost,
         )
-        for one in found[:limit]
+        for entry in entries[:limit]
     ]
     revision = peer.consensus.store.revision
-    return answer(KeyListing(revision=revision, items=items, more=len(found) > limit), revision)
+    return answer(KeyListing(revision=revision, items=items, more=len(entries) > limit), revision)
 
 
 class StateInDoubt(SwarmletError):
+    """This node's state has diverged from the majority's and is being repaired."""
+
     def __init__(self) -> None:
         super().__init__("this peer's state differs from the majority's and is being healed: ask another peer")
 
@@ -105,7 +111,10 @@ class StateInDoubt(SwarmletError):
 @routes.get("/v1/backup", query=ReadQuery, returns=MEDIA_TYPE)
 @needs(Right.ADMINISTER, by_voter=True)
 async def backup(request: web.Request) -> web.StreamResponse:
-    """With all that was acknowledged before the request; with `consistency=local` what this peer has."""
+    """Stream a backup that includes every write acknowledged before the request.
+
+    With `consistency=local`, back up this node's current state instead.
+    """
     peer = request.app[PEER]
     await ensure_consistency(query(request, ReadQuery), peer, default="linearizable")
     consensus = peer.consensus
@@ -125,34 +134,35 @@ async def backup(request: web.Request) -> web.StreamResponse:
     async with streamed(request, {"Content-Type": MEDIA_TYPE, REVISION_HEADER: str(view.revision)}) as response:
         for part in backup_parts(head, view.pieces()):
             await response.write(part)
-            await asyncio.sleep(0)  # a fast reader never makes the write wait, and others want their turn
+            await asyncio.sleep(0)  # yield to other tasks: with a fast reader the write never blocks
     return response
 
 
 @routes.get(ROOT + "{key:.+}", query=ReadQuery, returns=BYTES)
 @needs(Right.INSPECT, by_voter=True)
 async def read_object(request: web.Request) -> web.Response:
+    """Return a key's value. The `ETag` is the revision of its last write."""
     peer, name = request.app[PEER], request.match_info["key"]
     await ensure_consistency(query(request, ReadQuery), peer)
     store = peer.consensus.store
-    found = store.get(PREFIX + name)
-    if found is None:
-        told = f"no object has the key '{name}': see 'swarmlet cluster kv ls'"
-        raise NotFound(told, headers={REVISION_HEADER: str(store.revision)})
-    headers = {REVISION_HEADER: str(store.revision), "Content-Type": BYTES, "ETag": f'"{found.modified_revision}"'}
-    return web.Response(body=_opened(peer, found.key, found.value), headers=headers)
+    entry = store.get(PREFIX + name)
+    if entry is None:
+        message = f"no object has the key '{name}': see 'swarmlet cluster kv ls'"
+        raise NotFound(message, headers={REVISION_HEADER: str(store.revision)})
+    headers = {REVISION_HEADER: str(store.revision), "Content-Type": BYTES, "ETag": f'"{entry.modified_revision}"'}
+    return web.Response(body=_opened(peer, entry.key, entry.value), headers=headers)
 
 
 @routes.put(ROOT + "{key:.+}", body=BYTES, query=RevisionQuery)
 @routes.delete(ROOT + "{key:.+}", query=RevisionQuery)
 @needs(Right.DEPLOY)
 async def write_object(request: web.Request) -> web.Response:
-    """Deleting what is not there is no error: a repeated deletion finds what the first one has done."""
+    """Write or delete a key, optionally on condition of its revision. Deleting a missing key succeeds."""
     peer, name = request.app[PEER], request.match_info["key"]
     key, is_put = PREFIX + name, request.method == "PUT"
-    wanted = wanted_revision(request.headers, query(request, RevisionQuery).revision)
+    expected = wanted_revision(request.headers, query(request, RevisionQuery).revision)
     transaction = Transaction(
-        compares=() if wanted is None else (Compare(key, wanted),),
+        compares=() if expected is None else (Compare(key, expected),),
         operations=(Put(key, await _sealed(peer, key, await request.read())) if is_put else Delete(key),),
         request=request_id(request.headers),
     )
@@ -160,8 +170,8 @@ async def write_object(request: web.Request) -> web.Response:
     if not result.succeeded:
         if result.superseded:
             raise Superseded(request.headers[REQUEST_HEADER])
-        found = peer.consensus.store.get(key)
-        raise CompareFailed(name, wanted or 0, found.modified_revision if found else 0)
+        entry = peer.consensus.store.get(key)
+        raise CompareFailed(name, expected or 0, entry.modified_revision if entry else 0)
     response = answer(WriteReply(revision=result.revision), result.revision)
     if is_put:
         response.headers["ETag"] = f'"{result.revision}"'
@@ -187,7 +197,7 @@ def _size_bytes(peer: Peer, stored: bytes) -> int:
 
 
 def request_id(headers: Mapping[str, str]) -> RequestId | None:
-    """The client's own request id; None where it sends none (a repeated write then is another write)."""
+    """Parse the `Swarmlet-Request` idempotency header, if present."""
     text = headers.get(REQUEST_HEADER)
     if text is None:
         return None
@@ -201,7 +211,7 @@ def request_id(headers: Mapping[str, str]) -> RequestId | None:
 
 
 def wanted_revision(headers: Mapping[str, str], in_query: int | None) -> int | None:
-    """The revision at which the object has to be, 0 for none; None where the write is meant to happen anyhow."""
+    """Return the revision that a conditional write expects: 0 if the key must not exist, None if unconditional."""
     given: list[int] = []
     if (text := headers.get("If-Match")) is not None:
         given.append(whole_number(text.strip('"'), "If-Match"))

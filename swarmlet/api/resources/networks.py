@@ -1,4 +1,4 @@
-"""Networks: which services meet in each, and what they are called there."""
+"""The route that lists networks, with their services and DNS names."""
 
 from collections import defaultdict
 
@@ -16,20 +16,21 @@ routes = ApiRoutes()
 @routes.shows("/v1/networks")
 @needs(Right.READ, Scope.FILTERED)
 def list_networks(moment: Moment, request: web.Request) -> list[NetworkMember]:
+    """List the services in each network, with their addresses and DNS names."""
     sees = principal_of(request).sees
     return [member for member in network_members(moment.state) if sees(member.service)]
 
 
 def network_members(state: ClusterState) -> list[NetworkMember]:
-    """By the networks' names."""
-    found: dict[str, list[NetworkMember]] = defaultdict(list)
+    """Return every service's network memberships, sorted by network name."""
+    by_network: dict[str, list[NetworkMember]] = defaultdict(list)
     for id_, stored in sorted(state.services.items()):
         service = stored.value
         address = state.address_of(id_) or ""
         for network, aliases in service.networks.items():
             fixed = service.spec.fixed_addresses.get(network, "")
             names = list(dict.fromkeys((service.spec.name, *aliases)))
-            found[network].append(
+            by_network[network].append(
                 NetworkMember(network=network, service=id_, address=address, names=names, fixed_address=fixed)
             )
-    return [member for _, members in sorted(found.items()) for member in members]
+    return [member for _, members in sorted(by_network.items()) for member in members]

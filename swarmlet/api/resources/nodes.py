@@ -1,4 +1,4 @@
-"""Nodes: how they are, and what people change: cordon, drain, labels, taints; roles; removing one; spreading tasks."""
+"""Routes that inspect, cordon, drain, label, taint, promote and remove nodes, and rebalance tasks."""
 
 import time
 from collections import defaultdict
@@ -31,29 +31,36 @@ routes = ApiRoutes()
 
 
 class NodeQuery(Query):
+    """The query parameter that selects a node."""
+
     node: str | None = None
 
 
 @routes.shows("/v1/nodes")
 @needs(Right.READ)
 def list_nodes(moment: Moment, request: web.Request) -> list[NodeView]:
+    """List the nodes."""
     return node_views(moment)
 
 
 @routes.shows("/v1/nodes/{node}")
 @needs(Right.READ)
 def get_node(moment: Moment, request: web.Request) -> NodeView:
-    found = nodes_called(moment, request.match_info["node"])
-    # Of several with one name, the one that is up is meant, as in every change of a node.
-    return min(found, key=lambda view: view.status != NodeStatus.UP)
+    """Return a node by name or id."""
+    matches = nodes_called(moment, request.match_info["node"])
+    # If several nodes share the name, prefer the one that is up, as node updates do.
+    return min(matches, key=lambda view: view.status != NodeStatus.UP)
 
 
 @routes.patch("/v1/nodes/{node}", body=schema.NodeChange)
 @needs(Right.OPERATE)
 async def change_node(request: web.Request) -> web.Response:
+    """Cordon or uncordon a node, or change its labels and taints."""
     name, wanted = request.match_info["node"], await body(request, schema.NodeChange)
-    taints = [Taint(key=each.key, value=each.value, effect=TaintEffect(each.effect)) for each in wanted.taints]
-    untaint = [UnwantedTaint(each.key, TaintEffect(each.effect) if each.effect else None) for each in wanted.untaint]
+    taints = [Taint(key=taint.key, value=taint.value, effect=TaintEffect(taint.effect)) for taint in wanted.taints]
+    untaint = [
+        UnwantedTaint(taint.key, TaintEffect(taint.effect) if taint.effect else None) for taint in wanted.untaint
+    ]
     return await write(
         request,
         lambda state: nodes.change(
@@ -65,7 +72,10 @@ async def change_node(request: web.Request) -> web.Response:
 @routes.put("/v1/nodes/{node}/drain", body=schema.DrainRequest)
 @needs(Right.OPERATE)
 async def drain_node(request: web.Request) -> web.Response:
-    """How far it is, `GET /v1/nodes/NAME` tells. `PATCH` with `cordoned: false` ends it."""
+    """Move all tasks off a node.
+
+    `GET /v1/nodes/NAME` shows the progress, and `PATCH` with `cordoned: false` ends the drain.
+    """
     name, wanted = request.match_info["node"], await body(request, schema.DrainRequest)
     now = time.time()
     return await write(request, lambda state: nodes.drain(state, name, now, wanted.deadline_s))
@@ -74,10 +84,10 @@ async def drain_node(request: web.Request) -> web.Response:
 @routes.get("/v1/traffic", query=NodeQuery, returns=Listing[schema.CarriedView])
 @needs(Right.READ, by_voter=lambda request: query(request, NodeQuery).node not in (None, request.app[PEER].name))
 async def show_traffic(request: web.Request) -> web.Response:
-    """What a node's proxy carries, by ports and endpoints: this peer's own, or with `node=NAME` another one's."""
+    """List the ports and endpoints of this node's proxy, or with `node=NAME` another node's."""
     peer = request.app[PEER]
     moment, name = peer.moment(), query(request, NodeQuery).node
-    nodes_meant = [peer.node_id] if name is None else [NodeId(view.id) for view in nodes_called(moment, name)]
+    selected = [peer.node_id] if name is None else [NodeId(view.id) for view in nodes_called(moment, name)]
     rows = [
         schema.CarriedView.of(
             endpoint,
@@ -86,7 +96,7 @@ async def show_traffic(request: web.Request) -> web.Response:
             clients=port.active,
             node=moment.node_name(NodeId(endpoint.node)) if endpoint else "",
         )
-        for node in nodes_meant
+        for node in selected
         for port in await peer.traffic(node)
         for endpoint in port.endpoints or (None,)
     ]
@@ -96,7 +106,7 @@ async def show_traffic(request: web.Request) -> web.Response:
 @routes.delete("/v1/nodes/{node}")
 @needs(Right.OPERATE)
 async def forget_node(request: web.Request) -> web.Response:
-    """Strike off a node that is down and runs nothing. Its identity ends too."""
+    """Delete a node that is down and has no tasks, and revoke its identity."""
     name = request.match_info["node"]
 
     def make(state: ClusterState) -> Transaction:
@@ -109,7 +119,7 @@ async def forget_node(request: web.Request) -> web.Response:
 @routes.post("/v1/nodes/{node}/remove", returns=schema.RightsReply)
 @needs(Right.ADMINISTER)
 async def remove_node(request: web.Request) -> web.Response:
-    """Cut a node off at once and for good, whether it runs or not. Its tasks are replaced."""
+    """Evict a node immediately and permanently, even if it is running. Its tasks are replaced."""
     name = request.match_info["node"]
     return await _change_rights(request, lambda state: _removal(request, state, name), takes_away=True)
 
@@ -150,8 +160,10 @@ async def _change_rights(
 @routes.post("/v1/rebalance", body=schema.RebalanceRequest, query=ReadQuery, returns=schema.RebalanceReply)
 @needs(Right.OPERATE)
 async def rebalance_cluster(request: web.Request) -> web.Response:
-    """Make a lopsided cluster even again. The moves are marked in one transaction; each task stops when its successor
-    serves."""
+    """Move tasks to balance the nodes.
+
+    The moves are committed in one transaction. Each task stops once its replacement is serving.
+    """
     wanted = await body(request, schema.RebalanceRequest)
     attempts: list[tuple[Moment, Rebalancing]] = []
 
@@ -164,7 +176,7 @@ async def rebalance_cluster(request: web.Request) -> web.Response:
         revision = attempts[-1][0].state.revision
     else:
         revision, _ = await commit(request, make)
-    moment, found = attempts[-1]
+    moment, rebalancing = attempts[-1]
     moves = [
         schema.MoveView.of(
             move,
@@ -172,55 +184,56 @@ async def rebalance_cluster(request: web.Request) -> web.Response:
             source=moment.node_name(move.source),
             target=moment.node_name(move.target),
         )
-        for move in found.moves
+        for move in rebalancing.moves
     ]
     return answer(schema.RebalanceReply(revision=revision, moves=moves), revision)
 
 
 def node_views(moment: Moment) -> list[NodeView]:
+    """Build the API representation of every node, sorted by name."""
     tasks: dict[NodeId, int] = defaultdict(int)
     for task in moment.state.tasks.values():
         if task.value.desired is Desired.RUN:
             tasks[task.value.node] += 1
     ids = {*filter(moment.is_member, moment.observed.nodes), *moment.state.nodes}
-    ids.update(filter(moment.state.role_of, moment.state.identities))  # also who has joined and never run
+    ids.update(filter(moment.state.role_of, moment.state.identities))  # includes nodes that joined but never ran
     return sorted((_node(moment, node, tasks[node]) for node in ids), key=lambda view: (view.name, view.id))
 
 
 def nodes_called(moment: Moment, wanted: str) -> list[NodeView]:
-    """By id or name, which several may share. Raises `Refused`."""
-    known = node_views(moment)
-    found = [view for view in known if wanted in (view.id, view.name)]
-    if not found:
-        raise unknown("node", NODES + wanted, wanted, sorted({view.name for view in known}))
-    return found
+    """Return the nodes with this id or name; names may be shared. Raises `Refused` if there is none."""
+    views = node_views(moment)
+    matches = [view for view in views if wanted in (view.id, view.name)]
+    if not matches:
+        raise unknown("node", NODES + wanted, wanted, sorted({view.name for view in views}))
+    return matches
 
 
 def _node(moment: Moment, node: NodeId, tasks: int) -> NodeView:
     observed, stored = moment.observed.nodes.get(node), moment.state.nodes.get(node)
-    facts, agreed = observed.facts if observed else None, stored.value if stored else None
-    told = observed.own_problems if observed and observed.liveness is Liveness.ALIVE else NodeProblems()
+    facts, committed = observed.facts if observed else None, stored.value if stored else None
+    reported = observed.own_problems if observed and observed.liveness is Liveness.ALIVE else NodeProblems()
     own = facts.labels if facts else {}
-    ignored = sorted(own.keys() - agreed.labels.keys()) if agreed and agreed.is_worker else []
+    ignored = sorted(own.keys() - committed.labels.keys()) if committed and committed.is_worker else []
     hint = f"a worker's own labels don't count ({', '.join(ignored)}): set them with `swarmlet node label`"
     return NodeView.of(
         facts,
-        agreed,
+        committed,
         id=node,
         name=moment.node_name(node),
         address=str(observed.address) if observed else "",
         liveness=observed.liveness if observed else Liveness.DEAD,
-        status=agreed.status if agreed else "",
+        status=committed.status if committed else "",
         role=moment.roles.get(node, schema.RaftRole.NONE),
         node_role=moment.state.role_of(node) or "",
-        labels={key: own[key] for key in own if key not in ignored} | (agreed.labels if agreed else {}),
+        labels={key: own[key] for key in own if key not in ignored} | (committed.labels if committed else {}),
         tasks=tasks,
         data=sorted({location.name for location in moment.state.data_on(node)}),
-        drain=_drain(moment, agreed, agreed.drain) if agreed and agreed.drain else None,
+        drain=_drain(moment, committed, committed.drain) if committed and committed.drain else None,
         problems=[
-            *told.messages,
+            *reported.messages,
             *([hint] if ignored else []),
-            *(f"published port {port}: {why}" for port, why in sorted(told.ports.items())),
+            *(f"published port {port}: {why}" for port, why in sorted(reported.ports.items())),
         ],
     )
 

@@ -1,4 +1,4 @@
-"""The OpenID provider by which people log in, and the mappings from its claims to roles."""
+"""Routes for the OIDC provider and the mappings from its claims to roles."""
 
 from aiohttp import web
 
@@ -20,7 +20,7 @@ routes = ApiRoutes()
 @routes.get("/v1/login", returns=OidcClient)
 @public
 async def show_login(request: web.Request) -> web.Response:
-    """Where people log in. It needs no credential, and tells nothing else of the cluster."""
+    """Return the OIDC issuer and client to log in with. No credential is required."""
     client: OidcClient = _known(request.app[PEER].consensus.replica.state).value.client
     return answer(client, 0)
 
@@ -28,13 +28,17 @@ async def show_login(request: web.Request) -> web.Response:
 @routes.shows("/v1/oidc")
 @needs(Right.ADMINISTER)
 def show_provider(moment: Moment, _request: web.Request) -> ProviderView:
+    """Return the OIDC provider and its role mappings."""
     return ProviderView.of(_known(moment.state).value)
 
 
 @routes.put("/v1/oidc", body=ProviderRequest)
 @needs(Right.ADMINISTER)
 async def set_provider(request: web.Request) -> web.Response:
-    """The provider must answer. Another issuer is refused while there are mappings for the present one."""
+    """Configure the OIDC provider, which must be reachable.
+
+    The issuer cannot be changed while role mappings exist.
+    """
     wanted = await body(request, ProviderRequest)
     await discover(wanted.client)
 
@@ -42,8 +46,10 @@ async def set_provider(request: web.Request) -> web.Response:
         before = provider_of(state)
         mappings = before.value.mappings if before else ()
         if before and mappings and before.value.client.issuer != wanted.client.issuer:
-            told = f"the mappings are for people of {before.value.client.issuer}: run 'swarmlet auth oidc unset' first"
-            raise _refused("other-issuer", told, RefusalKind.IN_THE_WAY)
+            message = (
+                f"the mappings are for people of {before.value.client.issuer}: run 'swarmlet auth oidc unset' first"
+            )
+            raise _refused("other-issuer", message, RefusalKind.IN_THE_WAY)
         after = OidcProvider(client=wanted.client, username_claim=wanted.username_claim, mappings=mappings)
         return transaction.write(after, before, f"people log in at {wanted.client.issuer}")
 
@@ -53,13 +59,14 @@ async def set_provider(request: web.Request) -> web.Response:
 @routes.delete("/v1/oidc")
 @needs(Right.ADMINISTER)
 async def unset_provider(request: web.Request) -> web.Response:
-    """With its mappings. All logins end."""
+    """Remove the OIDC provider and its role mappings, ending all logins."""
     return await write(request, lambda state: _known(state).deleted("people no longer log in"))
 
 
 @routes.put("/v1/oidc/mappings/{mapping}", body=MappingRequest)
 @needs(Right.ADMINISTER)
 async def set_mapping(request: web.Request) -> web.Response:
+    """Create or replace a mapping from an OIDC claim to a role."""
     wanted = await body(request, MappingRequest)
     mapping = ClaimMapping(name=request.match_info["mapping"], **dict(wanted))
     return await write(request, lambda state: _mapped(state, mapping.name, mapping))
@@ -68,12 +75,13 @@ async def set_mapping(request: web.Request) -> web.Response:
 @routes.delete("/v1/oidc/mappings/{mapping}")
 @needs(Right.ADMINISTER)
 async def remove_mapping(request: web.Request) -> web.Response:
+    """Remove a role mapping."""
     return await write(request, lambda state: _mapped(state, request.match_info["mapping"], None))
 
 
 def _mapped(state: ClusterState, name: str, mapping: ClaimMapping | None) -> Transaction:
     before = _known(state)
-    mappings = {each.name: each for each in before.value.mappings}
+    mappings = {existing.name: existing for existing in before.value.mappings}
     if mapping is not None:
         mappings[name], reason = mapping, f"{mapping.claim} {mapping.value!r} makes {mapping.grant}"
     elif mappings.pop(name, None) is not None:
@@ -84,11 +92,11 @@ def _mapped(state: ClusterState, name: str, mapping: ClaimMapping | None) -> Tra
 
 
 def _known(state: ClusterState) -> Versioned[OidcProvider]:
-    if (found := provider_of(state)) is None:
+    if (provider := provider_of(state)) is None:
         raise _refused(
             "no-provider", "this cluster has no OpenID provider: an admin names one by 'swarmlet auth oidc set'"
         )
-    return found
+    return provider
 
 
 def _refused(rule: str, message: str, kind: RefusalKind = RefusalKind.UNKNOWN) -> Refused:

@@ -1,4 +1,4 @@
-"""The API's description of itself. It is made once, when somebody first asks: most agents never load its code."""
+"""The route for the OpenAPI document. It is generated on first request, so most agents never load the generator."""
 
 from functools import lru_cache
 
@@ -15,7 +15,7 @@ routes = ApiRoutes()
 @routes.get("/v1/openapi.json", query=ReadQuery, returns=JSON)
 @needs(Right.READ, Scope.FILTERED)
 async def describe_api(request: web.Request) -> web.Response:
-    """This document."""
+    """Return this API's OpenAPI document."""
     _, document = await aside(request, lambda _: _document(tuple(request.app.router.routes())))
     return web.Response(body=document, content_type="application/json")
 

@@ -1,6 +1,6 @@
-"""Security policies. Only an admin of the whole cluster changes one, also the one of a single stack.
+"""Routes for security policies. Only a cluster-wide admin may change a policy, even that of a single stack.
 
-Each change answers with what runs and would be refused under it. Its dry run gives the same answer and writes nothing.
+Each change, and its dry run, responds with the running workloads that violate the resulting policy.
 """
 
 import asyncio
@@ -38,17 +38,19 @@ routes = ApiRoutes()
 
 
 class ServiceQuery(Query):
+    """The query parameter that limits a policy exception to one service."""
+
     service: str = ""
 
 
 @routes.shows("/v1/policies")
 @needs(Right.READ, Scope.FILTERED)
 def list_policies(moment: Moment, request: web.Request) -> list[PolicyView]:
-    """The cluster's, then those of the stacks that differ from it."""
+    """List the cluster's security policy, followed by those of stacks that have their own."""
     state = moment.state
     stacks = state.tables[POLICIES].objects.keys() - {CLUSTER_SCOPE}
     scopes = (CLUSTER_SCOPE, *filter(principal_of(request).sees, sorted(stacks)))
-    return [PolicyView.of(effective_policy(state, each), notes=[*_notes(moment, each)]) for each in scopes]
+    return [PolicyView.of(effective_policy(state, scope), notes=[*_notes(moment, scope)]) for scope in scopes]
 
 
 def _notes(moment: Moment, scope: str) -> Iterator[str]:
@@ -59,7 +61,7 @@ def _notes(moment: Moment, scope: str) -> Iterator[str]:
 @routes.shows("/v1/policy-findings", takes_long=True)
 @needs(Right.INSPECT, Scope.FILTERED, by_voter=True)
 def check_policies(moment: Moment, request: web.Request) -> PolicyReport:
-    """What runs and would be refused if it were deployed now."""
+    """List the running workloads that would be rejected if they were deployed now."""
     return _report(moment, lambda stack: principal_of(request).may(Right.INSPECT, stack))
 
 
@@ -68,7 +70,7 @@ def check_policies(moment: Moment, request: web.Request) -> PolicyReport:
 )
 @needs(Right.ADMINISTER)
 async def configure_policy(request: web.Request) -> web.Response:
-    """The scope is a stack, or `_cluster`."""
+    """Update a security policy's settings. The scope is a stack name or `_cluster`."""
     wanted = await body(request, PolicySettings)
     settings = wanted.model_dump(exclude={"reset"}, exclude_none=not wanted.reset)
     return await _change(request, lambda state, scope: commands.configure(state, scope, **settings))
@@ -83,6 +85,7 @@ async def configure_policy(request: web.Request) -> web.Response:
 )
 @needs(Right.ADMINISTER)
 async def add_policy_rule(request: web.Request) -> web.Response:
+    """Create or replace a custom CEL rule in a policy."""
     wanted = await body(request, CelRuleRequest)
     rule = CelRule(name=_name(request, "name"), expression=wanted.expression, message=wanted.message)
     return await _change(request, lambda state, scope: commands.add_rule(state, scope, rule))
@@ -91,6 +94,7 @@ async def add_policy_rule(request: web.Request) -> web.Response:
 @routes.delete("/v1/policies/{scope}/rules/{name}", query=ReadQuery, returns=PolicyReport, dry_run_returns=PolicyReport)
 @needs(Right.ADMINISTER)
 async def remove_policy_rule(request: web.Request) -> web.Response:
+    """Remove a custom CEL rule from a policy."""
     name = _name(request, "name")
     return await _change(request, lambda state, scope: commands.remove_rule(state, scope, name))
 
@@ -104,6 +108,7 @@ async def remove_policy_rule(request: web.Request) -> web.Response:
 )
 @needs(Right.ADMINISTER)
 async def add_image_signer(request: web.Request) -> web.Response:
+    """Add a trusted image signer to a policy."""
     wanted = await body(request, SignerRequest)
     try:
         key = canonical_key(wanted.public_key)
@@ -118,6 +123,7 @@ async def add_image_signer(request: web.Request) -> web.Response:
 )
 @needs(Right.ADMINISTER)
 async def remove_image_signer(request: web.Request) -> web.Response:
+    """Remove a trusted image signer from a policy."""
     name = _name(request, "name")
     return await _change(request, lambda state, scope: commands.remove_signer(state, scope, name))
 
@@ -131,9 +137,10 @@ async def remove_image_signer(request: web.Request) -> web.Response:
 )
 @needs(Right.ADMINISTER)
 async def grant_policy_exception(request: web.Request) -> web.Response:
+    """Exempt a stack or service from a policy rule for a period."""
     wanted = await body(request, ExceptionRequest)
-    told = wanted.model_dump(exclude={"duration_s"})
-    exception = PolicyException(rule=_name(request, "rule"), ends_at=time.time() + wanted.duration_s, **told)
+    fields = wanted.model_dump(exclude={"duration_s"})
+    exception = PolicyException(rule=_name(request, "rule"), ends_at=time.time() + wanted.duration_s, **fields)
     return await _change(request, lambda state, scope: commands.allow(state, scope, exception))
 
 
@@ -145,6 +152,7 @@ async def grant_policy_exception(request: web.Request) -> web.Response:
 )
 @needs(Right.ADMINISTER)
 async def revoke_policy_exception(request: web.Request) -> web.Response:
+    """Revoke an exemption from a policy rule."""
     service, rule = query(request, ServiceQuery).service, _name(request, "rule")
     return await _change(request, lambda state, scope: commands.revoke(state, scope, service, rule))
 
@@ -163,12 +171,12 @@ async def _change(request: web.Request, command: Callable[[ClusterState, str], T
         return await asyncio.to_thread(command, state.copy(), scope)  # it may compile rules
 
     if request.path.startswith(DRY_RUNS):
-        revision, made = 0, await make((await read(request)).state)
+        revision, change = 0, await make((await read(request)).state)
     else:
-        revision, made = await commit(request, make)
+        revision, change = await commit(request, make)
 
     def after(moment: Moment) -> PolicyReport:
-        for key, value in made.written().items():
+        for key, value in change.written().items():
             if value is None:
                 moment.state.delete(key, revision)
             else:
@@ -180,6 +188,6 @@ async def _change(request: web.Request, command: Callable[[ClusterState, str], T
 
 
 def _report(moment: Moment, is_wanted: Callable[[str], bool]) -> PolicyReport:
-    found = PolicyChecker(moment.state, AdmissionContext.of(moment.observed, FREE_PORTS)).of_running(is_wanted)
-    views = [PolicyFindingView.of(each, allowed=each.is_allowed(moment.now)) for each in found]
+    findings = PolicyChecker(moment.state, AdmissionContext.of(moment.observed, FREE_PORTS)).of_running(is_wanted)
+    views = [PolicyFindingView.of(finding, allowed=finding.is_allowed(moment.now)) for finding in findings]
     return PolicyReport(revision=moment.state.revision, findings=views)

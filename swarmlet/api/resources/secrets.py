@@ -1,7 +1,7 @@
-"""Secrets and configs, and who can open them in a backup.
+"""Routes for secrets, configs and backup recipients.
 
-An external one is the cluster's, and operators look after it. One that a Compose file brought (`STACK:NAME`) is its
-stack's. A value is only ever answered encrypted, for a key that the caller names.
+An external secret belongs to the cluster and is managed by operators. One defined in a Compose file (`STACK:NAME`)
+belongs to its stack. Values are only ever returned encrypted, for a key that the caller supplies.
 """
 
 import os
@@ -65,13 +65,15 @@ routes = ApiRoutes()
 
 
 class RecipientQuery(Query):
+    """The query parameter that gives the public key for which a value is encrypted."""
+
     for_: str = ""
 
 
 @routes.get("/v1/sealing-keys", query=ReadQuery, returns=SealingKeysView)
 @needs(Right.READ, Scope.FILTERED)
 async def sealing_keys(request: web.Request) -> web.Response:
-    """The public keys for which a client seals values."""
+    """Return the public keys for which clients encrypt secret values."""
     peer = request.app[PEER]
     await level_settled(peer)
     state = (await read(request)).state
@@ -83,32 +85,32 @@ async def sealing_keys(request: web.Request) -> web.Response:
 @routes.shows("/v1/secrets")
 @needs(Right.READ, Scope.FILTERED)
 def list_secrets(moment: Moment, request: web.Request) -> list[SecretView]:
-    """With their versions, and who mounts which."""
+    """List secrets or configs, with their versions and the services that mount them."""
     state, principal = moment.state, principal_of(request)
     users: dict[str, set[str]] = {}
     for id_ in filter(principal.sees, state.services):
         for file in state.services[id_].value.spec.template.files:
             users.setdefault(file.value, set()).add(id_)
-    own_stacks = [each for each in state.stacks if principal.sees(each)]
+    own_stacks = [stack for stack in state.stacks if principal.sees(stack)]
 
     def is_seen(secret: Secret) -> bool:
         is_named = principal.may(Right.READ) or any(map(principal.sees, secret.stacks))
         return secret.kind is _kind(request) and (is_named or any(map(secret.is_for, own_stacks)))
 
-    found = (each.value for _, each in sorted(state.tables[SECRETS].objects.items()))
+    stored_secrets = (stored.value for _, stored in sorted(state.tables[SECRETS].objects.items()))
     lost = request.app[PEER].vault.lost_keys(state)
-    return [_view(state, each, users, lost) for each in found if is_seen(each)]
+    return [_view(state, candidate, users, lost) for candidate in stored_secrets if is_seen(candidate)]
 
 
 def _view(state: ClusterState, secret: Secret, users: dict[str, set[str]], lost: set[DataKeyId]) -> SecretView:
     versions = [
         SecretVersionView.of(
-            each,
-            is_current=each.id == secret.current,
-            is_lost=each.value_key.by in lost,
-            services=sorted(users.get(each.id, ())),
+            version,
+            is_current=version.id == secret.current,
+            is_lost=version.value_key.by in lost,
+            services=sorted(users.get(version.id, ())),
         )
-        for each in changes.values_of(state, secret.id)
+        for version in changes.values_of(state, secret.id)
     ]
     owner = owner_of(secret.name)
     return SecretView(name=secret.name, stacks=[owner] if owner else list(secret.stacks), versions=versions)
@@ -118,7 +120,7 @@ def _view(state: ClusterState, secret: Secret, users: dict[str, set[str]], lost:
 @routes.post("/v1/secrets/{name}", body=SecretCreation)
 @needs(Right.OPERATE)
 async def create_secret(request: web.Request) -> web.Response:
-    """An external one."""
+    """Create an external secret or config."""
     vault, wanted = request.app[PEER].vault, await body(request, SecretCreation)
     if not re.fullmatch(EXTERNAL_NAME, request.match_info["name"]):
         raise web.HTTPBadRequest(text="that is no name: write letters, digits and _ . - (a letter or digit first)")
@@ -133,28 +135,28 @@ async def create_secret(request: web.Request) -> web.Response:
 @routes.post("/v1/secrets/{name}/rotate", body=SecretRotation, returns=RotationReply)
 @needs(Right.DEPLOY, Scope.FILTERED)
 async def rotate_secret(request: web.Request) -> web.Response:
-    """A new version, for all services that mount it."""
+    """Store a new version of a secret or config, and update all services that mount it."""
     owner = owner_of(request.match_info["name"])
     check_right(principal_of(request), Right.OPERATE if owner is None else Right.DEPLOY, owner)
     vault, id_, wanted = request.app[PEER].vault, _id(request), await body(request, SecretRotation)
     envelope = received(vault, id_, wanted.value)
     if is_dry_run(request):
-        # "Nothing would change" would confirm a guess of the value, and leave no record.
+        # Use a random value: "nothing would change" would confirm a guess without an audit record.
         envelope = Envelope.of(os.urandom(max(envelope.size_bytes, 16)))
-    revision, made = await commit(
+    revision, change = await commit(
         request,
         lambda state: changes.rotated(state, SecretWrites(state, vault, time.time()), id_, envelope, wanted.signal),
     )
-    services = (decode(Service, value) for key, value in made.written().items() if value and key.startswith(SERVICES))
-    revisions: dict[str, str] = {each.id: each.revision for each in services}
-    return answer(RotationReply(revision=revision, changed=bool(made.operations), revisions=revisions), revision)
+    services = (decode(Service, value) for key, value in change.written().items() if value and key.startswith(SERVICES))
+    revisions: dict[str, str] = {service.id: service.revision for service in services}
+    return answer(RotationReply(revision=revision, changed=bool(change.operations), revisions=revisions), revision)
 
 
 @routes.put("/v1/configs/{name}/stacks", body=SecretGrant)
 @routes.put("/v1/secrets/{name}/stacks", body=SecretGrant)
 @needs(Right.OPERATE)
 async def allow_secret(request: web.Request) -> web.Response:
-    """These stacks may mount it, and no others."""
+    """Set the stacks that may mount a secret or config."""
     wanted = await body(request, SecretGrant)
     return await write(request, lambda state: changes.allowed(state, _id(request), wanted.stacks))
 
@@ -163,7 +165,7 @@ async def allow_secret(request: web.Request) -> web.Response:
 @routes.delete("/v1/secrets/{name}")
 @needs(Right.OPERATE)
 async def remove_secret(request: web.Request) -> web.Response:
-    """An external one that no service mounts."""
+    """Delete an external secret or config that no service mounts."""
     return await write(request, lambda state: changes.removed(state, _id(request)))
 
 
@@ -171,7 +173,7 @@ async def remove_secret(request: web.Request) -> web.Response:
 @routes.get("/v1/secrets/{name}/value", query=(ReadQuery, RecipientQuery), returns=SealedValue)
 @needs(Right.READ_SECRETS, Scope.FILTERED, by_voter=True)
 async def reveal_secret(request: web.Request) -> web.Response:
-    """The current value, sealed for the X25519 key in `for`."""
+    """Return the current value, encrypted for the X25519 public key in `for`."""
     check_right(principal_of(request), Right.READ_SECRETS, owner_of(request.match_info["name"]))
     state, public = (await read(request)).state, query(request, RecipientQuery).for_
     secret = changes.known_secret(state, _id(request)).value
@@ -182,29 +184,29 @@ async def reveal_secret(request: web.Request) -> web.Response:
 @routes.shows("/v1/recipients")
 @needs(Right.ADMINISTER)
 def show_recipients(moment: Moment, _request: web.Request) -> RecipientsView:
-    """Whose age keys open what is sealed in backups."""
+    """Return the age public keys that can decrypt the secrets in backups."""
     return RecipientsView(recipients=list(recipients_of(moment.state)))
 
 
 @routes.put("/v1/recipients", body=RecipientsRequest)
 @needs(Right.ADMINISTER)
 async def set_recipients(request: web.Request) -> web.Response:
-    """These open the backups that are taken from now on, and no others."""
+    """Set the age public keys that can decrypt future backups."""
     from swarmlet.cluster.pki.age import checked_recipient
 
     vault, wanted = request.app[PEER].vault, await body(request, RecipientsRequest)
-    people = tuple(sorted(set(map(checked_recipient, wanted.recipients))))
+    recipients = tuple(sorted(set(map(checked_recipient, wanted.recipients))))
 
     def make(state: ClusterState) -> transaction.Transaction:
         before = state.tables[RECIPIENTS].objects.get("backup")
-        change = transaction.write(BackupRecipients(recipients=people), before, "name the recipients of backups")
-        return change.plus(vault.handed_to(state, people=people) or changes.NOTHING)
+        change = transaction.write(BackupRecipients(recipients=recipients), before, "name the recipients of backups")
+        return change.plus(vault.handed_to(state, people=recipients) or changes.NOTHING)
 
     return await write(request, make)
 
 
 def received(vault: Vault, secret: str, value: SealedValue | str) -> Envelope:
-    """Raises `BadEnvelope`, `HTTPBadRequest`."""
+    """Convert a submitted value, encrypted or base64, to an envelope. Raises `BadEnvelope` or `HTTPBadRequest`."""
     if isinstance(value, SealedValue):
         envelope = vault.received(secret, value.text, value.keys)
     else:

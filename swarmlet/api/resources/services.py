@@ -31,6 +31,7 @@ routes = ApiRoutes()
 @routes.shows("/v1/services", query=StackQuery)
 @needs(Right.READ, Scope.FILTERED)
 def list_services(moment: Moment, request: web.Request) -> list[ServiceView]:
+    """List the services, optionally of one stack."""
     stack = stack_asked_for(request, moment.state)
     sees = principal_of(request).sees
     return [view for view in service_views(moment) if stack in (None, view.stack) and sees(view.stack)]
@@ -39,28 +40,31 @@ def list_services(moment: Moment, request: web.Request) -> list[ServiceView]:
 @routes.shows("/v1/services/{service}")
 @needs(Right.READ, Scope.STACK)
 def get_service(moment: Moment, request: web.Request) -> ServiceView:
-    found = named_service(request, moment.state)
-    return service_view(moment, found, [task.value for task in moment.state.tasks_of(found.id)])
+    """Return a service and its status."""
+    service = named_service(request, moment.state)
+    return service_view(moment, service, [task.value for task in moment.state.tasks_of(service.id)])
 
 
 def named_service(request: web.Request, state: ClusterState) -> Service:
-    """The service in the request's path. Raises `Refused`."""
+    """Return the service named in the request's path. Raises `Refused`."""
     return known_service(state, ServiceId(request.match_info["service"])).value
 
 
 @routes.shows("/v1/services/{service}/declared")
 @needs(Right.READ, Scope.STACK)
 def get_declared(moment: Moment, request: web.Request) -> schema.DeclaredService:
-    found = named_service(request, moment.state)
-    fields = declared(opened_spec(moment.state, request.app[PEER].vault, found.id, found.spec))
-    if not principal_of(request).may(Right.INSPECT, found.stack):
+    """Return a service's deployed configuration. Sensitive values require the `inspect` permission."""
+    service = named_service(request, moment.state)
+    fields = declared(opened_spec(moment.state, request.app[PEER].vault, service.id, service.spec))
+    if not principal_of(request).may(Right.INSPECT, service.stack):
         fields = {key: value if key.startswith(SHOWN_TO_VIEWERS) else HIDDEN for key, value in fields.items()}
-    return schema.DeclaredService(id=found.id, fields=fields)
+    return schema.DeclaredService(id=service.id, fields=fields)
 
 
 @routes.patch("/v1/services/{service}", body=schema.ScaleRequest)
 @needs(Right.DEPLOY, Scope.STACK)
 async def scale_service(request: web.Request) -> web.Response:
+    """Set a service's replica count."""
     service = ServiceId(request.match_info["service"])
     wanted = await body(request, schema.ScaleRequest)
     return await write(request, lambda state: stacks.scale(state, service, wanted.replicas, time.time()))
@@ -69,6 +73,7 @@ async def scale_service(request: web.Request) -> web.Response:
 @routes.post("/v1/services/{service}/restart", body=schema.RestartRequest)
 @needs(Right.DEPLOY, Scope.STACK)
 async def restart_service(request: web.Request) -> web.Response:
+    """Restart a service's tasks."""
     service, salt = ServiceId(request.match_info["service"]), new_salt()
     if (await body(request, schema.RestartRequest)).rolling:
         return await write(request, lambda state: stacks.rolling_restart(state, service, salt, time.time()))
@@ -78,12 +83,14 @@ async def restart_service(request: web.Request) -> web.Response:
 @routes.shows("/v1/services/{service}/history")
 @needs(Right.READ, Scope.STACK)
 def service_history(moment: Moment, request: web.Request) -> list[RevisionView]:
+    """List a service's revisions."""
     return revision_views(moment.state, request.app[PEER].vault, named_service(request, moment.state).id)
 
 
 @routes.shows("/v1/stacks/{stack}/history", takes_long=True)
 @needs(Right.READ, Scope.STACK)
 def stack_history(moment: Moment, request: web.Request) -> list[RevisionView]:
+    """List the revisions of all services in a stack."""
     stack = known_stack(moment.state, StackName(request.match_info["stack"])).value.name
     services = sorted(stacks.services_of(moment.state, stack))
     return [view for service in services for view in revision_views(moment.state, request.app[PEER].vault, service)]
@@ -92,6 +99,7 @@ def stack_history(moment: Moment, request: web.Request) -> list[RevisionView]:
 @routes.post("/v1/services/{service}/rollback", body=schema.RollbackRequest)
 @needs(Right.DEPLOY, Scope.STACK)
 async def roll_back(request: web.Request) -> web.Response:
+    """Roll a service back to an earlier revision."""
     wanted = await body(request, schema.RollbackRequest)
     service = ServiceId(request.match_info["service"])
     return await _go_back(request, lambda state: revision_history.rollback(state, service, wanted.to, time.time()))
@@ -100,6 +108,7 @@ async def roll_back(request: web.Request) -> web.Response:
 @routes.post("/v1/services/{service}/rollout", body=schema.RolloutRequest)
 @needs(Right.DEPLOY, Scope.STACK)
 async def steer_rollout(request: web.Request) -> web.Response:
+    """Pause, resume or abort a service's rollout."""
     wanted = await body(request, schema.RolloutRequest)
     service = ServiceId(request.match_info["service"])
     match wanted.action:
@@ -112,5 +121,5 @@ async def steer_rollout(request: web.Request) -> web.Response:
 
 
 async def _go_back(request: web.Request, make: Callable[[ClusterState], Transaction]) -> web.Response:
-    """An earlier revision may have a network or a volume that was taken from the stack since."""
+    """Commit a rollback after a tenancy check: the old revision may use a network or volume that the stack has lost."""
     return await write(request, lambda state: within_own_stacks(state, principal_of(request), make(state)))

@@ -1,7 +1,7 @@
-"""Sessions with tasks: exec, attach, debug, copying files, forwarding a port. Only a voter gets here.
+"""Routes for sessions with tasks: exec, attach, debug, file copy and port forwarding. Only voters serve them.
 
-The audit log has a session before the task's node hears of it, and again when it ends. It names the program and never
-its arguments, environment or input: those may be secret.
+A session is audited before the task's node is contacted, and again when it ends. The record names the program but never
+its arguments, environment or input, which may be secret.
 """
 
 import asyncio
@@ -43,13 +43,13 @@ from swarmlet.workloads.admission.refusals import known_service
 ACCEPTED_WITHIN_S = 60.0
 FORWARDED_WITHIN_S, FORWARD_ATTEMPTS_MAX = 5.0, 3
 READY_WITHIN_S = 10.0
-"""A forwarded connection waits so long for a service that has no ready task, as during a rollout that stops first."""
+"""How long a forwarded connection waits for a ready task, for example during a stop-first rollout."""
 
 routes = ApiRoutes()
 
 
 class TaskSession:
-    """The client's channel on its way to a task's node."""
+    """Relays a client's session channel to a task's node, and tracks acceptance and the exit code."""
 
     def __init__(self, request: web.Request, client: Channel) -> None:
         self._request, self._client = request, client
@@ -57,7 +57,7 @@ class TaskSession:
         self.exit_code: int | None = None
 
     async def run(self, task: Task, order: SessionOrder, within_s: float) -> None:
-        """`within_s`: for the node to accept."""
+        """Relay the session until it ends. The node must accept it within `within_s`."""
         self._task, node = task, self._request.app[PEER].moment().node_name(task.node)
         try:
             async with asyncio.timeout(within_s) as self._deadline:
@@ -70,24 +70,27 @@ class TaskSession:
             raise SessionFailed(f"{node} ended the session without an exit code")
 
     async def accept(self) -> None:
+        """Accept the client's session and send it the task's id."""
         self._deadline.reschedule(None)
         self.accepted_by = self._task.id
         await self._client.accept()
         await self._client.send(FrameType.OPENED.frame(self._task.id.encode()))
 
     async def send(self, message: bytes) -> None:
+        """Forward a frame to the client, noting an exit code."""
         if len(message) == 2 and message[0] == FrameType.EXIT:
             self.exit_code = message[1]
         await self._client.send(message)
 
     async def receive(self) -> bytes:
+        """Return the client's next frame."""
         return await self._client.receive()
 
 
 @routes.post("/v1/tasks/{task}/exec", body=ExecRequest, returns=contracts.SESSION)
 @needs(Right.EXEC, Scope.STACK)
 async def execute(request: web.Request) -> web.Response:
-    """Runs a command in the task's container. Another user must pass the stack's security policy."""
+    """Run a command in the task's container. A different `user` must be allowed by the stack's security policy."""
     task, wanted = await _task(request), await body(request, ExecRequest)
     if wanted.user:
         await catch_up(request.app[PEER])
@@ -98,7 +101,7 @@ async def execute(request: web.Request) -> web.Response:
 @routes.post("/v1/tasks/{task}/attach", body=AttachRequest, returns=contracts.SESSION)
 @needs(Right.EXEC, Scope.STACK)
 async def attach(request: web.Request) -> web.Response:
-    """Joins the input and output of the task's first process."""
+    """Attach to the input and output of the task's main process."""
     task, wanted = await _task(request), await body(request, AttachRequest)
     options = task.template.options
     if wanted.stdin and not options.stdin_open:
@@ -115,7 +118,7 @@ async def attach(request: web.Request) -> web.Response:
 @routes.post("/v1/tasks/{task}/debug", body=DebugRequest, returns=contracts.SESSION)
 @needs(Right.EXEC, Scope.STACK)
 async def debug(request: web.Request) -> web.Response:
-    """Runs a container in the task's network and pid namespaces. It also needs the right `deploy` in the stack."""
+    """Run a debug container in the task's network and PID namespaces. Also requires the `deploy` permission."""
     task, wanted = await _task(request), await body(request, DebugRequest)
     check_right(principal_of(request), Right.DEPLOY, task.service.partition(".")[0])
     await catch_up(request.app[PEER])
@@ -128,6 +131,7 @@ async def debug(request: web.Request) -> web.Response:
 @routes.post("/v1/tasks/{task}/download", body=DownloadRequest, returns=contracts.SESSION)
 @needs(Right.EXEC, Scope.STACK)
 async def download(request: web.Request) -> web.Response:
+    """Copy files out of the task's container as a tar archive."""
     task, wanted = await _task(request), await body(request, DownloadRequest)
     return await _with_task(request, task, SessionOrder(task=task.id, download=wanted), wanted.path)
 
@@ -135,6 +139,7 @@ async def download(request: web.Request) -> web.Response:
 @routes.post("/v1/tasks/{task}/upload", body=UploadRequest, returns=contracts.SESSION)
 @needs(Right.EXEC, Scope.STACK)
 async def upload(request: web.Request) -> web.Response:
+    """Copy a tar archive of files into the task's container."""
     task, wanted = await _task(request), await body(request, UploadRequest)
     return await _with_task(request, task, SessionOrder(task=task.id, upload=wanted), wanted.path)
 
@@ -142,6 +147,7 @@ async def upload(request: web.Request) -> web.Response:
 @routes.post("/v1/tasks/{task}/forward", body=ForwardRequest, returns=contracts.SESSION)
 @needs(Right.EXEC, Scope.STACK)
 async def forward_to_task(request: web.Request) -> web.Response:
+    """Forward one TCP connection to a port of the task."""
     task, wanted = await _task(request), await body(request, ForwardRequest)
     return await _with_task(request, task, SessionOrder(task=task.id, forward=wanted), f"port {wanted.port}")
 
@@ -149,7 +155,7 @@ async def forward_to_task(request: web.Request) -> web.Response:
 @routes.post("/v1/services/{service}/forward", body=ForwardRequest, returns=contracts.SESSION)
 @needs(Right.EXEC, Scope.STACK)
 async def forward_to_service(request: web.Request) -> web.Response:
-    """To a task that is ready. Where that does not take the connection, others are tried."""
+    """Forward one TCP connection to a ready task of the service, trying others if it fails to connect."""
     check_upgrade(request)
     peer, service = request.app[PEER], ServiceId(request.match_info["service"])
     wanted = await body(request, ForwardRequest)
@@ -159,10 +165,14 @@ async def forward_to_service(request: web.Request) -> web.Response:
         failures: dict[str, SwarmletError] = {}
         deadline = time.monotonic() + READY_WITHIN_S
         while len(failures) < FORWARD_ATTEMPTS_MAX:
-            ready = [each for each in await _ready_tasks(request, service, deadline) if each.id not in failures]
+            ready = [
+                candidate
+                for candidate in await _ready_tasks(request, service, deadline)
+                if candidate.id not in failures
+            ]
             if not ready:
                 break
-            task = max(ready, key=lambda each: (each.id == wanted.prefer, each.created_at))
+            task = max(ready, key=lambda candidate: (candidate.id == wanted.prefer, candidate.created_at))
             try:
                 return await session.run(task, SessionOrder(task=task.id, forward=wanted), FORWARDED_WITHIN_S)
             except SwarmletError as error:
@@ -181,8 +191,8 @@ async def _ready_tasks(request: web.Request, service: ServiceId, deadline: float
         while True:
             changed.clear()
             moment = peer.moment()
-            tasks = (each.value for each in moment.state.tasks_of(service))
-            ready = [each for each in tasks if each.desired is Desired.RUN and moment.is_ready(each)]
+            tasks = (task.value for task in moment.state.tasks_of(service))
+            ready = [task for task in tasks if task.desired is Desired.RUN and moment.is_ready(task)]
             if ready or time.monotonic() >= deadline:
                 return ready
             await wait_at_most(changed, deadline - time.monotonic())
@@ -197,16 +207,18 @@ async def _task(request: web.Request) -> Task:
 
 
 def _program(wanted: ExecRequest) -> str:
-    """People quote a whole command line by mistake."""
+    """Return the program name for the audit log, without arguments even if a whole command line was quoted."""
     return wanted.command[0].partition(" ")[0].partition("=")[0] + (f" as {wanted.user}" if wanted.user else "")
 
 
-async def _with_task(request: web.Request, task: Task, order: SessionOrder, what: str) -> web.Response:
+async def _with_task(request: web.Request, task: Task, order: SessionOrder, description: str) -> web.Response:
     within_s = ACCEPTED_WITHIN_S + (IMAGE_WITHIN_S if order.debug else 0)
-    return await _audited(request, f"{task.service}: {what}", lambda session: session.run(task, order, within_s))
+    return await _audited(request, f"{task.service}: {description}", lambda session: session.run(task, order, within_s))
 
 
-async def _audited(request: web.Request, what: str, run: Callable[[TaskSession], Awaitable[None]]) -> web.Response:
+async def _audited(
+    request: web.Request, description: str, run: Callable[[TaskSession], Awaitable[None]]
+) -> web.Response:
     audit = request.app[PEER].audit
 
     def record(outcome: AuditOutcome, reason: str) -> None:
@@ -215,7 +227,7 @@ async def _audited(request: web.Request, what: str, run: Callable[[TaskSession],
 
     async def converse(client: Channel) -> None:
         session, began = TaskSession(request, client), time.monotonic()
-        record("done", f"session begins: {what}")
+        record("done", f"session begins: {description}")
         await audit.flush()
         try:
             await run(session)

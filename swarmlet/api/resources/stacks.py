@@ -1,4 +1,4 @@
-"""Stacks: deploying and removing them, and writing them in others' formats, without the contents of secrets."""
+"""Routes that deploy, inspect, remove and export stacks. Exports omit secret values."""
 
 import asyncio
 from functools import partial
@@ -40,12 +40,14 @@ routes = ApiRoutes()
 @routes.shows("/v1/stacks")
 @needs(Right.READ, Scope.FILTERED)
 def list_stacks(moment: Moment, request: web.Request) -> list[StackView]:
+    """List the stacks and their services."""
     return [stack_view(moment, name) for name in sorted(moment.state.stacks) if principal_of(request).sees(name)]
 
 
 @routes.shows("/v1/stacks/{stack}")
 @needs(Right.READ, Scope.STACK)
 def get_stack(moment: Moment, request: web.Request) -> StackView:
+    """Return a stack and the status of its services."""
     return stack_view(moment, StackName(request.match_info["stack"]))
 
 
@@ -53,6 +55,7 @@ def get_stack(moment: Moment, request: web.Request) -> StackView:
 @routes.put("/v1/stacks/{stack}", body=DEPLOY_BODY, returns=DeployReply)
 @needs(Right.DEPLOY, Scope.STACK)
 async def deploy_stack(request: web.Request) -> web.Response:
+    """Deploy a stack from Compose files. The `plan` path returns the changes without applying them."""
     deployment = await _load_deployment(request)
     if is_dry_run(request):
         await respond_with_plan(request, await deployment.preview(), deployment.parsed)
@@ -63,6 +66,7 @@ async def deploy_stack(request: web.Request) -> web.Response:
 @routes.delete("/v1/stacks/{stack}")
 @needs(Right.DEPLOY, Scope.STACK)
 async def remove_stack(request: web.Request) -> web.Response:
+    """Remove a stack and its services."""
     stack = StackName(request.match_info["stack"])
     return await write(request, lambda state: stacks.remove(state, stack))
 
@@ -88,30 +92,31 @@ def _text(content: bytes) -> str:
 
 
 def stack_view(moment: Moment, name: StackName) -> StackView:
-    """Raises `Refused` where there is none."""
-    found = known_stack(moment.state, name)
+    """Build the API representation of a stack. Raises `Refused` if it does not exist."""
+    stored = known_stack(moment.state, name)
     services = [view for view in service_views(moment) if view.stack == name]
     states = {view.state for view in services}
     state = next(
         (worst for worst in (ServiceState.STUCK, ServiceState.PROGRESSING) if worst in states), ServiceState.CONVERGED
     )
-    return StackView.of(found.value, revision=found.revision, state=state, services=services)
+    return StackView.of(stored.value, revision=stored.revision, state=state, services=services)
 
 
 @routes.get("/v1/stacks/{stack}/export/kubernetes", query=ReadQuery, returns=ExportView)
 @needs(Right.INSPECT, Scope.STACK, by_voter=True)
 async def export_kubernetes(request: web.Request) -> web.Response:
+    """Export a stack as Kubernetes manifests, without secret values."""
     moment = await read(request)
     name = StackName(request.match_info["stack"])
     known_stack(moment.state, name)
     state, vault = moment.state, request.app[PEER].vault
-    services = (opened_spec(state, vault, id_, each.value.spec) for id_, each in services_of(state, name).items())
-    spec = StackSpec(name=name, services={each.name: each for each in services})
+    services = (opened_spec(state, vault, id_, service.value.spec) for id_, service in services_of(state, name).items())
+    spec = StackSpec(name=name, services={service.name: service for service in services})
     return answer(await asyncio.to_thread(_exported, spec), moment.state.revision)
 
 
 def _exported(spec: StackSpec) -> ExportView:
-    # Hardly ever asked for: an agent at rest does without it.
+    # Imported lazily to save memory: exports are rare.
     from swarmlet.workloads.kubernetes import as_yaml, to_kubernetes
 
     exported = to_kubernetes(spec, reveal=False)

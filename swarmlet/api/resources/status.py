@@ -1,4 +1,4 @@
-"""Whether this agent works, and how the cluster is, as it sees it."""
+"""Routes for the agent's health check and the cluster's status."""
 
 from aiohttp import web
 
@@ -21,7 +21,7 @@ routes = ApiRoutes()
 @routes.get("/healthz", returns=JSON)
 @public
 async def healthz(request: web.Request) -> web.Response:
-    """200 while this agent works; the body says whether a leader is known."""
+    """Return 200 while this agent is running. The body names the leader, if one is known."""
     leader = request.app[PEER].consensus.leader_id
     return web.json_response({"status": "ok", "leader": leader})
 
@@ -29,22 +29,23 @@ async def healthz(request: web.Request) -> web.Response:
 @routes.shows("/v1/status")
 @needs(Right.READ, Scope.FILTERED)
 def status(moment: Moment, request: web.Request) -> StatusView:
+    """Return a summary of the cluster and its problems, as seen by this node."""
     peer, principal = request.app[PEER], principal_of(request)
     services = [view for view in service_views(moment) if principal.sees(view.stack)]
     nodes = [node for id_, node in moment.observed.nodes.items() if moment.is_member(id_)]
     others = [view for view in node_views(moment) if view.id != peer.node_id]
-    of_others = [f"{view.name}: {problem}" for view in others for problem in view.problems]
-    # A service that is as declared may be in a crash loop; a problem of its ports stands with the nodes.
-    # A job with a schedule always is, and may yet be kept from its runs.
+    node_problems = [f"{view.name}: {problem}" for view in others for problem in view.problems]
+    # A converged service may still be crash-looping; its port problems are listed with the nodes. A scheduled job
+    # always counts as converged, even if its runs are blocked.
     with_problems = [
         view
         for view in services
         if view.problem
         and (view.state is not ServiceState.CONVERGED or view.crash_looping or view.mode.endswith("-job"))
     ]
-    of_services = [f"{view.id}: {view.problem}" for view in with_problems]
+    service_problems = [f"{view.id}: {view.problem}" for view in with_problems]
     for stack in filter(principal.sees, sorted(moment.state.stacks)):
-        of_services += ending_exceptions(moment.state, stack, moment.now)
+        service_problems += ending_exceptions(moment.state, stack, moment.now)
     return StatusView.of(
         peer,
         node=peer.name,
@@ -62,8 +63,10 @@ def status(moment: Moment, request: web.Request) -> StatusView:
         feature_level=moment.state.level,
         links=[
             LinkView(node=node.name, **way_to(moment.observed, peer.node_id, node.id, peer.links())._asdict())
-            for node in sorted(nodes, key=lambda each: each.name)
+            for node in sorted(nodes, key=lambda node: node.name)
             if node.id != peer.node_id
         ],
-        problems=[*peer.problems(), *of_others, *of_services] if principal.may(Right.READ) else of_services,
+        problems=[*peer.problems(), *node_problems, *service_problems]
+        if principal.may(Right.READ)
+        else service_problems,
     )

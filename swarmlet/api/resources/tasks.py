@@ -1,4 +1,4 @@
-"""Tasks: where they are and how, their logs, another attempt at once."""
+"""Routes that list, trace and retry tasks, and stream their logs."""
 
 from collections.abc import Iterable
 from contextlib import aclosing
@@ -27,6 +27,8 @@ routes = ApiRoutes()
 
 
 class TasksQuery(Query):
+    """The query parameters that filter a task listing."""
+
     stack: str | None = None
     service: str | None = None
     node: str | None = None
@@ -34,10 +36,14 @@ class TasksQuery(Query):
 
 
 class DestinationQuery(Query):
+    """The query parameter that gives the destination of a traced connection."""
+
     to: str = ""
 
 
 class LogsQuery(Query):
+    """The query parameters that select and follow log lines."""
+
     tail: WholeNumber | None = None
     since: UnixTime = 0.0
     follow: Flag = False
@@ -47,9 +53,9 @@ class LogsQuery(Query):
 @routes.shows("/v1/tasks", query=TasksQuery)
 @needs(Right.READ, Scope.FILTERED)
 def list_tasks(moment: Moment, request: web.Request) -> list[TaskView]:
-    """Tasks that are to run, and with `all=1` also those that were told to stop, and one-off commands.
+    """List the tasks that should be running. `all=1` includes stopped tasks and one-off commands.
 
-    A node that was forgotten takes its stopped tasks along: nobody will ever report their end.
+    Stopped tasks of deleted nodes are omitted, since their exit will never be reported.
     """
     filters = query(request, TasksQuery)
     sees = principal_of(request).sees
@@ -69,7 +75,7 @@ def list_tasks(moment: Moment, request: web.Request) -> list[TaskView]:
 
 
 def _check_names(moment: Moment, filters: TasksQuery) -> None:
-    """Of a listing that found nothing: tasks outlive their service for a while. Raises what is not known."""
+    """Raise if a filter names an unknown object. Only for empty listings, since tasks outlive their service."""
     if (stack := filters.stack) is not None:
         known_stack(moment.state, StackName(stack))
     if (service := filters.service) is not None:
@@ -81,19 +87,20 @@ def _check_names(moment: Moment, filters: TasksQuery) -> None:
 @routes.shows("/v1/tasks/{task}")
 @needs(Right.READ, Scope.STACK)
 def get_task(moment: Moment, request: web.Request) -> TaskView:
+    """Return a task and its status."""
     return task_view(moment, named_task(request, moment.state))
 
 
 def _runs_elsewhere(request: web.Request) -> bool:
     peer = request.app[PEER]
-    found = peer.consensus.replica.state.tasks.get(TaskId(request.match_info["task"]))
-    return found is not None and found.value.node != peer.node_id
+    task = peer.consensus.replica.state.tasks.get(TaskId(request.match_info["task"]))
+    return task is not None and task.value.node != peer.node_id
 
 
 @routes.shows("/v1/tasks/{task}/trace", query=DestinationQuery, takes_long=True)
 @needs(Right.READ, Scope.STACK)
 def trace_connection(moment: Moment, request: web.Request) -> TraceView:
-    """`to=HOST[:PORT]`: a name, or an address."""
+    """Trace a task's connection to `to=HOST[:PORT]` through DNS, network policy and load balancing."""
     task, to = named_task(request, moment.state), query(request, DestinationQuery).to
     try:
         steps = trace(moment.state, moment.observed, task, Destination.of(to), moment.http_ports)
@@ -108,7 +115,7 @@ def trace_connection(moment: Moment, request: web.Request) -> TraceView:
 @routes.post("/v1/tasks/{task}/retry")
 @needs(Right.DEPLOY, Scope.STACK)
 async def retry_task(request: web.Request) -> web.Response:
-    """Whoever has mended the cause of a task's failures need not wait until its node tries again by itself."""
+    """Retry a failing task now instead of waiting for its backoff."""
     peer = request.app[PEER]
     state = peer.consensus.replica.state
     task = named_task(request, state)
@@ -121,7 +128,7 @@ async def retry_task(request: web.Request) -> web.Response:
 
 
 def _check_waiting(moment: Moment, task: Task) -> None:
-    """Raises what a retry would, by the last report of the task's node."""
+    """Raise the error that a retry would raise, judging by the node's last report."""
     if moment.observed.liveness(task.node) not in (Liveness.ALIVE, Liveness.SUSPECT):
         raise PeerUnavailable(task.node, "it is down")
     if (status := moment.status(task)) is None:
@@ -131,14 +138,15 @@ def _check_waiting(moment: Moment, task: Task) -> None:
 
 
 def named_task(request: web.Request, state: ClusterState) -> Task:
-    """The task in the request's path. Raises `NotFound`."""
-    found = state.tasks.get(TaskId(request.match_info["task"]))
-    if found is None:
+    """Return the task named in the request's path. Raises `NotFound`."""
+    task = state.tasks.get(TaskId(request.match_info["task"]))
+    if task is None:
         raise NotFound(f"no task has the id '{request.match_info['task']}': see 'swarmlet ps --all'")
-    return found.value
+    return task.value
 
 
 def task_view(moment: Moment, task: Task) -> TaskView:
+    """Build the API representation of a task."""
     status = moment.status(task)
     usage = moment.observed.usage_of(task.node, task.id)
     alive = moment.observed.liveness(task.node) in (Liveness.ALIVE, Liveness.SUSPECT)
@@ -162,6 +170,7 @@ def task_view(moment: Moment, task: Task) -> TaskView:
 
 
 def task_views(moment: Moment, tasks: Iterable[Task]) -> list[TaskView]:
+    """Build the API representations of tasks, sorted by service, slot and age."""
     views = [task_view(moment, task) for task in tasks]
     return sorted(views, key=lambda view: (view.service, view.slot, view.created_at, view.id))
 
@@ -169,18 +178,22 @@ def task_views(moment: Moment, tasks: Iterable[Task]) -> list[TaskView]:
 @routes.get("/v1/tasks/{task}/logs", query=LogsQuery, returns=LOG_LINES_TYPE)
 @needs(Right.READ, Scope.STACK, by_voter=_runs_elsewhere)
 async def stream_logs(request: web.Request) -> web.StreamResponse:
-    """`tail=N`: only the last N lines so far; `since=T`: only those after this wall time; `follow=1`: go on with what
-    comes; `gaps=1`: with a line of the stream `gap` where some are missing."""
+    """Stream a task's log as JSON lines.
+
+    `tail=N` starts with the last N lines, `since=T` skips lines up to a Unix time, and `follow=1` waits for new lines.
+    With `gaps=1`, a line with the stream `gap` marks missing lines.
+    """
     peer = request.app[PEER]
     task = named_task(request, peer.consensus.replica.state)
     node = peer.moment().node_name(task.node)
     options, has_begun = query(request, LogsQuery), False
     async with aclosing(peer.logs(task, options.tail, options.follow)) as lines:
-        # The first line is awaited before the answer begins, so that a refusal is a problem document, not half a body.
+        # Await the first line before responding, so that an error becomes a problem document instead of a truncated
+        # body.
         line = await anext(lines, None)
         async with streamed(request, {"Content-Type": LOG_LINES_TYPE}) as response:
             while line is not None:
-                has_begun |= line.at > options.since  # for good: the node's clock may be set back
+                has_begun |= line.at > options.since  # latched: the node's clock may step back
                 if has_begun and (options.gaps or line.stream != GAP):
                     await response.write(_encode(task.id, node, line))
                 line = await anext(lines, None)

@@ -1,4 +1,4 @@
-"""Who votes: shown with how far each is, and chosen by people or left to the leader."""
+"""Routes that show the Raft members and set the voters."""
 
 from aiohttp import web
 
@@ -16,14 +16,14 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.controllers import voters as voter_commands
 
 BEHIND_ENTRIES = 1_000
-"""A member that is further behind is called so; less is under way in a busy moment."""
+"""The lag above which a member is reported as behind. Less is normal under load."""
 routes = ApiRoutes()
 
 
 @routes.get("/v1/voters", query=ReadQuery, returns=VotersView)
 @needs(Right.READ)
 async def get_voters(request: web.Request) -> web.Response:
-    """From any peer; how far each log is, the leader is asked for, and unknown when it does not answer."""
+    """List the Raft members with their health and replication lag. The lag is null if the leader does not respond."""
     peer = request.app[PEER]
     positions = await peer.log_positions.ask()
     moment = await read(request)
@@ -34,6 +34,7 @@ async def get_voters(request: web.Request) -> web.Response:
 @routes.put("/v1/voters", body=VotersRequest, returns=VotersReply)
 @needs(Right.ADMINISTER)
 async def put_voters(request: web.Request) -> web.Response:
+    """Set the Raft voters, or let the leader choose them."""
     peer = request.app[PEER]
     wanted = await body(request, VotersRequest)
     names = wanted.voters
@@ -50,6 +51,7 @@ async def put_voters(request: web.Request) -> web.Response:
 
 
 def voters_view(moment: Moment, membership: Membership, term: int, positions: LogPositions | None) -> VotersView:
+    """Build the API representation of the Raft membership."""
     stored = moment.state.voter_list
     listed = frozenset(stored.value.nodes) if stored else None
     members = membership.members | (listed or frozenset())

@@ -1,4 +1,4 @@
-"""What the API says and takes, as typed values. Nothing here needs the server's libraries."""
+"""The API's request and response models. They do not depend on the server's libraries."""
 
 from functools import cache
 from typing import Any, Generic, Self, TypeVar
@@ -7,19 +7,21 @@ from pydantic import BaseModel, ConfigDict
 
 ROOT = "/v1/"
 DRY_RUNS = ROOT + "dry-run/"
-"""Below it are the same paths for most changes: see `requests.ApiRoutes.definitions`."""
+"""The prefix under which most write routes have a dry-run twin: see `requests.ApiRoutes.definitions`."""
 REVISION_HEADER = "Swarmlet-Revision"
-"""On every answer under /v1: the store revision it was derived from or that it made."""
+"""The header that gives the store revision that a `/v1` response read or created."""
 PROBLEM_TYPE = "application/problem+json"
 T = TypeVar("T")
 
 
 class Schema(BaseModel):
+    """The base class of API models. Unknown fields are ignored."""
+
     model_config = ConfigDict(extra="ignore", defer_build=True, from_attributes=True)
 
     @classmethod
     def of(cls, *sources: object, **given: Any) -> Self:
-        """What is given, and every other field from the first of the sources that has it. None has nothing."""
+        """Build the model from keyword arguments, taking each other field from the first source that has it."""
         for source in sources:
             kind: type = type(source)
             missing = (name for name in _possible(cls, kind) if name not in given and hasattr(source, name))
@@ -29,64 +31,70 @@ class Schema(BaseModel):
 
 @cache
 def _possible(view: type[BaseModel], source: type) -> tuple[str, ...]:
-    """The view's fields that such a source may have. Asking a model for one that it lacks took most of a listing."""
+    """Return the view's fields that a source type may have. Probing models for missing attributes is slow."""
     if not issubclass(source, BaseModel):
         return tuple(view.model_fields)
     return tuple(name for name in view.model_fields if name in source.model_fields or hasattr(source, name))
 
 
 class Request(Schema):
-    """What somebody asks for: a field that is unknown here is refused, not passed over."""
+    """The base class of request bodies. Unknown fields are rejected."""
 
     model_config = ConfigDict(extra="forbid")
 
 
 class Listing(Schema, Generic[T]):
+    """A list of objects and the store revision at which they were read."""
+
     revision: int
     items: list[T]
 
 
 class WriteReply(Schema):
+    """The store revision after a write."""
+
     revision: int
 
 
 class KeyView(Schema):
-    """A key of the store."""
+    """The metadata of a key in the store."""
 
     key: str
     size_bytes: int
     created_revision: int
     revision: int
-    """Of its last modification: what a conditional write has to name."""
+    """The revision of the key's last write, for use in conditional writes."""
     is_lost: bool = False
-    """No node can open its value, as after `cluster restore --without-secrets`."""
+    """True if no node can decrypt the value, for example after `cluster restore --without-secrets`."""
 
 
 class KeyListing(Schema):
+    """One page of keys."""
+
     revision: int
     items: list[KeyView]
     more: bool
-    """There are further keys: ask again with `after` and the last key of this page."""
+    """True if there are more keys: request again with this page's last key as `after`."""
 
 
 class RefusalView(Schema):
-    """One thing that speaks against a change."""
+    """One reason why a change was rejected."""
 
     rule: str
-    """A word for programs: `port-taken`."""
+    """A machine-readable code, such as `port-taken`."""
     object: str
-    """What would change, as its key in the store: `services/shop.web`."""
+    """The store key of the affected object, such as `services/shop.web`."""
     detail: str
-    """For people: the place, the cause, and what to write or to do instead."""
+    """A human-readable message with the location, cause and remedy."""
     key: str = ""
-    """What of the object is refused, as a Compose file calls it."""
+    """The rejected setting, as a Compose key."""
     file: str | None = None
     line: int | None = None
     column: int | None = None
 
 
 class Problem(Schema):
-    """RFC 9457. `line` and `column` are there when the problem has a place in a file."""
+    """An error response (RFC 9457). `line` and `column` are set if the error has a location in a file."""
 
     type: str = "about:blank"
     title: str
@@ -96,8 +104,8 @@ class Problem(Schema):
     line: int | None = None
     column: int | None = None
     revision: int | None = None
-    """The object's present revision, 0 where there is none: when a write was meant for another one."""
+    """For a failed conditional write: the object's current revision, or 0 if it does not exist."""
     nothing_done: bool | None = None
-    """True with 503 where that is certain: sent again, to any peer, it can't be done twice."""
+    """True with status 503 if the request certainly had no effect and can be retried on any node."""
     refusals: list[RefusalView] | None = None
-    """All that speaks against a change of what is agreed; the status and the place are the first one's."""
+    """All reasons why a change was rejected. The status and location are those of the first."""

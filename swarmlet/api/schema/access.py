@@ -1,7 +1,7 @@
-"""Credentials for the API, and who a caller is.
+"""Models for API credentials and the caller's identity.
 
-A token is `swapi_SECRET`, or `swapi_SECRET_PIN` where the cluster's authority vouches for the API. The pin is the
-SHA-256 of the root certificate, by which a client recognises the cluster before it sends the token.
+A token is `swapi_SECRET`, or `swapi_SECRET_PIN` if the cluster CA signs the API's certificate. The pin is the SHA-256
+of the root certificate, with which a client verifies the cluster before it sends the token.
 """
 
 from typing import Literal
@@ -16,46 +16,60 @@ TTL_S, TTL_S_MAX = 30 * 86_400, 365 * 86_400
 
 
 class CredentialRequest(Request):
+    """A request to issue an API token."""
+
     name: str = Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.@-]{0,62}$")
     role: AccessRole
     stacks: list[StackPattern] = Field(default=[], max_length=STACK_PATTERNS_MAX)
-    """Empty: the whole cluster."""
+    """The stacks to which the role applies. Empty means the whole cluster."""
     rights: list[Literal["exec", "read-secrets"]] = Field(default=[], max_length=2)
     ttl_s: float = Field(default=TTL_S, gt=0, le=TTL_S_MAX)
 
 
 class ClientCertificateRequest(CredentialRequest):
+    """A request to issue a client certificate."""
+
     csr: str = Field(max_length=16_384)
-    """PKCS #10 in PEM, for a key of P-256. Only its key is used."""
+    """A PKCS #10 request in PEM for a P-256 key. Only its public key is used."""
 
 
 class GrantView(Schema):
+    """A role, the stacks to which it applies, and additional permissions."""
+
     role: AccessRole
     stacks: list[str]
     rights: list[Right]
 
 
 class CredentialView(GrantView):
+    """An issued API token or client certificate, without its secret."""
+
     name: str
     kind: CredentialKind
     created_by: str
     created_at: float
     expires_at: float
     is_outdated: bool = False
-    """Its root no longer verifies the API. It still works for a client that has the present root."""
+    """True if its CA root no longer verifies the API. It still works for a client that has the current root."""
 
 
 class IssuedCredential(CredentialView):
+    """A newly issued credential, including its value."""
+
     credential: str
-    """The token, or the certificate in PEM. The cluster keeps only its digest."""
+    """The token, or the certificate in PEM. The cluster stores only its digest."""
 
 
 class WhoAmIView(Schema):
+    """The caller's name, roles and credential expiry."""
+
     name: str
     grants: list[GrantView]
     expires_at: float | None
 
 
 class ApiRootsView(Schema):
+    """The CA roots that verify the API's certificate."""
+
     certificates: list[str]
-    """In PEM."""
+    """The root certificates in PEM."""

@@ -1,4 +1,4 @@
-"""Incidents, their receivers, and silences. No answer has a receiver's URL or password."""
+"""Models for alerts, receivers and silences. Responses never contain a receiver's URL or password."""
 
 from pydantic import Field
 
@@ -9,30 +9,36 @@ SILENCE_S_MAX = 366 * 86_400
 
 
 class IncidentView(Schema):
+    """An alert that is firing, silenced or resolved."""
+
     id: str
     rule: str
     subject: str
-    """A service's id, a node's name, a certificate's host, or `cluster`."""
+    """A service id, node name, certificate host, or `cluster`."""
     severity: str
     state: str
     """`firing`, `silenced` or `resolved`."""
     summary: str
     verdict: str
-    """The cause, as it was diagnosed when the incident opened."""
+    """The cause as diagnosed when the incident opened."""
     command: str
     opened_at: float
     resolved_at: float | None
     deliveries: dict[str, str]
-    """By receiver: `sent`, or why not."""
+    """The delivery status by receiver: `sent`, or the reason why not."""
 
 
 class ReceiverRequest(Request):
+    """A request to create or replace an alert receiver."""
+
     address: ReceiverAddress
     only_critical: bool = False
     send_resolved: bool = False
 
 
 class ReceiverView(Schema):
+    """An alert receiver, without its credentials."""
+
     name: str
     kind: str
     server: str
@@ -41,14 +47,18 @@ class ReceiverView(Schema):
 
 
 class SilenceRequest(Request):
+    """A request to mute matching alerts for a period."""
+
     subject: str = Field(default="", pattern=r"^[A-Za-z0-9*._:-]*$", max_length=253)
-    """An incident's subject, or a stack; empty: all."""
+    """An incident's subject or a stack name. Empty matches all."""
     rule: AlertRule | None = None
     duration_s: float = Field(ge=1, le=SILENCE_S_MAX)
     reason: str = Field(default="", max_length=200)
 
 
 class SilenceView(Schema):
+    """A silence that mutes matching alerts until it ends."""
+
     id: str
     subject: str
     rule: str | None

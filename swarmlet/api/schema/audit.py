@@ -1,14 +1,16 @@
-"""Records of the audit log, gathered from the nodes."""
+"""Models for audit log records gathered from the nodes."""
 
 from swarmlet.api.schema import Schema
 
 AUDIT_LINES_TYPE = "application/x-ndjson"
-"""With `follow`: an `AuditView` a line."""
+"""The content type with `follow`: one `AuditView` per line."""
 
 
 class AuditRecordView(Schema):
+    """One record of the audit log."""
+
     sequence: int
-    """With `node`, it identifies the record."""
+    """Identifies the record together with `node`."""
     at: float
     node: str
     who: str
@@ -23,7 +25,9 @@ class AuditRecordView(Schema):
 
 
 class AuditView(Schema):
+    """Audit records gathered from all nodes."""
+
     items: list[AuditRecordView]
-    """The oldest comes first."""
+    """The records, oldest first."""
     missing: dict[str, str]
     """The nodes whose records are missing, and why."""

@@ -1,33 +1,35 @@
-"""Certificates of hosts. No answer has a private key."""
+"""Models for ingress TLS certificates. Responses never contain a private key."""
 
 from swarmlet.api.schema import Request, Schema
 
 
 class CertificateView(Schema):
-    """With which a host answers over HTTPS."""
+    """The status of the TLS certificate served for a host."""
 
     host: str
-    """`*.example.org` is any with one label more, `*` any at all."""
+    """`*.example.org` matches one additional label, and `*` matches any host."""
     source: str
-    """`imported`, `acme`, or `authority`: the cluster's own one."""
+    """`imported`, `acme`, or `authority` for the cluster's internal CA."""
     issuer: str = ""
     valid_until: float | None = None
-    """Wall time, as below."""
+    """The expiry as a Unix time."""
     renewal_at: float | None = None
-    """When an authority is next asked for one; None: none is."""
+    """The Unix time of the next renewal attempt, or null if none is planned."""
     problem: str = ""
-    """Why it has no other one."""
+    """Why no better certificate could be obtained."""
 
 
 class CertificateImport(Request):
+    """A certificate and private key to import for a host."""
+
     certificate: str
-    """PEM, with its issuers' certificates."""
+    """The certificate chain in PEM."""
     key: str
-    """PEM, without a passphrase."""
+    """The private key in PEM, without a passphrase."""
 
 
 class AuthorityView(Schema):
-    """The cluster's own certificate authority."""
+    """The cluster's internal ingress CA."""
 
     certificate: str
-    """PEM: for browsers and programs that are to trust it."""
+    """The CA certificate in PEM, for clients to trust."""

@@ -1,4 +1,4 @@
-"""The cluster: how it is, what happens in it, its nodes, who votes, and its keys."""
+"""Models for cluster status, events, nodes and Raft voters."""
 
 from enum import StrEnum
 from typing import Literal
@@ -9,26 +9,30 @@ from swarmlet.api.schema import Request, Schema
 
 
 class RaftRole(StrEnum):
+    """A node's role in the Raft group."""
+
     LEADER = "leader"
     VOTER = "voter"
     LEARNER = "learner"
     NONE = "none"
-    """Not (yet) in the cluster's configuration."""
+    """Not, or not yet, in the Raft configuration."""
 
 
 class LinkView(Schema):
-    """The way from this peer's tasks to those of another node."""
+    """The network path from this node's tasks to those of another node."""
 
     node: str
     way: str
-    """Through the kernel: `route`, `vxlan` (both in clear) or `wireguard`. Through the traffic processes: `tls`."""
+    """In the kernel: `route` or `vxlan` (both unencrypted), or `wireguard`. Through the proxies: `tls`."""
     mtu: int | None = None
-    """Of a way through the kernel."""
+    """The MTU of an in-kernel path."""
     why_not_direct: str = ""
-    """Where this peer has `proxy.direct`, and uses a relay all the same."""
+    """Why traffic is relayed although this node has `proxy.direct` enabled."""
 
 
 class StatusView(Schema):
+    """A summary of the cluster as seen by the responding node."""
+
     cluster: str
     node: str
     node_id: str
@@ -45,150 +49,168 @@ class StatusView(Schema):
     tasks_wanted: int
     tasks_ready: int
     feature_level: int = 1
-    """What all members understand; it rises when the last of them is upgraded."""
+    """The feature level that all members support. It rises when the last member is upgraded."""
     links: list[LinkView] = Field(default_factory=list)
     problems: list[str]
-    """What keeps this peer or the cluster from being as declared, a line each."""
+    """The current problems of this node and the cluster, one line each."""
 
 
 EVENTS_TYPE = "text/event-stream"
 
 
 class EventView(Schema):
-    """One line of the event stream. Agreed changes carry the revision they made, observed ones that of the moment."""
+    """One cluster event. `revision` is the one that a committed change created, or else the current one."""
 
     revision: int
     kind: str
-    """`put` or `delete` (agreed), `task` or `node` (observed); `compacted` when the stream ends with a gap."""
+    """`put` or `delete` (committed), `task` or `node` (observed), or `compacted` if the stream ends with a gap."""
     key: str
     message: str
     at: float
 
 
 class TaintView(Schema):
+    """A node taint, which repels tasks that do not tolerate it."""
+
     key: str
     value: str = ""
     effect: Literal["no-schedule", "no-execute"] = "no-schedule"
 
 
 class DrainView(Schema):
+    """The progress of a node's drain."""
+
     since: float
     deadline: float | None = None
-    """Wall time after which what is left is stopped; null never does that."""
+    """The Unix time at which remaining tasks are stopped. Null means never."""
     left: dict[str, int] = Field(default_factory=dict)
-    """By service or job: tasks that still run there. Empty: the node is drained."""
+    """The number of remaining tasks by service or job. Empty when the node is drained."""
     waits_for: dict[str, str] = Field(default_factory=dict)
-    """By service or job: why it is not gone yet, where there is more to it than a little time."""
+    """What delays each service or job, if there is a specific reason."""
     stop_grace_s: float = 0.0
-    """The longest time that any of them may take to end once it is told to."""
+    """The longest stop grace period of the remaining tasks."""
     held_by_data: list[str] = Field(default_factory=list)
-    """Services whose tasks keep running there because their data is there. Only a deadline stops them."""
+    """Services whose tasks stay because their data is on this node. Only a deadline stops them."""
     is_blocked: bool = False
-    """Everything that can leave has left, and the drain cannot finish without a deadline."""
+    """True if all movable tasks have left and the drain cannot finish without a deadline."""
 
 
 class NodeView(Schema):
+    """A node and its status."""
+
     id: str
     name: str
     address: str
     liveness: str
-    """What this peer's failure detector says: alive, suspect, dead, left."""
+    """The status according to the responding node's failure detector: alive, suspect, dead or left."""
     status: str
-    """What the leader last confirmed: up, down, left; empty before it did."""
+    """The status last committed by the leader: up, down or left. Empty until then."""
     role: RaftRole
     node_role: str = ""
-    """Its present role among the members: voter, or node (a worker). Empty while they share one key."""
+    """`voter`, or `node` for a worker. Empty while the members share one key."""
     version: str = ""
     runtime: str = ""
     architecture: str = ""
     cpus: float = 0.0
     memory_bytes: int = 0
     devices: dict[str, int] = Field(default_factory=dict)
-    """How many it has, by kind."""
+    """The number of devices by kind."""
     labels: dict[str, str] = Field(default_factory=dict)
-    """Its own, and those that were set at run time, which win."""
+    """The configured labels, overridden by those set through the API."""
     tasks: int = 0
-    """Tasks assigned to it that are to run."""
+    """The number of tasks that should be running on the node."""
     cordoned: bool = False
     taints: list[TaintView] = Field(default_factory=list)
     drain: DrainView | None = None
-    """While everything is to leave it, and until it is uncordoned."""
+    """Set from the start of a drain until the node is uncordoned."""
     data: list[str] = Field(default_factory=list)
     """The volumes and host paths that pin replicas to this node. Removing the node gives them up."""
     problems: list[str] = Field(default_factory=list)
-    """What keeps it from its work now; empty when all is well."""
+    """The node's current problems. Empty if it is healthy."""
 
 
 class RoleChange(Schema):
+    """A request to promote or demote a node."""
+
     role: Literal["node", "voter"]
 
 
 class RightsReply(Schema):
-    """Of a change of a node's role, and of its removal."""
+    """The result of changing a node's role or removing it."""
 
     revision: int
     warnings: list[str] = Field(default_factory=list)
 
 
 class CarriedView(Schema):
-    """A port that a node's proxy serves, and one of the tasks that it leads to."""
+    """Traffic statistics for one proxied port and one of its backend tasks."""
 
     port: str
-    """With its address where that is not the node's own, as those of services are: these are here once a task has
-    connected to them."""
+    """The port, with its address if that is not the node's own. Service IPs appear once a task has connected to them.
+    """
     service: str
     clients: int
-    """Of the port, at present."""
+    """The port's current number of clients."""
     task: str = ""
-    """Empty where no task serves."""
+    """The backend task. Empty if the port has none."""
     node: str = ""
-    """Where the task is."""
+    """The backend task's node."""
     active: int = 0
-    """Connections to it, or clients of a UDP port, at present."""
+    """The current connections to the task, or clients for a UDP port."""
     connected: int = 0
     failed: int = 0
-    """Attempts; another task was tried then."""
+    """Failed connection attempts, each of which was retried on another task."""
     connect_ms: float = 0.0
-    """What it takes to connect, on average."""
+    """The average time to connect."""
     state: str = ""
-    """`passed over` after a failure; `silent` where nobody vouches for its node; `unready`; else it has its share:
-    `direct` where the kernel has lately taken clients there (`proxy.direct`; they count in `connected` alone),
-    or empty."""
+    """`passed over` after a failure, `silent` if its node's agent is unreachable, or `unready`.
+
+    Otherwise it receives traffic: `direct` if the kernel recently routed clients to it (`proxy.direct`; these count
+    only in `connected`), or empty.
+    """
 
 
 class UnwantedTaintView(Request):
+    """A taint to remove from a node."""
+
     key: str
     effect: Literal["no-schedule", "no-execute"] | None = None
     """Null means every effect."""
 
 
 class NodeChange(Request):
-    """What is absent stays as it is."""
+    """A partial update of a node. Omitted fields are unchanged."""
 
     cordoned: bool | None = None
     """False also ends a drain."""
     labels: dict[str, str | None] = Field(default_factory=dict)
-    """A label with null is removed."""
+    """Labels to set. A null value removes the label."""
     taints: list[TaintView] = Field(default_factory=list)
-    """To be added; each replaces the one of the same key and effect."""
+    """Taints to add. Each replaces an existing taint with the same key and effect."""
     untaint: list[UnwantedTaintView] = Field(default_factory=list)
 
 
 class DrainRequest(Request):
+    """A request to drain a node."""
+
     deadline_s: float | None = Field(default=None, ge=0, allow_inf_nan=False)
-    """In so many seconds what is left there is stopped, whatever it costs; null never does that."""
+    """Seconds after which remaining tasks are stopped regardless of availability. Null means never."""
 
 
 MOVES_MAX = 50
 
 
 class RebalanceRequest(Request):
+    """A request to rebalance tasks across nodes."""
+
     dry_run: bool = False
-    """Only show."""
+    """Return the moves without making them."""
     moves_max: int = Field(default=MOVES_MAX, ge=1, le=MOVES_MAX)
 
 
 class MoveView(Schema):
+    """The move of one task to another node."""
+
     task: str
     service: str
     source: str
@@ -197,48 +219,56 @@ class MoveView(Schema):
 
 
 class RebalanceReply(Schema):
+    """The task moves of a rebalance."""
+
     revision: int
     moves: list[MoveView]
 
 
 class VoterView(Schema):
-    """A member of the consensus, or a node that is on the list of voters and no member yet."""
+    """A Raft member, or a node that is listed as a voter but is not a member yet."""
 
     id: str
     name: str
     role: RaftRole
     votes: bool
     listed: bool
-    """It is on the list that people made."""
+    """True if the node is on the operator's list of voters."""
     zone: str
     health: str
     """`healthy`; `behind` or `silent` while it lives but its log is late or it does not answer the leader; else
     `suspect`, `dead`, `left`, `unknown`."""
     match_index: int | None
-    """It has the log up to here on its disk; null where no leader says so."""
+    """The last log index that the node has persisted. Null if the leader did not report it."""
     lag: int | None
-    """Entries that the leader's log has more."""
+    """The number of entries by which its log trails the leader's."""
 
 
 class VotersView(Schema):
+    """The Raft membership and its status."""
+
     automatic: bool
-    """The leader chooses the voters; false while people have listed them."""
+    """True if the leader chooses the voters, false if an operator has listed them."""
     listed: list[str]
     changing: bool
-    """The voters before and after a change both have to agree at this moment."""
+    """True during a membership change (joint consensus)."""
     term: int
     leader: str | None
     last_index: int | None
     problem: str
-    """Why the voters are not as listed, or can't be changed; empty when all is well."""
+    """Why the voters differ from the list or cannot be changed. Empty if there is no problem."""
     items: list[VoterView]
 
 
 class VotersRequest(Request):
+    """A request to set the Raft voters."""
+
     voters: list[str] | None
-    """Names or ids of the nodes that are to vote; null leaves it to the leader."""
+    """The names or ids of the voters. Null lets the leader choose."""
 
 
 class VotersReply(Schema):
+    """The result of setting the Raft voters."""
+
     revision: int
     warnings: list[str] = Field(default_factory=list)

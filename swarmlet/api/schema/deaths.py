@@ -1,10 +1,12 @@
-"""What the API says about the deaths of tasks. The records themselves are those of `model.evidence`."""
+"""Models for task crash reports. The records themselves are defined in `model.evidence`."""
 
 from swarmlet.api.schema import Schema
 from swarmlet.model.evidence import TaskSnapshot
 
 
 class SnapshotView(Schema):
+    """The diagnostic record of one task, taken at a crash or on request."""
+
     task: str
     service: str
     slot: int
@@ -14,7 +16,9 @@ class SnapshotView(Schema):
 
 
 class DeathsView(Schema):
+    """Crash reports gathered from the nodes."""
+
     items: list[SnapshotView]
-    """Newest first."""
+    """The reports, newest first."""
     missing: list[str]
-    """Which records are not among them, and why."""
+    """Which reports could not be included, and why."""

@@ -1,4 +1,4 @@
-"""What a diagnosis answers. docs/guides/diagnose.md lists the causes."""
+"""Models for diagnosis results."""
 
 from typing import Any
 
@@ -6,33 +6,39 @@ from swarmlet.api.schema import Schema
 
 
 class CauseView(Schema):
+    """One diagnosed cause of a failure, with evidence and advice."""
+
     subject: str
     """The service or node in which the cause lies."""
     cause: str
-    """A word for programs, like `out-of-memory`; `unknown` where no rule explains the failure."""
+    """A machine-readable code such as `out-of-memory`, or `unknown` if no rule explains the failure."""
     verdict: str
-    """One line for people."""
+    """A one-line, human-readable summary."""
     confidence: str
     """`high`, `medium` or `low`."""
     since: float | None = None
     evidence: list[str]
     chain: list[str]
-    """From the cause to its last effect; empty where no other service suffers."""
+    """The steps from the cause to its last effect. Empty if no other service is affected."""
     affects: list[str]
     advice: str
     command: str
 
 
 class DiagnosisView(Schema):
+    """The result of a diagnosis."""
+
     findings: list[CauseView]
-    """The gravest first; empty where all is well."""
+    """The causes, most severe first. Empty if nothing is wrong."""
     remarks: list[str]
-    """No faults, but reasons for slowness: limits that tasks are held at, and busy nodes."""
+    """Possible reasons for slowness that are not failures, such as resource limits and busy nodes."""
     missing: list[str]
     """What could not be examined, and why."""
 
 
 class DiagnosisBundle(DiagnosisView):
+    """A diagnosis together with the facts on which it is based."""
+
     version: str
-    """Of swarmlet. The form of `facts` may change with it."""
+    """The swarmlet version. The format of `facts` may change between versions."""
     facts: dict[str, Any]

@@ -1,9 +1,11 @@
-"""What `swarmlet doctor` finds."""
+"""Models for the results of `swarmlet doctor`."""
 
 from swarmlet.api.schema import Schema
 
 
 class CheckResultView(Schema):
+    """The result of one `swarmlet doctor` check."""
+
     scope: str
     """`host` or `cluster`."""
     check: str
@@ -11,4 +13,4 @@ class CheckResultView(Schema):
     """`ok`, `skipped`, `note`, `warning` or `failure`."""
     message: str
     fix: str = ""
-    """Empty only where it is `ok`."""
+    """The suggested remedy. Empty only if the grade is `ok`."""

@@ -1,4 +1,4 @@
-"""Join tokens and the cluster's certificate authority. Moments are seconds since 1970."""
+"""Models for join tokens and the cluster CA. Timestamps are Unix times in seconds."""
 
 from typing import Annotated
 
@@ -13,6 +13,8 @@ LabelValue = Annotated[str, Field(max_length=256)]
 
 
 class JoinTokenRequest(Request):
+    """A request to create a join token."""
+
     role: NodeRole = NodeRole.NODE
     ttl_s: float = Field(default=HOUR_S, gt=0, le=366 * DAY_S)
     uses: int = Field(default=1, ge=1, le=1_000)
@@ -20,38 +22,48 @@ class JoinTokenRequest(Request):
 
 
 class JoinTokenView(Schema):
+    """A join token, without its secret."""
+
     id: str
     role: NodeRole
     labels: dict[str, str]
     ends_at: float
     uses: int
     used_by: list[str]
-    """Names of nodes."""
+    """The names of the nodes that joined with it."""
     state: str
-    """`valid`, or why not."""
+    """`valid`, or the reason why it is not."""
 
 
 class NewJoinToken(Schema):
+    """A newly created join token, including its secret."""
+
     id: str
     token: str
-    """Shown this once."""
+    """The token. It cannot be retrieved later."""
     addresses: list[str]
-    """Of voters."""
+    """The addresses of voters to join through."""
 
 
 class RotationRequest(Request):
+    """A request to rotate the cluster CA."""
+
     overlap_s: float = Field(default=DAY_S, ge=0, le=30 * DAY_S)
 
 
 class RootView(Schema):
+    """A root certificate of the cluster CA."""
+
     id: str
     certificate: str
     made_at: float
     retires_at: float | None
-    """None for the root that signs."""
+    """Null for the current signing root."""
 
 
 class NodeCertificateView(Schema):
+    """The CA root and expiry of a node's certificate."""
+
     name: str
     role: NodeRole
     root: str | None = None
@@ -59,7 +71,9 @@ class NodeCertificateView(Schema):
 
 
 class CaView(Schema):
+    """The cluster CA's roots and the nodes' certificates."""
+
     roots: list[RootView]
     nodes: list[NodeCertificateView]
     outdated_credentials: list[str] = Field(default_factory=list)
-    """Only in the answer to a rotation: see `CredentialView.is_outdated`."""
+    """API credentials whose root no longer verifies the API. Set only in the response to a rotation."""

@@ -1,61 +1,69 @@
-"""The ingress: where services answer HTTP from outside, and which nodes do so for them."""
+"""Models for ingress routes, ingress nodes and floating IPs."""
 
 from swarmlet.api.schema import Schema
 from swarmlet.api.schema.services import TraceStep
 
 
 class AnsweredPlace(Schema):
+    """An ingress route: a host and path, and the service behind them."""
+
     host: str
-    """`*.example.org` is any with one label more, `*` any at all."""
+    """`*.example.org` matches one additional label, and `*` matches any host."""
     path: str
     exact: bool
-    """Without what is below it."""
+    """True if only this exact path matches, not the paths below it."""
     service: str
     port: int
-    """Of the container."""
+    """The container port."""
     ready: int
     wanted: int
-    """Tasks."""
+    """The desired number of tasks."""
     http: str
-    """What becomes of plain HTTP: `redirect` to HTTPS, `serve`, or `auto`."""
+    """How plain HTTP is handled: `redirect` to HTTPS, `serve`, or `auto`."""
     redirect: str = ""
-    """Where clients are sent instead."""
+    """The target to which clients are redirected, if any."""
     canary: str = ""
-    """The service that answers some of them."""
+    """The canary service that receives a share of the requests."""
     canary_percent: int = 0
     certificate: str = ""
-    """Who has given the host's; empty: the cluster's own authority."""
+    """The issuer of the host's certificate. Empty for the cluster's internal CA."""
 
 
 class AnsweringNode(Schema):
+    """A node that serves ingress traffic."""
+
     node: str
     address: str
-    """As its peers know it: behind a gateway the world knows another one."""
+    """The node's address within the cluster. Behind NAT, its public address differs."""
     problems: list[str]
-    """Ports at which it does not answer, and why."""
+    """The ports that it does not serve, and why."""
 
 
 class FloatingAddress(Schema):
+    """A floating IP and the nodes that can hold it."""
+
     address: str
     holder: str | None
     standby: list[str]
     """Nodes that can take it over."""
     problems: dict[str, str]
-    """By node: why that one can't."""
+    """Why a node cannot hold it, by node name."""
 
 
 class IngressView(Schema):
+    """The ingress's routes, nodes and floating IPs."""
+
     revision: int
     places: list[AnsweredPlace]
     nodes: list[AnsweringNode]
-    """To which hosts' names may point."""
+    """The nodes to which DNS records may point."""
     round_robin: tuple[str, ...] = ()
-    """For DNS records: the addresses of the nodes that answer and are not drained."""
+    """Addresses for round-robin DNS: the nodes that serve ingress and are not drained."""
     vips: tuple[FloatingAddress, ...] = ()
 
 
 class RequestTrace(Schema):
-    """A request from outside."""
+    """The steps by which the ingress would route an external request."""
 
     url: str
     arrives: bool

@@ -13,6 +13,8 @@ Argument = Annotated[str, Field(pattern=r"^[^\x00]*$", max_length=65_536)]
 
 
 class OneOffRequest(Request):
+    """A request to run a command once in a new task of a service."""
+
     command: tuple[Argument, ...] = Field(min_length=1, max_length=4096)
     """Replaces the service's `command`; its `entrypoint` stays."""
     timeout_s: float = Field(default=TIMEOUT_S, gt=0, le=TIMEOUT_S_MAX)
@@ -20,6 +22,8 @@ class OneOffRequest(Request):
 
 
 class OneOffView(Schema):
+    """The status of a one-off command."""
+
     id: str
     service: str
     state: str

@@ -1,4 +1,4 @@
-"""Security policies, and what running services violate."""
+"""Models for security policies and their violations."""
 
 from pydantic import Field
 
@@ -19,7 +19,7 @@ EXCEPTION_S_MAX = 366 * 24 * 3600
 
 
 class PolicyView(Schema):
-    """What holds for a stack, with all that it inherits, or for the cluster."""
+    """The effective security policy of the cluster or a stack, including inherited settings."""
 
     scope: str
     level: SecurityLevel
@@ -32,7 +32,7 @@ class PolicyView(Schema):
 
 
 class PolicySettings(Request):
-    """What is null stays as it is, unless `reset` makes it inherit."""
+    """A partial policy update. Null fields are unchanged, or with `reset` revert to the inherited value."""
 
     level: SecurityLevel | None = None
     registries: tuple[ImageScope, ...] | None = Field(default=None, max_length=ENTRIES_MAX)
@@ -41,16 +41,22 @@ class PolicySettings(Request):
 
 
 class CelRuleRequest(Request):
+    """A request to add a custom CEL rule to a policy."""
+
     expression: str = Field(min_length=1, max_length=EXPRESSION_CHARS_MAX)
     message: Remark = ""
 
 
 class SignerRequest(Request):
+    """A request to trust an image signing key."""
+
     public_key: str = Field(max_length=1_000)
     images: ImageScope | None = None
 
 
 class ExceptionRequest(Request):
+    """A request for a temporary exemption from a policy rule."""
+
     service: Remark = ""
     owner: Remark = Field(min_length=1)
     reason: Remark = ""
@@ -58,16 +64,18 @@ class ExceptionRequest(Request):
 
 
 class PolicyFindingView(Schema):
+    """One violation of a policy rule by a running service."""
+
     service: str
     rule: str
     message: str
     allowed: bool
-    """By an exception that has not ended."""
+    """True if an unexpired exception permits the violation."""
     exception: PolicyException | None
 
 
 class PolicyReport(Schema):
-    """What runs and breaks a rule. It runs on."""
+    """The policy violations of running services. These services are not stopped."""
 
     revision: int
     findings: list[PolicyFindingView]

@@ -1,4 +1,4 @@
-"""Secrets and configs. No answer holds a value in clear, or a digest of one."""
+"""Models for secrets and configs. Responses never contain a plaintext value or its digest."""
 
 from typing import Annotated
 
@@ -12,62 +12,82 @@ StackPatterns = Annotated[list[StackPattern], Field(max_length=STACK_PATTERNS_MA
 
 
 class SealingKeysView(Schema):
+    """The public keys for which clients encrypt secret values."""
+
     keys: list[str]
-    """X25519, in base64."""
+    """X25519 public keys in base64."""
 
 
 class SealedValue(Request):
+    """An envelope-encrypted secret value."""
+
     text: str = Field(repr=False)
-    """The value, encrypted under a key of its own; in base64."""
+    """The value, encrypted with its own data key, in base64."""
     keys: dict[str, str] = Field(repr=False)
-    """That key, wrapped for each public key; in base64."""
+    """The data key, wrapped for each public key, in base64."""
 
 
 class SecretCreation(Request):
+    """A request to create a secret or config."""
+
     value: SealedValue | str = Field(repr=False)
-    """Sealed, or else in base64: then the voter sees it."""
+    """The encrypted value, or plaintext in base64, which the voter can see."""
     stacks: StackPatterns = Field(default_factory=list)
-    """Which may mount it."""
+    """The stacks that may mount it."""
 
 
 class SecretRotation(Request):
+    """A request to replace the value of a secret or config."""
+
     value: SealedValue | str = Field(repr=False)
     signal: int = Field(default=0, ge=0, le=64)
-    """Running tasks get the new file and then this signal. 0: a rollout replaces them."""
+    """The signal that running tasks receive after the file is updated. With 0, a rollout replaces them."""
 
 
 class SecretGrant(Request):
+    """The stacks that may mount a secret or config."""
+
     stacks: StackPatterns
 
 
 class RotationReply(Schema):
+    """The result of rotating a secret or config."""
+
     revision: int
     changed: bool
     revisions: dict[str, str]
-    """What the services that are rolled out are to become."""
+    """The new revision of each service that is rolled out."""
 
 
 class SecretVersionView(Schema):
+    """One version of a secret or config, without its value."""
+
     version: int
     created_at: float
     is_current: bool
     services: list[str]
-    """That mount it. Without any it is kept for a rollback, or for tasks that are being replaced."""
+    """The services that mount it. An unused version is kept for rollbacks and for tasks being replaced."""
     is_lost: bool = False
-    """No node can open its value, as after `cluster restore --without-secrets`."""
+    """True if no node can decrypt the value, for example after `cluster restore --without-secrets`."""
 
 
 class SecretView(Schema):
+    """A secret or config and its versions, without their values."""
+
     name: str
     stacks: list[str]
     versions: list[SecretVersionView]
-    """The latest first."""
+    """The versions, newest first."""
 
 
 class RecipientsRequest(Request):
+    """A request to set the age public keys that can decrypt backups."""
+
     recipients: list[str] = Field(max_length=RECIPIENTS_MAX, repr=False)
 
 
 class RecipientsView(Schema):
+    """The recipients that can decrypt the secrets in backups."""
+
     recipients: list[str]
-    """Public keys of age, which open what is sealed in backups."""
+    """The recipients' age public keys."""

@@ -1,7 +1,4 @@
-"""Services and how far each is, their rollouts and revisions, their tasks and the logs of these; jobs and their runs.
-
-And why tasks are where they are, and why a service has as many as it has.
-"""
+"""Models for services, rollouts, revisions, tasks, logs and jobs, and for placement and scaling explanations."""
 
 from enum import StrEnum
 
@@ -11,28 +8,30 @@ from swarmlet.api.schema import Request, Schema
 
 
 class RolloutView(Schema):
-    """The present rollout of a service, or its last one."""
+    """A service's current or most recent rollout."""
 
     number: int
-    """Of the revision that it brings: see the service's history."""
+    """The number of the target revision in the service's history."""
     revision: str
     state: str
     """`running`, `paused` or `done`."""
     begun_at: float
     rollback: bool = False
     undoes: str = ""
-    """A rollback's: the revision that it takes back."""
+    """For a rollback, the revision that it reverts."""
     reason: str = ""
-    """Why it was begun (a rollback), or why it is paused."""
+    """Why a rollback started, or why the rollout is paused."""
     canary_percent: int | None = None
-    """The step that it is at."""
+    """The current canary step."""
     waits: bool = False
-    """Nothing goes on until somebody resumes it."""
+    """True if the rollout continues only when it is resumed."""
     goes_back: bool = False
-    """When its new tasks fail, the service goes back to an earlier revision by itself."""
+    """True if the service rolls back automatically when the new tasks fail."""
 
 
 class RevisionView(Schema):
+    """One revision in a service's history."""
+
     service: str
     number: int
     revision: str
@@ -44,40 +43,52 @@ class RevisionView(Schema):
     """`rolling`, `healthy`, `failed`, `aborted` or `superseded`."""
     reason: str = ""
     current: bool
-    """The service is so now, or is becoming so."""
+    """True if the service runs this revision or is rolling it out."""
     changed: list[str] = Field(default_factory=list)
-    """The keys that differ from the revision before, if that is on record. No values: they may be secret."""
+    """The keys that differ from the previous revision, if it is retained. Values are omitted, as they may be secret."""
 
 
 class RestartRequest(Request):
+    """A request to restart a service's tasks."""
+
     rolling: bool = False
-    """One task at a time, whatever the service's `update_config` says."""
+    """Restart one task at a time, regardless of the service's `update_config`."""
 
 
 class RollbackRequest(Request):
+    """A request to roll a service back."""
+
     to: int | None = Field(default=None, ge=1)
-    """The revision's number; null is the last healthy one before the present."""
+    """The revision number. Null means the last healthy revision before the current one."""
 
 
 class RolloutAction(StrEnum):
+    """A manual intervention in a rollout."""
+
     PAUSE = "pause"
     RESUME = "resume"
     ABORT = "abort"
 
 
 class RolloutRequest(Request):
+    """A request to pause, resume or abort a rollout."""
+
     action: RolloutAction
 
 
 class ServiceState(StrEnum):
+    """Whether a service has reached its desired state."""
+
     CONVERGED = "converged"
-    """Every wanted task is ready, of the current revision and on a node that fits, and no other runs."""
+    """All desired tasks are ready, up to date and on suitable nodes, and no others are running."""
     PROGRESSING = "progressing"
     STUCK = "stuck"
-    """It can't get on by itself: `problem` says why. It is still tried again."""
+    """The service cannot make progress; `problem` gives the reason. Retries continue."""
 
 
 class PortView(Schema):
+    """A published port and its container port."""
+
     published: int
     target: int
     host_address: str = ""
@@ -88,28 +99,30 @@ class PortView(Schema):
 
 
 class NetworkMember(Schema):
-    """A service in a network."""
+    """A service's membership in a network."""
 
     network: str
     service: str
     address: str
-    """Its virtual one, the same in all its networks; empty where it has none (yet)."""
+    """The service IP, which is the same in all networks. Empty if it has none."""
     names: list[str]
-    """What others call it there."""
+    """The service's DNS names in this network."""
     fixed_address: str = ""
-    """Its `ipv4_address` there."""
+    """The service's `ipv4_address` in this network."""
 
 
 class TraceStep(Schema):
+    """One step of a connection or request trace."""
+
     what: str
-    """What is looked at: the task, a name, an address, a rule, tasks, a node, a port."""
+    """The subject of the step: the task, a name, an address, a rule, tasks, a node or a port."""
     says: str
     passes: bool
-    """False: the connection gets no further."""
+    """False if the connection stops at this step."""
 
 
 class TraceView(Schema):
-    """A connection that a task would make."""
+    """The steps by which a task's connection would be routed."""
 
     task: str
     destination: str
@@ -118,13 +131,13 @@ class TraceView(Schema):
 
 
 class UnplaceableView(Schema):
-    """Equal tasks that no node can take."""
+    """A group of identical tasks that no node can accept."""
 
     count: int
     reason: str
-    """The filter (docs/guides/scheduling.md) that rejects the nodes closest to fitting; `no-node` without nodes."""
+    """The scheduler filter that rejects the nodes closest to fitting, or `no-node` if there are no nodes."""
     cpus: float = 0.0
-    """That each reserves, as all that follows."""
+    """The CPUs that each task reserves. The following fields are also per task."""
     memory_bytes: int = 0
     devices: dict[str, int] = Field(default_factory=dict)
     constraints: list[str] = Field(default_factory=list)
@@ -132,6 +145,8 @@ class UnplaceableView(Schema):
 
 
 class ServiceView(Schema):
+    """A service and its status."""
+
     id: str
     stack: str
     name: str
@@ -139,47 +154,49 @@ class ServiceView(Schema):
     mode: str
     wanted: int
     ready: int
-    """So many of the wanted tasks serve, of whatever revision."""
+    """The number of desired tasks that are ready, of any revision."""
     updated: int = 0
     """Ready tasks of the current revision."""
     outdated: int
-    """Tasks of an earlier revision that are still to run."""
+    """Tasks of an earlier revision that should still be running."""
     asleep: bool = False
-    """It has no tasks since nobody uses it; the next client wakes it."""
+    """True if the service is scaled to zero while idle. The next client wakes it."""
     crash_looping: int = 0
-    """Tasks that keep ending. They may be ready in between."""
+    """Tasks that exit repeatedly. They may be ready between crashes."""
     stopping: int = 0
-    """Tasks that were told to stop and have not ended yet: what they hold (a port, a volume) will be free."""
+    """Tasks that are stopping and may still hold a port or volume."""
     revision: str
     ports: list[PortView]
     state: ServiceState
     problem: str = ""
     verdict: str = ""
-    """The most frequent one of its tasks."""
+    """The most frequent failure cause among its tasks."""
     per_node: dict[str, str] = Field(default_factory=dict)
     unplaceable: list[UnplaceableView] = Field(default_factory=list)
     rollout: RolloutView | None = None
-    """Null for the moment between a deploy and the leader's first look at it."""
+    """Null between a deploy and the leader's first reconcile pass."""
 
 
 class DeclaredService(Schema):
-    """What a deploy has said of it, by the keys of a Compose file. What may be secret is hidden."""
+    """A service's deployed configuration, by Compose key. Sensitive values are hidden."""
 
     id: str
     fields: dict[str, str]
 
 
 class ScaleRequest(Request):
+    """A request to set a service's replica count."""
+
     replicas: int = Field(ge=0)
 
 
 GAP = "gap"
-"""The stream of a log line that no task wrote: it says what is missing."""
+"""The stream name of a synthetic log line that marks missing lines."""
 LOG_LINES_TYPE = "application/x-ndjson"
 
 
 class LastDeathView(Schema):
-    """A task's last failure in short; `/v1/deaths` has the record."""
+    """A summary of a task's last crash."""
 
     at: float
     by: str
@@ -189,6 +206,8 @@ class LastDeathView(Schema):
 
 
 class TaskView(Schema):
+    """A task and its status."""
+
     id: str
     service: str
     slot: int
@@ -198,32 +217,34 @@ class TaskView(Schema):
     revision: str
     desired: str
     phase: str
-    """As its node last said; `unknown` while that node isn't alive."""
+    """The phase last reported by its node, or `unknown` if that node is not alive."""
     health: str
     ready: bool
     message: str = ""
     verdict: str = ""
-    """Why it fails, as far as its node can tell."""
+    """The cause of its failures, as diagnosed by its node."""
     restarts: int = 0
     parked: bool = False
-    """It has failed so often that it is tried again only seldom."""
+    """True if it has failed so often that it is retried only rarely."""
     exit_code: int | None = None
     last_death: LastDeathView | None = None
     stop_grace_s: float = 0.0
-    """So long it may take to end once it is told to."""
+    """The time that it is given to exit when stopped."""
     created_at: float
     changed_at: float = 0.0
     cpus_used: float | None = None
-    """On average over the last seconds; null while its node has not measured it."""
+    """The average over the last few seconds. Null until measured."""
     memory_used_bytes: int | None = None
     cpus_limit: float | None = None
-    """As declared; null without a limit."""
+    """The configured limit, or null if there is none."""
     memory_limit_bytes: int | None = None
     devices: dict[str, list[str]] = Field(default_factory=dict)
-    """Ids of those of its node's devices that are its own, by kind."""
+    """The ids of the devices allocated to it, by kind."""
 
 
 class LogLineView(Schema):
+    """One line of a task's log."""
+
     task: str
     node: str
     at: float
@@ -232,93 +253,109 @@ class LogLineView(Schema):
 
 
 class RunView(Schema):
+    """One run of a job."""
+
     id: str
     job: str
     number: int
     """Counted from 1."""
     state: str
-    """`pending`, `running`; `succeeded`, `failed`, `cancelled` when it is over."""
+    """`pending` or `running`; then `succeeded`, `failed` or `cancelled`."""
     reason: str = ""
-    """Why it failed or was cancelled; while it is active, what it waits for."""
+    """Why it failed or was cancelled, or what an active run is waiting for."""
     cause: str
     """`deploy`, `schedule`, `request`."""
     moment: float | None = None
-    """The scheduled wall time."""
+    """The Unix time for which it was scheduled."""
     created_at: float
     started_at: float | None = None
     ended_at: float | None = None
     completions: int
-    """Wanted."""
+    """The required number of successful tasks."""
     succeeded: int
-    """Reached."""
+    """Tasks that succeeded."""
     running: int
-    """Tasks that run or start now."""
+    """Tasks that are starting or running."""
     failed: int
     """Tasks that failed."""
     lost: int
-    """Tasks that ended with their node."""
+    """Tasks that were lost to a node failure."""
     revision: str
 
 
 class RunDetailView(RunView):
+    """A job run and its tasks."""
+
     tasks: list[TaskView]
-    """Those that are still known; their logs can be read."""
+    """The retained tasks, whose logs are still available."""
 
 
 class JobView(Schema):
+    """A job and its status."""
+
     id: str
     stack: str
     name: str
     image: str
     mode: str
     completions: int | None
-    """None for one on every node."""
+    """Null for a global job, which runs once per node."""
     parallelism: int
-    """0: all at once."""
+    """The most tasks that run at once. 0 means no limit."""
     retries: int
     deadline_s: float | None
     schedule: str
-    """Empty: it runs once for each revision that is deployed."""
+    """The cron schedule. If empty, the job runs once per deployed revision."""
     time_zone: str
     concurrency: str
     next_at: float | None = None
-    """When it is due."""
+    """The Unix time of the next scheduled run."""
     missed: int = 0
-    """Scheduled moments at which nobody could begin a run."""
+    """Scheduled runs that could not be started in time."""
     missed_last: float | None = None
     skipped: int = 0
-    """Scheduled moments at which an earlier run was in the way."""
+    """Scheduled runs that were skipped because an earlier run was still active."""
     skipped_last: float | None = None
     active: int = 0
-    """Runs that are not over."""
+    """Runs that have not finished."""
     last: RunView | None = None
     problem: str = ""
 
 
 class JobDetailView(JobView):
+    """A job and its runs."""
+
     runs: list[RunView]
-    """That are kept, the latest first."""
+    """The retained runs, newest first."""
 
 
 class RunRequest(Request):
+    """A request to run a job now."""
+
     token: str = Field(default="", max_length=100)
-    """Drawn by the client: a request that is sent again with it finds the run that it began."""
+    """An idempotency key. Repeating the request with it returns the same run."""
 
 
 class RunReply(Schema):
+    """The id of the job run that was started."""
+
     revision: int
     run: str
 
 
 class RuleVerdictView(Schema):
+    """The result of one scheduler filter or score for one node."""
+
     rule: str
     refused: bool
     text: str
     value: float | None = None
-    """Of a score, lower is better; null for a filter."""
+    """The score, where lower is better. Null for a filter."""
 
 
 class NodeVerdictView(Schema):
+    """The scheduler's evaluation of one node for a task."""
+
     node: str
     node_id: str
     accepted: bool
@@ -326,36 +363,44 @@ class NodeVerdictView(Schema):
 
 
 class PlacementExplanation(Schema):
+    """Why a task is on its node, or where a service's next task would be placed."""
+
     service: str
     task: str = ""
-    """Empty: one more task of the service."""
+    """Empty when explaining a service's next task."""
     node: str = ""
-    """Where the task is."""
+    """The task's current node."""
     node_id: str = ""
     state: str = ""
-    """Of the task: what it is told to do and what its node says of it. Of the service: why it is not as declared."""
+    """For a task, its desired and observed state. For a service, why it has not converged."""
     leaves: str = ""
-    """Why it is to leave its node."""
+    """Why the task is being evicted from its node."""
     priority: int = 0
     nodes: list[NodeVerdictView] = Field(default_factory=list)
-    """As if the task were placed now: the best node first, those that refuse it last."""
+    """The nodes as if the task were placed now: best first, rejected ones last."""
     unplaceable: list[UnplaceableView] = Field(default_factory=list)
-    """Tasks of the service that wait for a node."""
+    """The service's tasks that are waiting for a node."""
 
 
 class MetricProposal(Schema):
+    """The replica count that one autoscaling metric recommends."""
+
     metric: str
     replicas: int | None
-    """How many it asks for; null where it can't be had."""
+    """Null if the metric is unavailable."""
     why: str
 
 
 class RecommendationView(Schema):
+    """A past autoscaling recommendation."""
+
     since: float
     replicas: int
 
 
 class ScaleChangeView(Schema):
+    """A past change of the replica count by the autoscaler."""
+
     at: float
     before: int
     after: int
@@ -363,24 +408,24 @@ class ScaleChangeView(Schema):
 
 
 class ScalingView(Schema):
-    """Derived at the moment of asking, by the rules that the leader acts on."""
+    """The autoscaler's assessment of a service, computed on request with the leader's rules."""
 
     service: str
     replicas: int
     autoscaled: bool
-    """False: the number is as declared, and nothing below says more."""
+    """If false, the replica count is fixed and the following fields are unset."""
     replicas_min: int = 0
     replicas_max: int = 0
     recommended: int = 0
-    """By the metrics, within the bounds."""
+    """The count that the metrics recommend, within the bounds."""
     wanted: int = 0
-    """After windows and policies: what the leader makes of it now."""
+    """The count after applying stabilization windows and scaling policies."""
     proposals: list[MetricProposal] = Field(default_factory=list)
     reasons: list[str] = Field(default_factory=list)
-    """Why the number is not what the metrics ask for."""
+    """Why the count differs from the recommendation."""
     changes_at: float | None = None
-    """When time alone may change it."""
+    """When the count may change even if the metrics do not."""
     recommendations: list[RecommendationView] = Field(default_factory=list)
-    """Of the window, the oldest first: each held until the next."""
+    """The recommendations in the window, oldest first. Each applied until the next."""
     changes: list[ScaleChangeView] = Field(default_factory=list)
-    """The last ones, the youngest first."""
+    """The most recent changes, newest first."""

@@ -1,10 +1,12 @@
-"""What nodes have recorded about the deaths of their tasks."""
+"""Client methods for task crash reports."""
 
 from swarmlet.api.client.calls import Call, Calls, ModeT, call, get, path_to
 from swarmlet.api.schema.deaths import DeathsView, SnapshotView
 
 
 class DeathsApi(Calls[ModeT]):
+    """Client methods for task crash reports."""
+
     @call
     def list(
         self,
@@ -15,11 +17,13 @@ class DeathsApi(Calls[ModeT]):
         ordinary: bool = False,
         limit: int | None = None,
     ) -> Call[DeathsView]:
-        """`ordinary`: also stops, and exits with status 0."""
-        wanted = get(path_to("deaths"), DeathsView, stack=stack, service=service, task=task, all=ordinary, limit=limit)
-        return wanted.within(60)
+        """List crash reports. `ordinary` includes requested stops and exits with status 0."""
+        api_call = get(
+            path_to("deaths"), DeathsView, stack=stack, service=service, task=task, all=ordinary, limit=limit
+        )
+        return api_call.within(60)
 
     @call
     def snapshot(self, task: str) -> Call[SnapshotView]:
-        """The same facts of a task as it is now."""
+        """Return the data of a crash report for a task that is still running."""
         return get(path_to("tasks", task, "snapshot"), SnapshotView)

@@ -1,6 +1,6 @@
-"""Security policies. A scope is a stack's name or `model.policy.CLUSTER_SCOPE`.
+"""Client methods for security policies. A scope is a stack name or `model.policy.CLUSTER_SCOPE`.
 
-Each change returns what runs and would be refused under the new policy. So does its dry run, which is an argument here.
+Every change, including a `dry_run`, returns the running workloads that violate the resulting policy.
 """
 
 from collections.abc import Sequence
@@ -22,51 +22,62 @@ from swarmlet.api.schema.policies import PolicyReport
 
 
 class PoliciesApi(Calls[ModeT]):
+    """Client methods for security policies."""
+
     @call
     def list(self) -> Call[Sequence[schema.PolicyView]]:
+        """List the security policies."""
         return items(path_to("policies"), schema.PolicyView)
 
     @call
     def findings(self) -> Call[PolicyReport]:
+        """Return the policy violations of the running workloads."""
         return get(path_to("policy-findings"), PolicyReport)
 
     @call
     def set(self, scope: str, wanted: schema.PolicySettings, *, dry_run: bool = False) -> Call[PolicyReport]:
+        """Update the policy settings of a stack or the cluster."""
         return _change("PATCH", (scope,), wanted, dry_run)
 
     @call
     def allow(
         self, stack: str, rule: str, wanted: schema.ExceptionRequest, *, dry_run: bool = False
     ) -> Call[PolicyReport]:
+        """Exempt a stack from a policy rule."""
         return _change("PUT", (stack, "exceptions", rule), wanted, dry_run)
 
     @call
     def revoke(self, stack: str, rule: str, service: str = "", *, dry_run: bool = False) -> Call[PolicyReport]:
+        """Remove a stack's exemption from a policy rule."""
         return _change("DELETE", (stack, "exceptions", rule), None, dry_run, service)
 
     @call
     def add_rule(
         self, scope: str, name: str, wanted: schema.CelRuleRequest, *, dry_run: bool = False
     ) -> Call[PolicyReport]:
+        """Create or replace a custom CEL rule."""
         return _change("PUT", (scope, "rules", name), wanted, dry_run)
 
     @call
     def remove_rule(self, scope: str, name: str, *, dry_run: bool = False) -> Call[PolicyReport]:
+        """Remove a custom CEL rule."""
         return _change("DELETE", (scope, "rules", name), None, dry_run)
 
     @call
     def add_signer(
         self, scope: str, name: str, wanted: schema.SignerRequest, *, dry_run: bool = False
     ) -> Call[PolicyReport]:
+        """Add a trusted image signer."""
         return _change("PUT", (scope, "signers", name), wanted, dry_run)
 
     @call
     def remove_signer(self, scope: str, name: str, *, dry_run: bool = False) -> Call[PolicyReport]:
+        """Remove a trusted image signer."""
         return _change("DELETE", (scope, "signers", name), None, dry_run)
 
 
 def _change(
     method: str, parts: tuple[str, ...], wanted: BaseModel | None, dry_run: bool, service: str | None = None
 ) -> Call[PolicyReport]:
-    made = change(method, path_to("policies", *parts), PolicyReport, wanted, service=service)
-    return Call(made.request.as_dry_run(), made.read) if dry_run else made
+    api_call = change(method, path_to("policies", *parts), PolicyReport, wanted, service=service)
+    return Call(api_call.request.as_dry_run(), api_call.read) if dry_run else api_call

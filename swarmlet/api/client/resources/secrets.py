@@ -1,4 +1,4 @@
-"""Secrets, configs and backups. The agent validates the requests, so that no error here quotes a value."""
+"""Client methods for secrets, configs and backups. Validation is left to the agent, so no error here quotes a value."""
 
 from collections.abc import Sequence
 
@@ -21,40 +21,49 @@ from swarmlet.model.secrets import SecretKind
 
 
 class SecretsApi(Calls[ModeT]):
+    """Client methods for secrets."""
+
     kind = SecretKind.SECRET
 
     @call
     def list(self) -> Call[Sequence[schema.SecretView]]:
+        """List the secrets, without their values."""
         return items(self._path(), schema.SecretView)
 
     @call
     def sealing_keys(self) -> Call[schema.SealingKeysView]:
+        """Return the voters' public keys for encrypting secret values."""
         return get(path_to("sealing-keys"), schema.SealingKeysView)
 
     @call
     def create(self, name: str, value: schema.SealedValue | str, stacks: Sequence[str]) -> Call[WriteReply]:
-        """`value`: sealed, or in base64. `stacks` may mount it."""
+        """Create a secret that `stacks` may mount. `value` is encrypted, or plaintext in base64."""
         wanted = schema.SecretCreation.model_construct(value=value, stacks=[*stacks])
         return change("POST", self._path(name), WriteReply, wanted, shown_by=f"swarmlet {self.kind} ls")
 
     @call
     def rotate(self, name: str, value: schema.SealedValue | str, signal: int = 0) -> Call[schema.RotationReply]:
-        """With a signal the tasks stay, and get the new file. Without one a rollout replaces them."""
+        """Replace a secret's value.
+
+        With `signal`, running tasks get the new file and that signal. Otherwise a rollout replaces them.
+        """
         wanted = schema.SecretRotation.model_construct(value=value, signal=signal)
         return change("POST", self._path(name, "rotate"), schema.RotationReply, wanted)
 
     @call
     def allow(self, name: str, stacks: Sequence[str]) -> Call[WriteReply]:
+        """Set the stacks that may mount a secret."""
         wanted = schema.SecretGrant.model_construct(stacks=[*stacks])
         return change("PUT", self._path(name, "stacks"), WriteReply, wanted)
 
     @call
     def remove(self, name: str) -> Call[WriteReply]:
+        """Delete a secret."""
         return change("DELETE", self._path(name), WriteReply, shown_by=f"swarmlet {self.kind} ls")
 
     @call
     def sealed_for(self, name: str, public_key: str) -> Call[schema.SealedValue]:
-        """Its value, sealed for a key of X25519."""
+        """Return a secret's value, encrypted for an X25519 public key."""
         return get(self._path(name, "value"), schema.SealedValue, **{"for": public_key})
 
     def _path(self, *parts: str) -> str:
@@ -62,21 +71,27 @@ class SecretsApi(Calls[ModeT]):
 
 
 class ConfigsApi(SecretsApi[ModeT]):
+    """Client methods for configs, which have the same operations as secrets."""
+
     kind = SecretKind.CONFIG
 
 
 class BackupsApi(Calls[ModeT]):
+    """Client methods for backups of the cluster state."""
+
     @stream
     def take(self, *, local: bool = False) -> CallStream[bytes]:
-        """The file, part by part. `local`: what the peer has, also without a leader."""
+        """Stream a backup file in chunks. `local` uses the node's own state, which works without a leader."""
         query = {"consistency": "local" if local else "linearizable"}
         return CallStream(ApiRequest("GET", path_to("backup"), query), lambda part, _: part)
 
     @call
     def recipients(self) -> Call[schema.RecipientsView]:
+        """Return the public keys for which backups are encrypted."""
         return get(path_to("recipients"), schema.RecipientsView)
 
     @call
     def set_recipients(self, keys: Sequence[str]) -> Call[WriteReply]:
+        """Set the public keys for which backups are encrypted."""
         wanted = schema.RecipientsRequest.model_construct(recipients=[*keys])
         return change("PUT", path_to("recipients"), WriteReply, wanted)

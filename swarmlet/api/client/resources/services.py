@@ -1,4 +1,4 @@
-"""Services, their tasks, and jobs. A service or a job is named `STACK.NAME`; a task or a run by its id."""
+"""Client methods for services, tasks and jobs. Services and jobs are named `STACK.NAME`; tasks and runs by id."""
 
 import secrets
 from collections.abc import Sequence
@@ -22,16 +22,20 @@ from swarmlet.api.schema import services as schema
 from swarmlet.api.schema.one_off import OneOffRequest, OneOffView
 
 LOG_SILENCE_S_MAX = 60.0
-"""Of a log that is not followed: a longer silence is a dead connection."""
+"""The read timeout for a log that is not followed."""
 
 
 class ServicesApi(Calls[ModeT]):
+    """Client methods for services."""
+
     @call
     def list(self, stack: str | None = None) -> Call[Sequence[schema.ServiceView]]:
+        """List the services, optionally of one stack."""
         return items(path_to("services"), schema.ServiceView, stack=stack)
 
     @call
     def get(self, service: str) -> Call[schema.ServiceView]:
+        """Return one service."""
         return get(path_to("services", service), schema.ServiceView)
 
     @call
@@ -51,73 +55,82 @@ class ServicesApi(Calls[ModeT]):
 
     @call
     def declared(self, service: str) -> Call[schema.DeclaredService]:
+        """Return a service's specification as deployed."""
         return get(path_to("services", service, "declared"), schema.DeclaredService)
 
     @call
     def history(self, service: str) -> Call[Sequence[schema.RevisionView]]:
+        """List a service's revisions."""
         return items(path_to("services", service, "history"), schema.RevisionView)
 
     @call
     def scaling(self, service: str) -> Call[schema.ScalingView]:
-        """Why it has this number of tasks."""
+        """Explain a service's current replica count."""
         return get(path_to("services", service, "scaling"), schema.ScalingView)
 
     @call
     def explain(self, service: str) -> Call[schema.PlacementExplanation]:
-        """Where one more task would go, and why."""
+        """Explain where the scheduler would place one more task of a service."""
         return get(path_to("explain", "services", service), schema.PlacementExplanation)
 
     @call
     def networks(self) -> Call[Sequence[schema.NetworkMember]]:
+        """List the services' network memberships."""
         return items(path_to("networks"), schema.NetworkMember)
 
     @call
     def scale(self, service: str, replicas: int) -> Call[WriteReply]:
+        """Set a service's replica count."""
         return change("PATCH", path_to("services", service), WriteReply, schema.ScaleRequest(replicas=replicas))
 
     @call
     def restart(self, service: str, *, rolling: bool = False) -> Call[WriteReply]:
+        """Restart a service's tasks."""
         wanted = schema.RestartRequest(rolling=True) if rolling else None
         shown_by = f"swarmlet service rollout status {service}"
         return change("POST", path_to("services", service, "restart"), WriteReply, wanted, shown_by=shown_by)
 
     @call
     def rollback(self, service: str, to: int | None = None) -> Call[WriteReply]:
-        """`to`: a revision's number; None is the last healthy one."""
+        """Roll a service back to revision `to`, by default the last healthy one."""
         wanted, shown_by = schema.RollbackRequest(to=to), f"swarmlet service history {service}"
         return change("POST", path_to("services", service, "rollback"), WriteReply, wanted, shown_by=shown_by)
 
     @call
     def rollout(self, service: str, action: schema.RolloutAction) -> Call[WriteReply]:
-        """Pause, resume or abort its rollout."""
+        """Pause, resume or abort a service's rollout."""
         wanted, shown_by = schema.RolloutRequest(action=action), f"swarmlet service rollout status {service}"
         return change("POST", path_to("services", service, "rollout"), WriteReply, wanted, shown_by=shown_by)
 
 
 class TasksApi(Calls[ModeT]):
+    """Client methods for tasks."""
+
     @call
     def list(
         self, *, stack: str | None = None, service: str | None = None, node: str | None = None, stopped: bool = False
     ) -> Call[Sequence[schema.TaskView]]:
-        """`stopped`: also those that were told to stop."""
+        """List tasks. `stopped` includes tasks whose desired state is stopped."""
         return items(path_to("tasks"), schema.TaskView, stack=stack, service=service, node=node, all=stopped)
 
     @call
     def get(self, task: str) -> Call[schema.TaskView]:
+        """Return one task."""
         return get(path_to("tasks", task), schema.TaskView)
 
     @call
     def explain(self, task: str) -> Call[schema.PlacementExplanation]:
-        """Why it is on its node."""
+        """Explain why a task was placed on its node."""
         return get(path_to("explain", "tasks", task), schema.PlacementExplanation)
 
     @call
     def trace(self, task: str, to: str) -> Call[schema.TraceView]:
-        """What would become of its connection to `NAME[:PORT]`."""
+        """Trace how a task's connection to `NAME[:PORT]` would be routed."""
         return get(path_to("tasks", task, "trace"), schema.TraceView, to=to)
 
     @call
     def retry(self, task: str) -> Call[WriteReply]:
+        """Start a failed task again."""
         return change("POST", path_to("tasks", task, "retry"), WriteReply)
 
     @stream
@@ -130,9 +143,9 @@ class TasksApi(Calls[ModeT]):
         since: float | None = None,
         gaps: bool = False,
     ) -> CallStream[schema.LogLineView]:
-        """`since` is a wall time. A followed log ends with the task's present run.
+        """Stream a task's log lines. A followed log ends when the task's current run ends.
 
-        `gaps`: a line of the stream `gap` stands where lines are missing.
+        `since` is a Unix time. With `gaps`, a line with the stream `gap` marks missing lines.
         """
         silence_s, after = None if follow else LOG_SILENCE_S_MAX, wall_time(since)
         return json_lines(
@@ -147,24 +160,30 @@ class TasksApi(Calls[ModeT]):
 
 
 class JobsApi(Calls[ModeT]):
+    """Client methods for jobs and their runs."""
+
     @call
     def list(self, stack: str | None = None) -> Call[Sequence[schema.JobView]]:
+        """List the jobs, optionally of one stack."""
         return items(path_to("jobs"), schema.JobView, stack=stack)
 
     @call
     def get(self, job: str) -> Call[schema.JobDetailView]:
+        """Return a job and its runs."""
         return get(path_to("jobs", job), schema.JobDetailView)
 
     @call
     def run(self, job: str) -> Call[schema.RunReply]:
-        """Begins one run, also if the request has to be repeated."""
+        """Start a run of a job. An idempotency token prevents duplicates on retry."""
         wanted = schema.RunRequest(token=secrets.token_hex(16))
         return change("POST", path_to("jobs", job, "runs"), schema.RunReply, wanted)
 
     @call
     def get_run(self, run: str) -> Call[schema.RunDetailView]:
+        """Return one job run."""
         return get(path_to("runs", run), schema.RunDetailView)
 
     @call
     def cancel(self, run: str) -> Call[WriteReply]:
+        """Cancel a job run."""
         return change("POST", path_to("runs", run, "cancel"), WriteReply, shown_by=f"swarmlet job inspect {run}")

@@ -1,6 +1,6 @@
-"""`client.sessions` for asyncio: the blocking methods, in threads. A cancelled call ends its session.
+"""`client.sessions` for asyncio, which runs the blocking methods in threads. Cancelling a call ends its session.
 
-Copying needs threads for the disk anyhow. None is of the loop's own pool, which a few long sessions would use up.
+Copying needs threads for disk I/O anyway. The loop's default pool is not used, since long sessions would exhaust it.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from swarmlet.node.exec.frames import SessionFrame
 
 
 class AsyncOpenSession:
-    """See `OpenSession`. One task may read it while another writes."""
+    """The asyncio wrapper of `OpenSession`. One task may read while another writes."""
 
     def __init__(self, session: OpenSession) -> None:
         self._session, self.task = session, session.task
@@ -32,25 +32,33 @@ class AsyncOpenSession:
 
     @property
     def exit_code(self) -> int | None:
+        """The remote command's exit code, or None until it has exited."""
         return self._session.exit_code
 
     async def write(self, data: bytes) -> bool:
+        """Send input to the session; see `OpenSession.write`."""
         return await _in_thread(partial(self._session.write, data), self.close)
 
     async def write_eof(self) -> None:
+        """Close the session's input."""
         await _in_thread(self._session.write_eof, self.close)
 
     async def resize(self, rows: int, columns: int) -> None:
+        """Resize the remote terminal."""
         await _in_thread(partial(self._session.resize, rows, columns), self.close)
 
     async def read(self) -> SessionFrame | None:
+        """Return the next output frame, or None at the end of the session."""
         return await _in_thread(self._session.read, self.close)
 
     def close(self) -> None:
+        """Close the session."""
         self._session.close()
 
 
 class AsyncSessionsApi:
+    """The methods of `SessionsApi` as coroutines."""
+
     def __init__(self, client: "ApiClient") -> None:
         self._client = client
         self.run = self._awaitable(SessionsApi.run)
@@ -61,7 +69,7 @@ class AsyncSessionsApi:
         self.debug = self._opening(SessionsApi.debug)
         self.connect = self._opening(SessionsApi.connect)
         self.forward = SessionsApi(client).forward
-        """It waits for nothing, so it is not awaited."""
+        """Does not block, so it is not a coroutine."""
 
     def _awaitable(self, method: Callable[Concatenate[SessionsApi, P], T]) -> Callable[P, Coroutine[Any, Any, T]]:
         async def call(*args: P.args, **kwargs: P.kwargs) -> T:

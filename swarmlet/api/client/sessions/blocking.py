@@ -1,4 +1,4 @@
-"""`client.sessions`. A target is a task's id, or `STACK.SERVICE` for one of its tasks. See docs/guides/exec.md."""
+"""The blocking `client.sessions`. A target is a task id, or `STACK.SERVICE` for one of that service's tasks."""
 
 import os
 import posixpath
@@ -33,28 +33,32 @@ if TYPE_CHECKING:
     from swarmlet.api.client.blocking import ApiClient
 
 OPENED_WITHIN_S = 75.0
-"""Longer than a peer waits for the task's node."""
+"""Longer than the server waits for the task's node."""
 RUN_OUTPUT_BYTES_MAX = 64 << 20
 SLOT_NAME = re.compile(r"([^.]+\.[^.]+)\.([0-9]{1,9})")
-"""`shop.web.2`, as listings name a task."""
+"""Matches a task name with a replica index, such as `shop.web.2`."""
 ANY_LOCAL_PORT = ("127.0.0.1", 0)
 HEADERS = {**JSON_HEADERS, "Connection": "Upgrade", "Upgrade": UPGRADE}
 
 
 class CommandResult(NamedTuple):
+    """The exit code and output of a finished command."""
+
     exit_code: int
     stdout: bytes
     stderr: bytes
 
 
 class SessionsApi:
+    """Client methods for interactive sessions with tasks: exec, attach, debug, copy and port forwarding."""
+
     def __init__(self, client: "ApiClient") -> None:
         self._client, self._lock = client, threading.Lock()
         self._sessions = WeakSet[OpenSession]()
         self._is_aborted = False
 
     def run(self, target: str, command: Sequence[str], stdin: bytes = b"") -> CommandResult:
-        """Runs a command to its end, and collects its output."""
+        """Run a command in a task until it exits, and return its output."""
         stdout, stderr = bytearray(), bytearray()
 
         def collect(output: bytearray, data: bytes) -> None:
@@ -67,16 +71,19 @@ class SessionsApi:
         return CommandResult(code, bytes(stdout), bytes(stderr))
 
     def execute(self, target: str, wanted: ExecRequest) -> OpenSession:
+        """Start a command in a task and return the session."""
         return self._open(path_to("tasks", self.task_of(target), "exec"), wanted)
 
     def attach(self, target: str, wanted: AttachRequest) -> OpenSession:
+        """Attach to a task's main process."""
         return self._open(path_to("tasks", self.task_of(target), "attach"), wanted)
 
     def debug(self, target: str, wanted: DebugRequest) -> OpenSession:
+        """Start a debug container alongside a task."""
         return self._open(path_to("tasks", self.task_of(target), "debug"), wanted, IMAGE_WITHIN_S)
 
     def connect(self, target: str, port: int, prefer: str = "") -> OpenSession:
-        """One TCP connection to a port of the target."""
+        """Open one TCP connection to a port of the target."""
         target = self.task_of(target) if SLOT_NAME.fullmatch(target) else target
         path = path_to("services" if "." in target else "tasks", target, "forward")
         return self._open(path, ForwardRequest(port=port, prefer=prefer))
@@ -88,13 +95,16 @@ class SessionsApi:
         listen: tuple[str, int] = ANY_LOCAL_PORT,
         tell: Callable[[str], object] = lambda _news: None,
     ) -> PortForwarder:
-        """`tell` is called from its threads when it takes another task, and when a connection fails."""
+        """Forward a local port to the target.
+
+        `tell` is called from background threads when the forwarder switches tasks or a connection fails.
+        """
         return PortForwarder(SessionsApi(self._client), target, port, listen, tell)
 
     def download(
         self, target: str, source: str, destination: str | Path, size_bytes_max: int = COPY_BYTES_USUAL_MAX
     ) -> CopyReport:
-        """As `cp -r`: into the destination if that is a directory. `DIRECTORY/.` copies only its contents."""
+        """Copy files out of a task, like `cp -r`. `DIRECTORY/.` copies only the directory's contents."""
         wanted, local = DownloadRequest(path=source), Path(destination).resolve()
         if not source.endswith("/.") and (local.is_dir() or os.fspath(destination).endswith("/")):
             local /= posixpath.basename(posixpath.normpath(source))
@@ -108,7 +118,7 @@ class SessionsApi:
     def upload(
         self, target: str, source: str | Path, destination: str, size_bytes_max: int = COPY_BYTES_USUAL_MAX
     ) -> CopyReport:
-        """Like `download`. The files belong to the task's user."""
+        """Copy files into a task, like `cp -r`. The task's user owns the copies."""
         if not Path(source).is_file() and not Path(source).is_dir():
             raise Failed("NoSuchFile", f"there is no file or directory {shown(str(source))} here: check the path")
         contents_only, report = posixpath.basename(source) == ".", CopyReport()
@@ -118,24 +128,24 @@ class SessionsApi:
         return report
 
     def task_of(self, target: str) -> str:
-        """Of a service: the ready task of the lowest slot, or else one that runs, or else any."""
+        """Resolve a target to a task id, preferring ready tasks, then running tasks, then the lowest slot."""
         if "." not in target:
             return target
-        service, slot = (found[1], int(found[2])) if (found := SLOT_NAME.fullmatch(target)) else (target, None)
-        if not (tasks := [each for each in self._client.tasks.list(service=service) if slot in (None, each.slot)]):
+        service, slot = (match[1], int(match[2])) if (match := SLOT_NAME.fullmatch(target)) else (target, None)
+        if not (tasks := [task for task in self._client.tasks.list(service=service) if slot in (None, task.slot)]):
             raise Failed("NoTask", f"{target} has no task: see 'swarmlet service explain {service}'")
-        return min(tasks, key=lambda each: (not each.ready, each.phase != "running", each.slot)).id
+        return min(tasks, key=lambda task: (not task.ready, task.phase != "running", task.slot)).id
 
     def abort(self) -> None:
-        """From any thread: ends all sessions of this object, and those that it is opening."""
+        """Abort all of this object's sessions, including those being opened. Thread-safe."""
         with self._lock:
             self._is_aborted = True
-            for each in self._sessions:
-                each.abort()
+            for session in self._sessions:
+                session.abort()
 
-    def _open(self, path: str, wanted: BaseModel, more_s: float = 0.0) -> OpenSession:
-        shown_by = "swarmlet auth audit" if isinstance(wanted, ExecRequest) else None  # a command must not run twice
-        content = wanted.model_dump_json(exclude_defaults=True).encode()
+    def _open(self, path: str, body: BaseModel, more_s: float = 0.0) -> OpenSession:
+        shown_by = "swarmlet auth audit" if isinstance(body, ExecRequest) else None  # a command must not run twice
+        content = body.model_dump_json(exclude_defaults=True).encode()
         request = ApiRequest("POST", path, {}, content, HEADERS, shown_by, OPENED_WITHIN_S + more_s)
         opened = ExitStack()
         try:

@@ -1,6 +1,7 @@
-"""A client's end of one session. One thread may read it while others write.
+"""The client's end of one session. One thread may read while others write.
 
-The socket never blocks, and a lock guards each call of it: OpenSSL does not let two threads use one connection at once.
+The socket is non-blocking and every call on it holds a lock, because OpenSSL does not allow concurrent use of a
+connection.
 """
 
 import select
@@ -24,13 +25,13 @@ from swarmlet.node.exec.frames import (
 )
 
 SILENCE_S = 30.0
-"""A peer that lives pings much more often."""
+"""The read timeout. A live server pings much more often."""
 REASON_BYTES_MAX = 2000
 OutputSink = Callable[[bytes], object]
 
 
 class OpenSession:
-    """Closing it before its end kills the command."""
+    """An open session with a task. Closing it early kills the remote command."""
 
     def __init__(self, connected: socket.socket, address: str, opened: ExitStack) -> None:
         self._socket, self._address, self._opened = connected, address, opened
@@ -39,7 +40,7 @@ class OpenSession:
         self.exit_code: int | None = None
         connected.setblocking(False)
         self.task = one_line(self._receive().payload.decode(errors="replace"))
-        """Its id."""
+        """The id of the session's task."""
 
     def __enter__(self) -> Self:
         return self
@@ -48,19 +49,20 @@ class OpenSession:
         self.close()
 
     def write(self, data: bytes) -> bool:
-        """False once the connection is gone; `read` tells why."""
+        """Send input to the session. Returns False once the connection is lost; `read` then raises the cause."""
         view, step = memoryview(data), PAYLOAD_BYTES_MAX
         return all(self._send(FrameType.INPUT.frame(view[at : at + step])) for at in range(0, len(view), step))
 
     def write_eof(self) -> None:
-        """Ends the input. The output goes on."""
+        """Close the session's input. Output continues."""
         self._send(FrameType.EOF.frame())
 
     def resize(self, rows: int, columns: int) -> None:
+        """Resize the remote terminal."""
         self._send(FrameType.RESIZE.frame(TERMINAL_SIZE.pack(rows, columns)))
 
     def read(self) -> SessionFrame | None:
-        """The next `OUTPUT`, `ERROR_OUTPUT` or `EOF`; None once there is an `exit_code`. Raises `SessionFailed`."""
+        """Return the next `OUTPUT`, `ERROR_OUTPUT` or `EOF` frame, or None after exit. Raises `SessionFailed`."""
         while self.exit_code is None:
             frame = self._receive()
             if frame.type is FrameType.EXIT:
@@ -70,9 +72,10 @@ class OpenSession:
         return None
 
     def communicate(self, stdin: Iterable[bytes], stdout: OutputSink, stderr: OutputSink | None = None) -> int:
-        """Returns the exit code. A thread sends `stdin` and its end; what that raises ends the session, and is raised.
+        """Send `stdin`, pass output to the callbacks, and return the exit code.
 
-        `stdout` gets no bytes when a forwarded connection has no more to say.
+        A thread sends `stdin` and then EOF; an exception there ends the session and is re-raised here. `stdout`
+        receives empty bytes when a forwarded connection reaches EOF.
         """
         threading.Thread(target=self._feed, args=[stdin], name="session input", daemon=True).start()
         while (frame := self.read()) is not None:
@@ -81,11 +84,12 @@ class OpenSession:
         return self.exit_code
 
     def abort(self) -> None:
-        """From any thread: whoever reads or writes wakes up."""
-        with self._using, suppress(OSError):  # it is gone already
-            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # `SSLSocket`'s own would go on without TLS
+        """Shut down the connection, waking all readers and writers. Thread-safe."""
+        with self._using, suppress(OSError):  # already disconnected
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # `SSLSocket.shutdown` would drop TLS
 
     def close(self) -> None:
+        """Close the session and release its socket."""
         self.abort()
         with self._sending, self._using:
             self._opened.close()

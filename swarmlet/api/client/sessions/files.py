@@ -1,11 +1,12 @@
-"""The client's disk in a copy: it packs what goes to a task, and unpacks what a hostile task may have sent.
+"""The client side of file copies: packs uploads, and safely unpacks archives from a possibly hostile task.
 
-Rules of unpacking, beside those of `sessions.archive` (decision record 0197):
-- The user names the destination. The archive's own name for its root counts for nothing (CVE-2019-6111).
-- No symbolic link is followed below the destination's directory, whoever made it and whenever: each step of a path is
-  opened relative to the one before (CVE-2019-1002101, CVE-2018-15664).
-- A file is written under another name and then renamed. So it is whole or absent, and never written through a link.
-- Links that lead out of the copy, devices and pipes are skipped and named. Directories that are there keep their modes
+Unpacking follows these rules, in addition to those of `sessions.archive`:
+
+- The user chooses the destination. The archive's name for its root is ignored (CVE-2019-6111).
+- No symbolic link below the destination's directory is followed: each path component is opened relative to the previous
+  one (CVE-2019-1002101, CVE-2018-15664).
+- A file is written under a temporary name and then renamed, so it is never partial or written through a link.
+- Devices, pipes and links that point outside the copy are skipped and reported. Existing directories keep their modes
   (CVE-2018-20685, CVE-2021-41089).
 """
 
@@ -25,41 +26,46 @@ from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX
 
 SKIPPED_NAMED_MAX = 20
 UNCACHE_EVERY_BYTES = 16 << 20
-"""So often the kernel is asked to write a large file out, and to free the pages that it has written (posix_fadvise(2)).
-The copy then reuses a few pages: new ones are dear in a virtual machine, and would displace what tasks have cached."""
+"""How often a large file is flushed and dropped from the page cache (posix_fadvise(2)).
+
+The copy then reuses a few pages. New pages are expensive in a virtual machine, and would evict the tasks' caches.
+"""
 DIRECTORY = os.O_PATH | os.O_DIRECTORY
 
 
 class CopyReport(Schema):
+    """The numbers of files and bytes copied, and the entries skipped."""
+
     files: int = 0
     size_bytes: int = 0
     skipped: int = 0
     skipped_because: tuple[str, ...] = ()
-    """Of the first ones."""
+    """The paths and reasons of the first skipped entries."""
 
     def skip(self, path: Sequence[str], why: str) -> None:
+        """Record a skipped entry."""
         self.skipped += 1
         if self.skipped <= SKIPPED_NAMED_MAX:
             self.skipped_because += (f"{shown('/'.join(path))} {why}",)
 
 
 def packed(source: Path, report: CopyReport) -> Iterator[bytes]:
-    """A tar archive. Only `source` itself is followed if it is a link. Raises `OSError` and `BadArchive`."""
+    """Yield a tar archive of `source`. Only `source` itself is dereferenced. Raises `OSError` or `BadArchive`."""
     yield from _packed(source.resolve(), Path(os.path.normpath(source.absolute())).name, (), report)
     yield END_MARKER
 
 
 def _packed(file: Path, root: str, path: tuple[str, ...], report: CopyReport) -> Iterator[bytes]:
-    found = file.lstat()
-    entry = TarEntry(path, tarfile.REGTYPE, found.st_mode & 0o777, int(found.st_mtime))
-    if stat.S_ISDIR(found.st_mode) and len(path) <= DEPTH_MAX:
+    info = file.lstat()
+    entry = TarEntry(path, tarfile.REGTYPE, info.st_mode & 0o777, int(info.st_mtime))
+    if stat.S_ISDIR(info.st_mode) and len(path) <= DEPTH_MAX:
         yield entry._replace(type=tarfile.DIRTYPE).header(root)
-        for each in sorted(file.iterdir()):
-            yield from _packed(each, root, (*path, each.name), report)
-    elif stat.S_ISLNK(found.st_mode):
+        for child in sorted(file.iterdir()):
+            yield from _packed(child, root, (*path, child.name), report)
+    elif stat.S_ISLNK(info.st_mode):
         yield entry._replace(type=tarfile.SYMTYPE, link=str(file.readlink())).header(root)
-    elif stat.S_ISREG(found.st_mode):
-        entry, left_bytes = entry._replace(size_bytes=found.st_size), found.st_size
+    elif stat.S_ISREG(info.st_mode):
+        entry, left_bytes = entry._replace(size_bytes=info.st_size), info.st_size
         with file.open("rb", buffering=0) as opened:
             yield entry.header(root)
             while left_bytes:
@@ -74,20 +80,21 @@ def _packed(file: Path, root: str, path: tuple[str, ...], report: CopyReport) ->
 
 
 class Unpacker:
-    """Its methods raise `BadArchive`. The caller closes it."""
+    """Extracts an untrusted tar stream. Its methods raise `BadArchive`, and the caller must close it."""
 
     def __init__(self, destination: Path, size_bytes_max: int) -> None:
-        """`destination`: what the archive's root becomes."""
+        """Create an unpacker that extracts the archive's root as `destination`."""
         self.report = CopyReport()
         self._destination, self._reader = destination, ArchiveReader(size_bytes_max)
         self._path: tuple[str, ...] = ()
         self._written: set[tuple[int, int]] = set()
-        """Devices and inodes: hard links may lead only to these."""
+        """The (device, inode) of each extracted file. Hard links may point only to these."""
         self._file: BinaryIO | None = None
         self._left_bytes = 0
         self._writing = ExitStack()
 
     def feed(self, data: bytes) -> None:
+        """Extract the next chunk of the archive."""
         try:
             for part in self._reader.feed(data):
                 if isinstance(part, TarEntry):
@@ -100,11 +107,12 @@ class Unpacker:
             raise BadArchive(f"{shown('/'.join(self._path))} can't be written: {error.strerror}") from None
 
     def finish(self) -> CopyReport:
+        """Check that the archive is complete, and return the report."""
         self._reader.finish()
         return self.report
 
     def close(self) -> None:
-        """Removes a file that is incomplete."""
+        """Release open files and delete an incomplete one."""
         self._writing.close()
 
     def _write(self, content: memoryview) -> None:
@@ -139,27 +147,27 @@ class Unpacker:
         if disk.f_blocks and entry.size_bytes > disk.f_bavail * disk.f_frsize:
             raise BadArchive(f"{shown('/'.join(self._path))} has {entry.size_bytes} bytes, more than the disk has free")
         with self._replacing(directory) as temporary:
-            made = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, entry.mode, dir_fd=directory)
-            with os.fdopen(made, "wb") as file:
+            descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, entry.mode, dir_fd=directory)
+            with os.fdopen(descriptor, "wb") as file:
                 self._left_bytes = entry.size_bytes
                 yield file
                 file.flush()
-                os.utime(made, (entry.modified_at, entry.modified_at))
-                found = os.fstat(made)
-        self._written.add((found.st_dev, found.st_ino))
+                os.utime(descriptor, (entry.modified_at, entry.modified_at))
+                info = os.fstat(descriptor)
+        self._written.add((info.st_dev, info.st_ino))
         self.report.files += 1
         self.report.size_bytes += entry.size_bytes
 
     def _link(self, other: tuple[str, ...], directory: int) -> None:
-        with self._directory(other[:-1]) as beside, self._replacing(directory) as temporary:
-            found = os.stat(other[-1], dir_fd=beside, follow_symlinks=False)
-            if not stat.S_ISREG(found.st_mode) or (found.st_dev, found.st_ino) not in self._written:
+        with self._directory(other[:-1]) as source_directory, self._replacing(directory) as temporary:
+            info = os.stat(other[-1], dir_fd=source_directory, follow_symlinks=False)
+            if not stat.S_ISREG(info.st_mode) or (info.st_dev, info.st_ino) not in self._written:
                 raise BadArchive(f"{shown('/'.join(self._path))} is a hard link to no file of the copy")
-            os.link(other[-1], temporary, src_dir_fd=beside, dst_dir_fd=directory, follow_symlinks=False)
+            os.link(other[-1], temporary, src_dir_fd=source_directory, dst_dir_fd=directory, follow_symlinks=False)
 
     @contextmanager
     def _replacing(self, directory: int) -> Iterator[str]:
-        """A name for the present entry until it is whole."""
+        """Yield a temporary name for the current entry, and rename it into place once complete."""
         temporary, name = f".swarmlet-{secrets.token_hex(8)}", self._path[-1]
         with suppress(FileNotFoundError):  # root could replace /dev/null
             if stat.S_IFMT(os.lstat(name, dir_fd=directory).st_mode) not in (stat.S_IFREG, stat.S_IFLNK):

@@ -1,7 +1,7 @@
-"""A local TCP port that leads to a service or a task.
+"""Forwarding of a local TCP port to a service or task.
 
-Each connection is a session of its own. So the listener outlasts any task and any peer, and each new connection gets a
-task that is ready then. A connection that fails is reset, so that its client does not take a part for the whole.
+Each connection is a separate session, so the listener outlives tasks and nodes, and each connection reaches a task that
+is ready at that time. A failed connection is reset, so that its client does not mistake partial data for complete.
 """
 
 import socket
@@ -19,13 +19,13 @@ if TYPE_CHECKING:
     from swarmlet.api.client.sessions.blocking import SessionsApi
 
 CONNECTIONS_MAX = 128
-"""More wait to be accepted."""
+"""Further connections wait in the listen backlog."""
 ACCEPT_AGAIN_S = 0.1
 RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
 
 class PortForwarder:
-    """It listens, in threads of its own, until it is closed."""
+    """Forwards a local TCP port to a service or task in background threads, until closed."""
 
     def __init__(
         self, sessions: "SessionsApi", target: str, port: int, listen: tuple[str, int], tell: Callable[[str], object]
@@ -39,7 +39,7 @@ class PortForwarder:
             raise Failed("CannotListen", f"{error.strerror}: choose another local port or address") from None
         self.address: tuple[str, int] = self._listener.getsockname()[:2]
         self.task = ""
-        """Where the last connection went."""
+        """The task that received the last connection."""
         self._room, self._closed = threading.Semaphore(CONNECTIONS_MAX), threading.Event()
         self._accepted: set[socket.socket] = set()
         threading.Thread(target=self._keep_accepting, name="port-forward", daemon=True).start()
@@ -51,12 +51,12 @@ class PortForwarder:
         self.close()
 
     def close(self) -> None:
-        """Ends its connections, too."""
+        """Stop listening and close all forwarded connections."""
         self._closed.set()
         self._sessions.abort()
-        for each in (self._listener, *self._accepted):
-            with suppress(OSError):  # it has ended by itself
-                each.shutdown(socket.SHUT_RDWR)
+        for sock in (self._listener, *self._accepted):
+            with suppress(OSError):  # already closed
+                sock.shutdown(socket.SHUT_RDWR)
 
     def _keep_accepting(self) -> None:
         with self._listener:
@@ -89,6 +89,6 @@ class PortForwarder:
                 self._tell(f"a connection to port {self.address[1]} failed: {error}")
         finally:
             with accepted, suppress(OSError):
-                accepted.shutdown(socket.SHUT_RD)  # wakes the thread that reads it
+                accepted.shutdown(socket.SHUT_RD)  # wakes the reading thread
             self._accepted.discard(accepted)
             self._room.release()
