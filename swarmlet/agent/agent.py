@@ -75,7 +75,7 @@ class Agent:
             is_worker=lambda: cluster.trust.current.role_of(cluster.node_id) is not NodeRole.VOTER,
             http_ports=config.ingress.ports,
         )
-        """What the HTTP API can reach of this agent."""
+        """The parts of this agent that the HTTP API uses."""
         register(AlertsComponent(config, cluster, tasks, network, partial(verdict_of, self.peer)))
         register(ApiComponent(config, cluster, self.peer, token, self._counters))
         register(WatchdogComponent(cluster))

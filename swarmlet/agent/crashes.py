@@ -1,4 +1,4 @@
-"""Wires the record of deaths: to this node's tasks, to what the cluster knows, and to the voters that ask for it."""
+"""Connects the crash recorder to this node's tasks, the cluster state, and the voters that query it."""
 
 import asyncio
 from collections.abc import Callable
@@ -26,10 +26,12 @@ CALL_TIMEOUT_S = 5.0
 
 
 class NoEvidence(CallFailed):
-    """A node can't say what it knows."""
+    """A node's diagnostic response could not be decoded."""
 
 
 class CrashEvidence:
+    """Records this node's task crashes, and queries any node for its crash reports."""
+
     def __init__(
         self,
         data_dir: Path,
@@ -50,32 +52,33 @@ class CrashEvidence:
         network.on_call(EVIDENCE, self._on_asked)
 
     async def run(self) -> None:
+        """Record task crashes until cancelled."""
         if self._signals is not None:
             await to_side_thread(self._signals.start)
         await self.recorder.run()
 
     async def ask(self, node: NodeId, query: EvidenceQuery) -> NodeEvidence:
-        """Raises `CallFailed`."""
+        """Fetch crash reports and task snapshots from a node. Raises `CallFailed`."""
         if node == self._network.node_id:
             return await self.recorder.answer(query)
         seen = self._membership.observed().nodes.get(node)
         body = await self._network.call(node, EVIDENCE, query.model_dump_json().encode(), CALL_TIMEOUT_S)
         try:
-            answer = await asyncio.to_thread(NodeEvidence.model_validate_json, body)
+            evidence = await asyncio.to_thread(NodeEvidence.model_validate_json, body)
         except ValueError:
             raise NoEvidence(f"{seen.name if seen else node} answered in a form that this node can't read") from None
-        believed = tuple(each for each in answer.tasks if self._is_believed(each, node, query))
-        return answer.model_copy(update={"tasks": believed})
+        accepted = tuple(task for task in evidence.tasks if self._is_believed(task, node, query))
+        return evidence.model_copy(update={"tasks": accepted})
 
-    def _is_believed(self, told: TaskEvidence, node: NodeId, query: EvidenceQuery) -> bool:
-        """A node speaks of what it was asked, and not for the tasks of others."""
-        stored = self._consensus.replica.state.tasks.get(told.task)
-        is_its_own = stored is None or (stored.value.node, stored.value.service) == (node, told.service)
-        return is_its_own and (told.task in query.tasks or query.covers(told.service))
+    def _is_believed(self, evidence: TaskEvidence, node: NodeId, query: EvidenceQuery) -> bool:
+        """Return True if the evidence was requested and is not about another node's task."""
+        stored = self._consensus.replica.state.tasks.get(evidence.task)
+        is_its_own = stored is None or (stored.value.node, stored.value.service) == (node, evidence.service)
+        return is_its_own and (evidence.task in query.tasks or query.covers(evidence.service))
 
     async def _on_asked(self, _sender: NodeId, body: bytes) -> bytes:
-        answer = await self.recorder.answer(EvidenceQuery.model_validate_json(body))
-        return answer.model_dump_json(exclude_defaults=True).encode()
+        evidence = await self.recorder.answer(EvidenceQuery.model_validate_json(body))
+        return evidence.model_dump_json(exclude_defaults=True).encode()
 
     async def _notes(self, address: str, since: float) -> Notes | None:
         return await self.call_notes.ask(address, since) if self.call_notes else None
@@ -88,15 +91,15 @@ class CrashEvidence:
 
     def _state_of(self, service: ServiceId) -> DependencyState:
         state, observed = self._consensus.replica.state, self._membership.observed()
-        tasks, stored = [each.value for each in state.tasks_of(service)], state.services.get(service)
-        alive = (each for each in tasks if observed.liveness(each.node) is Liveness.ALIVE)
-        statuses = list(filter(None, (observed.status(each.node, each.id) for each in alive)))
-        wanted = sum(each.desired is Desired.RUN for each in tasks)
+        tasks, stored = [stored_task.value for stored_task in state.tasks_of(service)], state.services.get(service)
+        alive = (task for task in tasks if observed.liveness(task.node) is Liveness.ALIVE)
+        statuses = list(filter(None, (observed.status(task.node, task.id) for task in alive)))
+        wanted = sum(task.desired is Desired.RUN for task in tasks)
         if stored is not None and stored.value.spec.mode is Mode.REPLICATED and stored.value.spec.job is None:
             wanted = stored.value.spec.replicas
         return DependencyState(
             service=service,
-            ready=sum(each.ready for each in statuses),
+            ready=sum(status.ready for status in statuses),
             wanted=wanted,
-            completed=sum(each.phase is Phase.EXITED and each.exit_code == 0 for each in statuses),
+            completed=sum(status.phase is Phase.EXITED and status.exit_code == 0 for status in statuses),
         )

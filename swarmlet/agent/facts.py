@@ -1,4 +1,4 @@
-"""What a node says of itself to the others: what it is and has, and what keeps it from its work."""
+"""Publishes this node's capacity, labels, address and problems through gossip."""
 
 import asyncio
 import platform
@@ -29,16 +29,18 @@ from swarmlet.node.host_news import CacheKeys
 from swarmlet.node.loop import NodeLoop
 
 ADDRESS_INTERVAL_S = 1.0
-"""Shorter than it takes the others to hold for dead whom they don't reach any more."""
+"""Shorter than the time in which other nodes declare an unreachable node dead."""
 PROBLEMS_INTERVAL_S = 1.0
-"""How often this node looks what keeps it from its work, and tells the others what has changed."""
+"""How often this node checks its problems and publishes changes."""
 DISK_STEADY_S = 10.0
-"""A disk that is all but full takes writes now and then: new tasks come when it has done so for as long."""
+"""How long a disk must accept writes before the node gets new tasks. A nearly full disk fails intermittently."""
 
 log = structlog.get_logger()
 
 
 class Facts:
+    """Publishes this node's capacity, labels, cached images and floating IPs through gossip."""
+
     def __init__(self, config: Config, membership: Memberlist) -> None:
         self._config, self._offered = config, offered(config)
         self._membership = membership
@@ -47,19 +49,22 @@ class Facts:
         self._vips: dict[str, VipStatus] = {}
 
     def take_cache(self, cache: CacheKeys) -> None:
+        """Publish the node's cached images and volumes."""
         self._cache = cache
         self.publish()
 
     def take_vip(self, address: str, status: VipStatus) -> None:
+        """Publish the status of a floating IP."""
         self._vips = {**self._vips, address: status}
         self.publish()
 
     def has_told_of_tasks(self) -> None:
-        """Of all that it was given; and the others have heard it."""
+        """Publish that the statuses of all assigned tasks have been reported and have propagated."""
         self._is_new = False
         self.publish()
 
     def publish(self) -> None:
+        """Publish the node's current facts."""
         config = self._config
         self._membership.publish(
             FACTS_KEY,
@@ -85,16 +90,16 @@ class Facts:
 
 
 async def keep_address(config: Config, membership: Memberlist, data: DataDirectory) -> None:
-    """Tell the others where this node is reached, as its host's address may change while it runs (DHCP)."""
-    home = known = membership.members()[data.node_id].address
+    """Watch for changes of this host's address (for example by DHCP), and announce them to the cluster."""
+    home = announced = membership.members()[data.node_id].address
     while True:
         await next_multiple_of(ADDRESS_INTERVAL_S)
-        found = address_now(config, home, known)
-        if found != known:
-            log.warning("address_changed", before=str(known), now=str(found))
-            known = found
-            membership.move(found)
-            await asyncio.to_thread(data.save_address, found)
+        current = address_now(config, home, announced)
+        if current != announced:
+            log.warning("address_changed", before=str(announced), now=str(current))
+            announced = current
+            membership.move(current)
+            await asyncio.to_thread(data.save_address, current)
 
 
 async def tell_problems(
@@ -104,18 +109,18 @@ async def tell_problems(
     membership: Memberlist,
     readings: Callable[[], NodeReadings],
 ) -> None:
-    """To the others; what is asked of this node itself is answered by the agent, and is more."""
-    told, disk_failed_at = NodeProblems(), -inf
+    """Publish this node's problems and readings whenever they change. The local API reports additional ones."""
+    published, disk_failed_at = NodeProblems(), -inf
     while True:
         if not consensus.takes_part:
             disk_failed_at = time.monotonic()
-        found = NodeProblems(
+        current = NodeProblems(
             messages=(*tasks.problems(), *consensus.disk_problems()),
-            ports={each.published.port: each.reason for each in traffic.reports.port_problems},
+            ports={problem.published.port: problem.reason for problem in traffic.reports.port_problems},
             disk_failed=time.monotonic() - disk_failed_at < DISK_STEADY_S,
             readings=readings(),
         )
-        if found != told:
-            membership.publish(NODE_PROBLEMS_KEY, found if found != NodeProblems() else None)
-            told = found
+        if current != published:
+            membership.publish(NODE_PROBLEMS_KEY, current if current != NodeProblems() else None)
+            published = current
         await next_multiple_of(PROBLEMS_INTERVAL_S)

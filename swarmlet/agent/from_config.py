@@ -1,4 +1,4 @@
-"""The configuration as the parts of an agent want it."""
+"""Converts the agent's configuration into settings for its subsystems."""
 
 import os
 from collections.abc import Callable
@@ -27,9 +27,10 @@ log = structlog.get_logger()
 
 
 def raft_settings(config: Config) -> RaftSettings:
+    """Return the Raft settings for the configuration."""
     timing = config.raft
     return RaftSettings(
-        # The lease of a floating address is too short to outlast a longer election.
+        # A floating IP's lease would expire during a longer election.
         election_scale_max=1.0 if config.ingress.vip else RaftSettings().election_scale_max,
         heartbeat_interval_s=timing.heartbeat_s,
         election_timeout_min_s=timing.election_min_s,
@@ -40,6 +41,7 @@ def raft_settings(config: Config) -> RaftSettings:
 
 
 def gossip_settings(config: Config) -> GossipSettings:
+    """Return the gossip settings for the configuration."""
     timing = config.gossip
     return GossipSettings(
         probe_interval_s=timing.probe_interval_s,
@@ -52,14 +54,14 @@ def gossip_settings(config: Config) -> GossipSettings:
 
 
 def virtual_addresses(config: Config) -> str:
-    """Of services; none where tasks have no network of their own, or the kernel takes nothing from this agent."""
+    """Return the service IP range, or an empty string unless the agent runs Podman as root."""
     return config.proxy.virtual_addresses if config.runtime.kind == "podman" and os.geteuid() == 0 else ""
 
 
 def ordering_of(
     config: Config, vault: Vault, clock: Callable[[], float]
 ) -> Callable[[CertificateRecords], Ordering] | None:
-    """How a leader gets certificates by ACME; None where it is to ask no authority."""
+    """Return a factory for the leader's ACME certificate ordering, or None if ACME is disabled."""
     acme = config.ingress.acme
     if acme is None:
         return None
@@ -75,26 +77,26 @@ def ordering_of(
 
 
 def open_runtime(config: Config, state_dir: Path, node_id: NodeId) -> Runtime:
-    """The one that is configured, never another in its place: Podman also while its engine is down, which may pass.
+    """Create the configured container runtime. It never falls back to another, even if Podman is down.
 
-    The other one is not loaded: Podman's client is 4 MB of memory.
+    Only the selected runtime is imported: Podman's client takes 4 MB of memory.
     """
-    wanted = config.runtime
-    if wanted.kind == "podman":
+    settings = config.runtime
+    if settings.kind == "podman":
         from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 
         return PodmanRuntime(
-            wanted.podman_socket, config.cluster, node_id, state_dir, wanted.workers, wanted.containers_dir
+            settings.podman_socket, config.cluster, node_id, state_dir, settings.workers, settings.containers_dir
         )
     from swarmlet.node.runtime.process.runtime import ProcessRuntime
 
     if os.geteuid() == 0:
         log.warning("processes_may_run_as_root", why="services that name no user run as this host's root")
-    return ProcessRuntime(state_dir, wanted.images_dir, config.cluster, node_id)
+    return ProcessRuntime(state_dir, settings.images_dir, config.cluster, node_id)
 
 
 def offered(config: Config) -> Resources:
-    """What this node offers to tasks: what the configuration says, or all that the agent's machine has."""
+    """Return the CPUs and memory available to tasks: as configured, or else the whole machine's."""
     meminfo = dict(line.partition(":")[::2] for line in Path("/proc/meminfo").read_text().splitlines())
     return Resources(
         cpus=config.resources.cpus or float(len(os.sched_getaffinity(0))),
@@ -112,6 +114,7 @@ class AddressRanges:
 
 
 def address_ranges(config: Config) -> AddressRanges:
+    """Return the service and task IP ranges, omitting a range that overlaps one of the host's networks."""
     virtual, tasks = virtual_addresses(config), config.proxy.task_addresses
     if not virtual:
         return AddressRanges()

@@ -1,4 +1,4 @@
-"""What one agent asks another for people: a task's log, another attempt at it, and what the proxy carries."""
+"""Agent-to-agent RPCs made for API users: task logs, task retries and proxy statistics."""
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
@@ -18,12 +18,15 @@ CALL_TIMEOUT_S = 3.0
 
 
 class TaskCalls:
+    """The RPC client and server for task logs and retries."""
+
     def __init__(self, node_id: NodeId, node_loop: NodeLoop, network: PeerNetwork) -> None:
         self._node_id, self._node_loop, self._network = node_id, node_loop, network
         network.on_stream(LOGS, self._on_logs)
         network.on_call(RETRY, self._on_retry)
 
     async def logs(self, task: Task, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
+        """Stream a task's log lines from the node that runs it."""
         if task.node == self._node_id:
             async for line in self._node_loop.task_logs(task.id, tail, follow):
                 yield line
@@ -34,6 +37,7 @@ class TaskCalls:
                 yield LogLine(*msgpack.unpackb(body))
 
     async def retry(self, task: Task) -> None:
+        """Make a task's node retry it now."""
         await self._network.call(task.node, RETRY, task.id.encode(), CALL_TIMEOUT_S)
 
     async def _on_logs(self, _sender: NodeId, body: bytes) -> AsyncGenerator[bytes, None]:
@@ -47,12 +51,14 @@ class TaskCalls:
 
 
 class TrafficCalls:
+    """The RPC client and server for a node's proxy statistics."""
+
     def __init__(self, node_id: NodeId, traffic: DataPlaneController, network: PeerNetwork) -> None:
         self._node_id, self._traffic, self._network = node_id, traffic, network
         network.on_call(TRAFFIC, self._on_asked)
 
     async def show(self, node: NodeId) -> list[ShownPort]:
-        """What a node carries. Raises its refusal."""
+        """Fetch the ports and endpoints that a node's proxy serves. Raises the node's error."""
         if node == self._node_id:
             return shown_ports(await self._traffic.show())
         return shown_ports(

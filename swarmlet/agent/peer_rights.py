@@ -1,8 +1,7 @@
-"""Who may ask an agent what. `RIGHTS` names every call, stream and notification; nobody may use another one.
+"""Authorization of agent-to-agent RPCs. `RIGHTS` lists every allowed call, stream and notification.
 
-A peer is the node that its certificate names, once it has passed `security.peer_gate`. Its role is the one on record,
-not the one in its certificate, so a demotion counts at once.
-Decision record 0168.
+A peer is identified by its certificate, once it has passed `security.peer_gate`. Its role comes from the cluster state,
+not the certificate, so a demotion takes effect immediately.
 """
 
 from collections.abc import Callable
@@ -34,33 +33,35 @@ from swarmlet.workloads.secrets.calls import SEALED_FIELDS, VALUE_KEYS
 
 
 class PeerKind(Flag):
+    """The trust levels that an RPC may require of the calling node."""
+
     CERTIFIED = auto()
-    """Also a node that this one has not heard of yet."""
+    """Has a valid certificate, even if this node does not know it yet."""
     MEMBER = auto()
     VOTER = auto()
-    """A member with that role, whether or not it votes now."""
+    """A member with the voter role, whether or not it currently votes in Raft."""
 
 
 RIGHTS = {
     memberlist.EXCHANGE: PeerKind.CERTIFIED,  # this is how a node becomes known
     stream_probes.PROBE: PeerKind.CERTIFIED,
     twins.IDENTITY: PeerKind.CERTIFIED,
-    consensus.RAFT: PeerKind.CERTIFIED,  # only answers, unless `PeerRights.may_lead`
+    consensus.RAFT: PeerKind.CERTIFIED,  # only responses, unless `PeerRights.may_lead`
     authority_keeper.RENEW: PeerKind.MEMBER,  # its own certificate
     catch_up.TRUSTED: PeerKind.MEMBER,
     consensus.READ_INDEX: PeerKind.MEMBER,
     log_positions.LOG_POSITIONS: PeerKind.MEMBER,
-    state_transfer.STATE: PeerKind.MEMBER,  # no more than the log tells it
+    state_transfer.STATE: PeerKind.MEMBER,  # no more than the Raft log reveals
     voter_clocks.CLOCK: PeerKind.MEMBER,
     exclusive_leases.RENEW: PeerKind.MEMBER,  # for its own tasks
     VIP_LEASE: PeerKind.MEMBER,  # for itself
     sleepers.WAKE: PeerKind.MEMBER,
-    API_REQUEST: PeerKind.MEMBER,  # with the rights of the token in it
+    API_REQUEST: PeerKind.MEMBER,  # with the permissions of its token
     API_SESSION: PeerKind.MEMBER,  # likewise
     API_CERTIFICATE: PeerKind.MEMBER,  # for its own address
     VALUE_KEYS: PeerKind.MEMBER,  # for its own tasks
     **dict.fromkeys(SEALED_FIELDS.values(), PeerKind.MEMBER),  # of its own tasks
-    HTTPS_KEYS: PeerKind.MEMBER,  # where it may serve the ingress
+    HTTPS_KEYS: PeerKind.MEMBER,  # if it may serve ingress
     consensus.SUBMIT: PeerKind.VOTER,
     TRY_LINKS: PeerKind.VOTER,
     SESSION: PeerKind.VOTER,
@@ -71,7 +72,7 @@ RIGHTS = {
     gathering.FIND: PeerKind.VOTER,
     peer_calls.TRAFFIC: PeerKind.VOTER,
 }
-"""The caller has to be all that its line names."""
+"""The trust level that each RPC method requires of its caller."""
 
 WITH_ROLE = {
     None: PeerKind.CERTIFIED,
@@ -81,6 +82,8 @@ WITH_ROLE = {
 
 
 class PeerRights:
+    """Authorizes RPCs and Raft messages from other nodes by their roles."""
+
     def __init__(
         self,
         trust: TrustStore,
@@ -96,6 +99,7 @@ class PeerRights:
         self._follow()
 
     async def run(self) -> None:
+        """Apply changes of the trusted nodes until cancelled."""
         with listening(self._trust.changed) as changed:
             while True:
                 changed.clear()
@@ -103,10 +107,11 @@ class PeerRights:
                 await changed.wait()
 
     def may_ask(self, peer: NodeId, method: str) -> bool:
+        """Return True if the peer may call the RPC method. Denials are audited."""
         if self._has_right(peer, method):
             return True
-        known = self._trusted.identities.get(peer)
-        self._audit.record(f"node:{known.name if known else peer}", "peer.call", method, "denied", source=peer)
+        identity = self._trusted.identities.get(peer)
+        self._audit.record(f"node:{identity.name if identity else peer}", "peer.call", method, "denied", source=peer)
         return False
 
     def _has_right(self, peer: NodeId, method: str) -> bool:
@@ -116,15 +121,18 @@ class PeerRights:
         return peer == self._network.node_id or needed in WITH_ROLE[self._trusted.role_of(peer)]
 
     def may_lead(self, peer: NodeId) -> bool:
-        """And campaign, and vote. A demoted voter may until it is replaced, as that may need its vote."""
+        """Return True if the peer may lead, campaign and vote.
+
+        A demoted voter may until it is replaced, since replacing it may need its vote.
+        """
         role = self._trusted.role_of(peer)
         if role is not None:
             return role is NodeRole.VOTER or self._log.raft.membership.is_voter(peer)
-        # It may have joined and won an election while this node was away.
+        # It may have joined and won an election while this node was offline.
         return peer not in self._trusted.identities and self._network.certified_roles(peer) == {NodeRole.VOTER}
 
     def _follow(self) -> None:
-        """Rights and connections change in one step: nobody keeps a connection under an id that has got a key since."""
+        """Update permissions and connections together, so that no connection outlives a change of its node's key."""
         self._trusted = self._trust.current
         gate = self._trusted.gate(self._trust.roots)
         self._network.set_gate(gate)

@@ -1,4 +1,4 @@
-"""Where the other nodes are, on disk: a restarted agent finds them without its `join` list."""
+"""Persists the other nodes' addresses, so that a restarted agent finds them without its `join` list."""
 
 import asyncio
 from collections.abc import Sequence
@@ -13,27 +13,31 @@ from swarmlet.model.observed import Liveness
 
 
 class KnownPeers:
+    """Peer addresses that survive a restart."""
+
     def __init__(self, data: DataDirectory, join: Sequence[Address]) -> None:
         self._data, self._join = data, join
         self._addresses = data.load_peers()
 
     def address(self, node: NodeId) -> Address | None:
+        """Return the last known address of a node."""
         return self._addresses.get(node)
 
     def all(self) -> tuple[Address, ...]:
-        """To be asked for the cluster: those of the configuration, and those met before."""
+        """Return the seed addresses for joining: the configured ones, then the saved ones."""
         return (*self._join, *self._addresses.values())
 
     async def run(self, membership: Memberlist, consensus: Consensus, network: PeerNetwork) -> None:
+        """Save peer addresses as membership changes, and drop connections to dead nodes."""
         with listening(membership.liveness_changed) as changed:
             while True:
                 network.inbound.member_hosts = {address.host for address in self.all()}
                 await changed.wait()
                 changed.clear()
-                members, saved = membership.members().values(), dict(self._addresses)
+                members, previous = membership.members().values(), dict(self._addresses)
                 if consensus.leader_id is not None:
                     nodes = consensus.replica.state.nodes
-                    self._addresses = {id_: each for id_, each in self._addresses.items() if id_ in nodes}
+                    self._addresses = {id_: address for id_, address in self._addresses.items() if id_ in nodes}
                 self._addresses |= {
                     member.node_id: member.address
                     for member in members
@@ -42,5 +46,5 @@ class KnownPeers:
                 for member in members:
                     if member.liveness is Liveness.DEAD:
                         network.drop(member.node_id)
-                if self._addresses != saved:
+                if self._addresses != previous:
                     await asyncio.to_thread(self._data.save_peers, dict(self._addresses))

@@ -1,4 +1,4 @@
-"""An agent's process: from its configuration to the last signal. It runs another agent when the log was superseded."""
+"""The agent process's lifecycle, from configuration to shutdown. The agent restarts if its Raft log is superseded."""
 
 import asyncio
 import os
@@ -23,7 +23,7 @@ log = structlog.get_logger()
 
 
 def run_agent(config: Config) -> int:
-    """Run until SIGTERM or SIGINT; the process's exit status. Raises `ConfigError` before anything is written."""
+    """Run the agent until SIGTERM or SIGINT, and return the exit status. Raises `ConfigError` before any write."""
     check_host(config)
     configure_logging(config.log.level, config.log.format)
     for result in examine_basics(config):
@@ -63,14 +63,14 @@ async def _run(config: Config) -> None:
         superseded = await _run_until_superseded(config, stop)
         if superseded is None:
             return
-        # The same start as any other, with an empty log: nothing is stopped before this node has caught up.
+        # Restart normally with an empty log. No task is stopped before this node has caught up.
         log.warning("log_superseded", error=str(superseded))
         await asyncio.to_thread(_set_log_aside, config, superseded)
         interpreter.unsettle()
 
 
 async def _run_until_superseded(config: Config, stop: asyncio.Event) -> LogSuperseded | None:
-    """Run until told to stop; or until the log has to be put aside, which it says."""
+    """Run one agent until it is stopped (returning None) or its log is superseded (returning that error)."""
     token = await asyncio.to_thread(load_secrets, config)
     superseded: LogSuperseded | None = None
     async with Agent.opened(config, token) as agent:

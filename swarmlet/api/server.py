@@ -1,6 +1,6 @@
-"""Serves the API on its TCP address and on a Unix socket that only this agent's user can open.
+"""The API server, on its TCP address and on a Unix socket that only the agent's user can open.
 
-`access` says who may ask for what, `connections` how many may ask at once.
+See `access` for authentication and authorization, and `connections` for connection limits.
 """
 
 import asyncio
@@ -73,14 +73,15 @@ RESOURCES = (
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 BODY_BYTES_MAX = 4 * 1024 * 1024
 LOCAL_CONNECTIONS_MAX = 256
-"""By the Unix socket; these are the control plane's own. `swarmlet logs` of a large stack takes 200 of them."""
+"""The Unix socket's own connection limit. `swarmlet logs` on a large stack uses 200."""
 SHUTDOWN_S = 1.0
-"""Streams that clients keep open are ended after this long when the agent stops."""
+"""How long open streams may continue when the agent stops."""
 
 
 def make_app(
     peer: Peer, token: str | None, counters: Counters, tls: ApiTls | None = None, requests_per_s: float = 0.0
 ) -> web.Application:
+    """Build the aiohttp application with all routes and middleware."""
     gate = Gatekeeper(peer, token, tls or ApiTls(ApiSettings(), lambda: peer.consensus.replica.state), requests_per_s)
     app = web.Application(
         middlewares=[audit_middleware, problem_middleware, access_middleware, body_middleware, forwarding_middleware],
@@ -97,7 +98,7 @@ def make_app(
 
 
 def _metrics_route(peer: Peer, counters: Counters) -> web.RouteDef:
-    """Prometheus' library is 1 MB of an agent's memory: whoever is never scraped does without."""
+    """Return the `/metrics` route. It imports the Prometheus library (1 MB) on the first scrape."""
 
     @needs(Right.READ)
     async def scrape(_request: web.Request) -> web.Response:
@@ -111,7 +112,10 @@ def _metrics_route(peer: Peer, counters: Counters) -> web.RouteDef:
 async def serve(
     app: web.Application, listen: Address, unix: Path | None, account: Account
 ) -> AsyncIterator[Callable[[], None]]:
-    """Gives the function that opens the API: until it is called, whoever connects waits. Raises `CannotListen`."""
+    """Bind the API's sockets and yield a function that starts accepting connections.
+
+    Until it is called, clients wait in the listen backlog. Raises `CannotListen`.
+    """
     runner = web.AppRunner(
         app,
         access_log=None,
@@ -126,30 +130,30 @@ async def serve(
     if NETWORK in app:
         app[NETWORK].on_stream(API_REQUEST, forwarded := ForwardedCalls(app[PEER], runner.server))
         app[NETWORK].on_duplex(API_SESSION, forwarded.session)
-    doors: list[ApiConnections] = []
+    listeners: list[ApiConnections] = []
 
     def open_doors() -> None:
-        for door in doors:
-            door.open()
+        for listener in listeners:
+            listener.open()
 
     try:
-        doors.append(ApiConnections(open_listener(listen), runner.server, account, app[GATE]))
+        listeners.append(ApiConnections(open_listener(listen), runner.server, account, app[GATE]))
         if unix is not None:
             local = Account("local API clients", LOCAL_CONNECTIONS_MAX)
-            doors.append(ApiConnections(_private_socket(unix), runner.server, local))
+            listeners.append(ApiConnections(_private_socket(unix), runner.server, local))
         yield open_doors
     finally:
-        for door in doors:
-            await door.close()
+        for listener in listeners:
+            await listener.close()
         await runner.cleanup()
         if unix is not None:
             await asyncio.to_thread(unix.unlink, missing_ok=True)
 
 
 def _silent() -> logging.Logger:
-    """For aiohttp, which would log a traceback for each stranger who sends something else than HTTP.
+    """Return a muted logger for aiohttp, which would log a traceback for every malformed request.
 
-    What fails in an answer of ours is logged by `problem_middleware`.
+    Failures in our handlers are logged by `problem_middleware`.
     """
     logger = logging.getLogger("swarmlet.api.aiohttp")
     logger.setLevel(logging.CRITICAL)
@@ -157,7 +161,7 @@ def _silent() -> logging.Logger:
 
 
 def _private_socket(path: Path) -> socket.socket:
-    """A bound Unix socket that was never, not for a moment, open to other users."""
+    """Bind a Unix socket that is never accessible to other users, not even briefly."""
     path.unlink(missing_ok=True)
     bound = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     bound.setblocking(False)

@@ -28,25 +28,27 @@ from swarmlet.workloads.controllers.view.task import slot_key
 from swarmlet.workloads.secrets.templates import opened_spec
 
 SHOWN_TO_VIEWERS = ("image", "deploy.", "ports", "networks")
-"""Any other declared value may hold a password: the environment, but also commands, probes and headers."""
+"""The Compose keys whose values viewers may see. Any other value may contain a password."""
 
 
 def service_views(moment: Moment) -> list[ServiceView]:
+    """Build the API representation of every service, sorted by id."""
     tasks: dict[ServiceId, list[Task]] = defaultdict(list)
     for task in moment.state.tasks.values():
         if not task.value.is_one_off:
             tasks[task.value.service].append(task.value)
-    services = (found.value for found in moment.state.services.values())
+    services = (stored.value for stored in moment.state.services.values())
     return sorted((service_view(moment, service, tasks[service.id]) for service in services), key=lambda view: view.id)
 
 
 def service_view(moment: Moment, service: Service, tasks: list[Task]) -> ServiceView:
+    """Build the API representation of a service, deriving its state from its tasks."""
     running = [task for task in tasks if task.desired is Desired.RUN]
     current = [task for task in running if task.revision == service.revision]
     job = job_progress(moment.state, service) if service.spec.job else None
     wanted = job.wanted if job else _wanted(moment, service, running)
     fulfilled = [task for task in running if moment.is_ready(task) or _ended_as_declared(moment, task)]
-    # Beside a task that goes, its successor may serve already: together they are one of those that are wanted.
+    # A task and its replacement may both be ready; together they fill one slot.
     slots = {slot_key(task, service.spec.mode) for task in fulfilled}
     ready = job.ready if job else min(wanted, len(slots))
     updated = sum(task.revision == service.revision for task in fulfilled)
@@ -71,7 +73,7 @@ def service_view(moment: Moment, service: Service, tasks: list[Task]) -> Service
     if looping and not job and state is ServiceState.CONVERGED:
         problem = f"ready now, but in a crash loop: see 'swarmlet diagnose {service.id}'"
     template = service.spec.template
-    told = (
+    notes = (
         differences(moment.observed, service, current, moment.http_ports),
         kept_by_data(moment, service),
     )
@@ -89,7 +91,7 @@ def service_view(moment: Moment, service: Service, tasks: list[Task]) -> Service
         stopping=sum(task.desired is Desired.STOP and _still_runs(moment, task) for task in tasks),
         ports=port_views(template),
         state=state,
-        problem="; ".join(filter(None, (problem, *told))),
+        problem="; ".join(filter(None, (problem, *notes))),
         verdict=_verdict(moment, running),
         per_node=placement.per_node if problem else {},
         unplaceable=unplaceable_views(placement),
@@ -98,26 +100,28 @@ def service_view(moment: Moment, service: Service, tasks: list[Task]) -> Service
 
 
 def unplaceable_views(problem: ServiceProblem) -> list[UnplaceableView]:
+    """Build the API representation of a service's unschedulable tasks."""
     return [
-        UnplaceableView.of(each, each.reservations, constraints=list(map(str, each.constraints)))
-        for each in problem.unplaceable
+        UnplaceableView.of(group, group.reservations, constraints=list(map(str, group.constraints)))
+        for group in problem.unplaceable
     ]
 
 
 def mode_text(spec: ServiceSpec) -> str:
-    """As a Compose file's `deploy.mode` says it."""
+    """Return a service's mode as written in Compose's `deploy.mode`."""
     return f"{spec.mode}-job" if spec.job else spec.mode
 
 
 def port_views(template: TaskTemplate) -> list[PortView]:
+    """Build the API representation of a template's published ports."""
     return [PortView.of(port) for port in template.published_ports if port.published is not None]
 
 
 def kept_by_data(moment: Moment, service: Service) -> str:
-    """On which nodes its tasks stay, since their data is there, though its placement excludes them."""
+    """Describe the nodes where local data pins a service's tasks against its placement constraints, if any."""
     if not service.spec.placement.constraints and not service.spec.placement.platform:
         return ""
-    running = {each.value.node for each in moment.state.tasks_of(service.id) if each.value.desired is Desired.RUN}
+    running = {task.value.node for task in moment.state.tasks_of(service.id) if task.value.desired is Desired.RUN}
     eligibility, spec = moment.eligibility, service.spec
     excluded = [node for node in running if eligibility.ineligible_because(spec, node)]
     stays = [moment.node_name(node) for node in excluded if not eligibility.why_misplaced(service.id, spec, node)]
@@ -131,7 +135,7 @@ def _wanted(moment: Moment, service: Service, running: Iterable[Task]) -> int:
 
 
 def _moves(moment: Moment, service: Service, tasks: list[Task]) -> bool:
-    """Whether tasks may not stay where they are, as the service is declared now: the leader may not have seen it."""
+    """Return True if a task violates the current placement constraints, which the leader may not have seen yet."""
     if not service.spec.placement.constraints and not service.spec.placement.platform:
         return False
     return any(moment.eligibility.why_misplaced(service.id, service.spec, task.node) for task in tasks)
@@ -155,27 +159,27 @@ def _ended_as_declared(moment: Moment, task: Task) -> bool:
 
 
 def _failure_reason(moment: Moment, tasks: list[Task]) -> str:
-    """What the tasks that aren't ready say, the most frequent word first."""
+    """Return the most frequent status message of the tasks that are not ready."""
     statuses = filter(None, map(moment.status, tasks))
-    said = Counter(status.message for status in statuses if status.message and not status.ready)
-    return said.most_common(1)[0][0] if said else ""
+    messages = Counter(status.message for status in statuses if status.message and not status.ready)
+    return messages.most_common(1)[0][0] if messages else ""
 
 
 def _verdict(moment: Moment, tasks: list[Task]) -> str:
-    said = Counter(status.verdict for status in map(moment.status, tasks) if status and status.verdict)
-    return said.most_common(1)[0][0] if said else ""
+    verdicts = Counter(status.verdict for status in map(moment.status, tasks) if status and status.verdict)
+    return verdicts.most_common(1)[0][0] if verdicts else ""
 
 
 def _is_failing(moment: Moment, tasks: list[Task], placement: ServiceProblem) -> bool:
     if placement.unplaceable or placement.per_node:
         return True
     statuses = [moment.status(task) for task in tasks]
-    ended_badly = any(each and each.phase is Phase.EXITED and each.exit_code != 0 for each in statuses)
+    ended_badly = any(status and status.phase is Phase.EXITED and status.exit_code != 0 for status in statuses)
     return ended_badly or any(map(is_stuck, statuses))
 
 
 def rollout_view(state: ClusterState, service: Service) -> RolloutView | None:
-    """None also while the stored one is of an earlier revision: the leader has not looked at the new one yet."""
+    """Build the API representation of a service's rollout, or None until the leader has seen its revision."""
     stored = state.rollouts.get(service.id)
     if stored is None or stored.value.revision != service.revision:
         return None
@@ -195,36 +199,38 @@ def rollout_view(state: ClusterState, service: Service) -> RolloutView | None:
 
 
 def revision_views(state: ClusterState, vault: Vault, service: ServiceId) -> list[RevisionView]:
-    """The youngest first."""
+    """Build the API representation of a service's revisions, newest first."""
     stored = state.rollouts.get(service)
     current = stored.value.number if stored else 0
     history = revision_history.history_of(state, service)
-    specs = {number: opened_spec(state, vault, service, each.value.spec) for number, each in history.items()}
+    specs = {number: opened_spec(state, vault, service, entry.value.spec) for number, entry in history.items()}
     return [
         RevisionView.of(
-            each.value,
+            entry.value,
             service=service,
             number=number,
-            image=each.value.spec.template.image,
-            replicas=each.value.spec.replicas,
-            mode=each.value.spec.mode,
+            image=entry.value.spec.template.image,
+            replicas=entry.value.spec.replicas,
+            mode=entry.value.spec.mode,
             current=number == current,
             changed=[change.key for change in field_changes(specs.get(number - 1, specs[number]), specs[number])],
         )
-        for number, each in sorted(history.items(), reverse=True)
+        for number, entry in sorted(history.items(), reverse=True)
     ]
 
 
 class JobProgress(Struct, frozen=True):
+    """A job's progress, expressed like that of a service."""
+
     wanted: int
     ready: int
     state: ServiceState | None
-    """None while its run goes on: its tasks tell how well."""
+    """None while the run is active; the state then follows from its tasks."""
     problem: str = ""
 
 
 def job_progress(state: ClusterState, service: Service) -> JobProgress:
-    """One with a schedule is as declared at once; any other when its run has succeeded."""
+    """Return a job's progress. A scheduled job is always converged, any other once its run has succeeded."""
     policy = service.spec.job
     assert policy is not None, f"{service.id} is no job"
     if policy.schedule:
@@ -245,13 +251,15 @@ def job_progress(state: ClusterState, service: Service) -> JobProgress:
 def differences(
     observed: ObservedState, service: Service, tasks: Iterable[Task], http_ports: Iterable[int] = HTTP_PORTS
 ) -> str:
-    """Where a service that works is not the same on every node: a port that does not answer, one name for several
-    images. `tasks`: those of the present revision that are to run."""
+    """Describe inconsistencies between nodes for a service: closed ports, or different images under one name.
+
+    `tasks` are the running tasks of the current revision.
+    """
     return "; ".join([*closed_ports(observed, service, http_ports), *_images(observed, service, tasks)])
 
 
 def closed_ports(observed: ObservedState, service: Service, http_ports: Iterable[int] = HTTP_PORTS) -> Iterator[str]:
-    """`http_ports`: where nodes answer for those that have an ingress."""
+    """Yield a message for each published or ingress port (`http_ports`) that some node does not serve."""
     alive = (node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE)
     nodes = sorted(alive, key=lambda node: node.name)
     published = [(port.published or 0, port.protocol) for port in service.spec.template.published_ports]
@@ -263,18 +271,19 @@ def closed_ports(observed: ObservedState, service: Service, http_ports: Iterable
 
 
 def why_closed(node: ObservedNode, port: int, protocol: str = "tcp") -> str:
+    """Return why a node does not serve a port, or an empty string if it does."""
     is_taken = protocol == "tcp" and port in node.ports.others
     return node.own_problems.ports.get(port, "another program listens there" if is_taken else "")
 
 
 def _images(observed: ObservedState, service: Service, tasks: Iterable[Task]) -> Iterator[str]:
-    """Each platform has its own image, so only nodes of one are compared."""
-    found: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
+    """Yield a message if tasks on the same architecture run different images under one name."""
+    by_architecture: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     for task in tasks:
         node, status = observed.nodes.get(task.node), observed.status(task.node, task.id)
         if node is not None and node.facts is not None and status is not None and status.image_id:
-            found[node.facts.architecture][status.image_id].add(node.name)
-    for images in found.values():
+            by_architecture[node.facts.architecture][status.image_id].add(node.name)
+    for images in by_architecture.values():
         if len(images) > 1:
             where = ", ".join(f"{id_} on {' and '.join(sorted(names))}" for id_, names in sorted(images.items()))
             remedy = f"load one of them on all nodes, then 'swarmlet service restart {service.id}'"

@@ -21,13 +21,15 @@ from swarmlet.workloads.controllers.nodes.feature_level import behind
 
 BuildTransaction = Callable[[ClusterState], Transaction | Awaitable[Transaction]]
 CONFLICT_ATTEMPTS_MAX, AFTER_CONFLICT = 20, Backoff(0.01, 0.5)
-"""Every deploy with secrets writes the data key, so one of them wins each round. The others wait a random time."""
+"""All deploys with secrets write the data key, so one wins each round and the others back off randomly."""
 SALT_BYTES = 8
 RAISED_WITHIN_S = 3.0
-"""The leader raises it within moments after the last node was upgraded, or a cluster was formed."""
+"""How long to wait for the leader to raise the feature level after an upgrade or cluster creation."""
 
 
 class Contended(SwarmletError):
+    """A change met a write conflict on every attempt."""
+
     def __init__(self) -> None:
         super().__init__(f"others changed the same objects {CONFLICT_ATTEMPTS_MAX} times in between: try again")
 
@@ -68,15 +70,17 @@ async def commit_change(
             await asyncio.sleep(random.uniform(0, AFTER_CONFLICT.delay_s(attempt)))  # nosec B311 # no secret
         elif is_latest:
             return peer.consensus.store.revision, transaction
-        # This replica was behind what the transaction met, or may be where all is so already: catch up.
+        # The conflict, or the apparent lack of changes, may be due to a stale replica: catch up.
         await peer.consensus.barrier()
         is_latest = True
     raise Contended
 
 
 async def level_settled(peer: Peer) -> None:
-    """Waits until the feature level is what it will be in a moment, so that no write has less than it could have. Not
-    where nodes are known that hold it down."""
+    """Wait briefly for a pending feature level increase, so that a write can use the new features.
+
+    Returns at once if older nodes hold the level back.
+    """
     consensus, deadline = peer.consensus, time.monotonic() + RAISED_WITHIN_S
     with listening(consensus.replica.changed, peer.membership.changed) as changed:
         while (state := consensus.replica.state).feature_level is None or state.level < LEVEL:
@@ -87,16 +91,16 @@ async def level_settled(peer: Peer) -> None:
 
 
 async def _build(peer: Peer, build: BuildTransaction) -> Transaction:
-    """What is refused is judged again by all that was acknowledged before: this replica may be behind."""
+    """Build the transaction. If it is refused, catch up and try again, since this replica may be stale."""
 
     async def by_this_replica() -> Transaction:
-        made = build(peer.consensus.replica.state)
-        return made if isinstance(made, Transaction) else await made
+        transaction = build(peer.consensus.replica.state)
+        return transaction if isinstance(transaction, Transaction) else await transaction
 
     try:
         return await by_this_replica()
     except Refused:
-        # Without a leader it stands by what is known here: nothing was done, and that is certain.
+        # Without a leader, decide from local state. A refusal is safe: nothing was written.
         with suppress(NoLeader, RemoteError):
             await peer.consensus.barrier()
         return await by_this_replica()

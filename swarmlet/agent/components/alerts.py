@@ -72,17 +72,19 @@ class AlertsComponent(Component):
         return bool(self._file.state().tables[RECEIVERS].objects)
 
     async def _repeat(
-        self, what: str, interval_s: float, look: Callable[[], Awaitable[None]], *, also_off: bool = False
+        self, activity: str, interval_s: float, step: Callable[[], Awaitable[None]], *, also_off: bool = False
     ) -> None:
         while True:
             await next_multiple_of(interval_s)
             try:
                 if also_off or self._is_on:
-                    await look()
-                self._failures.pop(what, None)
+                    await step()
+                self._failures.pop(activity, None)
             except INTERRUPTED as error:
                 log.info("alerts_interrupted", error=str(error))
-            except Exception as error:  # a fault here must not end the agent
-                if what not in self._failures:
-                    log.exception("alerts_failed", at=what)
-                self._failures[what] = f"alerts may be missed, since {what} fails ({type(error).__name__}: {error})"
+            except Exception as error:  # a bug in alerting must not stop the agent
+                if activity not in self._failures:
+                    log.exception("alerts_failed", at=activity)
+                self._failures[activity] = (
+                    f"alerts may be missed, since {activity} fails ({type(error).__name__}: {error})"
+                )

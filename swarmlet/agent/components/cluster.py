@@ -179,7 +179,7 @@ def _create_gossip(
     now = asyncio.get_running_loop().time()
     signers = GossipSigners(data.node_id, key, trust, time.time)
     datagrams = DatagramEndpoint(config.address, PairSealer(signers, now))
-    # Peers refuse every name but that of its identity.
+    # Peers reject any name other than the one in this node's identity.
     name = signers.name_of(data.node_id) or config.name
     local = Member(data.node_id, name, advertised_address(config), data.next_generation())
     gossip = Gossip(local, config.cluster, gossip_settings(config), SystemRandom(), now, signers)

@@ -70,7 +70,10 @@ def found_first(config: Config) -> None:
 
 
 async def join_first(config: Config, stop: asyncio.Event) -> None:
-    """A node with `join_token` and no certificate asks until a voter answers. Raises `JoinRefused`."""
+    """Join the cluster if `join_token` is set and the node has no certificate, retrying until a voter responds.
+
+    Raises `JoinRefused`.
+    """
     pause_s = JOIN_PAUSE_FIRST_S
     while config.join_token and not stop.is_set() and not load_trust(config.data_dir).certificate:
         try:

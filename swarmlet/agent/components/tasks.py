@@ -45,7 +45,7 @@ from swarmlet.workloads.controllers.scaling.sleep import is_woken
 
 LEADER_RETRY_S = 0.2
 HEARD_WITHIN_S = 5.0
-"""What this node says of its tasks, by the others."""
+"""The time allowed for this node's task statuses to reach the other nodes."""
 
 log = structlog.get_logger()
 
@@ -143,12 +143,12 @@ class TasksComponent(Component):
         self._secrets.observe(task, status)
 
     def _on_death(self, evidence: TaskEvidence) -> None:
-        has_failed = any(each.is_failure for each in evidence.deaths)
+        has_failed = any(crash.is_failure for crash in evidence.deaths)
         if has_failed and (status := self.loop.statuses().get(evidence.task)) is not None:
             self._publish(evidence.task, status)
 
     async def _follow_assignments(self) -> None:
-        """This node's assignments, once it is certain that they are not an old copy: before that nothing is stopped."""
+        """Pass this node's assignments to the node loop, but only after catching up: stale state must not stop tasks."""
         while True:
             try:
                 await self._cluster.consensus.barrier()

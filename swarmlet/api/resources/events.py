@@ -147,8 +147,8 @@ def observed_events(
             assigned = state.tasks.get(task)
             if not sees(status.service) or (assigned is not None and assigned.value.node != node_id):
                 continue
-            previous = previous_node.tasks.get(task) if previous_node else None
-            if previous is None or (previous.phase, previous.health, previous.message) != (
+            old = previous_node.tasks.get(task) if previous_node else None
+            if old is None or (old.phase, old.health, old.message) != (
                 status.phase,
                 status.health,
                 status.message,

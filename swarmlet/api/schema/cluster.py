@@ -236,8 +236,10 @@ class VoterView(Schema):
     """True if the node is on the operator's list of voters."""
     zone: str
     health: str
-    """`healthy`; `behind` or `silent` while it lives but its log is late or it does not answer the leader; else
-    `suspect`, `dead`, `left`, `unknown`."""
+    """`healthy`, `behind`, `silent`, `suspect`, `dead`, `left` or `unknown`.
+
+    `behind` means that its log lags, and `silent` that it is alive but does not respond to the leader.
+    """
     match_index: int | None
     """The last log index that the node has persisted. Null if the leader did not report it."""
     lag: int | None

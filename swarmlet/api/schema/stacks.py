@@ -1,4 +1,4 @@
-"""Stacks: deploying them, what a deploy would do, and writing them in others' formats."""
+"""Models for deploying, planning and exporting stacks."""
 
 from typing import Any, Literal
 
@@ -10,6 +10,8 @@ from swarmlet.api.schema.services import PortView, ServiceState, ServiceView
 
 
 class StackView(Schema):
+    """A stack and the status of its services."""
+
     name: str
     revision: int
     deployed_at: float
@@ -18,72 +20,84 @@ class StackView(Schema):
 
 
 class ComposeFileText(Request):
+    """The name and text of one Compose file."""
+
     filename: str
-    """How error messages name it."""
+    """The name used in error messages."""
     compose: str
 
 
 class DeployRequest(Request):
+    """A request to deploy a stack: its Compose files and everything that they reference."""
+
     compose: str
     """The Compose file's text."""
     filename: str = "compose.yaml"
-    """How error messages name it."""
+    """The name used in error messages."""
     overrides: list[ComposeFileText] = Field(default_factory=list)
     """More Compose files, merged into the first in order."""
     variables: dict[str, str] = Field(default_factory=dict, repr=False)
     files: dict[str, str] = Field(default_factory=dict, repr=False)
-    """Texts that it names (env files, label files, other Compose files), by their path seen from its folder."""
+    """Referenced text files (env files, label files, other Compose files), by path relative to `folder`."""
     contents: dict[str, str] = Field(default_factory=dict, repr=False)
-    """Files of its configs and secrets in base64, by their path seen from its folder."""
+    """The files of configs and secrets in base64, by path relative to `folder`."""
     profiles: list[str] = Field(default_factory=list)
-    """Those that are active; `*` is all."""
+    """The active profiles. `*` activates all."""
     folder: str = ""
-    """Where it lies on the deployer's machine, absolute: what relative paths of mounts are relative to."""
+    """The Compose file's absolute directory on the client, against which relative mount paths are resolved."""
     unbuilt: Literal["refuse", "expect", "skip"] = "refuse"
-    """What becomes of services with a `build` and no `image`: `expect` that their images are there, or `skip` them."""
+    """How to treat services with `build` but no `image`: `refuse` them, `expect` their images, or `skip` them."""
     sealed: dict[str, SealedValue] = Field(default_factory=dict, max_length=1_000, repr=False)
-    """In the place of contents and variables: by `secret/STACK:NAME` or `config/STACK:NAME`."""
+    """Encrypted values that replace `contents` and `variables`, by `secret/STACK:NAME` or `config/STACK:NAME`."""
 
 
 class DeployReply(Schema):
+    """The result of a committed deploy."""
+
     revision: int
     changed: list[str]
     """Ids of the services that were added, changed or removed; empty when nothing differs."""
     warnings: list[str] = Field(default_factory=list)
     unbuilt: dict[str, str] = Field(default_factory=dict)
-    """Images that somebody has to build, by service."""
+    """Images that still have to be built, by service."""
     revisions: dict[str, str] = Field(default_factory=dict)
-    """What each service of the stack is to become, by service id."""
+    """The target revision of each service, by service id."""
     imported: list[str] = Field(default_factory=list)
-    """Hosts that got another certificate from its secrets."""
+    """Hosts whose certificate was updated from the stack's secrets."""
 
 
 class NoteView(Schema):
-    """What could not be said in the other format."""
+    """A setting that could not be expressed in the export format."""
 
     service: str
-    """Empty where it is about the stack."""
+    """Empty if the note concerns the whole stack."""
     key: str
     message: str
 
 
 class ExportView(Schema):
+    """A stack exported to another format."""
+
     stack: str
     text: str
-    """All documents as one YAML text, the notes as comments at its head."""
+    """All documents as one YAML text, preceded by the notes as comments."""
     documents: list[dict[str, Any]]
     notes: list[NoteView]
 
 
 class FieldChangeView(Schema):
+    """The change of one setting of a service."""
+
     key: str
-    """As a Compose file calls it, where it has a name for it."""
+    """The setting's Compose key, if it has one."""
     before: str | None
-    """Null: not set. What may be secret is `(hidden)`."""
+    """Null if unset. Sensitive values are shown as `(hidden)`."""
     after: str | None
 
 
 class ServicePlanView(Schema):
+    """The planned change to one service."""
+
     id: str
     name: str
     action: str
@@ -91,60 +105,66 @@ class ServicePlanView(Schema):
     image: str
     mode: str
     tasks_before: int
-    """Those that are to run now; of a job, completions that its latest run has reached."""
+    """The tasks that should be running now. For a job, the completions of its latest run."""
     tasks_after: int
-    """Those that are to run once all is done, as far as they can be placed."""
+    """The tasks that would be running afterwards, as far as they can be placed."""
     wanted: int
     ports: list[PortView] = Field(default_factory=list)
-    """Those that it will have, with the numbers that the cluster picks."""
+    """The resulting published ports, including automatically assigned numbers."""
     replaces_tasks: bool
-    """It becomes another revision: the tasks that run are replaced."""
+    """True if the service gets a new revision, which replaces its tasks."""
     fields: list[FieldChangeView] = Field(default_factory=list)
     problem: str = ""
-    """What would be in the way."""
+    """What would prevent the service from converging."""
     per_node: dict[str, str] = Field(default_factory=dict)
-    """By node name: why it can't take the tasks that have no place."""
+    """Why each node cannot accept the unplaced tasks, by node name."""
 
 
 class TaskPlanView(Schema):
+    """The planned creation, replacement or stop of one task."""
+
     service: str
     slot: int
     node: str
     action: str
-    """`create`, `replace` (a new one for one that stops) or `stop`."""
+    """`create`, `replace` or `stop`."""
     image: str
     replaces: str = ""
-    """The id of the task that stops for it."""
+    """The id of the task that it replaces."""
     task: str = ""
-    """Of one that stops: its id. New ones get theirs when they are made."""
+    """The id of a task that stops. New tasks have no id yet."""
     reason: str = ""
 
 
 class ImagePlanView(Schema):
+    """An image that nodes would need for a planned change."""
+
     image: str
     nodes: list[str]
-    """Nodes that would run new tasks of it and aren't known to have it."""
+    """The nodes that would run new tasks with this image and are not known to have it."""
     pull_policy: str
     unbuilt: bool = False
-    """Somebody has to build it: no registry is known to have it."""
+    """True if the image has to be built, because no registry is known to have it."""
 
 
 class PlanView(Schema):
+    """The simulated effects of a change: the response to a dry run."""
+
     stack: str
-    """Empty for a change of a node or of a run: then the services are those of which something changes."""
+    """Empty for a change to a node or job run; `services` then lists the affected services."""
     revision: int
-    """Of the state that it was made from."""
+    """The store revision on which the plan is based."""
     changes: bool
-    """A deploy would write something."""
+    """True if the change would write anything."""
     summary: str = ""
     """The change in a few words."""
     settled: bool
-    """All services would be as declared in the end; else `problem` of a service says what is in the way."""
+    """True if all services would converge. Otherwise see each service's `problem`."""
     cut_short: bool = False
-    """It takes so many steps that the plan ends before it is done; nothing is in the way up to there."""
+    """True if the simulation reached its step limit, without meeting a problem until then."""
     services: list[ServicePlanView]
     tasks: list[TaskPlanView]
     elsewhere: list[TaskPlanView]
-    """Tasks of other stacks that would start or stop because of it."""
+    """Tasks of other stacks that would start or stop as a result."""
     images: list[ImagePlanView]
     warnings: list[str] = Field(default_factory=list)

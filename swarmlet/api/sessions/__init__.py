@@ -1,1 +1,1 @@
-"""The API's side of sessions: the client's connection, the way from a worker to a voter, and the security policy."""
+"""The server side of interactive sessions: the HTTP upgrade and security policy checks."""

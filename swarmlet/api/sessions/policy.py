@@ -1,7 +1,7 @@
-"""What a stack's security policy says of `exec --user` and of debug containers. Decision record 0198.
+"""Security policy checks for `exec --user` and debug containers.
 
-A debug container sees the task's processes, and through them its files and mounts. So it is judged as the task's whole
-service would be with the other image, user and capabilities: it may run where a deploy of that would be admitted.
+A debug container sees the task's processes, and through them its files and mounts. It is therefore checked as if the
+task's service were deployed with the debug image, user and capabilities.
 """
 
 import asyncio
@@ -26,18 +26,20 @@ KEPT_FIELDS = ("image", "signed_by", "entrypoint", "command", "user", "read_only
 
 
 async def admit_user(state: ClusterState, task: Task, user: str) -> None:
-    """What the task breaks already does not count. Raises `Refused`."""
+    """Check that the policy allows exec as `user`, ignoring the task's existing violations. Raises `Refused`."""
     before = await _findings(state, task, task.template, {})
     after = await _findings(state, task, task.template.model_copy(update={"user": user}), {})
-    _refuse([each for each in after if each not in before or each.key == "user" or not each.is_evaluated])
+    _refuse(
+        [finding for finding in after if finding not in before or finding.key == "user" or not finding.is_evaluated]
+    )
 
 
 async def admit_debug(state: ClusterState, task: Task, wanted: DebugRequest) -> TaskTemplate:
-    """The debug container's template. Raises `Refused`."""
+    """Check a debug container against the policy and return its task template. Raises `Refused`."""
     if ImageReference.parse(wanted.image) is None:
         raise SessionFailed(f"{shown(wanted.image)} is no image of a registry; write REGISTRY/NAME:TAG")
     own, policy = task.template, effective_policy(state, task.service.partition(".")[0])
-    added = [each.removeprefix("CAP_") for each in wanted.cap_add]  # as rules know them
+    added = [capability.removeprefix("CAP_") for capability in wanted.cap_add]  # the form that policy rules use
     changes = {
         "image": wanted.image,
         "signed_by": "",
@@ -46,7 +48,7 @@ async def admit_debug(state: ClusterState, task: Task, wanted: DebugRequest) -> 
         "environment": own.environment | wanted.environment,
         "user": wanted.user or own.user,
         "cap_add": tuple(dict.fromkeys((*own.cap_add, *added))),
-        "cap_drop": tuple(each for each in own.cap_drop if each not in added),
+        "cap_drop": tuple(capability for capability in own.cap_drop if capability not in added),
     }
     unverified: Mapping[str, str] = {}
     if policy.signers:
@@ -73,11 +75,11 @@ async def _findings(
     if any(key.startswith(POLICIES) for key in state.unreadable):
         raise SessionFailed("a newer release wrote a security policy: upgrade this node, or ask another one")
     spec = known_service(state, task.service).value.spec.model_copy(update={"template": template})
-    # CEL rules take time, and the replica goes on changing.
+    # CEL rules are slow, and the live state keeps changing.
     checker = PolicyChecker(state.copy(), AdmissionContext(unverified=unverified))
     return await asyncio.to_thread(lambda: list(checker.findings(task.service, spec)))
 
 
 def _refuse(findings: list[PolicyFinding]) -> None:
-    if refusals := [each.refusal() for each in findings if not each.is_allowed(time.time())]:
+    if refusals := [finding.refusal() for finding in findings if not finding.is_allowed(time.time())]:
         raise Refused(*refusals)

@@ -1,9 +1,9 @@
-"""Makes a channel of a client's HTTP connection (RFC 9110, section 7.8). Decision record 0196.
+"""Upgrades a client's HTTP connection to a session channel (RFC 9110, section 7.8).
 
-Rules:
-- The answer is 101 only once the task's node has accepted. Until then a failure is a problem document, then a frame.
-- The client closes the connection, after the last frame. Closing it here could reset it under output that is unread.
-- The handler is cancelled when the connection is lost, as that of any request.
+- The 101 response is sent only once the task's node has accepted. Earlier failures are problem documents, later ones
+  frames.
+- The client closes the connection after the last frame. Closing it here could reset it and discard unread output.
+- As for any request, the handler is cancelled if the connection is lost.
 """
 
 import asyncio
@@ -30,15 +30,17 @@ from swarmlet.node.exec.frames import (
 
 SWITCHING = f"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: {UPGRADE}\r\n\r\n".encode()
 FRAMES_A_TURN = 64
-"""A flood of small frames must not keep the event loop to itself."""
+"""Frames received before yielding, so that a flood of small frames cannot starve the event loop."""
 Conversation = Callable[[Channel], Coroutine[Any, Any, None]]
 
 
 def wants_session(request: web.Request) -> bool:
+    """Return True if the request asks for a session upgrade."""
     return request.headers.get("Upgrade") == UPGRADE
 
 
 def check_upgrade(request: web.Request) -> None:
+    """Raise `HTTPUpgradeRequired` unless the request asks for a session, directly or through a worker."""
     if not wants_session(request) and request.get_extra_info("channel") is None:
         raise web.HTTPUpgradeRequired(
             text=f"this opens a session: send 'Connection: Upgrade' and 'Upgrade: {UPGRADE}', through proxies too"
@@ -46,9 +48,12 @@ def check_upgrade(request: web.Request) -> None:
 
 
 async def upgraded(request: web.Request, converse: Conversation) -> web.Response:
-    """Returns when the session is over. Only a worker reads the response."""
-    if (of_worker := request.get_extra_info("channel")) is not None:
-        await converse(of_worker)
+    """Upgrade the connection and run `converse` on it until the session ends.
+
+    The returned response is read only by a forwarding worker.
+    """
+    if (worker_channel := request.get_extra_info("channel")) is not None:
+        await converse(worker_channel)
     elif request.transport is None:
         raise ConnectionResetError
     else:
@@ -59,6 +64,8 @@ async def upgraded(request: web.Request, converse: Conversation) -> web.Response
 
 
 class UpgradedConnection(asyncio.Protocol):
+    """A client's HTTP connection, taken over as a framed session channel."""
+
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport, self._http = transport, transport.get_protocol()
         self._reader = asyncio.StreamReader(PAYLOAD_BYTES_MAX)
@@ -67,6 +74,7 @@ class UpgradedConnection(asyncio.Protocol):
         self._received = 0
 
     async def run(self, converse: Conversation) -> None:
+        """Run the session handler while pinging the client, then close the connection."""
         try:
             await alongside(self._run(converse), self._keep_pinging())
         finally:
@@ -101,9 +109,10 @@ class UpgradedConnection(asyncio.Protocol):
         if not self._transport.is_closing():
             self._transport.write(with_length(frame))
 
-    # The channel
+    # Channel interface
 
     async def accept(self) -> None:
+        """Send the 101 response and take over the transport."""
         if self._transport.is_closing():
             raise ConnectionResetError
         self._is_accepted = True
@@ -113,27 +122,33 @@ class UpgradedConnection(asyncio.Protocol):
         self._transport.write(SWITCHING)
 
     async def send(self, message: bytes) -> None:
+        """Send a frame, waiting while the transport's buffer is full."""
         self._write(message)
         await self._is_writable.wait()
 
     async def receive(self) -> bytes:
+        """Return the client's next frame."""
         self._received += 1
         if not self._received % FRAMES_A_TURN:
             await asyncio.sleep(0)
         return await self._reader.readexactly(length_of(await self._reader.readexactly(LENGTH.size)))
 
-    # What the transport calls
+    # Protocol callbacks
 
     def data_received(self, data: bytes) -> None:
+        """Buffer the client's data, or discard it once the session has ended."""
         if not self._is_over:
             self._reader.feed_data(data)
 
     def pause_writing(self) -> None:
+        """Block senders until the transport drains."""
         self._is_writable.clear()
 
     def resume_writing(self) -> None:
+        """Unblock senders."""
         self._is_writable.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Record the disconnect and pass it on to the HTTP protocol."""
         self._is_lost.set()
         self._http.connection_lost(exc)
