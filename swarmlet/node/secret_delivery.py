@@ -1,11 +1,10 @@
-"""Gives this node's tasks their secrets and configs, renews them in place, and takes them away.
+"""Deliver secrets and configs to this node's tasks, rotate them in place and remove them.
 
-Rules:
-- A task's files are written before its container is made or started, unless they are there: so a restart needs no
-  voter, and after a reboot they come again.
-- They go when the task has stopped or ended for good.
-- A value that was rotated by signal is written, then the task is signalled, then that is noted. So a task may get the
-  signal twice when its agent is killed in between, but it never misses one.
+- Missing files are written before a container is created or started. A restart therefore needs no voter, and the files
+  are fetched again after a reboot.
+- Files are removed when the task is stopped or finished.
+- Rotation writes the value, signals the task, then records the version. If the agent crashes in between, a task may get
+  the signal twice, but it never misses one.
 """
 
 import asyncio
@@ -32,6 +31,8 @@ log = structlog.get_logger()
 
 
 class SecretDelivery:
+    """Controller that keeps the secret and config files of local tasks up to date."""
+
     def __init__(
         self,
         files: SecretFiles,
@@ -40,28 +41,32 @@ class SecretDelivery:
     ) -> None:
         self._files, self._state, self._value_keys = files, state, value_keys
         self._running: dict[TaskId, dict[str, int]] = {}
-        """The versions that running tasks have, by the values' ids."""
+        """For each running task, its versions by value id."""
         self._started = Signal()
         self._failures: list[str] = []
 
     async def provide(self, task: Task) -> str:
-        """The folder of its files; empty where it has none. Raises `HostLacks`, `ContainerFailed`."""
+        """Write a task's missing or outdated files and return their directory ("" if it has none).
+
+        Raises `HostLacks`, `ContainerFailed`.
+        """
         if not any(file.value for file in task.template.files):
             return ""
-        had = self._files.versions(task.id) or {}
+        current_versions = self._files.versions(task.id) or {}
         try:
-            if not had or self._is_outdated(had):
-                written = self._write(task, await self._value_keys(task.id), had)
-                self._files.note(task.id, had | {each.id: each.version for each in written})
+            if not current_versions or self._is_outdated(current_versions):
+                written = self._write(task, await self._value_keys(task.id), current_versions)
+                self._files.note(task.id, current_versions | {value.id: value.version for value in written})
         except ContainerFailed:
             raise
         except (SwarmletError, OSError) as error:
-            if not had:
+            if not current_versions:
                 raise HostLacks(f"its secrets and configs ({error})") from None
             log.warning("task_starts_with_former_secrets", task=task.id, problem=str(error))
         return str(self._files.files_of(task.id))
 
     def observe(self, task: TaskId, status: TaskStatus | None) -> None:
+        """Track a task's status, and delete its files once it has finished."""
         if status is not None and status.phase is Phase.RUNNING:
             if task not in self._running and (versions := self._files.versions(task)) is not None:
                 self._running[task] = versions
@@ -72,7 +77,7 @@ class SecretDelivery:
             self._files.remove(task)
 
     def contents(self, task: Task) -> list[bytes] | None:
-        """Of its secrets, for whoever has to keep them out of a text. None where they are not on this node."""
+        """Return a task's plaintext secrets for redaction, or None if they are not on this node."""
         try:
             folder = self._files.files_of(task.id)
             return [path_of(folder, file).read_bytes() for file in task.template.files if file.secret]
@@ -80,14 +85,16 @@ class SecretDelivery:
             return None
 
     def keep_only(self, tasks: Collection[TaskId]) -> None:
-        """Others were deleted while no agent ran."""
+        """Delete the files of all other tasks, which were removed while the agent was down."""
         for task in self._files.tasks() - set(tasks):
             self._files.remove(task)
 
     def problems(self) -> list[str]:
+        """Return descriptions of the rotations that are currently failing."""
         return self._failures
 
     async def run(self, changed: Signal, send: SendSignal) -> None:
+        """Rotate outdated files and signal their tasks until cancelled."""
         with listening(changed, self._started) as woken:
             while True:
                 woken.clear()
@@ -104,8 +111,12 @@ class SecretDelivery:
 
     def _outdated(self) -> list[Task]:
         tasks = self._state().tasks
-        found = (tasks[task].value for task, had in self._running.items() if task in tasks and self._is_outdated(had))
-        return [task for task in found if task.desired is Desired.RUN]
+        outdated = (
+            tasks[task].value
+            for task, versions in self._running.items()
+            if task in tasks and self._is_outdated(versions)
+        )
+        return [task for task in outdated if task.desired is Desired.RUN]
 
     def _is_outdated(self, had: Mapping[str, int]) -> bool:
         values = self._state().tables[SECRET_VALUES].objects
@@ -113,20 +124,20 @@ class SecretDelivery:
 
     async def _renew(self, task: Task, send: SendSignal) -> None:
         keys = await self._value_keys(task.id)
-        if (had := self._running.get(task.id)) is None:
+        if (current_versions := self._running.get(task.id)) is None:
             return
-        written = self._write(task, keys, had)
-        for signal in sorted({each.signal for each in written}):
+        written = self._write(task, keys, current_versions)
+        for signal in sorted({value.signal for value in written}):
             await send(task.id, signal)
         if self._files.versions(task.id) is not None:
-            had.update({each.id: each.version for each in written})
-            self._files.note(task.id, had)
-        log.info("secrets_renewed", task=task.id, secrets=[each.secret for each in written])
+            current_versions.update({value.id: value.version for value in written})
+            self._files.note(task.id, current_versions)
+        log.info("secrets_renewed", task=task.id, secrets=[value.secret for value in written])
 
     def _write(self, task: Task, keys: Mapping[str, bytes], had: Mapping[str, int]) -> list[SecretValue]:
-        """Those that are newer than what it had."""
+        """Write and return the values that are newer than the task's current versions."""
         values = values_for(self._state(), task.node, task.id)
-        newer = {each.id: each for each in values if each.version > had.get(each.id, 0)}
+        newer = {value.id: value for value in values if value.version > had.get(value.id, 0)}
         if not newer.keys() <= keys.keys():
             raise KeysRefused("a voter gave too few keys")
         for file in task.template.files:

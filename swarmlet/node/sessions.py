@@ -1,7 +1,7 @@
-"""A node's side of sessions with its tasks. A voter has authorized each; the runtime does all but port forwarding.
+"""Serve sessions with local tasks after a voter has authorized them. The runtime handles all but port forwarding.
 
-A forwarded connection goes to the task and nowhere else. A task on its host's network is reached only at ports that it
-declares and listens on itself: the others are the host's.
+A forwarded connection can reach only the task. For a host-network task, that means only ports that it declares and
+listens on itself.
 """
 
 import asyncio
@@ -31,6 +31,8 @@ LOOPBACKS = {socket.AF_INET: LOOPBACK, socket.AF_INET6: "::1"}
 
 
 class NodeSessions:
+    """Server for exec, attach, debug, copy and port-forward sessions on this node."""
+
     def __init__(self, node_loop: NodeLoop, runtime: Runtime, folder: Path) -> None:
         self._node_loop, self._runtime, self._folder = node_loop, runtime, folder
         self._engine: Callable[[Path], PodmanSessions] | None = getattr(runtime, "sessions", None)
@@ -38,13 +40,14 @@ class NodeSessions:
         self._is_swept = asyncio.Event()
 
     async def sweep(self) -> None:
-        """Ends what the sessions of the agent before this one have left."""
+        """Clean up after the previous agent's sessions, then allow new ones."""
         has_leftovers = await asyncio.to_thread(lambda: any(self._folder.glob("*")))
         if self._engine and has_leftovers:
             await self._engine(self._folder).leftovers.end_earlier()
         self._is_swept.set()
 
     async def serve(self, _voter: NodeId, body: bytes, channel: Channel) -> None:
+        """Run one session within the concurrency limits, and send its exit code."""
         await self._is_swept.wait()
         order = decode(SessionOrder, body)
         status = self._node_loop.statuses().get(order.task)
@@ -79,41 +82,41 @@ class NodeSessions:
         return await self._engine(self._folder).serve(container, order, channel)
 
     async def _connect(self, task: TaskId, container: ContainerId, port: int) -> socket.socket:
-        """Raises `OSError`."""
+        """Open a TCP connection to a task's port. Raises `OSError`."""
         status = self._node_loop.statuses().get(task)
         if status is not None and status.address:
             for family, host in LOOPBACKS.items() if self._engine else ():
-                with suppress(OSError):  # it may listen on its own address alone
+                with suppress(OSError):  # the task may listen only on its own IP
                     assert self._engine
                     inside = await self._engine(self._folder).socket_inside(container, family)
                     return await _connected(inside, host, port)
             return await _connected(socket.socket(), status.address, port)
-        for each in status.endpoints if status else ():
-            if each.target_port == port and await self._runtime.listens(container, each.port):
-                return await _connected(socket.socket(), each.host, each.port)
+        for endpoint in status.endpoints if status else ():
+            if endpoint.target_port == port and await self._runtime.listens(container, endpoint.port):
+                return await _connected(socket.socket(), endpoint.host, endpoint.port)
         raise SessionFailed(
             f"task {task} has no address of its own now, so it must be ready, and name port {port} in 'ports'"
         )
 
 
-async def _connected(made: socket.socket, host: str, port: int) -> socket.socket:
+async def _connected(sock: socket.socket, host: str, port: int) -> socket.socket:
     try:
-        made.setblocking(False)
+        sock.setblocking(False)
         async with asyncio.timeout(CONNECT_WITHIN_S):
-            await asyncio.get_running_loop().sock_connect(made, (host, port))
-        tune_peer_socket(made, is_rpc=False)
+            await asyncio.get_running_loop().sock_connect(sock, (host, port))
+        tune_peer_socket(sock, is_rpc=False)
     except BaseException:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock
 
 
 async def _carry(connected: socket.socket, channel: Channel) -> None:
-    """Until both directions have ended."""
+    """Relay data until both directions have closed."""
     loop, input_ended = asyncio.get_running_loop(), asyncio.Event()
 
     async def to_task() -> None:
-        with suppress(OSError):  # the task takes no more, and its answer still counts
+        with suppress(OSError):  # the task stopped reading; still deliver its response
             while (frame := SessionFrame.parse(await channel.receive())).type is FrameType.INPUT:
                 await loop.sock_sendall(connected, frame.payload)
             connected.shutdown(socket.SHUT_WR)

@@ -1,15 +1,13 @@
-"""This host's processes: what the kernel says of each, how a command is ended with all that came of it, and exits.
+"""List host processes, kill a command with all its descendants, and watch for exits.
 
-A command is started with its name in `MARK` of its environment, which all that it starts inherits. What bears it is
-ended, and what descends from such a process (one may clear its environment), however they have rearranged themselves. A
-probe that hangs would otherwise leave a few behind each time, until its container's limit of processes is reached and
-the task itself can start none.
+A command is started with a tag in the environment variable `MARK`, which its children inherit. Tagged processes are
+killed, and so are their descendants, which may have cleared their environment. Otherwise a hanging probe would leak
+processes until the container reached its PID limit.
 
-The youngest generation goes first, and its parents have a moment to take note of that. What loses its parent falls to
-the container's first process, and where that is no init, dead processes stay and count against the limit as well.
+Children are killed first, so that their parents can reap them. Orphans go to the container's PID 1, and if that is not
+an init, their zombies count against the limit too.
 
-Where the processes can't be seen (the engine counts them in another namespace) none is found, and the end of their
-container is what remains.
+If the engine uses another PID namespace, nothing is found, and the processes end only with their container.
 """
 
 import asyncio
@@ -23,28 +21,28 @@ from typing import NamedTuple
 
 MARK = "SWARMLET_EXEC"
 SCANS_MAX = 10
-"""Each finds what was started while the processes that were found before were being ended."""
+"""Each scan finds the processes that were started while earlier ones were being killed."""
 LOOK_AGAIN_S = 0.05
 PATIENT_SCANS = 4
-"""After so many, parents are ended with their children: some start new ones for ever."""
+"""After this many scans, parents are killed with their children, since some respawn forever."""
 
 
 class Process(NamedTuple):
-    """See proc_pid_stat(5)."""
+    """One process's entry in /proc; see proc_pid_stat(5)."""
 
     pid: int
     name: str
     parent: int
     session: int
     cpu_ticks: int
-    """Its own, and of children that ended and that it took note of."""
+    """Includes reaped children."""
     memory_pages: int
     is_dead: bool
-    """Its parent has yet to take note of it."""
+    """Whether it is a zombie."""
 
 
 def processes(sessions: Container[int] | None = None) -> Iterator[Process]:
-    """Those that can be seen, or those of them in some sessions. Reads a file for each: call it from a thread."""
+    """Yield the visible processes, optionally only those in `sessions`. Blocks, so call it from a thread."""
     for name in os.listdir("/proc"):  # noqa: PTH208 - a path for each would cost more than all the rest
         if name.isdigit():
             try:
@@ -52,7 +50,7 @@ def processes(sessions: Container[int] | None = None) -> Iterator[Process]:
                     continue
                 named, _, rest = Path("/proc", name, "stat").read_text(errors="replace").rpartition(")")
             except OSError:
-                continue  # it ended while we looked
+                continue  # it exited during the scan
             state, parent, _, session, *others = rest.split()
             yield Process(
                 pid=int(name),
@@ -66,41 +64,49 @@ def processes(sessions: Container[int] | None = None) -> Iterator[Process]:
 
 
 def end_marked(command: str, is_candidate: Callable[[int], bool] = lambda _: True, leaders: Iterable[int] = ()) -> None:
-    """SIGKILL, until nothing is found any more. Blocks for up to half a second. `leaders`: known to be its own."""
+    """Kill all processes tagged with `command`, and their descendants. Blocks for up to half a second.
+
+    `leaders` are pids already known to belong to the command.
+    """
     known = set(leaders)
     for scan in range(SCANS_MAX):
-        candidates = [each for each in processes() if not each.is_dead and is_candidate(each.pid)]
-        found = _of_command(candidates, f"{MARK}={command}".encode(), known)
-        if known and not found:
+        candidates = [process for process in processes() if not process.is_dead and is_candidate(process.pid)]
+        matching = _of_command(candidates, f"{MARK}={command}".encode(), known)
+        if known and not matching:
             return
-        known |= found
-        parents = {each.parent for each in candidates if each.pid in found} if scan < PATIENT_SCANS else set()
-        for pid in found - parents:
+        known |= matching
+        parents = (
+            {process.parent for process in candidates if process.pid in matching} if scan < PATIENT_SCANS else set()
+        )
+        for pid in matching - parents:
             with suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
         time.sleep(LOOK_AGAIN_S)
 
 
 def _of_command(candidates: list[Process], mark: bytes, known: set[int]) -> set[int]:
-    """Those that are marked, and those whose parent or session leader is, or was, one of them."""
-    found = {each.pid for each in candidates if each.pid in known or _bears(each.pid, mark)}
-    while more := {each.pid for each in candidates if {each.parent, each.session} & (found | known)} - found:
-        found |= more
-    return found
+    """Return the tagged processes and those whose parent or session leader is, or was, one of them."""
+    matching = {process.pid for process in candidates if process.pid in known or _bears(process.pid, mark)}
+    while (
+        more := {process.pid for process in candidates if {process.parent, process.session} & (matching | known)}
+        - matching
+    ):
+        matching |= more
+    return matching
 
 
 def _bears(pid: int, mark: bytes) -> bool:
     try:
         return mark in Path(f"/proc/{pid}/environ").read_bytes()
     except OSError:
-        return False  # it ended, or is not ours to look into
+        return False  # it exited, or we lack permission
 
 
 def is_process_of(container_id: str, pid: int, named_in: str = "cgroup") -> bool:
-    """Whether the process is that container's: not where the engine counts pids in another namespace.
+    """Return whether a pid belongs to a container. False if the engine uses another PID namespace.
 
-    Its monitor (conmon, which waits for its end) is `named_in` its command line. Not to be asked on the event loop: the
-    kernel lets it wait while it makes or removes control groups.
+    Pass `named_in="cmdline"` to check for its conmon. Do not call this on the event loop: it blocks while the kernel
+    adds or removes cgroups.
     """
     try:
         return container_id in Path(f"/proc/{pid}/{named_in}").read_text()
@@ -109,11 +115,11 @@ def is_process_of(container_id: str, pid: int, named_in: str = "cgroup") -> bool
 
 
 class ExitWatch:
-    """Tells the end of processes, each once, by `on_exit(name)` from the event loop.
+    """Watcher that calls `on_exit(name)` on the event loop, once, when a process exits.
 
-    Within a millisecond, also of one that is not our child, and at no cost while it runs: a pidfd (Linux 5.3) becomes
-    readable then. It never changes its meaning, but a pid may have been given to another process before it is opened:
-    whoever adds one looks whose it is afterwards, and drops a stranger's.
+    It uses pidfds (Linux 5.3), which work for non-children, cost nothing while idle and fire within a millisecond. A
+    pid may be reused before its pidfd is opened, so the caller must verify the process after `add` and `drop` it on a
+    mismatch.
     """
 
     def __init__(self, on_exit: Callable[[str], None]) -> None:
@@ -121,7 +127,7 @@ class ExitWatch:
         self._fds: dict[str, int] = {}
 
     def add(self, name: str, pid: int) -> bool:
-        """Whether it is watched from now on: not when it was already, when it is gone, or where pidfds don't work."""
+        """Start watching a process. Return False if it is already watched or gone, or pidfds are unavailable."""
         if name in self._fds:
             return False
         try:
@@ -133,12 +139,14 @@ class ExitWatch:
         return True
 
     def drop(self, name: str) -> None:
+        """Stop watching a process."""
         fd = self._fds.pop(name, None)
         if fd is not None:
             asyncio.get_running_loop().remove_reader(fd)
             os.close(fd)
 
     def close(self) -> None:
+        """Stop watching all processes."""
         for name in list(self._fds):
             self.drop(name)
 

@@ -1,13 +1,12 @@
-"""The secrets and configs of a node's tasks, as files in memory (tmpfs). They outlast the agent, and no reboot.
+"""Store tasks' secrets and configs as files on a tmpfs. They survive an agent restart but not a reboot.
 
-Rules:
-- `FOLDER/TASK/files/TARGET` is a file; `FOLDER/TASK/versions` says what the task has, and is written last.
-- Without a tmpfs nothing is written.
-- For containers only the agent's user can enter FOLDER, and a file has the owner and the mode that it has inside.
-  A plain process has to walk there itself: then each file belongs to the task's user, and to nobody else.
-- A new version goes into the same inode, which is what a running container has mounted.
+- Files are at `FOLDER/TASK/files/TARGET`. `FOLDER/TASK/versions` lists their versions and is written last.
+- Nothing is written without a tmpfs.
+- For containers, only the agent's user can enter FOLDER, and each file has its in-container owner and mode. For plain
+  processes, which open the host path themselves, each file is accessible only to the task's user.
+- A new version is written to the same inode, because that is what a running container has mounted.
 
-The calls are short and wait for no disk, so they are made on the event loop.
+The calls are short and involve no disk I/O, so they run on the event loop.
 """
 
 import json
@@ -29,9 +28,9 @@ SHARED_MEMORY = Path("/dev/shm")  # nosec B108 # `_make` takes no folder that so
 
 
 def folder_in_memory(node: NodeId, for_processes: bool) -> Path:
-    """In the user's runtime directory where that is a tmpfs, as it is under systemd.
+    """Return the tmpfs directory for a node's secret files.
 
-    Plain processes of other users could not enter that.
+    The user's runtime directory is preferred, except for plain processes, whose users could not enter it.
     """
     runtime = Path("/run" if os.geteuid() == 0 else os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.geteuid()}")
     if not for_processes and runtime.is_dir() and runtime.stat().st_uid == os.geteuid() and is_in_memory(runtime):
@@ -40,38 +39,48 @@ def folder_in_memory(node: NodeId, for_processes: bool) -> Path:
 
 
 def is_in_memory(path: Path) -> bool:
+    """Return whether a path is on a tmpfs or ramfs."""
     kinds = dict(line.split(" ")[1:3] for line in MOUNTS.read_text(errors="replace").splitlines())
     real = path.resolve()
-    return next((kinds[str(each)] for each in (real, *real.parents) if str(each) in kinds), "") in ("tmpfs", "ramfs")
+    return next((kinds[str(directory)] for directory in (real, *real.parents) if str(directory) in kinds), "") in (
+        "tmpfs",
+        "ramfs",
+    )
 
 
 def path_of(folder: Path, file: FileMount) -> Path:
+    """Return the host path of a mounted file within `folder`."""
     return folder / normpath("/" + file.target).lstrip("/")
 
 
 class SecretFiles(TaskFolders):
+    """The plaintext secret and config files of this node's tasks."""
+
     def __init__(self, folder: Path, for_processes: bool) -> None:
         super().__init__(folder)
         self._for_processes = for_processes
 
     def files_of(self, task: TaskId) -> Path:
+        """Return the directory that holds a task's files."""
         return self.folder_of(task) / "files"
 
     def tasks(self) -> set[TaskId]:
+        """Return the tasks that have files."""
         return self.beside(()) if self._is_own() else set()
 
     def versions(self, task: TaskId) -> dict[str, int] | None:
-        """By the values' ids; None unless all its files are there."""
+        """Return a task's file versions by value id, or None unless all its files were written."""
         try:
             return dict(json.loads((self.folder_of(task) / "versions").read_bytes())) if self._is_own() else None
         except FileNotFoundError:
             return None
 
     def note(self, task: TaskId, versions: Mapping[str, int]) -> None:
+        """Record which versions a task's files have."""
         replace_file(self.folder_of(task) / "versions", json.dumps(versions).encode(), 0o600)
 
     def write(self, task: TaskId, user: str, file: FileMount, content: bytes) -> None:
-        """Raises `OSError`, and `ContainerFailed` for an owner that only root can give."""
+        """Write one file in place. Raises `OSError`, or `ContainerFailed` if setting its owner needs root."""
         owner, mode = self._rights(user, file)
         path = path_of(self.files_of(task), file)
         self._make(path.parent)
@@ -86,7 +95,7 @@ class SecretFiles(TaskFolders):
             os.fchmod(fd, mode)
 
     def remove(self, task: TaskId) -> None:
-        """Nothing to do for a task that has none."""
+        """Delete a task's files, if it has any."""
         if task and self._is_own():
             shutil.rmtree(self.folder_of(task), ignore_errors=True)
 
@@ -104,19 +113,19 @@ class SecretFiles(TaskFolders):
             if not self._folder.parent.exists():
                 _new_folder(self._folder.parent, 0o755)
             _new_folder(self._folder, 0o711 if self._for_processes else 0o700)
-        for each in (*reversed(folder.parents), folder):
-            if not each.exists():
-                _new_folder(each, 0o711)
+        for directory in (*reversed(folder.parents), folder):
+            if not directory.exists():
+                _new_folder(directory, 0o711)
 
     def _is_own(self) -> bool:
-        """Everybody can make a folder or a link of this name in /dev/shm."""
+        """Return whether the directory is ours and private. Any user could create this name in /dev/shm."""
         try:
-            found = self._folder.lstat()
+            info = self._folder.lstat()
         except OSError:
             return False
-        return stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid() and not found.st_mode & 0o066
+        return stat.S_ISDIR(info.st_mode) and info.st_uid == os.geteuid() and not info.st_mode & 0o066
 
 
 def _new_folder(path: Path, mode: int) -> None:
     path.mkdir(mode)
-    path.chmod(mode)  # whatever the umask
+    path.chmod(mode)  # regardless of the umask

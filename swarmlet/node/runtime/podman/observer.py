@@ -1,8 +1,8 @@
-"""Inspects containers when there is reason to, and tells what changed: the shell around the `ledger`.
+"""Inspect containers when they may have changed and broadcast the resulting events. The I/O shell around `Ledger`.
 
-The reasons: a call of ours changed something, the container's process ended (a pidfd tells within a
-millisecond), the engine's event stream says so, or a listing disagrees with the last observation. Inspections of one
-container never overlap, so that an older answer can't overwrite a newer one.
+An inspection is triggered by one of our own calls, a process exit (seen through a pidfd within a millisecond), an
+engine event, or a listing that disagrees with the last observation. Inspections of one container never overlap, so an
+older response cannot overwrite a newer one.
 """
 
 import asyncio
@@ -42,7 +42,7 @@ RECONNECT_MAX_S = 5.0
 SETTLE_FIRST_S = 0.005
 SETTLE_MAX_S = 0.25
 SETTLE_WITHIN_S = 30.0
-"""How long after its process ended the engine may take to notice."""
+"""How long the engine may take to notice a process exit."""
 
 PROCESS_ENDED = "no such process"
 ABANDONED = "ended with its monitor (conmon), which alone would have seen how"
@@ -51,6 +51,8 @@ _HINTS = ("start", "died", "remove")
 
 
 class Observer:
+    """Watcher that keeps container state current and emits start and exit events."""
+
     def __init__(
         self,
         engine: Engine,
@@ -59,7 +61,7 @@ class Observer:
         cluster: str,
         began: Callable[[Observation], None],
     ) -> None:
-        """`began` is told of each run, also of one that is met."""
+        """`began` is called for each new run, including one that was already running when first seen."""
         self.ledger = Ledger()
         self.fanout = EventFanout(connected=False)
         self._engine = engine
@@ -73,7 +75,7 @@ class Observer:
         self._follower: asyncio.Task[None] | None = None
 
     async def refresh(self, container_id: ContainerId) -> Observation:
-        """Inspect one container and tell what changed. Raises `NoSuchContainer`."""
+        """Inspect a container and broadcast any resulting events. Raises `NoSuchContainer`."""
         async with self._lock(container_id):
             return await self._refresh(container_id)
 
@@ -83,36 +85,36 @@ class Observer:
     async def _refresh(self, container_id: ContainerId) -> Observation:
         before = self.ledger.last(container_id)
         try:
-            seen = await self._inspect(container_id, before)
+            observation = await self._inspect(container_id, before)
         except NoSuchContainer:
             self._tell(self.ledger.gone(container_id))
             self._forget(container_id)
             raise
-        seen = await self._endings.explained(seen, before)
-        events = self.ledger.observe(seen)
-        if seen.running:
-            if before is None or not before.running or before.started_at != seen.started_at:
-                self._began(seen)
-                await self._endings.began(seen)
-            is_new = self._exits.add(container_id, seen.pid)
-            if is_new and not await asyncio.to_thread(is_process_of, container_id, seen.pid):
+        observation = await self._endings.explained(observation, before)
+        events = self.ledger.observe(observation)
+        if observation.running:
+            if before is None or not before.running or before.started_at != observation.started_at:
+                self._began(observation)
+                await self._endings.began(observation)
+            is_new = self._exits.add(container_id, observation.pid)
+            if is_new and not await asyncio.to_thread(is_process_of, container_id, observation.pid):
                 self._exits.drop(container_id)
         self._tell(events)
-        return seen
+        return observation
 
     async def _inspect(self, container_id: ContainerId, before: Observation | None) -> Observation:
         inspected = await self._inspected(container_id)
         booted_at = time.time() - boot_clock_s()
-        seen = observation_of(inspected, before, booted_at)
-        if seen.running and await asyncio.to_thread(self._is_abandoned, inspected):
-            # Asked again: both may just have ended, in good order.
-            seen = observation_of(await self._inspected(container_id), before, booted_at)
-            if seen.running:
-                return replace(seen, state=ContainerState.EXITED, exit_reason=ABANDONED, abandoned=True)
-        return seen
+        observation = observation_of(inspected, before, booted_at)
+        if observation.running and await asyncio.to_thread(self._is_abandoned, inspected):
+            # Inspect again: both processes may have just exited normally.
+            observation = observation_of(await self._inspected(container_id), before, booted_at)
+            if observation.running:
+                return replace(observation, state=ContainerState.EXITED, exit_reason=ABANDONED, abandoned=True)
+        return observation
 
     async def _inspected(self, container_id: ContainerId) -> Inspection:
-        """The engine reads its process in /proc for that, and fails if the process ends just then."""
+        """Inspect with one retry: the engine reads /proc and fails if the process exits at that moment."""
         try:
             return await self._engine.inspect_container(container_id)
         except EngineRefused as refused:
@@ -122,7 +124,7 @@ class Observer:
             return await self._engine.inspect_container(container_id)
 
     def _is_abandoned(self, inspected: Inspection) -> bool:
-        """Its process is gone, and so is its monitor: the engine will never learn of its end."""
+        """Return whether both the process and its conmon are gone, so the engine will never see the exit."""
         run, container_id = inspected.state, ContainerId(inspected.id)
         if run.pid <= 0 or is_process_of(container_id, run.pid):
             return False
@@ -131,7 +133,7 @@ class Observer:
         return self._engine.counts_processes_as_we_do()
 
     async def wait_ended(self, container_id: ContainerId, within_s: float) -> bool:
-        """Whether it ended in time."""
+        """Wait for a container to exit, and return whether it did within `within_s`."""
         ended = self._ended.setdefault(container_id, asyncio.Event())
         ends_at = asyncio.get_running_loop().time() + within_s
         while (last := self.ledger.last(container_id)) is not None and last.running:
@@ -147,10 +149,12 @@ class Observer:
         return True
 
     def follow(self) -> None:
+        """Start following the engine's event stream, unless already started."""
         if self._follower is None:
             self._follower = self._scope.spawn(self._follow())
 
     async def close(self) -> None:
+        """Stop watching and end all event subscriptions."""
         self._exits.close()
         await self._scope.close()
         self.fanout.close()
@@ -172,14 +176,14 @@ class Observer:
         self._scope.spawn(self._settle(ContainerId(name)))
 
     async def _settle(self, container_id: ContainerId) -> None:
-        """The container's process is gone: inspect it until the engine has noticed, too."""
+        """Poll a container whose process has exited until the engine reports the exit too."""
         ended = self.ledger.last(container_id)
         delay_s = SETTLE_FIRST_S
         with contextlib.suppress(ContainerRuntimeError, TimeoutError):
             async with asyncio.timeout(SETTLE_WITHIN_S):
                 while ended is not None:
-                    seen = await self.refresh(container_id)
-                    if not seen.running or seen.started_at != ended.started_at:
+                    observation = await self.refresh(container_id)
+                    if not observation.running or observation.started_at != ended.started_at:
                         return
                     self._exits.drop(container_id)
                     await asyncio.sleep(delay_s)
@@ -204,7 +208,7 @@ class Observer:
 
     def _hinted(self, event: Event) -> None:
         if event.action == "died" and POD_CLUSTER_LABEL in event.attributes:
-            self.fanout.tell(RESYNC)  # it held a pod's network: a listing finds what that means for the members
+            self.fanout.tell(RESYNC)  # a pod's infra container died; a listing finds the affected members
         if event.action not in _HINTS or not self._is_ours(event.attributes):
             return
         container_id, at = ContainerId(event.container), event.at_ns / 1e9
@@ -212,7 +216,7 @@ class Observer:
             self._scope.spawn(self._follow_up(container_id, event.action, at))
 
     async def _follow_up(self, container_id: ContainerId, action: str, at: float) -> None:
-        """Inspect it, unless the inspection that was under way has seen it."""
+        """Inspect a container, unless a concurrent inspection has already seen the event."""
         with contextlib.suppress(ContainerRuntimeError):
             async with self._lock(container_id):
                 if self.ledger.is_news(container_id, action, at):

@@ -1,13 +1,12 @@
-"""The engine's own pods: containers that share one network.
+"""Manage Podman pods: groups of containers that share a network namespace.
 
-Rules:
-- A pod is made when its first container is, and removed after its last one. It shares the network alone; what holds
-  that is a container of the engine's (of its own `catatonit`, no image is fetched), started with whichever comes first.
-- Making a container in a pod and removing the pod exclude each other, pod by pod.
-- A pod's labels are not those of containers: the engine hands them on to its own container, which is none of ours.
-- What an agent that was killed in between left empty is removed by the next one.
-- The end of the container that holds the network is the end of all members: they would go on and answer nobody, and
-  those that were started again later would be in another network than the rest.
+- A pod is created with its first container and removed after its last. Only the network is shared. It is held by
+  Podman's infra container (`catatonit`, no image pull), which starts with the first member.
+- A lock per pod makes adding a container and removing the pod mutually exclusive.
+- Pods use different labels from containers, because Podman copies them to the infra container, which is not a task.
+- Empty pods left by a killed agent are removed by the next one.
+- If the infra container dies, all members are killed. Otherwise they would be unreachable, and restarted members would
+  be in a different namespace from the rest.
 """
 
 import asyncio
@@ -35,6 +34,8 @@ log = structlog.get_logger()
 
 
 class Pods:
+    """Manager that creates and removes this node's pods on demand."""
+
     def __init__(self, engine: Engine, cluster: str, node_id: NodeId) -> None:
         self._engine = engine
         self._cluster = cluster
@@ -42,15 +43,15 @@ class Pods:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._swept = False
         self._infra: dict[str, str] = {}
-        """The engine's own container of each pod that was seen with running members, by the pod's id."""
+        """Infra container id by pod id, for pods seen with running members."""
 
     @asynccontextmanager
     async def present(self, pod: str, network: str, own: Mapping[str, Any]) -> AsyncIterator[str]:
-        """The pod's name in the engine, where it stays for the length of the block. Raises `EngineRefused`.
+        """Ensure that a pod exists for the duration of the block, and yield its engine name.
 
-        `network`, and `own`, what else is said of the network of its containers: where it has to be made.
+        `network` and the extra settings in `own` apply if the pod has to be created. Raises `EngineRefused`.
         """
-        name = f"{pod}-{self._node_id}"  # several nodes may use one engine
+        name = f"{pod}-{self._node_id}"  # several nodes may share one engine
         async with self._lock(name):
             if not await self._engine.has_pod(name):
                 await self._engine.create_pod({**self._payload(name, network), **own})
@@ -62,7 +63,7 @@ class Pods:
 
     @asynccontextmanager
     async def passer_by(self, network: str) -> AsyncIterator[None]:
-        """An empty pod on a network, for the length of the block. Raises `EngineRefused`."""
+        """Run an empty pod on a network for the duration of the block. Raises `EngineRefused`."""
         name = f"swarmlet-pod-for-rules-{self._node_id}"
         async with self._lock(name):
             await self._engine.create_pod(self._payload(name, network))
@@ -73,20 +74,20 @@ class Pods:
                 await self._engine.remove_pod(name, force=True)
 
     async def left(self, pod_id: str) -> None:
-        """A container of it was removed: was it the last? One that can't be removed now is swept up later."""
+        """Remove a pod if its last container has been removed. After a failure, `sweep` retries."""
         try:
-            found = await self._inspect(pod_id)
-            if found is not None and found.name.endswith(f"-{self._node_id}"):
-                async with self._lock(found.name):
-                    await self._drop_if_empty(found.name)
+            pod = await self._inspect(pod_id)
+            if pod is not None and pod.name.endswith(f"-{self._node_id}"):
+                async with self._lock(pod.name):
+                    await self._drop_if_empty(pod.name)
         except ContainerRuntimeError as refused:
             self._swept = False
             log.info("empty_pod_left", pod=pod_id, reason=str(refused))
 
     async def sweep(self) -> None:
-        """Pods without a container of theirs, once, and again after one was left.
+        """Remove empty pods, once at startup and again after a failed removal.
 
-        One that can't be removed holds nothing up; it is tried again.
+        A refused removal is logged and retried on the next call.
         """
         if self._swept:
             return
@@ -101,17 +102,19 @@ class Pods:
             self._swept = True
 
     async def severed(self, members: Sequence[Observation]) -> list[Observation]:
-        """Of running containers those whose pod's network is gone, or is another one by now. Raises `EngineRefused`."""
-        found: list[Observation] = []
+        """Return the running members whose pod network namespace is gone or was replaced. Raises `EngineRefused`."""
+        disconnected: list[Observation] = []
         for pod in {member.pod for member in members}:
-            its = [member for member in members if member.pod == pod]
-            if (found_holder := await self._holder(pod)) is not None:
-                infra, holder = found_holder
-                found += [each for each in its if await asyncio.to_thread(_is_severed, each, infra, holder)]
-        return found
+            pod_members = [member for member in members if member.pod == pod]
+            if (infra_and_state := await self._holder(pod)) is not None:
+                infra, holder = infra_and_state
+                disconnected += [
+                    member for member in pod_members if await asyncio.to_thread(_is_severed, member, infra, holder)
+                ]
+        return disconnected
 
     async def _holder(self, pod_id: str) -> tuple[str, ContainerRun] | None:
-        """The container that holds its network, by its id, and how that is."""
+        """Return the id and state of a pod's infra container."""
         if (infra := self._infra.get(pod_id)) is None:
             pod = await self._inspect(pod_id)
             if pod is None or not pod.infra:
@@ -123,13 +126,13 @@ class Pods:
             return None
 
     async def _drop_if_empty(self, name: str) -> None:
-        found = await self._inspect(name)
-        if found is None:
+        pod = await self._inspect(name)
+        if pod is None:
             return
-        if all(member.id == found.infra for member in found.containers):
+        if all(member.id == pod.infra for member in pod.containers):
             try:
                 await self._engine.remove_pod(name)
-                self._infra.pop(found.id, None)
+                self._infra.pop(pod.id, None)
             except EngineRefused as refused:
                 if not _is_gone(refused):
                     raise
@@ -158,9 +161,9 @@ class Pods:
 
 
 def _is_severed(member: Observation, infra: str, holder: ContainerRun) -> bool:
-    """The kernel tells which network each is in. Blocks.
+    """Return whether a member has lost its infra container's network namespace. Blocks.
 
-    Where their processes can't be seen, a member that is older than what holds the network was left in another one.
+    If the processes are not visible, a member that is older than the infra container counts as disconnected.
     """
     if state_of(holder.status) is not ContainerState.RUNNING:
         return True
@@ -171,7 +174,7 @@ def _is_severed(member: Observation, infra: str, holder: ContainerRun) -> bool:
 
 
 def _network_of(container_id: ContainerId, pid: int) -> str:
-    """Empty where that can't be known, or is over."""
+    """Return a container's network namespace id, or "" if it is unknown or has exited."""
     try:
         return str(Path(f"/proc/{pid}/ns/net").readlink()) if is_process_of(container_id, pid) else ""
     except OSError:
@@ -179,5 +182,5 @@ def _network_of(container_id: ContainerId, pid: int) -> str:
 
 
 def _is_gone(refused: EngineRefused) -> bool:
-    """One that goes while it is looked at is told with another status."""
+    """Return whether the error means that the pod is gone. One removed mid-request does not give a 404."""
     return refused.status == 404 or "no such pod" in str(refused)

@@ -1,9 +1,8 @@
-"""How a node reaches the containers of an engine without root, whose bridge is in a network namespace of its own.
+"""Reach containers of rootless Podman, whose bridge is in a separate network namespace.
 
-Rules:
-- The engine forwards a free port of 127.0.0.1 to each port of a container. These are the task's endpoints, and a label
-  has them for the next agent.
-- The forwarder takes connections also while nothing listens behind it. So a probe asks the container's own network.
+- The engine forwards a free port on 127.0.0.1 to each container port. These are the task's endpoints, and a label
+  records them for the next agent.
+- The forwarder accepts connections even if nothing listens behind it, so probes check the container's own namespace.
 """
 
 import json
@@ -20,11 +19,11 @@ FORWARDS_LABEL = "io.swarmlet.forwards"
 
 
 def with_forwards(payload: dict[str, Any], spec: ContainerSpec) -> dict[str, Any]:
-    """Raises `ContainerFailed` and `OSError`."""
+    """Add loopback port forwards to a container payload. Raises `ContainerFailed` and `OSError`."""
     template = spec.template
     if template.options.network is not NetworkMode.BRIDGE:
         return payload
-    ports = free_ports(dict.fromkeys((*target_ports(template), *(each.target for each in template.exposed_ports))))
+    ports = free_ports(dict.fromkeys((*target_ports(template), *(port.target for port in template.exposed_ports))))
     if ports and spec.pod:
         raise ContainerFailed("a node without root can't reach the ports of a pod: remove 'pod', or use another node")
     mappings = [
@@ -35,7 +34,7 @@ def with_forwards(payload: dict[str, Any], spec: ContainerSpec) -> dict[str, Any
 
 
 def forwarded_endpoints(labels: Mapping[str, str]) -> tuple[Endpoint, ...] | None:
-    """None for a container that its node reaches at its own address."""
+    """Return the forwarded endpoints recorded in a container's labels, or None if it is reached directly."""
     if not labels.get(FORWARDS_LABEL):
         return None
     ports = json.loads(labels[FORWARDS_LABEL])
@@ -43,5 +42,7 @@ def forwarded_endpoints(labels: Mapping[str, str]) -> tuple[Endpoint, ...] | Non
 
 
 def listens_inside(pid: int, port: int) -> bool:
-    """In the network of that process. Blocks."""
-    return any(each.port == port for each in read_from(Path(f"/proc/{pid}/net", table) for table in ("tcp", "tcp6")))
+    """Return whether `port` is listening in a process's network namespace. Blocks."""
+    return any(
+        listener.port == port for listener in read_from(Path(f"/proc/{pid}/net", table) for table in ("tcp", "tcp6"))
+    )

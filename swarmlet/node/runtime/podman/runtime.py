@@ -1,8 +1,8 @@
-"""Containers by Podman: the interface's calls, each in as few round trips as the engine allows.
+"""The `Runtime` implementation for Podman, using as few round trips as possible.
 
-Starting a container is three calls (inspect, start, inspect), and a node waits for that most; stopping holds no
-worker for the grace period: it signals, waits for the end to be told, and kills if it isn't. The
-engine's words decide where a status means several things.
+A start, the most latency-sensitive operation, takes three calls (inspect, start, inspect). A stop holds no worker
+during the grace period: it signals, waits for the exit event and kills on timeout. Where an HTTP status is ambiguous,
+the engine's message decides.
 """
 
 import asyncio
@@ -88,10 +88,12 @@ IMAGE_ID_DIGITS = 12
 POD_LOST = "the network that it shares with its pod ended"
 LACKS_USERS, SUBORDINATE_IDS = ("enough available IDs", "enough unused IDs"), "containers:2000000000:100000000"
 KILL_WITHIN_S = 30.0
-"""A killed container that has not ended by then hangs in the kernel: the caller is told."""
+"""A container that survives SIGKILL this long is stuck in the kernel, and the call fails."""
 
 
 class PodmanRuntime:
+    """A `Runtime` that runs containers with Podman."""
+
     name = RUNTIME_NAME
 
     def __init__(
@@ -103,7 +105,7 @@ class PodmanRuntime:
         workers: int = 4,
         containers_dir: Path | None = None,
     ) -> None:
-        """`state_dir` is for leases and guards, and what tasks mount; it is this node's alone."""
+        """`state_dir` holds leases, guards and mounted files, and belongs to this node alone."""
         self._cluster = cluster
         self._node_id = node_id
         self._engine = Engine(socket_url, workers)
@@ -117,7 +119,7 @@ class PodmanRuntime:
         self._pods = Pods(self._engine, cluster, node_id)
         self._host: EngineHost | None = None
         self._forwards: dict[int, tuple[ContainerId, int]] = {}
-        """Where ports of this node were last seen to lead (`rootless`)."""
+        """The container and target port last seen behind each forwarded host port (`rootless`)."""
         self._cgroups = Cgroups()
         self._endings = Endings(self._engine, self._cgroups)
         self._docker_names = DockerNames()
@@ -127,23 +129,28 @@ class PodmanRuntime:
         self._listing = ContainerListing(self._engine, [f"{CLUSTER_LABEL}={cluster}", f"{NODE_LABEL}={node_id}"])
 
     async def ping(self) -> None:
+        """Check that Podman responds."""
         await self._engine.ping()
 
     async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
+        """Pull an image if the policy requires it, and return its digest ("" if not pulled)."""
         digest = await images.ensure(self._engine, image, policy)
         await self._full_names.look_up(image)
         return digest
 
     async def ensure_signed_image(self, image: str, key_pem: str) -> None:
+        """Ensure that the image is present and its signature verified on this host."""
         await self._signed.ensure(image, key_pem)
 
     async def image_check(self, image: str) -> HealthCheck | None:
+        """Return the HEALTHCHECK of a local image, if it has one."""
         try:
             return images.health_check_of(await images.details(self._engine, await self._full_names.of(image)))
         except EngineRefused as refused:
             raise ImageUnavailable(image, str(refused)) from None
 
     async def create(self, spec: ContainerSpec) -> ContainerId:
+        """Create a container, along with its network, pod and volumes, without starting it."""
         try:
             if spec.template.exclusive:
                 await asyncio.to_thread(self._guard.install)
@@ -171,7 +178,7 @@ class PodmanRuntime:
             await self._make_mounted_volumes(spec.template.mounts)
             payload["volumes"] = await self._with_predecessors(payload["volumes"], spec)
             if spec.template.command == () and spec.template.entrypoint is None:
-                # Only beside an entry point that is given, the engine takes no command for none.
+                # The engine honours an empty command only if the entrypoint is given explicitly.
                 described = await images.details(self._engine, spec.template.image)
                 payload["entrypoint"] = list(described.entrypoint)
             try:
@@ -181,7 +188,7 @@ class PodmanRuntime:
                     raise
                 if await self._is_of(spec.name, spec.task):
                     raise ContainerFailed(str(refused)) from None
-                # A stranger's, or the remains of one in the engine's storage: neither is ours to remove.
+                # The name belongs to an unrelated container or to leftovers in storage. Neither is ours to remove.
                 log.warning("container_name_taken", name=spec.name, task=spec.task, reason=str(refused))
                 container_id = await self._make(
                     {**payload, "name": f"{spec.name}-{secrets.token_hex(3)}"}, spec, network
@@ -195,32 +202,36 @@ class PodmanRuntime:
         return container_id
 
     async def _with_predecessors(self, volumes: list[dict[str, Any]], spec: ContainerSpec) -> list[dict[str, Any]]:
-        """Anonymous ones are those of the latest container that had its place. Raises `EngineRefused`."""
-        by_task = {seen.task: seen for seen in self._observer.ledger.observations()} if spec.predecessors else {}
+        """Replace anonymous volumes with those of the slot's previous container. Raises `EngineRefused`."""
+        by_task = (
+            {observation.task: observation for observation in self._observer.ledger.observations()}
+            if spec.predecessors
+            else {}
+        )
         latest = next((by_task[task] for task in spec.predecessors if task in by_task), None)
         if latest is None or latest.running:
             return volumes
-        handed = await handed_on(self._engine, latest.id, spec.template)
-        if spec.template.options.security.own_users:  # U: the engine gives the files to the new container's user
-            handed = {at: {**each, "Options": [*each["Options"], "U"]} for at, each in handed.items()}
-        return [*(each for each in volumes if each["Dest"] not in handed), *handed.values()]
+        inherited = await handed_on(self._engine, latest.id, spec.template)
+        if spec.template.options.security.own_users:  # U: chown the files to the new container's user
+            inherited = {at: {**volume, "Options": [*volume["Options"], "U"]} for at, volume in inherited.items()}
+        return [*(volume for volume in volumes if volume["Dest"] not in inherited), *inherited.values()]
 
     async def _make_mounted_volumes(self, mounts: Iterable[Mount]) -> None:
-        """Those from elsewhere (`driver_opts`): the engine mounts them at the start, and makes others by itself.
+        """Create the volumes that have `driver_opts`; the engine creates the others itself.
 
-        One that is there stays as it is, also where its options were others: there may be data in it.
+        An existing volume is kept even if its options differ, because it may hold data.
         """
         for mount in mounts:
             if mount.driver_options and not await self._engine.has_volume(mount.source):
                 try:
                     await self._engine.create_volume(mount.source, mount.driver_options)
                 except EngineRefused:
-                    # Another task's container may have wanted it at the same moment.
+                    # Another task may have created it concurrently.
                     if not await self._engine.has_volume(mount.source):
                         raise
 
     async def _make(self, payload: dict[str, Any], spec: ContainerSpec, network: str) -> ContainerId:
-        """The engine names missing paths one at a time."""
+        """Create the container, first creating missing bind sources, which the engine reports one at a time."""
         for _ in spec.template.mounts:
             try:
                 return await self._make_at_once(payload, spec, network)
@@ -239,7 +250,7 @@ class PodmanRuntime:
             return await self._engine.create_container(in_pod(payload, name))
 
     async def _is_of(self, name: str, task: TaskId) -> bool:
-        """Whether the container with this name was made for this task."""
+        """Return whether the container with this name belongs to this task."""
         try:
             labels = (await self._engine.inspect_container(name)).labels
         except NoSuchContainer:
@@ -247,13 +258,14 @@ class PodmanRuntime:
         return self._is_ours(labels) and labels.get(TASK_LABEL) == task
 
     async def start(self, container_id: ContainerId) -> None:
-        seen = self._observer.ledger.last(container_id) or await self._observer.refresh(container_id)
-        if seen.abandoned:
-            # The engine takes it for running, and starts it no more.
+        """Start a container, checking its annotations before the first run."""
+        observation = self._observer.ledger.last(container_id) or await self._observer.refresh(container_id)
+        if observation.abandoned:
+            # The engine believes it is running and will never start it again.
             await self.remove(container_id)
             raise NoSuchContainer(container_id)
         try:
-            if seen.started_at is None:
+            if observation.started_at is None:
                 check_annotations(await self._engine.inspect_container(container_id))
             await self._engine.start_container(container_id)
         except ContainerFailed as refused:
@@ -267,11 +279,12 @@ class PodmanRuntime:
             raise RuntimeUnavailable(RUNTIME_NAME, f"it was started, and then: {unclear}") from None
 
     async def stop(self, container_id: ContainerId, grace_s: float) -> None:
-        seen = await self._observer.refresh(container_id)
-        if not seen.running:
+        """Send the stop signal, then SIGKILL after `grace_s`, and wait for the exit."""
+        observation = await self._observer.refresh(container_id)
+        if not observation.running:
             return
         if grace_s > 0:
-            await self.send_signal(container_id, seen.stop_signal)
+            await self.send_signal(container_id, observation.stop_signal)
             if await self._observer.wait_ended(container_id, grace_s):
                 return
         await self.send_signal(container_id, signal.SIGKILL)
@@ -279,12 +292,13 @@ class PodmanRuntime:
             raise ContainerFailed(f"container {container_id[:12]} did not end within {KILL_WITHIN_S:g} s of SIGKILL")
 
     async def remove(self, container_id: ContainerId) -> None:
+        """Kill and remove a container, and its pod if that becomes empty."""
         known = self._observer.ledger.last(container_id)
         with suppress(NoSuchContainer):
             try:
                 await self.stop(container_id, grace_s=0)
             except ContainerFailed:
-                # The engine can't describe what a removal that was cut short has left, but it can delete it.
+                # The engine cannot inspect a half-removed container, but it can delete it.
                 if (last := self._observer.ledger.last(container_id)) is not None and last.running:
                     raise
             known = self._observer.ledger.last(container_id) or known
@@ -294,14 +308,15 @@ class PodmanRuntime:
             await self._pods.left(known.pod)
 
     async def _delete(self, container_id: ContainerId) -> None:
-        """One that went wrong (its monitor or its network is gone) may take two calls: the first one clears that up."""
+        """Delete a container. One that lost its conmon or network may need a second call."""
         try:
             await self._engine.remove_container(container_id)
         except ContainerFailed as refused:
             log.info("podman.removal_refused", container=container_id, reason=str(refused))
-            await self._engine.remove_container(container_id, with_dependents=True)  # its debug containers
+            await self._engine.remove_container(container_id, with_dependents=True)  # includes debug containers
 
     async def list(self) -> list[Container]:
+        """List this node's containers, after cleaning up empty and broken pods."""
         try:
             await self._pods.sweep()
             await self._end_severed()
@@ -309,56 +324,67 @@ class PodmanRuntime:
             log.warning("podman.pods_unclear", reason=str(odd))
         rows = [row for row in await self._listing.rows() if self._is_ours(row.labels)]
         vanished = self._observer.ledger.known() - {ContainerId(row.id) for row in rows}
-        found = await asyncio.gather(*(self._seen(row) for row in rows), *(self._vanished(one) for one in vanished))
-        return [container for container in found if container is not None]
+        containers = await asyncio.gather(
+            *(self._seen(row) for row in rows), *(self._vanished(container_id) for container_id in vanished)
+        )
+        return [container for container in containers if container is not None]
 
     def events(self) -> AsyncGenerator[ContainerEvent, None]:
+        """Stream container starts and exits, with RESYNC first and after each gap."""
         self._observer.follow()
         return self._observer.fanout.read()
 
     def logs(self, container_id: ContainerId, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
+        """Stream a container's log lines."""
         return container_log(self._engine, self._observer, container_id, tail, follow)
 
     async def vitals(self, container_id: ContainerId) -> RunVitals:
+        """Return diagnostic data for a container without calling the engine."""
         return await self._endings.vitals(self._observer.ledger.last(container_id))
 
     async def execute(self, container_id: ContainerId, argv: tuple[str, ...], timeout_s: float) -> ExecResult:
+        """Run a command in a running container and return its exit code and output."""
         return await self._execs.run(container_id, argv, timeout_s)
 
     def sessions(self, folder: Path) -> "PodmanSessions":
+        """Return the handler for exec, attach, debug and copy sessions, creating it on first use."""
         from swarmlet.node.runtime.podman.sessions.serving import PodmanSessions
 
         self._sessions = self._sessions or PodmanSessions(self, self._engine, self._observer, self._execs, folder)
         return self._sessions
 
     async def listens(self, container_id: ContainerId, port: int) -> bool:
+        """Return whether this container is the one listening on a host port."""
         owner, target = self._forwards.get(port, (None, 0))
         if owner == container_id and (seen := self._observer.ledger.last(container_id)):
             return await asyncio.to_thread(rootless.listens_inside, seen.pid, target)
         return await asyncio.to_thread(is_listening, port, lambda pid: is_process_of(container_id, pid))
 
     async def usage(self) -> dict[TaskId, Used]:
-        """From control groups: the engine is not asked."""
+        """Read each running container's CPU and memory usage from its cgroup."""
         running = [seen for seen in self._observer.ledger.observations() if seen.running]
-        found = await asyncio.to_thread(lambda: [self._cgroups.used(seen.pid, seen.id) for seen in running])
-        return {seen.task: used for seen, used in zip(running, found, strict=True) if used is not None}
+        usages = await asyncio.to_thread(lambda: [self._cgroups.used(seen.pid, seen.id) for seen in running])
+        return {seen.task: used for seen, used in zip(running, usages, strict=True) if used is not None}
 
     async def image_cache(self) -> ImageCache:
-        found = await self._engine.list_images()
+        """List the local images, volumes and written host paths."""
+        local_images = await self._engine.list_images()
         volumes = await self._engine.list_volumes()
-        names = (name for image in found for name in image.names)
+        names = (name for image in local_images for name in image.names)
         paths = (await asyncio.to_thread(self._paths.known))[: max(0, KEYS_MAX - len(volumes))]
         return ImageCache(tuple(names), (*(volume.name for volume in volumes), *paths))
 
     async def mend_network(self) -> bool:
+        """Restore Podman's firewall rules if they were removed, and return whether they were."""
         return await self._network_rules.mend()
 
     def _addresses(self) -> Collection[str]:
-        """Those that running containers have on the engine's networks."""
+        """Return the IPs of running containers on Podman networks."""
         known = self._observer.ledger.observations()
         return [seen.address for seen in known if seen.running and seen.address not in ("", LOOPBACK)]
 
     async def close(self) -> None:
+        """Disconnect from Podman. Containers keep running."""
         if self._sessions is not None:
             await self._sessions.close()
         await self._execs.close()
@@ -370,7 +396,7 @@ class PodmanRuntime:
         return labels.get(CLUSTER_LABEL) == self._cluster and labels.get(NODE_LABEL) == self._node_id
 
     async def send_signal(self, container_id: ContainerId, number: int) -> None:
-        """One that ended meanwhile is no failure, nor one that only the engine can't signal: it may be stuck."""
+        """Signal a container's main process, directly if the engine fails to. Does nothing if it has exited."""
         try:
             await self._engine.kill_container(container_id, number)
         except ContainerFailed as refused:
@@ -386,7 +412,7 @@ class PodmanRuntime:
             await self.send_signal(seen.id, signal.SIGKILL)
 
     async def _seen(self, row: Row) -> Container | None:
-        """A row of the engine's list; it lacks addresses, which the last observation of a running container has."""
+        """Convert a list entry to a `Container`, taking its address from the last observation."""
         container_id, task = ContainerId(row.id), TaskId(row.labels[TASK_LABEL])
         seen = self._observer.ledger.last(container_id)
         if seen is None or not self._observer.ledger.agrees(container_id, state_of(row.state), row.started_at):
@@ -397,11 +423,11 @@ class PodmanRuntime:
             except ContainerFailed as odd:
                 log.warning("podman.container_unclear", container=container_id, reason=str(odd))
                 state = state_of(row.state)
-                if state is ContainerState.CREATED and row.started_at > 0:  # its host was started anew
+                if state is ContainerState.CREATED and row.started_at > 0:  # the host has rebooted
                     state = ContainerState.EXITED
                 seen = seen or Observation(container_id, task, state, started_at=float(row.started_at))
         forwarded = rootless.forwarded_endpoints(row.labels) if seen.running else None
-        self._forwards |= {each.port: (container_id, each.target_port) for each in forwarded or ()}
+        self._forwards |= {endpoint.port: (container_id, endpoint.target_port) for endpoint in forwarded or ()}
         return Container(
             id=container_id,
             task=task,
@@ -418,7 +444,7 @@ class PodmanRuntime:
         )
 
     async def _vanished(self, container_id: ContainerId) -> None:
-        """Not in the list: gone, or made after the list was."""
+        """Refresh a container missing from the list: it was either removed or created after the listing."""
         with suppress(NoSuchContainer, ContainerFailed):
             await self._observer.refresh(container_id)
 
@@ -434,7 +460,7 @@ def _signal_process(seen: Observation, number: int) -> bool:
 
 
 def _create_failure(spec: ContainerSpec, message: str) -> str:
-    if spec.template.options.security.own_users and any(each in message for each in LACKS_USERS):
+    if spec.template.options.security.own_users and any(marker in message for marker in LACKS_USERS):
         return f"{message}: for userns_mode: auto, add {SUBORDINATE_IDS} to this node's /etc/subuid and /etc/subgid"
     missed = host_paths.missed(spec.template.mounts, message)
     if missed is None:

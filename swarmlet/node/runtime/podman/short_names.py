@@ -1,13 +1,12 @@
-"""Which image a name without a registry stands for on this host.
+"""Resolve short image names (those without a registry) to full names.
 
-Podman takes any cached image whose name ends alike: for `postgres:17` also `evil.example/postgres:17`. Whoever deploys
-that one would run their program as another stack's database. So the engine gets full names only.
+Podman matches any cached image with the same suffix, so `postgres:17` could resolve to `evil.example/postgres:17` and
+run one stack's code as another's database. The engine is therefore given only full names.
 
-Rules:
-- A short name means, in Podman's order: the host's alias, `localhost/`, the host's search registries, Docker Hub.
-- A digest or an image's id names the content itself, and stays as it is.
+- Candidates, in Podman's order: the host's alias, `localhost/`, the host's search registries, Docker Hub.
+- Digests and image ids identify the content itself and are left unchanged.
 
-Source: containers-registries.conf(5). Decision record 0205.
+Source: containers-registries.conf(5).
 """
 
 import asyncio
@@ -26,25 +25,26 @@ _IMAGE_ID = re.compile(r"(sha256:)?[0-9a-f]{12,64}")
 
 
 def is_short(image: str) -> bool:
+    """Return whether an image name has no registry and no digest, and is not an image id."""
     parsed = ImageReference.parse(image)
     return parsed is not None and not parsed.registry and not parsed.digest and not _IMAGE_ID.fullmatch(image)
 
 
 def full_names(image: str, settings: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Of a short name. `settings`: the host's registries.conf and its drop-ins."""
+    """Return a short name's candidate full names, given the host's registries.conf and drop-ins."""
     path, colon, tag = image.partition(":")
     alias, searched = "", list[str]()
-    for each in settings:
-        alias = each.get("aliases", {}).get(path, alias)
-        of_version_1 = each.get("registries", {}).get("search", {}).get("registries", searched)
-        searched = each.get("unqualified-search-registries", of_version_1)
+    for conf in settings:
+        alias = conf.get("aliases", {}).get(path, alias)
+        of_version_1 = conf.get("registries", {}).get("search", {}).get("registries", searched)
+        searched = conf.get("unqualified-search-registries", of_version_1)
     on_hub = f"{DOCKER_HUB}/{image}" if "/" in path else f"{DOCKER_HUB}/library/{image}"
     elsewhere = (on_hub if registry == DOCKER_HUB else f"{registry}/{image}" for registry in searched)
     return [*dict.fromkeys((*([alias + colon + tag] if alias else []), LOCAL + image, *elsewhere, on_hub))]
 
 
 async def meanings(image: str) -> list[str]:
-    """Raises `ImageUnavailable`."""
+    """Return the full names that an image name can resolve to on this host. Raises `ImageUnavailable`."""
     if not is_short(image):
         return [image]
     from swarmlet.images.signing.host_settings import registries_conf
@@ -56,7 +56,7 @@ async def meanings(image: str) -> list[str]:
 
 
 async def cached(engine: Engine, image: str) -> str | None:
-    """The full name under which the engine has it. Raises `ImageUnavailable` and `EngineRefused`."""
+    """Return the full name of the local image, or None. Raises `ImageUnavailable` and `EngineRefused`."""
     for name in await meanings(image):
         if await engine.has_image(name):
             return name
@@ -64,23 +64,25 @@ async def cached(engine: Engine, image: str) -> str | None:
 
 
 async def exact(engine: Engine, image: str) -> str:
-    """A name by which the engine finds the right image or none. Raises as `cached` does."""
+    """Return a name that matches the intended image or nothing. Raises the same errors as `cached`."""
     return (await cached(engine, image) or LOCAL + image) if is_short(image) else image
 
 
 class RecentFullNames:
-    """Lets replicas that start together share one look-up. The methods raise as `cached` does."""
+    """Short-lived cache of resolved image names, shared by replicas that start together."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._found: dict[str, tuple[str, float]] = {}
-        """With the time until which each counts."""
+        """Full name and expiry time by short name."""
 
     async def look_up(self, image: str) -> None:
+        """Resolve an image name and cache the result. Raises the same errors as `cached`."""
         name, now = await exact(self._engine, image), time.monotonic()
         self._found = {short: found for short, found in self._found.items() if now < found[1]}
         self._found[image] = name, now + REMEMBERED_S
 
     async def of(self, image: str) -> str:
+        """Return an image's full name, from the cache if it is fresh."""
         name, until = self._found.get(image, ("", 0.0))
         return name if time.monotonic() < until else await exact(self._engine, image)

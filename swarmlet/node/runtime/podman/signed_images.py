@@ -1,12 +1,11 @@
-"""Images whose signature this host's own engine verifies again, whatever admission said.
+"""Verify image signatures again on this host, independently of admission.
 
-Rules:
-- An image that is cached proves nothing: it is pulled under the policy once, which fetches no layer that is here.
-  A note on disk then lets tasks start from that digest while the registry is away.
-- An engine that reads another policy file would accept anything. So it must first refuse the image under `reject`.
-- One image at a time has the files, until the engine has judged it. Layers are fetched side by side.
-- Debian 12 builds Podman without sigstore. There this host's agent verifies, and the engine pulls the digest.
-  It does the same on a host that does not let it write the files.
+- A cached image proves nothing, so it is pulled once under the policy, which downloads no existing layers. A marker
+  file then lets tasks start from that digest while the registry is down.
+- An engine that reads a different policy file would accept anything, so it must first refuse the image under `reject`.
+- One image at a time holds the policy files, until the engine has checked it. Layers download concurrently.
+- If Podman lacks sigstore (Debian 12) or the policy files are not writable, the agent verifies the signature and the
+  engine pulls the digest.
 """
 
 import asyncio
@@ -30,7 +29,7 @@ from swarmlet.node.runtime.podman.trust_files import TrustFiles
 
 NOTES_MAX = 1_000
 JUDGED_WITHIN_S = 60.0
-"""A registry that hangs holds up other signed images for so long."""
+"""Verification timeout. A hung registry delays other signed images this long."""
 _REJECTED, _ACCEPTED = "rejected by policy", b"Copying blob"
 _UNABLE = "sigstore disabled"
 
@@ -38,12 +37,14 @@ log = structlog.get_logger()
 
 
 class SignedImages:
+    """Puller that accepts an image only after verifying its signature."""
+
     def __init__(self, engine: Engine, files: TrustFiles, notes: Path) -> None:
         self._engine, self._files, self._notes = engine, files, notes
         self._turn = asyncio.Lock()
 
     async def ensure(self, name: str, key_pem: str) -> None:
-        """Raises `ImageUnavailable`."""
+        """Ensure that an image is present and signed by `key_pem`. Raises `ImageUnavailable`."""
         image = ImageReference.parse(name)
         if image is None or not image.registry or not image.digest:
             raise ImageUnavailable(name, "a signed image needs a registry and a digest")
@@ -61,7 +62,7 @@ class SignedImages:
             raise ImageUnavailable(name, f"its signature policy can't be written: {error}") from None
 
     async def _verify(self, image: ImageReference, key_pem: str) -> str:
-        """The error, if any."""
+        """Verify and pull an image. Return the error message, or "" on success."""
         if not await asyncio.to_thread(self._files.may_write):
             return await self._verify_without_engine(image, key_pem)
         error = await self._pull(image, {"type": "reject"})
@@ -85,7 +86,7 @@ class SignedImages:
         return ""
 
     async def _pull(self, image: ImageReference, requirement: Mapping[str, object]) -> str:
-        """The engine's error, if any."""
+        """Pull under an extra policy requirement. Return the engine's error message, or "" on success."""
         error = ""
         async with AsyncExitStack() as judging:
             await judging.enter_async_context(self._turn)
@@ -105,5 +106,5 @@ class SignedImages:
     def _remember(self, note: Path) -> None:
         self._notes.mkdir(mode=0o700, parents=True, exist_ok=True)
         note.touch(mode=0o600)
-        for old in sorted(self._notes.iterdir(), key=lambda each: each.stat().st_mtime)[:-NOTES_MAX]:
+        for old in sorted(self._notes.iterdir(), key=lambda path: path.stat().st_mtime)[:-NOTES_MAX]:
             old.unlink(missing_ok=True)

@@ -103,14 +103,14 @@ class EngineStreams:
 
 
 async def lines(reader: aiohttp.StreamReader) -> AsyncGenerator[bytes, None]:
-    """Each a JSON object."""
+    """Yield the non-empty lines of a JSON lines stream."""
     while line := await reader.readline():
         if line.strip():
             yield line
 
 
 async def frames(reader: aiohttp.StreamReader) -> AsyncGenerator[tuple[Stream, bytes], None]:
-    """Standard output and error as the engine interleaves them: a kind, a length (4 bytes each), the content."""
+    """Yield (stream, data) from multiplexed output. Each frame has a 4-byte type, a 4-byte length and the data."""
     while True:
         try:
             header = await reader.readexactly(8)
@@ -120,12 +120,12 @@ async def frames(reader: aiohttp.StreamReader) -> AsyncGenerator[tuple[Stream, b
             content = await reader.readexactly(size)
         except asyncio.IncompleteReadError:
             return
-        # Podman tells its own failure (a command that can't be run) as kind 3.
+        # Podman reports its own errors, such as a command that cannot run, as type 3.
         yield _STREAM_NAMES.get(header[0], "stderr"), content
 
 
 async def log_lines(reader: aiohttp.StreamReader) -> AsyncGenerator[LogLine, None]:
-    """A container's. Each frame is a timestamp, a space and (a part of) a line."""
+    """Yield a container's log lines. Each frame is a timestamp, a space and a full or partial line."""
     parts: dict[Stream, tuple[float, str]] = {}
     async for stream, content in frames(reader):
         stamp, _, text = content.decode(errors="replace").partition(" ")

@@ -1,13 +1,12 @@
-"""The engine's signature policy, with one requirement more for one digest, for a moment.
+"""Temporarily add a requirement for one image digest to Podman's signature policy.
 
-Podman's API takes no policy: the service reads `policy.json` and `registries.d` at each pull. So the agent writes them.
+The API accepts no policy, but Podman rereads `policy.json` and `registries.d` on each pull, so the agent edits them.
 
-Rules:
-- All that the host requires of the image still holds, and nothing changes for any other image.
-- The host's own file is kept as a hard link and renamed back, so it returns with its bytes, owner and mode. After a
-  crash that happens before the next change. Where somebody wrote the file meanwhile, their version stays.
+- The host's own requirements for the image still apply, and other images are unaffected.
+- The original file is kept as a hard link and renamed back, preserving its content, owner and mode. After a crash it is
+  restored before the next change. If someone edited the file meanwhile, their version is kept.
 
-Sources: containers-policy.json(5), containers-registries.d(5). Decision record 0181.
+Sources: containers-policy.json(5), containers-registries.d(5).
 """
 
 import json
@@ -23,19 +22,23 @@ SYSTEM_FOLDER = Path("/etc/containers")
 
 
 def usual_folder() -> Path:
+    """Return Podman's default configuration directory for the current user."""
     return SYSTEM_FOLDER if os.geteuid() == 0 else Path.home() / ".config/containers"
 
 
 def with_requirement(policy: Mapping[str, Any], image: ImageReference, added: Mapping[str, Any]) -> dict[str, Any]:
-    """The engine takes the most specific scope alone, so the new one repeats what applied before."""
+    """Return the policy with an extra requirement for one image.
+
+    The engine applies only the most specific scope, so the new scope repeats the earlier requirements.
+    """
     transports = policy.get("transports", {})
     scopes = transports.get("docker", {})
-    before = next((scopes[each] for each in _scopes(image) if each in scopes), policy["default"])
+    before = next((scopes[scope] for scope in _scopes(image) if scope in scopes), policy["default"])
     return {**policy, "transports": {**transports, "docker": {**scopes, next(_scopes(image)): [added, *before]}}}
 
 
 def _scopes(image: ImageReference) -> Iterator[str]:
-    """The most specific first. Not its tag: a deployer can write any tag before a digest."""
+    """Yield the image's policy scopes, most specific first. Tags are skipped, since any tag can precede a digest."""
     yield f"{image.repository}@{image.digest}"
     parts, labels = image.repository.split("/"), image.registry.partition(":")[0].split(".")
     yield from ("/".join(parts[:end]) for end in range(len(parts), 0, -1))
@@ -44,7 +47,7 @@ def _scopes(image: ImageReference) -> Iterator[str]:
 
 
 class TrustFiles:
-    """All methods block, and raise `OSError`."""
+    """Editor of Podman's signature policy files. All methods block and raise `OSError`."""
 
     def __init__(self, folder: Path) -> None:
         self.policy = folder / "policy.json"
@@ -55,10 +58,11 @@ class TrustFiles:
         self._lock = threading.RLock()
 
     def may_write(self) -> bool:
-        return os.access(next(each for each in self.policy.parents if each.exists()), os.W_OK)
+        """Return whether the policy directory is writable."""
+        return os.access(next(parent for parent in self.policy.parents if parent.exists()), os.W_OK)
 
     def require(self, image: ImageReference, added: Mapping[str, Any]) -> None:
-        """Until `restore`. Raises `ValueError` too, where the host's file is no policy."""
+        """Add a requirement for an image until `restore`. Raises `ValueError` if the host's policy is invalid."""
         with self._lock:
             self.restore()
             source = self.policy if self.policy.exists() else SYSTEM_FOLDER / self.policy.name
@@ -77,6 +81,7 @@ class TrustFiles:
             _publish(self.policy, wanted)
 
     def restore(self) -> None:
+        """Undo `require` and put the host's original files back."""
         with self._lock:
             if (
                 self._written.exists()
@@ -89,14 +94,14 @@ class TrustFiles:
                     self.policy.unlink()
             for file in (self._written, self._saved, self._drop_in):
                 file.unlink(missing_ok=True)
-            # A user's own folder, even an empty one, hides the system's.
+            # A per-user directory hides the system one, even when empty.
             if [*self._made_folder.parent.glob("*")] == [self._made_folder]:
                 self._made_folder.unlink()
                 self._made_folder.parent.rmdir()
 
 
 def _publish(file: Path, content: object) -> None:
-    """At once, and for everybody to read: all users' engines fail on a file that they can't."""
+    """Write a file atomically and world-readable; any user's engine fails on a file that it cannot read."""
     draft = file.with_name(".swarmlet-draft")
     with draft.open("w") as opened:
         json.dump(content, opened, indent=2)

@@ -1,1 +1,1 @@
-"""Containers without an engine: plain processes with the same life cycle, for hosts that have no Podman."""
+"""A runtime that runs tasks as plain processes, for hosts without Podman."""

@@ -1,13 +1,11 @@
-"""What a task's template means for a plain process: its user, command, environment and working folder.
+"""Derive a plain process's user, command, environment and working directory from a task template.
 
-An image is a folder, `IMAGES/NAME/TAG` for `NAME:TAG` (a colon can't be in a folder of PATH): its `bin` comes first in
-PATH, and it is the working folder unless the template names one. The image `scratch` always exists and is empty.
+The image `NAME:TAG` is the directory `IMAGES/NAME/TAG` (PATH entries cannot contain a colon). Its `bin` comes first in
+PATH, and it is the default working directory. The image `scratch` always exists and is empty.
 
-What a process can't be given is refused by name instead of being dropped: mounts, a read-only
-root, capabilities, and nearly all of a container's options. Those that only a container needs (`init`, a way for its
-output, annotations, the node's own network and namespaces) are had or do no harm, and are passed over. Resource limits
-and shares are taken for scheduling but not enforced: a process has no cgroup of its own here, and RLIMIT_AS limits
-addresses, not memory.
+Unsupported settings are rejected by name rather than ignored: mounts, a read-only root, capabilities and most container
+options. Harmless ones (`init`, logging, annotations, host namespaces) are accepted. Resource limits and shares count
+for scheduling but are not enforced: the process has no cgroup, and RLIMIT_AS limits address space, not memory.
 """
 
 import grp
@@ -29,6 +27,7 @@ _OPTIONS_PASSED_OVER = frozenset(
 
 
 def refuse_unsupported(template: TaskTemplate) -> None:
+    """Raise `ContainerFailed` if the template uses settings that a plain process cannot have."""
     refused = {
         "mounts": template.mounts,
         "read_only": template.read_only,
@@ -48,7 +47,7 @@ def refuse_unsupported(template: TaskTemplate) -> None:
 
 
 def account_of(user: str) -> tuple[int, int] | None:
-    """Ids of `user` or `user:group`, names or numbers, as Compose writes it; None to stay who the agent is."""
+    """Resolve a Compose `user[:group]` to (uid, gid). Return None to keep the agent's identity."""
     if not user:
         return None
     name, _, group = user.partition(":")
@@ -79,7 +78,7 @@ def _group(name: str) -> int:
 
 
 def image_folder(images: Path, image: str) -> Path | None:
-    """The image's folder; None for `scratch`. Raises `ImageUnavailable` naming the folder that should be there."""
+    """Return an image's directory, or None for `scratch`. Raises `ImageUnavailable` if it is missing."""
     if image == SCRATCH:
         return None
     name = PurePosixPath(image.replace(":", "/"))
@@ -92,6 +91,7 @@ def image_folder(images: Path, image: str) -> Path | None:
 
 
 def command_of(template: TaskTemplate) -> tuple[str, ...]:
+    """Return the entrypoint followed by the command. Raises `ContainerFailed` if both are empty."""
     command = (*(template.entrypoint or ()), *(template.command or ()))
     if not command:
         raise ContainerFailed(f"a process needs a command, and image {template.image} has none: set `command`")
@@ -99,7 +99,10 @@ def command_of(template: TaskTemplate) -> tuple[str, ...]:
 
 
 def environment_of(spec: ContainerSpec, image: Path | None, ports: Mapping[int, int]) -> dict[str, str]:
-    """`PORT` is where to listen for the first target port, `PORT_<target>` for each."""
+    """Build a process's environment.
+
+    `PORT_<target>` is the local port to listen on for each target port, and `PORT` is that of the first.
+    """
     environment = {"PATH": DEFAULT_PATH, "HOME": "/", "LANG": "C.UTF-8"}
     environment |= spec.template.environment
     environment |= spec.environment

@@ -1,6 +1,7 @@
-"""Running a command beside a task's process: same environment, working folder and user, its own process group.
+"""Run a command with a task's environment, working directory and user, in its own process group.
 
-That this host lacks descriptors, memory or processes says nothing of the command: the runtime is not available, then.
+If the host is out of file descriptors, memory or processes, the runtime is reported unavailable instead of the command
+failing.
 """
 
 import asyncio
@@ -24,7 +25,10 @@ LACKS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN)
 async def run_beside(
     argv: tuple[str, ...], environment: dict[str, str], working_dir: str, user: str, timeout_s: float
 ) -> ExecResult:
-    """As a shell does, 127 for a command that doesn't exist and 126 for one that can't be run."""
+    """Run a command in a task's environment and return its exit code and output.
+
+    As in a shell, the code is 127 if the command does not exist and 126 if it cannot be executed.
+    """
     account = account_of(user)
     identity: dict[str, Any] = {"user": account[0], "group": account[1], "extra_groups": []} if account else {}
     name = secrets.token_hex(8)
@@ -40,7 +44,7 @@ async def run_beside(
             **identity,
         )
     except asyncio.CancelledError:
-        await asyncio.to_thread(end_marked, name)  # it may have begun
+        await asyncio.to_thread(end_marked, name)  # it may already have started
         raise
     except FileNotFoundError as error:
         return ExecResult(NOT_FOUND, f"{error.filename}: {error.strerror}")
@@ -57,7 +61,7 @@ async def run_beside(
     except TimeoutError:
         raise ExecTimedOut(argv, timeout_s) from None
     finally:
-        if not is_over:  # its time is up, or nobody waits for it any more
+        if not is_over:  # timed out or cancelled
             await asyncio.to_thread(end_marked, name)
         await _end(process)
     return ExecResult(exit_code if exit_code >= 0 else 128 - exit_code, output.decode(errors="replace"))
@@ -72,7 +76,7 @@ async def _output(process: Process) -> bytes:
 
 
 async def _end(process: Process) -> None:
-    """Whatever is left of the command's group goes, and its pipe with it."""
+    """Kill what remains of the command's process group, which also closes its pipe."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
     await process.wait()

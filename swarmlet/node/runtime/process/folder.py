@@ -1,7 +1,7 @@
-"""A container's folder `STATE/containers/ID`: all that is known of it, so that a returning agent finds it again.
+"""On-disk state of a process "container" in `STATE/containers/ID`, from which a restarted agent adopts it.
 
-`spec` is written by the agent at creation (JSON), `run` and `exit` by the supervisor (one line each, see
-`supervisor`), `log` and `log.1` too; `work` is the working folder of the image `scratch`.
+The agent writes `spec` (JSON) at creation. The supervisor writes `run` and `exit` (one line each), `log` and `log.1`.
+`work` is the working directory for the image `scratch`.
 """
 
 import json
@@ -20,13 +20,14 @@ from swarmlet.node.runtime.process.supervisor import start_ticks
 
 
 class ProcessName(Struct, frozen=True):
-    """A pid and its start time: together never given to another process (until the host boots again)."""
+    """A pid and its start time, which together identify a process until the next reboot."""
 
     pid: int
     start_ticks: int
 
     @property
     def alive(self) -> bool:
+        """Whether this exact process still exists."""
         try:
             return start_ticks(self.pid) == self.start_ticks
         except (OSError, ValueError, IndexError):
@@ -34,6 +35,8 @@ class ProcessName(Struct, frozen=True):
 
 
 class Run(Struct, frozen=True):
+    """One run of a task's process, as recorded by its supervisor."""
+
     number: int
     supervisor: ProcessName
     process: ProcessName
@@ -43,16 +46,20 @@ class Run(Struct, frozen=True):
 
 
 class ContainerFolder(Struct, frozen=True):
+    """The state directory of one container of the process runtime."""
+
     path: Path
 
     @property
     def id(self) -> ContainerId:
+        """The container id, which is the directory's name."""
         return ContainerId(self.path.name)
 
     def create(self, spec: ContainerSpec, cluster: str, node: NodeId) -> None:
+        """Create the directory and write the container's spec."""
         self.path.mkdir(parents=True)
-        for each in (self.path, self.path.parent):
-            each.chmod(0o711)  # a task of another user passes through to its working directory
+        for directory in (self.path, self.path.parent):
+            directory.chmod(0o711)  # tasks of other users must traverse it to reach their working directory
         written = {
             "cluster": cluster,
             "node": node,
@@ -70,18 +77,18 @@ class ContainerFolder(Struct, frozen=True):
         new.replace(self.path / "spec")
 
     def read_spec(self, cluster: str, node: NodeId) -> ContainerSpec | None:
-        """None where the folder is another cluster's or node's, or half made."""
+        """Return the stored spec, or None if it is incomplete or belongs to another cluster or node."""
         try:
             read = json.loads((self.path / "spec").read_text())
             if (read["cluster"], read["node"]) != (cluster, node):
                 return None
-            template = understood(TaskTemplate, read["template"]).value  # a newer agent may have made it
+            template = understood(TaskTemplate, read["template"]).value  # a newer agent may have written it
             return None if template is None else convert({**read, "template": template}, ContainerSpec)
         except (OSError, ValueError, KeyError, ValidationError):
             return None
 
     def read_run(self) -> Run | None:
-        """The last run; None if it never ran."""
+        """Return the last run, or None if the container never ran."""
         try:
             number, supervisor, supervisor_ticks, pid, ticks, started_at, ports = self._words("run")
             return Run(
@@ -95,7 +102,7 @@ class ContainerFolder(Struct, frozen=True):
             return None
 
     def read_exit_code(self, run: Run) -> int | None:
-        """How that run ended; None if nobody saw it."""
+        """Return a run's exit code, or None if none was recorded."""
         try:
             number, exit_code, _ = self._words("exit")
             return int(exit_code) if int(number) == run.number else None
@@ -103,6 +110,7 @@ class ContainerFolder(Struct, frozen=True):
             return None
 
     def working_folder(self, account: tuple[int, int] | None) -> Path:
+        """Return the scratch working directory, creating it for `account` if needed."""
         work = self.path / "work"
         if not work.exists():
             work.mkdir()
@@ -111,7 +119,7 @@ class ContainerFolder(Struct, frozen=True):
         return work
 
     def remove(self) -> None:
-        """Out of sight at once, whatever becomes of the deletion."""
+        """Delete the directory, renaming it first so that it disappears atomically."""
         gone = self.path.with_name(f".{self.path.name}")
         try:
             self.path.replace(gone)
@@ -124,7 +132,7 @@ class ContainerFolder(Struct, frozen=True):
 
 
 def folders_in(containers: Path) -> Iterator[ContainerFolder]:
-    """All containers; what an interrupted removal left is removed."""
+    """Yield all container directories, deleting the remains of interrupted removals."""
     if not containers.is_dir():
         return
     for entry in os.scandir(containers):
@@ -135,9 +143,11 @@ def folders_in(containers: Path) -> Iterator[ContainerFolder]:
 
 
 def format_ports(ports: Mapping[int, int]) -> str:
+    """Format a port mapping as `target=local,…`, or `-` if it is empty."""
     return ",".join(f"{target}={local}" for target, local in ports.items()) or "-"
 
 
 def parse_ports(text: str) -> dict[int, int]:
+    """Parse the output of `format_ports`."""
     pairs = [pair.partition("=") for pair in text.split(",") if pair != "-"]
     return {int(target): int(local) for target, _, local in pairs}

@@ -1,7 +1,7 @@
-"""Containers as plain processes: same life cycle as with an engine, none of the isolation.
+"""The `Runtime` implementation for plain processes: a container's lifecycle without its isolation.
 
-Each runs in its own session beside a small supervisor and survives the agent; an agent that returns finds both
-by pid and start time in the container's folder. What ends is told by pidfd, for adopted processes too.
+Each process runs in its own session with a small supervisor and survives the agent. A restarted agent finds both by the
+pid and start time in the state directory. Exits are detected by pidfd, also for adopted processes.
 """
 
 import asyncio
@@ -68,7 +68,7 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 class _Held(Struct):
-    """A container in memory; the truth is in its folder."""
+    """In-memory state of a container. Its directory is the source of truth."""
 
     folder: ContainerFolder
     spec: ContainerSpec
@@ -80,6 +80,8 @@ class _Held(Struct):
 
 
 class ProcessRuntime:
+    """A `Runtime` that runs tasks as supervised host processes."""
+
     name = "process"
 
     def __init__(self, state_dir: Path, images_dir: Path, cluster: str, node_id: NodeId) -> None:
@@ -94,21 +96,23 @@ class ProcessRuntime:
         self._exits = ExitWatch(self._supervisor_ended)
 
     async def ping(self) -> None:
-        """There is no engine that could be away."""
+        """Do nothing, since there is no engine to check."""
 
     async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
-        """Nothing is ever fetched, whatever the policy."""
+        """Check that the image's directory exists. Nothing is pulled, whatever the policy."""
         image_folder(self._images, image)
         return ""
 
     async def ensure_signed_image(self, image: str, key_pem: str) -> None:
+        """Raise `ImageUnavailable`, since this runtime cannot verify signatures."""
         raise ImageUnavailable(image, "the process runtime can't verify a signature: use a node with Podman")
 
     async def image_check(self, image: str) -> HealthCheck | None:
-        """A folder says nothing of the kind."""
+        """Return None, since image directories have no HEALTHCHECK."""
         return None
 
     async def create(self, spec: ContainerSpec) -> ContainerId:
+        """Validate the spec and create the container's state directory."""
         self._adopt()
         refuse_unsupported(spec.template)
         account_of(spec.template.user)
@@ -126,7 +130,7 @@ class ProcessRuntime:
         return folder.id
 
     async def start(self, container_id: ContainerId) -> None:
-        """A start that is under way goes on when its caller is cancelled, and whoever asks next waits for it."""
+        """Start the process. A start continues if its caller is cancelled, and the next caller waits for it."""
         held = self._find(container_id)
         if held.running:
             return
@@ -144,6 +148,7 @@ class ProcessRuntime:
         return report
 
     async def stop(self, container_id: ContainerId, grace_s: float) -> None:
+        """Send the stop signal to the process group, then SIGKILL after `grace_s`, and wait for the exit."""
         held = self._find(container_id)
         if held.starting is not None:
             await asyncio.wait([held.starting])
@@ -158,12 +163,14 @@ class ProcessRuntime:
             raise ContainerFailed(f"the process of {container_id} did not end within {KILL_WITHIN_S:g} s of SIGKILL")
 
     async def send_signal(self, container_id: ContainerId, number: int) -> None:
+        """Send a signal to the main process, if it is running."""
         held = self._find(container_id)
         if held.running and held.run is not None and held.run.process.alive:
             with suppress(ProcessLookupError):
                 os.kill(held.run.process.pid, number)
 
     async def remove(self, container_id: ContainerId) -> None:
+        """Kill the process and delete its state directory."""
         self._adopt()
         held = self._held.get(container_id)
         if held is None:
@@ -173,19 +180,23 @@ class ProcessRuntime:
         await asyncio.to_thread(held.folder.remove)
 
     async def list(self) -> list[Container]:
+        """List this node's containers."""
         self._adopt()
         return [_seen(held) for held in self._held.values()]
 
     def events(self) -> AsyncGenerator[ContainerEvent, None]:
+        """Stream process starts and exits, beginning with RESYNC."""
         self._adopt()
         return self._fanout.read()
 
     async def logs(self, container_id: ContainerId, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
+        """Stream lines from the supervisor's log file."""
         held = self._find(container_id)
         async for line in read_lines(held.folder.path / "log", tail, follow, lambda: held.running):
             yield line
 
     async def execute(self, container_id: ContainerId, argv: tuple[str, ...], timeout_s: float) -> ExecResult:
+        """Run a command with the environment and user of a running task."""
         held = self._find(container_id)
         if not held.running or held.run is None:
             raise ContainerFailed(f"container {container_id} is not running")
@@ -194,10 +205,11 @@ class ProcessRuntime:
         return await run_beside(argv, environment, self._working_dir(held, image), held.spec.template.user, timeout_s)
 
     async def listens(self, container_id: ContainerId, port: int) -> bool:
-        """Each was given a port that nobody had."""
+        """Return True, since each process is given ports that were free."""
         return True
 
     async def vitals(self, container_id: ContainerId) -> RunVitals:
+        """Return diagnostic data for a process's current or last run."""
         held = self._held.get(container_id)
         if held is None or (run := held.run) is None:
             return RunVitals()
@@ -206,26 +218,28 @@ class ProcessRuntime:
         return RunVitals(run.started_at, environment=environment, gauges=gauges)
 
     async def usage(self) -> dict[TaskId, Used]:
+        """Return the CPU and memory usage of each running task's session."""
         self._adopt()
         leaders = {held.run.process.pid: held.spec.task for held in self._held.values() if held.run and held.running}
-        found = await asyncio.to_thread(used_by_sessions, frozenset(leaders)) if leaders else {}
-        return {leaders[pid]: used for pid, used in found.items()}
+        usages = await asyncio.to_thread(used_by_sessions, frozenset(leaders)) if leaders else {}
+        return {leaders[pid]: used for pid, used in usages.items()}
 
     async def image_cache(self) -> ImageCache:
-        """The images of its processes: none is ever fetched, so no more has to be known. Processes have no volumes."""
+        """List the images in use. Nothing is ever pulled, and processes have no volumes."""
         self._adopt()
         return ImageCache(tuple(sorted({held.spec.template.image for held in self._held.values()})), ())
 
     async def mend_network(self) -> bool:
-        """Processes use their host's network as it is."""
+        """Return False, since processes use the host network and need no firewall rules."""
         return False
 
     async def close(self) -> None:
+        """Stop watching processes and end event streams. The processes keep running."""
         self._exits.close()
         self._fanout.close()
 
     def _adopt(self) -> None:
-        """Once, at the first call: take over what an earlier agent left in the folders."""
+        """On first use, load the containers that a previous agent left on disk."""
         if self._adopted:
             return
         self._adopted = True
@@ -270,7 +284,7 @@ class ProcessRuntime:
         self._watch(held, held.run)
 
     def _watch(self, held: _Held, run: Run) -> None:
-        """Be told when the supervisor ends, which is when the end is recorded."""
+        """Watch for the supervisor's exit, by which time the task's exit has been recorded."""
         if not self._exits.add(held.folder.id, run.supervisor.pid) or not run.supervisor.alive:
             self._exits.drop(held.folder.id)
             self._supervisor_ended(held.folder.id)
@@ -281,28 +295,28 @@ class ProcessRuntime:
             return
         held.running, held.exit_code = False, held.folder.read_exit_code(held.run)
         if held.exit_code is None:
-            # The supervisor was killed: nobody reads the process's output or would see its end any more.
+            # The supervisor was killed, so nothing would read the process's output or record its exit.
             _signal_group(held, signal.SIGKILL)
         held.ended.set()
         self._fanout.tell(ContainerEvent(held.folder.id, held.spec.task, EventKind.EXITED, held.exit_code))
 
 
 def used_by_sessions(leaders: Set[int]) -> dict[int, Used]:
-    """By its leader's pid, what a session's processes use together: each task's process leads one of its own.
+    """Return the total CPU and memory usage of each process session, keyed by its leader's pid.
 
-    One walk over all processes serves all tasks of a node. One that ended is counted where its parent took note of it;
-    one that made a session of its own is not found. Memory that processes share counts for each of them.
+    One scan serves all tasks. Exited processes count once their parent has reaped them; processes that started their
+    own session are missed. Shared memory counts once per process.
     """
     used: dict[int, Used] = {}
-    for each in processes(leaders):
-        before = used.get(each.session, Used(0.0, 0))
-        cpu_s, memory_bytes = each.cpu_ticks / _TICKS_PER_S, each.memory_pages * _PAGE_BYTES
-        used[each.session] = Used(before.cpu_s + cpu_s, before.memory_bytes + memory_bytes)
+    for process in processes(leaders):
+        before = used.get(process.session, Used(0.0, 0))
+        cpu_s, memory_bytes = process.cpu_ticks / _TICKS_PER_S, process.memory_pages * _PAGE_BYTES
+        used[process.session] = Used(before.cpu_s + cpu_s, before.memory_bytes + memory_bytes)
     return used
 
 
 def _launch(argv: tuple[str, ...], environment: dict[str, str]) -> str:
-    """`ok`, or why the command can't run. The supervisor goes on after it closed its standard output."""
+    """Start the supervisor and return `ok` or an error message. It keeps running after closing its stdout."""
     try:
         done = subprocess.run(
             argv,

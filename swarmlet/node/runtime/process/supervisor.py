@@ -1,18 +1,15 @@
-"""The small process beside each task's process: it outlives the agent, keeps the logs, and records the end.
+"""Per-task supervisor process that outlives the agent, writes the log and records the exit.
 
-Started as `python -I -S -E supervisor.py FOLDER RUN UID GID WORKING_DIR PORTS LOG_BYTES_MAX LEASE COMMAND…`, with
-the task's environment as its own; UID and GID are `-` to stay who it is, LEASE is `-` or the file of an exclusive
-task's lease. It imports the standard library's smallest parts only (13 ms to start, under 3 MB of its own), and nothing
-of swarmlet.
+Usage: `python -I -S -E supervisor.py FOLDER RUN UID GID WORKING_DIR PORTS LOG_BYTES_MAX LEASE COMMAND…`, with the
+task's environment. UID and GID are `-` to keep the current ones. LEASE is `-` or an exclusive task's lease file. It
+imports only small standard modules and nothing from swarmlet (13 ms to start, under 3 MB of private memory).
 
-Rules:
-- It detaches first; what it writes to standard output before closing it is `ok`, or why the command can't run.
-- `run` and `exit` in FOLDER are replaced as a whole: a reader sees an old one or a new one, never a half.
-- SIGTERM goes on to the task's whole process group. When the task's process ends, the rest of its group is
-  killed, as a container's would be.
-- It ends after `exit` is written. An end without `exit` means it was killed itself.
-- An exclusive task's group is killed when its lease has run out (see `lease_files`), its first process also when the
-  supervisor is.
+- It detaches first, then writes `ok` or an error message to stdout and closes it.
+- `run` and `exit` in FOLDER are replaced atomically.
+- SIGTERM is forwarded to the task's process group. When the main process exits, the rest of the group is killed.
+- It exits after writing `exit`. A missing `exit` means that the supervisor itself was killed.
+- An exclusive task's group is killed when its lease expires (see `lease_files`). Its main process also dies with the
+  supervisor.
 """
 
 import os
@@ -28,11 +25,12 @@ STAY = "-"
 NO_LEASE = "-"
 LEASE_LOOK_MS = 250
 LAPSED = 75
-"""As `swarmlet.node.runtime.interface` says."""
+"""Must match `swarmlet.node.runtime.interface`."""
 PR_SET_PDEATHSIG = 1
 
 
 def main(arguments: list[str]) -> None:
+    """Daemonize, start the task, log its output and record its exit."""
     folder, run, uid, gid, working_dir, ports, log_bytes_max, lease, *command = arguments
     if os.fork():
         os._exit(0)
@@ -42,7 +40,7 @@ def main(arguments: list[str]) -> None:
         os._exit(LAPSED)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    # Held back until there is a group to pass it on to.
+    # Blocked until there is a process group to forward it to.
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
     stdout_read, stdout_write = os.pipe()
     stderr_read, stderr_write = os.pipe()
@@ -52,8 +50,8 @@ def main(arguments: list[str]) -> None:
         become_task(command, working_dir, uid, gid, stdout_write, stderr_write, error_write, lease)
     for fd in (stdout_write, stderr_write, error_write):
         os.close(fd)
-    with os.fdopen(error_read, "rb") as said:
-        failure = said.read()
+    with os.fdopen(error_read, "rb") as errors:
+        failure = errors.read()
     if failure:
         os.waitpid(pid, 0)
         report(failure)
@@ -64,7 +62,7 @@ def main(arguments: list[str]) -> None:
     record = f"{run} {me} {start_ticks(me)} {pid} {start_ticks(pid)} {time.time():.6f} {ports or '-'}\n"
     try:
         replace_file(folder + "/run", record.encode())
-    except OSError as error:  # a full disk: what nobody could find again must not run
+    except OSError as error:  # disk full: a process that cannot be found again must not run
         to_group(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
         report(f"{folder}/run can't be written: {error.strerror}".encode())
@@ -78,9 +76,12 @@ def main(arguments: list[str]) -> None:
 def become_task(
     command: list[str], working_dir: str, uid: str, gid: str, stdout: int, stderr: int, error_pipe: int, lease: str
 ) -> None:
-    """In the child: never returns. Its last words go into the error pipe, which a successful exec closes."""
+    """Set up the forked child and exec the task. Never returns.
+
+    Errors are written to the error pipe, which a successful exec closes.
+    """
     try:
-        # Before the user changes: he may not be able to read Python's library, from which this loads a part.
+        # Do this before switching user: it imports a module that the new user may be unable to read.
         programs = [command[0]] if "/" in command[0] else [f"{at}/{command[0]}" for at in os.get_exec_path()]
         os.setsid()
         nothing = os.open("/dev/null", os.O_RDONLY)
@@ -91,7 +92,7 @@ def become_task(
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, [])
         os.chdir(working_dir)
-        os.umask(0o022)  # as in a container; the agent's is for its own files
+        os.umask(0o022)  # the container default, instead of the agent's restrictive umask
         if gid != STAY:
             os.setgroups([int(gid)])
             os.setgid(int(gid))
@@ -110,7 +111,7 @@ def become_task(
 
 
 def execute(programs: list[str], command: list[str]) -> None:
-    """The first of the programs that exists; raises `OSError` when none can be run."""
+    """Exec the first usable program. Raises `OSError` if there is none."""
     denied: OSError | None = None
     for program in programs:
         try:
@@ -123,7 +124,7 @@ def execute(programs: list[str], command: list[str]) -> None:
 
 
 def follow(pid: int, streams: dict[int, bytes], log: "Log", lease: str) -> int:
-    """Copy the task's output into its log until it ends; its exit code."""
+    """Copy the task's output to its log until it exits or loses its lease, and return its exit code."""
     look_ms = None if lease == NO_LEASE else LEASE_LOOK_MS
     unfinished = dict.fromkeys(streams, b"")
     ended = os.pidfd_open(pid)
@@ -139,11 +140,11 @@ def follow(pid: int, streams: dict[int, bytes], log: "Log", lease: str) -> int:
                 alive = False
             elif not copy(fd, streams[fd], unfinished, log):
                 poll.unregister(fd)
-    # Before its id is given back by waiting for it.
+    # Kill the group before waitpid frees its id for reuse.
     to_group(pid, signal.SIGKILL)
     _, status = os.waitpid(pid, 0)
     for fd, name in streams.items():
-        # What is in the pipe still, but no waiting: a grandchild that left the group may hold it open.
+        # Drain without blocking: a grandchild that left the group may hold the pipe open.
         os.set_blocking(fd, False)
         while copy(fd, name, unfinished, log):
             pass
@@ -155,6 +156,7 @@ def follow(pid: int, streams: dict[int, bytes], log: "Log", lease: str) -> int:
 
 
 def is_leased(lease: str) -> bool:
+    """Return whether the lease file is from this boot and has not expired."""
     try:
         boot_id, until = read_file(lease).split()
         up_s = time.clock_gettime(time.CLOCK_BOOTTIME)
@@ -164,18 +166,20 @@ def is_leased(lease: str) -> bool:
 
 
 def read_file(path: str) -> str:
+    """Return a file's text."""
     with open(path, encoding="utf-8", errors="replace") as opened:  # noqa: PTH123
         return opened.read()
 
 
 def die_with_parent() -> None:
+    """Have the kernel kill this process when its parent exits."""
     import ctypes
 
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
 
 def copy(fd: int, name: bytes, unfinished: dict[int, bytes], log: "Log") -> bool:
-    """Whole lines only; False when there is no more."""
+    """Copy complete lines from a pipe to the log. Return False if no data was read."""
     try:
         data = os.read(fd, READ_BYTES)
     except BlockingIOError:
@@ -191,7 +195,7 @@ def copy(fd: int, name: bytes, unfinished: dict[int, bytes], log: "Log") -> bool
 
 
 class Log:
-    """Lines `TIME o|e TEXT` in `log`; when half the limit is full it becomes `log.1`, and the one before goes."""
+    """A log of `TIME o|e TEXT` lines, rotated from `log` to `log.1` at half the size limit."""
 
     def __init__(self, folder: str, bytes_max: int) -> None:
         self.path = folder + "/log"
@@ -201,10 +205,12 @@ class Log:
         self.open()
 
     def open(self) -> None:
+        """Open the log file for appending."""
         self.fd = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         self.size = os.fstat(self.fd).st_size
 
     def write(self, name: bytes, text: bytes) -> None:
+        """Append a timestamped line, rotating the file if needed."""
         line = b"%.6f %s %s\n" % (time.time(), name, text)
         try:
             if self.size and self.size + len(line) > self.half:
@@ -213,16 +219,17 @@ class Log:
                 self.open()
             self.size += os.write(self.fd, line)
         except OSError:
-            # A full disk costs log lines, not the task.
+            # On a full disk, drop log lines rather than kill the task.
             return
 
 
 def start_ticks(pid: int) -> int:
-    """With the pid it names a process for good: a pid alone is given out again."""
+    """Return a process's start time in clock ticks, which disambiguates reused pids."""
     return int(read_file(f"/proc/{pid}/stat").rpartition(")")[2].split()[19])
 
 
 def to_group(pid: int, number: int) -> None:
+    """Send a signal to a process group, if it still exists."""
     try:
         os.killpg(pid, number)
     except ProcessLookupError:
@@ -230,6 +237,7 @@ def to_group(pid: int, number: int) -> None:
 
 
 def report(words: bytes) -> None:
+    """Write the startup result to stdout, then redirect the standard streams to /dev/null."""
     os.write(1, words)
     nothing = os.open("/dev/null", os.O_RDWR)
     for fd in (0, 1, 2):
@@ -237,6 +245,7 @@ def report(words: bytes) -> None:
 
 
 def replace_file(path: str, content: bytes) -> None:
+    """Replace a file's content atomically."""
     fd = os.open(path + ".new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     os.write(fd, content)
     os.close(fd)

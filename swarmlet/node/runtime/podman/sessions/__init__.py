@@ -1,1 +1,1 @@
-"""Sessions with containers, by the API of the engine: `programs` (exec, attach, debug) and `copying`."""
+"""Interactive container sessions over Podman's API: exec, attach, debug and file copy."""

@@ -1,8 +1,7 @@
-"""A request to the engine on a socket of its own, for what goes both ways at once: terminals and uploads.
+"""A raw socket to Podman for bidirectional requests: terminals and uploads.
 
-podman-py cannot do this (its `attach` is not implemented), so it is a bare socket.
-An asyncio transport closes when a write fails, and would drop the last output of a program that ends
-before it has read all of its input.
+podman-py does not implement `attach`. An asyncio transport is unsuitable too: it closes when a write fails, which would
+drop the last output of a program that exits without reading all its input.
 """
 
 import asyncio
@@ -23,6 +22,8 @@ FRAME_HEADER_BYTES = 8
 
 
 class EngineConnection:
+    """A dedicated connection to Podman for one streaming request."""
+
     def __init__(self, engine: Engine) -> None:
         self._engine, self._loop = engine, asyncio.get_running_loop()
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
@@ -30,6 +31,7 @@ class EngineConnection:
         self._path = self._container = ""
 
     def close(self) -> None:
+        """Close the socket."""
         self._socket.close()
 
     async def start_exec(self, exec_id: str, tty: bool, rows: int, columns: int) -> None:
@@ -53,7 +55,7 @@ class EngineConnection:
     async def _send(
         self, method: str, path: str, params: Mapping[str, str], headers: Mapping[str, str], body: bytes = b""
     ) -> None:
-        """Raises `RuntimeUnavailable`."""
+        """Connect and send a request. Raises `RuntimeUnavailable`."""
         self._path = path
         fields = "".join(f"{name}: {value}\r\n" for name, value in {"Connection": "close", **headers}.items())
         head = f"{method} {API_PATH}{path}?{urlencode(params)} HTTP/1.1\r\nHost: podman\r\n{fields}\r\n"
@@ -72,7 +74,7 @@ class EngineConnection:
                     if len(self._buffer) > HEAD_BYTES_MAX or not await self._fill(len(self._buffer) + 1):
                         raise RuntimeUnavailable(RUNTIME_NAME, f"it gave no answer to {self._path}")
                 first, *lines = self._take(end + 4).decode("latin-1").split("\r\n")
-                headers = {name.lower(): value for name, _, value in (each.partition(": ") for each in lines)}
+                headers = {name.lower(): value for name, _, value in (line.partition(": ") for line in lines)}
                 if (status := int(first.split()[1])) >= 400:
                     await self._fill(min(int(headers.get("content-length", 0)), HEAD_BYTES_MAX))
                     raise refusal(status, bytes(self._buffer), self._container)
@@ -86,15 +88,16 @@ class EngineConnection:
         await self.answer()
 
     async def write(self, data: bytes) -> None:
-        """What the engine no longer takes is dropped: its answer says why."""
+        """Send data, ignoring a closed connection; the engine's response gives the reason."""
         with suppress(ConnectionError):
             await self._loop.sock_sendall(self._socket, data)
 
     def write_eof(self) -> None:
+        """Close the sending direction."""
         self._socket.shutdown(socket.SHUT_WR)
 
     async def output(self, tty: bool) -> AsyncIterator[tuple[int, bytes]]:
-        """By the descriptor that it was written to. Only without a terminal it comes in frames."""
+        """Yield the program's output as (file descriptor, data). The stream is framed only without a TTY."""
         while await self._fill(1 if tty else FRAME_HEADER_BYTES):
             if tty:
                 yield 1, self._take(PAYLOAD_BYTES_MAX)
@@ -106,11 +109,11 @@ class EngineConnection:
             yield header[0], self._take(size_bytes)
 
     async def _fill(self, size_bytes: int) -> bool:
-        """False where the end comes first."""
+        """Read until the buffer holds `size_bytes`. Return False on EOF."""
         while len(self._buffer) < size_bytes:
             try:
                 data = await self._loop.sock_recv(self._socket, PAYLOAD_BYTES_MAX)
-            except ConnectionResetError:  # it closed with input unread; all that it wrote has been read
+            except ConnectionResetError:  # the engine closed with input unread; all its output has been read
                 return False
             if not data:
                 return False

@@ -1,10 +1,10 @@
-"""Files out of a container and into it, by the engine's archive calls. Decision record 0197.
+"""Copy files to and from a container through Podman's archive API.
 
-No program of the container runs, and the agent opens no path of it: the engine resolves paths inside the container's
-root. It does that as root, so it gets only headers that this node has checked and written anew.
+No program runs in the container, and the agent opens none of its paths. The engine resolves them inside the container's
+root, as root, so it only receives tar headers that this node has validated and rewritten.
 
-The engine writes into a container that has ended from outside, through its read-only mounts too, and a task can end on
-cue. So no file is sent before the engine has chosen its way (100 Continue) and the same run is seen to go on.
+For an exited container the engine writes from outside, even through read-only mounts, and a task can time its exit. No
+file is therefore sent until the engine has chosen its method (100 Continue) and the same run is confirmed to be alive.
 """
 
 import asyncio
@@ -23,11 +23,12 @@ from swarmlet.node.runtime.podman.sessions.connection import EngineConnection
 
 UPLOADED_TYPES = (tarfile.REGTYPE, tarfile.DIRTYPE, tarfile.SYMTYPE)
 STALLED_S = 30.0
-"""A copy that makes no progress for so long is given up: the engine keeps the container mounted for it."""
+"""Abort a copy that stalls this long, since the engine keeps the container mounted for it."""
 
 
-async def download(engine: Engine, container: ContainerId, wanted: DownloadRequest, channel: Channel) -> None:
-    path = posixpath.normpath(wanted.path)
+async def download(engine: Engine, container: ContainerId, request: DownloadRequest, channel: Channel) -> None:
+    """Stream a container's file or directory to the client as a tar archive."""
+    path = posixpath.normpath(request.path)
     if path.lstrip("/").partition("/")[0] in ("", "dev", "proc", "sys"):
         raise SessionFailed("Podman copies neither / nor from /dev, /proc and /sys: use 'swarmlet exec' with cat")
     try:
@@ -42,13 +43,14 @@ async def download(engine: Engine, container: ContainerId, wanted: DownloadReque
         raise SessionFailed(f"the task has no file or directory {shown(path)}") from None
 
 
-async def upload(engine: Engine, container: ContainerId, wanted: UploadRequest, channel: Channel) -> None:
-    path = posixpath.normpath(wanted.path)
-    is_inside = not wanted.contents_only and (wanted.path.endswith("/") or await engine.is_directory(container, path))
+async def upload(engine: Engine, container: ContainerId, request: UploadRequest, channel: Channel) -> None:
+    """Validate the client's tar archive and extract it into a running container."""
+    path = posixpath.normpath(request.path)
+    is_inside = not request.contents_only and (request.path.endswith("/") or await engine.is_directory(container, path))
     directory, name = (path, "") if is_inside else posixpath.split(path)
     if not await engine.is_directory(container, directory):
         raise SessionFailed(f"the task has no directory {shown(directory)}: make it first")
-    if wanted.contents_only and await engine.is_directory(container, path):
+    if request.contents_only and await engine.is_directory(container, path):
         directory, name = path, "."
     with closing(EngineConnection(engine)) as connection:
         run = await _running_since(engine, container)
@@ -57,13 +59,13 @@ async def upload(engine: Engine, container: ContainerId, wanted: UploadRequest, 
         if run is None or run != await _running_since(engine, container):
             raise SessionFailed("the task has just ended, and nothing was copied: try again when it runs")
         await channel.accept()
-        reader = ArchiveReader(wanted.size_bytes_max)
+        reader = ArchiveReader(request.size_bytes_max)
         await alongside(connection.answer(timeout_s=None), _send_checked(channel, reader, name, connection))
         reader.finish()
 
 
 async def _send_checked(channel: Channel, reader: ArchiveReader, name: str, connection: EngineConnection) -> None:
-    """`name`: of the archive's root; empty for its own."""
+    """Forward the archive with rewritten headers. `name` renames its root, unless empty."""
     padding = b""
     while True:
         async with asyncio.timeout(STALLED_S):
@@ -80,17 +82,20 @@ async def _send_checked(channel: Channel, reader: ArchiveReader, name: str, conn
                     name == "." and not part.path and part.type != tarfile.DIRTYPE
                 ):
                     raise BadArchive(f"{shown('/'.join((reader.root, *part.path)))} has a type that is not copied")
-                elif part.path or name != ".":  # a directory that is there keeps its owner and mode
+                elif part.path or name != ".":  # an existing directory keeps its owner and mode
                     parts += padding, part.header(name or reader.root)
                     padding = part.padding
             if parts:
                 await connection.write(_chunk(parts))
-        await asyncio.sleep(0)  # neither side may have had to wait, and headers take time
+        await asyncio.sleep(0)  # yield to the event loop: neither side may have blocked, and parsing headers takes time
 
 
 def _preamble() -> bytes:
-    """An extended header that says nothing. The engine locks the container until it has the first bytes, and tells
-    by them whether to decompress: a file's name there could smuggle in an unchecked archive."""
+    """Return a no-op extended header to send first.
+
+    The engine locks the container until the first bytes arrive and uses them to detect compression. A file name there
+    could smuggle in an unchecked archive.
+    """
     info = tarfile.TarInfo()
     info.pax_headers = {"comment": "swarmlet"}
     return info.tobuf(tarfile.PAX_FORMAT)[: -tarfile.BLOCKSIZE]

@@ -1,8 +1,8 @@
-"""Ends what a session has started when the session is cut off, also by the death of the agent.
+"""Kill what a session started when the session is cut off, including by an agent crash.
 
-The engine can end no command, and lets it run when its client has gone. So each session has a file for as long as
-something of it may run. Whatever has a file and no session is ended: at once, or when the engine answers again, or by
-the next agent. A command that ends by itself may leave programs in the background, as with ssh.
+The engine cannot kill an exec'd command and leaves it running when its client disconnects. Each session therefore has a
+marker file while any of its processes may run. Sessions that left a file behind are cleaned up immediately, when the
+engine recovers, or by the next agent. As with ssh, a command that exits by itself may leave background processes.
 """
 
 import asyncio
@@ -29,58 +29,67 @@ log = structlog.get_logger()
 
 
 class SessionTrace(Struct):
+    """The data needed to find and kill a session's processes."""
+
     mark: str
-    """In the environment of its processes."""
+    """A random tag in the environment of the session's processes."""
     container: str
-    """The id of the task's container; or, without `exec_id`, the name of the debug container."""
+    """The task's container id or, without `exec_id`, the debug container's name."""
     exec_id: str = ""
     has_exited: bool = False
     step: asyncio.Task[Any] | None = None
 
     @property
     def file_name(self) -> str:
-        """The file is empty, so that a full disk takes it as a rule."""
+        """The marker file's name. It holds all the data, so that the empty file usually fits on a full disk."""
         return f"{self.mark}.{self.container}.{self.exec_id}"
 
     async def uninterrupted(self, step: Coroutine[Any, Any, T]) -> T:
-        """The clean-up waits for this step: it would not find a process that the engine is still starting."""
+        """Run a step shielded from cancellation.
+
+        Cleanup waits for the step, or it would miss a process that the engine is still starting.
+        """
         self.step = running = asyncio.create_task(step)
         return await asyncio.shield(running)
 
 
 class SessionLeftovers:
+    """Cleanup of the processes and debug containers that sessions leave behind."""
+
     def __init__(self, engine: Engine, execs: Execs, folder: Path) -> None:
         self._engine, self._execs, self._folder = engine, execs, folder
         self._ending: set[asyncio.Task[None]] = set()
 
     async def end_earlier(self) -> None:
-        """Those of the agent before this one. Before any session begins."""
+        """Start cleaning up the previous agent's sessions. Call this before any new session."""
         for file in await asyncio.to_thread(lambda: list(self._folder.glob("*.*.*"))):
             mark, container, exec_id = file.name.split(".", 2)
             self._begin_ending(SessionTrace(mark, container, exec_id))
 
     @asynccontextmanager
     async def ended(self, trace: SessionTrace) -> AsyncIterator[None]:
+        """Record a session on disk, and clean it up when the block exits."""
         try:
             await trace.uninterrupted(asyncio.to_thread(self._note, trace))
             yield
         finally:
             self._begin_ending(trace)
             if trace.step is not None:
-                await asyncio.wait([trace.step])  # it may use a connection that the caller is about to close
+                await asyncio.wait([trace.step])  # the step may use a connection that the caller is about to close
 
     async def close(self) -> None:
+        """Wait briefly for pending cleanups, then cancel them."""
         if self._ending:
             await asyncio.wait(self._ending, timeout=CLOSE_WITHIN_S)
-        for each in self._ending:
-            each.cancel()
+        for cleanup in self._ending:
+            cleanup.cancel()
         await asyncio.gather(*self._ending, return_exceptions=True)
 
     def _note(self, trace: SessionTrace) -> None:
         try:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             (self._folder / trace.file_name).touch(mode=0o600)
-        except OSError as error:  # whoever has a full disk needs a shell all the more
+        except OSError as error:  # do not fail: a shell is needed most when the disk is full
             log.warning("session_not_noted", problem=str(error))
 
     def _begin_ending(self, trace: SessionTrace) -> None:
@@ -112,14 +121,14 @@ class SessionLeftovers:
         self._execs.ended(trace.exec_id)
 
     async def _remove_container(self, trace: SessionTrace) -> None:
-        """It shares the task's pid namespace, so its processes do not end with its first one."""
+        """Remove a debug container. It shares the task's PID namespace, so its processes are killed explicitly."""
         with suppress(NoSuchContainer):
             container = (await self._engine.inspect_container(trace.container)).id
-            await asyncio.to_thread(_end_processes, trace.mark, container, (each.pid for each in processes()))
+            await asyncio.to_thread(_end_processes, trace.mark, container, (process.pid for process in processes()))
             await self._engine.remove_container(container)
 
 
 def _end_processes(mark: str, container: str, leaders: Iterable[int]) -> None:
-    """Without root a container may have no control group to know it by: then the mark alone counts."""
+    """Kill a session's processes. A rootless container may have no cgroup, so only the tag identifies them."""
     is_inside = partial(is_process_of, container)
     end_marked(mark, lambda pid: os.geteuid() != 0 or is_inside(pid), filter(is_inside, leaders))

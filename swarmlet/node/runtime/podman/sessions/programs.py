@@ -1,6 +1,6 @@
-"""Programs whose input and output a client has: a command in a container, its first process, or a debug container.
+"""Connect a client to a program's standard streams: an exec'd command, a main process or a debug container.
 
-Each method accepts the channel when nothing speaks against the session, and returns the program's exit code.
+Each method accepts the channel once the session is set up, and returns the program's exit code.
 """
 
 import asyncio
@@ -41,14 +41,17 @@ from swarmlet.node.runtime.processes import MARK
 
 DEBUG_LABEL = "io.swarmlet.debug"
 ATTACH_STALLED_S = 5.0
-"""The engine makes a task wait for an attached reader, so one that takes nothing for so long is dropped."""
+"""A slow attached reader blocks the task, so one that stalls this long is dropped."""
 NEVER_DETACH = ",".join(["ctrl-^", *"swarmlet-never-detaches"])
-"""A command can't be without detach keys, and the engine holds back their first one: by default Ctrl-P."""
+"""Detach keys cannot be disabled, and the engine holds back the first one (Ctrl-P by default)."""
 ENGINE_CUT_OFF = re.compile(rb"Error: (?:read|write) unixpacket .*\n")
-"""What the engine adds to the output of a program that never began, or has ended with input unread."""
+"""The engine appends this if a program never started or exited with input unread."""
 NEVER_BEGAN = re.compile(rb"Error: .*: OCI ")
 INPUT_AFTER_S = 0.1
-"""Input waits so long for the first output. The engine loses half the outputs of short programs that get any."""
+"""Delay input this long, or until the first output.
+
+Otherwise the engine loses the output of half of all short programs.
+"""
 MAY_BE_MISSING = b"swarmlet: the program ended early, and Podman may have dropped the end of its output\n"
 EXIT_TOLD_WITHIN_S = 30.0
 END_OF_TRANSMISSION = b"\x04"
@@ -60,30 +63,33 @@ log = structlog.get_logger()
 
 
 class SessionPrograms:
+    """Runner of interactive exec, attach and debug sessions."""
+
     def __init__(self, engine: Engine, leftovers: SessionLeftovers) -> None:
         self._engine, self._leftovers = engine, leftovers
 
-    async def execute(self, container: ContainerId, wanted: ExecRequest, channel: Channel) -> int:
+    async def execute(self, container: ContainerId, request: ExecRequest, channel: Channel) -> int:
+        """Run a command in a container, connected to the client, and return its exit code."""
         mark = secrets.token_hex(8)
-        described = {
-            "AttachStdin": wanted.stdin,
+        config = {
+            "AttachStdin": request.stdin,
             "AttachStdout": True,
             "AttachStderr": True,
-            "Tty": wanted.tty,
+            "Tty": request.tty,
             "DetachKeys": NEVER_DETACH,
-            "Cmd": wanted.command,
-            "Env": [f"{name}={value}" for name, value in {**wanted.environment, MARK: mark}.items()],
-            "User": wanted.user,
-            "WorkingDir": wanted.working_dir or "",
+            "Cmd": request.command,
+            "Env": [f"{name}={value}" for name, value in {**request.environment, MARK: mark}.items()],
+            "User": request.user,
+            "WorkingDir": request.working_dir or "",
         }
-        exec_id = await self._engine.create_exec(container, described)
+        exec_id = await self._engine.create_exec(container, config)
         trace = SessionTrace(mark, container, exec_id)
         with closing(EngineConnection(self._engine)) as connection:
             async with self._leftovers.ended(trace):
-                await trace.uninterrupted(connection.start_exec(exec_id, wanted.tty, wanted.rows, wanted.columns))
-                if wanted.stdin:  # the engine answers this only once the program has started
+                await trace.uninterrupted(connection.start_exec(exec_id, request.tty, request.rows, request.columns))
+                if request.stdin:  # the engine responds only once the program has started
                     await self._engine.inspect_exec(exec_id)
-                await self._converse(connection, partial(self._engine.resize_exec, exec_id), wanted, channel)
+                await self._converse(connection, partial(self._engine.resize_exec, exec_id), request, channel)
                 ended = await self._engine.inspect_exec(exec_id)
                 if ended is None or ended.running:
                     raise SessionFailed("the command was cut off: its task has ended, or the engine was restarted")
@@ -91,29 +97,32 @@ class SessionPrograms:
                 return ended.exit_code
 
     async def attach(
-        self, container: ContainerId, wanted: AttachRequest, channel: Channel, events: AsyncIterator[ContainerEvent]
+        self, container: ContainerId, request: AttachRequest, channel: Channel, events: AsyncIterator[ContainerEvent]
     ) -> int:
-        """`events` tell the exit code: by the time the engine could be asked, the task may have been restarted."""
+        """Attach the client to a container's main process and return its exit code.
+
+        The code comes from `events`, because the task may restart before it could be inspected.
+        """
         await anext(events)
         resize = partial(self._engine.resize_container, container)
         with closing(EngineConnection(self._engine)) as connection:
-            await connection.attach(container, wanted.stdin)
-            if wanted.tty and wanted.stdin:
-                await _try_resize(resize, wanted.rows, wanted.columns)
+            await connection.attach(container, request.stdin)
+            if request.tty and request.stdin:
+                await _try_resize(resize, request.rows, request.columns)
             exited = asyncio.create_task(_exit_code(container, events))
             try:
-                await self._converse(connection, resize, wanted, channel, ATTACH_STALLED_S)
+                await self._converse(connection, resize, request, channel, ATTACH_STALLED_S)
                 async with asyncio.timeout(EXIT_TOLD_WITHIN_S):
                     return await exited
             finally:
                 exited.cancel()
                 await asyncio.wait([exited])
 
-    async def debug(self, container: ContainerId, wanted: DebugOrder, channel: Channel) -> int:
-        """Its image is here."""
-        mark, terminal = secrets.token_hex(8), wanted.terminal
+    async def debug(self, container: ContainerId, request: DebugOrder, channel: Channel) -> int:
+        """Run a debug container in the target's namespaces and return its exit code. Its image must be present."""
+        mark, terminal = secrets.token_hex(8), request.terminal
         trace = SessionTrace(mark, f"swarmlet-debug-{mark}")
-        template = with_defaults(wanted.template, (await EngineHost.of(self._engine)).limits)
+        template = with_defaults(request.template, (await EngineHost.of(self._engine)).limits)
         target = await self._engine.inspect_container(container)
         payload = _debug_payload(trace.container, template, target)
         resize = partial(self._engine.resize_container, trace.container)
@@ -145,7 +154,7 @@ class SessionPrograms:
         channel: Channel,
         stalled_s: float | None = None,
     ) -> None:
-        """Until the end of the output."""
+        """Relay input and output until the output ends."""
         has_output = asyncio.Event()
 
         async def take_input() -> None:
@@ -184,12 +193,12 @@ class SessionPrograms:
 async def _try_resize(resize: Resize, rows: int, columns: int) -> None:
     try:
         await resize(rows, columns)
-    except (EngineRefused, NoSuchContainer) as refused:  # the program has just ended; its output still counts
+    except (EngineRefused, NoSuchContainer) as refused:  # the program has just exited; still deliver its output
         log.info("terminal_not_resized", reason=str(refused))
 
 
 async def _exit_code(container: ContainerId, events: AsyncIterator[ContainerEvent]) -> int:
-    """Negative where nobody saw it."""
+    """Wait for a container's exit code. Return -1 if it was not observed."""
     async for event in events:
         if event.container_id == container and event.kind is EventKind.EXITED:
             return -1 if event.exit_code is None else event.exit_code
@@ -201,7 +210,7 @@ def _debug_payload(name: str, template: TaskTemplate, target: Inspection) -> dic
     shared = {"nsmode": "container", "value": target.id}
     payload = {key: value for key, value in payload.items() if key not in ("Networks", "idmappings")}
     return payload | {
-        # Empty, or its image's labels could make the node take it for a task's container.
+        # Blank these, or the image's labels could make it pass for a task's container.
         "labels": {CLUSTER_LABEL: "", NODE_LABEL: "", DEBUG_LABEL: target.id, **declared_label(template)},
         "netns": shared,
         "pidns": shared,

@@ -1,4 +1,4 @@
-"""All kinds of sessions with the containers of one engine. An agent that never has a session does not load this."""
+"""Dispatch session requests for Podman containers. Imported lazily, on the first session."""
 
 import asyncio
 import socket
@@ -22,15 +22,17 @@ from swarmlet.node.runtime.podman.sessions.programs import SessionPrograms
 
 
 class PodmanSessions:
+    """Handler for exec, attach, debug and copy sessions with Podman containers."""
+
     def __init__(self, runtime: Runtime, engine: Engine, observer: Observer, execs: Execs, folder: Path) -> None:
         self._runtime, self._engine, self._observer = runtime, engine, observer
         self.leftovers = SessionLeftovers(engine, execs, folder)
         self._programs = SessionPrograms(engine, self.leftovers)
         self._thread = ThreadPoolExecutor(1, "port-forward")
-        """Nobody else uses it: it goes into containers' networks."""
+        """A dedicated thread, because it enters containers' network namespaces."""
 
     async def serve(self, container: ContainerId, order: SessionOrder, channel: Channel) -> int:
-        """The exit code. Raises `SessionFailed`, `ContainerRuntimeError` and `TimeoutError`."""
+        """Run a session and return its exit code. Raises `SessionFailed`, `ContainerRuntimeError`, `TimeoutError`."""
         if order.download:
             await download(self._engine, container, order.download, channel)
             return 0
@@ -55,12 +57,13 @@ class PodmanSessions:
         return 0
 
     async def socket_inside(self, container: ContainerId, family: socket.AddressFamily) -> socket.socket:
-        """A TCP socket of the container's network. Raises `OSError`: only root can have one."""
+        """Create a TCP socket in a container's network namespace. Needs root; raises `OSError`."""
         if (seen := self._observer.ledger.last(container)) is None:
             raise FileNotFoundError
         return await asyncio.get_running_loop().run_in_executor(self._thread, _socket_inside, seen, family)
 
     async def close(self) -> None:
+        """Release the worker thread and finish pending cleanups."""
         self._thread.shutdown(wait=False, cancel_futures=True)
         await self.leftovers.close()
 
