@@ -1,1 +1,1 @@
-"""Drives the gossip core, and looks after what it can't know: hosts without an agent, a cluster yet to be formed."""
+"""Cluster membership by gossip: the I/O shell around the pure gossip core."""

@@ -1,13 +1,12 @@
-"""Sealed datagrams between agents over UDP: the ground that gossip stands on.
+"""The UDP socket over which agents exchange encrypted gossip datagrams.
 
-Rules:
-- Nothing is queued here: what the socket's buffers don't take is dropped and counted, as UDP is allowed to.
-- A packet that is not taken is counted by its reason and dropped without a log line: anyone may send us one.
-- A port that answers "nobody listens" (ICMP port unreachable) is reported with its address. Linux tells it on the
-  socket's error queue once IP_RECVERR is set (ip(7)); errors of earlier packets then also surface at the next send
-  or receive, which is why both are tried again.
-- The socket is watched through an epoll descriptor of its own: an error-queue entry raises POLLERR, which libuv (and
-  so uvloop) takes for a broken descriptor and stops watching. A nested epoll only ever becomes readable.
+- Nothing is queued: packets that don't fit the socket buffers are dropped and counted.
+- Rejected packets are counted by reason but not logged, since anyone can send them.
+- ICMP port unreachable errors are reported with their address. Linux delivers them on the socket's error queue once
+  IP_RECVERR is set (ip(7)). Errors of earlier packets then also surface at the next send or receive, so both are
+  retried.
+- The socket is watched through a nested epoll descriptor, which only ever becomes readable. An error-queue entry raises
+  POLLERR, on which libuv (and so uvloop) would stop watching the socket.
 """
 
 import asyncio
@@ -26,12 +25,12 @@ from swarmlet.cluster.transport.errors import CannotListen
 from swarmlet.model.ids import Address, NodeId
 
 DATAGRAM_SIZE_BYTES_MAX = 1400
-"""On the wire, sealed: fits one Ethernet frame with IPv6 and common tunnels' headers, so nothing is fragmented."""
+"""Maximum encrypted size. Fits an Ethernet frame with IPv6 and common tunnel headers, unfragmented."""
 PAYLOAD_SIZE_BYTES_MAX = DATAGRAM_SIZE_BYTES_MAX - OVERHEAD_BYTES
 BATCH_MAX = 16
-"""Packets taken per wake-up; then the event loop gets its turn. What is left wakes us again."""
+"""Packets read per wake-up before yielding to the event loop."""
 SOCKET_BUFFER_BYTES = 1 << 20
-"""Asked of the kernel in both directions: a burst of 700 packets survives one slow turn of the loop."""
+"""Size of the send and receive buffers. A burst of 700 packets survives one slow loop iteration."""
 
 # Not in Python's socket module before 3.14; from linux/in.h, linux/in6.h and linux/errqueue.h.
 IP_RECVERR: Final = 11
@@ -43,48 +42,52 @@ ANCILLARY_SIZE_BYTES = 512
 
 
 class Sealing(Protocol):
-    def datagrams(self, payload: bytes, address: Address, now: float) -> tuple[bytes, ...]: ...
+    """The encryption layer of a datagram endpoint."""
 
-    def open(self, sealed: bytes, address: Address, now: float) -> Opened: ...
+    def datagrams(self, payload: bytes, address: Address, now: float) -> tuple[bytes, ...]:
+        """Return the packets to send for a payload: its ciphertext, a handshake message or nothing."""
+
+    def open(self, sealed: bytes, address: Address, now: float) -> Opened:
+        """Authenticate and decrypt a received packet."""
 
 
 class DatagramCounters(Struct):
-    """Every packet ends in exactly one of these."""
+    """UDP packet counts by outcome. Each packet is counted exactly once."""
 
     received: int = 0
     sent: int = 0
     dropped_oversized: int = 0
-    """Longer than any agent sends."""
+    """Packets above the size limit."""
     dropped_malformed: int = 0
-    """Not of the form that agents send."""
+    """Packets with an invalid format."""
     dropped_foreign_version: int = 0
-    """Of another version of that form."""
+    """Packets in an unsupported format version."""
     dropped_foreign: int = 0
-    """Not from a member of this cluster, or damaged on the way."""
+    """Packets that failed authentication: from outside the cluster, or corrupted."""
     dropped_replayed: int = 0
-    """Genuine, but taken before, or an answer to nothing that was asked."""
+    """Replayed packets and unsolicited handshake responses."""
     dropped_unproven: int = 0
-    """Genuine, but of a sender that first has to show that it lives now; it repeats them."""
+    """Packets whose sender must first complete a new handshake, after which it resends them."""
     dropped_removed: int = 0
-    """Of a node that was removed from the cluster."""
+    """Packets from a node that was removed from the cluster."""
     dropped_throttled: int = 0
-    """Handshakes that were not looked at, since too many have just failed."""
+    """Handshakes ignored because too many have failed recently."""
     handshakes: int = 0
     """Handshake messages, which carry no payload."""
     dropped_send_refused: int = 0
-    """The kernel took it not: full buffer, no route, a firewall."""
+    """Sends that the kernel rejected: full buffer, no route or a firewall."""
     dropped_send_oversized: int = 0
     unreachable: int = 0
-    """ICMP port unreachable came back."""
+    """ICMP port unreachable errors received."""
 
 
 class DatagramEndpoint:
-    """One UDP socket. Whoever hears of what comes sets `on_datagram` and `on_unreachable`; these must not block."""
+    """An encrypted UDP socket with non-blocking `on_datagram` and `on_unreachable` callbacks."""
 
     def __init__(self, listen: Address, sealer: Sealing) -> None:
         self._listen, self._sealer = listen, sealer
         self.on_datagram: Callable[[Address, bytes, NodeId | None], object] = lambda *_: None
-        """With source, payload, and the sender if the seal proves one."""
+        """Called with the source address, the payload and the authenticated sender, if any."""
         self.on_unreachable: Callable[[Address], object] = lambda _address: None
         self._socket: socket.socket | None = None
         self._watcher: select.epoll | None = None
@@ -92,13 +95,13 @@ class DatagramEndpoint:
 
     @property
     def address(self) -> Address:
-        """Where it really listens: `listen` with the port the system chose if that was 0."""
+        """The bound address, with the actual port if `listen` had port 0."""
         assert self._socket is not None, "not started"
         host, port, *_ = self._socket.getsockname()
         return Address(host, port)
 
     async def __aenter__(self) -> Self:
-        """Raises `CannotListen`."""
+        """Bind the socket and start receiving. Raises `CannotListen`."""
         assert self._socket is None, "started twice"
         self._socket = _open_socket(self._listen)
         self._watcher = select.epoll()
@@ -115,21 +118,21 @@ class DatagramEndpoint:
         self._socket = self._watcher = None
 
     def send(self, address: Address, payload: bytes) -> bool:
-        """False: dropped here, and counted. True says nothing about its arrival."""
+        """Encrypt and send a payload. Return False if it was dropped locally; True does not imply delivery."""
         if self._socket is None:
             return False
         if len(payload) > PAYLOAD_SIZE_BYTES_MAX:
             self.counters.dropped_send_oversized += 1
             return False
-        sealed = self._sealer.datagrams(payload, address, asyncio.get_running_loop().time())
-        taken = [self._send(self._socket, address, each) for each in sealed]
-        return all(taken)
+        packets = self._sealer.datagrams(payload, address, asyncio.get_running_loop().time())
+        sent = [self._send(self._socket, address, packet) for packet in packets]
+        return all(sent)
 
-    def _send(self, udp: socket.socket, address: Address, sealed: bytes) -> bool:
-        """Tried twice: a failure may be the echo of an earlier packet."""
+    def _send(self, udp: socket.socket, address: Address, packet: bytes) -> bool:
+        """Send a packet, retrying once because the error may belong to an earlier packet."""
         for _ in range(2):
             try:
-                udp.sendto(sealed, address)
+                udp.sendto(packet, address)
             except OSError:
                 continue
             self.counters.sent += 1
@@ -139,31 +142,31 @@ class DatagramEndpoint:
 
     def _on_readable(self) -> None:
         for _ in range(BATCH_MAX):
-            # A callback may have closed us; it must not happen to a half-read batch either.
+            # A callback may have closed the socket in the middle of the batch.
             if self._socket is None or not self._receive_one(self._socket):
                 return
 
     def _receive_one(self, udp: socket.socket) -> bool:
-        """False: nothing left to read for now."""
+        """Process one packet or socket error. Return False if there is nothing left to read."""
         try:
-            sealed, source = udp.recvfrom(DATAGRAM_SIZE_BYTES_MAX + 1)
+            packet, source = udp.recvfrom(DATAGRAM_SIZE_BYTES_MAX + 1)
         except OSError as error:
-            found = self._read_error_queue(udp)
-            return found or error.errno not in (errno.EAGAIN, errno.EWOULDBLOCK)
-        if len(sealed) > DATAGRAM_SIZE_BYTES_MAX:
+            had_error = self._read_error_queue(udp)
+            return had_error or error.errno not in (errno.EAGAIN, errno.EWOULDBLOCK)
+        if len(packet) > DATAGRAM_SIZE_BYTES_MAX:
             self.counters.dropped_oversized += 1
             return True
         sender = Address(source[0], source[1])
-        opened = self._sealer.open(sealed, sender, asyncio.get_running_loop().time())
-        self._count(opened)
-        for answer in opened.answers:
-            self._send(udp, opened.answers_to or sender, answer)
-        if opened.payload is not None:
-            self.on_datagram(sender, opened.payload, opened.sender)
+        result = self._sealer.open(packet, sender, asyncio.get_running_loop().time())
+        self._count(result)
+        for response in result.answers:
+            self._send(udp, result.answers_to or sender, response)
+        if result.payload is not None:
+            self.on_datagram(sender, result.payload, result.sender)
         return True
 
     def _count(self, opened: Opened) -> None:
-        """Each refusal has a counter of its name."""
+        """Count a received packet. Each drop reason has a counter named after it."""
         if opened.refusal is not None:
             counter = f"dropped_{opened.refusal}"
         else:
@@ -187,7 +190,7 @@ def _says_port_unreachable(level: int, kind: int, data: bytes) -> bool:
     if len(data) < EXTENDED_ERROR.size:
         return False
     number, origin, *_ = EXTENDED_ERROR.unpack_from(data)
-    # Refusals that this host made up itself (a firewall, no route) say nothing about the peer.
+    # Locally generated errors (a firewall, no route) say nothing about the peer.
     return number == errno.ECONNREFUSED and origin in (ORIGIN_ICMP, ORIGIN_ICMP6)
 
 

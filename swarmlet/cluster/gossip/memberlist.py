@@ -1,6 +1,6 @@
-"""Drives the gossip core: datagrams, full exchanges over the peers' streams, the clock; keeps the observed state.
+"""The I/O shell of the gossip core, which also maintains the observed state of the cluster.
 
-Whoever needs to know what really runs reads `observed()`; `changed` says that it is worth looking again.
+Consumers read `observed()` and wait on `changed` for updates.
 """
 
 import asyncio
@@ -32,29 +32,31 @@ from swarmlet.model.voting import SMALL_CLUSTER
 
 EXCHANGE = "gossip.exchange"
 EXCHANGE_TIMEOUT_S = 10.0
-"""A join address may have a hundred to answer at once."""
+"""Timeout of an exchange. Generous, since a seed node may serve a hundred at once."""
 EXCHANGES_MAX = 16
-"""Full exchanges under way at once, one with each address; the core asks again later for one that was not begun."""
+"""Maximum number of concurrent exchanges, one per address. The core retries skipped ones later."""
 FIRST_STEPS = (records.Phase.PULLING, records.Phase.STARTING)
 FIRST_STEPS_HELD_S = 1.0
 FAULTS_MAX = 32
-"""Unknown parts of a record that is still read."""
+"""Maximum number of unknown parts that are tolerated in a record."""
 
 log = structlog.get_logger()
 RecordT = TypeVar("RecordT", bound=Frozen)
 
 
 class Memberlist:
+    """The gossip service: runs the gossip core on the network and exposes the observed cluster state."""
+
     def __init__(self, gossip: Gossip, datagrams: DatagramEndpoint, network: PeerNetwork) -> None:
         self.changed = Signal()
         self.liveness_changed = Signal()
         self.state_hashes_changed = Signal()
         self.state_hashes: dict[NodeId, records.StateHashes] = {}
-        """Apart from `observed`: they change all the time, and concern nobody who looks at nodes and tasks."""
+        """Kept out of `observed`, since they change constantly and don't concern its consumers."""
         self.twin_seen = Signal()
-        """Gossip has just heard of another agent that runs as this node."""
+        """Set when gossip detects another agent with this node's ID."""
         self.twin_address: Address | None = None
-        """Where."""
+        """The address of that duplicate agent."""
         self.undecodable = 0
         self.unpublishable = 0
         self._gossip, self._datagrams, self._network = gossip, datagrams, network
@@ -63,9 +65,9 @@ class Memberlist:
         self._uses: dict[NodeId, records.NodeUses] = {}
         self._observed: ObservedState | None = None
         self._own: dict[str, Frozen] = {}
-        """This node's records, as they are meant."""
+        """This node's records, before they are downgraded to the cluster's feature level."""
         self._held: dict[str, Frozen] = {}
-        """Statuses that wait."""
+        """Task statuses whose publication is delayed."""
         self._level = FIRST_LEVEL
         self._exchanges = TaskScope("gossip")
         self._asked: set[Address] = set()
@@ -76,51 +78,57 @@ class Memberlist:
         network.on_call(EXCHANGE, self._on_exchange)
         self.publish(records.LEVEL_KEY, FeatureLevel(level=LEVEL))
 
-    # What others ask
+    # Public interface
 
     @property
     def counters(self) -> GossipCounters:
+        """The event counts of the gossip core."""
         return self._gossip.counters
 
     def observed(self) -> ObservedState:
+        """Return a snapshot of the nodes and tasks as reported by gossip."""
         if self._observed is None:
             self._observed = ObservedState(dict(self._nodes), dict(self._usage), dict(self._uses))
         return self._observed
 
     def members(self) -> Mapping[NodeId, Member]:
+        """Return a live view of all known nodes, including this node and dead nodes."""
         return self._gossip.members()
 
     def address(self, node: NodeId) -> Address | None:
+        """Return a node's advertised address, or None if the node is unknown."""
         member = self._gossip.members().get(node)
         return member.address if member else None
 
     def heard_at(self, node: NodeId) -> float:
+        """Return the monotonic time of the last datagram received directly from a node."""
         return self._gossip.heard_at(node)
 
     def join(self, addresses: tuple[Address, ...]) -> None:
+        """Start joining the cluster through the seed addresses."""
         self._step(events.Join(addresses))
 
     def move(self, address: Address) -> None:
-        """Tell the others that this agent is reached there from now on."""
+        """Announce a new address for this agent."""
         self._step(events.Moved(address))
 
     def miss(self, node: NodeId) -> None:
-        """Have it probed now: its turn may be a second away."""
+        """Probe an unresponsive node now instead of waiting for its regular probe."""
         self._step(events.Missed(node))
 
     def leave(self) -> None:
-        """Tell the others that this agent stops on purpose. Its datagrams are out when this returns."""
+        """Announce a graceful shutdown. The datagrams have been sent when this returns."""
         self._step(events.Leave())
 
     def reached(self, level: int) -> None:
-        """All members understand this feature level by now: tell them what was left out for them."""
+        """Set the feature level that all members support, and republish this node's records at that level."""
         if level != self._level:
             self._level = level
             for key, value in self._own.items():
                 self.publish(key, value)
 
     def publish(self, key: str, value: Frozen | None) -> None:
-        """A record of this node, by its key in `model.observed`; None takes it back."""
+        """Publish a record of this node under a key from `model.observed`, or delete it if `value` is None."""
         if value is None:
             self._own.pop(key, None)
             self._step(events.DeleteRecord(key))
@@ -129,12 +137,16 @@ class Memberlist:
         try:
             self._step(events.SetRecord(key, encode(at_level(value, self._level))))
         except events.RecordRefused as error:
-            # Beyond a limit of the record: the task runs, but the others can't be told of it.
+            # The record exceeds a limit: the task runs, but other nodes won't learn of it.
             self.unpublishable += 1
             log.error("gossip_record_refused", key=key, error=str(error))
 
     def publish_task(self, task: TaskId, status: records.TaskStatus | None) -> None:
-        """In a large cluster a new task's first steps wait a moment: most are overtaken by then, and never travel."""
+        """Publish a task's status, or delete it if `status` is None.
+
+        In a large cluster a new task's startup phases are delayed briefly, so that most are superseded before they are
+        sent.
+        """
         key = records.TASK_KEY_PREFIX + task
         if status and status.phase in FIRST_STEPS and key not in self._own and len(self.members()) > SMALL_CLUSTER:
             if key not in self._held:
@@ -149,12 +161,15 @@ class Memberlist:
             self.publish(key, self._held.pop(key))
 
     def publish_problem(self, service: ServiceId, problem: records.ServiceProblem | None) -> None:
+        """Publish this node's problem with a service, or clear it with None."""
         self.publish(records.PROBLEM_KEY_PREFIX + service, problem)
 
     def publish_canary(self, service: ServiceId, counts: records.CanaryCounts | None) -> None:
+        """Publish this node's canary request counts for a service, or clear them with None."""
         self.publish(records.CANARY_KEY_PREFIX + service, counts)
 
     async def run(self) -> None:
+        """Run the gossip timers until cancelled."""
         try:
             while True:
                 self._step(events.GossipTick())
@@ -164,16 +179,17 @@ class Memberlist:
             await asyncio.gather(self._exchanges.close(), self._stream_probes.tasks.close())
 
     async def follow_trust(self, trust_changed: Signal) -> None:
+        """Notify the gossip core of every trust store change, until cancelled."""
         with listening(trust_changed) as changed:
             while True:
                 changed.clear()
                 self._step(events.TrustChanged())
                 await changed.wait()
 
-    # The core's effects
+    # Effects
 
     def _step(self, event: events.Event) -> list[events.Effect]:
-        """What came of it, and is carried out."""
+        """Feed an event to the core, then execute and return its effects."""
         now = time.monotonic()
         effects = self._gossip.step(event, now)
         for effect in effects:
@@ -218,8 +234,8 @@ class Memberlist:
     async def _exchange(self, address: Address, payload: bytes) -> None:
         outcome: events.Event = events.ExchangeFailed(address)
         try:
-            sender, answer = await self._network.call_at(address, EXCHANGE, payload, EXCHANGE_TIMEOUT_S)
-            outcome = events.ExchangeAnswered(answer, sender)
+            sender, response = await self._network.call_at(address, EXCHANGE, payload, EXCHANGE_TIMEOUT_S)
+            outcome = events.ExchangeAnswered(response, sender)
         except CallFailed as error:
             log.debug("gossip_exchange_failed", address=str(address), error=str(error))
         finally:
@@ -234,8 +250,8 @@ class Memberlist:
 
     def _take_member(self, member: Member) -> None:
         before = self._nodes.get(member.node_id)
-        known = before or ObservedNode(member.node_id, member.name, member.address, member.liveness)
-        self._replace(replace(known, name=member.name, address=member.address, liveness=member.liveness))
+        node = before or ObservedNode(member.node_id, member.name, member.address, member.liveness)
+        self._replace(replace(node, name=member.name, address=member.address, liveness=member.liveness))
         if before is None or before.liveness is not member.liveness:
             log.info("node_liveness_changed", node=member.node_id, name=member.name, liveness=member.liveness)
         self.liveness_changed.set()
@@ -245,38 +261,38 @@ class Memberlist:
             _set(self.state_hashes, node_id, self._decoded(records.StateHashes, value))
             self.state_hashes_changed.set()
         elif key == records.USAGE_KEY:
-            # Whoever looks finds it; nobody is woken, since figures change all the time.
+            # Don't signal `changed`, since metrics change constantly.
             _set(self._usage, node_id, self._decoded(records.NodeUsage, value))
             self._observed = None
         elif key == records.USES_KEY:
             _set(self._uses, node_id, self._decoded(records.NodeUses, value))
             self._observed = None
-        elif (known := self._nodes.get(node_id)) is not None:
-            self._replace(self._with_record(known, key, value))
+        elif (node := self._nodes.get(node_id)) is not None:
+            self._replace(self._with_record(node, key, value))
 
-    def _with_record(self, known: ObservedNode, key: str, value: bytes | None) -> ObservedNode:
+    def _with_record(self, node: ObservedNode, key: str, value: bytes | None) -> ObservedNode:
         if key == records.FACTS_KEY:
-            return replace(known, facts=self._decoded(records.NodeFacts, value))
+            return replace(node, facts=self._decoded(records.NodeFacts, value))
         if key == records.LEVEL_KEY:
-            said = self._decoded(FeatureLevel, value)
-            return replace(known, level=said.level if said else FIRST_LEVEL)
+            feature_level = self._decoded(FeatureLevel, value)
+            return replace(node, level=feature_level.level if feature_level else FIRST_LEVEL)
         if key == records.HOST_PORTS_KEY:
-            return replace(known, ports=self._decoded(records.HostPorts, value) or records.HostPorts())
+            return replace(node, ports=self._decoded(records.HostPorts, value) or records.HostPorts())
         if key == records.NODE_PROBLEMS_KEY:
-            return replace(known, own_problems=self._decoded(records.NodeProblems, value) or records.NodeProblems())
+            return replace(node, own_problems=self._decoded(records.NodeProblems, value) or records.NodeProblems())
         if key.startswith(records.TASK_KEY_PREFIX):
-            task, tasks = TaskId(key.removeprefix(records.TASK_KEY_PREFIX)), dict(known.tasks)
+            task, tasks = TaskId(key.removeprefix(records.TASK_KEY_PREFIX)), dict(node.tasks)
             _set(tasks, task, self._decoded(records.TaskStatus, value))
-            return replace(known, tasks=tasks)
+            return replace(node, tasks=tasks)
         if key.startswith(records.PROBLEM_KEY_PREFIX):
-            service, problems = ServiceId(key.removeprefix(records.PROBLEM_KEY_PREFIX)), dict(known.problems)
+            service, problems = ServiceId(key.removeprefix(records.PROBLEM_KEY_PREFIX)), dict(node.problems)
             _set(problems, service, self._decoded(records.ServiceProblem, value))
-            return replace(known, problems=problems)
+            return replace(node, problems=problems)
         if key.startswith(records.CANARY_KEY_PREFIX):
-            service, canaries = ServiceId(key.removeprefix(records.CANARY_KEY_PREFIX)), dict(known.canaries)
+            service, canaries = ServiceId(key.removeprefix(records.CANARY_KEY_PREFIX)), dict(node.canaries)
             _set(canaries, service, self._decoded(records.CanaryCounts, value))
-            return replace(known, canaries=canaries)
-        return known
+            return replace(node, canaries=canaries)
+        return node
 
     def _replace(self, node: ObservedNode) -> None:
         self._nodes[node.id] = node
@@ -284,16 +300,16 @@ class Memberlist:
         self.changed.set()
 
     def _decoded(self, kind: type[RecordT], value: bytes | None) -> RecordT | None:
-        """As much as can be read of a record that a newer agent may have written."""
+        """Decode as much as possible of a record that a newer agent may have written."""
         if value is None:
             return None
-        found = read(kind, value, faults_max=FAULTS_MAX)
-        if found.value is not None and (field := implausible_field(found.value)):
-            found = Reading(None, f"{field}: no agent writes such a value")
-        if found.problem:
+        reading = read(kind, value, faults_max=FAULTS_MAX)
+        if reading.value is not None and (field := implausible_field(reading.value)):
+            reading = Reading(None, f"{field}: no agent writes such a value")
+        if reading.problem:
             self.undecodable += 1
-            log.warning("gossip_record_undecodable", kind=kind.__name__, error=found.problem)
-        return found.value
+            log.warning("gossip_record_undecodable", kind=kind.__name__, error=reading.problem)
+        return reading.value
 
 
 KeyT = TypeVar("KeyT")
@@ -301,7 +317,7 @@ ValueT = TypeVar("ValueT")
 
 
 def _set(mapping: dict[KeyT, ValueT], key: KeyT, value: ValueT | None) -> None:
-    """None removes it."""
+    """Set a key, or remove it if the value is None."""
     if value is None:
         mapping.pop(key, None)
     else:

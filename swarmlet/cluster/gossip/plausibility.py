@@ -1,8 +1,8 @@
-"""Finds values in a peer's records that no agent writes. Such a record counts as absent.
+"""Validation of peers' gossip records. A record with an impossible value is treated as absent.
 
-A signature says who wrote a record, not that it is true. But addresses and ports go into the firewall rules of other
-hosts, and numbers into the leader's arithmetic: a lying node must not break either. The models don't check this
-themselves, since a field that was released is never narrowed.
+A signature proves who wrote a record, not that it is true. Addresses and ports end up in other hosts' firewall rules
+and numbers in the leader's calculations, and a malicious node must not break either. The models can't check this
+themselves, since a released field is never narrowed.
 """
 
 import math
@@ -18,12 +18,12 @@ PORT_MAX = 65_535
 AMOUNT_MAX = 1 << 62
 CPUS_MAX = DEVICES_MAX = 1 << 32
 WALL_TIME_MAX = 1e11
-"""In the year 5138."""
+"""A Unix timestamp in the year 5138."""
 DIGEST = re.compile(r"([a-z0-9]+:[0-9a-f]+)?")
 
 
 def implausible_field(record: Frozen) -> str:
-    """The name of the first; empty where there is none."""
+    """Return the name of the record's first field with an impossible value, or "" if there is none."""
     return next((name for name, is_plausible in _checks(record).items() if not is_plausible), "")
 
 
@@ -32,7 +32,7 @@ def _checks(record: Frozen) -> dict[str, bool]:
         case records.TaskStatus(address=address, endpoints=endpoints):
             return {
                 "address": not address or is_ip_address(address),
-                "endpoints": all(_within((each.port, each.target_port), PORT_MAX) for each in endpoints),
+                "endpoints": all(_within((endpoint.port, endpoint.target_port), PORT_MAX) for endpoint in endpoints),
                 "changed_at": _within([record.changed_at], WALL_TIME_MAX),
                 "image_digest": bool(DIGEST.fullmatch(record.image_digest)),
                 "last_death": record.last_death is None or _is_plausible_death(record.last_death),
@@ -53,7 +53,7 @@ def _checks(record: Frozen) -> dict[str, bool]:
         case records.NodeUsage(tasks=tasks, metrics=metrics):
             return {
                 "tasks": all(map(_within, tasks.values())),
-                "metrics": all(math.isfinite(value) for each in metrics.values() for value in each.values()),
+                "metrics": all(math.isfinite(value) for series in metrics.values() for value in series.values()),
             }
     return {}
 
@@ -64,7 +64,7 @@ def _is_plausible_death(death: records.LastDeath) -> bool:
 
 
 def _within(values: Iterable[float], highest: float = AMOUNT_MAX) -> bool:
-    """False for NaN, too."""
+    """Return whether all values are between 0 and `highest`. NaN is not."""
     return all(0 <= value <= highest for value in values)
 
 

@@ -1,8 +1,8 @@
-"""Probes over streams, for the gossip core: a peer that no datagram reached is asked, and its host is probed by TCP.
+"""TCP fallback probes for peers that don't respond over UDP: an RPC to the agent and a connection to its host.
 
-The answer must be the agent's own: the kernel takes a connection for a process that stands still. What each of the two
-finds is told at once, since it counts only before the probe's end. A peer that this node could not even ask, for want
-of descriptors, counts as one whose host takes connections.
+Only the agent's response proves liveness, since the kernel accepts connections for a stalled process. Each result is
+reported immediately, as it counts only until the probe ends. If this node lacks the file descriptors to probe, the
+peer's host is assumed to accept connections.
 """
 
 import asyncio
@@ -18,18 +18,21 @@ from swarmlet.model.ids import NodeId
 
 PROBE = "gossip.probe"
 PROBES_MAX = 64
-"""Under way at once; further ones count as unanswered."""
+"""Maximum number of concurrent probes. Excess probes count as unanswered."""
 
 log = structlog.get_logger()
 
 
 class StreamProbes:
+    """Executor of the gossip core's TCP fallback probes."""
+
     def __init__(self, network: PeerNetwork, tell: Callable[[StreamProbed], object]) -> None:
         self._network, self._tell = network, tell
         self.tasks = TaskScope("gossip probes")
         network.on_call(PROBE, self._on_probe)
 
     def begin(self, probe: ProbeStream) -> None:
+        """Start a probe in the background. Its outcome is passed to the callback."""
         if len(self.tasks) >= PROBES_MAX:
             self._tell(StreamProbed(probe.probe, StreamOutcome.SILENT))
         else:
@@ -57,20 +60,20 @@ class StreamProbes:
         except PeerTimeout:
             return StreamOutcome.SILENT
         except RemoteError as error:
-            # An agent that does not know the question lives as well.
+            # An error response also proves that the agent is alive.
             log.debug("gossip_probe_refused", node=probe.node_id, error=str(error))
         log.warning("node_answers_streams_only", node=probe.node_id, address=str(probe.address))
         return StreamOutcome.ANSWERED
 
     async def _probe_host(self, probe: ProbeStream) -> None:
         try:
-            taken = await takes_connections(probe.address, probe.timeout_s)
+            is_accepted = await takes_connections(probe.address, probe.timeout_s)
         except ConnectionRefusedError:
             self._tell(StreamProbed(probe.probe, StreamOutcome.REFUSED))
             return
         except OSError:
-            taken = True
-        if taken:
+            is_accepted = True
+        if is_accepted:
             self._tell(StreamProbed(probe.probe, StreamOutcome.ACCEPTED))
 
     async def _on_probe(self, _sender: NodeId, _payload: bytes) -> bytes:

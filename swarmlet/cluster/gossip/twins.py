@@ -1,14 +1,13 @@
-"""One node id, one agent: of two that run as the same node (a copied data directory, a cloned machine) one ends.
+"""Resolution of duplicate nodes: if two agents have the same node ID (a cloned data directory), one exits.
 
-Rules:
-- Before an agent says anything to the cluster, it asks where this node ran last: if somebody answers there as this
-  node, the directory is a copy. So a clone neither votes nor claims tasks.
-- When the original was down just then, the two find each other by gossip later, and each asks the other; again and
-  again while somebody answers there as this node, and anew when gossip hears of it once more.
-- Only a certificate says who answers: another node can't end this one by claiming its id.
-- The one that started later ends, and says why. Of two that started together it is the one with the higher address.
+- Before contacting the cluster, an agent queries the address where its node last ran. If an agent with the same ID
+  responds, the directory is a copy. So a clone never votes or claims tasks.
+- If the original was down at that time, the two later meet through gossip and query each other, repeatedly while the
+  duplicate responds and again whenever gossip reports it.
+- The responder is identified by its certificate, so another node can't stop this one by claiming its ID.
+- The agent that started later exits with an explanation. On a tie, the one with the higher address exits.
 
-Both sides must come to opposite conclusions, so nobody's clock is compared: each says for how long it has run.
+Both sides must reach opposite conclusions, so they compare uptimes rather than clocks.
 """
 
 import asyncio
@@ -27,14 +26,14 @@ from swarmlet.model.observed import Address
 IDENTITY = "node.identity"
 ANSWER_TIMEOUT_S = 1.0
 TOGETHER_S = 1.0
-"""Agents whose ages differ by less may each find itself the older one: their addresses decide."""
+"""If uptimes differ by less, each agent might consider itself older, so the addresses decide."""
 LOOK_AGAIN_S = 5.0
 
 log = structlog.get_logger()
 
 
 class TwinFound(SwarmletError):
-    """Another agent runs with this one's node id."""
+    """Another agent is running with this agent's node ID."""
 
     def __init__(self, node: NodeId, address: Address, data_dir: str) -> None:
         super().__init__(
@@ -44,13 +43,15 @@ class TwinFound(SwarmletError):
 
 
 def gives_way(own_age_s: float, own: Address, other_age_s: float, other: Address) -> bool:
-    """Whether this agent, and not its twin, ends."""
+    """Return whether this agent, rather than its duplicate, must exit."""
     if abs(own_age_s - other_age_s) >= TOGETHER_S:
         return own_age_s < other_age_s
     return own > other
 
 
 class Twins:
+    """A guard that stops this agent if an older agent runs with the same node ID."""
+
     def __init__(
         self,
         network: PeerNetwork,
@@ -60,9 +61,10 @@ class Twins:
         seen: Signal,
         remember: Callable[[Address], None],
     ) -> None:
-        """`seen` says that a twin is at `suspected` right now.
+        """Register the identity RPC.
 
-        `remember` makes an address the one to be asked at the next start; it may block.
+        `seen` signals a duplicate at the address that `suspected` returns. `remember` stores an address to check at the
+        next start, and may block.
         """
         self._network, self._address, self._data_dir = network, address, data_dir
         self._suspected, self._seen, self._remember = suspected, seen, remember
@@ -70,24 +72,29 @@ class Twins:
         network.on_call(IDENTITY, self._on_question)
 
     async def check(self, suspected: Address | None) -> bool:
-        """Whether this node's twin runs there. Raises `TwinFound` if it has the older right."""
+        """Return whether a duplicate of this node runs at the address.
+
+        Raises:
+            TwinFound: If this agent is the one that must exit.
+        """
         if suspected is None or suspected == self._address:
             return False
         try:
-            node, answer = await self._network.call_at(suspected, IDENTITY, b"", ANSWER_TIMEOUT_S)
-            _, age_s = msgpack.unpackb(answer)
-        except (CallFailed, ValueError, TypeError) as error:  # TypeError: of another form than any answer
+            node, response = await self._network.call_at(suspected, IDENTITY, b"", ANSWER_TIMEOUT_S)
+            _, age_s = msgpack.unpackb(response)
+        except (CallFailed, ValueError, TypeError) as error:  # TypeError: unexpected shape
             log.debug("no_twin_answers", address=str(suspected), reason=str(error))
             return False
-        is_twin = node == self._network.node_id
-        if is_twin and gives_way(self._age_s(), self._address, age_s, suspected):
-            # A supervisor will start this agent again at once: then it has to find its twin before it says anything.
+        is_duplicate = node == self._network.node_id
+        if is_duplicate and gives_way(self._age_s(), self._address, age_s, suspected):
+            # A supervisor restarts this agent at once, and it must then find the duplicate before contacting the
+            # cluster.
             await asyncio.to_thread(self._remember, suspected)
             raise TwinFound(self._network.node_id, suspected, self._data_dir)
-        return is_twin
+        return is_duplicate
 
     async def run(self) -> None:
-        """Until cancelled. Raises `TwinFound`."""
+        """Check each duplicate that gossip reports, until cancelled. Raises `TwinFound`."""
         with listening(self._seen) as seen:
             while True:
                 await seen.wait()

@@ -1,13 +1,12 @@
-"""Drives the Raft core: messages, the durable log, the clock; hands what is committed to the state machine.
+"""The I/O shell of the Raft core: connects it to the network, the durable log, the clock and the state machine.
 
-The rules of this shell:
-- `_post` is the way into the core. All events of one turn of the event loop are one step: what they write is
-  synced together, and what they send goes out together. Effects are carried out in their order, at once.
-- Nothing here waits for anything else: ticks, persistence (its own thread) and sends never block each other.
-- When the disk fails, the core is given up as in a crash, and a new one is made of what is really on the disk as soon
-  as that can be written again. The state machine stays, so reads and all that runs go on meanwhile (`state_refresh`).
-- Messages say which log they are about (`storage.lineage`); those of other logs never reach the core.
-- A write is retried with the same request id through whoever leads until its deadline; it is applied at most once.
+- All events enter through `_post`. The events of one loop iteration form one step, so their writes are synced together
+  and their messages sent together. Effects are executed immediately and in order.
+- Ticks, persistence (in its own thread) and sends never block each other.
+- When the disk fails, the core is discarded as in a crash and rebuilt from disk once that is writable again. The state
+  machine remains, so reads and running tasks continue (`state_refresh`).
+- Messages carry their log's lineage (`storage.progress`). Those of other logs never reach the core.
+- A write is retried with the same request ID on the current leader until its deadline, and applied at most once.
 """
 
 import asyncio
@@ -43,15 +42,17 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.model.voting import MembershipChange
 
 RECALL_S = 3.0
-"""After a start: longer than an election takes. Without a quorum nobody will say more than this node knows."""
+"""How long after a start reads wait for a leader; longer than an election. Without a quorum no more can be learned."""
 FIRST_PAUSE_S, PAUSE_MAX_S = 0.25, 5.0
-"""Between two looks at a disk that failed; it doubles."""
+"""Bounds of the exponential backoff between attempts to reopen a failed disk."""
 RAFT, SUBMIT, READ_INDEX = "raft", "store.submit", "store.read_index"
 
 log = structlog.get_logger()
 
 
 class Consensus:
+    """This node's Raft service: submits writes, provides linearizable reads and applies the log to the store."""
+
     def __init__(
         self,
         node_id: NodeId,
@@ -65,14 +66,14 @@ class Consensus:
         self.node_id = node_id
         self.role_changed = Signal()
         self.on_silent: Callable[[NodeId], object] = lambda _: None
-        """Is called with a follower that has just stopped answering this leader."""
+        """Called on the leader with a follower that has just stopped responding."""
         self.may_lead: Callable[[NodeId], bool] = lambda _: True
         self.quota = Quota(store_size_bytes_max)
         self._settings, self._storage, self._network, self._rng = settings, storage, network, rng
         self._failure: BaseException | None = None
-        """Why there is no core at present, or soon won't be."""
+        """The error that has stopped, or is about to stop, the core."""
         self._alarm = Alarm()
-        """Rings when the core has to be told the time, and when it fails."""
+        """Fires when the core needs a tick or has failed."""
         self._writes_under_way = 0
         self._rests = False
         self.disk_failures = 0
@@ -82,7 +83,7 @@ class Consensus:
         self._requests = Requests(lambda: self.leader_id)
         restored = storage.load()
         self._recalls_until = time.monotonic() + RECALL_S if restored.entries else 0.0
-        """Until then what is here may be older than before the start; 0 where it is known not to be."""
+        """Until this time the local state may be older than before the restart. 0 if it is known not to be."""
         self._logs = LogFilter(storage)
         self.machine = StateMachine(restored.snapshot, self._requests.applied)
         self.replica, self.applied = self.machine.replica, self.machine.applied
@@ -94,39 +95,46 @@ class Consensus:
         network.on_call(SUBMIT, self._on_submit)
         network.on_call(READ_INDEX, lambda _sender, _body: self._read_index())
 
-    # What others ask
+    # Public interface
 
     @property
     def store(self) -> Store:
+        """The local copy of the replicated key-value store."""
         return self.machine.store
 
     @property
     def applied_index(self) -> int:
+        """The index of the last log entry applied to the store."""
         return self.machine.applied_index
 
     @property
     def formed(self) -> bool:
-        """Whether this node belongs to a cluster: it has seen a configuration with voters."""
+        """Whether this node belongs to a cluster, meaning that it has seen a configuration with voters."""
         return bool(self.raft.membership.voters)
 
     @property
     def votes(self) -> bool:
+        """Whether this node is a Raft voter."""
         return self.raft.membership.is_voter(self.node_id)
 
     @property
     def is_leader(self) -> bool:
+        """Whether this node is the Raft leader."""
         return self.raft.role is events.Role.LEADER
 
     @property
     def leader_id(self) -> NodeId | None:
+        """The current leader's node ID, if known."""
         return self._logs.leader_heard() if self._rests else self.raft.leader_id
 
     @property
     def hears_leader(self) -> bool:
+        """Whether this node is the leader or has recently received a message from one."""
         return self.is_leader or self._logs.leader_heard() is not None
 
     @property
     def counters(self) -> dict[str, int]:
+        """Counts of disk failures and dropped Raft messages, by name."""
         return {
             "disk_failures": self.disk_failures,
             "messages_of_other_logs": self._logs.dropped,
@@ -135,32 +143,37 @@ class Consensus:
 
     @property
     def takes_part(self) -> bool:
-        """False while the disk takes no writes."""
+        """Whether this node participates in Raft; False while its disk rejects writes."""
         return self._failure is None
 
     def problems(self) -> list[str]:
-        """What keeps this node from its part in consensus, a line each."""
+        """Return one line for each problem that keeps this node from participating in Raft."""
         return [*self._logs.problems(), *self.disk_problems()]
 
     def disk_problems(self) -> list[str]:
-        told = []
+        """Return one line for each disk problem: failed writes, a stall or lost log entries."""
+        problems = []
         if self._failure is not None:
-            told.append(
+            problems.append(
                 f"{self._failure}; until then this node neither leads nor votes nor acknowledges anything; it tries "
                 "again every few seconds"
             )
         elif self.raft.disk_is_stalled:
-            told.append("the disk has not finished a write for seconds: this node neither leads nor campaigns")
+            problems.append("the disk has not finished a write for seconds: this node neither leads nor campaigns")
         if (lost := self.raft.lost_tail) is not None:
-            told.append(
+            problems.append(
                 f"the disk has lost the end of the log, of what was acknowledged up to entry {lost.last_index}: this "
                 "node votes for nobody until it has caught up; if it is the only voter, see `swarmlet cluster recover`"
             )
-        return told
+        return problems
 
     async def run(self) -> None:
-        """Until cancelled. Raises `DamagedLog`: without its log a node may say nothing, so it stops. Raises
-        `LogSuperseded` when the log has to be put aside."""
+        """Run Raft until cancelled.
+
+        Raises:
+            DamagedLog: If the log is corrupt, since a node must not participate without it.
+            LogSuperseded: If a recovery has replaced the log, which must then be archived.
+        """
         async with asyncio.TaskGroup() as group:
             group.create_task(self.snapshots.run())
             group.create_task(self.leader_calls.run())
@@ -173,7 +186,7 @@ class Consensus:
                 await self._rest(self._failure)
 
     async def _rest(self, failure: StorageFailed) -> None:
-        """From a failure of the disk until there is a new core. Raises `DamagedLog`."""
+        """Suspend Raft after a disk failure and restart it once the disk works. Raises `DamagedLog`."""
         self.disk_failures += 1
         log.error("disk_failed", error=str(failure), role=self.raft.role)
         if self._decides_alone:
@@ -188,12 +201,12 @@ class Consensus:
 
     @property
     def _decides_alone(self) -> bool:
-        """Nothing is agreed but what is on this node's own disk, and all of that is."""
+        """Whether this node is the only voter, so that exactly the entries on its disk are committed."""
         members = self.raft.membership
         return members.voters == {self.node_id} and not members.outgoing and self.raft.lost_tail is None
 
     async def _apply_own_log(self) -> None:
-        """After a start it would have to lead first, which it can't without writing."""
+        """Apply the persisted log directly, since a sole voter can't elect itself without writing."""
         log, step = self.raft.log, self._settings.apply_entries_max
         for first in range(max(self.applied_index, log.base_index) + 1, log.persisted_index + 1, step):
             self.machine.apply(log.slice(first, min(first + step - 1, log.persisted_index)))
@@ -205,7 +218,7 @@ class Consensus:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
             if self._writes_under_way:
-                continue  # the disk still owes an answer: it can't be used before
+                continue  # wait until all pending writes are reported
             try:
                 return await asyncio.to_thread(self._storage.reopen)
             except StorageFailed as error:
@@ -227,12 +240,14 @@ class Consensus:
         self.role_changed.set()
 
     async def submit(self, transaction: Transaction, timeout_s: float = 5.0) -> TransactionResult:
-        """Commit a transaction through whoever leads.
+        """Commit a transaction through the leader and return once it is also applied locally.
 
-        Returns when this peer has applied it too, so that a read here sees it. Raises `NoLeader` when no leader
-        took it in time; it is then unknown whether it will be applied. Raises the store's limit errors at once.
-        A transaction that carries a request id of its own is its client's to repeat; others get one here. Raises
-        `NeedsUpgrade` for what an older member could not read.
+        A transaction without a request ID gets one here; one that has an ID is its client's to retry. The store's limit
+        errors are raised immediately.
+
+        Raises:
+            NoLeader: If no leader responded in time. The transaction may still be applied.
+            NeedsUpgrade: If an older member could not read the transaction.
         """
         if not self.may_lead(self.node_id):
             raise WorkerCannotWrite
@@ -243,8 +258,8 @@ class Consensus:
         else:
             request = self._sessions.take()
             try:
-                named = Transaction(transaction.compares, transaction.operations, request, transaction.reason)
-                result = await self._submit(named, timeout_s)
+                with_request_id = Transaction(transaction.compares, transaction.operations, request, transaction.reason)
+                result = await self._submit(with_request_id, timeout_s)
             finally:
                 self._sessions.give_back(request)
         await self._wait_applied(self.machine.revision_reached, result.revision, began, timeout_s)
@@ -253,28 +268,33 @@ class Consensus:
     async def _submit(self, transaction: Transaction, timeout_s: float) -> TransactionResult:
         body = encode_transaction(transaction)
         check_transaction(transaction, len(body))
-        answer = await self.leader_calls.call(SUBMIT, body, lambda: self._propose(transaction, body), timeout_s)
-        return decode_result(answer)
+        response = await self.leader_calls.call(SUBMIT, body, lambda: self._propose(transaction, body), timeout_s)
+        return decode_result(response)
 
     async def barrier(self, timeout_s: float = 5.0) -> int:
-        """After it, this peer's replica holds every write acknowledged before the call (Raft thesis §6.4)."""
+        """Wait until the local store has all writes acknowledged before this call, and return its revision.
+
+        This is the ReadIndex protocol (Raft thesis §6.4).
+        """
         if self._rests and self._decides_alone:
             return self.store.revision
         began = time.monotonic()
-        answer = await self.leader_calls.call(READ_INDEX, b"", self._read_index, timeout_s)
-        await self._wait_applied(self.machine.index_reached, int.from_bytes(answer), began, timeout_s)
+        response = await self.leader_calls.call(READ_INDEX, b"", self._read_index, timeout_s)
+        await self._wait_applied(self.machine.index_reached, int.from_bytes(response), began, timeout_s)
         self._recalls_until = 0.0
         return self.store.revision
 
     async def recall(self) -> None:
-        """Before a read of this peer's own copy: just after a start the end of its log is not applied, since only a
-        leader can say what of it is committed. Waits for that, but not for long."""
+        """Wait briefly after a restart for the local store to catch up, before a local read.
+
+        The tail of the log is not applied until a leader reports how much of it is committed.
+        """
         if self._recalls_until and (left_s := self._recalls_until - time.monotonic()) > 0:
             with suppress(NoLeader, RemoteError):
                 await self.barrier(left_s)
 
     async def change_membership(self, change: MembershipChange, timeout_s: float = 5.0) -> None:
-        """Leader only. Raises `NotTaken` where the core refuses it, with its reason."""
+        """Commit a Raft membership change on the leader. Raises `NotTaken` if the core rejects it."""
         async with asyncio.timeout(timeout_s):
             self._check_takes_part()
             request, result = self._requests.propose(None)
@@ -282,30 +302,30 @@ class Consensus:
             await result
 
     def transfer_leadership(self, successor: NodeId | None = None) -> None:
-        """To the voter with the longest log, where none is named."""
+        """Hand leadership to `successor`, by default the voter with the longest log."""
         self._post(events.TransferLeadership(successor))
 
-    # As the leader, for itself and for others
+    # Request handling on the leader
 
     def _on_submit(self, _sender: NodeId, body: bytes) -> asyncio.Future[bytes]:
-        """Raises what is wrong with it."""
+        """Validate and propose a transaction that a peer has forwarded."""
         transaction = decode_transaction(body)
         check_transaction(transaction, len(body))
         if only_the_leader_writes(transaction):
-            raise NotTaken(events.Refusal.NOT_LEADER, self.leader_id)  # its sender led when it made that
+            raise NotTaken(events.Refusal.NOT_LEADER, self.leader_id)  # its sender is a former leader
         return self._propose(transaction, body)
 
     def _propose(self, transaction: Transaction, body: bytes) -> asyncio.Future[bytes]:
-        """The future gets the result once it is applied, or `NotTaken`. `body` is the transaction as bytes.
+        """Propose a transaction, encoded as `body`, and return a future for its result or `NotTaken`.
 
-        Raises what the store has no room for.
+        Raises if the store's quota is exceeded.
         """
         self._check_takes_part()
         growth_bytes = self.quota.take(self.store, transaction)
         request, result = self._requests.propose(transaction)
         if growth_bytes:
             result.add_done_callback(lambda _: self.quota.release(growth_bytes))
-        # Under load this makes fewer and larger steps, writes and messages; a lone write waits for nothing.
+        # Batch proposals while a disk write is in progress. A lone proposal is not delayed.
         offer = self._requests.gather if self._writes_under_way else self._post
         offer(events.Propose(request, body))
         return result
@@ -324,7 +344,7 @@ class Consensus:
         if mark.value < value and not await mark.reach(value, began + timeout_s - time.monotonic()):
             raise NoLeader(timeout_s, "the write is committed, but this peer has not caught up with it")
 
-    # The core's effects
+    # Events and effects
 
     def _on_raft_message(self, sender: NodeId, body: bytes) -> None:
         try:
@@ -355,7 +375,7 @@ class Consensus:
         try:
             self._step()
         except Exception as error:
-            # A core whose rules were broken must not go on.
+            # A core with a broken invariant must not continue.
             log.exception("raft_step_failed")
             self._fail(error)
 
@@ -375,12 +395,12 @@ class Consensus:
         self._alarm.ring()
 
     def _carry_out(self, effect: events.Effect) -> None:
-        match effect:  # what is frequent comes first
+        match effect:  # most frequent first
             case events.ProposalAccepted(_, index, term):
                 if (transaction := self._requests.accepted(effect)) is not None:
                     self.machine.expect(index, term, transaction)
             case events.Send(to, message):
-                # They take part in no order, so they may overtake entries and snapshots that are being sent.
+                # Heartbeats need no ordering, so they may overtake entries and snapshots.
                 urgency = Urgency.URGENT if isinstance(message, Heartbeat | HeartbeatAnswer) else Urgency.NORMAL
                 self._network.notify(to, RAFT, self._logs.wire.encode(to, message), urgency)
             case events.Persist():
@@ -401,8 +421,8 @@ class Consensus:
                 self._tell_role()
 
     def _persist(self, effect: events.Persist) -> None:
-        # All that the storage's thread needs is given to it here: a write that it could not report would hold up every
-        # later one.
+        # Bind everything that the writer thread needs here: a write that it could not report would block all later
+        # ones.
         self._storage.write(effect, partial(_report_from_thread, asyncio.get_running_loop(), self._persisted))
         self._writes_under_way += 1
 
@@ -417,14 +437,14 @@ class Consensus:
                 self._post(proposal)
 
     async def _stage(self, index: int, position: int, pieces: Sequence[bytes]) -> None:
-        """Write pieces of a coming snapshot. Raises the storage's errors."""
+        """Write chunks of a future snapshot to disk. Raises the storage's errors."""
         loop = asyncio.get_running_loop()
         done: asyncio.Future[None] = loop.create_future()
         self._storage.stage(index, position, pieces, lambda error: loop.call_soon_threadsafe(_settle, done, error))
         await done
 
     def _compact(self, snapshot: events.Compact) -> None:
-        """A new core does not know yet how far the state machine is: the snapshot is then left, the next one serves."""
+        """Pass a snapshot to the core, unless a restarted core has not reached its index yet."""
         if snapshot.index <= self.raft.applied_index:
             self._post(snapshot)
 

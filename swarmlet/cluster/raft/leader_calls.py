@@ -1,6 +1,6 @@
-"""Calls that only the leader can answer, made from any peer: find it, ask it, try again until the deadline.
+"""Forwarding of requests to the Raft leader, with retries until a deadline.
 
-A call is given up as soon as another peer leads, since the old leader may never answer.
+An attempt is abandoned as soon as the leader changes, since the old leader may never respond.
 """
 
 import asyncio
@@ -16,36 +16,38 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.transaction import RequestId
 
 SESSIONS_MAX = 1_024
-"""Writes one agent has under way at once; more are refused rather than queued without limit."""
+"""Maximum number of concurrent writes per agent. Further writes are rejected rather than queued."""
 
 
 class TooManyWrites(SwarmletError):
+    """A write was rejected because too many are already in progress on this node."""
+
     def __init__(self) -> None:
         super().__init__("too many writes are under way on this peer already: try again in a moment")
 
 
 class Sessions:
-    """Request ids for this agent's writes, so that a retry through another leader is applied once.
+    """A pool of client sessions that gives each write a request ID, so that retries are applied only once.
 
-    The store remembers the last sequence number of each client, so one client id must not have two requests under way.
-    Each request borrows a session (a client id) and gives it back; the number of sessions is the largest number of
-    writes that were ever under way at once, not the number of writes.
+    The store remembers only the last sequence number per client, so a client ID can have one request in flight. Each
+    request borrows a session, and the pool grows only to the peak number of concurrent writes.
     """
 
     def __init__(self, prefix: str) -> None:
-        """`prefix` must differ for each start of each agent."""
+        """Create an empty pool. `prefix` must be unique to this run of this agent."""
         self._prefix = prefix
         self._idle: list[str] = []
         self._made = 0
         self._sequence: dict[str, int] = {}
 
     def take(self) -> RequestId:
-        """The next request of a session that has none under way. Has to be given back when its outcome is known."""
+        """Borrow an idle session and return its next request ID. Release it once the outcome is known."""
         client = self._idle.pop() if self._idle else self._make()
         self._sequence[client] += 1
         return RequestId(client, self._sequence[client])
 
     def give_back(self, request: RequestId) -> None:
+        """Return a finished request's session to the pool."""
         self._idle.append(request.client)
 
     def _make(self) -> str:
@@ -59,75 +61,79 @@ class Sessions:
 
 RETRY_PAUSE_S = 0.05
 SWEEP_S = 0.05
-"""Between two looks for calls whose time is over."""
+"""Interval between checks for expired calls."""
 
 
 class NotTaken(SwarmletError):
-    """This node's Raft did not take a proposal or a read, mostly because it does not lead. Others may."""
+    """The local Raft rejected a proposal or read, usually because this node is not the leader."""
 
     def __init__(self, reason: Refusal, leader: NodeId | None) -> None:
         super().__init__(f"not taken: {reason}; the leader is {leader or 'not known'}")
 
 
 class NoLeader(SwarmletError):
-    """A write or a linearizable read found no leader, or no answer from it, in its time."""
+    """A write or linearizable read got no response from a leader in time."""
 
     def __init__(self, waited_s: float, last: str) -> None:
-        """`last`: what came of asking a leader; empty where none was there to be asked."""
+        """Create the error. `last` is the last attempt's error, or empty if there was no leader to try."""
         super().__init__(f"no leader answered within {waited_s:.1f} s ({last or 'none is elected'})")
         self.asked = bool(last)
-        """A leader may have done, or may still do, what it was asked for."""
+        """Whether the request was sent to a leader, and so may have been or may still be executed."""
 
 
 class _Interrupted(SwarmletError):
-    """The leader changed while it was asked."""
+    """An attempt was abandoned because the leader changed or the deadline passed."""
 
 
 def interruptible(answering: Coroutine[Any, Any, bytes]) -> asyncio.Future[bytes]:
-    """An answer that takes several steps as a future that can be given up, which ends the work.
+    """Run a coroutine behind a future that others may complete early, which cancels the coroutine.
 
-    A task itself can't be told that its result is no longer waited for.
+    A task would not do, since its result can't be set from outside.
     """
-    answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+    result: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
     work = asyncio.ensure_future(answering)
 
     def pass_on(work: asyncio.Task[bytes]) -> None:
         if work.cancelled():
-            answer.cancel()
+            result.cancel()
             return
         error = work.exception()
-        if answer.done():
+        if result.done():
             return
         if error is None:
-            answer.set_result(work.result())
+            result.set_result(work.result())
         else:
-            answer.set_exception(error)
+            result.set_exception(error)
 
     work.add_done_callback(pass_on)
-    answer.add_done_callback(lambda _: work.cancel())
-    return answer
+    result.add_done_callback(lambda _: work.cancel())
+    return result
 
 
 class LeaderCalls:
-    """`leader` names the present leader. The owner calls `leader_changed` whenever it may be another one, and keeps
-    `run` going as long as calls are made."""
+    """A client that sends requests to the current Raft leader and retries when it changes.
+
+    `leader` returns the current leader. The owner calls `leader_changed` on every possible change and keeps `run`
+    running.
+    """
 
     def __init__(self, node_id: NodeId, network: PeerNetwork, leader: Callable[[], NodeId | None]) -> None:
         self._node_id, self._network, self._leader = node_id, network, leader
         self._changed = Signal()
         self._asked: dict[asyncio.Future[bytes], float] = {}
-        """What is under way, and until when."""
+        """The attempts in progress and their deadlines."""
         self._begun = asyncio.Event()
-        """Something is, or was at the last look."""
+        """Set while attempts are in progress, or were at the last sweep."""
 
     def leader_changed(self) -> None:
-        for answer in self._asked:
-            if not answer.done():
-                answer.set_exception(_Interrupted("the leader changed"))
+        """Abandon all attempts in progress, so that they are retried on the new leader."""
+        for response in self._asked:
+            if not response.done():
+                response.set_exception(_Interrupted("the leader changed"))
         self._changed.set()
 
     async def run(self) -> None:
-        """Ends, until cancelled, what nobody waits for any longer. A timer a call would cost a tenth of a write."""
+        """Expire overdue attempts until cancelled. A timer per call would add a tenth to the cost of a write."""
         while True:
             if not self._asked:
                 self._begun.clear()
@@ -136,14 +142,17 @@ class LeaderCalls:
             self._expire(time.monotonic())
 
     def _expire(self, now: float) -> None:
-        for answer, deadline in self._asked.items():
-            if now >= deadline and not answer.done():
-                answer.set_exception(_Interrupted("it did not answer in time"))
+        for response, deadline in self._asked.items():
+            if now >= deadline and not response.done():
+                response.set_exception(_Interrupted("it did not answer in time"))
 
     async def call(
         self, method: str, body: bytes, locally: Callable[[], asyncio.Future[bytes]], timeout_s: float
     ) -> bytes:
-        """The leader's answer, from `locally` where this peer leads. Raises `NoLeader`, and what the leader raised."""
+        """Send a request to the leader, or run `locally` if this node leads, and return the response.
+
+        Raises `NoLeader` or the leader's error.
+        """
         deadline = time.monotonic() + timeout_s
         last = ""
         while (left_s := deadline - time.monotonic()) > 0:
@@ -152,8 +161,8 @@ class LeaderCalls:
                 await self._wait_for_change(left_s)
                 continue
             try:
-                answer = locally() if leader == self._node_id else self._network.begin_call(leader, method, body)
-                return await self._answer(answer, deadline)
+                response = locally() if leader == self._node_id else self._network.begin_call(leader, method, body)
+                return await self._answer(response, deadline)
             except (NotTaken, PeerUnavailable, _Interrupted) as error:
                 last = str(error)
             except (TooManyWrites, RemoteError) as error:
@@ -161,17 +170,17 @@ class LeaderCalls:
                     raise
                 last = str(error)
             if self._leader() == leader:
-                # Nobody else leads yet: the next attempt would meet the same.
+                # The leader is unchanged, so an immediate retry would fail the same way.
                 await self._wait_for_change(min(RETRY_PAUSE_S, deadline - time.monotonic()))
         raise NoLeader(timeout_s, last)
 
-    async def _answer(self, answer: asyncio.Future[bytes], deadline: float) -> bytes:
-        self._asked[answer] = deadline
+    async def _answer(self, response: asyncio.Future[bytes], deadline: float) -> bytes:
+        self._asked[response] = deadline
         self._begun.set()
         try:
-            return await answer
+            return await response
         finally:
-            del self._asked[answer]
+            del self._asked[response]
 
     async def _wait_for_change(self, timeout_s: float) -> None:
         with listening(self._changed) as changed:
@@ -179,9 +188,10 @@ class LeaderCalls:
 
 
 def _may_pass(error: TooManyWrites | RemoteError, is_first: bool) -> bool:
-    """Whether to ask again. Of a leader too busy for a first attempt it is certain, and told, that nothing was done.
+    """Return whether an error is transient and the request should be retried.
 
-    A leader that does not know this node yet will hear of it in a moment.
+    Overload on the first attempt is passed to the caller, since nothing was executed. A leader that does not know this
+    node yet soon will.
     """
     code = error.code if isinstance(error, RemoteError) else type(error).__name__
     return code in (NotTaken.__name__, NoLeader.__name__, NOT_PERMITTED) or (

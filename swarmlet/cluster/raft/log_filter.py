@@ -1,14 +1,14 @@
-"""Keeps messages about other logs from the Raft core: those of an epoch that a recovery ended, and of other clusters.
+"""Filtering of Raft messages that belong to another log: a superseded epoch or another cluster.
 
-Terms and indices say nothing across logs of different lineage (`storage.lineage`), so every Raft message is preceded by
-its sender's. Rules:
-- The same lineage: let in. A node without any log takes that of the first leader it hears from.
-- An older epoch: dropped. Its sender learns of the newer one when the leader adds it.
-- A newer epoch, from a leader: this node's log was ended by a recovery; it is put aside (`LogSuperseded`).
-- A foreign log: dropped, and said in `problems`.
-- The right log, in a format that only a newer release reads (`newer_formats`): likewise.
-- A worker may only answer its leader, and with no later term: that would depose the leader.
-Decision 0016.
+Terms and indices are meaningless across lineages (`storage.progress`), so every Raft message is prefixed with its
+sender's lineage.
+
+- Same lineage: accepted. A node without a log adopts the lineage of the first leader that contacts it.
+- Older epoch: dropped. The sender learns of the new epoch when the leader adds it.
+- Newer epoch, from a leader: a recovery has superseded this node's log, which is archived (`LogSuperseded`).
+- Another cluster's log, or data in a format that needs a newer release (`newer_format`): dropped and listed in
+  `problems`.
+- A worker may only send follower responses, and not with a higher term, which would depose the leader.
 """
 
 import time
@@ -43,7 +43,7 @@ log = structlog.get_logger()
 
 
 class LogSuperseded(SwarmletError):
-    """The cluster was recovered from another node: this node's log belongs to its past."""
+    """The cluster was recovered from another node, which made this node's Raft log obsolete."""
 
     def __init__(self, own: Lineage, newer: Lineage) -> None:
         super().__init__(f"the log of epoch {own.epoch} was ended by a recovery, which began epoch {newer.epoch}")
@@ -51,26 +51,28 @@ class LogSuperseded(SwarmletError):
 
 
 class LogFilter:
+    """The decoder of incoming Raft messages, which drops those of other logs or unauthorized senders."""
+
     def __init__(self, storage: RaftStorage) -> None:
         self._storage = storage
         self._foreign: dict[NodeId, float] = {}
         self._leader: tuple[NodeId, float] | None = None
         self._newer: tuple[str, float] | None = None
-        """What came last in a newer format, and when."""
+        """The last problem with a newer format, and when it occurred."""
         self.dropped = self.not_permitted = 0
         self.refresh()
 
     def refresh(self) -> None:
-        """Look again which log this is."""
+        """Reload this log's lineage from the storage."""
         self._lineage = self._storage.lineage
         encoded = encode(self._lineage)
         self._envelope = bytes((len(encoded),)) + encoded
         self.wire = Wire(envelope=self._envelope)
 
     def accepted(self, sender: NodeId, body: bytes, is_new: bool) -> Message | None:
-        """The message, if it is about this log; `is_new` when this node has none. None also for a notice.
+        """Decode a Raft message, or return None if it is a version notice or does not belong to this log.
 
-        Raises `LogSuperseded`, and what `Wire.decode` raises.
+        `is_new` means that this node has no log yet. Raises `LogSuperseded` and the errors of `Wire.decode`.
         """
         if body.startswith(self._envelope):
             message = self.wire.decode(sender, body[len(self._envelope) :])
@@ -93,7 +95,7 @@ class LogFilter:
         return None
 
     def answer_of_worker(self, sender: NodeId, body: bytes, term: int) -> Message | None:
-        """As `accepted`, of a node that may not lead. `term`: this node's."""
+        """Decode a worker's message, accepting only follower responses up to this node's `term`."""
         message = self.wire.decode(sender, body[len(self._envelope) :]) if body.startswith(self._envelope) else None
         if isinstance(message, FromFollower) and message.term <= term:
             return message
@@ -101,22 +103,23 @@ class LogFilter:
         return None
 
     def leader_heard(self) -> NodeId | None:
-        """Who leads, for a node without a core: who was heard leading just now."""
+        """Return the node that recently sent a leader's message, if any. Works while the core is suspended."""
         if self._leader is None or time.monotonic() - self._leader[1] > LEADER_HEARD_S:
             return None
         return self._leader[0]
 
     def problems(self) -> list[str]:
+        """Return one line for each recent sender of another cluster's log, and for an unreadable format."""
         since = time.monotonic() - FOREIGN_SHOWN_S
-        told = [
+        problems = [
             f"node {node} has the log of another cluster, or of another recovery of this one: they are not mixed; "
             "move the data directory of the one that is to give way"
             for node, heard_at in sorted(self._foreign.items())
             if heard_at > since
         ]
         if self._newer is not None and self._newer[1] > since:
-            told.append(f"{self._newer[0]}, which this version can't read: it takes no more before it is upgraded")
-        return told
+            problems.append(f"{self._newer[0]}, which this version can't read: it takes no more before it is upgraded")
+        return problems
 
     def _readable(self, message: Message | None) -> Message | None:
         problem = newer_format(message) if message is not None else None
@@ -136,7 +139,7 @@ class LogFilter:
 
 
 def _opened(body: bytes) -> tuple[Lineage, bytes]:
-    """Which log a message is about, and the message. Raises `MessageInvalid`."""
+    """Split a message into its lineage and body. Raises `MessageInvalid`."""
     try:
         size = body[0]
         lineage = _LINEAGE.decode(body[1 : 1 + size])
@@ -146,13 +149,17 @@ def _opened(body: bytes) -> tuple[Lineage, bytes]:
 
 
 def newer_format(message: Message) -> str | None:
-    """What it brings that can't be read; None where all can be."""
+    """Describe the entry or snapshot in a message whose format this version can't read, if any."""
     match message:
         case AppendEntries(entries=entries):
             for entry in entries:
-                found = other_format(entry.data, TRANSACTION_FORMAT) if entry.kind is EntryKind.NORMAL else None
-                if found is not None:
-                    return f"entry {entry.index} of the log has format {found}"
-        case InstallSnapshot(offset=0, data=data) if (found := other_format(data, SNAPSHOT_FORMAT)) is not None:
-            return f"the snapshot at entry {message.last_index} has format {found}"
+                format_version = (
+                    other_format(entry.data, TRANSACTION_FORMAT) if entry.kind is EntryKind.NORMAL else None
+                )
+                if format_version is not None:
+                    return f"entry {entry.index} of the log has format {format_version}"
+        case InstallSnapshot(offset=0, data=data) if (
+            format_version := other_format(data, SNAPSHOT_FORMAT)
+        ) is not None:
+            return f"the snapshot at entry {message.last_index} has format {format_version}"
     return None

@@ -1,8 +1,7 @@
-"""What waits for the Raft core: writes and reads, from their request to their answer.
+"""Tracking of the writes and reads that are waiting for the Raft core.
 
-While the disk writes, further writes gather here to share its next one. A disk that stalls must not fill the memory:
-over a limit a write is refused at once, and its client told to come back. Nor is it worth proposing what nobody waits
-for any longer when the disk works again.
+While a disk write is in progress, new proposals are batched for the next one. The batch is bounded, so a stalled disk
+can't exhaust memory: excess writes are rejected at once. Proposals that no client awaits any more are dropped.
 """
 
 import asyncio
@@ -22,36 +21,38 @@ GATHERED_BYTES_MAX = 64 * 1024 * 1024
 
 
 class PendingProposal(Struct):
-    """Taken into the log it waits to be applied; it is lost when an entry of another term takes its index."""
+    """A proposal waiting to be applied. It fails if an entry of another term takes its index."""
 
     result: asyncio.Future[bytes]
-    """The encoded result of a transaction; empty for a change of the membership."""
+    """The encoded transaction result; empty for a membership change."""
     transaction: Transaction | None
     term: int = 0
 
 
 class Requests:
+    """The table of pending Raft proposals and reads, with the futures that their clients await."""
+
     def __init__(self, leader: Callable[[], NodeId | None]) -> None:
-        """`leader`: who leads, for those who have to ask again."""
+        """Create an empty table. `leader` returns the current leader, which rejections name."""
         self._leader = leader
         self._last = 0
         self._proposed: dict[int, PendingProposal] = {}
-        """Not taken yet, by request."""
+        """Proposals not yet in the log, by request number."""
         self._taken: dict[int, PendingProposal] = {}
-        """In the log, by index."""
+        """Proposals in the log, by index."""
         self._reading: dict[int, asyncio.Future[bytes]] = {}
         self._gathered: list[Propose] = []
         self._gathered_bytes = 0
 
     def propose(self, transaction: Transaction | None) -> tuple[int, asyncio.Future[bytes]]:
-        """The request's number, and what its client waits for."""
+        """Register a proposal and return its request number and result future."""
         self._last += 1
         proposal = PendingProposal(asyncio.get_running_loop().create_future(), transaction)
         self._proposed[self._last] = proposal
         return self._last, proposal.result
 
     def gather(self, proposal: Propose) -> None:
-        """Keep it for the disk's next write. Raises `TooManyWrites`."""
+        """Add a proposal to the batch for the next disk write. Raises `TooManyWrites`."""
         size_bytes = self._gathered_bytes + len(proposal.data)
         if len(self._gathered) >= GATHERED_MAX or size_bytes > GATHERED_BYTES_MAX:
             self._proposed.pop(proposal.request).result.cancel()
@@ -60,20 +61,21 @@ class Requests:
         self._gathered_bytes = size_bytes
 
     def take_gathered(self) -> list[Propose]:
-        """Those that somebody still waits for; none is left."""
+        """Empty the batch and return the proposals that are still awaited."""
         gathered, self._gathered, self._gathered_bytes = self._gathered, [], 0
-        given_up = [each.request for each in gathered if self._proposed[each.request].result.done()]
-        for request in given_up:
+        abandoned = [proposal.request for proposal in gathered if self._proposed[proposal.request].result.done()]
+        for request in abandoned:
             del self._proposed[request]
-        return [each for each in gathered if each.request in self._proposed] if given_up else gathered
+        return [proposal for proposal in gathered if proposal.request in self._proposed] if abandoned else gathered
 
     def accepted(self, effect: ProposalAccepted) -> Transaction | None:
-        """It is in the log. What it carries, if it is a transaction."""
+        """Record a proposal's log index and term, and return its transaction, if any."""
         proposal = self._taken[effect.index] = self._proposed.pop(effect.request)
         proposal.term = effect.term
         return proposal.transaction
 
     def applied(self, entry: Entry, result: TransactionResult | None) -> None:
+        """Resolve the proposal at an applied entry's index, or fail it if the entry is from another term."""
         proposal = self._taken.pop(entry.index, None)
         if proposal is None or proposal.result.done():
             return
@@ -83,28 +85,31 @@ class Requests:
             proposal.result.set_exception(NotTaken(Refusal.NOT_LEADER, self._leader()))
 
     def refused(self, refusal: RequestRefused) -> None:
+        """Fail a proposal or read that the core has rejected."""
         proposal = self._proposed.pop(refusal.request, None)
         waiting = proposal.result if proposal else self._reading.pop(refusal.request)
         _refuse(waiting, refusal.reason, refusal.leader_id)
 
     def skipped(self, last_index: int) -> None:
-        """A snapshot took the place of all entries up to that one: what became of ours is not known."""
+        """Fail the proposals up to `last_index`, whose outcome is unknown because a snapshot replaced them."""
         for index in [index for index in self._taken if index <= last_index]:
             _refuse(self._taken.pop(index).result, Refusal.NOT_LEADER, self._leader())
 
     def read(self) -> tuple[int, asyncio.Future[bytes]]:
+        """Register a ReadIndex request and return its request number and result future."""
         self._last += 1
         ready = self._reading[self._last] = asyncio.get_running_loop().create_future()
         return self._last, ready
 
     def read_ready(self, request: int, index: int) -> None:
+        """Resolve a read with the log index that it must wait for."""
         ready = self._reading.pop(request)
         if not ready.done():
             ready.set_result(index.to_bytes(8))
 
     def refuse_all(self) -> None:
-        """There is no core any more."""
-        waiting = [each.result for each in (*self._proposed.values(), *self._taken.values())]
+        """Fail all pending requests because the core has stopped."""
+        waiting = [proposal.result for proposal in (*self._proposed.values(), *self._taken.values())]
         waiting += self._reading.values()
         self._gathered, self._gathered_bytes = [], 0
         for unanswered in (self._proposed, self._taken, self._reading):

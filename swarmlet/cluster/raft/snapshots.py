@@ -1,11 +1,10 @@
-"""Takes snapshots of the state machine and puts received ones in its place, in steps between which others have a turn.
+"""Incremental creation and installation of state machine snapshots.
 
-A hundred thousand objects take half a second to pack or to read. Done in one go that would be half a second without
-ticks, probes and answers; so each step does one piece, about a millisecond, and then gives way. What a snapshot holds
-is settled when it begins (`Store.view`); entries that are applied meanwhile come after it.
+Encoding or decoding 100,000 objects takes half a second, which would block ticks, probes and requests. So each step
+handles one chunk, about a millisecond of work, and then yields. A snapshot's content is fixed when it starts
+(`Store.view`).
 
-One is due when enough entries were applied since the last one, or enough bytes: large entries would fill the memory
-long before there are many.
+A snapshot is due after enough entries or enough bytes, since a few large entries can fill the memory.
 """
 
 import asyncio
@@ -23,44 +22,46 @@ from swarmlet.model.pieces import SnapshotData, joined, pieces_of
 
 SNAPSHOT_AFTER_BYTES = 64 * 1024 * 1024
 STAGE_BYTES = 512 * 1024
-"""Written to disk in one go, between two writes of the log."""
+"""The amount of snapshot data written at once between two log writes."""
 FAILED_PAUSE_S = 5.0
 PACKING_SHARE = 0.25
-"""Of the event loop's time. All nodes pack at the same index, so none can wait for another's answers meanwhile."""
+"""Share of event loop time used for encoding. All nodes snapshot at the same index, so all must stay responsive."""
 RESTORE_STEP_BYTES = 128 * 1024
-"""Reading a piece costs about twice what packing it does."""
+"""Bytes decoded per step. Decoding costs about twice as much as encoding."""
 
 log = structlog.get_logger()
 
 
 class Steps:
-    """Work that gives way to others between its steps, and the longest time that one of them held them up."""
+    """A pacer for long work on the event loop, which also records the longest step."""
 
     def __init__(self) -> None:
         self.longest_s = 0.0
         self._began_at = time.perf_counter()
 
     async def give_way(self, share: float = 1.0) -> None:
-        """Go on when everybody else had a turn, and no sooner than this work has had its share of the time."""
+        """Yield to the event loop for long enough that this work uses only `share` of the time."""
         took_s = self.end()
         await asyncio.sleep(took_s / share - took_s)
         self.begin()
 
     def begin(self) -> None:
+        """Start timing a step."""
         self._began_at = time.perf_counter()
 
     def end(self) -> float:
+        """Finish timing a step and return its duration in seconds."""
         took_s = time.perf_counter() - self._began_at
         self.longest_s = max(self.longest_s, took_s)
         return took_s
 
 
 Stage = Callable[[int, int, Sequence[bytes]], Awaitable[None]]
-"""Writes pieces of a coming snapshot to disk: (its last index, the number of the first piece, the pieces)."""
+"""Writes chunks of a future snapshot to disk, given its last index, the first chunk's number and the chunks."""
 
 
 async def packed(view: StoreView, index: int, stage: Stage, steps: Steps) -> SnapshotData:
-    """The snapshot, all of it staged unless it is small. Raises what `stage` raises."""
+    """Encode a snapshot incrementally, staging it on disk unless it is small. Raises the errors of `stage`."""
     parts: list[bytes] = []
     staged = waiting_bytes = 0
     for piece in view.pieces():
@@ -81,7 +82,7 @@ async def packed(view: StoreView, index: int, stage: Stage, steps: Steps) -> Sna
 
 
 async def restored(data: SnapshotData, steps: Steps) -> Store:
-    """Raises `UnreadableSnapshot`."""
+    """Decode a snapshot into a store incrementally. Raises `UnreadableSnapshot`."""
     restoring = Restoring()
     for piece in pieces_of(data, RESTORE_STEP_BYTES):
         restoring.feed(piece)
@@ -90,17 +91,17 @@ async def restored(data: SnapshotData, steps: Steps) -> Store:
 
 
 class SnapshotKeeper:
-    """Does for a state machine what takes long. `stage` writes pieces, `compact` hands a finished snapshot to Raft."""
+    """The background task that takes snapshots of the state machine and installs received ones."""
 
     def __init__(self, machine: StateMachine, every: int, stage: Stage, compact: Callable[[Compact], None]) -> None:
-        """`every`: entries after which a snapshot is due."""
+        """Create the manager. A snapshot is due after `every` entries; `compact` hands it to Raft."""
         self._machine, self._every, self._stage, self._compact = machine, every, stage, compact
         self.taken = self.installed = 0
         self.longest_step_s = 0.0
-        """For which one step held up the event loop."""
+        """The longest time that one step has blocked the event loop."""
 
     async def run(self) -> None:
-        """Until cancelled. Raises `UnreadableSnapshot`: a peer's state that can't be read must not be passed over."""
+        """Take and install snapshots until cancelled. Raises `UnreadableSnapshot`, which must not be ignored."""
         with listening(self._machine.applied) as woken:
             while True:
                 woken.clear()
@@ -110,7 +111,7 @@ class SnapshotKeeper:
                     try:
                         await self._take()
                     except SwarmletError as error:
-                        # The disk's: whoever writes the log says more. What was staged counts for nothing.
+                        # A disk error, which the log writer reports in detail. The staged chunks are simply unused.
                         log.error("snapshot_not_taken", error=str(error), again_in_s=FAILED_PAUSE_S)
                         await asyncio.sleep(FAILED_PAUSE_S)
                 else:
@@ -128,7 +129,7 @@ class SnapshotKeeper:
         index, view, epoch = machine.applied_index, machine.store.view(), machine.epoch
         data = await packed(view, index, self._stage, steps)
         if machine.epoch != epoch:
-            return  # The state was replaced meanwhile: what was packed is not to be kept.
+            return  # the state was replaced meanwhile, so this snapshot is obsolete
         machine.snapshot_taken(index)
         self.taken += 1
         self._compact(Compact(index, data))

@@ -1,11 +1,11 @@
-"""Finds replicas whose state differs although their log is the same, says so, and heals this one if it is wrong.
+"""Detection and repair of replicas whose state has diverged although their logs are identical.
 
-How: voters publish what their state was at the last agreed log indices (`store.agreement`) in their gossip records, at
-most once a second and only when there is something new. Everybody compares. A peer that a majority of voters
-contradicts stops writing its state to disk, gives up leadership, fetches the state of one that is right, brings it up
-to its own place in the log, and puts it in place of its own. Where no majority exists it is only reported.
+Voters publish their state hashes at recent checkpoint indices (`store.agreement`) through gossip, at most once a
+second, and every node compares them. A node that a majority of voters contradicts stops taking snapshots, gives up
+leadership, fetches a correct peer's state, replays the log up to its own index and replaces its state. Without a
+majority the divergence is only reported.
 
-That a healed state goes wrong again means a fault that is still there, so attempts get rarer and rarer.
+Repeated divergence indicates a persistent fault, so repairs back off.
 """
 
 import asyncio
@@ -26,47 +26,50 @@ from swarmlet.model.observed import STATE_HASHES_KEY, StateHashes
 from swarmlet.model.releases.versions import STATE_HASH_FORMAT
 
 LOOK_INTERVAL_S = 1.0
-"""Between two looks, however fast the log grows: also how often hashes are published at most."""
+"""Minimum interval between comparisons and between publications of hashes."""
 STEP_DOWN_S = 2.0
 PAUSE = Backoff(first_s=1.0, longest_s=300.0)
-"""Between two attempts to heal; it doubles from the first to this, and begins anew after an hour without need."""
+"""Backoff between repair attempts. It is reset after an hour without any."""
 CALM_S = 3600.0
 
 log = structlog.get_logger()
 
 
 class StateGuard:
+    """The background task that detects diverged replicas and repairs this node's state."""
+
     def __init__(self, consensus: Consensus, membership: Memberlist, transfer: StateTransfer) -> None:
         self._consensus, self._membership, self._transfer = consensus, membership, transfer
         self._comparison = Comparison()
         self._own: Disagreement | None = None
-        """What this peer's own state was found to be wrong at, last."""
+        """The last divergence found in this node's own state."""
         self._attempts = 0
         self._next_attempt_at = 0.0
         self.counters = {"divergences": 0, "heals": 0, "heals_failed": 0}
 
     def problems(self) -> list[str]:
-        """For people: what differs, and what becomes of it."""
+        """Return one line for each divergence and how it is being handled."""
         own = self._consensus.node_id
-        told = []
+        problems = []
         wrong = dict(self._comparison.wrong)
         if self._consensus.machine.distrusted and self._own is not None:
             wrong[own] = self._own
-        for node, found in sorted(wrong.items()):
-            who = "this node's state" if node == own else f"the state of {self._name(node)}"
-            told.append(
-                f"{who} differs from the majority's at log index {found.point.index}: it heals itself from one of them"
+        for node, divergence in sorted(wrong.items()):
+            subject = "this node's state" if node == own else f"the state of {self._name(node)}"
+            problems.append(
+                f"{subject} differs from the majority's at log index {divergence.point.index}: "
+                "it heals itself from one of them"
             )
         for index, nodes in self._comparison.undecided.items():
             names = ", ".join(self._name(node) for node in sorted(nodes))
-            told.append(
+            problems.append(
                 f"the states of {names} differ at log index {index} and no majority holds either: nothing is healed; "
                 "compare what they show, and see 'When states differ' in the operation guide"
             )
-        return told
+        return problems
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Publish and compare state hashes until cancelled, repairing this node's state if needed."""
         consensus, membership = self._consensus, self._membership
         signals = (
             consensus.applied,
@@ -97,47 +100,47 @@ class StateGuard:
     def _compare(self) -> Comparison:
         consensus = self._consensus
         voters = consensus.raft.membership.voters
-        known = {
+        checkpoints = {
             node: hashes.points
             for node, hashes in self._membership.state_hashes.items()
             if node in voters and hashes.format == STATE_HASH_FORMAT
         }
-        known[consensus.node_id] = consensus.machine.trail.points()
+        checkpoints[consensus.node_id] = consensus.machine.trail.points()
         members = self._membership.members()
         awaited = frozenset(node for node in voters if node in members and members[node].liveness in LIVE)
-        return compare(known, voters, awaited)
+        return compare(checkpoints, voters, awaited)
 
     async def _look(self) -> None:
         before, self._comparison = self._comparison, self._compare()
         self._report(before)
         machine = self._consensus.machine
-        if (found := self._comparison.wrong.get(self._consensus.node_id)) is not None:
-            self._own, machine.distrusted = found, True
-        # What was found once stays true until the state is another, though the points that showed it pass.
+        if (divergence := self._comparison.wrong.get(self._consensus.node_id)) is not None:
+            self._own, machine.distrusted = divergence, True
+        # A detected divergence stands until the state is replaced, even after its checkpoints expire.
         if machine.distrusted and self._own is not None and time.monotonic() >= self._next_attempt_at:
             await self._heal(self._own)
 
     def _report(self, before: Comparison) -> None:
         now = self._comparison
         for node in now.wrong.keys() - before.wrong.keys():
-            found = now.wrong[node]
+            divergence = now.wrong[node]
             self.counters["divergences"] += 1
             log.error(
-                "state_diverged", node=node, index=found.point.index, term=found.point.term,
-                state_hash=found.point.hash, right=sorted(found.right),
+                "state_diverged", node=node, index=divergence.point.index, term=divergence.point.term,
+                state_hash=divergence.point.hash, right=sorted(divergence.right),
             )  # fmt: skip
         for index in now.undecided.keys() - before.undecided.keys():
             self.counters["divergences"] += 1
             log.error("state_diverged_without_majority", index=index, nodes=sorted(now.undecided[index]))
 
-    # Healing
+    # Repair
 
-    async def _heal(self, found: Disagreement) -> None:
+    async def _heal(self, divergence: Disagreement) -> None:
         self._plan_next_attempt()
         if not await self._stepped_down():
             log.error("state_not_healed", error="this node leads, and no other voter took over")
             return
-        for peer in sorted(found.right):
+        for peer in sorted(divergence.right):
             try:
                 await self._heal_from(peer)
             except (SwarmletError, TimeoutError) as error:
@@ -178,5 +181,5 @@ class StateGuard:
         return not consensus.is_leader
 
     def _name(self, node: NodeId) -> str:
-        found = self._membership.observed().nodes.get(node)
-        return found.name if found else node
+        observed = self._membership.observed().nodes.get(node)
+        return observed.name if observed else node

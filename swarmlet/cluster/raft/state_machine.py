@@ -1,10 +1,7 @@
-"""Applies what is committed to the store, and keeps this peer's typed copy of it.
+"""The Raft state machine: applies committed entries to the store and maintains a typed view of it.
 
-Rules:
-- It only goes forward: an entry that it has applied already is passed over, so that a Raft core which was made anew
-  from the disk may tell it again what is committed.
-- While a received snapshot is being read, what follows it is kept and applied when it is in place; the old state is
-  there to be read until then.
+- Entries that were already applied are skipped, so a core restarted from disk may deliver them again.
+- While a received snapshot is being decoded, later entries are buffered and the old state stays readable.
 """
 
 from collections.abc import Callable, Iterable
@@ -24,8 +21,10 @@ OnApplied = Callable[[Entry, TransactionResult | None], None]
 
 
 class StateMachine:
+    """The replicated state machine, which applies committed log entries to the key-value store."""
+
     def __init__(self, snapshot: Snapshot | None, on_applied: OnApplied) -> None:
-        """`on_applied` hears of each entry when it is applied, with its result where it is a transaction."""
+        """Restore the state from a snapshot. `on_applied` gets each applied entry and its transaction result."""
         self.applied = Signal()
         self.store = Store.restore(snapshot.data) if snapshot else Store()
         self.replica = Replica(self.store)
@@ -33,23 +32,24 @@ class StateMachine:
         self.index_reached = Watermark(self.applied_index)
         self.revision_reached = Watermark(self.store.revision)
         self.received: Snapshot | None = None
-        """A leader's snapshot that is not in place yet."""
+        """A snapshot from the leader that is not installed yet."""
         self.epoch = 0
-        """Counts how often the state was replaced as a whole."""
+        """The number of times that the whole state was replaced."""
         self.trail = HashTrail()
         self.distrusted = False
-        """Others hold another state than this one: it is not to be written to disk."""
+        """Whether the state has diverged from the majority's, and so must not be snapshotted."""
         self.snapshot_index = self.applied_index
-        """Of the last one, taken or installed."""
+        """The index of the last snapshot taken or installed."""
         self.bytes_since_snapshot = 0
         self.snapshot_wanted = False
-        """Whatever was applied since: what is on disk is wrong."""
+        """Whether a snapshot is needed right away because the one on disk is wrong."""
         self._on_applied = on_applied
         self._waiting: list[Entry] = []
-        """What comes after the received snapshot."""
+        """Entries buffered until the received snapshot is installed."""
         self._expected: dict[int, tuple[int, Transaction]] = {}
 
     def apply(self, entries: Iterable[Entry]) -> None:
+        """Apply committed entries, or buffer them while a snapshot is being installed."""
         if self.received is not None:
             self._waiting.extend(entries)
             return
@@ -76,18 +76,18 @@ class StateMachine:
         self.applied.set()
 
     def expect(self, index: int, term: int, transaction: Transaction) -> None:
-        """What the entry will carry, from whoever has decoded it already."""
+        """Cache the decoded transaction of a proposed entry, to avoid decoding it again."""
         self._expected[index] = (term, transaction)
 
     def _transaction(self, entry: Entry) -> Transaction:
-        # An index and a term name one entry for ever (log matching, §5.3).
+        # Index and term identify an entry uniquely (log matching, §5.3).
         term, transaction = self._expected.pop(entry.index, (0, None))
         return transaction if transaction is not None and term == entry.term else decode_transaction(entry.data)
 
-    # Replacing everything
+    # Replacing the whole state
 
     def receive(self, snapshot: Snapshot) -> None:
-        """A leader's snapshot came; `install` follows when it is read."""
+        """Queue a snapshot from the leader for `install`, unless it is already applied."""
         if snapshot.last_index <= self.applied_index:
             return
         self.received = snapshot
@@ -95,6 +95,7 @@ class StateMachine:
         self.applied.set()
 
     def install(self, snapshot: Snapshot, store: Store) -> None:
+        """Replace the state with a decoded snapshot and apply the buffered entries."""
         waiting, self._waiting, self.received = self._waiting, [], None
         self._replace(store, snapshot.last_index)
         self.replica.reset(store)
@@ -102,7 +103,7 @@ class StateMachine:
         self.apply(waiting)
 
     def heal(self, store: Store) -> None:
-        """Put another state in place of a wrong one; it holds all that was applied here. It goes to disk at once."""
+        """Replace a diverged state with a correct store at the same index, and request a snapshot."""
         assert self.received is None, "a leader's snapshot comes first"
         self._replace(store, self.applied_index)
         self.replica.reset(store)
@@ -110,10 +111,10 @@ class StateMachine:
         self._progressed()
 
     def catch_up(self, store: Store, index: int) -> None:
-        """Go on from a later state of another peer, which does not go to disk. A wrong one is for `heal` to replace."""
+        """Advance to a peer's newer state without persisting it. A diverged state is left to `heal`."""
         if index > self.applied_index and self.received is None and not self.distrusted:
             self._replace(store, index)
-            self.snapshot_index = index  # none is due of what the disk does not take
+            self.snapshot_index = index  # don't trigger a snapshot on the failed disk
             self.replica.follow(store)
             self._progressed()
 
@@ -125,6 +126,7 @@ class StateMachine:
         self._expected.clear()
 
     def snapshot_taken(self, index: int) -> None:
+        """Record a snapshot at this index and reset the triggers for the next."""
         self.snapshot_index = index
         self.snapshot_wanted = False
         self.bytes_since_snapshot = 0
@@ -136,7 +138,7 @@ log = structlog.get_logger()
 
 
 class Replica:
-    """This peer's copy of desired state, typed, and the signal that it changed."""
+    """This node's typed view of the desired state, with a signal for changes."""
 
     def __init__(self, store: Store) -> None:
         self.changed = Signal()
@@ -144,55 +146,55 @@ class Replica:
         self.reset(store)
 
     def reset(self, store: Store) -> None:
-        """Start over from a store that was replaced as a whole (a snapshot was installed)."""
+        """Rebuild the view from a store that was replaced entirely."""
         self.state = ClusterState(self.state.unseal, self.state.local_node_name)
         for prefix in KINDS:
-            for found in store.scan(prefix):
-                self._put(found.key, found.value, found.modified_revision, found.created_revision)
+            for entry in store.scan(prefix):
+                self._put(entry.key, entry.value, entry.modified_revision, entry.created_revision)
         self.state.revision = store.revision
         self.changed.set()
 
     def follow(self, store: Store) -> None:
-        """Take over a later state of the same history: what has not changed since stays the very same."""
+        """Update the view from a later store of the same history. Unchanged objects keep their identity."""
         state, before = self.state, self.state.revision
-        known = [prefix + name for prefix, table in state.tables.items() for name in table.objects]
-        for key in (*known, *state.unreadable):
+        keys = [prefix + name for prefix, table in state.tables.items() for name in table.objects]
+        for key in (*keys, *state.unreadable):
             if store.get(key) is None:
                 state.delete(key, store.revision)
         for prefix in KINDS:
-            for found in store.scan(prefix):
-                if found.modified_revision > before:
-                    self._put(found.key, found.value, found.modified_revision, found.created_revision)
+            for entry in store.scan(prefix):
+                if entry.modified_revision > before:
+                    self._put(entry.key, entry.value, entry.modified_revision, entry.created_revision)
         state.revision = store.revision
         self.changed.set()
 
     def take(self, changes: Iterable[Change]) -> None:
-        """Only what the cluster keeps of itself wakes those who look at it; users' own objects do not."""
-        is_ours = False
+        """Apply store changes. Only the cluster's own objects trigger `changed`, not users' keys."""
+        has_cluster_change = False
         for change in changes:
             if change.value is None:
-                is_ours |= self.state.delete(change.key, change.revision)
+                has_cluster_change |= self.state.delete(change.key, change.revision)
             else:
-                is_ours |= self._put(change.key, change.value, change.revision)
-        if is_ours:
+                has_cluster_change |= self._put(change.key, change.value, change.revision)
+        if has_cluster_change:
             self.changed.set()
 
     def _put(self, key: str, value: bytes, revision: int, created: int = 0) -> bool:
-        is_ours = self.state.put(key, value, revision, created)
-        if (found := self.state.unreadable.get(key)) is not None:
-            log.error("object_unreadable", key=key, revision=revision, problem=found.problem)
-        return is_ours
+        is_cluster_object = self.state.put(key, value, revision, created)
+        if (unreadable := self.state.unreadable.get(key)) is not None:
+            log.error("object_unreadable", key=key, revision=revision, problem=unreadable.problem)
+        return is_cluster_object
 
     def problems(self) -> list[str]:
-        """What a newer agent has written that is not understood here, a line for each service or other object."""
+        """Return one line for each service or object that a newer agent wrote and this one can't read."""
         by_name: dict[str, str] = {}
-        for key, found in self.state.unreadable.items():
-            by_name.setdefault(found.service or key, found.problem)
-        told = [
+        for key, unreadable in self.state.unreadable.items():
+            by_name.setdefault(unreadable.service or key, unreadable.problem)
+        problems = [
             f"{name} was written by a newer version and can't be read whole here ({problem}): what runs of it is left "
             "as it is; upgrade this node"
             for name, problem in sorted(by_name.items())[:UNREADABLE_SHOWN_MAX]
         ]
         if len(by_name) > UNREADABLE_SHOWN_MAX:
-            told.append(f"{len(by_name) - UNREADABLE_SHOWN_MAX} more objects can't be read here")
-        return told
+            problems.append(f"{len(by_name) - UNREADABLE_SHOWN_MAX} more objects can't be read here")
+        return problems

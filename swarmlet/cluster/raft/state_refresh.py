@@ -1,8 +1,8 @@
-"""Keeps a peer's copy of the state up to date while its disk takes no writes.
+"""Keeping a node's state current while its disk rejects writes.
 
-Such a peer has no part in the log: what it can't write down it may not acknowledge, so it is told no more. It asks the
-leader for the whole state, whenever there is a newer one, and so goes on to start and stop its tasks, to route and to
-answer. When its disk works again the log tells it the same once more, which the state machine passes over.
+Such a node can't acknowledge log entries, so it receives none. Instead it fetches the whole state from the leader
+whenever there is a newer one, and so keeps running tasks, routing and serving reads. Once the disk works, the state
+machine skips the entries that it already has.
 """
 
 import asyncio
@@ -16,17 +16,19 @@ from swarmlet.errors import SwarmletError
 
 PAUSE_S = 1.0
 RATE_BYTES_S = 1024 * 1024
-"""On average: packing and reading a large state takes its time on both sides."""
+"""Limit on the average transfer rate, since encoding and decoding a large state loads both nodes."""
 
 log = structlog.get_logger()
 
 
 class StateRefresh:
+    """The background task that polls the leader's state while the local disk has failed."""
+
     def __init__(self, consensus: Consensus, transfer: StateTransfer) -> None:
         self._consensus, self._transfer = consensus, transfer
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Refresh the state whenever this node can't participate in Raft, until cancelled."""
         consensus = self._consensus
         with listening(consensus.role_changed) as changed:
             while True:
@@ -38,7 +40,7 @@ class StateRefresh:
                     await asyncio.sleep(max(PAUSE_S, consensus.store.size_bytes / RATE_BYTES_S))
 
     async def _refresh(self) -> None:
-        """Returns when there is a newer state, or none after a while."""
+        """Fetch and apply a newer state from the leader, giving up after a timeout."""
         consensus = self._consensus
         leader = consensus.leader_id
         if leader is None or leader == consensus.node_id:

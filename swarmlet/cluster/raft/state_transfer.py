@@ -1,6 +1,6 @@
-"""How a peer is given the state that another one holds, where the log does not tell it: as a whole, in pieces.
+"""Streaming of the whole store from one node to another, outside the Raft log.
 
-Who asks says which entry has to be in it, and who gives waits a moment for that. Both go on with their work meanwhile.
+The requester names a minimum log index, for which the sender waits briefly. Both keep working during the transfer.
 """
 
 import asyncio
@@ -19,28 +19,30 @@ from swarmlet.model.ids import NodeId
 
 STATE = "store.state"
 REACH_TIMEOUT_S = 5.0
-"""A peer that has not applied within it what the asker wants is no help."""
+"""How long to wait for a node to apply the requested index."""
 TRANSFER_TIMEOUT_S = 120.0
 CATCH_UP_STEP = 50
-"""Entries applied between two turns of the event loop."""
+"""Entries applied per loop iteration."""
 
 
 class StateNotGiven(SwarmletError):
-    """A peer can't give its state, or what it gave can't be used. Another peer, or a later attempt, may do."""
+    """A state transfer failed. Another peer or a later attempt may succeed."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"no state to be had: {reason}")
 
 
 class StateTransfer:
+    """The client and server of the RPC that copies the whole store between nodes."""
+
     def __init__(self, consensus: Consensus, network: PeerNetwork) -> None:
         self._consensus, self._network = consensus, network
         network.on_stream(STATE, self._give)
 
     async def fetch(self, peer: NodeId, from_index: int) -> tuple[Store, int]:
-        """The peer's state, and the index up to which it is applied: `from_index` at least, for which it waits a while.
+        """Fetch a peer's store and its applied index, which is at least `from_index`.
 
-        Raises `StateNotGiven`, `UnreadableSnapshot`, `TimeoutError` and the network's errors.
+        Raises `StateNotGiven`, `UnreadableSnapshot`, `TimeoutError` or a transport error.
         """
         request = msgpack.packb(from_index)
         async with asyncio.timeout(TRANSFER_TIMEOUT_S), aclosing(self._network.stream(peer, STATE, request)) as items:
@@ -55,7 +57,7 @@ class StateTransfer:
         return store, index
 
     async def bring_up(self, store: Store, index: int) -> None:
-        """Apply what follows `index` until the store is exactly as far as this peer. Raises `StateNotGiven`."""
+        """Apply the log after `index` to a store, up to this node's applied index. Raises `StateNotGiven`."""
         consensus = self._consensus
         async with asyncio.timeout(REACH_TIMEOUT_S):
             await self._reach(index)

@@ -1,4 +1,4 @@
-"""Asks the other voters what time it is, for the leader (`controllers.changes.cluster_time`)."""
+"""Polling of the voters' clocks, from which the leader derives the cluster time (`cluster_time`)."""
 
 import asyncio
 import struct
@@ -20,27 +20,32 @@ log = structlog.get_logger()
 
 
 class VoterClocks:
+    """The leader's source of wall time, corrected to the majority of the voters' clocks."""
+
     def __init__(self, consensus: Consensus, network: PeerNetwork, wall: Callable[[], float] = time.time) -> None:
-        """`wall`: this node's own clock."""
+        """Register the clock RPC. `wall` reads this node's own clock."""
         self._consensus, self._network, self._wall = consensus, network, wall
         self._time = ClusterTime(wall(), time.monotonic())
         network.on_call(CLOCK, self._tell)
 
     def now(self) -> float:
-        """Wall time, as most voters have it: the right one to decide by."""
+        """Return the Unix time according to the majority of voters."""
         return self._time.at(self._wall())
 
     @property
     def leapt_at(self) -> float:
+        """The cluster time just after the last detected clock jump, or 0 if there was none."""
         return self._time.leapt_at
 
     def begin_term(self) -> None:
+        """Force a new comparison because this node has become the leader."""
         self._time.begin_term()
 
     async def compare(self) -> None:
-        """For the leader, before it decides anything: costs nothing where it is not due.
+        """Compare the voters' clocks if that is due. The leader calls this before making decisions.
 
-        Raises `TimeoutError` where too few voters have answered yet.
+        Raises:
+            TimeoutError: If too few voters have responded yet.
         """
         if not self._time.is_to_compare(self._wall(), time.monotonic()):
             return
@@ -52,39 +57,44 @@ class VoterClocks:
             log.warning("clock_compared", own_clock_lacks_s=round(self._time.correction_s), voters=len(ahead_s) + 1)
 
     def problem(self) -> str | None:
-        lacks_s = self._time.correction_s
-        if not lacks_s:
+        """Return a message if this node's clock differs from the majority's, otherwise None."""
+        correction_s = self._time.correction_s
+        if not correction_s:
             return None
-        where = f"{abs(lacks_s):.0f} s {'behind' if lacks_s > 0 else 'ahead of'} most voters' clocks"
+        where = f"{abs(correction_s):.0f} s {'behind' if correction_s > 0 else 'ahead of'} most voters' clocks"
         return f"this node's clock is {where}: theirs is gone by; set it right (timedatectl, or chrony)"
 
     async def all_ahead_s(self) -> list[float]:
-        """Of the other voters that answer. Of none where this process stood still meanwhile: the answers are old."""
+        """Return the clock offsets of the responding voters, or none if this process stalled meanwhile."""
         began, others = time.monotonic(), self._consensus.raft.membership.voters - {self._consensus.node_id}
-        answers = await asyncio.gather(*map(self._ahead_s, others))
-        return [each for answer in answers for each in answer] if time.monotonic() < began + 4 * ANSWER_WITHIN_S else []
+        responses = await asyncio.gather(*map(self._ahead_s, others))
+        return (
+            [offset_s for response in responses for offset_s in response]
+            if time.monotonic() < began + 4 * ANSWER_WITHIN_S
+            else []
+        )
 
     async def _others(self) -> list[float]:
-        """How far ahead their clocks are. Whoever doesn't answer soon is left out."""
+        """Return the other voters' clock offsets, omitting those that respond slowly."""
         voters = self._consensus.raft.membership.voters
-        asked = [asyncio.create_task(self._ahead_s(each)) for each in voters - {self._consensus.node_id}]
-        found: list[float] = []
+        requests = [asyncio.create_task(self._ahead_s(voter)) for voter in voters - {self._consensus.node_id}]
+        offsets_s: list[float] = []
         try:
-            for answer in asyncio.as_completed(asked):
-                found += await answer
-                if is_confirmed(found, len(voters)):
+            for response in asyncio.as_completed(requests):
+                offsets_s += await response
+                if is_confirmed(offsets_s, len(voters)):
                     break
         finally:
-            for task in asked:
+            for task in requests:
                 task.cancel()
-            await asyncio.gather(*asked, return_exceptions=True)
-        return found
+            await asyncio.gather(*requests, return_exceptions=True)
+        return offsets_s
 
     async def _ahead_s(self, voter: NodeId) -> list[float]:
-        """Empty where it gives no answer."""
+        """Return a voter's clock offset as a one-element list, or an empty list if it does not respond."""
         try:
-            answer = await self._network.call(voter, CLOCK, b"", ANSWER_WITHIN_S)
-            return [SECONDS.unpack(answer)[0] - self._wall()]
+            response = await self._network.call(voter, CLOCK, b"", ANSWER_WITHIN_S)
+            return [SECONDS.unpack(response)[0] - self._wall()]
         except (CallFailed, struct.error):
             return []
 

@@ -1,10 +1,9 @@
-"""What every transaction passes on its way to the log: nothing that a member could not read gets in.
+"""Preparation of transactions for the log, so that every member can read them.
 
-Rules:
-- While the cluster's feature level is below this release's, what is newer is replaced, or the write refused
-  (`model.releases`, and `model.kinds` for whole kinds of objects).
-- Who writes an object that a newer agent wrote gives back the parts of it that are not understood here.
-- What many objects have is written once (`model.references`).
+- While the cluster's feature level is below this release's, newer features are downgraded or the write is rejected
+  (`model.releases`; `model.kinds` for whole object kinds).
+- Overwriting an object from a newer agent preserves the parts that this version does not understand.
+- Data that many objects share is written once (`model.references`).
 """
 
 from msgspec.structs import replace
@@ -22,14 +21,16 @@ from swarmlet.model.transaction import Operation, Put, Transaction
 
 
 class WorkerCannotWrite(SwarmletError):
+    """A worker node tried to change the cluster state, which only voters may do."""
+
     def __init__(self) -> None:
         super().__init__("this node may not change the cluster's state: do that on a node with the role voter")
 
 
 def passed(transaction: Transaction, state: ClusterState, store: Store) -> Transaction:
-    """The transaction as it may be written; the very same mostly. Raises `NeedsUpgrade`."""
+    """Return the transaction adapted to the cluster's feature level, usually unchanged. Raises `NeedsUpgrade`."""
     if not _kinds_written(transaction):
-        return transaction  # people's own objects, thousands of times a second
+        return transaction  # fast path for users' own keys
     if state.level < LEVEL or state.unreadable:
         operations = tuple(_passed(operation, state, store) for operation in transaction.operations)
         transaction = replace(transaction, operations=operations)
@@ -44,7 +45,7 @@ def _passed(operation: Operation, state: ClusterState, store: Store) -> Operatio
         raise NeedsUpgrade(f"an object under '{kind.prefix}'", kind.since)
     wanted = read(kind.model, operation.value)
     if wanted.value is None or wanted.problem:
-        return operation  # it is not this release's own
+        return operation  # not written by this release
     lowered = at_level(wanted.value, state.level)
     value = operation.value if lowered is wanted.value else encode(lowered)
     if operation.key in state.unreadable and (before := store.get(operation.key)) is not None:
@@ -53,7 +54,7 @@ def _passed(operation: Operation, state: ClusterState, store: Store) -> Operatio
 
 
 def only_the_leader_writes(transaction: Transaction) -> bool:
-    """Whether it writes what no other peer may write, not even for people who ask it."""
+    """Return whether the transaction writes an object kind that only the leader may write."""
     kinds = _kinds_written(transaction)
     return bool(kinds) and any(kind.writer is Writer.LEADER for kind in kinds)
 

@@ -1,4 +1,4 @@
-"""How agents reach each other: sealed datagrams, and mutually authenticated streams on one port."""
+"""Transport between agents: multiplexed RPC and relayed connections over mTLS, all on one port."""
 
 from swarmlet.cluster.transport.errors import (
     BUSY,

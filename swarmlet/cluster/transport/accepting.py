@@ -1,9 +1,8 @@
-"""Takes connections from a listening socket, whatever the process runs out of.
+"""An accept loop that survives resource exhaustion.
 
-Rules:
-- When the system refuses to accept (no descriptors, no memory), it is tried again every `PAUSE_S`; whoever dials waits
-  in the kernel's backlog until then. The event loops' own servers reset them all instead, or log an error for each.
-- A turn of the event loop takes `BATCH_MAX` connections at most, so that a flood leaves time for everything else.
+- If `accept` fails (no descriptors, no memory), it is retried every `PAUSE_S` while clients wait in the kernel's
+  backlog. The event loops' own servers would reset them all or log an error for each.
+- At most `BATCH_MAX` connections are accepted per loop iteration, so that a flood does not starve other work.
 """
 
 import asyncio
@@ -18,7 +17,7 @@ PAUSE_S = 0.1
 FIRST_BYTES_MAX = 1_024
 BATCH_MAX = 64
 COSTLY_BATCH_MAX = 4
-"""Where each connection takes a millisecond or more: a handshake of TLS, a request to the API."""
+"""Batch size where each connection costs a millisecond or more: a TLS handshake, an API request."""
 LOG_INTERVAL_S = 10.0
 NOBODY_THERE = frozenset({errno.EAGAIN, errno.EWOULDBLOCK, errno.EINTR, errno.ECONNABORTED})
 
@@ -26,7 +25,10 @@ log = structlog.get_logger()
 
 
 class Acceptor:
-    """`on_accepted` gets each connection and where it comes from; it owns the socket and must not block."""
+    """An accept loop on a listening socket.
+
+    `on_accepted` receives each socket and its source address. It owns the socket and must not block.
+    """
 
     def __init__(
         self, listener: socket.socket, on_accepted: Callable[[socket.socket, Any], None], batch_max: int = BATCH_MAX
@@ -39,7 +41,7 @@ class Acceptor:
         self._resume()
 
     def close(self) -> None:
-        """Whoever is in the backlog is reset by the kernel."""
+        """Close the listening socket. The kernel resets connections still in the backlog."""
         if self._pause is not None:
             self._pause.cancel()
         elif self._listener.fileno() >= 0:
@@ -72,22 +74,26 @@ class Acceptor:
 
 
 class NothingSaid(OSError):
-    """The other end closed the connection before it said a byte."""
+    """The client closed the connection without sending any data."""
 
 
 async def first_bytes(accepted: socket.socket, timeout_s: float) -> bytes:
-    """As soon as some have come; they are left there to be read. Raises `NothingSaid`, or `TimeoutError` when nothing
-    comes."""
+    """Wait for the first bytes of a connection and return them without consuming them.
+
+    Raises:
+        NothingSaid: If the client closes the connection first.
+        TimeoutError: If nothing arrives in time.
+    """
     async with asyncio.timeout(timeout_s):
         await _until_readable(accepted)
-    said = accepted.recv(FIRST_BYTES_MAX, socket.MSG_PEEK)
-    if not said:
+    data = accepted.recv(FIRST_BYTES_MAX, socket.MSG_PEEK)
+    if not data:
         raise NothingSaid
-    return said
+    return data
 
 
 async def _until_readable(connection: socket.socket) -> None:
-    """Or until the other end has gone."""
+    """Wait until the socket has data or is closed."""
     loop, readable = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(connection, readable.set)
     try:

@@ -1,10 +1,9 @@
-"""Opens one authenticated connection to a peer.
+"""Opening of one mTLS connection to a peer.
 
-The protocol that it is for hears of it when it is certain who has answered. Nothing of a dial that failed or was called
-off reaches it, so that another can be made for the same protocol.
+The protocol object is attached only after the peer is authenticated. A failed or cancelled dial leaves it untouched, so
+it can be used for another dial.
 
-A host has little time to take the connection, and its agent much more for the handshake: a busy agent that is dialled
-anew gets more work, and finishes none of it.
+The TCP connect timeout is short and the handshake timeout much longer: redialling a busy agent only adds to its load.
 """
 
 import asyncio
@@ -22,32 +21,36 @@ from swarmlet.model.ids import Address
 CONNECT_TIMEOUT_S = 2.0
 HANDSHAKE_TIMEOUT_S = 10.0
 SHUTDOWN_TIMEOUT_S = 1.0
-"""How long a closed connection may wait for the peer's own goodbye."""
+"""How long a closing connection waits for the peer's TLS shutdown."""
 OUT_OF_DATE = (9, 10)
-"""OpenSSL's codes for a certificate that is not valid yet, or no longer."""
+"""OpenSSL's error codes for a certificate that is not yet valid or has expired."""
 DIALS_AT_ONCE = 4
 TURN_S = 0.05
-"""Longer than a handshake on a local network takes."""
+"""The longest that a dial holds its slot; longer than a handshake on a LAN."""
 
 
 class DialTurns:
-    """Lets a few dials begin at a time. A new leader dials everybody, and a hundred handshakes in one turn of its event
-    loop would hold up its heartbeats. A dial that takes long goes on without its turn: waiting costs nothing."""
+    """A limit on the number of dials that start at the same time.
+
+    A new leader dials every node, and a hundred handshakes in one loop iteration would delay its heartbeats. A slow
+    dial releases its slot and continues, since waiting costs no CPU.
+    """
 
     def __init__(self) -> None:
         self._free = asyncio.Semaphore(DIALS_AT_ONCE)
 
     @asynccontextmanager
     async def taken(self) -> AsyncIterator[None]:
+        """Hold a dial slot until the block ends or `TURN_S` has passed."""
         await self._free.acquire()
-        with ExitStack() as turn:
-            turn.callback(self._free.release)
-            turn.callback(asyncio.get_running_loop().call_later(TURN_S, turn.close).cancel)
+        with ExitStack() as slot:
+            slot.callback(self._free.release)
+            slot.callback(asyncio.get_running_loop().call_later(TURN_S, slot.close).cancel)
             yield
 
 
 class _Undecided(asyncio.Protocol):
-    """Has the connection until it is certain who is at its other end, and keeps what comes in that last moment."""
+    """Placeholder protocol that buffers early data until the peer is authenticated."""
 
     early = b""
 
@@ -64,21 +67,25 @@ async def dial(
     *,
     is_patient: bool = True,
 ) -> None:
-    """Connects the protocol to the target. Raises `PeerUnavailable` within the two time-outs.
+    """Connect to a peer, authenticate it and attach the protocol to the connection.
 
-    Unless `is_patient`, the handshake gets the same short timeout as the TCP connection.
+    `bars` returns a reason to reject the peer, if any. Without `is_patient`, the handshake gets the same short timeout
+    as the TCP connect.
+
+    Raises:
+        PeerUnavailable: On any failure, within the two timeouts.
     """
     handshake_s = HANDSHAKE_TIMEOUT_S if is_patient else CONNECT_TIMEOUT_S
     undecided = _Undecided()
     failure: type[PeerUnavailable] = NoConnection
-    missed = f"no connection to {address} within {CONNECT_TIMEOUT_S:g} s"
+    timeout_message = f"no connection to {address} within {CONNECT_TIMEOUT_S:g} s"
     try:
-        # The loop makes the socket itself. One of ours that is handed over while the dial is called off is closed by
-        # both, uvloop and us; in between its number may be another's, and libuv aborts when that is closed under it.
+        # Let the loop create the socket. If we passed one in and the dial were cancelled, both uvloop and we would
+        # close it. Its number could be reused in between, and libuv aborts when that descriptor is closed under it.
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             plain, _ = await asyncio.get_running_loop().create_connection(lambda: undecided, *address)
         failure = PeerUnavailable
-        missed = f"{address} took the connection and did not answer within {handshake_s:g} s"
+        timeout_message = f"{address} took the connection and did not answer within {handshake_s:g} s"
         try:
             if plain.is_closing():
                 raise ConnectionResetError("it closed the connection at once")
@@ -88,7 +95,7 @@ async def dial(
             plain.abort()
             raise
     except TimeoutError as error:
-        raise failure(target, missed) from error
+        raise failure(target, timeout_message) from error
     except ssl.SSLCertVerificationError as error:
         raise ForeignPeer(target, address, is_out_of_date=error.verify_code in OUT_OF_DATE) from error
     except ConnectionRefusedError as error:
@@ -112,7 +119,7 @@ async def dial(
 
 
 async def _shake_hands(plain: asyncio.Transport, context: ssl.SSLContext) -> tuple[asyncio.Transport, Proof]:
-    """Raises `OSError` and `UnknownPeer`."""
+    """Perform the TLS handshake and identify the peer. Raises `OSError` or `UnknownPeer`."""
     transport = await asyncio.get_running_loop().start_tls(
         plain, plain.get_protocol(), context, ssl_shutdown_timeout=SHUTDOWN_TIMEOUT_S
     )

@@ -1,4 +1,4 @@
-"""What may go wrong between agents."""
+"""Errors of the transport between agents."""
 
 import os
 import ssl
@@ -9,47 +9,47 @@ from swarmlet.model.ids import Address, NodeId
 Target = NodeId | Address
 
 BUSY = "Busy"
-"""The `code` of a `RemoteError` that says: not now."""
+"""`RemoteError.code` of an overloaded peer. The request may be retried later."""
 NOT_PERMITTED = "NotPermitted"
-"""Likewise: not you, as far as that peer knows."""
+"""`RemoteError.code` for a caller that lacks permission, as far as the peer knows."""
 REMOVED = "Removed"
-"""Likewise: never again."""
+"""`RemoteError.code` for a caller that was removed from the cluster."""
 STOPPING = "this agent is stopping"
-"""Why every peer is unavailable once the network is closed."""
+"""The reason given for `PeerUnavailable` after the network is closed."""
 
 
 class CannotListen(SwarmletError):
-    """The address in the configuration can't be bound; `reason` is the system's own words."""
+    """The configured address could not be bound. `reason` is the operating system's message."""
 
     def __init__(self, listen: Address, reason: str) -> None:
         super().__init__(f"cannot listen on {listen}: {reason}")
 
 
 class CallFailed(SwarmletError):
-    """What was asked of a peer came to nothing, as far as is known here."""
+    """Base class of errors of a request to a peer."""
 
 
 class PeerUnavailable(CallFailed):
-    """The peer could not be reached, or the connection to it was lost. What was asked may or may not have happened."""
+    """The peer was unreachable or the connection was lost. The request may or may not have been executed."""
 
     def __init__(self, target: Target, reason: str) -> None:
         super().__init__(f"peer {target} is unavailable: {reason}")
 
 
 class NoConnection(PeerUnavailable):
-    """No TCP connection came about, so no agent has heard anything."""
+    """No TCP connection was established, so the request was certainly not delivered."""
 
 
 class PeerRefused(NoConnection):
-    """Its host answers, but nobody listens on its port: the peer's process is gone, or not up yet."""
+    """The peer's host refused the connection: its agent has exited or is not up yet."""
 
 
 class PeerBusy(PeerUnavailable):
-    """So much waits for that peer already that this was not sent."""
+    """The request was not sent because the queue for this peer is full."""
 
 
 class ForeignPeer(PeerUnavailable):
-    """Somebody answers there, but with a certificate that this node does not accept."""
+    """The peer presented a certificate that this node does not trust."""
 
     def __init__(self, target: Target, address: Address, *, is_out_of_date: bool = False) -> None:
         foreign = f"{address} is not of this cluster: its certificate was signed by another CA"
@@ -58,14 +58,14 @@ class ForeignPeer(PeerUnavailable):
 
 
 class PeerTimeout(CallFailed):
-    """The peer did not answer in time. What was asked may or may not have happened."""
+    """The peer did not respond in time. The request may or may not have been executed."""
 
     def __init__(self, target: Target, what: str, timeout_s: float) -> None:
         super().__init__(f"peer {target} did not answer {what} within {timeout_s:g} s")
 
 
 class RemoteError(CallFailed):
-    """The peer's handler refused. `code` is the class name of the error there."""
+    """An error raised by the peer's handler. `code` is the name of the remote exception class."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message or code)
@@ -73,14 +73,14 @@ class RemoteError(CallFailed):
 
 
 class FrameTooLarge(SwarmletError):
-    """More than one frame may carry; it was not sent."""
+    """A message was not sent because it exceeds the size limit."""
 
     def __init__(self, size_bytes: int, limit_bytes: int) -> None:
         super().__init__(f"a message of {size_bytes} bytes is over the limit of {limit_bytes}")
 
 
 def in_words(error: Exception) -> str:
-    """The system's own words where it has some; TLS errors use `errno` for something else."""
+    """Return a readable message for an error, from its `errno` unless it is a TLS error, whose codes differ."""
     if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
         return os.strerror(error.errno)
     return str(error) or type(error).__name__

@@ -1,14 +1,13 @@
-"""Who may begin to show that it is a peer, when many want to at once. Pure: time is handed in.
+"""Admission control for incoming TLS handshakes. Pure: the time is passed in.
 
-Rules:
-- Each address of a member has room of its own, and all strangers together have one: nobody takes another's.
-- In each room only so many are under way at once. One more takes the place of the one that has been silent longest: a
-  peer speaks at once, so those who connect and say nothing keep nobody out.
-- Users and containers of a member's host dial from its address as well. An agent never has as many under way as its
-  room takes; so when all there have spoken, the one that began first gives way: a member was done long ago.
-- A handshake that has taken longer than `PATIENCE_S` gives way as a silent one does.
-- Where no descriptor is left for one more, the longest silent one of the fullest room gives way.
-- Each network (`_network`) of strangers may begin `RATE_PER_S` handshakes a second: they cost processor time.
+- Each member address has its own pool of handshake slots, and all unknown hosts share one.
+- When a pool is full, a new connection evicts the one that has been silent longest. A real peer sends data at once, so
+  idle connections can't lock it out.
+- Users and containers on a member's host share its address. An agent never fills its pool, so if no connection there is
+  silent, the oldest is evicted: a member would have finished long ago.
+- A handshake older than `PATIENCE_S` is evicted like a silent one.
+- When file descriptors run out, the longest silent connection of the fullest pool is evicted.
+- Each subnet (`_network`) of unknown hosts may start `RATE_PER_S` handshakes per second, since they cost CPU.
 """
 
 import ipaddress
@@ -17,17 +16,19 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 MEMBER_HANDSHAKES_MAX = 512
-"""Of one member's address. Some of a thousand would no longer be done in time."""
+"""Pool size per member address. With a thousand, some would not finish in time."""
 PATIENCE_S = 2.0
 RATE_PER_S = 32.0
 BURST = 64.0
 STRANGERS = ""
-"""The name of their room; each other one is named by a member's address."""
+"""Key of the pool for unknown hosts. The other pools are keyed by a member's address."""
 NETWORKS_MAX = 1_024
-"""Networks whose rate is remembered; the one that was heard of least recently is forgotten first."""
+"""Size of the LRU table of per-subnet rate limits."""
 
 
 class Handshake(Struct, eq=False):
+    """An incoming TLS handshake in progress."""
+
     host: str
     is_member: bool
     began_at: float
@@ -35,69 +36,78 @@ class Handshake(Struct, eq=False):
 
     @property
     def room(self) -> str:
+        """The key of the slot pool that this handshake occupies."""
         return self.host if self.is_member else STRANGERS
 
 
 class HandshakeVerdict(Struct, frozen=True):
+    """The admission decision for an incoming connection."""
+
     begun: Handshake | None
-    """None: it is refused."""
+    """The admitted handshake, or None if the connection is rejected."""
     ousted: Handshake | None = None
-    """Whose connection has to be closed for it."""
+    """The evicted handshake, whose connection must be closed."""
 
 
 class Handshakes:
+    """The limiter of concurrent incoming TLS handshakes."""
+
     def __init__(self, strangers_max: int) -> None:
         self._strangers_max = strangers_max
         self._rooms: dict[str, dict[Handshake, None]] = {}
-        """In the order in which they came."""
+        """Handshakes by pool, in order of arrival."""
         self._rates: dict[str, tuple[float, float]] = {}
-        """What each network may still begin, and when that was reckoned; least recently heard of first."""
+        """Token bucket per subnet, as (tokens, time of update), least recently used first."""
 
     def begin(self, host: str, is_member: bool, now: float, *, has_descriptor: bool = True) -> HandshakeVerdict:
-        """The shell calls `spoke` and `end` for what has begun.
+        """Decide whether to admit a new connection, possibly evicting another.
 
-        `has_descriptor`: whether there is one left for members, or for strangers, whichever this one is.
+        `has_descriptor` says whether the descriptor budget for this kind of host (member or unknown) has capacity. The
+        caller must call `spoke` and `end` for an admitted handshake.
         """
         if not is_member and not self._has_rate(_network(host), now):
             return HandshakeVerdict(None)
-        begun = Handshake(host, is_member, now)
-        own, ousted = self._rooms.get(begun.room, {}), None
-        is_full = len(own) >= (MEMBER_HANDSHAKES_MAX if is_member else self._strangers_max)
+        admitted = Handshake(host, is_member, now)
+        own_pool, evicted = self._rooms.get(admitted.room, {}), None
+        is_full = len(own_pool) >= (MEMBER_HANDSHAKES_MAX if is_member else self._strangers_max)
         if is_full or not has_descriptor:
-            room = own if is_full else self._fullest_room(is_member)
-            ousted = next((each for each in room if not each.has_spoken or now - each.began_at > PATIENCE_S), None)
-            if ousted is None and is_full and is_member:
-                ousted = next(iter(own))
-            if ousted is None:
+            pool = own_pool if is_full else self._fullest_room(is_member)
+            evicted = next(
+                (pending for pending in pool if not pending.has_spoken or now - pending.began_at > PATIENCE_S), None
+            )
+            if evicted is None and is_full and is_member:
+                evicted = next(iter(own_pool))
+            if evicted is None:
                 return HandshakeVerdict(None)
-            self.end(ousted)
-        self._rooms.setdefault(begun.room, {})[begun] = None
-        return HandshakeVerdict(begun, ousted)
+            self.end(evicted)
+        self._rooms.setdefault(admitted.room, {})[admitted] = None
+        return HandshakeVerdict(admitted, evicted)
 
     def spoke(self, handshake: Handshake) -> None:
+        """Record that the client has sent its first bytes."""
         handshake.has_spoken = True
 
     def end(self, handshake: Handshake) -> None:
-        """However it ended. One that was ousted may end again."""
+        """Release a handshake's slot. Safe to call for an evicted handshake."""
         under_way = self._rooms.get(handshake.room, {})
         under_way.pop(handshake, None)
         if not under_way:
             self._rooms.pop(handshake.room, None)
 
     def _fullest_room(self, of_members: bool) -> Iterable[Handshake]:
-        alike = [room for name, room in self._rooms.items() if (name != STRANGERS) == of_members]
-        return max(alike, key=len, default=())
+        pools = [pool for name, pool in self._rooms.items() if (name != STRANGERS) == of_members]
+        return max(pools, key=len, default=())
 
     def _has_rate(self, network: str, now: float) -> bool:
-        left, reckoned_at = self._rates.pop(network, (BURST, now))
-        left = min(BURST, left + (now - reckoned_at) * RATE_PER_S)
+        tokens, updated_at = self._rates.pop(network, (BURST, now))
+        tokens = min(BURST, tokens + (now - updated_at) * RATE_PER_S)
         if len(self._rates) >= NETWORKS_MAX:
             del self._rates[next(iter(self._rates))]
-        self._rates[network] = max(left - 1, 0.0), now
-        return left >= 1
+        self._rates[network] = max(tokens - 1, 0.0), now
+        return tokens >= 1
 
 
 def _network(host: str) -> str:
-    """What one stranger can easily have all addresses of: a /24 of IPv4, a /48 of IPv6."""
+    """Return the subnet that a single attacker could easily control: the IPv4 /24 or IPv6 /48."""
     address = ipaddress.ip_address(host.partition("%")[0])
     return str(ipaddress.ip_network((address, 24 if address.version == 4 else 48), strict=False))

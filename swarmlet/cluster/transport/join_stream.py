@@ -1,8 +1,8 @@
-"""A connection to the peers' port by a host that has no certificate to show: TLS 1.3, then a few messages.
+"""The TLS 1.3 connection over which a host without a certificate joins the cluster.
 
-The handshake proves only that the server holds the key of the certificate that it shows. The client has no root to
-check that with yet, so it judges the certificate afterwards (`security.identity.joining`), before it says anything.
-Each message follows its length in four bytes. The callers set the deadlines.
+The handshake proves only that the server holds its certificate's key. The client has no root CA yet, so it verifies the
+certificate afterwards (`security.identity.joining`), before sending anything. Messages have a four-byte length prefix.
+Callers set the timeouts.
 """
 
 import asyncio
@@ -18,26 +18,29 @@ LENGTH_BYTES = 4
 
 
 class JoinStream:
+    """A TLS connection that carries the length-prefixed messages of the join protocol."""
+
     def __init__(self, reader: asyncio.StreamReader, transport: asyncio.WriteTransport) -> None:
         self._reader, self._transport = reader, transport
 
     @property
     def server_key(self) -> str:
-        """As `PublicKeys.signing`."""
+        """The public key in the server's certificate, in the format of `PublicKeys.signing`."""
         connection = self._transport.get_extra_info("ssl_object")
         return signing_key_in((connection and connection.getpeercert(binary_form=True)) or b"")
 
     @property
     def is_other_protocol(self) -> bool:
-        """The server speaks TLS and knows no joins, as the API does."""
+        """Whether the server speaks TLS but not the join protocol, as the API port does."""
         connection = self._transport.get_extra_info("ssl_object")
         return connection is not None and connection.selected_alpn_protocol() != JOIN
 
     def send(self, message: bytes) -> None:
+        """Send one message."""
         self._transport.write(len(message).to_bytes(LENGTH_BYTES) + message)
 
     async def receive(self, size_bytes_max: int) -> bytes:
-        """Raises `OSError`."""
+        """Read one message. Raises `OSError` if it is too large or the connection ends."""
         try:
             size_bytes = int.from_bytes(await self._reader.readexactly(LENGTH_BYTES))
             if size_bytes > size_bytes_max:
@@ -47,11 +50,12 @@ class JoinStream:
             raise ConnectionResetError("it closed the connection") from error
 
     async def wait_closed(self) -> None:
+        """Wait until the other side closes the connection."""
         await self._reader.read(1)
 
 
 def join_context(chain_pem: bytes | None = None) -> ssl.SSLContext:
-    """The server's, with its chain and key; without, the client's."""
+    """Create the TLS context for joins: the server's if a chain with key is given, otherwise the client's."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if chain_pem else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -65,7 +69,7 @@ def join_context(chain_pem: bytes | None = None) -> ssl.SSLContext:
 
 @asynccontextmanager
 async def join_stream(to: Address | socket.socket, context: ssl.SSLContext) -> AsyncIterator[JoinStream]:
-    """To an address, or on an accepted socket. Raises `OSError`."""
+    """Open a join connection to an address, or serve one on an accepted socket. Raises `OSError`."""
     loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
     protocol = asyncio.StreamReaderProtocol(reader)
     if isinstance(to, Address):

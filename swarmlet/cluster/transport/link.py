@@ -1,10 +1,9 @@
-"""The rpc connection to one peer: dialled on demand, kept, and dialled again when it is lost.
+"""The RPC connection to one peer: dialled on demand, kept open and redialled when lost.
 
-Rules:
-- `redial` says when. Notifications in a pause are dropped (their senders repeat themselves), calls wait for the dial.
-- What is asked while a dial is under way waits in the client's multiplexer, in its order and within its bounds. It
-  leaves when it is certain who has answered, or fails with the dial.
-- When the peer's address changes, the connection to the old one and a dial of it are given up at once.
+- `redial` controls the backoff. During it, notifications are dropped (their senders repeat them) and calls wait.
+- Requests made during a dial are queued in order in the client's bounded multiplexer. They are sent once the peer is
+  authenticated, or fail with the dial.
+- When the peer's address changes, the connection or dial to the old address is aborted.
 """
 
 import asyncio
@@ -26,6 +25,8 @@ log = structlog.get_logger()
 
 
 class PeerLink:
+    """A self-reconnecting RPC connection to one peer."""
+
     def __init__(
         self,
         target: Target,
@@ -36,46 +37,49 @@ class PeerLink:
         turns: DialTurns,
         on_failed: Callable[[PeerUnavailable], None],
     ) -> None:
-        """`on_failed` hears of every dial that failed."""
+        """Create an unconnected link. `on_failed` is called for every failed dial."""
         self._target, self._resolve, self._credentials, self._scope = target, resolve, credentials, scope
         self._turns, self._report_failed = turns, on_failed
         self._redial = Redial(rng)
         self._closed = False
         self._loop = asyncio.get_running_loop()
         self._client: RpcClient | None = None
-        """Connected, or being dialled for."""
+        """The client that is connected or being dialled."""
         self._dial: asyncio.Task[None] | None = None
         self._address: Address | None = None
-        """Of the connection, or of the dial under way."""
+        """The address of the current connection or dial."""
         self.used_at = self._loop.time()
 
     @property
     def connection(self) -> RpcClient | None:
+        """The connected RPC client, or None while disconnected or dialling."""
         return self._client if self._dial is None else None
 
     @property
     def is_busy(self) -> bool:
+        """Whether a dial or a request is in progress."""
         return self._dial is not None or (self._client is not None and not self._client.is_idle)
 
     def notify(self, method: str, body: bytes, urgency: Urgency) -> bool:
-        """Never blocks. False: dropped."""
+        """Send a one-way message without blocking. Return False if it was dropped."""
         if self.connection is None and self._redial.pause_s(self._loop.time()):
             return False
         return self.client().notify(method, body, urgency)
 
     def client(self) -> RpcClient:
-        """To be asked at once, whether there is a connection yet or not. Raises `PeerUnavailable`."""
+        """Return an RPC client for immediate use, dialling if necessary. Raises `PeerUnavailable`."""
         self.used_at = self._loop.time()
         if not self._follow_address():
             raise PeerUnavailable(self._target, "its address is not known")
         return self._client or self._start_dial()
 
     def reset_backoff(self) -> None:
-        """The peer was heard of: no need to wait any longer before the next dial."""
+        """End the redial backoff because the peer has shown that it is up."""
         if self._redial.reset_backoff(self._loop.time()):
             self._restart_dial()
 
     def close(self) -> None:
+        """Close the link and fail its pending requests."""
         self._closed = True
         if self._dial is not None:
             self._dial.cancel()
@@ -83,7 +87,7 @@ class PeerLink:
             self._client.end(PeerUnavailable(self._target, STOPPING))
 
     def _follow_address(self) -> bool:
-        """Give up what leads to an address that is no longer the peer's. False: it has none."""
+        """Abort any connection or dial to an outdated address. Return False if the peer has no address."""
         address = self._resolve()
         if address == self._address or self._address is None:
             return address is not None
@@ -120,7 +124,7 @@ class PeerLink:
             self._on_failed(client, error)
             return
         except Exception as error:
-            # A fault of ours, not of the network; whoever waits must still get an answer.
+            # A bug rather than a network failure, but waiting callers must still get a result.
             log.exception("dial_failed_unexpectedly", target=str(self._target))
             self._on_failed(client, PeerUnavailable(self._target, f"{type(error).__name__} while connecting"))
             return

@@ -1,15 +1,12 @@
-"""The one TCP port for peers: accepts, authenticates, and keeps strangers from costing anything.
+"""The TCP listener for peers, which authenticates connections and limits the cost of unauthenticated clients.
 
-Rules:
-- A connection counts only after the mutual TLS handshake, which must begin within `FIRST_BYTES_TIMEOUT_S` and
-  end within `HANDSHAKE_TIMEOUT_S`.
-- Who may begin one is decided by `handshakes`; whoever may not is reset at once.
-- The handshake says whether the connection is for relays. The hello must come within `HELLO_TIMEOUT_S`.
-- What a connection is for decides which account pays for it, from its hello on: relays carry users' traffic, however
-  much there is, and leave the room of peers' own calls alone.
-- A peer that the gate bars is cut off after the handshake. A removed node's calls are refused for a moment first, so
-  that it learns why.
-- Strangers are counted; the log gets one line per `LOG_INTERVAL_S` at most.
+- A connection must start its mTLS handshake within `FIRST_BYTES_TIMEOUT_S` and finish within `HANDSHAKE_TIMEOUT_S`.
+- `handshakes` decides admission. Rejected connections are reset immediately.
+- The handshake determines whether the connection is for RPC or relays. The hello must follow within `HELLO_TIMEOUT_S`.
+- From its hello on, a connection is charged to the budget for its kind, so relayed user traffic can't starve RPC.
+- A peer that the gate rejects is disconnected after the handshake. A removed node first gets error responses for a
+  moment, so that it learns the reason.
+- Unauthenticated clients are counted, and logged at most once per `LOG_INTERVAL_S`.
 """
 
 import asyncio
@@ -42,29 +39,30 @@ TELL_REMOVED_S = 1.0
 LOG_INTERVAL_S = 10.0
 PROVEN_HOSTS_MAX = 4_096
 IPV4_MAPPED = "::ffff:"
-"""What the kernel puts before an IPv4 address where one socket listens for both families."""
+"""Prefix of IPv4 addresses on a dual-stack socket."""
 SEGMENT_BYTES_MAX = 1_220
-"""In both directions. It fits an MTU of 1,280, so streams pass tunnels that send no ICMP (RFC 2923, section 2.1)."""
+"""TCP MSS in both directions. Fits an MTU of 1,280, for tunnels that send no ICMP (RFC 2923, section 2.1)."""
 
 log = structlog.get_logger()
 
 
 class ListenerCounters(Struct):
+    """Counts of incoming peer connections by outcome."""
+
     accepted: int = 0
     strangers: int = 0
-    """Connections that did not prove their membership."""
+    """Connections that failed to authenticate as a member."""
     knocks: int = 0
-    """Connections that ended before a byte was said: port scans, and peers that look whether this host takes any
-    (`takes_connections`)."""
+    """Connections closed without any data: port scans and peers' TCP probes (`takes_connections`)."""
     barred: int = 0
     """Connections with a valid certificate that the gate refused."""
     over_limit: int = 0
     ousted: int = 0
-    """Connections that did not get on and had to make room for newer ones."""
+    """Stalled handshakes that were evicted for newer connections."""
 
 
 class InboundConnection(PeerProtocol):
-    """What it is for, and who goes on with it."""
+    """An accepted connection, handed to an RPC or relay server once the peer is authenticated."""
 
     def __init__(self, listener: "PeerListener", accepted: socket.socket, handshake: Handshake) -> None:
         self._listener, self.accepted, self.handshake = listener, accepted, handshake
@@ -72,10 +70,11 @@ class InboundConnection(PeerProtocol):
 
     @property
     def is_idle(self) -> bool:
-        """It waits for another relay."""
+        """Whether this is a relay connection that is waiting for its next relay."""
         return self._relays is not None and self._relays.is_idle
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Authorize the peer and hand the connection to an RPC or relay server."""
         super().connection_made(transport)
         try:
             self.proof = proof_of(transport.get_extra_info("ssl_object"))
@@ -88,16 +87,17 @@ class InboundConnection(PeerProtocol):
             return
         self._listener.on_peer(self.peer)
         self.end_within(HELLO_TIMEOUT_S)
-        answering = self.peer, self._listener.handlers, self._listener.scope, self._on_hello, self.connection_lost
+        server_args = self.peer, self._listener.handlers, self._listener.scope, self._on_hello, self.connection_lost
         server: RpcServer | RelayAnswerer
         if self.proof.protocol == CALLS:
-            server = RpcServer(*answering)
+            server = RpcServer(*server_args)
         else:
-            server = self._relays = RelayAnswerer(*answering)
+            server = self._relays = RelayAnswerer(*server_args)
         transport.set_protocol(server)
         server.connection_made(transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Release the connection's share of the budget."""
         super().connection_lost(exc)
         self._listener.forget(self)
 
@@ -117,7 +117,7 @@ class InboundConnection(PeerProtocol):
 
 
 class PeerListener:
-    """Accepts from `open` on."""
+    """The server for incoming mTLS connections from peers. It accepts only after `open`."""
 
     def __init__(
         self,
@@ -127,9 +127,9 @@ class PeerListener:
         scope: TaskScope,
         on_peer: Callable[[NodeId], None],
     ) -> None:
-        """`on_peer` hears of every peer that dials."""
+        """Create an unbound listener. `on_peer` is called for every peer that connects."""
         self.listener: socket.socket | None = None
-        """Whoever owns this binds it, and sets it once."""
+        """The listening socket, which the owner binds and sets once."""
         self._credentials, self._budget = credentials, budget
         self.handlers, self.scope, self.on_peer = handlers, scope, on_peer
         self._handshakes = Handshakes(budget.strangers.limit)
@@ -137,56 +137,58 @@ class PeerListener:
         self._acceptor: Acceptor | None = None
         self._logged_at = -LOG_INTERVAL_S
         self.on_join: Callable[[socket.socket, str], Awaitable[None]] | None = None
-        """Serves a host that asks for a certificate, within a deadline. That host stays a stranger here."""
+        """Handler for a host that requests a certificate. It sets its own deadline; the host stays unauthenticated."""
         self.batch_max = COSTLY_BATCH_MAX
-        """Connections that one turn of the loop accepts."""
+        """Connections accepted per loop iteration."""
         self.member_hosts: Collection[str] = ()
-        """Where members dial from, as far as is known before they do: they have room of their own, which no stranger
-        can take."""
+        """Known member addresses, which get handshake slots that unknown hosts can't take."""
         self._proven_hosts: dict[str, None] = {}
-        """Where members did dial from, which need not be the address that they tell; the latest come last."""
+        """Source addresses that members have authenticated from, newest last. May differ from advertised ones."""
         self.connections: dict[InboundConnection, Grant] = {}
         self.counters = ListenerCounters()
 
     @property
     def address(self) -> Address:
+        """The address that the socket is bound to."""
         assert self.listener is not None, "not started"
         host, port, *_ = self.listener.getsockname()
         return Address(host, port)
 
     def open(self) -> None:
-        """Answer peers. Only when all that handlers need runs: until then whoever dials waits in the kernel."""
+        """Start accepting. Call once the handlers are ready; until then peers wait in the kernel's backlog."""
         assert self.listener is not None, "not started"
         if not self.listener.getsockname()[0].startswith("127."):
             self.listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES_MAX)
         self._acceptor = Acceptor(self.listener, self._on_accepted, self.batch_max)
 
     def move(self, listener: socket.socket) -> None:
-        """It is dialled there from now on. Connections that are open stay."""
+        """Switch to another listening socket, keeping open connections."""
         if self._acceptor is not None:
             self._acceptor.close()
         self.listener = listener
         self.open()
 
     def stop_accepting(self) -> None:
-        """Relays that are under way go on, and nobody can begin another one: call it again while they do.
+        """Stop accepting and close idle relay connections, while active relays continue.
 
-        Connections that wait for another relay are ended: for the next one, whoever made them dials anew.
+        Call it repeatedly while draining, to close the connections that have become idle.
         """
         if self._acceptor is not None:
             self._acceptor.close()
             self._acceptor = None
         if self.listener is not None:
             self.listener.close()
-        for connection in [each for each in self.connections if each.is_idle]:
+        for connection in [inbound for inbound in self.connections if inbound.is_idle]:
             connection.close()
 
     def close(self) -> None:
+        """Stop accepting and abort all connections."""
         self.stop_accepting()
         for connection in list(self.connections):
             connection.abort()
 
     def bars(self, proof: Proof) -> Barred | None:
+        """Return why an authenticated peer is rejected, or None. Rejections are counted and logged."""
         barred = self._credentials.bars(proof)
         if barred is not None:
             self.counters.barred += 1
@@ -194,7 +196,7 @@ class PeerListener:
         return barred
 
     def admit(self, connection: InboundConnection, *, is_relay: bool) -> None:
-        """Called with its hello. It is ended where there is no room for another one of its kind."""
+        """Charge a connection to the RPC or relay budget after its hello, and abort it if that is exhausted."""
         account = self._budget.relays if is_relay else self._budget.peers
         grant = self.connections.get(connection)
         if grant is None or not grant.pay_from(account, asyncio.get_running_loop().time()):
@@ -202,6 +204,7 @@ class PeerListener:
             connection.abort()
 
     def forget(self, connection: InboundConnection) -> None:
+        """Stop tracking a connection and release its share of the budget."""
         grant = self.connections.pop(connection, None)
         if grant is not None:
             grant.let_go()
@@ -231,11 +234,11 @@ class PeerListener:
         self.scope.spawn(self._authenticate(connection)).add_done_callback(partial(self._ended, connection))
 
     def _oust(self, handshake: Handshake) -> None:
-        """Its task finds the connection at its end, and closes it."""
+        """Evict a handshake by shutting down its socket. Its task then closes the connection."""
         self.counters.ousted += 1
         connection = self._under_way[handshake]
         self.forget(connection)
-        with suppress(OSError):  # it has gone itself
+        with suppress(OSError):  # already disconnected
             connection.accepted.shutdown(socket.SHUT_RDWR)
 
     def _refuse(self, accepted: socket.socket) -> None:
@@ -246,7 +249,7 @@ class PeerListener:
         del self._under_way[connection.handshake]
         self._handshakes.end(connection.handshake)
         if task.cancelled() or task.exception() is not None:
-            # It may not even have begun: then it has closed nothing itself.
+            # The task may never have started, in which case it closed nothing.
             self._drop(connection)
 
     async def _authenticate(self, connection: InboundConnection) -> None:
@@ -263,7 +266,7 @@ class PeerListener:
             self.counters.knocks += 1
             self._drop(connection)
         except (OSError, UnknownPeer) as error:
-            # Covers TLS errors, time-outs and plain disconnects: whoever it was did not become a peer.
+            # TLS errors, timeouts and disconnects: the client did not authenticate.
             self.counters.strangers += 1
             self._drop(connection)
             self._log(
@@ -277,7 +280,7 @@ class PeerListener:
                 del self._proven_hosts[next(iter(self._proven_hosts))]
 
     async def _take_over(self, connection: InboundConnection) -> None:
-        """Raises `OSError` and `UnknownPeer` where it is no peer's."""
+        """Run the server side of the mTLS handshake. Raises `OSError` or `UnknownPeer` for non-members."""
         loop, accepted = asyncio.get_running_loop(), connection.accepted
         await loop.connect_accepted_socket(
             lambda: connection,
@@ -289,7 +292,7 @@ class PeerListener:
 
     def _drop(self, connection: InboundConnection) -> None:
         self.forget(connection)
-        connection.abort()  # its handshake may have ended in the very turn in which it was called off
+        connection.abort()  # the handshake may have completed just as it was cancelled
         connection.accepted.close()
 
     def _log(self, event: str, **fields: object) -> None:

@@ -1,12 +1,11 @@
-"""The network of agents as one agent sees it: ask any peer by its node id, answer any peer.
+"""An agent's interface to its peers: send requests by node ID and register handlers for theirs.
 
-Rules:
-- One TCP port, TLS in both directions of trust (`security.peer_tls`); a peer is the node its certificate names.
-- Each agent dials its own rpc connection to a peer and answers on those that peers dialled: two agents never have
-  to agree on whose connection to keep.
-- `notify` never blocks and may drop; `call`, `stream` and `open_relay` fail within a stated time. One slow or absent
-  peer has its own link, queue and back-off, and holds up nobody else.
-- What an agent asks of itself goes straight to its handlers, with the same errors.
+- All traffic uses one TCP port with mTLS (`security.peer_tls`). A peer's certificate determines its node ID.
+- Each agent dials its own RPC connection and serves those that peers dial, so two agents never need to agree on which
+  connection to keep.
+- `notify` never blocks and may drop; `call`, `stream` and `open_relay` fail within a bounded time. Each peer has its
+  own link, queue and backoff, so a slow peer delays no other.
+- Requests to the local node go straight to its handlers, with the same errors.
 """
 
 import asyncio
@@ -46,39 +45,43 @@ from swarmlet.cluster.transport.sockets import end_lost, open_listener
 from swarmlet.model.ids import Address, NodeId
 
 LINKS_MAX = 4096
-"""Peers and addresses that this agent talks to; over it, the longest unused idle link is dropped."""
+"""Maximum number of links. Beyond it the least recently used idle link is closed."""
 LINK_IDLE_S = 60.0
-"""A link unused for so long is closed: a peer that left, or an address that was only needed to join."""
+"""Idle time after which a link is closed, such as one to a departed peer or a seed address."""
 HOUSEKEEPING_INTERVAL_S = 5.0
 DESCRIPTORS_USUAL = 1_024
 IDLE_RELAYS_PART = 4
-"""Of the relays that peers may have open here, this agent keeps a quarter at most open to them for later use."""
+"""Divisor of the relay budget that gives the maximum number of idle outgoing relay connections."""
 FOREIGN_SHOWN_S = 30.0
-"""Longer than a node waits between two attempts to join."""
+"""How long an untrusted peer is reported; longer than the interval between join attempts."""
 SILENT_UNANSWERED_MAX_S = 1.0
 CLOSE_TURNS_MAX = 100
-"""Turns of the event loop that `close` gives aborted connections to tell their owners."""
+"""Loop iterations that `close` waits for aborted connections to notify their owners."""
 
 log = structlog.get_logger()
 
 
 class PeerCounters(Struct):
+    """Statistics of the peer network."""
+
     inbound: ListenerCounters
     relays: RelayCounters
     notifies_sent: int = 0
     notifies_dropped: int = 0
     dials_failed: int = 0
     dials_foreign: int = 0
-    """Of those that failed: the other side's certificate was signed by another CA."""
+    """Dials that failed because the peer's certificate was signed by another CA."""
     notifies_failed: int = 0
-    """That peers sent and a handler here did not take."""
+    """Incoming notifications whose handler raised."""
     violations: int = 0
-    """Connections that peers made and that were closed since they broke the protocol."""
+    """Incoming connections closed for a protocol violation."""
     links: int = 0
     connected: int = 0
 
 
 class PeerNetwork:
+    """The RPC client and server through which an agent communicates with all other agents."""
+
     def __init__(
         self,
         node_id: NodeId,
@@ -87,7 +90,7 @@ class PeerNetwork:
         resolve: Callable[[NodeId], Address | None],
         budget: ConnectionBudget | None = None,
     ) -> None:
-        """`budget`: what the process may spend; without one, what every Linux process may."""
+        """Create the network. `budget` limits file descriptors and defaults to the usual Linux limit."""
         self.node_id = node_id
         self._credentials, self._listen, self._resolve = credentials, listen, resolve
         self._budget = budget or ConnectionBudget.of(DESCRIPTORS_USUAL)
@@ -103,14 +106,15 @@ class PeerNetwork:
         self._foreign: tuple[float, ForeignPeer] | None = None
         self._foreign_logged_at = -LOG_INTERVAL_S
 
-    # Life.
+    # Lifecycle
 
     async def start(self, listener: socket.socket | None = None) -> None:
-        """Binds the port, unless it is given bound, and can ask peers from now on. Raises `CannotListen`."""
+        """Bind the port, unless a bound socket is given, and enable outgoing requests. Raises `CannotListen`."""
         self.inbound.listener = listener or open_listener(self._listen)
         self._scope.spawn(self._keep_house())
 
     async def close(self) -> None:
+        """Stop all background tasks and abort all connections."""
         self._closed = True
         await self._scope.close()
         self.inbound.close()
@@ -123,7 +127,7 @@ class PeerNetwork:
                 break
 
     async def __aenter__(self) -> Self:
-        """Started and open, for those whose handlers need nothing else."""
+        """Start the network and accept connections immediately."""
         await self.start()
         self.inbound.open()
         return self
@@ -133,57 +137,66 @@ class PeerNetwork:
 
     @property
     def address(self) -> Address:
-        """Where it really listens."""
+        """The address that the listener is bound to."""
         return self.inbound.address
 
     @property
     def counters(self) -> PeerCounters:
+        """The current connection and message statistics."""
         counters, handlers, links = self._counters, self._handlers, self._links.values()
         counters.notifies_failed, counters.violations = handlers.notifies_failed, handlers.violations
         counters.links, counters.connected = len(links), sum(link.connection is not None for link in links)
         return counters
 
-    # Answering.
+    # Handlers
 
     def permit(self, may_ask: Callable[[NodeId, str], bool]) -> None:
-        """Who may ask what, by method; without it all may ask everything."""
+        """Set the check of whether a node may call a method. By default everything is allowed."""
         self._handlers.may_ask = may_ask
 
     def on_notify(self, method: str, handler: handlers.NotifyHandler) -> None:
+        """Register the handler for a one-way notification method."""
         self._handlers.notify[method] = handler
 
     def on_call(self, method: str, handler: handlers.CallHandler) -> None:
+        """Register the handler for a request/response method."""
         self._handlers.call[method] = handler
 
     def on_stream(self, method: str, handler: handlers.StreamHandler) -> None:
+        """Register the handler for a server-streaming method."""
         self._handlers.stream[method] = handler
 
     def on_duplex(self, method: str, handler: handlers.DuplexHandler) -> None:
+        """Register the handler for a bidirectional streaming method."""
         self._handlers.duplex[method] = handler
 
     def on_relay(self, handler: handlers.RelayHandler) -> None:
+        """Register the handler for incoming relayed connections."""
         self._handlers.relay = handler
 
     def on_refused(self, handler: Callable[[NodeId], None]) -> None:
-        """Called with a peer whose host answered that nobody listens there (any more). Must not block."""
+        """Register a non-blocking callback for peers whose host refuses the connection."""
         self._on_refused = handler
 
-    # Asking.
+    # Requests
 
     def notify(self, target: NodeId, method: str, body: bytes, urgency: Urgency = Urgency.NORMAL) -> bool:
-        """Send and forget. False: certainly not delivered (no address, full queue, waiting after a failed dial).
+        """Send a one-way message. Return False if it was dropped (no address, full queue, dial backoff).
 
-        Notifications of one method and urgency keep their order.
+        Notifications with the same method and priority keep their order.
         """
-        taken = self._notify(target, method, body, urgency)
-        if taken:
+        is_queued = self._notify(target, method, body, urgency)
+        if is_queued:
             self._counters.notifies_sent += 1
         else:
             self._counters.notifies_dropped += 1
-        return taken
+        return is_queued
 
     async def call(self, target: Target, method: str, body: bytes, timeout_s: float) -> bytes:
-        """Raises `PeerUnavailable`, `PeerTimeout`, `RemoteError` or `FrameTooLarge`."""
+        """Call a method on a peer and return the response.
+
+        Raises `PeerUnavailable`, `PeerTimeout`, `RemoteError` or `FrameTooLarge`.
+        """
         try:
             async with asyncio.timeout(timeout_s):
                 if target != self.node_id:
@@ -196,17 +209,17 @@ class PeerNetwork:
             raise PeerTimeout(target, method, timeout_s) from error
 
     def begin_call(self, target: Target, method: str, body: bytes) -> asyncio.Future[bytes]:
-        """As `call` of another peer, for what is asked thousands of times a second and answered in a few bytes.
+        """Start a small, high-rate call to a remote peer and return a future for the response.
 
-        It has no deadline of its own: whoever loses interest cancels the future. Calls of one method that are begun in
-        one turn of the event loop may be answered together (`rpc.bundles`).
+        There is no timeout; cancel the future instead. Calls of one method started in the same loop iteration may be
+        batched (`rpc.bundles`).
         """
         return self._link(target).client().call_bundled(method, body)
 
     async def stream(self, target: Target, method: str, body: bytes) -> AsyncGenerator[bytes, None]:
-        """Items as the peer sends them, however long it takes; `aclose()` ends its handler too.
+        """Call a streaming method and yield its items. `aclose()` also cancels the peer's handler.
 
-        Raises what `call` raises, but `PeerTimeout`: a lost connection ends it, silence does not.
+        Raises the same errors as `call`, except that there is no timeout.
         """
         if target == self.node_id:
             source = self._handlers.run_stream(self.node_id, method, body)
@@ -217,7 +230,7 @@ class PeerNetwork:
                 yield item
 
     async def duplex(self, target: Target, method: str, body: bytes, near: Channel) -> None:
-        """Has the peer's handler serve this channel, until it returns. Raises what `stream` raises."""
+        """Connect a local channel to a peer's bidirectional handler until that returns. Raises like `stream`."""
         if target == self.node_id:
             await self._handlers.run_duplex(self.node_id, method, body, near)
         else:
@@ -226,10 +239,10 @@ class PeerNetwork:
     async def open_relay(
         self, target: NodeId, header: bytes, protocol_factory: ProtocolFactory, timeout_s: float
     ) -> asyncio.Transport:
-        """Raw bytes to and from what the peer's relay handler connects; half-close works.
+        """Open a raw byte stream, with half-close, to the destination that the peer's relay handler connects.
 
-        Raises `RemoteError` when the peer refused, `PeerUnavailable` or `PeerTimeout`. Where the time was up just as
-        the peer accepted, the protocol sees a connection come and go; else it was not used.
+        Raises `RemoteError` if the peer refuses, `PeerUnavailable` or `PeerTimeout`. The protocol is then unused,
+        unless the timeout expired just as the peer accepted: then it sees a connection open and close.
         """
         self._check_open(target)
         address = self.address if target == self.node_id else self._resolve(target)
@@ -242,49 +255,53 @@ class PeerNetwork:
             raise PeerTimeout(target, "a relay", timeout_s) from error
 
     def foreign_peer(self) -> ForeignPeer | None:
-        """Where a dial found an agent of another cluster, if that was not long ago."""
+        """Return the error of a recent dial that reached an agent of another cluster, if any."""
         found_at, error = self._foreign or (-FOREIGN_SHOWN_S, None)
         return error if asyncio.get_running_loop().time() - found_at < FOREIGN_SHOWN_S else None
 
     def drop(self, peer: NodeId) -> None:
-        """Its host is lost: end what is relayed to and from it, for which TCP would wait a quarter of an hour."""
+        """Abort all connections with a failed peer, which TCP would take 15 minutes to time out."""
         for connection in self._connections():
             if connection.peer == peer:
                 connection.abort()
 
     def end_unanswered(self, peer: NodeId) -> None:
-        """It is silent, and may be lost: end those connections on which its kernel doesn't answer either."""
+        """Abort the connections with a silent peer on which its kernel has stopped acknowledging too."""
         for connection in self._connections():
             if connection.peer == peer:
                 connection.end_if_lost(SILENT_UNANSWERED_MAX_S)
 
     def set_gate(self, gate: PeerGate) -> None:
-        """Ends the connections that it bars, with all calls and relays on them, and refuses such from now on."""
+        """Install a new peer authorization gate and abort the connections that it rejects."""
         self._credentials.gate = gate
         for connection in self._connections():
             if connection.proof is not None and self._credentials.bars(connection.proof):
                 connection.abort()
 
     def certified_roles(self, peer: NodeId) -> set[str]:
-        """What its certificates say, on the connections that it has made for calls."""
-        proofs = (each.proof for each in self.inbound.connections if each.peer == peer and each.is_open)
-        return {each.role for each in proofs if each and each.protocol == CALLS}
+        """Return the roles in the certificates of a peer's open incoming RPC connections."""
+        proofs = (
+            connection.proof
+            for connection in self.inbound.connections
+            if connection.peer == peer and connection.is_open
+        )
+        return {proof.role for proof in proofs if proof and proof.protocol == CALLS}
 
     async def call_at(self, address: Address, method: str, body: bytes, timeout_s: float) -> tuple[NodeId, bytes]:
-        """As `call`, and who has answered, by its certificate."""
+        """Call a method at an address, and return the responder's authenticated node ID and the response."""
         client = self._link(address).client()
         try:
             async with asyncio.timeout(timeout_s):
-                answer = await client.call(method, body)
+                response = await client.call(method, body)
         except TimeoutError as error:
             raise PeerTimeout(address, method, timeout_s) from error
         assert client.proof is not None, "nothing is asked before the handshake"
-        return client.proof.node, answer
+        return client.proof.node, response
 
-    # Inside.
+    # Helpers
 
     def _connections(self) -> list[PeerProtocol]:
-        """To peers, and from them."""
+        """Return all outgoing and incoming connections."""
         calls = [link.connection for link in self._links.values() if link.connection is not None]
         return [*calls, *self._relays.connections, *self.inbound.connections]
 
@@ -354,7 +371,7 @@ class PeerNetwork:
             try:
                 self._clean_up(asyncio.get_running_loop().time())
             except Exception:
-                # What can't be cleaned up now may be the next time; without any, connections would pile up.
+                # Keep the loop alive: the next pass may succeed, and without cleanup connections would pile up.
                 log.exception("housekeeping_failed")
             await end_lost(self._connections())
 

@@ -1,6 +1,6 @@
-"""What all protocols on authenticated connections between peers do.
+"""Base asyncio protocols for authenticated peer connections.
 
-Bytes in, events out: the rules of what peers say are in `mux`. A peer that breaks them is cut off.
+The wire protocol is defined in `mux`. A peer that violates it is disconnected.
 """
 
 import asyncio
@@ -13,63 +13,73 @@ from swarmlet.model.ids import NodeId
 
 
 class PeerProtocol(asyncio.Protocol):
+    """Base protocol of a peer connection, with the peer's identity and a close timer."""
+
     peer = NodeId("")
-    """Who is at the other end, once that is proven."""
+    """The peer's node ID, once authenticated."""
     proof: Proof | None = None
     wire: asyncio.Transport | None = None
-    """From when the connection is made until it is lost."""
+    """The transport, or None while not connected."""
     timer: asyncio.TimerHandle | None = None
-    """When it rings the connection is ended."""
+    """The timer that closes the connection."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports have the methods but not the class.
+        """Store the transport."""
+        # uvloop's transports have the methods but don't inherit from the class.
         self.wire = cast(asyncio.Transport, transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Drop the transport and cancel the close timer."""
         self.wire = None
         self.end_within(None)
 
     def eof_received(self) -> bool:
+        """Close the connection when the peer sends EOF."""
         return False
 
     @property
     def is_open(self) -> bool:
+        """Whether the connection is established and not closing."""
         return self.wire is not None and not self.wire.is_closing()
 
     def end_if_lost(self, unanswered_max_s: float = UNANSWERED_MAX_S) -> None:
+        """Abort the connection if the kernel's TCP state shows that the peer is gone."""
         if self.wire is not None and is_lost(self.wire.get_extra_info("socket"), unanswered_max_s):
             self.wire.abort()
 
     def end_within(self, delay_s: float | None) -> None:
-        """None: not at all. Takes the place of what was said before."""
+        """Schedule the connection to close after a delay, replacing any earlier timer. None cancels it."""
         if self.timer is not None:
             self.timer.cancel()
         self.timer = None if delay_s is None else asyncio.get_running_loop().call_later(delay_s, self.close)
 
     def close(self) -> None:
-        """After all that waits to leave: a slow reader may have some of the last relay still to come."""
+        """Close the connection after flushing buffered data, which a slow reader may still need."""
         if self.wire is not None:
             self.wire.close()
 
     def abort(self) -> None:
+        """Close the connection immediately, discarding buffered data."""
         if self.wire is not None:
             self.wire.abort()
 
 
 class MuxProtocol(PeerProtocol):
-    """With a multiplexer, and on a socket that is set up for it."""
+    """Base protocol of a peer connection that runs the stream multiplexer."""
 
     is_for_calls = True
-    """Else it is for relays, one at a time."""
+    """Whether the connection carries RPC rather than one relay at a time."""
 
     def __init__(self, *, has_dialled: bool) -> None:
         self.mux = Connection(has_dialled=has_dialled, is_shared=self.is_for_calls)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Store the transport and set its socket options."""
         super().connection_made(transport)
         tune_peer_socket(transport.get_extra_info("socket"), is_rpc=self.is_for_calls)
 
     def data_received(self, data: bytes) -> None:
+        """Feed data to the multiplexer, dispatch its events and flush its output."""
         try:
             for event in self.mux.receive(data):
                 self.on_event(event)
@@ -81,11 +91,12 @@ class MuxProtocol(PeerProtocol):
             self.write_out()
 
     def on_event(self, event: Event) -> None:
+        """Handle a multiplexer event."""
         raise NotImplementedError
 
     def on_violation(self, error: ProtocolViolation) -> None:
-        """The connection is about to be closed for it."""
+        """Handle a protocol violation just before the connection is aborted."""
 
     def write_out(self) -> None:
-        """What waits in the multiplexer is to leave."""
+        """Write the multiplexer's pending output to the transport."""
         raise NotImplementedError

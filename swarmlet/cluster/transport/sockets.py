@@ -1,12 +1,10 @@
-"""How the TCP sockets between agents are set up.
+"""Socket options and TCP health checks for connections between agents (tcp(7)).
 
-Rules (tcp(7)):
-- TCP_NODELAY everywhere: frames are already gathered per turn of the event loop.
-- Keepalive finds an idle connection whose other end vanished: one for rpc within 3 s, a relay within 10 s. Nobody
-  dials a user's connection again, so two lost probes must not end it.
-- TCP_USER_TIMEOUT finds one with unacknowledged data within 3 s, on rpc connections only: it also ends a
-  connection whose reader takes nothing for that long, which is a fault in rpc and legitimate in a relay. There
-  `is_lost` tells the two apart.
+- TCP_NODELAY is always set, since frames are already coalesced per loop iteration.
+- Keepalive detects a vanished peer on an idle connection within 3 s for RPC and 10 s for relays. A user's connection is
+  never redialled, so two lost probes must not end it.
+- TCP_USER_TIMEOUT detects unacknowledged data within 3 s, on RPC connections only. It also fires when the reader merely
+  stalls, which is legitimate in a relay; there `is_lost` tells the two cases apart.
 """
 
 import asyncio
@@ -26,24 +24,25 @@ from swarmlet.model.ids import Address
 LOSS_NOTICED_S = 3
 UNANSWERED_MAX_S = 10
 TCP_INFO = struct.Struct("=Bx2B4x48xI")
-"""Of `struct tcp_info` (linux/tcp.h): tcpi_state, tcpi_retransmits, tcpi_probes, tcpi_last_ack_recv."""
+"""Fields of `struct tcp_info` (linux/tcp.h): tcpi_state, tcpi_retransmits, tcpi_probes, tcpi_last_ack_recv."""
 MIN_RTT = struct.Struct("=148xI")
-"""Of the same: tcpi_min_rtt, in microseconds."""
+"""The field tcpi_min_rtt of `struct tcp_info`, in microseconds."""
 TCP_CLOSE = 7
 LACKING_HERE = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL})
 ACCEPT_BACKLOG = 1024
 TCP_PROBES = 4
-"""One is enough: at 10 % loss, one living host in a thousand seems to take none."""
+"""Connection attempts per probe. One success suffices; at 10 % loss all fail for one live host in a thousand."""
 LOOKS_A_TURN = 128
-"""A millisecond of the event loop's time."""
+"""Connections checked per loop iteration, about a millisecond of work."""
 
 log = structlog.get_logger()
 
 
 def open_listener(listen: Address, backlog: int = ACCEPT_BACKLOG, *, leaves_ipv4_free: bool = False) -> socket.socket:
-    """`leaves_ipv4_free`: `::` then means all IPv6 addresses alone.
+    """Create a non-blocking listening TCP socket. With `leaves_ipv4_free`, `::` binds IPv6 only.
 
-    Raises `CannotListen`, also when this process has no descriptor left for it.
+    Raises:
+        CannotListen: If binding fails or the process is out of file descriptors.
     """
     listener: socket.socket | None = None
     try:
@@ -62,10 +61,14 @@ def open_listener(listen: Address, backlog: int = ACCEPT_BACKLOG, *, leaves_ipv4
 
 
 class HasDescriptor(Protocol):
-    def fileno(self) -> int: ...
+    """An object with a file descriptor."""
+
+    def fileno(self) -> int:
+        """Return the file descriptor."""
 
 
 def tune_peer_socket(connected: HasDescriptor, *, is_rpc: bool) -> None:
+    """Set the no-delay, keepalive and timeout options of a peer connection."""
     silent_max_s = LOSS_NOTICED_S if is_rpc else UNANSWERED_MAX_S
     with borrowed(connected) as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -78,38 +81,37 @@ def tune_peer_socket(connected: HasDescriptor, *, is_rpc: bool) -> None:
 
 
 def is_lost(connected: HasDescriptor | None, unanswered_max_s: float = UNANSWERED_MAX_S) -> bool:
-    """Whether the other end is gone, and nobody was told.
+    """Return whether the remote end of a TCP connection is gone without the event loop having noticed.
 
-    It has reset a connection that is not read at present (event loops watch only what they read), or its kernel has not
-    said a word for a while to what was sent again and again, for which TCP itself takes a quarter of an hour. A reader
-    that takes nothing still answers, so it is none of these.
+    Either it reset a connection that is not being read, or it has not acknowledged retransmissions for a while, which
+    TCP takes 15 minutes to give up on. A stalled reader still acknowledges and does not count.
     """
     if connected is None or connected.fileno() < 0:
-        return False  # it is closed, and its end not told yet
+        return False  # closed, with the callback still pending
     with borrowed(connected) as connection:
-        told = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size)
-    state, retransmits, probes, last_answer_ms = TCP_INFO.unpack(told)
-    is_unanswered = bool(retransmits or probes) and last_answer_ms > unanswered_max_s * 1000
-    # A connection that both have ended is closed, too, while its last bytes may still wait for a slow reader.
+        tcp_info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size)
+    state, retransmits, probes, last_ack_ms = TCP_INFO.unpack(tcp_info)
+    is_unanswered = bool(retransmits or probes) and last_ack_ms > unanswered_max_s * 1000
+    # A cleanly ended connection is also in TCP_CLOSE, while its last bytes may still await a slow reader.
     return is_unanswered or (state == TCP_CLOSE and _has_failed(connected))
 
 
 def least_round_trip_s(connected: HasDescriptor) -> float:
-    """As the kernel has measured it, so busy processes don't lengthen it. Raises `OSError`."""
+    """Return the kernel's minimum round-trip time, which busy processes don't inflate. Raises `OSError`."""
     with borrowed(connected) as connection:
         (microseconds,) = MIN_RTT.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, MIN_RTT.size))
     return int(microseconds) / 1e6
 
 
 def _has_failed(connected: HasDescriptor) -> bool:
-    """Asking for SO_ERROR would clear it."""
+    """Return whether the socket has a pending error, without clearing it as SO_ERROR would."""
     failure = select.poll()
     failure.register(connected, select.POLLERR)
     return any(events & select.POLLERR for _, events in failure.poll(0))
 
 
 def is_told_more(connected: HasDescriptor | None) -> bool:
-    """Whether something has come that the event loop has not read yet, if only the end."""
+    """Return whether the socket has data, an EOF or a reset that the event loop has not read yet."""
     if connected is None or connected.fileno() < 0:
         return False
     with borrowed(connected) as connection:
@@ -118,35 +120,37 @@ def is_told_more(connected: HasDescriptor | None) -> bool:
         except BlockingIOError:
             return False
         except OSError:
-            pass  # it was reset
+            pass  # the connection was reset
     return True
 
 
 class MayBeLost(Protocol):
+    """A connection that can check whether its remote end is gone."""
+
     def end_if_lost(self) -> None:
-        """End it if `is_lost` is true of it."""
+        """Abort the connection if `is_lost` is true for its socket."""
 
 
 async def end_lost(connections: Iterable[MayBeLost]) -> None:
-    """Look at all of them, however many there are, while everything else goes on."""
+    """Abort all connections whose remote end is gone, yielding to the event loop regularly."""
     for number, connection in enumerate(connections, 1):
         try:
             connection.end_if_lost()
         except Exception:
-            # One connection that can't be looked at must not end the others, and the agent with them.
+            # One failing check must not stop the others or crash the agent.
             log.exception("connection_not_looked_at")
         if number % LOOKS_A_TURN == 0:
             await asyncio.sleep(0)
 
 
 def reset_on_close(connected: HasDescriptor) -> None:
-    """Make the next close of this socket a reset, so that the other end sees a failure and not an end."""
+    """Make closing this socket send a TCP reset, so that the other end sees an error instead of EOF."""
     with borrowed(connected) as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
 def lacks_resources(error: BaseException | None) -> bool:
-    """Whether something failed for want of descriptors, memory or ports on this very host."""
+    """Return whether an error was caused by a local shortage of descriptors, memory or ports."""
     while error is not None:
         if isinstance(error, OSError) and error.errno in LACKING_HERE:
             return True
@@ -155,16 +159,16 @@ def lacks_resources(error: BaseException | None) -> bool:
 
 
 def refuse(accepted: socket.socket) -> None:
-    """Close at once, so that the other end sees that it is not served."""
+    """Close an accepted connection immediately with a TCP reset."""
     with accepted:
         reset_on_close(accepted)
 
 
 @contextmanager
 def borrowed(connected: HasDescriptor) -> Iterator[socket.socket]:
-    """A socket object for the same descriptor: what a transport hands out need not have `setsockopt`.
+    """Yield a socket object for the same descriptor, since a transport's socket may lack `setsockopt`.
 
-    No new descriptor is made: closing must work when there are none left.
+    The descriptor is not duplicated, so this works when none are left.
     """
     connection = socket.socket(fileno=connected.fileno())
     try:
@@ -174,12 +178,13 @@ def borrowed(connected: HasDescriptor) -> Iterator[socket.socket]:
 
 
 async def takes_connections(address: Address, within_s: float) -> bool:
-    """Whether a peer's host takes a connection at all, whatever its agent does. Returns as soon as it is known.
+    """Return whether a host accepts TCP connections at the address, even if its agent is stalled.
 
-    The kernel takes connections for a process that stands still; a host that is lost takes none. A lost packet would
-    cost TCP a second, so several connections are tried within the time there is; nothing is said on any of them.
-    Raises `ConnectionRefusedError` where the host says that nobody listens, and other `OSError`s where this very host
-    lacks what it takes to probe: that says nothing about the other one.
+    A lost packet would cost TCP a second, so several staggered connections are tried. No data is sent.
+
+    Raises:
+        ConnectionRefusedError: If the port is closed.
+        OSError: If this host lacks the resources to probe, which says nothing about the peer.
     """
     probes = [
         asyncio.ensure_future(_connect_after(address, number * within_s / TCP_PROBES)) for number in range(TCP_PROBES)
@@ -202,5 +207,5 @@ async def _connect_after(address: Address, after_s: float) -> bool:
         except OSError as error:
             if isinstance(error, ConnectionRefusedError) or lacks_resources(error):
                 raise
-            return False  # no way to it: as silent as a lost host
+            return False  # no route: treated like a silent host
     return True

@@ -1,4 +1,4 @@
-"""Time-outs of many short waits, by one timer for all of them."""
+"""Cheap timeouts for many short waits, using one shared timer."""
 
 import asyncio
 import time
@@ -6,14 +6,16 @@ from collections.abc import Awaitable
 from typing import Any, TypeVar
 
 GRAIN_S = 0.1
-"""A wait may take so much longer than it should."""
+"""The timer's resolution: a timeout may fire this much too late."""
 
 T = TypeVar("T")
 
 
 class TimeLimits:
-    """As `asyncio.timeout`, whose timer costs 15 µs on uvloop each time, and the rest of it 4: a tenth of what a
-    proxied connection does. A task waits for one thing at a time."""
+    """A cheaper, coarser `asyncio.timeout`, limited to one wait per task at a time.
+
+    On uvloop, `asyncio.timeout` costs 15 µs for its timer and 4 µs besides, a tenth of a proxied connection's work.
+    """
 
     def __init__(self) -> None:
         self._until: dict[asyncio.Task[Any], float] = {}
@@ -21,7 +23,7 @@ class TimeLimits:
         self._timer: asyncio.TimerHandle | None = None
 
     async def within(self, limit_s: float, work: Awaitable[T]) -> T:
-        """Raises `TimeoutError`."""
+        """Await `work`, and raise `TimeoutError` if it takes longer than `limit_s`."""
         task = asyncio.current_task()
         assert task is not None and task not in self._until
         self._until[task] = time.monotonic() + limit_s
@@ -30,7 +32,7 @@ class TimeLimits:
         try:
             return await work
         except asyncio.CancelledError as cancelled:
-            if task in self._overdue and task.cancelling() == 1:  # nobody else wants it to end
+            if task in self._overdue and task.cancelling() == 1:  # no other cancellation is pending
                 raise TimeoutError from cancelled
             raise
         finally:

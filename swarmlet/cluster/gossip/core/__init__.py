@@ -1,4 +1,4 @@
-"""Who is alive, and what each node says of itself: SWIM with Lifeguard, and versioned records, as a pure core.
+"""Membership, failure detection and per-node records, as a pure core: SWIM with Lifeguard, plus versioned records.
 
-`Gossip` takes events and returns effects; see `core` for its parts and `settings` for its parameters.
+`Gossip` takes events and returns effects. See `gossip` for its components and `settings` for its parameters.
 """

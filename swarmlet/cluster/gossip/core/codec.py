@@ -1,13 +1,12 @@
-"""Datagrams and exchanges as bytes: one msgpack list of protocol version, cluster, sender and what is said.
+"""Wire format of gossip datagrams and state exchanges: a msgpack list of protocol version, cluster, sender and body.
 
-In a datagram each message is a byte string of its own, a msgpack list that starts with its kind. News is encoded once
-when it arrives and copied into many datagrams; every agent hears each piece many times, and knows the bytes of what it
-decoded lately. Decoding trusts nothing: every field is checked for type and range and whatever does not fit makes the
-whole datagram `Malformed`; kinds that a newer agent may have added are passed over.
+Each message in a datagram is a separate byte string, holding a msgpack list that starts with the message kind. So a
+broadcast is encoded once and copied into many datagrams, and receivers, which get it many times, cache the decoding.
+Every field is checked for type and range; one bad field makes the whole datagram `Malformed`. Unknown kinds, which a
+newer agent may have added, are skipped.
 
-An exchange has the five parts of an `ExchangeState`. It may come compressed (RFC 1950, zlib): then it begins with a
-byte that begins no msgpack value. Whether to compress is the sender's choice, every agent reads both. It grows to no
-more than an exchange may have, whatever it claims; one that is larger, cut off or followed by anything is `Malformed`.
+An exchange carries an `ExchangeState`. The sender may compress it (zlib, RFC 1950) and then prefixes a byte that
+msgpack never uses. A body that decompresses beyond the size limit, is truncated or has trailing data is `Malformed`.
 """
 
 import zlib
@@ -28,6 +27,8 @@ from swarmlet.model.observed import Address, Liveness
 
 
 class MessageKind(IntEnum):
+    """The type tag of a gossip message on the wire."""
+
     PING = 1
     PING_REQUEST = 2
     ACK = 3
@@ -43,30 +44,30 @@ class MessageKind(IntEnum):
 JUDGED = {MessageKind.SUSPECT: Liveness.SUSPECT, MessageKind.DEAD: Liveness.DEAD, MessageKind.LEFT: Liveness.LEFT}
 KIND_OF_VERDICT = {liveness: kind for kind, liveness in JUDGED.items()}
 SIGNED = 0x20
-"""Added to the kind of a piece of news that has a signature as its last field."""
+"""Flag added to the kind of a message whose last field is a signature."""
 NEWS = frozenset(
     bytes([kind + flag]) for kind in (MessageKind.ALIVE, *JUDGED, MessageKind.RECORD) for flag in (0, SIGNED)
 )
-"""Second byte of the messages that are passed on from node to node."""
+"""Second byte of the encoded messages that are rebroadcast from node to node."""
 DECODED_NEWS_MAX = 512
-"""News is heard again within seconds or never, and each one that is kept takes 0.7 KB."""
+"""Size of the decode cache. Duplicates arrive within seconds or never, and an entry takes 0.7 KB."""
 LIST_HEADER_BYTES = 3
-"""msgpack's for a list of 16 to 65,535 elements."""
+"""Size of msgpack's header for a list of 16 to 65,535 elements."""
 
 
 class ForeignCluster(GossipError):
-    """Well-formed, but of another cluster."""
+    """A well-formed packet that belongs to another cluster."""
 
 
 class ForeignVersion(GossipError):
-    """Of an agent of this cluster that speaks a protocol version which we don't."""
+    """A packet from this cluster in an unsupported protocol version."""
 
     def __init__(self, sender: NodeId, version: int) -> None:
         super().__init__(f"node {sender} speaks protocol version {version}")
         self.sender, self.version = sender, version
 
 
-# What fields may be.
+# Field types and their limits
 
 Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Id = Annotated[str, Meta(min_length=1, max_length=settings.NODE_ID_LENGTH_MAX)]
@@ -78,7 +79,7 @@ Signature = Annotated[bytes, Meta(max_length=settings.SIGNATURE_BYTES_MAX)]
 
 
 class DigestRow(Struct, array_like=True, forbid_unknown_fields=True):
-    """Most copies have no gap, so that two of the versions are left out."""
+    """Wire form of a `DigestEntry`. `base` and `top_from` are omitted if the copy has no gap, as most don't."""
 
     node_id: Id
     generation: Number
@@ -89,8 +90,8 @@ class DigestRow(Struct, array_like=True, forbid_unknown_fields=True):
 
 
 def _list_of(*types: Any) -> Decoder[Any]:
-    these: Any = tuple
-    return Decoder(these[types])
+    tuple_type: Any = tuple
+    return Decoder(tuple_type[types])
 
 
 _FIELDS_OF_NEWS: dict[MessageKind, tuple[Any, ...]] = {
@@ -126,6 +127,7 @@ def _key(key: str) -> str:
 
 
 def encode_message(message: messages.Message) -> bytes:
+    """Encode one message as a msgpack byte string that can be copied into any datagram."""
     plain = _plain(message)
     if isinstance(message, (messages.Member, messages.Verdict, messages.Record)) and message.signature:
         plain = [plain[0] + SIGNED, *plain[1:], message.signature]
@@ -133,11 +135,12 @@ def encode_message(message: messages.Message) -> bytes:
 
 
 def packet_prefix(cluster: str, sender: NodeId, version: int = messages.SUPPORTED.highest) -> bytes:
-    """What every datagram of one agent has after the list's header."""
+    """Encode the version, cluster and sender, which follow the list header in every datagram of an agent."""
     return b"".join(map(encode, (version, cluster, sender)))
 
 
 def encode_packet(prefix: bytes, encoded: Sequence[bytes]) -> bytes:
+    """Assemble a datagram from its prefix and already encoded messages."""
     header = msgpack.Packer().pack_array_header(3 + len(encoded))
     return b"".join((header, prefix, *encoded))
 
@@ -145,19 +148,24 @@ def encode_packet(prefix: bytes, encoded: Sequence[bytes]) -> bytes:
 def decode_packet(
     payload: bytes, cluster: str, versions: messages.VersionRange = messages.SUPPORTED
 ) -> messages.Packet:
+    """Decode and validate a datagram.
+
+    Raises:
+        GossipError: If it is malformed, from another cluster or in an unsupported version.
+    """
     if len(payload) > settings.DATAGRAM_SIZE_BYTES_MAX:
         raise Malformed("longer than any agent sends")
     parts = _anything(payload)
     sender = check_header(parts, cluster, versions)
-    heard = [_news(part) if type(part) is bytes and part[1:2] in NEWS else _message(part) for part in parts[3:]]
-    return messages.Packet(sender, tuple([message for message in heard if message is not None]))
+    decoded = [_news(part) if type(part) is bytes and part[1:2] in NEWS else _message(part) for part in parts[3:]]
+    return messages.Packet(sender, tuple([message for message in decoded if message is not None]))
 
 
 def check_header(parts: Sequence[object], cluster: str, versions: messages.VersionRange) -> NodeId:
-    """The first three fields of datagrams and exchanges alike, in every version. Gives the sender."""
+    """Validate the version, cluster and sender that start every datagram and exchange, and return the sender."""
     match parts:
-        case [int(version), str(said), str(sender), *_] if 0 < len(sender) <= settings.NODE_ID_LENGTH_MAX:
-            if said != cluster:
+        case [int(version), str(packet_cluster), str(sender), *_] if 0 < len(sender) <= settings.NODE_ID_LENGTH_MAX:
+            if packet_cluster != cluster:
                 raise ForeignCluster("of another cluster")
             if not versions.includes(version):
                 raise ForeignVersion(NodeId(sender), version)
@@ -173,11 +181,13 @@ def _anything(payload: bytes) -> list[Any]:
 
 
 def digest_row(entry: messages.DigestEntry) -> list[Any]:
+    """Convert a digest entry to its wire form."""
     plain = [entry.node_id, entry.generation, entry.fingerprint, entry.top]
     return plain if entry.base == entry.top else [*plain, entry.base, entry.top_from]
 
 
 def digest_entry(row: DigestRow) -> messages.DigestEntry:
+    """Validate a digest row and convert it to a `DigestEntry`."""
     base, top_from = (row.top, row.top) if row.base is None else (row.base, row.top_from)
     if top_from is None or base > row.top or top_from > row.top or row.fingerprint >= 1 << 64:
         raise Malformed("not a digest of a node")
@@ -205,57 +215,57 @@ def _plain(message: messages.Message) -> list[Any]:
 
 
 def _message(packed: object) -> messages.Message | None:
-    """None for a kind that a newer agent added."""
+    """Decode one message, or return None if its kind is unknown to this version."""
     if type(packed) is not bytes or len(packed) < 2:
         raise Malformed("a message without a kind")
-    form = _FORMS.get(packed[1])
-    if form is None:
+    decoder = _FORMS.get(packed[1])
+    if decoder is None:
         _anything(packed)
         return None
     try:
-        kind, *found = form.decode(packed)
+        kind, *fields = decoder.decode(packed)
     except (MsgspecError, UnicodeDecodeError) as error:
         raise Malformed("a message of another form than its kind has") from error
-    kind, signature = (kind - SIGNED, found.pop()) if kind > SIGNED else (kind, b"")
-    return _of_fields(kind, found, signature)
+    kind, signature = (kind - SIGNED, fields.pop()) if kind > SIGNED else (kind, b"")
+    return _of_fields(kind, fields, signature)
 
 
-def _of_fields(kind: MessageKind, found: list[Any], signature: bytes) -> messages.Message:
+def _of_fields(kind: MessageKind, fields: list[Any], signature: bytes) -> messages.Message:
     match kind:
         case MessageKind.ACK:
-            return messages.Ack(*found)
+            return messages.Ack(*fields)
         case MessageKind.PING:
-            return messages.Ping(*found)
+            return messages.Ping(*fields)
         case MessageKind.DIGEST:
-            return messages.Digest(tuple([digest_entry(row) for row in found[0]]))
+            return messages.Digest(tuple([digest_entry(row) for row in fields[0]]))
         case MessageKind.NACK:
-            return messages.Nack(*found)
+            return messages.Nack(*fields)
         case MessageKind.PING_REQUEST:
-            sequence, target, host, port = found
+            sequence, target, host, port = fields
             return messages.PingRequest(sequence, target, _address(host, port))
         case MessageKind.ALIVE:
-            node_id, name, host, port, generation, incarnation, *versions = found
-            address, spoken = _address(host, port), messages.VersionRange(*versions)
-            return messages.Member(node_id, name, address, generation, incarnation, spoken, signature=signature)
+            node_id, name, host, port, generation, incarnation, *versions = fields
+            address, version_range = _address(host, port), messages.VersionRange(*versions)
+            return messages.Member(node_id, name, address, generation, incarnation, version_range, signature=signature)
         case MessageKind.RECORD:
-            node_id, generation, version, key, value = found
+            node_id, generation, version, key, value = fields
             return messages.Record(node_id, generation, version, _key(key), value, signature)
-    node_id, generation, incarnation, accuser = found
+    node_id, generation, incarnation, accuser = fields
     return messages.Verdict(node_id, JUDGED[kind], generation, incarnation, accuser, signature)
 
 
 _news = lru_cache(maxsize=DECODED_NEWS_MAX)(_message)
-"""Raising is not remembered; equal bytes are equal messages, and these are never changed."""
+"""Cached decoder for broadcasts. Safe because messages are immutable and errors are not cached."""
 
 
 # Exchanges.
 
 COMPRESSED = b"\xc1"
-"""The one byte that msgpack never uses."""
+"""Prefix of a compressed exchange: the only byte that msgpack never uses."""
 COMPRESSION_LEVEL = 1
-"""The fastest; the next ones save a twentieth more for twice the time."""
+"""The fastest level. The next ones save 5 % more and take twice as long."""
 COMPRESSED_SIZE_BYTES_MIN, COMPRESSED_SIZE_BYTES_MAX = 1 << 10, 1 << 20
-"""Of a body that is worth compressing, and of one that does not hold up the agent for longer than 50 ms."""
+"""Smaller bodies are not worth compressing; larger ones would block the agent for over 50 ms."""
 
 LIVENESS_CODES = (Liveness.ALIVE, Liveness.SUSPECT, Liveness.DEAD, Liveness.LEFT)
 SPANS_MAX = 4
@@ -265,6 +275,8 @@ SpanRow = tuple[Annotated[int, Meta(ge=1, le=(1 << 63) - 1)], Number]
 
 
 class MemberRow(Struct, array_like=True, forbid_unknown_fields=True):
+    """Wire form of a `MemberClaim`."""
+
     node_id: Id
     name: Name
     host: str
@@ -276,10 +288,12 @@ class MemberRow(Struct, array_like=True, forbid_unknown_fields=True):
     lowest: Number
     highest: Number
     signature: Signature = b""
-    """An empty one is left out, here and in an `EntryRow`."""
+    """Omitted if empty, as in `EntryRow`."""
 
 
 class EntryRow(Struct, array_like=True, forbid_unknown_fields=True):
+    """Wire form of a `RecordEntry`."""
+
     key: Key
     version: Number
     value: Value
@@ -310,6 +324,7 @@ _EXCHANGE = _list_of(
 def encode_exchange(
     state: messages.ExchangeState, cluster: str, version: int = messages.SUPPORTED.highest, compress: bool = False
 ) -> bytes:
+    """Encode the body of a push-pull exchange, optionally compressed."""
     packed = encode(
         (
             version,
@@ -330,6 +345,11 @@ def encode_exchange(
 def decode_exchange(
     payload: bytes, cluster: str, versions: messages.VersionRange = messages.SUPPORTED
 ) -> messages.ExchangeState:
+    """Decode and validate the body of a push-pull exchange.
+
+    Raises:
+        GossipError: If it is malformed, from another cluster or in an unsupported version.
+    """
     if len(payload) > settings.EXCHANGE_SIZE_BYTES_MAX:
         raise Malformed("longer than any agent sends")
     body = _expanded(payload) if payload[:1] == COMPRESSED else payload

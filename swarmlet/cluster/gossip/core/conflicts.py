@@ -1,13 +1,14 @@
-"""Two that claim to be one: two live nodes with one name, or two running agents with one node id.
+"""Detection of identity conflicts: two live nodes with the same name, or two agents with the same node ID.
 
-One id twice (a copied data directory, a cloned machine) shows in two ways:
-- to the agent itself: somebody announces it, above what it said, at another address; or at its own address again and
-  again, although an earlier life of its own would be outbid for good by one answer;
-- to everyone else: the node moves to another address and back with a new generation each time.
+A duplicate ID (copied data directory, cloned machine) shows up in two ways:
 
-Both agents outbid the other whenever they hear of it, which would go on as fast as news travels. So an agent that has
-found its twin answers it seldom, and says with each answer that the twin is there. Conflicts are reported once each;
-what to do is for people to decide.
+- The agent receives a newer announcement of itself at another address, or repeatedly at its own address, although one
+  refutation would supersede any earlier run of the agent for good.
+- Other nodes see the node move to another address and back, with a new generation each time.
+
+The two agents would supersede each other as fast as gossip spreads, so an agent that has detected a duplicate
+rate-limits its refutations and reports the duplicate with each. Other reports are made once; resolving a conflict is up
+to the operator.
 """
 
 from collections.abc import Callable, Hashable
@@ -23,30 +24,32 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 
 REPORTED_MAX = 1000
-"""Remembered, so that each is reported once."""
+"""Maximum number of problems remembered in order to report each only once."""
 FLIGHT_S = 60.0
-"""A node that comes back to its earlier address within this time, as another start of its agent, is two."""
+"""A node that returns to its previous address with a new generation within this time is a duplicate."""
 TWIN_GAP_S = 5.0
-"""Between answers to a twin."""
+"""Minimum interval between refutations of a duplicate node."""
 OWN_LIVES = 3
-"""Announcements above ours at our own address that earlier lives explain: copies of one may still be on their way."""
+"""Number of newer announcements at our own address that earlier runs of this agent can explain."""
 LIVES_WITHIN_S = 30.0
 
 
 class Reporter(GossipPart):
-    """A part that tells people of what they should look at: once, however often it is seen."""
+    """Base of the components that report each problem to the operator only once."""
 
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
         self._reported: set[Hashable] = set()
 
-    def _report_once(self, what: Hashable, effect: Effect) -> None:
-        if what not in self._reported and len(self._reported) < REPORTED_MAX:
-            self._reported.add(what)
+    def _report_once(self, key: Hashable, effect: Effect) -> None:
+        if key not in self._reported and len(self._reported) < REPORTED_MAX:
+            self._reported.add(key)
             self._effects.append(effect)
 
 
 class Conflicts(Reporter):
+    """Detector of duplicate node names and node IDs."""
+
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
         self._answered_at = -inf
@@ -54,12 +57,13 @@ class Conflicts(Reporter):
         self._lives_since = -inf
 
     def check_name(self, member: Member) -> None:
+        """Report a conflict if another live node has this member's name."""
         if member.liveness in LIVE:
             for other in self._members.namesakes(member):
-                self._report(ConflictKind.NAME, *sorted((other, member), key=lambda one: one.node_id))
+                self._report(ConflictKind.NAME, *sorted((other, member), key=lambda node: node.node_id))
 
     def check_moved(self, entry: MemberEntry, member: Member, now: float) -> None:
-        """A newer announcement of a peer, not taken over yet."""
+        """Report a duplicate ID if a peer flaps between two addresses. Call before applying the announcement."""
         before = entry.member
         if before.address == member.address or before.generation == member.generation:
             return
@@ -68,7 +72,7 @@ class Conflicts(Reporter):
         entry.moved_from, entry.moved_at = before.address, now
 
     def check_twin(self, local: Member, claimed: Member, now: float) -> bool:
-        """Somebody announces this node above what it said of itself. Whether to answer that now."""
+        """Check a newer announcement of this node for signs of a duplicate; return whether to refute it now."""
         if now - self._lives_since > LIVES_WITHIN_S:
             self._lives, self._lives_since = 0, now
         self._lives += claimed.generation > local.generation
@@ -91,30 +95,32 @@ T = TypeVar("T")
 
 
 class PacketDecoder(Reporter):
-    """The gate for bytes from outside: what does not decode is counted by its reason and dropped, never raised.
+    """Decoder of incoming gossip that counts and drops invalid input instead of raising.
 
-    A node of this cluster whose agent speaks no version of ours is reported too, once: somebody has to upgrade it.
+    A node with no protocol version in common is also reported, once, because it needs an upgrade.
     """
 
     def datagram(self, payload: bytes, source: Address, sender: NodeId | None) -> Packet | None:
+        """Decode a datagram, or return None if it is invalid or not from the authenticated `sender`."""
         packet = self._accepted(decode_packet, payload, source)
         return packet if packet and self._is_sender(packet.sender, sender) else None
 
     def exchange(self, payload: bytes, sender: NodeId | None) -> ExchangeState | None:
+        """Decode an exchange, or return None if it is invalid or not from the authenticated `sender`."""
         state = self._accepted(decode_exchange, payload, None)
         return state if state and self._is_sender(state.sender, sender) else None
 
     def welcomes(self, member: Member) -> bool:
-        """Whether this node can be a member here."""
+        """Return whether the member shares a protocol version with this node, and report it if not."""
         if member.versions.overlaps(self._local.versions):
             return True
         self._counters.incompatible_members += 1
         self._report(member.node_id, member.address, member.versions)
         return False
 
-    def _is_sender(self, named: NodeId, proven: NodeId | None) -> bool:
+    def _is_sender(self, claimed: NodeId, authenticated: NodeId | None) -> bool:
         signers = self._local.signers
-        if signers is None or (named == proven and not signers.is_removed(named)):
+        if signers is None or (claimed == authenticated and not signers.is_removed(claimed)):
             return True
         self._counters.senders_refused += 1
         return False

@@ -1,14 +1,15 @@
-"""Finds out who does not answer: SWIM's probe (section 3.1) with Lifeguard's nacks.
+"""Failure detector: SWIM's probe protocol (section 3.1) with Lifeguard's nacks.
 
-Each interval one peer is pinged. If no answer comes within its usual round trip, it is pinged once more and some others
-are asked to ping it too, and the shell is asked to try a stream; if nobody reached it in any way by the end of the
-probe, it is accused. Those asked say `Nack` when they got no answer either: if not even that comes, the fault may be
-ours, and our awareness rises. A peer whose host takes a connection while its agent says nothing stands still: it is
-probed again, and accused when that lasts. A suspicion that is heard prompts a few peers to probe the suspect at once:
-that confirms it soon, or tells the suspect.
+One peer is pinged per interval. If it does not ack within its usual round-trip time, it is pinged again, other peers
+probe it indirectly, and the shell tries TCP. If nothing reaches it before the probe ends, it is suspected. Helpers that
+get no ack send a `Nack`; if even that is missing, the fault may be local and the local health score rises. A peer whose
+host accepts connections while its agent is silent is stalled: it is probed again, and suspected only if the stall
+lasts. A received suspicion makes a few peers probe the suspect at once, which either confirms the suspicion or informs
+the suspect.
 
-Late answers must not make more work, which makes more answers late. So in a large cluster they raise our awareness,
-too; and a stream, whose handshake costs as much as a dozen datagrams, is tried only after a whole probe was missed.
+Late acks must not cause extra work that delays more acks. So in a large cluster they also raise the local health score,
+and the agent is pinged over a stream, whose handshake costs as much as a dozen datagrams, only after a whole probe has
+failed.
 """
 
 from math import inf
@@ -27,20 +28,22 @@ from swarmlet.model.observed import Address
 
 PROBES_MAX = 64
 RELAYS_MAX = 256
-"""Probes under way at once, ours and those made for others; further ones are left out, gossip forgives it."""
+"""Limits on concurrent probes, direct and on behalf of peers. Excess probes are skipped, which gossip tolerates."""
 PROBE_TIMEOUTS = 3
-"""A probe ends after this many timeouts (one to wait, one each way over another peer) or one interval."""
+"""A probe ends after this many timeouts (one direct, one each way through a helper) or one interval."""
 NACK_AT = 0.8
-"""Of the timeout: so early that the nack is back before the probe ends."""
+"""Fraction of the timeout after which a nack is sent, so that it arrives before the probe ends."""
 LATE_ANSWER = 2
-"""What it adds to our awareness: more than a timely one takes away, so that few are late in the end."""
+"""Local health penalty for a late ack. It outweighs a timely ack's credit, so that late acks stay rare."""
 REFUSED_PROBERS = 9
-"""So many of all, on average, probe a peer that refused them: each asks three more, who are refused in their turn."""
+"""Average number of nodes that probe a peer whose port is closed. Each involves three helpers."""
 STREAM_SHARE = 0.9
-"""Of what is left of the probe: so early that the stream's outcome has the last word before it ends."""
+"""Fraction of a probe's remaining time given to the stream probe, so that its outcome arrives in time."""
 
 
 class Probe(Struct):
+    """A probe of a peer that is in progress."""
+
     target: NodeId
     sequence: int
     started_at: float
@@ -49,26 +52,28 @@ class Probe(Struct):
     ends_at: float
     refused: bool = False
     accepted: bool = False
-    """Its host took a connection."""
+    """Whether the peer's host accepted a TCP connection."""
     still_since: float = inf
-    """When the first of the probes began that found it standing still, one after the other."""
+    """Start of the first of the consecutive probes that found the peer stalled."""
     asked: bool = False
     resent: int | None = None
-    """The sequence of its second ping, so that a late answer to the first is told from a lost one (RFC 3522)."""
+    """Sequence number of the second ping, to tell a late ack from a lost one (RFC 3522)."""
     relays: set[NodeId] = field(default_factory=set)
     nacks: int = 0
 
     @property
     def is_repeated(self) -> bool:
+        """Whether an earlier probe already found the peer stalled."""
         return self.still_since < self.started_at
 
     @property
     def due_at(self) -> float:
+        """The time of this probe's next timeout."""
         return self.ends_at if self.asked else min(self.indirect_at, self.ends_at)
 
 
 class Relay(Struct):
-    """A probe made for another node."""
+    """An indirect probe made on behalf of another node."""
 
     origin: NodeId
     origin_address: Address
@@ -79,10 +84,13 @@ class Relay(Struct):
 
     @property
     def due_at(self) -> float:
+        """The time at which to send the nack or give up."""
         return min(self.nack_at, self.ends_at)
 
 
 class Detector(GossipPart):
+    """The SWIM failure detector, which probes peers and suspects those that don't respond."""
+
     def __init__(
         self, shared: Shared, verdicts: Verdicts, broadcaster: Broadcaster, digests: Digests, now: float
     ) -> None:
@@ -93,9 +101,10 @@ class Detector(GossipPart):
         self._probes: dict[int, Probe] = {}
         self._relays: dict[int, Relay] = {}
 
-    # Time
+    # Timers
 
     def deadline(self) -> float:
+        """Return the time at which the next probe or probe timeout is due."""
         due = self._probe_at if self._members.live else inf
         for probe in self._probes.values():
             due = min(due, probe.due_at)
@@ -104,6 +113,7 @@ class Detector(GossipPart):
         return due
 
     def on_time(self, now: float) -> None:
+        """Handle expired probe timeouts and start the next periodic probe."""
         for probe in [probe for probe in self._probes.values() if probe.due_at <= now]:
             if probe.ends_at <= now:
                 self._fail(probe, now)
@@ -112,38 +122,38 @@ class Detector(GossipPart):
         for sequence in [sequence for sequence, relay in self._relays.items() if relay.due_at <= now]:
             self._relay_due(sequence, now)
         if now >= self._probe_at and self._members.live:
-            # Where there are many others, their probes make up for those that a starved node leaves out.
+            # In a large cluster, the probes of other nodes make up for those that an overloaded node skips.
             stretch = max(self._awareness.multiplier, min(self._pace.multiplier, self._members.scale))
             self._probe_at = now + self._settings.probe_interval_s * stretch
             self._probe_next(now)
 
     def postpone(self, delay_s: float) -> None:
-        """This agent stood still for so long: answers wait in its socket."""
+        """Extend running probes after this agent stalled, since their acks may be waiting in the socket."""
         for probe in self._probes.values():
             probe.indirect_at += delay_s
             probe.ends_at += delay_s
 
-    # Our probes
+    # Outgoing probes
 
     def prompt(self, node_id: NodeId, now: float) -> None:
-        """A suspicion of this node was heard."""
+        """Probe a newly suspected node, with a probability such that only a few peers do so."""
         if self._members.is_one_of(self._settings.prompted_peers):
             self.probe(node_id, now)
 
     def check(self, node_id: NodeId, now: float) -> None:
-        """A worker has accused this node, and may lie."""
+        """Verify a worker's untrusted accusation by probing the node, unless it was heard from recently."""
         entry = self._members.get(node_id)
         if entry is not None and now - entry.heard_at >= self._settings.evidence_s:
             self.probe(node_id, now)
 
     def probe(self, node_id: NodeId, now: float) -> None:
-        """Now, unless it is known to be gone or is being probed."""
+        """Probe a node now, unless it is dead, has left or is already being probed."""
         entry = self._members.get(node_id)
         if entry is not None and entry.liveness in LIVE:
             self._start(entry, now)
 
     def refused(self, address: Address, now: float) -> None:
-        """Nobody listens there: go on with the others' help at once."""
+        """Handle a closed port at the address by going straight to indirect probes."""
         for entry in self._members.at_address(address):
             self._counters.refused_ports += 1
             probe = self._probe_of(entry.node_id)
@@ -153,7 +163,7 @@ class Detector(GossipPart):
                 self._take_refusal(probe, now)
 
     def stream_probed(self, sequence: int, outcome: StreamOutcome, now: float) -> None:
-        """How the try over a stream ended. An outcome that comes after the probe's end is of no use any more."""
+        """Apply the outcome of a stream probe, unless the probe has already ended."""
         if outcome is StreamOutcome.ANSWERED:
             self._verdicts.heard(now)
         probe = self._probes.get(sequence)
@@ -172,6 +182,7 @@ class Detector(GossipPart):
             probe.still_since = min(probe.still_since, probe.started_at)
 
     def on_ack(self, sender: NodeId, ack: Ack, now: float) -> None:
+        """Complete the probe that an ack belongs to, or forward the ack of an indirect probe."""
         if (probe := self._probe_of(sender)) is not None and ack.sequence in (probe.sequence, probe.resent):
             self._answered(probe, now - probe.started_at if ack.sequence == probe.sequence else None)
             return
@@ -184,12 +195,13 @@ class Detector(GossipPart):
             self._broadcaster.send(relay.origin_address, relay.origin, [Ack(relay.origin_sequence)])
 
     def on_nack(self, sender: NodeId, nack: Nack) -> None:
+        """Count a helper's nack, which shows that this node's own network works."""
         probe = self._probes.get(nack.sequence)
         if probe is not None and sender in probe.relays:
             probe.nacks += 1
 
     def _answered(self, probe: Probe, round_trip_s: float | None) -> None:
-        """`round_trip_s`: of its first ping; None where another way led to the answer."""
+        """Complete a successful probe. `round_trip_s` is None unless the first direct ping was acked."""
         del self._probes[probe.sequence]
         entry, settings = self._members.get(probe.target), self._settings
         if entry is None:
@@ -199,11 +211,11 @@ class Detector(GossipPart):
             self._awareness.apply(-1)
         elif probe.asked:
             self._counters.late_answers += 1
-            # Of a few peers one may simply be far away, and that must not slow the verdicts on the others.
+            # In a small cluster one peer may simply be distant, which must not slow failure detection for the others.
             self._awareness.apply(LATE_ANSWER if self._members.scale > 1 else -1)
         else:
             entry.round_trip.measured(round_trip_s)
-            if round_trip_s <= settings.probe_timeout_max_s:  # else it was in time only as our waits are stretched
+            if round_trip_s <= settings.probe_timeout_max_s:  # otherwise only the stretched timeout made it timely
                 self._awareness.apply(-1)
 
     def _probe_next(self, now: float) -> None:
@@ -232,7 +244,7 @@ class Detector(GossipPart):
         return probe
 
     def _take_refusal(self, probe: Probe, now: float) -> None:
-        """The host is there and nobody listens: only whether others reach the node is still of interest."""
+        """Shorten a probe whose port is closed: it only remains to see whether helpers reach the node."""
         if not probe.refused:
             probe.refused = True
             probe.ends_at = min(probe.ends_at, now + probe.timeout_s)
@@ -264,10 +276,11 @@ class Detector(GossipPart):
         if not probe.refused:
             missing = len(probe.relays) - probe.nacks
             self._awareness.apply(missing if probe.relays and self._settings.nacks else 1)
-        stands_still = probe.accepted and not probe.refused
-        # In a large cluster a wrong suspicion is work for many, so a node that seems slow itself is more patient there.
+        is_stalled = probe.accepted and not probe.refused
+        # A false suspicion is costly in a large cluster, so a node that seems slow itself waits longer there.
         patience_s = self._settings.stall_patience_s * min(self._awareness.multiplier, self._members.scale**2)
-        if stands_still and (not probe.is_repeated or now - probe.still_since < patience_s):  # one asks its agent
+        # the retry pings the agent
+        if is_stalled and (not probe.is_repeated or now - probe.still_since < patience_s):
             self._probe_again(probe, now)
         else:
             self._verdicts.accuse(probe.target, probe.refused, now)
@@ -279,13 +292,15 @@ class Detector(GossipPart):
         if following is not None:
             following.still_since = probe.still_since
 
-    # Probes for others, and theirs of us
+    # Incoming pings and indirect probe requests
 
     def on_ping(self, sender: NodeId, source: Address, ping: Ping) -> None:
+        """Ack a ping that is addressed to this node."""
         if ping.target == self._local.node_id:
             self._broadcaster.send(source, sender, [Ack(ping.sequence), self._digests.sample()])
 
     def on_ping_request(self, sender: NodeId, source: Address, request: PingRequest, now: float) -> None:
+        """Probe a target on behalf of the sender."""
         if request.target == self._local.node_id:
             self._broadcaster.send(source, sender, [Ack(request.sequence)])
             return

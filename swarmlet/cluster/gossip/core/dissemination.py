@@ -1,9 +1,9 @@
-"""News on its way: a bounded queue whose items ride on every datagram (SWIM, section 4.1; Lifeguard's memberlist).
+"""Bounded queue of broadcasts that are piggybacked on every datagram (SWIM, section 4.1; HashiCorp's memberlist).
 
-- Each item is sent a limited number of times, in proportion to log(N), then it is gone.
-- What was sent least goes first, and of those the newest.
-- Newer news of the same subject replaces the older.
-- A full queue lets go of what was sent most often: exchanges repair what was lost.
+- Each item is transmitted a number of times proportional to log(N), then removed.
+- The least transmitted items go first, the newest among them first.
+- A newer item replaces an older item with the same subject.
+- A full queue drops the most transmitted item. Push-pull exchanges repair the loss.
 """
 
 import math
@@ -21,20 +21,23 @@ from swarmlet.model.observed import Address, Liveness
 
 Subject = Hashable
 SCANNED_MAX = 64
-"""Items looked at for one datagram that is nearly full."""
+"""Maximum number of items examined to fill one datagram."""
 ITEM_BYTES_MIN = 16
-"""No news is smaller; with less room left nothing is looked for."""
+"""Size of the smallest item. The search stops when less space is left."""
 
 
 def transmit_limit(retransmit_mult: int, nodes: int) -> int:
+    """Return how many times a broadcast is transmitted in a cluster of this size."""
     return retransmit_mult * math.ceil(math.log10(nodes + 1))
 
 
 class Dissemination:
+    """A bounded queue of encoded broadcasts, ordered by transmission count."""
+
     def __init__(self, items_max: int) -> None:
         self.items_max = items_max
         self._rounds: list[dict[Subject, bytes]] = [{}]
-        """By number of transmissions so far; within one, the oldest first."""
+        """Items by number of transmissions so far, oldest first."""
         self._round_of: dict[Subject, int] = {}
         self.dropped = 0
 
@@ -42,10 +45,11 @@ class Dissemination:
         return len(self._round_of)
 
     def has_sent_less_than(self, times: int) -> bool:
-        """Whether it holds any such item."""
+        """Return whether any queued item has been transmitted fewer than `times` times."""
         return any(self._rounds[:times])
 
     def put(self, subject: Subject, item: bytes) -> None:
+        """Queue an item, replacing any item with the same subject."""
         self.drop(subject)
         while len(self._round_of) >= self.items_max:
             self._drop_most_sent()
@@ -53,12 +57,13 @@ class Dissemination:
         self._round_of[subject] = 0
 
     def drop(self, subject: Subject) -> None:
+        """Remove the queued item with this subject, if any."""
         at = self._round_of.pop(subject, None)
         if at is not None:
             del self._rounds[at][subject]
 
     def take(self, budget_bytes: int, limit: int) -> list[bytes]:
-        """Items for one datagram, at most `budget_bytes` of them, counted as sent once more."""
+        """Return items for one datagram, up to `budget_bytes`, and count them as transmitted."""
         taken: list[tuple[Subject, int]] = []
         items: list[bytes] = []
         scanned = 0
@@ -98,19 +103,19 @@ class Dissemination:
 
 
 VERDICT_BYTES_MAX = 192
-"""Room that is left beside the largest piece of news: for what its receiver must be told of itself."""
+"""Space reserved beside the largest broadcast for a verdict about the receiver."""
 
 
 class Broadcaster(GossipPart):
-    """Puts datagrams together and sends them: messages of the moment first, then as much news as fits.
+    """Sender of gossip datagrams, which fills the space after direct messages with queued broadcasts.
 
-    - News rides on every probe and answer (SWIM, section 4.1). While there is any it also travels on its own, each
-      gossip interval to a few random peers; this node's own news goes out at once.
-    - News of members goes first: a refutation must not wait behind the statuses of a thousand tasks.
-    - In a large cluster records get fewer rounds of their own, and at longer intervals; at still longer ones while
-      their queue overflows, since exchanges carry a flood more cheaply (decision 153).
-    - Whoever is not held for alive is told so in every datagram to it, so that it can refute (Lifeguard's buddy
-      system, section IV-C). News goes to the recently dead too: they may be alive behind a cut that just healed.
+    - Broadcasts are piggybacked on every probe and ack (SWIM, section 4.1), and also sent to a few random peers each
+      gossip interval. This node's own updates are sent immediately.
+    - Membership updates go first: a refutation must not wait behind a thousand task statuses.
+    - In a large cluster records get fewer and rarer dedicated rounds, rarer still while their queue overflows, since
+      exchanges carry bursts more cheaply.
+    - A peer that is not considered alive is told so in every datagram, so that it can refute (Lifeguard's buddy system,
+      section IV-C). Recently dead peers get broadcasts too: they may be alive behind a healed partition.
     """
 
     def __init__(self, shared: Shared) -> None:
@@ -124,21 +129,22 @@ class Broadcaster(GossipPart):
         self._of_members = Dissemination(self._settings.queue_max)
         self._of_records = Dissemination(self._settings.queue_max)
 
-    # News
+    # Broadcasts
 
     @property
     def has_news(self) -> bool:
-        """Whether any is worth a datagram of its own."""
+        """Whether any queued broadcast justifies a dedicated datagram."""
         sends = self._settings.own_sends
         of_records = max(self._settings.gossip_fanout, round(sends / self._members.scale))
         return self._of_members.has_sent_less_than(sends) or self._of_records.has_sent_less_than(of_records)
 
     @property
     def dropped(self) -> int:
+        """The number of broadcasts dropped from full queues."""
         return self._of_members.dropped + self._of_records.dropped
 
     def spread(self, subject: Subject, message: Message) -> bool:
-        """Send this to everyone, in time. False if it is too large to travel as news."""
+        """Queue a message for broadcast to all nodes. Return False if it is too large for a datagram."""
         item, queue = encode_message(message), self._of_records if isinstance(message, Record) else self._of_members
         if len(item) > self._room_bytes - VERDICT_BYTES_MAX:
             queue.drop(subject)
@@ -150,19 +156,21 @@ class Broadcaster(GossipPart):
         return True
 
     def withdraw(self, subject: Subject) -> None:
-        """News of a member that is no longer true."""
+        """Cancel a queued membership update that is no longer true."""
         self._of_members.drop(subject)
 
     def hurry(self) -> None:
-        """What was spread just now is to go out in this step, or as soon as the last urgent round is over."""
+        """Send queued broadcasts in this step, or as soon as the rate limit for urgent rounds allows."""
         self._urgent = True
 
     def deadline(self) -> float:
+        """Return the time of the next gossip round, or infinity if there is nothing to send."""
         if not self.has_news or not (self._members.live or self._members.dead):
             return inf
         return min(self._gossip_at, self._urgent_at) if self._urgent else self._gossip_at
 
     def on_time(self, now: float) -> None:
+        """Send queued broadcasts to a few random peers if a gossip round is due."""
         if not self.has_news or not (now >= self._gossip_at or (self._urgent and now >= self._urgent_at)):
             return
         for target in self._targets(now):
@@ -189,6 +197,7 @@ class Broadcaster(GossipPart):
     # Datagrams
 
     def send(self, address: Address, receiver: NodeId | None, messages: Sequence[Message]) -> None:
+        """Send the messages in one datagram, with as many queued broadcasts as fit."""
         version = self._members.spoken_version(self._local.versions)
         if version != self._version:
             self._speak(version)

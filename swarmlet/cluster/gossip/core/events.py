@@ -1,4 +1,4 @@
-"""What goes into the gossip core and what comes out of it, and what it says of a node."""
+"""Input events, output effects and errors of the gossip core."""
 
 from enum import StrEnum
 
@@ -13,89 +13,97 @@ from swarmlet.model.observed import Address
 
 
 class GossipTick(Struct, frozen=True):
-    """Time passed. Due no later than `Gossip.next_deadline` said; sooner does no harm."""
+    """A timer event, due by `Gossip.next_deadline`. Early ticks are harmless."""
 
 
 class Join(Struct, frozen=True):
-    """Find the cluster at any of these addresses; they are tried for ever while no live peer is known."""
+    """A request to join the cluster through seed addresses, which are retried while no live peer is known."""
 
     addresses: tuple[Address, ...]
 
 
 class DatagramReceived(Struct, frozen=True):
+    """A gossip datagram received from a peer."""
+
     source: Address
     payload: bytes
     sender: NodeId | None = None
-    """Whom the seal proves to have sent it."""
+    """The sender as authenticated by the datagram's encryption."""
 
 
 class ExchangeRequested(Struct, frozen=True):
-    """A peer's state came over a stream; the `ExchangeReply` of the same step is its answer."""
+    """A push-pull request from a peer. The same step returns the `ExchangeReply`."""
 
     payload: bytes
     sender: NodeId | None = None
-    """Whom the stream proves to have sent it."""
+    """The sender as authenticated by the connection."""
 
 
 class ExchangeAnswered(Struct, frozen=True):
+    """A peer's response to a push-pull request of this node."""
+
     payload: bytes
     sender: NodeId | None = None
 
 
 class TrustChanged(Struct, frozen=True):
-    """The core's `Signers` may have other answers than before."""
+    """A notification that the node identities and roles known to `Signers` may have changed."""
 
 
 class ExchangeFailed(Struct, frozen=True):
+    """A push-pull request that got no response."""
+
     address: Address
 
 
 class SetRecord(Struct, frozen=True):
-    """Publish a record of this node. Raises a `RecordRefused` for one that exceeds a limit."""
+    """A request to publish a record of this node. Raises `RecordRefused` if it exceeds a limit."""
 
     key: str
     value: bytes
 
 
 class DeleteRecord(Struct, frozen=True):
-    """Deleting what does not exist is no error."""
+    """A request to delete a record of this node. A missing key is ignored."""
 
     key: str
 
 
 class Moved(Struct, frozen=True):
-    """Peers reach this agent at another address from now on."""
+    """A change of this node's advertised address."""
 
     address: Address
 
 
 class Leave(Struct, frozen=True):
-    """This agent stops on purpose. Whatever is fed afterwards has no effect."""
+    """A graceful shutdown of this agent. Later events are ignored."""
 
 
 class PortUnreachable(Struct, frozen=True):
-    """The host at this address says that nobody listens there."""
+    """A report from the host at this address that the gossip port is closed."""
 
     address: Address
 
 
 class Missed(Struct, frozen=True):
-    """Another part of this agent has waited for that node in vain: it is probed out of turn, and judged as ever."""
+    """A hint that a request to a node timed out elsewhere in the agent. Triggers an extra probe."""
 
     node_id: NodeId
 
 
 class StreamOutcome(StrEnum):
+    """The result of probing a peer over TCP."""
+
     ANSWERED = "answered"
     REFUSED = "refused"
-    """The host says that nobody listens there."""
+    """The host refused the connection."""
     ACCEPTED = "accepted"
-    """The host took a connection, its agent said nothing: the host lives, and the agent stands still."""
+    """The host accepted the connection but the agent did not respond: the host is up, the agent stalled."""
     SILENT = "silent"
 
 
 class StreamProbed(Struct, frozen=True):
-    """How a `ProbeStream` ended."""
+    """The outcome of a `ProbeStream` effect."""
 
     probe: int
     outcome: StreamOutcome
@@ -123,40 +131,44 @@ Event = (
 
 
 class SendDatagram(Struct, frozen=True):
+    """An instruction to send a gossip datagram."""
+
     address: Address
     payload: bytes
 
 
 class ProbeStream(Struct, frozen=True):
-    """Find out whether this node's host takes a connection, as datagrams don't reach it; feed the outcome in time."""
+    """An instruction to probe a node over TCP because UDP got no ack. Report back with `StreamProbed`."""
 
     probe: int
     node_id: NodeId
     address: Address
     timeout_s: float
     asks_agent: bool
-    """Ask its agent, too, over the peers' streams."""
+    """Whether to also ping the agent over the peer connection."""
 
 
 class Exchange(Struct, frozen=True):
-    """Call the peer at this address with the payload; feed its answer, or that there was none."""
+    """An instruction to send a push-pull request. Report back with `ExchangeAnswered` or `ExchangeFailed`."""
 
     address: Address
     payload: bytes
 
 
 class ExchangeReply(Struct, frozen=True):
+    """The response to return for a peer's push-pull request."""
+
     payload: bytes
 
 
 class LivenessChanged(Struct, frozen=True):
-    """A node is new, or its liveness, address or name changed. This node itself is reported at the first step."""
+    """A new member, or a change of its liveness, address or name. The first step reports this node itself."""
 
     member: Member
 
 
 class RecordChanged(Struct, frozen=True):
-    """A record was written or (`value` None) is no more. Follows the first `LivenessChanged` of its node, always."""
+    """A record that was written, or deleted (`value` is None). Never precedes its node's first `LivenessChanged`."""
 
     node_id: NodeId
     key: str
@@ -164,19 +176,23 @@ class RecordChanged(Struct, frozen=True):
 
 
 class Forgotten(Struct, frozen=True):
-    """A node was removed, or is long dead or gone: nothing of it is kept. Its records were reported gone before."""
+    """A node dropped from the member list: removed, or long dead or left. Its records were reported deleted first."""
 
     node_id: NodeId
 
 
 class ConflictKind(StrEnum):
+    """The identifier that two nodes have in common."""
+
     NAME = "name"
-    """Two live nodes have one name."""
+    """Two live nodes have the same name."""
     NODE_ID = "node id"
-    """Two agents claim to be one node (a copied data directory?)."""
+    """Two agents have the same node ID, perhaps from a copied data directory."""
 
 
 class Conflict(Struct, frozen=True):
+    """A report of two nodes with the same name or node ID."""
+
     kind: ConflictKind
     name: str
     first: Member
@@ -192,17 +208,17 @@ class Conflict(Struct, frozen=True):
 
 
 class TwinSeen(Struct, frozen=True):
-    """Another agent was just heard that runs as this node: said every few seconds while it does."""
+    """A report of another agent running with this node's ID, repeated every few seconds while it runs."""
 
     address: Address
 
 
 class Incompatible(Struct, frozen=True):
-    """A node of this cluster was refused: its agent and ours have no version of the protocol in common."""
+    """A report of a node that was rejected because it shares no gossip protocol version with this agent."""
 
     node_id: NodeId
     address: Address | None
-    """None where it came over a stream."""
+    """None if the packet came over a stream."""
     theirs: VersionRange
     ours: VersionRange
 
@@ -229,15 +245,15 @@ Effect = (
 
 
 class GossipError(SwarmletError):
-    """The branch of the error tree for gossip."""
+    """Base class of gossip errors."""
 
 
 class Malformed(GossipError):
-    """Bytes that no agent of this cluster's protocol writes. Never leaves `Gossip.step`."""
+    """An invalid gossip packet. Never propagates out of `Gossip.step`."""
 
 
 class RecordRefused(GossipError):
-    """A record of this node that can't be published; nothing was changed."""
+    """A record of this node that exceeds a limit and was not published."""
 
     def __init__(self, key: str, reason: str) -> None:
         super().__init__(f"record {key[:64]!r} can't be published: {reason}")

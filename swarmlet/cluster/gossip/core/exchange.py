@@ -1,11 +1,12 @@
-"""Push-pull: two peers compare their whole state over a stream, and both end up with the newer of everything.
+"""Push-pull anti-entropy: two peers compare their full state over a stream and both keep the newer of everything.
 
-1. The asking peer sends its members and a digest of each node's records.
-2. The other answers with its members, the deltas that the digests call for, and digests of what it lacks itself.
-3. The first sends the deltas that those call for.
+1. The initiator sends its members and a digest of each node's records.
+2. The peer responds with its members, the deltas that the initiator lacks, and digests of the records that it lacks
+itself.
+3. The initiator sends the deltas for those digests.
 
-This repairs whatever datagrams lost. It happens after a random time, when joining, and when something prompts it:
-a peer that came back, a stranger's datagram, a digest that differs.
+This repairs the loss of datagrams. It runs at random intervals, on joining, and when triggered by a returning peer, a
+datagram from an unknown node or a digest mismatch.
 """
 
 from collections import deque
@@ -39,17 +40,17 @@ ENTRY_OVERHEAD_BYTES = 16
 
 
 def within_budget(deltas: Iterable[NodeDelta], budget_bytes: int) -> tuple[tuple[NodeDelta, ...], bool]:
-    """The deltas cut to the budget, and whether anything was left out.
+    """Trim deltas to a size budget, and return them with whether anything was omitted.
 
-    Each node's writes go newest first, and the nodes take turns (the paper's scuttle-breadth): with little room
-    everyone's latest writes arrive, and the older ones with the next exchanges. What was left out is not in a delta's
-    spans, so the peer asks for it again. A reset can't be parted; it goes alone if it must.
+    Nodes take turns, each with its newest writes first (Scuttlebutt's scuttle-breadth), so every node's latest writes
+    arrive even on a small budget. Omitted writes are excluded from the delta's spans, so the peer requests them again.
+    A reset can't be split and is sent alone if necessary.
     """
     shares = [_Share(delta) for delta in deltas]
     growing = list(shares)
     spent_bytes = 0
     while growing:
-        still: list[_Share] = []
+        unfinished: list[_Share] = []
         for share in growing:
             size_bytes = share.next_size_bytes()
             if spent_bytes and spent_bytes + size_bytes > budget_bytes:
@@ -58,8 +59,8 @@ def within_budget(deltas: Iterable[NodeDelta], budget_bytes: int) -> tuple[tuple
             spent_bytes += size_bytes
             share.take()
             if share.count < len(share.delta.entries):
-                still.append(share)
-        growing = still
+                unfinished.append(share)
+        growing = unfinished
     taken = tuple(share.result() for share in shares if share.count or not share.cut)
     return taken, any(share.cut for share in shares)
 
@@ -95,12 +96,14 @@ def _size_bytes(entry: RecordEntry) -> int:
 WANTED_MAX = 16
 PROMPTED_AT_ONCE = 4
 PARTNERS = 3
-"""With so many random ones each, every node is a few steps from every other."""
+"""Regular exchange partners per node. With this many random ones, any two nodes are a few hops apart."""
 FORWARDED_MAX = 128
-"""Claims against live peers that are told to them after one exchange; the next one brings the rest."""
+"""Maximum number of accusations forwarded to the accused per exchange. The rest follow with the next."""
 
 
 class Exchanger(GossipPart):
+    """The component that schedules and performs push-pull state exchanges."""
+
     def __init__(
         self,
         shared: Shared,
@@ -119,26 +122,32 @@ class Exchanger(GossipPart):
         self._prompted_at = -inf
         self._next_at = now + self._interval_s()
 
-    # When
+    # Scheduling
 
     def want(self, node_id: NodeId, address: Address) -> None:
-        """Exchange with this peer soon."""
+        """Schedule an exchange with this peer soon."""
         if len(self._wanted) < WANTED_MAX and node_id != self._local.node_id:
             self._wanted[node_id] = address
 
     def want_some(self) -> None:
+        """Schedule exchanges with a few random live peers."""
         for peer in self._members.some_live(PROMPTED_AT_ONCE - 1):
             self.want(peer.node_id, peer.address)
 
     def catch_up(self, node_id: NodeId, address: Address) -> None:
-        """This peer knows more. Of several such the last is asked: one exchange brings most of what is lacking."""
+        """Schedule an exchange with a peer that has newer state.
+
+        Only the last such peer is kept, since one exchange brings most of the missing state.
+        """
         self._ahead = node_id, address
 
     def deadline(self) -> float:
+        """Return the time at which the next exchange is due."""
         due = self._next_at if self._members.live else inf
         return min(due, self._prompted_at) if self._wanted or self._ahead else due
 
     def on_time(self, now: float) -> None:
+        """Start the triggered and periodic exchanges that are due."""
         if (self._wanted or self._ahead) and now >= self._prompted_at:
             if self._ahead:
                 self.want(*self._instead_of(*self._ahead))
@@ -153,27 +162,32 @@ class Exchanger(GossipPart):
                 self.ask(peer.address, now)
 
     def _instead_of(self, node_id: NodeId, address: Address) -> tuple[NodeId, Address]:
-        """In a large cluster a few partners in turn: a connection to each peer that is ahead costs more than the
-        exchanges, and what one knows most know. One partner gives way with each regular exchange."""
+        """Choose the peer to catch up from: in a large cluster, one of a few regular partners in rotation.
+
+        Connecting to every peer that is ahead costs more than the exchanges, and most peers have the same state. Each
+        periodic exchange replaces one partner.
+        """
         if self._members.scale == 1:
             return node_id, address
-        known = self._members.get(self._partners.popleft()) if len(self._partners) == PARTNERS else None
-        if known is not None and known.liveness in LIVE:
-            node_id, address = known.node_id, known.address
+        partner = self._members.get(self._partners.popleft()) if len(self._partners) == PARTNERS else None
+        if partner is not None and partner.liveness in LIVE:
+            node_id, address = partner.node_id, partner.address
         self._partners.append(node_id)
         return node_id, address
 
     def _interval_s(self) -> float:
         return self._members.scale * self._rng.uniform(self._settings.exchange_min_s, self._settings.exchange_max_s)
 
-    # The three steps
+    # The three protocol steps
 
     def ask(self, address: Address, now: float) -> None:
+        """Start an exchange by sending this node's members and digests to an address."""
         digests = tuple(self._records.digest(entry.node_id) for entry in self._members.entries())
         state = ExchangeState(self._local.node_id, True, members=self._claims(now), digests=digests)
         self._emit(address, state)
 
     def on_requested(self, payload: bytes, sender: NodeId | None, now: float) -> None:
+        """Merge the state in a peer's request and emit the response."""
         state, reply = self._decoded(payload, sender), b""
         if state is not None:
             self._merge(state, now)
@@ -184,6 +198,7 @@ class Exchanger(GossipPart):
         self._effects.append(ExchangeReply(reply))
 
     def on_answered(self, payload: bytes, sender: NodeId | None, now: float) -> None:
+        """Merge a peer's response and send it the deltas that it lacks."""
         state = self._decoded(payload, sender) if payload else None
         if state is None:
             return
@@ -198,14 +213,14 @@ class Exchanger(GossipPart):
             self.want(peer.node_id, peer.address)
 
     def hear_of_own(self, generation: int, version: int, now: float) -> None:
-        """What a peer holds of this node's records. If it is more than we wrote, it is of an earlier start."""
+        """Raise this node's generation if a peer holds newer records of it, left by an earlier run."""
         own, local_generation = self._records.own, self._local.member.generation
         same_start = generation == local_generation == own.generation
         if generation > local_generation or (same_start and version > own.version):
             self._local.outbid(max(generation, local_generation + 1), 0)
             self._verdicts.announce(now)
 
-    # Bodies
+    # Building and merging messages
 
     def _emit(self, address: Address, state: ExchangeState) -> None:
         if address != self._local.member.address:
@@ -236,10 +251,10 @@ class Exchanger(GossipPart):
         return tuple(MemberClaim(entry.member, max(0.0, now - entry.changed_at)) for entry in self._members.entries())
 
     def _merge(self, state: ExchangeState, now: float) -> None:
-        # A joiner learns of the whole cluster here; that the cluster exists is news to nobody else.
-        strangers = sum(claim.member.node_id not in self._members.view for claim in state.members)
-        passed_on = strangers <= len(self._members.view)
-        accused = [claim for claim in state.members if self._verdicts.merge(claim, state.sender, passed_on, now)]
+        # A joining node learns the whole cluster here, which is not worth rebroadcasting.
+        unknown_count = sum(claim.member.node_id not in self._members.view for claim in state.members)
+        rebroadcast = unknown_count <= len(self._members.view)
+        accused = [claim for claim in state.members if self._verdicts.merge(claim, state.sender, rebroadcast, now)]
         for claim in self._rng.sample(accused, min(FORWARDED_MAX, len(accused))):
             self._verdicts.tell_accused(claim, state.sender)
         for delta in state.deltas:
@@ -249,16 +264,16 @@ class Exchanger(GossipPart):
                 self._record_news.merge(delta, state.sender, now)
 
     def _deltas(self, digests: tuple[DigestEntry, ...], whole_state: bool) -> tuple[tuple[NodeDelta, ...], bool]:
-        """What the sender of these digests lacks. `whole_state`: of what it did not mention it holds nothing."""
+        """Return the deltas that the sender of the digests lacks. With `whole_state`, it lacks all unlisted nodes."""
         theirs = {entry.node_id: entry for entry in digests}
         nodes = sorted(theirs.keys() | set(self._records.nodes())) if whole_state else sorted(theirs)
-        # In random order, so that not always the same ones come late where not all fit.
+        # Shuffle so that the same nodes are not always delayed when the budget is exceeded.
         self._rng.shuffle(nodes)
         deltas = [self._records.copy_of(node_id).delta_for(theirs.get(node_id)) for node_id in nodes]
         return within_budget([delta for delta in deltas if delta is not None], self._settings.deltas_size_bytes_max)
 
     def _lacking(self, digests: tuple[DigestEntry, ...]) -> tuple[DigestEntry, ...]:
-        """Digests of what the sender of these has and we don't."""
+        """Return our digests of the nodes for which the sender has writes that we lack."""
         copies = ((self._records.copy_of(entry.node_id), entry) for entry in digests)
         return tuple(
             copy.digest() for copy, entry in copies if copy.node_id != self._local.node_id and copy.lacks(entry)
@@ -266,22 +281,24 @@ class Exchanger(GossipPart):
 
 
 ENTRIES = 4
-"""In one datagram; leaves most of it to news."""
+"""Digests per datagram; few enough to leave most of the space for broadcasts."""
 WATCHED_MAX = 64
 
 
 class Difference(Struct, frozen=True):
+    """A digest mismatch with a peer that triggers an exchange if it persists until `due_at`."""
+
     entry: DigestEntry
     peer: NodeId
     due_at: float
 
 
 class Digests(GossipPart):
-    """A cheap look at whether peers hold the same records: probes and their answers carry a few nodes' digests.
+    """Cheap detection of diverging records, using a few digests piggybacked on each probe and ack.
 
-    The sender's own is always among them. A difference that shows the peer to have what is lacking here, and that
-    lasts, prompts an exchange with that peer; one that goes away by itself was only news on its way. A copy that
-    differs from its original although it lacks nothing is fetched anew.
+    The sender's own digest is always included. If a peer keeps having writes that this node lacks, an exchange is
+    triggered; a brief mismatch is just a broadcast in flight. A copy that differs from its owner's records although it
+    lacks no version is fetched again.
     """
 
     def __init__(self, shared: Shared, records: Records, exchanger: Exchanger) -> None:
@@ -290,18 +307,20 @@ class Digests(GossipPart):
         self._differences: dict[NodeId, Difference] = {}
 
     def sample(self) -> Digest:
+        """Return digests of this node's records and those of a few random peers."""
         own = self._records.own.digest()
         others = self._members.some_live(ENTRIES - 1)
         return Digest((own, *(self._records.digest(entry.node_id) for entry in others)))
 
     def hear(self, digest: Digest, sender: NodeId, now: float) -> None:
+        """Compare received digests with the local copies and start tracking mismatches."""
         for entry in digest.entries:
             if entry.node_id == self._records.own.node_id:
                 self._exchanger.hear_of_own(entry.generation, entry.top, now)
                 continue
             copy = self._records.copy_of(entry.node_id)
             if self._local.signers:
-                copy.overfull = False  # no excuse here: a worker may have filled it with old writes
+                copy.overfull = False  # not an excuse here: a worker may have filled it with old writes
             if not copy.compare(entry, from_owner=sender == entry.node_id):
                 self._counters.copies_diverged += 1
                 copy.known.clear()
@@ -313,9 +332,11 @@ class Digests(GossipPart):
                 self._differences[entry.node_id] = Difference(entry, sender, due_at)
 
     def deadline(self) -> float:
+        """Return the time at which the oldest digest mismatch is rechecked."""
         return min((difference.due_at for difference in self._differences.values()), default=inf)
 
     def on_time(self, now: float) -> None:
+        """Trigger an exchange for each digest mismatch that has persisted."""
         for node_id, difference in list(self._differences.items()):
             if difference.due_at > now:
                 continue

@@ -1,12 +1,11 @@
-"""The gossip core: events in, effects out. No clock, no socket, no randomness of its own.
+"""The gossip core: events in, effects out, with no clock, socket or randomness of its own.
 
-The parts, each with its own rules: `detector` probes, `verdicts` decides who is alive, `dissemination` spreads news,
-`exchange` compares whole states and notices differences, `reconnect` finds the cluster and looks after the dead,
-`screening` keeps lies out. This file hands events to them, and time: each part says when it next has something
-to do, so that a shell may sleep until `next_deadline`.
+This module dispatches events and timers to the components: `detector` probes, `verdicts` decides liveness,
+`dissemination` broadcasts updates, `exchange` synchronizes full state, `reconnect` joins and handles dead peers, and
+`screening` filters unauthorized claims. Each reports its next deadline, so the shell can sleep until `next_deadline`.
 
-Being woken much later than asked for means that this agent stood still. Then all running waits get that time back:
-a node that was stopped for seconds must not blame everyone else.
+Waking up much later than requested means that this agent stalled. All running timeouts are then extended by that time,
+so that a paused node does not suspect everyone else.
 """
 
 from collections.abc import Mapping
@@ -30,15 +29,15 @@ from swarmlet.model.observed import Address
 
 PROBE_MESSAGES = (messages.Ping, messages.PingRequest, messages.Ack, messages.Nack)
 SLEEP_S_MAX = 60.0
-"""The longest that a shell is told to sleep."""
+"""The longest sleep that the shell is asked for."""
 
 
 class Gossip(GossipPart):
-    """One node's view of the cluster.
+    """The gossip state machine, holding one node's view of the cluster.
 
-    `local` says who this node is. Its generation must be higher at each start of the agent: the wall clock in
-    milliseconds will do, a counter in its data directory is better. Should it be lower all the same, peers' answers are
-    noticed and outbid. Without `signers` it believes every peer.
+    `local` describes this node. Its generation must increase with each start of the agent: the wall clock in
+    milliseconds works, a persisted counter is better. A generation that is too low is detected from peers' messages and
+    raised. Without `signers`, every peer is trusted.
     """
 
     def __init__(
@@ -69,23 +68,28 @@ class Gossip(GossipPart):
 
     @property
     def node_id(self) -> NodeId:
+        """The ID of this node."""
         return self._local.node_id
 
     def members(self) -> Mapping[NodeId, messages.Member]:
-        """All known nodes, this one included, whatever their liveness. A live view."""
+        """Return a live view of all known nodes, including this node and dead nodes."""
         return self._members.view
 
     def heard_at(self, node_id: NodeId) -> float:
-        """When the last datagram came from that node itself."""
+        """Return when the last datagram arrived directly from a node."""
         entry = self._members.get(node_id)
         return entry.heard_at if entry else float("-inf")
 
     def next_deadline(self, now: float) -> float:
-        """When `GossipTick` is due at the latest. Any event may bring it forward."""
+        """Return when the next `GossipTick` is due. Any event may move it earlier."""
         return now + SLEEP_S_MAX if self._local.has_left else min(now + SLEEP_S_MAX, self._due_at)
 
     def step(self, event: Event, now: float) -> list[Effect]:
-        """Raises nothing but `RecordRefused`, for a `SetRecord` that exceeds a limit."""
+        """Process one event and return the resulting effects.
+
+        Raises:
+            RecordRefused: If a `SetRecord` exceeds a limit. Nothing else is raised.
+        """
         if not self._local.has_left:
             self._notice_stall(now)
             self._handle(event, now)
@@ -119,7 +123,7 @@ class Gossip(GossipPart):
             self._verdicts.postpone(late_s, now)
 
     def _handle(self, event: Event, now: float) -> None:
-        """A `GossipTick` only brings the time."""
+        """Dispatch an event. A `GossipTick` needs no handling beyond running the timers."""
         match event:
             case events.DatagramReceived(source, payload, sender):
                 self._receive(source, payload, sender, now)
@@ -186,7 +190,7 @@ class Gossip(GossipPart):
             packet = screening.packet(packet)
             for node_id in screening.doubts.accused:
                 self._detector.check(node_id, now)
-        # Claims before probes: an answer should tell what was just heard, a refutation above all.
+        # Apply updates before responding to probes, so that the ack carries them, especially a refutation.
         for message in packet.messages:
             if not isinstance(message, PROBE_MESSAGES):
                 self._hear(message, packet.sender, now)
@@ -227,13 +231,13 @@ class Gossip(GossipPart):
             case messages.Nack():
                 self._detector.on_nack(packet.sender, message)
 
-    def _react(self, turn: Turn | None, node_id: NodeId, now: float) -> None:
-        if turn is Turn.SUSPECTED:
+    def _react(self, transition: Turn | None, node_id: NodeId, now: float) -> None:
+        if transition is Turn.SUSPECTED:
             self._detector.prompt(node_id, now)
-        elif turn is Turn.RETURNED and self._members.is_one_of(self._settings.prompted_peers):
+        elif transition is Turn.RETURNED and self._members.is_one_of(self._settings.prompted_peers):
             self._exchanger.want(node_id, self._members.view[node_id].address)
 
     def _align_generation(self) -> None:
-        """Records follow the node into a new generation."""
+        """Republish this node's records if its generation has changed."""
         if self.records.own.generation != self._local.member.generation:
             self._record_news.republish(self._local.member.generation)

@@ -1,8 +1,8 @@
-"""The table of members: every node this one knows of, itself included, and who may be talked to.
+"""The member table: every known node, including this one, and the selection of peers to contact.
 
-Statements about a node are ordered totally by (generation, incarnation, rank of the liveness). A node raises its
-generation when its agent starts and its incarnation when it refutes, so what it says of itself beats whatever was
-said before; of equals the graver statement wins (SWIM, section 4.2). Hence peers agree, in whatever order they hear.
+Statements about a node are totally ordered by (generation, incarnation, liveness rank). A node raises its generation
+when its agent starts and its incarnation when it refutes, so its own statement overrides all earlier ones. On a tie the
+worse liveness wins (SWIM, section 4.2). Peers therefore converge regardless of message order.
 """
 
 from collections.abc import Callable, Mapping
@@ -23,7 +23,7 @@ VARIATIONS = 4.0
 
 
 class RoundTrip:
-    """A peer's round trip time, smoothed as TCP does it (RFC 6298, section 2): what its probe timeout adapts to."""
+    """A peer's smoothed round-trip time, from which its probe timeout is derived (RFC 6298, section 2)."""
 
     __slots__ = ("_mean_s", "_variation_s")
 
@@ -32,6 +32,7 @@ class RoundTrip:
         self._variation_s = 0.0
 
     def measured(self, sample_s: float) -> None:
+        """Update the estimate with a round-trip time sample."""
         if self._mean_s is None:
             self._mean_s, self._variation_s = sample_s, sample_s / 2
             return
@@ -40,6 +41,7 @@ class RoundTrip:
         self._mean_s += GAIN * error
 
     def timeout_s(self, min_s: float, max_s: float) -> float:
+        """Return the probe timeout within the bounds, or `max_s` if there is no sample yet."""
         if self._mean_s is None:
             return max_s
         return min(max_s, max(min_s, self._mean_s + VARIATIONS * self._variation_s))
@@ -49,36 +51,43 @@ LIVE = frozenset({Liveness.ALIVE, Liveness.SUSPECT})
 
 
 class MemberEntry(Struct):
+    """A member with the local bookkeeping about it."""
+
     member: Member
     changed_at: float
     heard_at: float = float("-inf")
-    """When a datagram of its own came last."""
+    """When the last datagram arrived directly from the member."""
     round_trip: RoundTrip = field(default_factory=RoundTrip)
     needs_stream: bool = False
-    """Its last probe was answered over a stream alone."""
+    """Whether its last probe succeeded only over a stream."""
     moved_from: Address | None = None
     moved_at: float = float("-inf")
 
     @property
     def node_id(self) -> NodeId:
+        """The member's node ID."""
         return self.member.node_id
 
     @property
     def address(self) -> Address:
+        """The member's advertised address."""
         return self.member.address
 
     @property
     def liveness(self) -> Liveness:
+        """The member's liveness state."""
         return self.member.liveness
 
 
 class Members:
+    """The table of all known nodes, indexed by ID, name and address."""
+
     def __init__(self, local: NodeId, rng: Random) -> None:
         self._local = local
         self._rng = rng
         self._entries: dict[NodeId, MemberEntry] = {}
         self._found_by: dict[str | Address, tuple[NodeId, ...]] = {}
-        """Who has this name, and who this address."""
+        """Node IDs by name and by address."""
         self._members: dict[NodeId, Member] = {}
         self._live: list[MemberEntry] | None = None
         self._dead: list[MemberEntry] | None = None
@@ -87,17 +96,20 @@ class Members:
         self.view: Mapping[NodeId, Member] = MappingProxyType(self._members)
 
     def get(self, node_id: NodeId) -> MemberEntry | None:
+        """Return a node's entry, or None if the node is unknown."""
         return self._entries.get(node_id)
 
     def entries(self) -> list[MemberEntry]:
+        """Return a list of all member entries."""
         return list(self._entries.values())
 
     @property
     def full(self) -> bool:
+        """Whether the table has reached its size limit."""
         return len(self._entries) >= MEMBERS_MAX
 
     def put(self, member: Member, now: float) -> MemberEntry:
-        """Take over a statement that the caller found to be newer. Returns the member's entry."""
+        """Store a member state that the caller has found to be newer, and return its entry."""
         entry = self._entries.get(member.node_id)
         if entry is None:
             assert not self.full
@@ -118,26 +130,27 @@ class Members:
         return entry
 
     def remove(self, node_id: NodeId) -> None:
+        """Remove a node from the table."""
         self._unindex(self._members[node_id])
         del self._entries[node_id], self._members[node_id]
         self._live = self._dead = self._spoken = None
 
     @property
     def live(self) -> list[MemberEntry]:
-        """The live and the suspected peers, without this node. Not to be changed."""
+        """The alive and suspected peers, excluding this node. Do not modify the list."""
         if self._live is None:
             self._live = [e for e in self._entries.values() if e.liveness in LIVE and e.node_id != self._local]
         return self._live
 
     @property
     def dead(self) -> list[MemberEntry]:
-        """Peers that were declared dead; not those that left. Not to be changed."""
+        """The peers declared dead, excluding those that left. Do not modify the list."""
         if self._dead is None:
             self._dead = [e for e in self._entries.values() if e.liveness is Liveness.DEAD]
         return self._dead
 
     def spoken_version(self, own: VersionRange) -> int:
-        """The highest protocol version that this node and all its live peers read."""
+        """Return the highest protocol version that this node and all live peers support."""
         if self._spoken is None:
             highest = min((entry.member.versions.highest for entry in self.live), default=own.lowest)
             self._spoken = max(own.lowest, min(own.highest, highest))
@@ -145,15 +158,16 @@ class Members:
 
     @property
     def node_count(self) -> int:
-        """Live nodes, this one included: the N of every log(N)."""
+        """The number of live nodes, including this one: the N in every log(N)."""
         return len(self.live) + 1
 
     @property
     def scale(self) -> float:
+        """The factor by which intervals grow with the cluster size."""
         return scale_of(self.node_count)
 
     def some_live(self, count: int, excluded: NodeId | None = None, alive_only: bool = False) -> list[MemberEntry]:
-        """Up to `count` random live peers."""
+        """Return up to `count` random live peers."""
         candidates = self.live
         if excluded is not None or alive_only:
             candidates = [
@@ -162,21 +176,22 @@ class Members:
         return self.sample(candidates, count)
 
     def is_one_of(self, peers: float) -> bool:
-        """By lot: whether this node is among so many, on average, who turn to a node that all have heard of."""
+        """Decide at random whether this node acts, such that on average `peers` nodes in the cluster do."""
         return self._rng.random() < peers / max(1, len(self.live) - 1)
 
     def sample(self, entries: list[MemberEntry], count: int) -> list[MemberEntry]:
+        """Return up to `count` of the entries, chosen at random."""
         return self._rng.sample(entries, min(count, len(entries)))
 
     def at_address(self, address: Address) -> list[MemberEntry]:
-        """Live peers there."""
-        found = (self._entries[node_id] for node_id in self._found_by.get(address, ()))
-        return [entry for entry in found if entry.liveness in LIVE and entry.node_id != self._local]
+        """Return the live peers at an address."""
+        entries = (self._entries[node_id] for node_id in self._found_by.get(address, ()))
+        return [entry for entry in entries if entry.liveness in LIVE and entry.node_id != self._local]
 
     def namesakes(self, member: Member) -> list[Member]:
-        """Other live nodes of this name."""
-        found = (self._members[node_id] for node_id in self._found_by.get(member.name, ()))
-        return [other for other in found if other.node_id != member.node_id and other.liveness in LIVE]
+        """Return the other live nodes that have this member's name."""
+        same_name = (self._members[node_id] for node_id in self._found_by.get(member.name, ()))
+        return [other for other in same_name if other.node_id != member.node_id and other.liveness in LIVE]
 
     def _index(self, member: Member) -> None:
         for key in (member.name, member.address):
@@ -190,10 +205,9 @@ class Members:
 
 
 class ProbeOrder:
-    """Whom to probe next: round-robin over a shuffled list, shuffled anew each round (SWIM, section 4.3).
+    """The order of probe targets: round-robin over a list that is reshuffled each round (SWIM, section 4.3).
 
-    So each node is probed within two rounds at the latest, whatever the dice say. A new member enters at a random
-    place of the round that is under way.
+    This guarantees that each node is probed within two rounds.
     """
 
     def __init__(self, rng: Random) -> None:
@@ -201,10 +215,11 @@ class ProbeOrder:
         self._round: list[NodeId] = []
 
     def add(self, node_id: NodeId) -> None:
+        """Insert a new member at a random position in the current round."""
         self._round.insert(self._rng.randint(0, len(self._round)), node_id)
 
     def next(self, candidates: list[NodeId], probeable: Callable[[NodeId], bool]) -> NodeId | None:
-        """One of the candidates; `probeable` says whether a node of the round still is one."""
+        """Return the next node that is still `probeable`, starting a new round of `candidates` if needed."""
         while self._round:
             node_id = self._round.pop()
             if probeable(node_id):

@@ -1,4 +1,4 @@
-"""What agents say to each other, as values. `codec` turns them into bytes and back."""
+"""Message types of the gossip protocol. `codec` encodes and decodes them."""
 
 from typing import NamedTuple
 
@@ -11,21 +11,22 @@ from swarmlet.model.releases.versions import GOSSIP_VERSIONS
 
 
 class VersionRange(NamedTuple):
-    """Which versions of the gossip protocol an agent speaks, so that clusters can be upgraded node by node.
+    """The gossip protocol versions that an agent supports, which allows rolling upgrades.
 
-    Every node says its range with its announcement and sends in the highest version that all live members read; before
-    it knows any, in its own lowest. A node whose range has nothing in common with ours is no member here: it is
-    refused, counted and reported. The first three fields of every packet (version, cluster, sender) keep their place
-    for ever.
+    A node announces its range and sends in the highest version that all live members support, or in its own lowest
+    while it knows no members. A node whose range does not overlap ours is rejected, counted and reported. The first
+    three fields of a packet (version, cluster, sender) are the same in all versions.
     """
 
     lowest: int
     highest: int
 
     def includes(self, version: int) -> bool:
+        """Return whether the version is in this range."""
         return self.lowest <= version <= self.highest
 
     def overlaps(self, other: "VersionRange") -> bool:
+        """Return whether the two ranges have a version in common."""
         return self.lowest <= other.highest and other.lowest <= self.highest
 
     def __str__(self) -> str:
@@ -33,19 +34,19 @@ class VersionRange(NamedTuple):
 
 
 SUPPORTED = VersionRange(*GOSSIP_VERSIONS)
-"""What this code reads and writes."""
+"""The protocol versions that this code supports."""
 
 
 Span = tuple[int, int]
-"""First and last version, both included."""
+"""An inclusive range of versions, as (first, last)."""
 
 
 class KnownVersions(Struct):
-    """Which of an owner's writes a copy has taken into account: all up to `base`, and all from `top_from` to `top`.
+    """The record versions that a copy has seen: all up to `base`, and all from `top_from` to `top`.
 
-    Scuttlebutt (van Renesse, Dumitriu, Gough, Thomas 2008, section 3) describes a copy by its highest version alone, so
-    deltas have to be sent oldest first. Writes that travel as news, and deltas that start with the newest, leave gaps;
-    one gap is described exactly. Of several only the newest span is remembered: what is forgotten so comes once more.
+    Scuttlebutt (van Renesse, Dumitriu, Gough, Thomas 2008, section 3) tracks only the highest version, which forces
+    deltas to be sent oldest first. Broadcasts and newest-first deltas leave gaps. One gap is represented exactly; with
+    several, only the newest span is kept and the forgotten versions are transferred again.
     """
 
     base: int = 0
@@ -54,13 +55,16 @@ class KnownVersions(Struct):
 
     @property
     def gapless(self) -> bool:
+        """Whether every version up to `top` has been seen."""
         return self.base == self.top
 
     def spans(self) -> list[Span]:
+        """Return the seen versions as at most two spans, oldest first."""
         spans = [(1, self.base)] if self.base else []
         return spans if self.gapless else [*spans, (self.top_from, self.top)]
 
     def add(self, first: int, last: int) -> None:
+        """Mark the versions from `first` to `last` as seen."""
         if first <= self.base + 1:
             self.base = max(self.base, last)
         elif self.gapless or first > self.top + 1:
@@ -71,10 +75,11 @@ class KnownVersions(Struct):
             self.base = self.top = self.top_from = max(self.base, self.top)
 
     def clear(self) -> None:
+        """Mark all versions as unseen."""
         self.base = self.top_from = self.top = 0
 
     def not_in(self, other: "KnownVersions") -> list[Span]:
-        """What is known here and not there, the oldest first."""
+        """Return the spans that are seen here but not in `other`, oldest first."""
         spans = self.spans()
         for first, last in other.spans():
             spans = [part for span in spans for part in _without(span, first, last)]
@@ -82,36 +87,37 @@ class KnownVersions(Struct):
 
 
 def _without(span: Span, first: int, last: int) -> list[Span]:
-    """What is left of a span when another is cut out of it."""
+    """Return the parts of a span that lie outside `first` to `last`."""
     below, above = (span[0], min(span[1], first - 1)), (max(span[0], last + 1), span[1])
     return [part for part in (below, above) if part[0] <= part[1]]
 
 
 RANK = {Liveness.ALIVE: 0, Liveness.SUSPECT: 1, Liveness.DEAD: 2, Liveness.LEFT: 3}
 Standing = tuple[int, int, int]
-"""Of a statement about a node: its generation, its incarnation and the rank of the liveness. See `members`."""
+"""Sort key of a statement about a node: (generation, incarnation, liveness rank). See `members`."""
 
 
 class Member(Struct, frozen=True):
-    """A node as somebody sees it. As a message it says that the node is alive: the node itself says so, others pass it
-    on."""
+    """The state of a cluster member. As a message, it is the node's own announcement that it is alive."""
 
     node_id: NodeId
     name: str
     address: Address
     generation: int
-    """Which start of its agent; compared before `incarnation`."""
+    """Increases with each start of the node's agent. Compared before `incarnation`."""
     incarnation: int = 0
     versions: VersionRange = SUPPORTED
     liveness: Liveness = Liveness.ALIVE
     signature: bytes = b""
-    """The node's own (`signatures`)."""
+    """The node's own signature; see `signatures`."""
 
     @property
     def standing(self) -> Standing:
+        """The sort key that decides which of two statements about a node wins."""
         return self.generation, self.incarnation, RANK[self.liveness]
 
     def judged(self, verdict: "Verdict") -> "Member":
+        """Return a copy of this member with the verdict's liveness applied."""
         _, liveness, generation, incarnation, _, signature = astuple(verdict)
         if liveness is not Liveness.LEFT:
             signature = self.signature if (generation, incarnation) == (self.generation, self.incarnation) else b""
@@ -119,7 +125,7 @@ class Member(Struct, frozen=True):
 
 
 class Verdict(Struct, frozen=True):
-    """Somebody (`accuser`) holds a node for SUSPECT or DEAD, or the node itself says that it has LEFT."""
+    """A claim by `accuser` that a node is SUSPECT or DEAD, or by the node itself that it has LEFT."""
 
     node_id: NodeId
     liveness: Liveness
@@ -127,28 +133,31 @@ class Verdict(Struct, frozen=True):
     incarnation: int
     accuser: NodeId
     signature: bytes = b""
-    """The accuser's, if that is a voter. For LEFT: that of the `Member` which has left."""
+    """The accuser's signature if it is a voter. For LEFT, the signature of the `Member` that left."""
 
     @classmethod
     def on(cls, member: Member, accuser: NodeId, liveness: Liveness | None = None) -> "Verdict":
-        """`liveness`: another one than the member has so far."""
+        """Create a verdict about a member, by default with the member's current liveness."""
         liveness = liveness or member.liveness
         signature = member.signature if liveness is Liveness.LEFT else b""
         return cls(member.node_id, liveness, member.generation, member.incarnation, accuser, signature)
 
     @property
     def standing(self) -> Standing:
+        """The sort key that decides which of two statements about a node wins."""
         return self.generation, self.incarnation, RANK[self.liveness]
 
 
 class Ping(Struct, frozen=True):
+    """A direct probe, to which the target responds with an `Ack`."""
+
     sequence: int
     target: NodeId
-    """Who should answer: another agent may have taken over the address."""
+    """The intended receiver, since another agent may have taken over the address."""
 
 
 class PingRequest(Struct, frozen=True):
-    """Ping the target for me; say `Ack` if it answers you, `Nack` if it does not."""
+    """A request to probe a target on the sender's behalf and respond with `Ack` or `Nack`."""
 
     sequence: int
     target: NodeId
@@ -156,15 +165,19 @@ class PingRequest(Struct, frozen=True):
 
 
 class Ack(Struct, frozen=True):
+    """The response to a successful probe."""
+
     sequence: int
 
 
 class Nack(Struct, frozen=True):
+    """A helper's report that the target of an indirect probe did not respond."""
+
     sequence: int
 
 
 class Record(Struct, frozen=True):
-    """One write of a node's own record; `value` None deletes it."""
+    """A write to one key of a node's records. A `value` of None deletes the key."""
 
     node_id: NodeId
     generation: int
@@ -175,11 +188,12 @@ class Record(Struct, frozen=True):
 
     @property
     def entry(self) -> "RecordEntry":
+        """This write without its node ID and generation."""
         return RecordEntry(self.key, self.version, self.value, self.signature)
 
 
 class DigestEntry(Struct, frozen=True):
-    """What the sender holds of one node's records, in a few bytes; the versions as in `KnownVersions`."""
+    """A compact summary of the sender's copy of one node's records, with versions as in `KnownVersions`."""
 
     node_id: NodeId
     generation: int
@@ -187,14 +201,17 @@ class DigestEntry(Struct, frozen=True):
     top_from: int
     top: int
     fingerprint: int
-    """Over key and version of every live record: equal exactly when two peers hold the same."""
+    """Hash of the keys and versions of all live records. Equal copies have equal fingerprints."""
 
     @property
     def known(self) -> KnownVersions:
+        """The record versions that the sender has seen."""
         return KnownVersions(self.base, self.top_from, self.top)
 
 
 class Digest(Struct, frozen=True):
+    """A message with summaries of several nodes' records."""
+
     entries: tuple[DigestEntry, ...]
 
 
@@ -202,44 +219,52 @@ Message = Ping | PingRequest | Ack | Nack | Member | Verdict | Record | Digest
 
 
 class Packet(Struct, frozen=True):
+    """A decoded gossip datagram."""
+
     sender: NodeId
     messages: tuple[Message, ...]
 
 
 class MemberClaim(Struct, frozen=True):
-    """One member as the sender of an exchange holds it, and for how long it has had this liveness."""
+    """A member's state according to the sender of an exchange, and how long it has had that liveness."""
 
     member: Member
     age_s: float
 
 
 class RecordEntry(Struct, frozen=True):
+    """A versioned write to one key, as carried in a `NodeDelta`."""
+
     key: str
     version: int
     value: bytes | None
     signature: bytes = b""
 
     def record_of(self, node_id: NodeId, generation: int) -> Record:
+        """Return this write as a standalone `Record` of the given node."""
         return Record(node_id, generation, self.version, self.key, self.value, self.signature)
 
 
 class NodeDelta(Struct, frozen=True):
-    """Writes to one node's records that a peer lacks, the newest first."""
+    """The writes to one node's records that a peer lacks, newest first."""
 
     node_id: NodeId
     generation: int
     spans: tuple[Span, ...]
-    """The versions that are accounted for: whatever of them is not among the entries was overtaken by newer writes."""
+    """The versions that this delta covers. Those without an entry were overwritten by newer writes."""
     entries: tuple[RecordEntry, ...]
     reset: bool = False
-    """All that the sender holds: deletions that it no longer remembers may be new to the peer."""
+    """Whether this is the sender's full copy, sent because the peer may have missed purged tombstones."""
     floor: int = 0
-    """Deletions up to this version are no longer remembered one by one."""
+    """Tombstones up to this version have been purged."""
 
 
 class ExchangeState(Struct, frozen=True):
-    """The body of an exchange. A request has members and digests; an answer members, what the asker lacks, and digests
-    of what the answerer lacks; a push (which needs no answer) only that."""
+    """The body of a push-pull exchange.
+
+    A request has members and digests. A response has members, deltas for the requester, and digests of the records that
+    the responder lacks. The final push has only deltas and gets no response.
+    """
 
     sender: NodeId
     wants_answer: bool
@@ -247,4 +272,4 @@ class ExchangeState(Struct, frozen=True):
     digests: tuple[DigestEntry, ...] = ()
     deltas: tuple[NodeDelta, ...] = ()
     truncated: bool = False
-    """There was more than fits: ask again."""
+    """Whether deltas were omitted for size, so that another exchange is needed."""

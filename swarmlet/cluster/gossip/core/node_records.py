@@ -1,16 +1,14 @@
-"""One node's records, as its owner or as a peer that holds a copy: a map of key to value where each write has the
-owner's next version number.
+"""One node's records, held by their owner or by a peer: a key-value map in which the owner numbers each write.
 
-- Of two writes to a key the higher version counts. A deletion is a write that leaves a tombstone.
-- A higher generation replaces everything of the lower ones: its agent started anew.
-- Tombstones are let go after a while; `floor` is the highest version among those. What is at or below it and not
-  held was deleted, unless the owner itself says otherwise.
-- `known` says which versions a copy has taken into account; what a peer lacks is computed from it.
-- Copies are equal exactly when their fingerprints are: the XOR over a hash of key and version of each live record.
-  So a copy with a gap that only overtaken writes would fill is known to be complete without any transfer, and two
-  copies that differ where they should not are noticed.
+- For each key the highest version wins. A deletion is a write that leaves a tombstone.
+- A higher generation (an agent restart) replaces all records of lower generations.
+- Tombstones are purged after a while, and `floor` is the highest purged version. A missing write at or below it counts
+  as deleted, unless it comes from the owner.
+- `known` tracks the versions that a copy has seen, from which deltas are computed.
+- Copies are equal exactly when their fingerprints are: the XOR of a hash of each live record's key and version. This
+  shows without any transfer that a gap holds only overwritten versions, and it detects divergence.
 
-After Scuttlebutt (van Renesse, Dumitriu, Gough, Thomas 2008).
+Based on Scuttlebutt (van Renesse, Dumitriu, Gough, Thomas 2008).
 """
 
 from collections.abc import Iterable
@@ -23,7 +21,7 @@ from swarmlet.cluster.gossip.core.settings import RECORDS_BYTES_MAX, RECORDS_MAX
 from swarmlet.model.ids import NodeId
 
 Change = tuple[str, bytes | None]
-"""A key whose effective value changed, and the new one (None: it is no more)."""
+"""A changed key and its new value, or None if it was deleted."""
 
 
 def _mark(key: str, version: int) -> int:
@@ -31,43 +29,47 @@ def _mark(key: str, version: int) -> int:
 
 
 class RecordCopy(Struct, eq=False):
+    """A replica of one node's versioned key-value records."""
+
     node_id: NodeId
     generation: int = 0
     known: KnownVersions = field(default_factory=KnownVersions)
     floor: int = 0
     fingerprint: int = 0
     overfull: bool = False
-    """A write was refused for want of room: the copy can't equal its original."""
+    """Whether a write was rejected by the size limits, so that the copy can't match the owner's."""
     has_diverged: bool = False
-    """It has differed from its owner's digest although it seemed to lack nothing, and has not equalled it since."""
+    """Whether the copy differed from the owner's digest despite lacking no version, and still does."""
     size_bytes: int = 0
     values: dict[str, bytes] = field(default_factory=dict)
     _versions: dict[str, int] = field(default_factory=dict)
     _signatures: dict[str, bytes] = field(default_factory=dict)
     _tombstones: dict[str, tuple[int, float]] = field(default_factory=dict)
-    """Version and when it was learned, the longest known first."""
+    """Version and local arrival time of each deletion, oldest first."""
 
     @property
     def version(self) -> int:
-        """The highest one seen (the owner: the last one given out)."""
+        """The highest version seen; for the owner, the last one assigned."""
         return self.known.top
 
     def digest(self) -> DigestEntry:
+        """Return a compact summary of this copy for comparison with peers."""
         known = self.known
         return DigestEntry(self.node_id, self.generation, known.base, known.top_from, known.top, self.fingerprint)
 
     def version_of(self, key: str) -> int:
-        """Of the last write to this key that we know of; 0 if we know none."""
+        """Return the version of the last known write to a key, or 0 if there is none."""
         if key in self._versions:
             return self._versions[key]
         return self._tombstones[key][0] if key in self._tombstones else 0
 
     def has_room(self, key: str, value: bytes) -> bool:
+        """Return whether writing this value stays within the per-node limits on count and size."""
         grown = self.size_bytes - self._size_of(key) + len(key) + len(value)
         return grown <= RECORDS_BYTES_MAX and (key in self.values or len(self.values) < RECORDS_MAX)
 
     def write(self, entry: RecordEntry, now: float) -> list[Change]:
-        """Apply one write. Nothing happens if a newer one of its key is known."""
+        """Apply a write unless a newer one of its key is known, and return the changes."""
         self.known.add(entry.version, entry.version)
         if entry.version <= self.version_of(entry.key):
             return []
@@ -88,7 +90,7 @@ class RecordCopy(Struct, eq=False):
         return [(entry.key, entry.value)] if entry.value != before else []
 
     def begin_generation(self, generation: int) -> list[Change]:
-        """Let go of everything: the owner started anew."""
+        """Discard all records because the owner restarted, and return the deletions."""
         changes: list[Change] = [(key, None) for key in self.values]
         self.generation = generation
         self.floor = self.fingerprint = self.size_bytes = 0
@@ -101,25 +103,28 @@ class RecordCopy(Struct, eq=False):
         return changes
 
     def prune(self, kept: Iterable[str], version: int) -> list[Change]:
-        """Drop what a complete copy up to `version` does not have."""
+        """Delete the records up to `version` whose keys are not in `kept`, and return the deletions."""
         gone = [key for key in self.values.keys() - set(kept) if self._versions[key] <= version]
         for key in gone:
             self._forget(key)
         return [(key, None) for key in gone]
 
     def purge_tombstones(self, learned_before: float) -> None:
-        """Only where nothing older is missing: a write from before the deletion could not be told from a new one."""
+        """Drop tombstones received before the given time.
+
+        Tombstones above a gap are kept, since an older missing write could otherwise revive the key.
+        """
         base = self.known.base
         for key in [k for k, (version, at) in self._tombstones.items() if at < learned_before and version <= base]:
             self._drop_tombstone(key)
 
     def entries(self) -> list[RecordEntry]:
-        """All writes that still count, tombstones included."""
+        """Return the latest write of every key, including tombstones."""
         written = [*self._versions.items(), *((key, version) for key, (version, _) in self._tombstones.items())]
         return [RecordEntry(key, at, self.values.get(key), self._signatures.get(key, b"")) for key, at in written]
 
     def delta_for(self, peer: DigestEntry | None) -> NodeDelta | None:
-        """What a peer lacks that holds what its digest says (None: nothing). None if it lacks nothing."""
+        """Return the writes that a peer with this digest lacks, if any. No digest means an empty copy."""
         if self.generation == 0 or (peer is not None and peer.generation > self.generation):
             return None
         theirs = KnownVersions()
@@ -135,13 +140,13 @@ class RecordCopy(Struct, eq=False):
         return NodeDelta(self.node_id, self.generation, tuple(spans), self._within(spans)) if spans else None
 
     def lacks(self, peer: DigestEntry) -> bool:
-        """Whether a peer with this digest has something that is missing here."""
+        """Return whether a peer with this digest has writes that are missing here."""
         if peer.generation != self.generation:
             return peer.generation > self.generation and bool(peer.top or self.values)
         return bool(peer.known.not_in(self.known))
 
     def compare(self, peer: DigestEntry, from_owner: bool) -> bool:
-        """Learn from a digest. False if the copies differ although both have taken everything into account."""
+        """Compare with a peer's digest, closing any gap if they match. Return False if this copy has diverged."""
         known = self.known
         if peer.generation != self.generation or peer.base != peer.top or peer.top != known.top:
             return True
@@ -156,9 +161,9 @@ class RecordCopy(Struct, eq=False):
         return NodeDelta(self.node_id, self.generation, tuple(self.known.spans()), entries, True, self.floor)
 
     def _within(self, spans: list[Span]) -> tuple[RecordEntry, ...]:
-        found = [entry for entry in self.entries() if any(first <= entry.version <= last for first, last in spans)]
-        found.sort(key=lambda entry: entry.version, reverse=True)
-        return tuple(found)
+        matching = [entry for entry in self.entries() if any(first <= entry.version <= last for first, last in spans)]
+        matching.sort(key=lambda entry: entry.version, reverse=True)
+        return tuple(matching)
 
     def _size_of(self, key: str) -> int:
         return len(key) + len(self.values[key]) if key in self.values else 0

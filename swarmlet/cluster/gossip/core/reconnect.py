@@ -1,10 +1,10 @@
-"""Finds those that this node has no contact with: the cluster at first, and later the dead.
+"""Joining the cluster, reconnecting to dead peers and cleaning up old state.
 
-- While no live peer is known, the join addresses are asked again and again, with back-off.
-- The dead are probed now and then in case they come back, and forgotten after long. A dead peer's probe tells it that
-  it is held for dead; if it lives, it refutes and is a member again. With every node trying one random dead peer each
-  interval, two halves of a cluster find each other soon after a cut has healed, however long it lasted.
-- The sweep also lets go of old tombstones, and of records whose node never became a member.
+- While no live peer is known, the seed addresses are retried with backoff.
+- Dead peers are pinged occasionally and forgotten after a long time. The ping tells the peer that it is considered
+  dead, so a live one refutes and rejoins. Each node pings one random dead peer per interval, so both sides of a
+  partition reconnect soon after it heals.
+- A periodic sweep purges old tombstones and the records of nodes that never became members.
 """
 
 from math import inf
@@ -21,10 +21,12 @@ from swarmlet.model.observed import Address
 ADDRESSES_MAX = 64
 ASKED_AT_ONCE = 3
 JITTER = 0.25
-"""Of the delay, so that a whole cluster that starts at once does not ask in step."""
+"""Random fraction of the retry delay, so that nodes that start together don't retry in lockstep."""
 
 
 class Joining(GossipPart):
+    """The component that contacts the seed addresses until a live peer is known."""
+
     def __init__(self, shared: Shared, exchanger: Exchanger) -> None:
         super().__init__(shared)
         self._exchanger = exchanger
@@ -33,14 +35,17 @@ class Joining(GossipPart):
         self._next_at = -inf
 
     def join(self, addresses: tuple[Address, ...]) -> None:
+        """Replace the seed addresses and reset the backoff."""
         own = self._local.member.address
         self._addresses = tuple(address for address in addresses[:ADDRESSES_MAX] if address != own)
         self._delay_s, self._next_at = self._settings.join_retry_min_s, -inf
 
     def deadline(self) -> float:
+        """Return the time of the next join attempt, or infinity if none is needed."""
         return self._next_at if self._addresses and not self._members.live else inf
 
     def on_time(self, now: float) -> None:
+        """Start exchanges with a few seed addresses if a join attempt is due."""
         if self._members.live:
             self._delay_s = self._settings.join_retry_min_s
             return
@@ -53,10 +58,12 @@ class Joining(GossipPart):
 
 
 NO_PROBE = 0
-"""The sequence of a ping whose answer is not waited for: whoever answers it refutes as well."""
+"""Sequence number of a ping whose ack is not awaited, since a responding peer also sends a refutation."""
 
 
 class Reaper(GossipPart):
+    """The component that pings dead peers and removes expired members and tombstones."""
+
     def __init__(
         self, shared: Shared, records: Records, record_news: RecordNews, broadcaster: Broadcaster, now: float
     ) -> None:
@@ -67,9 +74,11 @@ class Reaper(GossipPart):
         self._strangers: set[NodeId] = set()
 
     def deadline(self) -> float:
+        """Return the time of the next sweep or ping of a dead peer."""
         return min(self._sweep_at, self._reclaim_at if self._members.dead else inf)
 
     def on_time(self, now: float) -> None:
+        """Ping a random dead peer and sweep expired state, when each is due."""
         if now >= self._reclaim_at and self._members.dead:
             self._reclaim_at = now + self._members.scale * self._settings.reclaim_interval_s
             peer = self._rng.choice(self._members.dead)
@@ -79,6 +88,7 @@ class Reaper(GossipPart):
             self._sweep(now)
 
     def forget(self, node_id: NodeId) -> None:
+        """Remove a node and its records from the local state."""
         self._record_news.forget(node_id)
         self._members.remove(node_id)
         self._effects.append(Forgotten(node_id))
@@ -88,7 +98,7 @@ class Reaper(GossipPart):
             if now - entry.changed_at >= self._settings.kept_s(entry.liveness):
                 self.forget(entry.node_id)
         self._records.purge_tombstones(now - self._settings.tombstone_retention_s)
-        strangers = {node_id for node_id in self._records.nodes() if self._members.get(node_id) is None}
-        for node_id in sorted(strangers & self._strangers):
+        non_members = {node_id for node_id in self._records.nodes() if self._members.get(node_id) is None}
+        for node_id in sorted(non_members & self._strangers):
             self._record_news.forget(node_id)
-        self._strangers = strangers - self._strangers
+        self._strangers = non_members - self._strangers

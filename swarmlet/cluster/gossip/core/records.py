@@ -1,7 +1,6 @@
-"""All nodes' records: this node's own, which it alone writes, and the copies of everyone else's.
+"""Storage and broadcasting of gossip records: this node's own, which only it writes, and copies of all others.
 
-Returns what effectively changed; who is told of it, and how writes travel, is decided elsewhere. Copies may come
-before their node is known as a member; they are kept and reported when it is.
+Records may arrive before their node is known as a member. They are kept and reported once it is.
 """
 
 from collections.abc import Mapping
@@ -20,6 +19,8 @@ NOTHING: Mapping[str, bytes] = MappingProxyType({})
 
 
 class Records:
+    """The store of every node's gossip records. Mutations return the effective changes."""
+
     def __init__(
         self, local: NodeId, generation: int, counters: GossipCounters, signers: Signers | None = None
     ) -> None:
@@ -28,34 +29,38 @@ class Records:
         self._counters, self._signers = counters, signers
 
     def nodes(self) -> list[NodeId]:
+        """Return the IDs of the nodes whose records are stored."""
         return list(self._copies)
 
     def values(self, node_id: NodeId) -> Mapping[str, bytes]:
+        """Return a read-only view of a node's records."""
         copy = self._copies.get(node_id)
         return MappingProxyType(copy.values) if copy else NOTHING
 
     def digest(self, node_id: NodeId) -> DigestEntry:
+        """Return the digest of a node's records, all zeros if none are stored."""
         copy = self._copies.get(node_id)
         return copy.digest() if copy else DigestEntry(node_id, 0, 0, 0, 0, 0)
 
     def copy_of(self, node_id: NodeId) -> RecordCopy:
-        """What we hold of a node; an empty copy (that isn't kept) where we hold nothing."""
+        """Return the stored copy of a node's records, or a temporary empty copy."""
         return self._copies.get(node_id) or RecordCopy(node_id)
 
-    # This node's own
+    # This node's records
 
     def set_own(self, key: str, value: bytes, now: float) -> Record | None:
-        """The write to be told to others, or None if the record has this value already."""
+        """Write a record of this node and return the write to broadcast, or None if the value is unchanged."""
         if self.own.values.get(key) == value:
             return None
         self._check(key, value)
         return self._write_own(key, value, now)
 
     def delete_own(self, key: str, now: float) -> Record | None:
+        """Delete a record of this node and return the write to broadcast, or None if it does not exist."""
         return self._write_own(key, None, now) if key in self.own.values else None
 
     def raise_generation(self, generation: int) -> list[Record]:
-        """Publish ours again: above those of ours that peers hold and we don't know, or just to have them signed."""
+        """Rewrite and sign all of this node's records in a generation, superseding peers' stale copies."""
         values = dict(self.own.values)
         if generation != self.own.generation:
             self.own.begin_generation(generation)
@@ -79,44 +84,46 @@ class Records:
             limit = f"{settings.RECORDS_MAX} records or {settings.RECORDS_BYTES_MAX} bytes"
             raise RecordRefused(key, f"this node's records would exceed {limit}")
 
-    # Others' copies
+    # Copies of other nodes' records
 
     def hear(self, record: Record, from_owner: bool, now: float) -> list[Change] | None:
-        """One write of a peer. None if it is not news: known, overtaken, deleted since, or beyond our limits."""
+        """Apply a broadcast write and return the changes, or None if it is a duplicate, outdated or over a limit."""
         entry, span = record.entry, (record.version, record.version)
         changes, news = self.merge(NodeDelta(record.node_id, record.generation, (span,), (entry,)), from_owner, now)
         return changes if news or changes else None
 
-    def merge(self, found: NodeDelta, from_owner: bool, now: float) -> tuple[list[Change], list[Record]]:
-        """What a peer had that was lacking here: what changed, and the writes that were news."""
-        copy = self._copy_to_write(found.node_id)
-        if copy is None or found.generation < copy.generation:
+    def merge(self, delta: NodeDelta, from_owner: bool, now: float) -> tuple[list[Change], list[Record]]:
+        """Apply a peer's delta, and return the changes and the writes that were new."""
+        copy = self._copy_to_write(delta.node_id)
+        if copy is None or delta.generation < copy.generation:
             return [], []
-        changes = [] if found.generation == copy.generation else copy.begin_generation(found.generation)
-        news: list[Record] = []
-        for entry in found.entries:
+        changes = [] if delta.generation == copy.generation else copy.begin_generation(delta.generation)
+        new_writes: list[Record] = []
+        for entry in delta.entries:
             if self._is_news(copy, entry, from_owner):
                 changes += copy.write(entry, now)
-                news.append(entry.record_of(found.node_id, found.generation))
-        if found.reset:
-            known_to = max((last for _, last in found.spans), default=0) if from_owner else found.floor
-            changes += copy.prune((entry.key for entry in found.entries), known_to)
-            copy.floor = max(copy.floor, found.floor)
-        for first, last in found.spans:
+                new_writes.append(entry.record_of(delta.node_id, delta.generation))
+        if delta.reset:
+            known_to = max((last for _, last in delta.spans), default=0) if from_owner else delta.floor
+            changes += copy.prune((entry.key for entry in delta.entries), known_to)
+            copy.floor = max(copy.floor, delta.floor)
+        for first, last in delta.spans:
             copy.known.add(first, last)
-        # The last change of each key: one that a new generation dropped and wrote again changed once.
-        return list(dict(changes).items()), news
+        # Keep the last change per key: a key that a new generation dropped and rewrote changed only once.
+        return list(dict(changes).items()), new_writes
 
     def forget(self, node_id: NodeId) -> list[Change]:
+        """Drop a node's records and return the deletions."""
         copy = self._copies.pop(node_id, None)
         return [(key, None) for key in copy.values] if copy else []
 
     def purge_tombstones(self, learned_before: float) -> None:
+        """Drop the tombstones received before the given time from all copies."""
         for copy in self._copies.values():
             copy.purge_tombstones(learned_before)
 
     def _copy_to_write(self, node_id: NodeId) -> RecordCopy | None:
-        """None for this node's own, which nobody else writes, and beyond the limit of nodes."""
+        """Return the copy to update, or None for this node's own records or beyond the node limit."""
         if node_id == self.own.node_id:
             return None
         copy = self._copies.get(node_id)
@@ -128,8 +135,8 @@ class Records:
         return copy
 
     def _is_news(self, copy: RecordCopy, entry: RecordEntry, from_owner: bool) -> bool:
-        known = copy.version_of(entry.key)
-        if entry.version <= known or (known == 0 and entry.version <= copy.floor and not from_owner):
+        known_version = copy.version_of(entry.key)
+        if entry.version <= known_version or (known_version == 0 and entry.version <= copy.floor and not from_owner):
             return False
         if entry.value is not None and not copy.has_room(entry.key, entry.value):
             self._counters.records_refused += 1
@@ -139,43 +146,48 @@ class Records:
 
 
 class RecordNews(GossipPart):
-    """How record writes travel and are reported: small ones as news at once, large ones by exchange only."""
+    """The component that broadcasts record writes and reports changes. Large writes spread only by exchange."""
 
     def __init__(self, shared: Shared, records: Records, broadcaster: Broadcaster) -> None:
         super().__init__(shared)
         self._records, self._broadcaster = records, broadcaster
 
     def set_own(self, key: str, value: bytes, now: float) -> bool:
-        """False if the write is too large to travel as news."""
+        """Write and broadcast a record of this node. Return False if it is too large to broadcast."""
         return self._publish(self._records.set_own(key, value, now))
 
     def delete_own(self, key: str, now: float) -> bool:
+        """Delete a record of this node and broadcast the deletion. Return False if that is too large."""
         return self._publish(self._records.delete_own(key, now))
 
     def republish(self, generation: int) -> None:
+        """Rewrite and broadcast all of this node's records in the given generation."""
         for record in self._records.raise_generation(generation):
             self._pass_on(record)
         self._broadcaster.hurry()
 
     def hear(self, record: Record, sender: NodeId, now: float) -> None:
+        """Apply a received write and, if it is new, rebroadcast and report it."""
         changes = self._records.hear(record, sender == record.node_id, now)
         if changes is not None:
             self._pass_on(record)
             self._report(record.node_id, changes)
 
-    def merge(self, found: NodeDelta, sender: NodeId, now: float) -> None:
-        changes, news = self._records.merge(found, sender == found.node_id, now)
-        if sender == found.node_id:
-            # What a third party holds is on its way already.
-            for record in news:
+    def merge(self, delta: NodeDelta, sender: NodeId, now: float) -> None:
+        """Apply a delta from an exchange and report the changes."""
+        changes, new_writes = self._records.merge(delta, sender == delta.node_id, now)
+        if sender == delta.node_id:
+            # Writes that a third party already holds are spreading anyway.
+            for record in new_writes:
                 self._pass_on(record)
-        self._report(found.node_id, changes)
+        self._report(delta.node_id, changes)
 
     def reveal(self, node_id: NodeId) -> None:
-        """The node is known as a member now: report the records that came before it."""
+        """Report the records that arrived before their node became a member."""
         self._report(node_id, list(self._records.values(node_id).items()))
 
     def forget(self, node_id: NodeId) -> None:
+        """Drop a node's records and report them as deleted."""
         self._report(node_id, self._records.forget(node_id))
 
     def _publish(self, record: Record | None) -> bool:

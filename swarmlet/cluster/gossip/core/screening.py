@@ -1,15 +1,14 @@
-"""Takes out of a datagram or an exchange what its sender may not say. The other parts believe what is left.
+"""Removal of unauthorized claims from incoming gossip. The other components trust whatever remains.
 
-Rules, in a cluster with certificates:
-- A node is believed about itself, under the name that the cluster knows it by. A voter is believed about everybody,
-  since it screens what it hears, too. Nobody is believed about a removed node.
-- What a worker passes on needs its author's signature. Only what would be news here is checked.
-- A worker's accusation changes nothing: it makes this node probe the accused. It may confirm a suspicion, once.
-- A worker can't raise a generation, an incarnation or a version above the highest that the owner has signed, and
-  can't delete by leaving out. It can keep a write back; then the copy differs from its owner's digest, and what workers
-  say that it comprises counts no more until the two are equal (`RecordCopy.has_diverged`).
+Rules:
 
-Decision record 0171.
+- A node is trusted about itself, under its registered name. A voter is trusted about all nodes, since it also filters
+  its input. Claims about a removed node are never accepted.
+- A claim forwarded by a worker needs its author's signature. Only new claims are verified.
+- A worker's accusation only makes this node probe the accused. It may confirm an existing suspicion, once.
+- A worker can't raise a generation, incarnation or version above the highest that the owner has signed, and can't
+  delete by omission. It can withhold a write; the copy then differs from the owner's digest, and workers' version spans
+  are ignored until the two match again (`RecordCopy.has_diverged`).
 """
 
 from msgspec import Struct
@@ -25,19 +24,19 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
 
 CHECKS_MAX = 256
-"""Signatures that are checked of one exchange: some 40 ms. The rest comes from a voter, or with the next exchange."""
+"""Signatures verified per exchange, about 40 ms of work. The rest comes from a voter or a later exchange."""
 
 
 class Doubts(Struct):
-    """What this node should find out by itself."""
+    """Unproven claims that this node should verify itself."""
 
     accused: list[NodeId] = []
     incomplete: list[NodeId] = []
-    """Owners of records of which the sender could not prove all."""
+    """Nodes whose records the sender could not fully prove."""
 
 
 class Screening(GossipPart):
-    """Of one datagram or exchange, whose sender is proven."""
+    """The filter of unauthorized claims in one datagram or exchange from an authenticated sender."""
 
     def __init__(self, shared: Shared, signers: Signers, records: Records, sender: NodeId) -> None:
         super().__init__(shared)
@@ -47,11 +46,15 @@ class Screening(GossipPart):
         self.doubts = Doubts()
 
     def packet(self, packet: Packet) -> Packet:
+        """Return the datagram without the messages that its sender is not authorized to send."""
         passed = [self._message(message) for message in packet.messages]
         return Packet(packet.sender, tuple([message for message in passed if message is not None]))
 
     def exchange(self, state: ExchangeState) -> ExchangeState:
-        members = tuple(replace(claim, member=said) for claim in state.members if (said := self._member(claim.member)))
+        """Return the exchange without the members and deltas that its sender can't prove."""
+        members = tuple(
+            replace(claim, member=member) for claim in state.members if (member := self._member(claim.member))
+        )
         deltas = tuple(passed for delta in state.deltas if (passed := self._delta(delta)))
         return replace(state, members=members, deltas=deltas)
 
@@ -62,55 +65,57 @@ class Screening(GossipPart):
             case Verdict():
                 return self._verdict(message)
             case Record(node_id):
-                passes = self._speaks_for(node_id) or (self._is_news(message) and self._is_proven(message))
-                return message if passes else None
+                is_allowed = self._speaks_for(node_id) or (self._is_news(message) and self._is_proven(message))
+                return message if is_allowed else None
             case Digest(entries):
-                return Digest(tuple([each for each in entries if self._may_describe(each.node_id)]))
+                return Digest(tuple([entry for entry in entries if self._may_describe(entry.node_id)]))
             case messages.PingRequest(_, target, address) if not self._is_of_voter:
-                known = self._members.view.get(target)
-                return message if known is not None and known.address == address else None
+                member = self._members.view.get(target)
+                return message if member is not None and member.address == address else None
         return message
 
     # Members
 
-    def _member(self, said: Member) -> Member | None:
-        name = self._signers.name_of(said.node_id)
-        if name != said.name and not (name is None and self._is_of_voter):
+    def _member(self, claimed: Member) -> Member | None:
+        name = self._signers.name_of(claimed.node_id)
+        if name != claimed.name and not (name is None and self._is_of_voter):
             self._counters.claims_refused += 1
             return None
-        if self._speaks_for(said.node_id):
-            return said
-        known = self._members.view.get(said.node_id)
-        if known is None or known.liveness not in LIVE:
-            # A claim against a live peer is only told to that peer. Any other would be taken over as it is.
-            if said.liveness is Liveness.DEAD:
+        if self._speaks_for(claimed.node_id):
+            return claimed
+        current = self._members.view.get(claimed.node_id)
+        if current is None or current.liveness not in LIVE:
+            # A claim against a live peer is only forwarded to that peer, but any other claim would be applied as is.
+            if claimed.liveness is Liveness.DEAD:
                 return None
-            if said.liveness is Liveness.SUSPECT:
-                said = replace(said, liveness=Liveness.ALIVE)
-        return said if (known is None or said.standing > known.standing) and self._is_proven(said) else None
+            if claimed.liveness is Liveness.SUSPECT:
+                claimed = replace(claimed, liveness=Liveness.ALIVE)
+        return (
+            claimed if (current is None or claimed.standing > current.standing) and self._is_proven(claimed) else None
+        )
 
-    def _verdict(self, said: Verdict) -> Verdict | None:
-        if self._speaks_for(said.node_id):
-            return said
-        known = self._members.view.get(said.node_id)
-        if known is None or said.standing < known.standing:
+    def _verdict(self, verdict: Verdict) -> Verdict | None:
+        if self._speaks_for(verdict.node_id):
+            return verdict
+        current = self._members.view.get(verdict.node_id)
+        if current is None or verdict.standing < current.standing:
             return None
-        if said.standing == known.standing and said.liveness is not Liveness.SUSPECT:
+        if verdict.standing == current.standing and verdict.liveness is not Liveness.SUSPECT:
             return None
-        if said.liveness is Liveness.LEFT:
-            return said if self._is_proven(known.judged(said)) else None
-        if said.signature and self._signers.is_voter(said.accuser) and self._is_proven(said):
-            return said
-        return self._accusation(said, known)
+        if verdict.liveness is Liveness.LEFT:
+            return verdict if self._is_proven(current.judged(verdict)) else None
+        if verdict.signature and self._signers.is_voter(verdict.accuser) and self._is_proven(verdict):
+            return verdict
+        return self._accusation(verdict, current)
 
-    def _accusation(self, said: Verdict, known: Member) -> Verdict | None:
-        is_current = (said.generation, said.incarnation) == (known.generation, known.incarnation)
-        if said.node_id == self._local.node_id:
-            return said if is_current else None
-        if known.liveness is Liveness.ALIVE:
-            self.doubts.accused.append(said.node_id)
-        elif known.liveness is Liveness.SUSPECT and is_current and said.accuser == self._sender:
-            return Verdict.on(known, self._sender)
+    def _accusation(self, verdict: Verdict, current: Member) -> Verdict | None:
+        is_current = (verdict.generation, verdict.incarnation) == (current.generation, current.incarnation)
+        if verdict.node_id == self._local.node_id:
+            return verdict if is_current else None
+        if current.liveness is Liveness.ALIVE:
+            self.doubts.accused.append(verdict.node_id)
+        elif current.liveness is Liveness.SUSPECT and is_current and verdict.accuser == self._sender:
+            return Verdict.on(current, self._sender)
         return None
 
     # Records
@@ -122,11 +127,11 @@ class Screening(GossipPart):
         copy = self._records.copy_of(owner)
         if generation < copy.generation or self._signers.name_of(owner) is None:
             return None
-        news = [each for each in delta.entries if self._is_news(each.record_of(owner, generation))]
-        proven = tuple(each for each in news if self._is_proven(each.record_of(owner, generation)))
-        top = max([copy.version if generation == copy.generation else 0, *(each.version for each in proven)])
-        is_whole = len(proven) == len(news) and all(last <= top for _, last in delta.spans)
-        if is_whole and not delta.reset and not copy.has_diverged:
+        new_writes = [entry for entry in delta.entries if self._is_news(entry.record_of(owner, generation))]
+        proven = tuple(entry for entry in new_writes if self._is_proven(entry.record_of(owner, generation)))
+        top = max([copy.version if generation == copy.generation else 0, *(entry.version for entry in proven)])
+        is_complete = len(proven) == len(new_writes) and all(last <= top for _, last in delta.spans)
+        if is_complete and not delta.reset and not copy.has_diverged:
             return NodeDelta(owner, generation, delta.spans, proven) if top else None
         self.doubts.incomplete.append(owner)
         return NodeDelta(owner, generation, (), proven) if proven else None
@@ -136,21 +141,21 @@ class Screening(GossipPart):
         return (record.generation, record.version) > (copy.generation, copy.version_of(record.key))
 
     def _may_describe(self, owner: NodeId) -> bool:
-        """Whether the sender's digest of that node's records is looked at."""
+        """Return whether to accept the sender's digest of that node's records."""
         if self._speaks_for(owner):
             return True
         is_peer = owner != self._local.node_id and self._signers.name_of(owner) is not None
         return is_peer and not self._records.copy_of(owner).has_diverged
 
-    # Proofs
+    # Authorization and signatures
 
     def _speaks_for(self, node: NodeId) -> bool:
         return (self._is_of_voter or node == self._sender) and not self._signers.is_removed(node)
 
-    def _is_proven(self, said: Member | Record | Verdict) -> bool:
+    def _is_proven(self, claim: Member | Record | Verdict) -> bool:
         if not self._checks_left:
             return False
         self._checks_left -= 1
-        is_proven = is_signed(said, self._signers)
+        is_proven = is_signed(claim, self._signers)
         self._counters.claims_refused += not is_proven
         return is_proven

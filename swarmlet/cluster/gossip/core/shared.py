@@ -1,8 +1,7 @@
-"""What all parts of the core share: this node, its members, how far it trusts itself, and where effects are left.
+"""State shared by the components of the gossip core: the local node, members, local health, counters and effects.
 
-This node says of itself where it is reached, and how often it had to say so. The generation numbers the starts of its
-agent, the incarnation its announcements since. If peers hold a statement about this node that is as high as its own or
-higher, the next announcement goes above it.
+A node's generation counts the starts of its agent, and its incarnation the announcements since. If peers hold a
+statement about this node that is at least as recent as its own, its next announcement supersedes that statement.
 """
 
 from random import Random
@@ -19,21 +18,28 @@ from swarmlet.model.observed import Address, Liveness
 
 
 class LocalNode:
+    """This node's identity and current membership state."""
+
     def __init__(self, member: Member, cluster: str, signers: Signers | None) -> None:
         self.node_id, self.versions, self.cluster = member.node_id, member.versions, cluster
         self.member = member
-        """What this node says of itself now."""
+        """The state that this node currently announces."""
         self.signers = signers
 
     @property
     def has_left(self) -> bool:
+        """Whether this node has left the cluster."""
         return self.member.liveness is Liveness.LEFT
 
     def move(self, address: Address) -> None:
+        """Change the advertised address and raise the incarnation."""
         self.member = replace(self.member, address=address, incarnation=self.member.incarnation + 1)
 
     def outbid(self, generation: int, incarnation: int) -> None:
-        """Stand above a statement. A higher generation comes from an earlier start whose number we do not know."""
+        """Raise this node's generation or incarnation above those of a statement about it.
+
+        A higher generation stems from an earlier run of the agent whose number was lost.
+        """
         if generation > self.member.generation:
             self.member = replace(self.member, generation=generation + 1, incarnation=0)
         elif generation == self.member.generation and incarnation >= self.member.incarnation:
@@ -41,10 +47,9 @@ class LocalNode:
 
 
 class Awareness:
-    """Local health: a node that seems slow itself gives others more time (Lifeguard, section IV-A).
+    """Lifeguard's local health score (section IV-A): a node that seems slow itself gives peers more time.
 
-    The score rises when probes fail without the nacks that should have come, when this node had to refute a suspicion
-    or found that it had stood still, and when an answer comes late; it falls with every probe that succeeds in time.
+    The score rises on missing nacks, refutations, local stalls and late acks. It falls with each timely probe.
     """
 
     def __init__(self, score_max: int) -> None:
@@ -52,11 +57,12 @@ class Awareness:
         self._score_max = score_max
 
     def apply(self, delta: int) -> None:
+        """Add `delta` to the score, within its bounds."""
         self.score = min(self._score_max, max(0, self.score + delta))
 
     @property
     def multiplier(self) -> int:
-        """What this node's probe waits and interval are multiplied by."""
+        """The factor applied to this node's probe timeouts and interval."""
         return self.score + 1
 
 
@@ -64,10 +70,10 @@ LATENESS_GAIN = 1 / 8
 
 
 class GossipPace:
-    """Congestion control for the processor: a node that is woken late leaves longer pauses in what can wait.
+    """Congestion control for the CPU: a node whose timers fire late slows down its non-urgent gossip.
 
-    A host that is short of processor time shows it by small delays long before any answer is missed. The delay is the
-    signal, as in TCP Vegas (Brakmo, Peterson 1995) and LEDBAT (RFC 6817). Decision record 0153.
+    CPU starvation shows as small delays long before any ack is missed. Delay is the signal, as in TCP Vegas (Brakmo,
+    Peterson 1995) and LEDBAT (RFC 6817).
     """
 
     def __init__(self, settings: GossipSettings) -> None:
@@ -75,17 +81,17 @@ class GossipPace:
         self._lateness_s = 0.0
 
     def woken(self, late_s: float) -> None:
-        """One long stall counts for little: it is over."""
+        """Record how late a timer fired. The sample is capped, so a single long stall has little effect."""
         self._lateness_s += LATENESS_GAIN * (min(late_s, self._step_s * self._multiplier_max) - self._lateness_s)
 
     @property
     def multiplier(self) -> float:
-        """What the pauses between rounds of news and between prompted exchanges are multiplied by; 1 or more."""
+        """The factor, at least 1, applied to the intervals between gossip rounds and triggered exchanges."""
         return max(1.0, self._lateness_s / self._step_s)
 
 
 class GossipCounters(Struct):
-    """What the gossip core counted since its start; read by metrics and tests, never by the core itself."""
+    """Event counts of the gossip core since its start, for metrics and tests only."""
 
     received: int = 0
     malformed: int = 0
@@ -93,43 +99,45 @@ class GossipCounters(Struct):
     foreign_cluster: int = 0
     foreign_version: int = 0
     incompatible_members: int = 0
-    """Announcements of nodes that share no protocol version with this one: they are not taken in."""
+    """Rejected announcements of nodes that share no protocol version with this node."""
     own_echoes: int = 0
-    """Said to come from ourselves: a join address that leads back here."""
+    """Packets with this node as sender, caused by a seed address that points to this node."""
     senders_refused: int = 0
-    """Datagrams and exchanges that name another sender than their seal or stream proves, or a removed one."""
+    """Packets whose claimed sender is not the authenticated one, or is a removed node."""
     claims_refused: int = 0
-    """Announcements, verdicts and records without the signature that they need, or under a wrong name."""
+    """Announcements, verdicts and records with a missing or invalid signature or a wrong name."""
 
     probes: int = 0
     probes_failed: int = 0
     late_answers: int = 0
-    """Came after others had been asked to help: this host, that one or the network is overloaded."""
+    """Acks that arrived after indirect probing began, a sign of an overloaded host or network."""
     probes_by_stream: int = 0
     stream_rescues: int = 0
-    """Peers that no datagram reached and that answered over a stream: look at the network's UDP."""
+    """Probes that succeeded only over TCP, a sign of UDP problems."""
     stalled_probes: int = 0
-    """Probes of peers whose hosts took a connection while their agents said nothing; each made again."""
+    """Probes repeated because the peer's host accepted a connection while its agent was silent."""
     refused_ports: int = 0
     suspicions: int = 0
     deaths: int = 0
-    """Declared by this node, not heard of."""
+    """Peers that this node itself declared dead."""
     refutations: int = 0
-    """Of claims that this node is suspect, dead or gone."""
+    """Refuted claims that this node is suspect, dead or has left."""
     stalls: int = 0
-    """Times this agent noticed that it had stood still."""
+    """Local stalls that this agent detected."""
 
     exchanges: int = 0
     exchanges_failed: int = 0
     news_dropped: int = 0
-    """Pushed out of a full queue before they were sent as often as they should."""
+    """Broadcasts dropped from a full queue before reaching their transmit limit."""
     members_refused: int = 0
     records_refused: int = 0
     copies_diverged: int = 0
-    """Copies that differed from their owner's records although they lacked nothing; fetched anew."""
+    """Record copies fetched again because they differed from the owner's despite lacking no version."""
 
 
 class Shared:
+    """The state that all components of the gossip core share."""
+
     def __init__(
         self, local: Member, cluster: str, settings: GossipSettings, rng: Random, signers: Signers | None = None
     ) -> None:
@@ -139,12 +147,12 @@ class Shared:
         self.awareness = Awareness(settings.awareness_max)
         self.pace = GossipPace(settings)
         self.effects: list[Effect] = []
-        """Where all parts leave theirs; each step takes them along."""
+        """Effects emitted by the components, drained at the end of each step."""
         self.counters = GossipCounters()
 
 
 class GossipPart:
-    """One of the core's parts: they all work on the same things."""
+    """Base class that gives a component of the gossip core access to the shared state."""
 
     def __init__(self, shared: Shared) -> None:
         self._settings, self._rng, self._pace = shared.settings, shared.rng, shared.pace

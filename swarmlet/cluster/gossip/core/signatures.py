@@ -1,7 +1,7 @@
-"""What is signed in gossip, and by whom. The core does no cryptography itself: it is given `Signers`.
+"""Signing and verification of gossip messages. The cryptography itself is delegated to `Signers`.
 
-- A node signs each write of its records, each announcement, and that it leaves.
-- A voter signs its verdicts on others.
+- A node signs its record writes, its announcements and its leave message.
+- A voter signs its verdicts about other nodes.
 """
 
 from typing import Protocol, TypeVar
@@ -19,34 +19,39 @@ SignedT = TypeVar("SignedT", Member, Record, Verdict)
 
 
 class Signers(Protocol):
-    """Questions without effects. The shell says `TrustChanged` when a node is removed."""
+    """Side-effect-free access to node identities and signatures. The shell sends `TrustChanged` on a removal."""
 
     def name_of(self, node: NodeId) -> str | None:
-        """None for a node that is unknown or removed."""
+        """Return a node's registered name, or None if it is unknown or removed."""
 
-    def is_voter(self, node: NodeId) -> bool: ...
+    def is_voter(self, node: NodeId) -> bool:
+        """Return whether the node is a Raft voter."""
 
-    def is_removed(self, node: NodeId) -> bool: ...
+    def is_removed(self, node: NodeId) -> bool:
+        """Return whether the node has been removed from the cluster."""
 
-    def sign(self, purpose: str, message: bytes) -> bytes: ...
+    def sign(self, purpose: str, message: bytes) -> bytes:
+        """Sign a message with this node's key."""
 
-    def has_signed(self, node: NodeId, purpose: str, message: bytes, signature: bytes) -> bool: ...
+    def has_signed(self, node: NodeId, purpose: str, message: bytes, signature: bytes) -> bool:
+        """Return whether the signature of the message is valid for the given node."""
 
 
-def signed(said: SignedT, signers: Signers | None) -> SignedT:
-    """Add this node's signature. The simulator has no `signers` and signs nothing."""
+def signed(message: SignedT, signers: Signers | None) -> SignedT:
+    """Return the message with this node's signature, or unchanged without `signers` (in the simulator)."""
     if signers is None:
-        return said
-    return replace(said, signature=signers.sign(PURPOSE, _statement(said)))
+        return message
+    return replace(message, signature=signers.sign(PURPOSE, _statement(message)))
 
 
-def is_signed(said: Member | Record | Verdict, signers: Signers) -> bool:
-    author = said.accuser if isinstance(said, Verdict) else said.node_id
-    return bool(said.signature) and signers.has_signed(author, PURPOSE, _statement(said), said.signature)
+def is_signed(message: Member | Record | Verdict, signers: Signers) -> bool:
+    """Return whether the message has a valid signature by its author."""
+    author = message.accuser if isinstance(message, Verdict) else message.node_id
+    return bool(message.signature) and signers.has_signed(author, PURPOSE, _statement(message), message.signature)
 
 
-def _statement(said: Member | Record | Verdict) -> bytes:
-    match said:
+def _statement(message: Member | Record | Verdict) -> bytes:
+    match message:
         case Member(node_id, name, address, generation, incarnation, versions, liveness):
             kind = "left" if liveness is Liveness.LEFT else "alive"
             return encode((kind, node_id, name, address, generation, incarnation, versions))

@@ -1,8 +1,7 @@
-"""How long a suspect has to refute: Lifeguard's dynamic suspicion timeout (Lifeguard, section IV-B).
+"""Lifeguard's dynamic suspicion timeout (section IV-B): how long a suspect has to refute.
 
-The wait starts long and shrinks with the logarithm of independent confirmations, because many accusers are
-hardly ever all wrong, while a single one may well be the slow node itself. A port that was refused is evidence
-of another kind: it shortens the wait without any confirmation.
+The timeout starts long and shrinks with the logarithm of the independent confirmations, because a single accuser may
+itself be the slow node while many are rarely all wrong. A closed port shortens the timeout without any confirmation.
 """
 
 import math
@@ -14,16 +13,19 @@ from swarmlet.model.ids import NodeId
 
 
 class Suspicion(Struct):
+    """The timer after which a suspected node is declared dead."""
+
     since: float
     min_s: float
     max_s: float
     confirmations_wanted: int
-    """0: nobody could confirm (a cluster of two), the wait stays at its maximum."""
+    """Confirmations needed for the minimum timeout. 0 in a two-node cluster, where the maximum applies."""
     accusers: set[NodeId] = field(default_factory=set)
 
     @classmethod
     def begin(cls, settings: GossipSettings, accuser: NodeId, nodes: int, now: float) -> "Suspicion":
-        # News needs log(N) rounds to reach everyone, so a refutation is given time in proportion.
+        """Start a suspicion with timeouts scaled to the cluster size."""
+        # A broadcast needs log(N) rounds to reach all nodes, so a refutation gets proportionally more time.
         scale = max(1.0, math.log10(max(1, nodes)))
         return cls(
             now,
@@ -35,45 +37,48 @@ class Suspicion(Struct):
 
     @property
     def confirmations(self) -> int:
+        """The number of accusers besides the first."""
         return len(self.accusers) - 1
 
     @property
     def deadline(self) -> float:
+        """The time at which the suspect is declared dead."""
         return self.since + self.timeout_s()
 
     def timeout_s(self) -> float:
+        """Return the suspicion timeout for the current number of confirmations."""
         if self.confirmations_wanted == 0:
             return self.max_s
         share = math.log(self.confirmations + 1) / math.log(self.confirmations_wanted + 1)
         return max(self.min_s, self.max_s - (self.max_s - self.min_s) * share)
 
     def confirm(self, accuser: NodeId) -> bool:
-        """True when this accuser is a new one and still counts: only then is it worth telling others."""
+        """Add an accuser. Return True if it is new and still counts, and so is worth broadcasting."""
         if accuser in self.accusers or self.confirmations >= self.confirmations_wanted:
             return False
         self.accusers.add(accuser)
         return True
 
     def shorten(self, timeout_s: float) -> None:
+        """Cap the suspicion timeout at `timeout_s`."""
         self.max_s = min(self.max_s, timeout_s)
         self.min_s = min(self.min_s, timeout_s)
 
 
 SILENT_INTERVALS = 2
-"""Of probes: with at least three peers this node is probed, and answered, several times in them."""
+"""Probe intervals of silence that indicate isolation. With three peers, several packets are due in them."""
 PEERS_MIN = 3
 
 
 class Isolation:
-    """Whether this node hears anybody at all: one that does not blames nobody, the fault is most likely its own.
+    """Detection that this node receives nothing at all, in which case it declares no peer dead.
 
-    Rules:
-    - Anything from any peer counts: a datagram, an answer over a stream, an exchange.
-    - With few peers the rule is off: when all of two others are gone, silence is what is left of them.
-    - Silence does not hold verdicts up for ever: after `isolation_max_s` this node believes what it sees, and is alone.
-    - Who hears again gives running suspicions the time back in which no refutation could arrive.
+    - Any datagram, stream response or exchange from any peer counts as contact.
+    - The rule is off with fewer than three peers, since all of them may really have failed.
+    - After `isolation_max_s` this node trusts its own observations again.
+    - When contact resumes, running suspicions are extended by the time in which no refutation could arrive.
 
-    It does for a node whose messages are held up what `Gossip._notice_stall` does for one that stands still as a whole.
+    This is the network counterpart of `Gossip._notice_stall`, which handles a stalled process.
     """
 
     def __init__(self, settings: GossipSettings, now: float) -> None:
@@ -84,12 +89,12 @@ class Isolation:
         self._heard_at = now
 
     def heard(self, now: float) -> float:
-        """For how long nothing was heard before, where that was long enough to be isolated; else 0."""
+        """Record contact with a peer. Return the length of the isolation that this ends, or 0."""
         gap_s, self._heard_at = now - self._heard_at, now
         return gap_s if gap_s >= self._isolated_after_s else 0.0
 
     def isolated_until(self, peers: int, now: float) -> float:
-        """Until when no verdict of this node counts; a time that is over where it hears."""
+        """Return until when this node must not declare peers dead; `now` if it is not isolated."""
         if peers < PEERS_MIN or now - self._heard_at < self._isolated_after_s:
             return now
         return self._heard_at + self._isolation_max_s

@@ -1,12 +1,12 @@
-"""Who is alive, suspect, dead or gone, and how that changes: SWIM's rules with Lifeguard's suspicions.
+"""Transitions between alive, suspect, dead and left: SWIM's rules with Lifeguard's suspicions.
 
-- Only what stands above what is known changes anything (see `members`); every change is passed on as news.
-- A failed probe makes a suspect, not a dead. A suspect that does not refute in time is declared dead.
-- This node refutes whatever is said against it.
-- A node that hears nobody declares nobody dead (see `Isolation`).
-- A peer that was heard from a moment ago is not dead on somebody else's word; it becomes a suspect.
-- In exchanges whole views meet, perhaps after a partition: what the other side says against a peer that is live
-  here is told to that peer, who will refute if it can. Our own probes find it out if it can't.
+- Only a statement that supersedes the known state changes anything (see `members`). Every change is broadcast.
+- A failed probe makes a node suspect. A suspect that does not refute in time is declared dead.
+- This node refutes every accusation against itself.
+- An isolated node declares nobody dead (see `Isolation`).
+- If a peer declares a node dead that was just heard from, the node only becomes a suspect.
+- An exchange may merge two views after a partition. Accusations against peers that are live here are only forwarded to
+  those peers, which refute if they can. If they can't, this node's own probes detect it.
 """
 
 from enum import Enum, auto
@@ -28,14 +28,16 @@ from swarmlet.model.observed import Address, Liveness
 
 
 class Turn(Enum):
-    """A change that other parts of the core act on."""
+    """A liveness transition that other components react to."""
 
     SUSPECTED = auto()
     RETURNED = auto()
-    """It was dead or gone and is alive."""
+    """The node was dead or had left, and is alive again."""
 
 
 class Verdicts(GossipPart):
+    """The component that tracks each member's liveness and runs the suspicion timers."""
+
     def __init__(
         self, shared: Shared, broadcaster: Broadcaster, record_news: RecordNews, decoder: PacketDecoder, now: float
     ) -> None:
@@ -45,36 +47,37 @@ class Verdicts(GossipPart):
         self._isolation = Isolation(self._settings, now)
         self._suspicions: dict[NodeId, Suspicion] = {}
         self._due_at: float | None = None
-        """The first suspicion's deadline; None where it has to be found anew."""
+        """Cached earliest suspicion deadline, or None if it must be recomputed."""
 
     # This node
 
     def announce(self, now: float) -> None:
-        """Tell everyone at once what this node says of itself now."""
+        """Sign and immediately broadcast this node's current state."""
         self._local.member = signed(self._local.member, self._local.signers)
         self._put(self._local.member, now)
         self._spread(self._local.member)
         self._broadcaster.hurry()
 
     def leave(self, now: float) -> None:
+        """Mark this node as left and notify a few peers."""
         self._local.member = signed(replace(self._local.member, liveness=Liveness.LEFT), self._local.signers)
         self._put(self._local.member, now)
         goodbye = Verdict.on(self._local.member, self._local.node_id)
         for peer in self._members.some_live(self._settings.leave_fanout):
             self._broadcaster.send(peer.address, peer.node_id, [goodbye])
 
-    def _refute(self, said: Member | Verdict, now: float) -> None:
+    def _refute(self, statement: Member | Verdict, now: float) -> None:
         local = self._local.member
-        if (said.generation, said.incarnation) >= (local.generation, local.incarnation):
-            self._local.outbid(said.generation, said.incarnation)
+        if (statement.generation, statement.incarnation) >= (local.generation, local.incarnation):
+            self._local.outbid(statement.generation, statement.incarnation)
             self._counters.refutations += 1
             self._awareness.apply(1)
             self.announce(now)
 
-    # What is heard
+    # Incoming statements
 
     def hear_alive(self, alive: Member, now: float, passed_on: bool = True) -> Turn | None:
-        """`passed_on`: whether a stranger is told of to others."""
+        """Apply an alive announcement. `passed_on` says whether to rebroadcast it for an unknown node."""
         if alive.node_id == self._local.node_id:
             local = self._local.member
             if alive.standing > local.standing and self._conflicts.check_twin(local, alive, now):
@@ -96,6 +99,7 @@ class Verdicts(GossipPart):
         return Turn.RETURNED if before.liveness not in LIVE else None
 
     def hear_verdict(self, verdict: Verdict, now: float) -> Turn | None:
+        """Apply a suspect, dead or left verdict, or refute it if it concerns this node."""
         if verdict.node_id == self._local.node_id:
             self._refute(verdict, now)
             return None
@@ -119,31 +123,32 @@ class Verdicts(GossipPart):
         return None
 
     def merge(self, claim: MemberClaim, sender: NodeId, passed_on: bool, now: float) -> bool:
-        """One member of an exchange. True if the claim is against a live peer, who should be told of it."""
-        said = claim.member
-        if said.liveness is Liveness.ALIVE:
-            self.hear_alive(said, now, passed_on)
+        """Apply one member of an exchange. Return True if it accuses a live peer, which should be notified."""
+        claimed = claim.member
+        if claimed.liveness is Liveness.ALIVE:
+            self.hear_alive(claimed, now, passed_on)
             return False
-        entry = self._members.get(said.node_id)
+        entry = self._members.get(claimed.node_id)
         if entry is None:
             self._merge_stranger(claim, sender, now)
             return False
-        is_own = said.node_id == self._local.node_id
-        if is_own or said.liveness is Liveness.LEFT or entry.liveness not in LIVE:
-            self.hear_verdict(Verdict.on(said, sender), now)
+        is_own = claimed.node_id == self._local.node_id
+        if is_own or claimed.liveness is Liveness.LEFT or entry.liveness not in LIVE:
+            self.hear_verdict(Verdict.on(claimed, sender), now)
             return False
-        if said.standing <= entry.member.standing:
+        if claimed.standing <= entry.member.standing:
             return False
-        self.hear_alive(replace(said, liveness=Liveness.ALIVE), now)
+        self.hear_alive(replace(claimed, liveness=Liveness.ALIVE), now)
         return True
 
     def tell_accused(self, claim: MemberClaim, sender: NodeId) -> None:
+        """Forward an accusation to the accused node so that it can refute."""
         entry = self._members.get(claim.member.node_id)
         if entry is not None:
             self._broadcaster.send(entry.address, entry.node_id, [Verdict.on(claim.member, sender)])
 
     def accuse(self, node_id: NodeId, refused: bool, now: float) -> None:
-        """Our own probe of a node failed; `refused`: because nobody listens on its port."""
+        """Suspect a node after a failed probe. `refused` means that its port is closed."""
         entry = self._members.get(node_id)
         if entry is None or entry.liveness not in LIVE:
             return
@@ -158,7 +163,7 @@ class Verdicts(GossipPart):
             self._due_at = None
 
     def expel(self, entry: MemberEntry, now: float) -> None:
-        """The node was removed from the cluster. Everybody learns that from the log."""
+        """Mark a removed node as dead. No broadcast is needed, since all nodes learn of it from the Raft log."""
         self._change(entry, replace(entry.member, liveness=Liveness.DEAD), now)
 
     def _own_verdict(self, entry: MemberEntry, liveness: Liveness) -> Verdict:
@@ -166,21 +171,23 @@ class Verdicts(GossipPart):
         return signed(verdict, signers) if signers and signers.is_voter(self._local.node_id) else verdict
 
     def _tell_voters(self, verdict: Verdict) -> None:
-        """Nobody takes a worker's word, so a few voters should see for themselves at once."""
+        """Send a worker's suspicion to a few voters, which verify it, since workers are not trusted."""
         signers = self._local.signers
         if signers and not signers.is_voter(self._local.node_id):
             voters = [e for e in self._members.live if e.liveness is Liveness.ALIVE and signers.is_voter(e.node_id)]
             for voter in self._members.sample(voters, self._settings.gossip_fanout):
                 self._broadcaster.send(voter.address, voter.node_id, [verdict])
 
-    # Time
+    # Timers
 
     def deadline(self) -> float:
+        """Return the time at which the next suspicion expires."""
         if self._due_at is None:
             self._due_at = min((suspicion.deadline for suspicion in self._suspicions.values()), default=inf)
         return self._due_at
 
     def on_time(self, now: float) -> None:
+        """Declare suspects dead whose timeout has expired, unless this node is isolated."""
         isolated_until = self._isolation.isolated_until(len(self._members.live), now)
         if isolated_until > now:
             self._due_at = max(self.deadline(), isolated_until)
@@ -195,18 +202,18 @@ class Verdicts(GossipPart):
             self._broadcaster.hurry()
 
     def heard(self, now: float) -> None:
-        """Something came from a peer. After a long silence it may say more in a moment."""
+        """Record contact with a peer, and extend running suspicions if this ends a period of isolation."""
         silent_s = self._isolation.heard(now)
         if silent_s:
             self.postpone(silent_s, now)
 
     def postpone(self, delay_s: float, now: float) -> None:
-        """For so long suspects could not reach this agent: it heard nobody, or stood still."""
+        """Extend running suspicions by a period in which this node was isolated or stalled."""
         for suspicion in self._suspicions.values():
             suspicion.since += min(delay_s, now - suspicion.since)
         self._due_at = None
 
-    # Changes
+    # State changes
 
     def _put(self, member: Member, now: float) -> MemberEntry:
         before = self._members.view.get(member.node_id)
@@ -237,8 +244,8 @@ class Verdicts(GossipPart):
         if before.name != member.name or (before.liveness not in LIVE and member.liveness in LIVE):
             self._conflicts.check_name(member)
 
-    def _spread(self, said: Member | Verdict) -> None:
-        self._broadcaster.spread(("member", said.node_id), said)
+    def _spread(self, statement: Member | Verdict) -> None:
+        self._broadcaster.spread(("member", statement.node_id), statement)
 
     def _suspect(self, entry: MemberEntry, verdict: Verdict, now: float) -> None:
         self._change(entry, entry.member.judged(verdict), now)
@@ -260,17 +267,17 @@ class Verdicts(GossipPart):
             self._broadcaster.hurry()
 
     def _merge_stranger(self, claim: MemberClaim, sender: NodeId, now: float) -> None:
-        said = claim.member
-        if said.liveness is Liveness.SUSPECT:
-            self.hear_alive(replace(said, liveness=Liveness.ALIVE), now)
-            self.hear_verdict(Verdict.on(said, sender), now)
+        claimed = claim.member
+        if claimed.liveness is Liveness.SUSPECT:
+            self.hear_alive(replace(claimed, liveness=Liveness.ALIVE), now)
+            self.hear_verdict(Verdict.on(claimed, sender), now)
             return
-        if claim.age_s < self._settings.kept_s(said.liveness) and self._decoder.welcomes(said):
-            entry = self._add(said, now)
+        if claim.age_s < self._settings.kept_s(claimed.liveness) and self._decoder.welcomes(claimed):
+            entry = self._add(claimed, now)
             if entry is not None:
                 entry.changed_at = now - claim.age_s
 
 
 def _reported(member: Member) -> tuple[Liveness, Address, str]:
-    """What `LivenessChanged` tells changes of."""
+    """Return the fields whose changes trigger `LivenessChanged`."""
     return member.liveness, member.address, member.name

@@ -1,1 +1,1 @@
-"""Authenticated gossip: who signs, the handshake of two nodes, and the seal of their datagrams."""
+"""Gossip security: message signatures, the pairwise key handshake and datagram encryption."""

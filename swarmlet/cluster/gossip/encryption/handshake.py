@@ -1,17 +1,19 @@
-"""How two nodes agree on keys for their datagrams. After JFK (Aiello et al. 2004), without its hiding of identities.
+"""Key agreement between two nodes for gossip datagrams. Based on JFK (Aiello et al. 2004), without identity hiding.
 
-    initiator                                        responder
-    HELLO   nonce, padding                     ->    keeps nothing
-                                               <-    OFFER   nonce, cookie, introduction
-    FINISH  nonce, cookie, tag, introduction   ->
+1. The initiator sends HELLO: nonce, padding. The responder keeps no state.
+2. The responder sends OFFER: nonce, cookie, introduction.
+3. The initiator sends FINISH: nonce, cookie, tag, introduction.
 
-- An introduction has a node's id, its X25519 key of the day, its signature over both, and its certificate.
-- The keys come from both X25519 keys, both ids, nonce and cookie (HKDF, RFC 5869). Each side has added something
-  fresh, so no recording leads to keys that were used before. The tag shows that the initiator has them; the responder
-  shows it with its first datagram.
-- A HELLO costs the responder one hash and is no smaller than its answer (as in RFC 9000, section 8.1).
-- The cookie is a keyed hash of address, nonce and time (RFC 6347, section 4.2.1): signatures are checked only for those
-  who receive at their address. A cookie is taken once.
+Properties:
+
+- An introduction holds a node's ID, its ephemeral X25519 key, its signature over both, and its certificate.
+- Keys are derived from both X25519 keys, both IDs, the nonce and the cookie (HKDF, RFC 5869). Each side contributes a
+  fresh value, so a replay never yields old keys. The initiator proves possession with the tag, the responder with its
+  first datagram.
+- A HELLO costs the responder one hash and is no smaller than the response, which prevents amplification (RFC 9000,
+  section 8.1).
+- The single-use cookie is a keyed hash of address, nonce and time (RFC 6347, section 4.2.1), so signatures are verified
+  only for senders that can receive at their address.
 """
 
 import hmac
@@ -33,29 +35,34 @@ from swarmlet.model.releases.versions import PAIR_SEAL_VERSION
 PURPOSE = "gossip handshake"
 PREFIX_BYTES = 2
 FIELD_BYTES = 16
-"""Of a nonce, a cookie and a tag."""
+"""Size of a nonce, a cookie and a tag."""
 SESSION_ID_BYTES = 8
 HELLO_BYTES = 1200
-"""No datagram of the handshake is larger. Every IPv6 network carries it whole."""
+"""Size of a HELLO and limit for all handshake datagrams. No IPv6 network fragments it."""
 INTRODUCTION_BYTES_MAX = HELLO_BYTES - PREFIX_BYTES - 3 * FIELD_BYTES
 COOKIE_SLOT_S = 2.0
-"""A cookie counts in the slot that it was made in and in the next one."""
+"""Length of a cookie time slot. A cookie is valid in its own slot and the next."""
 
 
 class PairKind(IntEnum):
+    """The type of an encrypted gossip packet: data or a handshake step."""
+
     DATA = 0
     HELLO = 1
     OFFER = 2
     FINISH = 3
     RESET = 4
-    """Its body: the id of a session that its sender does not have."""
+    """A report that the sender does not know the session whose ID is the body."""
 
     @property
     def prefix(self) -> bytes:
+        """The version and type bytes that start a packet of this type."""
         return bytes([PAIR_SEAL_VERSION, self])
 
 
 class Introduction(Struct, frozen=True, array_like=True):
+    """A node's signed ephemeral public key and certificate, as sent in a handshake."""
+
     node: NodeId
     exchange_key: Annotated[bytes, Meta(min_length=32, max_length=32)]
     signature: bytes
@@ -63,6 +70,8 @@ class Introduction(Struct, frozen=True, array_like=True):
 
 
 class PairKeys(Struct, frozen=True):
+    """The session keys agreed with one peer."""
+
     peer: NodeId
     session_id: bytes
     sending: bytes
@@ -74,11 +83,12 @@ _INTRODUCTION = Decoder(Introduction)
 
 
 def hello(nonce: bytes) -> bytes:
+    """Build the padded HELLO datagram that starts a handshake."""
     return (PairKind.HELLO.prefix + nonce).ljust(HELLO_BYTES, b"\0")
 
 
 class PairHandshake:
-    """This node's side of all handshakes under one X25519 key. It reads bodies, and writes whole datagrams."""
+    """This node's side of all handshakes under one X25519 key. Takes packet bodies and returns whole datagrams."""
 
     def __init__(self, signers: GossipSigners) -> None:
         self._signers = signers
@@ -87,25 +97,26 @@ class PairHandshake:
         self._signature = signers.sign(PURPOSE, encode(self._own))
         self._cookie_key = os.urandom(32)
         self._spent: OrderedDict[bytes, float] = OrderedDict()
-        """Cookies that members have used, and when; kept until they count no more."""
+        """Used cookies and their time of use, kept until they expire."""
 
     def offer(self, nonce: bytes, source: Address, now: float) -> bytes:
+        """Build the OFFER datagram in response to a HELLO."""
         return PairKind.OFFER.prefix + nonce + self._cookie(nonce, source, now) + self._introduction()
 
     def finish(self, offer: bytes) -> tuple[PairKeys, bytes] | None:
-        """The initiator's keys and its FINISH. None if the offer is no member's."""
+        """Verify an OFFER and return the initiator's keys and FINISH datagram, or None if it is not from a member."""
         fresh, introduction = offer[: 2 * FIELD_BYTES], offer[2 * FIELD_BYTES :]
         keys = self._keys(fresh, introduction, is_initiator=True)
         return (keys, PairKind.FINISH.prefix + fresh + keys.tag + self._introduction()) if keys else None
 
     def is_fresh(self, finish: bytes, source: Address, now: float) -> bool:
-        """Whether its cookie was given to this address a moment ago, and is unused. This check is cheap."""
+        """Check cheaply that a FINISH has an unused cookie that was recently issued to this address."""
         nonce, cookie = finish[:FIELD_BYTES], finish[FIELD_BYTES : 2 * FIELD_BYTES]
-        given = (self._cookie(nonce, source, at) for at in (now, now - COOKIE_SLOT_S))
-        return cookie not in self._spent and any(hmac.compare_digest(cookie, each) for each in given)
+        valid_cookies = (self._cookie(nonce, source, at) for at in (now, now - COOKIE_SLOT_S))
+        return cookie not in self._spent and any(hmac.compare_digest(cookie, valid) for valid in valid_cookies)
 
     def accept(self, finish: bytes, now: float) -> PairKeys | None:
-        """The responder's keys, from a fresh FINISH. None if it is no member's."""
+        """Verify a fresh FINISH and return the responder's keys, or None if it is not from a member."""
         fresh, tag = finish[: 2 * FIELD_BYTES], finish[2 * FIELD_BYTES : 3 * FIELD_BYTES]
         keys = self._keys(fresh, finish[3 * FIELD_BYTES :], is_initiator=False)
         if keys is None or not hmac.compare_digest(tag, keys.tag):
@@ -116,9 +127,11 @@ class PairHandshake:
         return keys
 
     def _introduction(self) -> bytes:
-        """A certificate that does not fit is left out: then peers wait for their log to name this node."""
-        whole = encode(Introduction(*self._own, self._signature, self._signers.certificate))
-        return whole if len(whole) <= INTRODUCTION_BYTES_MAX else encode(Introduction(*self._own, self._signature, ""))
+        """Encode this node's introduction. If the certificate doesn't fit, peers must rely on their Raft log."""
+        encoded = encode(Introduction(*self._own, self._signature, self._signers.certificate))
+        return (
+            encoded if len(encoded) <= INTRODUCTION_BYTES_MAX else encode(Introduction(*self._own, self._signature, ""))
+        )
 
     def _cookie(self, nonce: bytes, source: Address, now: float) -> bytes:
         return hmac.digest(self._cookie_key, encode((nonce, source, int(now // COOKIE_SLOT_S))), "sha256")[:FIELD_BYTES]
@@ -134,9 +147,15 @@ class PairHandshake:
             return None
         try:
             secret = self._private.exchange(X25519PublicKey.from_public_bytes(peer.exchange_key))
-        except ValueError:  # a point of low order
+        except ValueError:  # a low-order point
             return None
         sides = (self._own, other) if is_initiator else (other, self._own)
-        made = HKDF(SHA256(), 64 + FIELD_BYTES + SESSION_ID_BYTES, fresh, encode((PURPOSE, sides))).derive(secret)
-        sending, receiving = (made[:32], made[32:64]) if is_initiator else (made[32:64], made[:32])
-        return PairKeys(peer.node, made[-SESSION_ID_BYTES:], sending, receiving, made[64:-SESSION_ID_BYTES])
+        key_material = HKDF(SHA256(), 64 + FIELD_BYTES + SESSION_ID_BYTES, fresh, encode((PURPOSE, sides))).derive(
+            secret
+        )
+        sending, receiving = (
+            (key_material[:32], key_material[32:64]) if is_initiator else (key_material[32:64], key_material[:32])
+        )
+        return PairKeys(
+            peer.node, key_material[-SESSION_ID_BYTES:], sending, receiving, key_material[64:-SESSION_ID_BYTES]
+        )

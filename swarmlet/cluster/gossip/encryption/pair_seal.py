@@ -1,18 +1,15 @@
-"""Seals datagrams with keys that only two nodes have, so that the receiver knows who sent each one.
+"""Encryption of gossip datagrams with pairwise keys, which authenticates the sender of each datagram.
 
-    version (1) | kind (1) | session (8) | counter (4) | ciphertext of: sent (4), payload | tag (16)
+Layout: version (1) | kind (1) | session (8) | counter (4) | ciphertext of send time (4) and payload | tag (16)
 
-Rules:
-- The first payload for an address begins a `handshake` and waits for it. A session has an AES-256-GCM key for each
-  direction; the counter is the nonce.
-- Each counter is taken once, and not when it comes `LATE_S` late. Clocks need not agree.
-- Whoever lacks a session (it has restarted) says RESET. Nothing proves a RESET, so it ends nothing: the sender makes a
-  new session and repeats its last payloads in that.
-- Nothing is sealed for a removed node or taken from it, from the moment this node knows of the removal.
-- Handshakes that fail are limited for each host, and for all hosts together that this node sends nothing to.
-- All keys are forgotten after `SESSION_S`: a node's key that is stolen later opens no recording.
-
-Decision record 0170.
+- The first payload for an address starts a `handshake` and waits for it. A session has an AES-256-GCM key per
+  direction, with the counter as nonce.
+- Each counter is accepted once, and not if it arrives `LATE_S` late. Clocks need not be synchronized.
+- A receiver that lacks the session (after a restart) sends RESET. A RESET is unauthenticated, so it ends nothing: the
+  sender creates a new session and resends its last payloads.
+- Nothing is sent to or accepted from a node once it is known to be removed.
+- Failed handshakes are rate-limited per host, and in total for all hosts that this node does not send to.
+- All keys are discarded after `SESSION_S`, which gives forward secrecy.
 """
 
 import os
@@ -36,16 +33,18 @@ SENT_BYTES = 4
 OVERHEAD_BYTES = HEADER.size + SENT_BYTES + seal.TAG_SIZE_BYTES
 DATA = PairKind.DATA.prefix
 SESSIONS_OF_A_NODE_MAX = 6
-"""Both ends may begin one at once, and a host may send from another address than it listens at."""
+"""Sessions kept per peer. Both ends may start one at once, and a host may send from a second address."""
 ROUTES_MAX = 16_384
-"""Addresses that are sent to; the longest unused is let go. A cluster has at most 10,000 nodes."""
+"""Size of the LRU table of destination addresses. A cluster has at most 10,000 nodes."""
 HELLO_GAP_S = 0.05
-"""Shorter than a probe waits before it pings again."""
+"""Minimum interval between HELLOs to an address; shorter than a probe's wait before its second ping."""
 FAILURES_OF_A_HOST_MAX, FAILURES_MAX = 10, 100
-"""In a second. One costs up to half a millisecond."""
+"""Failed handshakes allowed per second. Each costs up to half a millisecond."""
 
 
 class PairSession(Struct):
+    """An established encryption session with one peer."""
+
     keys: PairKeys
     address: Address
     began_at: float
@@ -54,17 +53,20 @@ class PairSession(Struct):
 
 
 class PairRoute(Struct):
-    """What is sent to one address."""
+    """The sending state for one address: current session, recent payloads and pending handshake."""
 
     session_id: bytes = b""
     recent: list[tuple[float, bytes]] = []
     nonce: bytes = b""
-    """Of the handshake under way."""
+    """Nonce of the handshake in progress."""
     hello_at: float = -inf
 
 
 class PairSealer:
-    """Pure but for the entropy: `now` is any clock that runs evenly, in seconds."""
+    """Encryption and decryption of gossip datagrams with per-peer sessions.
+
+    Pure except for randomness. `now` is any monotonic clock, in seconds.
+    """
 
     def __init__(self, signers: GossipSigners, now: float) -> None:
         self._signers = signers
@@ -72,7 +74,7 @@ class PairSealer:
         self._sessions_of: dict[NodeId, deque[bytes]] = {}
         self._routes: OrderedDict[Address, PairRoute] = OrderedDict()
         self._greeted: dict[bytes, Address] = {}
-        """By nonce: an answer may come from another address than was asked."""
+        """Destinations of pending handshakes by nonce, since the response may come from another address."""
         self._failures: Counter[str] = Counter()
         self._failures_since = now
         self._handshake, self._began_at = PairHandshake(signers), now
@@ -80,7 +82,7 @@ class PairSealer:
     # Sending
 
     def datagrams(self, payload: bytes, address: Address, now: float) -> tuple[bytes, ...]:
-        """What to send there now: the payload, or a HELLO, or nothing."""
+        """Return the packets to send for a payload: its ciphertext, a HELLO or nothing."""
         if now - self._began_at >= seal.SESSION_S:
             self._handshake, self._began_at = PairHandshake(self._signers), now
             self._sessions.clear()
@@ -111,7 +113,7 @@ class PairSealer:
     # Receiving
 
     def open(self, sealed: bytes, address: Address, now: float) -> Opened:
-        """Raises nothing, whatever the bytes are."""
+        """Decrypt a data packet or process a handshake packet. Never raises, whatever the input."""
         if sealed[:1] != DATA[:1]:
             return Opened(refusal=DropReason.FOREIGN_VERSION if sealed else DropReason.MALFORMED)
         body = sealed[handshake.PREFIX_BYTES :]
@@ -129,23 +131,25 @@ class PairSealer:
             case _:
                 return Opened(refusal=DropReason.MALFORMED)
 
-    def _take_data(self, sealed: bytes, now: float) -> Opened:
-        _, session_id, counter = HEADER.unpack_from(sealed)
+    def _take_data(self, packet: bytes, now: float) -> Opened:
+        _, session_id, counter = HEADER.unpack_from(packet)
         session = self._sessions.get(session_id)
         if session is None:
             return _reset(session_id)
         if not self._signers.name_of(peer := session.keys.peer):
             return Opened(refusal=DropReason.REMOVED) if self._signers.is_removed(peer) else _reset(session_id)
-        header, ciphertext = sealed[: HEADER.size], sealed[HEADER.size :]
+        header, ciphertext = packet[: HEADER.size], packet[HEADER.size :]
         try:
-            inner = AESGCM(session.keys.receiving).decrypt(counter.to_bytes(seal.NONCE_SIZE_BYTES), ciphertext, header)
+            plaintext = AESGCM(session.keys.receiving).decrypt(
+                counter.to_bytes(seal.NONCE_SIZE_BYTES), ciphertext, header
+            )
         except InvalidTag:
             return Opened(refusal=DropReason.FOREIGN)
         if not session.window.admits(counter):
             return Opened(refusal=DropReason.REPLAYED)
-        if abs(now - session.began_at - int.from_bytes(inner[:SENT_BYTES]) / 1000) > seal.LATE_S:
+        if abs(now - session.began_at - int.from_bytes(plaintext[:SENT_BYTES]) / 1000) > seal.LATE_S:
             return _reset(session_id)
-        return Opened(payload=inner[SENT_BYTES:], sender=peer)
+        return Opened(payload=plaintext[SENT_BYTES:], sender=peer)
 
     def _take_offer(self, offer: bytes, now: float) -> Opened:
         address = self._greeted.get(offer[:FIELD_BYTES])
@@ -178,7 +182,7 @@ class PairSealer:
         session = self._sessions.get(session_id)
         if session is None or self._route(session.address).session_id != session_id:
             return Opened(refusal=DropReason.REPLAYED)
-        # Only the answer to something just sent counts, so RESETs make no more HELLOs than there are payloads.
+        # React only if something was sent since the last HELLO, so RESETs cause no more HELLOs than there are payloads.
         route = self._route(session.address)
         if not route.recent or route.recent[-1][0] < route.hello_at:
             return Opened()
@@ -204,19 +208,21 @@ class PairSealer:
         return Opened(refusal=DropReason.FOREIGN)
 
     def _account_of(self, address: Address) -> str:
-        """A peer's port has its own, which the containers on its host can't use up."""
+        """Return the rate-limit key. A peer's port has its own, which containers on its host can't exhaust."""
         return str(address) if address in self._routes else address.host
 
 
 def _repeatable(route: PairRoute, now: float) -> list[tuple[float, bytes]]:
-    return [each for each in route.recent if now - each[0] < seal.REPEATABLE_S]
+    return [sent for sent in route.recent if now - sent[0] < seal.REPEATABLE_S]
 
 
 def _sealed(session: PairSession, payload: bytes, now: float) -> bytes:
     session.counter += 1
     header = HEADER.pack(DATA, session.keys.session_id, session.counter)
-    inner = int((now - session.began_at) * 1000).to_bytes(SENT_BYTES) + payload
-    return header + AESGCM(session.keys.sending).encrypt(session.counter.to_bytes(seal.NONCE_SIZE_BYTES), inner, header)
+    plaintext = int((now - session.began_at) * 1000).to_bytes(SENT_BYTES) + payload
+    return header + AESGCM(session.keys.sending).encrypt(
+        session.counter.to_bytes(seal.NONCE_SIZE_BYTES), plaintext, header
+    )
 
 
 def _reset(session_id: bytes) -> Opened:

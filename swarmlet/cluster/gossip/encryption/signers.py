@@ -1,8 +1,8 @@
-"""Whose signatures count in gossip, and this node's own.
+"""Signing of gossip with this node's key, and verification against the cluster's node identities.
 
-A node is known by its identity in the log. While this node's log is behind, a valid certificate stands in for the
-identity, with a worker's rights whatever its role. A removal in the log beats every certificate, and a
-change of the roots ends all that certificates stood in for: a removed voter may have made them.
+Identities come from the Raft log. While the local log is behind, a valid certificate substitutes for an identity, with
+only a worker's permissions. A removal in the log overrides any certificate. A change of the root CAs invalidates all
+such substitutes, since a removed voter may have issued them.
 """
 
 from collections.abc import Callable
@@ -18,58 +18,66 @@ END_OF_CERTIFICATE = "-----END CERTIFICATE-----"
 
 
 class HeldTrust(Protocol):
-    """As `drivers.identity.trust_store` holds it."""
+    """The view of `drivers.identity.trust_store` that gossip needs."""
 
     current: TrustedNodes
 
     @property
-    def roots(self) -> tuple[str, ...]: ...
+    def roots(self) -> tuple[str, ...]:
+        """The trusted root CA certificates, as PEM."""
 
     @property
-    def certificate(self) -> str: ...
+    def certificate(self) -> str:
+        """This node's certificate chain, as PEM."""
 
 
 class GossipSigners:
+    """Signer and verifier of gossip messages, backed by this node's key and the trust store."""
+
     def __init__(self, node_id: NodeId, key: NodeKey, trust: HeldTrust, wall_clock: Callable[[], float]) -> None:
         self.node_id = node_id
         self._key, self._trust, self._wall_clock = key, trust, wall_clock
         self._introduced: dict[NodeId, tuple[NodeIdentity, tuple[str, ...]]] = {}
-        """With the roots of that moment. Only the cluster's authority can make it grow."""
+        """Identities learned from certificates, with the roots at that time. Only the cluster CA can grow it."""
 
     @property
     def certificate(self) -> str:
-        """This node's own, without the rest of its chain: a datagram has room for one."""
+        """This node's leaf certificate, since a datagram has no space for the chain."""
         return "".join(self._trust.certificate.partition(END_OF_CERTIFICATE)[:2])
 
     def introduce(self, node: NodeId, certificate: str) -> None:
-        """A peer shows this certificate as its own. A bad one leaves the peer unknown."""
+        """Learn a peer's identity from the certificate that it presents. An invalid certificate is ignored."""
         if node in self._trust.current.identities or self._trust.current.may_be_forged(self._trust.roots):
             return
         try:
-            found = verify_node(certificate, self._trust.roots)
+            verified = verify_node(certificate, self._trust.roots)
         except UntrustedCertificate:
             return
-        if found.node == node and found.is_valid_at(self._wall_clock()):
-            keys = PublicKeys(signing=found.signing_key, wrapping="")
-            identity = NodeIdentity(node=node, name=found.name, role=NodeRole.NODE, keys=keys)
+        if verified.node == node and verified.is_valid_at(self._wall_clock()):
+            keys = PublicKeys(signing=verified.signing_key, wrapping="")
+            identity = NodeIdentity(node=node, name=verified.name, role=NodeRole.NODE, keys=keys)
             self._introduced[node] = identity, self._trust.roots
 
     def name_of(self, node: NodeId) -> str | None:
-        """None for a node that is unknown or removed."""
+        """Return a node's registered name, or None if it is unknown or removed."""
         identity = self._identity(node)
         return identity.name if identity else None
 
     def is_voter(self, node: NodeId) -> bool:
+        """Return whether the node is a Raft voter."""
         return self._trust.current.role_of(node) is NodeRole.VOTER
 
     def is_removed(self, node: NodeId) -> bool:
+        """Return whether the node has been removed from the cluster."""
         identity = self._trust.current.identities.get(node)
         return identity is not None and identity.is_removed
 
     def sign(self, purpose: str, message: bytes) -> bytes:
+        """Sign a message with this node's key."""
         return self._key.sign(purpose, message)
 
     def has_signed(self, node: NodeId, purpose: str, message: bytes, signature: bytes) -> bool:
+        """Return whether the signature of the message is valid for the given node."""
         identity = self._identity(node)
         return identity is not None and is_signed_by(identity.keys, purpose, message, signature)
 

@@ -1,6 +1,6 @@
-"""What an agent keeps on disk: the Raft log and snapshot, its identity, the peers it knew.
+"""An agent's on-disk state: the Raft log and snapshot, its identity and its known peers.
 
-A write counts when it is synced; a file is replaced as a whole or not at all; what is read back is checked.
+A write counts only once it is synced, files are replaced atomically, and everything read back is verified.
 """
 
 from swarmlet.cluster.raft.storage.aside import finish_setting_aside, set_log_aside

@@ -1,9 +1,10 @@
-"""Puts a node's log aside and begins another in its place, as one step that a crash can't leave half done.
+"""Crash-safe replacement of a node's Raft log with an empty one, archiving the old log.
 
-What is to be done is written down first (`aside.json`, replaced as a whole); then the old files are moved, the new log
-is begun, and the note is removed. Whoever opens the data directory next finishes what the note says. Between the two a
-log must never be opened: SQLite would take an old write-ahead log for that of a new database.
-The files are kept in `aside/`, the latest `KEPT_MAX` of them, for people to look into.
+The intent is first recorded atomically in `aside.json`. Then the old files are moved, the new log is created and the
+intent file is removed. An interrupted operation is completed when the data directory is reopened. The log must not be
+opened before that, or SQLite would apply the old write-ahead log to the new database.
+
+The latest `KEPT_MAX` archived logs stay in `aside/` for inspection.
 """
 
 import shutil
@@ -28,30 +29,30 @@ log = structlog.get_logger()
 
 
 def set_log_aside(log_path: Path, reason: str, new: LogProgress) -> Path:
-    """Where the old log is kept. Raises `DirectoryUnusable` and what the storage raises.
+    """Archive the Raft log, start an empty one with the state `new`, and return the archive's path.
 
-    `new`: what the new log begins with, which has no entries yet.
+    Raises `DirectoryUnusable` and the storage's errors.
     """
-    kept = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}-{reason}"
-    write_object(log_path.parent / NOTE_FILE, {"kept": kept, **new._asdict()})
+    archive_name = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}-{reason}"
+    write_object(log_path.parent / NOTE_FILE, {"kept": archive_name, **new._asdict()})
     finish_setting_aside(log_path)
-    return log_path.parent / ASIDE_DIRECTORY / kept
+    return log_path.parent / ASIDE_DIRECTORY / archive_name
 
 
 def finish_setting_aside(log_path: Path) -> None:
-    """Do what a note says, if there is one; as often as need be, with the same outcome."""
+    """Complete a pending archiving of the Raft log, if there is one. Idempotent."""
     note_path = log_path.parent / NOTE_FILE
     note = read_object(note_path)
     if note is None:
         return
     try:
-        kept = log_path.parent / ASIDE_DIRECTORY / str(note.pop("kept"))
+        archive = log_path.parent / ASIDE_DIRECTORY / str(note.pop("kept"))
         new = LogProgress(**{**note, "lineage": Lineage(*note["lineage"])})
     except (KeyError, TypeError) as error:
         raise DirectoryDamaged(note_path, f"it is no note of this version ({error})") from error
     try:
-        if not kept.exists():
-            _move_all(log_path, kept)
+        if not archive.exists():
+            _move_all(log_path, archive)
         with closing(LogDatabase.open(log_path)) as database:
             database.load()
             if database.is_empty():
@@ -60,20 +61,20 @@ def finish_setting_aside(log_path: Path) -> None:
         sync_directory(log_path.parent)
     except OSError as error:
         raise DirectoryUnusable(log_path.parent, error.strerror or str(error)) from error
-    log.warning("log_set_aside", kept=str(kept))
-    for old in sorted(path for path in kept.parent.iterdir() if path.is_dir())[:-KEPT_MAX]:
+    log.warning("log_set_aside", kept=str(archive))
+    for old in sorted(path for path in archive.parent.iterdir() if path.is_dir())[:-KEPT_MAX]:
         shutil.rmtree(old, ignore_errors=True)
 
 
 def _move_all(log_path: Path, kept: Path) -> None:
-    """All of it, or it is begun again: the directory gets its name when all files are in it."""
-    gathering = kept.with_name(kept.name + ".new")
-    gathering.mkdir(mode=0o700, parents=True, exist_ok=True)
-    of_sqlite = (log_path.with_name(log_path.name + suffix) for suffix in ("", "-wal", "-shm"))
-    for file in (*of_sqlite, mark_path(log_path)):
+    """Move the log's files into the archive directory, which gets its final name only when all are there."""
+    staging = kept.with_name(kept.name + ".new")
+    staging.mkdir(mode=0o700, parents=True, exist_ok=True)
+    sqlite_files = (log_path.with_name(log_path.name + suffix) for suffix in ("", "-wal", "-shm"))
+    for file in (*sqlite_files, mark_path(log_path)):
         if file.exists():
-            file.replace(gathering / file.name)
+            file.replace(staging / file.name)
     sync_directory(log_path.parent)
-    sync_directory(gathering)
-    gathering.replace(kept)
+    sync_directory(staging)
+    staging.replace(kept)
     sync_directory(kept.parent)

@@ -1,4 +1,4 @@
-"""What may go wrong with an agent's disk, each said in one line with what to do about it."""
+"""Errors of an agent's on-disk state. Each message is one line and says what to do."""
 
 from pathlib import Path
 
@@ -15,30 +15,32 @@ REJOIN = (
 
 
 class DamagedLog(SwarmletError):
-    """A record inside the log, not at its end, is not what was written. Cutting it would lose what was agreed."""
+    """Corruption before the end of the Raft log, where truncating would lose committed entries."""
 
     def __init__(self, path: Path, record: str, problem: str) -> None:
         super().__init__(f"{path}: {record} {problem}; the disk may be failing. To go on, {RECOVER}")
 
 
 class LogUnusable(SwarmletError):
-    """Nothing is wrong with it, but it is another's, or of a newer version."""
+    """The Raft log is intact but is open in another process or has an unsupported format."""
 
 
 class StorageFailed(SwarmletError):
-    """A write did not reach the disk. Nothing more is written until the storage is opened and loaded anew."""
+    """A write did not reach the disk. All later writes fail until the storage is reopened."""
 
     def __init__(self, path: Path, problem: str) -> None:
         super().__init__(f"{path} can't be written: {problem}")
 
 
 class DirectoryInUse(SwarmletError):
+    """The data directory is locked by another agent."""
+
     def __init__(self, path: Path) -> None:
         super().__init__(f"data directory {path} is in use by another agent: end it first; each agent needs its own")
 
 
 class DirectoryOwned(SwarmletError):
-    """The data directory belongs to another node or to another cluster. Nothing in it was touched."""
+    """The data directory belongs to another node or cluster, and was left unchanged."""
 
     def __init__(self, path: Path, what: str, owner: str, wanted: str) -> None:
         super().__init__(
@@ -68,10 +70,14 @@ class UnsupportedDirectoryFormat(SwarmletError):
 
 
 class DirectoryDamaged(SwarmletError):
+    """A file in the data directory is corrupt."""
+
     def __init__(self, path: Path, problem: str) -> None:
         super().__init__(f"{path} can't be read: {problem}. Restore it, or {REJOIN}")
 
 
 class DirectoryUnusable(SwarmletError):
+    """The data directory can't be created, read or written."""
+
     def __init__(self, path: Path, problem: str) -> None:
         super().__init__(f"data directory {path} can't be used: {problem}")

@@ -1,11 +1,11 @@
-"""A node's data directory: who it is, and what it must remember from one start to the next.
+"""A node's data directory: its identity and the state that must survive restarts.
 
-Rules:
-- A node is an id made at its first start and kept in `identity.json`; never an address, never its name.
-- One agent at a time: the directory itself is locked (flock), which ends with the process, however it ends.
-- A directory of another cluster, node or format is refused and left as it is.
-- `peers.json` and `address.json` are hints and may be lost; `generation.json` is a count that must never go back.
-- A node that has run starts again on a full disk, too.
+- A node is identified by an ID that is generated at its first start and kept in `identity.json`, never by address or
+  name.
+- The directory is locked with flock, so only one agent uses it and the lock ends with the process.
+- A directory of another cluster, node or format is rejected and left unchanged.
+- `peers.json` and `address.json` are hints and may be lost. The counter in `generation.json` must never decrease.
+- A node that has run before can restart on a full disk.
 """
 
 import fcntl
@@ -38,38 +38,40 @@ IDENTITY_FILE, PEERS_FILE = "identity.json", "peers.json"
 ADDRESS_FILE = "address.json"
 GENERATION_FILE = "generation.json"
 PEERS_MAX = 10_000
-"""More than a cluster has; only a few of them have to answer at the next start."""
+"""Maximum number of saved peers. Only a few of them need to respond at the next start."""
 
 log = structlog.get_logger()
 
 
 class Identity(Struct, frozen=True):
+    """The node ID, node name and cluster name stored in a data directory."""
+
     node_id: NodeId
     name: str
     cluster: str
 
 
 def read_identity(path: Path) -> Identity | None:
-    """Who a data directory belongs to; None when it is no node's yet. Writes nothing.
+    """Return the identity stored in a data directory, or None if it has none yet. Writes nothing.
 
-    Raises `DirectoryDamaged` and `UnsupportedDirectoryFormat`.
+    Raises `DirectoryDamaged` or `UnsupportedDirectoryFormat`.
     """
     file = path / IDENTITY_FILE
-    plain = read_object(file)
-    if plain is None:
+    content = read_object(file)
+    if content is None:
         return None
-    found = plain.get("format")
-    if isinstance(found, int) and found != DATA_DIRECTORY_FORMAT:
-        raise UnsupportedDirectoryFormat(path, found, DATA_DIRECTORY_FORMAT)
-    fields = [plain.get(name) for name in ("node_id", "name", "cluster")]
-    if found != DATA_DIRECTORY_FORMAT or not all(isinstance(field, str) and field for field in fields):
+    format_version = content.get("format")
+    if isinstance(format_version, int) and format_version != DATA_DIRECTORY_FORMAT:
+        raise UnsupportedDirectoryFormat(path, format_version, DATA_DIRECTORY_FORMAT)
+    fields = [content.get(name) for name in ("node_id", "name", "cluster")]
+    if format_version != DATA_DIRECTORY_FORMAT or not all(isinstance(field, str) and field for field in fields):
         raise DirectoryDamaged(file, f"it is no identity of format {DATA_DIRECTORY_FORMAT}")
     node_id, name, cluster = (str(field) for field in fields)
     return Identity(NodeId(node_id), name, cluster)
 
 
 def check_owner(path: Path, cluster: str, node_name: str) -> Identity | None:
-    """Raises `DirectoryOwned` for a directory of another cluster or node. Writes nothing."""
+    """Return a directory's identity, if any. Raises `DirectoryOwned` if it is another cluster's or node's."""
     identity = read_identity(path)
     if identity is not None and identity.cluster != cluster:
         raise DirectoryOwned(path, "cluster", identity.cluster, cluster)
@@ -79,7 +81,7 @@ def check_owner(path: Path, cluster: str, node_name: str) -> Identity | None:
 
 
 class DataDirectory:
-    """An agent's own, for as long as it is open. Made by `open`; a context manager."""
+    """An agent's exclusively locked data directory. Create it with `open` and use it as a context manager."""
 
     def __init__(self, path: Path, identity: Identity, lock: int) -> None:
         self.path = path
@@ -90,7 +92,7 @@ class DataDirectory:
 
     @classmethod
     def open(cls, path: Path, cluster: str, node_name: str) -> "DataDirectory":
-        """Make the directory (0700) if need be, lock it, and find or make the node's identity."""
+        """Create the directory (mode 0700) if needed, lock it, and load or create the node's identity."""
         try:
             with ExitStack() as opened:
                 check_owner(path, cluster, node_name)
@@ -107,6 +109,7 @@ class DataDirectory:
             raise DirectoryUnusable(path, error.strerror or str(error)) from error
 
     def close(self) -> None:
+        """Release the directory's lock."""
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
@@ -120,20 +123,21 @@ class DataDirectory:
     # Peers
 
     def load_peers(self) -> dict[NodeId, Address]:
-        """Where the peers were when they were last saved. A file that can't be read is worth a warning, no more."""
+        """Return the saved peer addresses. An unreadable file only causes a warning."""
         return {NodeId(node): address for node, address in self._load_addresses(PEERS_FILE).items()}
 
     def save_peers(self, peers: Mapping[NodeId, Address]) -> None:
-        """Replace what is saved; does nothing when nothing changed."""
+        """Replace the saved peer addresses if they have changed."""
         kept = dict(sorted(peers.items())[:PEERS_MAX])
         if kept != self._saved_peers and self._try_to_save(PEERS_FILE, {node: list(at) for node, at in kept.items()}):
             self._saved_peers = kept
 
     def last_address(self) -> Address | None:
-        """Where this node's peers reached it when it ran last; None when that is not known."""
+        """Return the address that this node advertised in its last run, if known."""
         return self._load_addresses(ADDRESS_FILE).get("address")
 
     def save_address(self, address: Address) -> None:
+        """Save this node's advertised address for the next start."""
         if address != self.last_address():
             self._try_to_save(ADDRESS_FILE, {"address": address})
 
@@ -147,7 +151,7 @@ class DataDirectory:
             return {}
 
     def _try_to_save(self, name: str, plain: Mapping[str, Any]) -> bool:
-        """What the next start can do without where the disk does not take it."""
+        """Write a file that the next start can do without. Log a failure and return False."""
         try:
             write_object(self.path / name, plain)
         except DirectoryUnusable as error:
@@ -155,7 +159,7 @@ class DataDirectory:
             return False
         return True
 
-    # Starts
+    # Start counter
 
     @property
     def has_run(self) -> bool:
@@ -163,10 +167,10 @@ class DataDirectory:
         return (self.path / GENERATION_FILE).exists()
 
     def next_generation(self) -> int:
-        """Which start of this node it is, from 1; each call counts as one, and is on disk before it is answered.
+        """Increment, persist and return the node's start counter, which begins at 1.
 
-        On a full disk it is the time instead: no two starts may have the same number, or peers take what one has said
-        for the other's. That the next ones are lower does no harm (`gossip.core`). Raises `DirectoryDamaged`.
+        On a full disk the current time in milliseconds is returned instead, because two starts must never share a
+        number. Lower numbers afterwards are harmless (`gossip.core`). Raises `DirectoryDamaged`.
         """
         file = self.path / GENERATION_FILE
         plain = read_object(file)
@@ -178,7 +182,7 @@ class DataDirectory:
 
 
 def _make_directory(path: Path) -> None:
-    """Only a directory that is made here gets its mode here: who made it wider before had a reason."""
+    """Create the directory durably. An existing one keeps its mode, which may have been widened on purpose."""
     missing = [folder for folder in (path, *path.parents) if not folder.exists()]
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     for folder in missing:
@@ -191,22 +195,22 @@ def _found(path: Path, cluster: str, node_name: str) -> Identity:
     return identity
 
 
-def write_object(file: Path, plain: Mapping[str, Any]) -> None:
-    """As a file's JSON object. Raises `DirectoryUnusable`."""
+def write_object(file: Path, content: Mapping[str, Any]) -> None:
+    """Write a JSON object to a file atomically. Raises `DirectoryUnusable`."""
     try:
-        write_atomically(file, json.dumps(plain, indent=2).encode())
+        write_atomically(file, json.dumps(content, indent=2).encode())
     except OSError as error:
         raise DirectoryUnusable(file.parent, f"{file.name} can't be written: {error.strerror or error}") from error
 
 
 def read_object(file: Path) -> dict[str, Any] | None:
-    """A file's JSON object; None when there is no file. Raises `OSError` and `DirectoryDamaged`."""
+    """Return the JSON object in a file, or None if the file is missing. Raises `OSError` or `DirectoryDamaged`."""
     try:
-        plain = json.loads(file.read_bytes())
+        content = json.loads(file.read_bytes())
     except FileNotFoundError:
         return None
     except ValueError as error:
         raise DirectoryDamaged(file, f"it is no JSON ({error})") from error
-    if not isinstance(plain, dict):
+    if not isinstance(content, dict):
         raise DirectoryDamaged(file, "it is no JSON object")
-    return plain
+    return content

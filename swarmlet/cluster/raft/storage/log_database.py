@@ -1,12 +1,13 @@
-"""The durable log as one SQLite database: opened, checked, read, and written one transaction at a time.
+"""The durable Raft log as a SQLite database.
 
-- WAL and `synchronous=FULL`: a committed transaction is synced, a torn one is gone as a whole.
-- The end of the log that is damaged is cut when it is loaded: the node is sent it again by the leader. It may have
-  been acknowledged, so what is missing is remembered (`RestoredState.lost_tail`) until the node has caught up.
-- Damage with good records after it is an error, because what comes after may have been agreed with this node.
-- What is read is compared with what was written last (`progress`): nothing goes missing without a word.
-- Not safe for threads: its owner lets one in at a time.
-Source: Raft (Ongaro and Ousterhout), §5.1 and §7: what a server keeps; SQLite, "Write-Ahead Logging".
+- With WAL and `synchronous=FULL`, a committed transaction is synced and a torn one is discarded entirely.
+- A corrupt tail is truncated on loading, and the leader resends it. Since it may have been acknowledged, the loss is
+  remembered (`RestoredState.lost_tail`) until the node has caught up.
+- Corruption followed by valid records is an error, because those may have been committed with this node's vote.
+- Loaded data is checked against the record of the last write (`progress`), so no loss goes unnoticed.
+- Not thread-safe: the owner serializes access.
+
+Sources: Raft (Ongaro and Ousterhout), §5.1 and §7; SQLite, "Write-Ahead Logging".
 """
 
 import errno
@@ -27,29 +28,29 @@ from swarmlet.cluster.raft.storage.records import Decode, T, make_tables
 from swarmlet.model.pieces import joined, pieces_of
 
 SIZE_BYTES_MAX = 16 * 1024**3
-"""A log that reaches this is not compacted any more, and stopping is better than filling the host's disk."""
+"""Size limit. A log this large is no longer being compacted, and stopping beats filling the disk."""
 PAGE_SIZE_BYTES = 4096
 INDEX_MAX = 2**63 - 1
-"""What an INTEGER of SQLite holds."""
+"""The largest SQLite INTEGER."""
 ROWS_MAX = 64
-"""Entries in one statement. SQLite's module keeps the last 128 statements prepared, so all these sizes fit."""
+"""Entries per INSERT. All sizes up to this fit sqlite3's cache of 128 prepared statements."""
 WAL_SIZE_BYTES_KEPT = 64 * 1024 * 1024
-"""A write-ahead log that grew beyond is cut back when its content has moved into the database."""
+"""Size to which the write-ahead log is truncated after a checkpoint."""
 FULL = "the disk is full, or the log has reached its size limit: free some space"
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 
 PIECES_DROPPED_AT_ONCE = 2
 ENTRIES_DROPPED_AT_ONCE = 500
-"""Ten thousand would hold up the writes after them for 20 ms and more, on all nodes at the same time."""
+"""Entries deleted per step. Ten thousand would delay writes by over 20 ms, on all nodes at once."""
 _PIECE_BITS = 20
-"""A piece's position in its table is the snapshot's last index, and in these lowest bits its number."""
+"""A snapshot chunk's row key is the snapshot's last index, with the chunk number in this many low bits."""
 
 PRAGMAS = (
     f"PRAGMA page_size = {PAGE_SIZE_BYTES}",
     "PRAGMA locking_mode = EXCLUSIVE",  # one process only, and no shared-memory file
     "PRAGMA journal_mode = WAL",
     "PRAGMA synchronous = FULL",
-    "PRAGMA cache_size = -512",  # KiB, not 2,000: it is read at the start, and then written at its end
+    "PRAGMA cache_size = -512",  # KiB instead of 2,000: read once, then only appended to
     f"PRAGMA journal_size_limit = {WAL_SIZE_BYTES_KEPT}",
 )
 
@@ -57,22 +58,24 @@ log = structlog.get_logger()
 
 
 class LogDatabase:
+    """Synchronous access to the SQLite database that holds the Raft log, hard state and snapshot."""
+
     def __init__(self, path: Path, connection: sqlite3.Connection, mark: Mark) -> None:
         self._path = path
         self._connection = connection
         self.mark = mark
         self._progress = LogProgress()
         self.lineage: Lineage = NO_LINEAGE
-        """Which log it is. A change goes to disk with the next write."""
+        """The log's identity. A change is persisted with the next write."""
         self.lost_tail: LostTail | None = None
-        """As `RestoredState.lost_tail`; its end goes to disk with the next write."""
+        """See `RestoredState.lost_tail`. Clearing it is persisted with the next write."""
         self._snapshot_index = 0
         self._compacted_to = 0
         self._has_unused_pieces = self._has_unused_entries = False
 
     @classmethod
     def open(cls, path: Path, size_bytes_max: int = SIZE_BYTES_MAX) -> "LogDatabase":
-        """Raises `LogUnusable`, `DamagedLog` and `StorageFailed`."""
+        """Open or create the database. Raises `LogUnusable`, `DamagedLog` or `StorageFailed`."""
         with typed_errors(path, reading=True), ExitStack() as opened:
             connection = sqlite3.connect(path, timeout=0, isolation_level=None, check_same_thread=False)
             opened.callback(connection.close)
@@ -86,7 +89,7 @@ class LogDatabase:
             return cls(path, connection, mark)
 
     def close(self) -> None:
-        """Moves the write-ahead log into the database, where the disk lets it."""
+        """Close the database, checkpointing the write-ahead log if the disk allows."""
         try:
             self.mark.close()
             self._connection.close()
@@ -95,18 +98,18 @@ class LogDatabase:
 
     @property
     def has_unused(self) -> bool:
-        """There may be entries that are compacted, or pieces of snapshots that no longer count."""
+        """Whether compacted entries or chunks of old snapshots may still await deletion."""
         return self._has_unused_entries or self._has_unused_pieces
 
     # Reading
 
     def load(self) -> RestoredState:
-        """All that was written, with a damaged end cut off. Raises `DamagedLog` and `StorageFailed`."""
+        """Read and verify the stored state, truncating a corrupt tail. Raises `DamagedLog` or `StorageFailed`."""
         with typed_errors(self._path, reading=True):
-            # SQLite's own check that its pages hang together: else a damaged page might be found while writing.
-            (verdict,) = self._connection.execute("PRAGMA quick_check(1)").fetchone()
-            if verdict != "ok":
-                raise DamagedLog(self._path, "the database", f"is damaged ({' '.join(str(verdict).split())})")
+            # Check the page structure now, so that a corrupt page is not first discovered during a write.
+            (check_result,) = self._connection.execute("PRAGMA quick_check(1)").fetchone()
+            if check_result != "ok":
+                raise DamagedLog(self._path, "the database", f"is damaged ({' '.join(str(check_result).split())})")
             stored = self._only("progress", "the record of progress", decode_progress)
             marked = self.mark.read()
             if stored is None and marked is not None:
@@ -114,13 +117,13 @@ class LogDatabase:
             hard_state = self._only("hard_state", "the record of term and vote", records.decode_hard_state)
             snapshot = self._snapshot()
             entries = self._entries(snapshot)
-            found = _advanced(LogProgress(), Persist(0, hard_state, None, entries, snapshot, None))
+            loaded = _advanced(LogProgress(), Persist(0, hard_state, None, entries, snapshot, None))
             stored = stored or LogProgress()
-            self._check_complete(found, stored)
-            return self._continued(found, stored, marked, snapshot, entries)
+            self._check_complete(loaded, stored)
+            return self._continued(loaded, stored, marked, snapshot, entries)
 
     def _check_complete(self, found: LogProgress, stored: LogProgress) -> None:
-        """The row of progress is of the same transaction as all the rest. Only the log's end may be missing."""
+        """Verify the loaded data against the progress row. Only the log's tail may be missing."""
         if (found.term, found.voted_for) != (stored.term, stored.voted_for):
             raise DamagedLog(self._path, "the record of term and vote", "is missing or another than was written last")
         if found.snapshot_index != stored.snapshot_index:
@@ -136,7 +139,7 @@ class LogDatabase:
         snapshot: Snapshot | None,
         entries: tuple[Entry, ...],
     ) -> RestoredState:
-        """Compare what is there with what was reported, and note what is lost before anything is built on it."""
+        """Compare the loaded state with the acknowledged writes, and persist any loss before continuing."""
         is_behind = marked is not None and marked.writes > stored.writes
         reported = marked if marked is not None and is_behind else stored
         lost = stored.lost_tail
@@ -151,7 +154,7 @@ class LogDatabase:
             )  # fmt: skip
         self.lost_tail = lost
         self.lineage = reported.lineage
-        # Of two states of one term, the one with a vote is the later.
+        # Within one term, the state with a vote is the later one.
         latest = max(found, reported, key=lambda progress: (progress.term, progress.voted_for is not None))
         self._progress = found._replace(writes=reported.writes)
         if self.lost_tail is not None:
@@ -159,19 +162,20 @@ class LogDatabase:
         return RestoredState(latest.hard_state, snapshot, entries, self.lost_tail)
 
     def is_empty(self) -> bool:
+        """Return whether the database has no hard state, snapshot or entries."""
         tables = ("hard_state", "snapshot", "log")
         queries = (f"SELECT 1 FROM {table} LIMIT 1" for table in tables)  # nosec B608 # our own names
         return not any(self._connection.execute(query).fetchone() for query in queries)
 
-    def _only(self, table: str, what: str, decode: Decode[T]) -> T | None:
+    def _only(self, table: str, description: str, decode: Decode[T]) -> T | None:
         row = self._connection.execute(f"SELECT record, checksum FROM {table}").fetchone()  # nosec B608 # our own name
         if row is None:
             return None
         record, stored = row
-        found = records.checked(record, stored, decode)
-        if found is None:
-            raise DamagedLog(self._path, what, "is damaged")
-        return found
+        decoded = records.checked(record, stored, decode)
+        if decoded is None:
+            raise DamagedLog(self._path, description, "is damaged")
+        return decoded
 
     def _snapshot(self) -> Snapshot | None:
         header = self._only("snapshot", "the snapshot", records.decode_snapshot_header)
@@ -198,9 +202,9 @@ class LogDatabase:
         return (*self._entries_within_snapshot(last_index), *self._entries_after(last_index))
 
     def _entries_within_snapshot(self, last_index: int) -> list[Entry]:
-        """Entries kept although the snapshot holds them: the unbroken run that ends where it does.
+        """Return the contiguous retained entries that end at the snapshot's last index.
 
-        They only spare a peer the snapshot, so damage here costs them and nothing else.
+        They only save lagging peers a snapshot transfer, so corrupt ones are simply dropped.
         """
         run: list[Entry] = []
         damaged = 0
@@ -220,7 +224,7 @@ class LogDatabase:
         return run
 
     def _entries_after(self, last_index: int) -> list[Entry]:
-        """The log from where the snapshot ends; a damaged end is cut, damage before a good entry is an error."""
+        """Return the entries after the snapshot. Truncate a corrupt tail; raise on any other corruption."""
         entries: list[Entry] = []
         damaged: int | None = None
         for position, entry in self._rows(last_index + 1, INDEX_MAX):
@@ -237,23 +241,23 @@ class LogDatabase:
         return entries
 
     def _rows(self, first: int, last: int) -> Iterator[tuple[int, Entry | None]]:
-        """Positions in order with their entries; None for one that is not what was written there."""
+        """Yield (index, entry) in order, with None for a corrupt entry."""
         query = "SELECT position, record, checksum FROM log WHERE position BETWEEN ? AND ? ORDER BY position"
         for position, record, stored in self._connection.execute(query, (first, last)):
             entry = records.checked(record, stored, records.decode_entry)
             yield position, entry if entry is not None and entry.index == position else None
 
     def check_room(self, size_bytes: int) -> None:
-        """Raises `StorageFailed` where the log's own size limit leaves less than this."""
+        """Raise `StorageFailed` if less than `size_bytes` is left under the log's size limit."""
         names = ("max_page_count", "page_count", "freelist_count")
-        most, used, free = (self._connection.execute(f"PRAGMA {name}").fetchone()[0] for name in names)
-        if (most - used + free) * PAGE_SIZE_BYTES < size_bytes:
+        page_limit, used, free = (self._connection.execute(f"PRAGMA {name}").fetchone()[0] for name in names)
+        if (page_limit - used + free) * PAGE_SIZE_BYTES < size_bytes:
             raise StorageFailed(self._path, FULL)
 
     # Writing
 
     def write(self, batch: Iterable[Persist]) -> None:
-        """Carry out several in their order, as one transaction. Raises `sqlite3.Error`, with nothing written."""
+        """Apply the writes in order in one transaction. Raises `sqlite3.Error`, with nothing written."""
         progress = self._progress
         with self._transaction():
             for persist in batch:
@@ -281,13 +285,13 @@ class LogDatabase:
             raise
 
     def initialize(self, restored: RestoredState, lineage: Lineage) -> None:
-        """Write the first state of a node that has none. Raises `StorageFailed`."""
+        """Write the initial state to an empty database. Raises `StorageFailed`."""
         assert self.is_empty(), "a node that has a log must not be given another"
         first = Persist(0, restored.hard_state, None, restored.entries, restored.snapshot, None)
         self.change(first, lineage, restored.lost_tail)
 
     def change(self, persist: Persist, lineage: Lineage, lost_tail: LostTail | None = None) -> None:
-        """One write by itself, with the mark synced too. Raises `StorageFailed`."""
+        """Apply one write with a new lineage and sync the progress file too. Raises `StorageFailed`."""
         self.lineage, self.lost_tail = lineage, lost_tail
         with typed_errors(self._path):
             self.write([persist])
@@ -322,9 +326,9 @@ class LogDatabase:
         return bool(count) and highest == first + count - 1 and size_bytes == len(snapshot.data)
 
     def stage(self, last_index: int, position: int, pieces: Iterable[bytes]) -> None:
-        """Write some pieces of a snapshot before it counts, so that making it count takes a moment only.
+        """Write chunks of a future snapshot in advance, so that committing the snapshot is quick.
 
-        They go where pieces staged for the same index and position were. Raises `sqlite3.Error`.
+        Replaces chunks staged for the same index and position. Raises `sqlite3.Error`.
         """
         with self._transaction():
             self._insert_pieces(last_index, position, pieces)
@@ -337,7 +341,7 @@ class LogDatabase:
             self._connection.execute("REPLACE INTO snapshot_piece VALUES (?, ?, ?)", row)
 
     def drop_unused(self) -> None:
-        """Some of what is no longer used: to drop all at once takes long. Raises `sqlite3.Error`."""
+        """Delete a small batch of compacted entries or old snapshot chunks. Raises `sqlite3.Error`."""
         with self._transaction():
             if self._has_unused_entries:
                 self._drop_unused_entries()
@@ -345,7 +349,7 @@ class LogDatabase:
                 self._drop_unused_pieces()
 
     def _drop_unused_entries(self) -> None:
-        """What a crash leaves of them does no harm: the snapshot holds them too, and a peer may be spared it."""
+        """Delete a batch of compacted entries. Any that a crash leaves behind are harmless."""
         (first,) = self._connection.execute("SELECT min(position) FROM log").fetchone()
         last = min(self._compacted_to, (first or 0) + ENTRIES_DROPPED_AT_ONCE - 1)
         self._connection.execute("DELETE FROM log WHERE position <= ?", (last,))
@@ -361,7 +365,7 @@ class LogDatabase:
         self._has_unused_pieces = gone == PIECES_DROPPED_AT_ONCE
 
     def _insert(self, entries: Sequence[Entry]) -> None:
-        """One statement for all: each one lets go of the interpreter's lock, and may wait long to have it back."""
+        """Insert entries with one statement, since each statement releases the GIL and may wait long for it."""
         values: list[int | bytes] = []
         for entry in entries:
             record = encode(entry)
@@ -379,15 +383,15 @@ def _piece_positions(last_index: int) -> tuple[int, int]:
 
 
 def last_known_progress(path: Path) -> LogProgress | None:
-    """What a log that may be damaged in any way still says of itself; None when nothing. Changes nothing in it."""
-    found: list[LogProgress] = []
+    """Return the newest readable progress record of a possibly corrupt log, if any, without changing the log."""
+    candidates: list[LogProgress] = []
     for read in (_marked_progress, _stored_progress):
         try:
             if (progress := read(path)) is not None:
-                found.append(progress)
+                candidates.append(progress)
         except (sqlite3.Error, OSError, MemoryError) as error:
             log.info("log_says_nothing", file=str(path), error=str(error))
-    return max(found, key=lambda progress: progress.writes, default=None)
+    return max(candidates, key=lambda progress: progress.writes, default=None)
 
 
 def _marked_progress(path: Path) -> LogProgress | None:
@@ -418,6 +422,7 @@ def _advanced(progress: LogProgress, persist: Persist) -> LogProgress:
 
 @contextmanager
 def typed_errors(path: Path, reading: bool = False) -> Iterator[None]:
+    """Convert SQLite and OS errors in the block to storage errors."""
     try:
         yield
     except (sqlite3.Error, OSError, MemoryError) as error:
@@ -425,11 +430,11 @@ def typed_errors(path: Path, reading: bool = False) -> Iterator[None]:
 
 
 def typed(path: Path, error: Exception, reading: bool = False) -> StorageFailed | LogUnusable | DamagedLog:
-    """What SQLite or the system says, in this package's words."""
+    """Convert a SQLite or OS error to the matching storage error."""
     if isinstance(error, OSError):
         return StorageFailed(path, FULL if error.errno in NO_ROOM else error.strerror or str(error))
     if isinstance(error, MemoryError) and reading:
-        # What SQLite says of a length that is no length.
+        # SQLite reports a corrupt length field as MemoryError.
         return DamagedLog(path, "the database", "is damaged (a record of impossible size)")
     match getattr(error, "sqlite_errorcode", 0) & 0xFF:
         case sqlite3.SQLITE_FULL:
@@ -439,7 +444,7 @@ def typed(path: Path, error: Exception, reading: bool = False) -> StorageFailed 
         case sqlite3.SQLITE_CORRUPT | sqlite3.SQLITE_NOTADB:
             return DamagedLog(path, "the database", f"is damaged ({error})")
         case sqlite3.SQLITE_ERROR | sqlite3.SQLITE_TOOBIG if reading:
-            # Our statements are right: it is the schema or a record that is not.
+            # The statements are valid, so the schema or a record must be corrupt.
             return DamagedLog(path, "the database", f"is damaged ({error})")
         case _:
             return StorageFailed(path, str(error) if isinstance(error, sqlite3.Error) else repr(error))

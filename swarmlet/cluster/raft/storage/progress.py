@@ -1,18 +1,15 @@
-"""Which log it is, and how far it had come when its last write was reported: kept twice, so that a loss is noticed.
+"""The identity of a Raft log and its progress at the last acknowledged write, stored twice to detect data loss.
 
-What a server has told others must still be on its disk after a restart. A checksum finds a record that changed, but
-not one that is gone, and SQLite passes over the damaged end of its write-ahead log without a word. So every
-transaction rewrites one row that counts the writes and says where the log ends; and when it is synced, and before
-anybody hears of it, the same goes to a small file beside the database (the mark).
+Acknowledged writes must survive a restart. A checksum detects a changed record but not a missing one, and SQLite
+silently ignores a corrupt tail of its write-ahead log. So every transaction updates a row with the write count and the
+log's end. After the sync and before the acknowledgement, the same goes to a small file beside the database (the mark).
 
-Rules:
-- The mark is written after the transaction is synced, so it never says more than was on the disk. If the database
-  says less than the mark, the disk has lost something.
-- The mark has two slots, written in turn: a torn write spoils one, and the other is one write older.
-- The mark is not synced with each write (that would double the time of each), but at most `SYNC_INTERVAL_S` later.
-  A process that dies loses none of it; a power cut may lose so much of the mark's knowledge, never of the log.
-Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018), on telling a crash from
-damage; decision 0015.
+- The mark is written after the sync, so a database that is behind the mark has lost data.
+- The mark has two alternating slots, so a torn write leaves the previous one intact.
+- The mark is synced within `SYNC_INTERVAL_S`, since syncing it with each write would double the latency. A process
+  crash loses none of it; a power failure may lose that much of the mark, but nothing of the log.
+
+Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018).
 """
 
 import os
@@ -40,28 +37,30 @@ log = structlog.get_logger()
 
 
 class Relation(StrEnum):
+    """The relation of another node's log lineage to this node's."""
+
     SAME = "same"
     NEWER = "newer"
-    """Of the same origin; ours was ended by a recovery."""
+    """The same log in a later epoch: a recovery has superseded ours."""
     OLDER = "older"
     FOREIGN = "foreign"
-    """Another cluster's, or of another recovery with the same number: a person has to decide."""
+    """The log of another cluster, or of another recovery with the same epoch. An operator must decide."""
 
 
 class Lineage(NamedTuple):
-    """Which log a server's log is: logs of different origin must never be mixed, whatever their terms say.
+    """The identity of a Raft log. Logs with different lineages must never be mixed, whatever their terms.
 
-    A new cluster's log gets an id by chance, and so does that of a restored backup. Bringing a cluster back from one
-    survivor begins a new epoch of the same log, which ends the older ones: what their servers hold may contradict it.
-    Decision 0016.
+    A new cluster or a restored backup gets a random log ID. Recovering a cluster from one survivor starts a new epoch
+    of the same log and supersedes the older epochs, whose entries may contradict it.
     """
 
     log_id: str
     epoch: int
     recovery: str
-    """Tells two recoveries of the same number apart."""
+    """A random token that distinguishes two recoveries with the same epoch."""
 
     def relation_of(self, other: "Lineage") -> Relation:
+        """Return how another lineage relates to this one."""
         if other == self:
             return Relation.SAME
         if other.log_id != self.log_id or other.epoch == self.epoch:
@@ -69,45 +68,51 @@ class Lineage(NamedTuple):
         return Relation.NEWER if other.epoch > self.epoch else Relation.OLDER
 
     def recovered(self) -> "Lineage":
+        """Return the lineage of the next epoch, for a disaster recovery."""
         return Lineage(self.log_id, self.epoch + 1, secrets.token_hex(LOG_ID_BYTES))
 
 
 NO_LINEAGE = Lineage("", 0, "")
-"""Of a server that has no log yet."""
+"""The lineage of a node that has no log yet."""
 
 
 def new_lineage() -> Lineage:
+    """Create the random identity of a new Raft log."""
     return Lineage(secrets.token_hex(LOG_ID_BYTES), 1, "")
 
 
 class LogProgress(NamedTuple):
+    """A summary of the Raft log as of one write, used to detect data loss."""
+
     writes: int = 0
-    """Transactions so far; only grows."""
+    """The number of transactions so far. Never decreases."""
     term: int = 0
     voted_for: NodeId | None = None
     snapshot_index: int = 0
     last_index: int = 0
-    """Where the log ends; the snapshot's end where there are no entries after it."""
+    """The index of the last entry, or the snapshot's if no entries follow it."""
     lost_index: int = 0
-    """Up to here entries may be missing that were acknowledged; 0 where nothing was lost."""
+    """The index up to which acknowledged entries may be missing, or 0 if none were lost."""
     lost_term: int = 0
     lineage: Lineage = NO_LINEAGE
 
     @property
     def hard_state(self) -> HardState:
+        """The Raft term and vote."""
         return HardState(self.term, self.voted_for)
 
     @property
     def lost_tail(self) -> LostTail | None:
+        """The acknowledged entries that the disk may have lost, if any."""
         return LostTail(self.lost_index, self.lost_term) if self.lost_index else None
 
 
 decode_progress = Decoder(LogProgress).decode
-"""Raises `MsgspecError` on foreign bytes."""
+"""Decoder of `LogProgress`. Raises `MsgspecError` on invalid input."""
 
 
 class Mark:
-    """The file beside the database. Raises `OSError`."""
+    """The file beside the database that holds a second copy of the log's progress. Methods raise `OSError`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -116,7 +121,7 @@ class Mark:
         self._synced_at = time.monotonic()
 
     def read(self) -> LogProgress | None:
-        """The newest that can be read; None for a new file, and for one that is spoilt as a whole."""
+        """Return the newest valid slot, or None if the file is new or both slots are corrupt."""
         content = os.pread(self._descriptor, 2 * SLOT_BYTES, 0)
         slots = [_decoded(content[start : start + SLOT_BYTES]) for start in (0, SLOT_BYTES)]
         if len(content) > SLOT_BYTES and None in slots and max(p.writes for p in (*slots, LogProgress()) if p) > 1:
@@ -124,6 +129,7 @@ class Mark:
         return max((slot for slot in slots if slot is not None), key=lambda slot: slot.writes, default=None)
 
     def write(self, progress: LogProgress) -> None:
+        """Write the progress to the older slot, and sync if the last sync was long enough ago."""
         record = encode(progress)
         slot = HEADER.pack(len(record), checksum(record)) + record
         assert len(slot) <= SLOT_BYTES, "a node's id has 16 characters"
@@ -133,11 +139,13 @@ class Mark:
             self.sync()
 
     def sync(self) -> None:
+        """Flush the file to disk."""
         os.fdatasync(self._descriptor)
         self.is_synced = True
         self._synced_at = time.monotonic()
 
     def close(self) -> None:
+        """Close the file."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
@@ -151,4 +159,5 @@ def _decoded(slot: bytes) -> LogProgress | None:
 
 
 def mark_path(database: Path) -> Path:
+    """Return the path of the progress file that belongs to a log database."""
     return database.with_name(database.name + MARK_SUFFIX)

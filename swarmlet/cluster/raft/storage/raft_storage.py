@@ -1,10 +1,9 @@
-"""The durable Raft log: takes writes without waiting, syncs all that are queued as one, and says when they are safe.
+"""Asynchronous writes to the durable Raft log, with group commit.
 
-Rules:
-- One thread writes; what queues up while it syncs goes into the next transaction (group commit), in order.
-- `on_done` is called in that thread, once for each write, in order, and must not block.
-- After a failed write every later one fails with the same error, until the storage is opened and loaded anew:
-  a log must not have a hole, and after a failed fsync only what is read back is known to be on the disk.
+- One thread writes. Writes queued during a sync go into the next transaction, in order.
+- `on_done` is called in that thread, once per write and in order, and must not block.
+- After a failed write all later writes fail with the same error until the storage is reopened: the log must have no
+  gaps, and after a failed fsync only data that is read back is known to be on disk.
 """
 
 import os
@@ -28,18 +27,18 @@ OnDone = Callable[[int, BaseException | None], None]
 OnStaged = Callable[[BaseException | None], object]
 
 QUEUE_MAX = 16_384
-"""Writes that wait for the disk. Raft keeps few under way; more than this means that the disk has stopped."""
+"""Maximum number of queued writes. Raft keeps few in flight, so more means that the disk has stalled."""
 GROUP_MAX = 1_024
-"""Writes in one transaction: bounds how long the first of them waits for the last."""
+"""Maximum number of writes per transaction, which bounds the first one's latency."""
 
 ROOM_BYTES = 256 * 1024
-"""After a failure the storage is not used again before there is this much room: many writes of ordinary size."""
+"""Free space required to reopen after a failure; enough for many ordinary writes."""
 
 log = structlog.get_logger()
 
 
 class RaftStorage:
-    """Made by `open`. `load` and `initialize` block; `write` never does."""
+    """The durable Raft log with a background writer thread. `load` and `initialize` block; `write` does not."""
 
     def __init__(self, path: Path, database: LogDatabase, size_bytes_max: int = SIZE_BYTES_MAX) -> None:
         self.path = path
@@ -56,19 +55,19 @@ class RaftStorage:
 
     @classmethod
     def open(cls, path: Path, size_bytes_max: int = SIZE_BYTES_MAX) -> "RaftStorage":
-        """Raises `LogUnusable`, `DamagedLog` and `StorageFailed`."""
+        """Open or create the log. Raises `LogUnusable`, `DamagedLog` or `StorageFailed`."""
         return cls(path, LogDatabase.open(path, size_bytes_max), size_bytes_max=size_bytes_max)
 
     def load(self) -> RestoredState:
-        """What is on the disk; empty for a new log. Raises `DamagedLog` and `StorageFailed`."""
+        """Return the stored Raft state, empty for a new log. Raises `DamagedLog` or `StorageFailed`."""
         with self._database_lock:
             return self._database.load()
 
     def reopen(self) -> RestoredState:
-        """After a failure, and when all writes were reported: begin anew with what is really on the disk.
+        """Reopen and reload the log after a failure, once all writes have been reported. Blocks.
 
-        Raises what `open` and `load` raise, `StorageFailed` also while there is less room than `ROOM_BYTES`; the
-        storage is then as it was, and may be opened anew later. Blocks.
+        Raises the errors of `open` and `load`, and `StorageFailed` if less than `ROOM_BYTES` is free. It can then be
+        retried later.
         """
         with self._database_lock:
             self._check_room()
@@ -80,7 +79,7 @@ class RaftStorage:
         return restored
 
     def _check_room(self) -> None:
-        """What was refused once will be again while the disk has hardly any room: find out without using the log."""
+        """Test for free disk space with a scratch file, without touching the log."""
         probe = self.path.with_name(self.path.name + ".probe")
         with typed_errors(self.path):
             try:
@@ -92,25 +91,25 @@ class RaftStorage:
                 probe.unlink(missing_ok=True)
 
     def initialize(self, restored: RestoredState, lineage: Lineage) -> None:
-        """Write the first state of a node that has none, and wait until it is synced. Raises `StorageFailed`."""
+        """Write and sync the initial state of an empty log. Raises `StorageFailed`."""
         with self._database_lock:
             self._database.initialize(restored, lineage)
 
     @property
     def lineage(self) -> Lineage:
-        """Which log it is, once it was loaded."""
+        """The log's identity, valid after `load`."""
         return self._database.lineage
 
     def adopt(self, lineage: Lineage) -> None:
-        """For an empty log: it becomes a copy of that one. On disk with the next write, which is the first."""
+        """Give an empty log the lineage of the log that it replicates. Persisted with the first write."""
         self._database.lineage = lineage
 
     def forget_lost_tail(self) -> None:
-        """The server has caught up. On disk with the next write."""
+        """Clear the record of lost entries after catching up. Persisted with the next write."""
         self._database.lost_tail = None
 
     def write(self, persist: Persist, on_done: OnDone) -> None:
-        """Queue a write; `on_done(sequence, error)` follows when it is synced, or when it failed."""
+        """Queue a write. `on_done(sequence, error)` is called once it is synced or has failed."""
         with self._queued:
             assert not self._closing, "the storage is closed"
             if len(self._queue) >= QUEUE_MAX and self._failure is None:
@@ -119,10 +118,10 @@ class RaftStorage:
             self._queued.notify()
 
     def stage(self, last_index: int, position: int, pieces: Sequence[bytes], on_done: OnStaged) -> None:
-        """Queue pieces of a snapshot that is being made, to be written between the log's writes.
+        """Queue chunks of a future snapshot, to be written between log writes.
 
-        `position` is the first one's number among the snapshot's pieces. A snapshot of that index whose pieces were
-        all staged is then written at once. `on_done(error)` follows in the storage's thread, as for `write`.
+        `position` is the number of the first chunk. A snapshot whose chunks are all staged is committed quickly.
+        `on_done(error)` is called in the writer thread.
         """
         with self._queued:
             assert not self._closing, "the storage is closed"
@@ -130,7 +129,7 @@ class RaftStorage:
             self._queued.notify()
 
     def close(self) -> None:
-        """Sync what is queued, then close. Blocks until it is done."""
+        """Sync all queued writes and close the log. Blocks."""
         with self._queued:
             self._closing = True
             self._queued.notify()
@@ -138,7 +137,7 @@ class RaftStorage:
         with self._database_lock:
             self._database.close()
 
-    # In the storage's own thread
+    # Writer thread
 
     def _run(self) -> None:
         while (group := self._next_group()) is not None:
@@ -155,7 +154,7 @@ class RaftStorage:
             self._report(partial(on_done, persist.sequence), error)
 
     def _next_group(self) -> list[tuple[Persist, OnDone]] | None:
-        """Waits for work; empty when it is no write of the log, None when the storage closes and all are done."""
+        """Wait for work and return the next batch of writes, empty for other work, or None when closed."""
         with self._queued:
             timeout_s = None if self._failure or self._database.mark.is_synced else SYNC_INTERVAL_S
             self._queued.wait_for(lambda: self._queue or self._closing or self._has_work_between, timeout_s)
@@ -179,7 +178,7 @@ class RaftStorage:
         return bool(self._staging) or (self._database.has_unused and self._failure is None)
 
     def _do_some_between(self) -> None:
-        """Little at once, so that the log's writes never wait long for it."""
+        """Do one small step of background work, so that log writes never wait long."""
         if self._staging:
             stage, on_done = self._staging.popleft()
             self._report(on_done, self._failure or self._attempt(stage))
@@ -194,5 +193,5 @@ class RaftStorage:
     def _report(self, on_done: OnStaged, error: BaseException | None) -> None:
         try:
             on_done(error)
-        except Exception:  # whatever the listener does, the writes after it have to be reported
+        except Exception:  # later writes must still be reported
             log.exception("log_listener_failed")

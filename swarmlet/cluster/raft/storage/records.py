@@ -1,9 +1,7 @@
-"""Raft's values as bytes on disk, each with the checksum that tells later whether they are still what was written.
+"""The table schema and checksummed record encoding of the Raft log database.
 
-A checksum (CRC-32) covers a whole record with its position in it, so that a record in a wrong place is found too.
-SQLite checks what it writes to its write-ahead log, but not what it reads back from the database itself.
-
-The tables' format has its number in SQLite's own `user_version`; 0 is a file without tables.
+A CRC-32 covers each record including its position, so misplaced records are detected too. SQLite checksums its
+write-ahead log but not the database file. The schema version is stored in SQLite's `user_version`; 0 means a new file.
 """
 
 import sqlite3
@@ -26,17 +24,18 @@ _ONE = "(only INTEGER PRIMARY KEY CHECK (only = 1), record BLOB NOT NULL, checks
 _MANY = "(position INTEGER PRIMARY KEY, record BLOB NOT NULL, checksum INTEGER)"
 TABLES = {"hard_state": _ONE, "progress": _ONE, "snapshot": _ONE, "snapshot_piece": _MANY, "log": _MANY}
 APPLICATION_ID = 0x5357_4C54
-"""'SWLT': lets `file` and people tell what the database is."""
+"""'SWLT', which identifies the database to tools such as `file`."""
 
 
 def make_tables(connection: sqlite3.Connection, path: Path) -> None:
-    """In a file that is new. Raises `LogUnusable` for one of another format, and SQLite's errors."""
-    found: int = connection.execute("PRAGMA user_version").fetchone()[0]
-    if found == LOG_FORMAT:
+    """Create the tables in a new database. Raises `LogUnusable` for another format, or SQLite's errors."""
+    format_version: int = connection.execute("PRAGMA user_version").fetchone()[0]
+    if format_version == LOG_FORMAT:
         return
-    if found != 0:
+    if format_version != 0:
         raise LogUnusable(
-            f"{path} was written by another version (format {found}, this one knows {LOG_FORMAT}): run that version"
+            f"{path} was written by another version (format {format_version}, this one knows {LOG_FORMAT}): "
+            "run that version"
         )
     with connection:
         connection.execute("BEGIN IMMEDIATE")
@@ -47,11 +46,12 @@ def make_tables(connection: sqlite3.Connection, path: Path) -> None:
 
 
 def checksum(record: bytes) -> int:
+    """Return the CRC-32 of a record."""
     return zlib.crc32(record)
 
 
 def checked(record: object, stored_checksum: object, decode: Decode[T]) -> T | None:
-    """The decoded record; None when it is damaged."""
+    """Verify and decode a record, or return None if it is corrupt."""
     if not isinstance(record, bytes) or checksum(record) != stored_checksum:
         return None
     try:
@@ -63,9 +63,9 @@ def checked(record: object, stored_checksum: object, decode: Decode[T]) -> T | N
 decode_entry = Decoder(Entry).decode
 decode_hard_state = Decoder(HardState).decode
 decode_snapshot_header = Decoder(tuple[int, int, Membership, int]).decode
-"""Last index and term, membership, and the size of the data, which has records of its own: a piece each."""
+"""Decoder of (last index, last term, membership, data size). The data is stored in separate chunks."""
 
 
 def piece_checksum(piece: bytes, last_index: int, position: int) -> int:
-    """Covers which snapshot the piece belongs to, and where in it."""
+    """Return the CRC-32 of a snapshot chunk, covering its snapshot's index and its position."""
     return zlib.crc32(piece, zlib.crc32(encode((last_index, position))))

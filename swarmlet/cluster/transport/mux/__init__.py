@@ -1,17 +1,16 @@
-"""Many streams over one connection, without any I/O: bytes in and events out, calls in and bytes out.
+"""A stream multiplexer without I/O: bytes in and events out, method calls in and bytes out.
 
-`Connection` is one end. Whoever holds the socket gives it what arrives (`receive`), acts on the events, and writes what
-`take` gives, which is in order of urgency. It knows no clock: keep-alive gets the time from `tick`.
+`Connection` is one endpoint. The socket's owner passes incoming data to `receive`, handles the events, and writes the
+output of `take`, which is ordered by priority. Keep-alive gets the time from `tick`.
 
-How it works, and where each rule is from:
-- Either side opens streams; bytes flow both ways; each direction ends on its own, with or without a failure (`end`,
-  `fail`), and `reset` ends both at once. RFC 9113 (HTTP/2), sections 5.1 and 8.1, has the same states.
-- A sender never has more under way than its reader has room for, a stream and a connection (`stream`; RFC 9000,
-  section 4). So nothing that arrives has to be refused, and nothing a peer does costs more memory than is stated.
-- Large data leaves in frames of 64 KiB at most. Between two of them whatever is more urgent goes first; equals take
-  turns (`sending`; RFC 9218, section 10).
-- Messages keep their boundaries where the sender marks them; a stream of bytes is one that marks none.
-- Frames of unknown kinds are skipped and unknown features ignored, so that a later release can add some.
+- Either side can open bidirectional streams. Each direction ends separately, normally (`end`) or with an error
+  (`fail`); `reset` ends both. These are the states of HTTP/2 (RFC 9113, sections 5.1 and 8.1).
+- Flow control per stream and per connection (`stream`; RFC 9000, section 4) bounds the memory that a peer can use, so
+  received data never has to be rejected.
+- Data is sent in frames of at most 64 KiB. Higher priority goes first, and equal priorities alternate (`sending`; RFC
+  9218, section 10).
+- Message boundaries are preserved where the sender marks them. A byte stream marks none.
+- Unknown frame kinds and features are ignored, so that later releases can add them.
 """
 
 from swarmlet.cluster.transport.mux.connection import Connection

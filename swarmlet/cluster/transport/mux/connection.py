@@ -1,12 +1,13 @@
-"""One end of a connection: all its rules, and none of its I/O.
+"""The protocol state machine for one end of a multiplexed connection, without I/O.
 
-Rules beside those of `mux`:
-- Whoever consumes what arrived says so (`consumed`), or resets the stream: the peer's window waits for it.
-- What still comes for a stream that was reset here is dropped, and counted (RFC 9113, sections 5.1 and 6.9).
-- A peer that makes this side answer and doesn't read the answers is cut off at `ANSWERS_MAX`: pings, refused streams
+In addition to the rules in `mux`:
+
+- The receiver must report data as `consumed` or reset the stream, or else the peer's window stays closed.
+- Data for a locally reset stream is dropped but counts toward flow control (RFC 9113, sections 5.1 and 6.9).
+- A peer that provokes responses (pings, refused streams) without reading them is disconnected at `ANSWERS_MAX`
   (CVE-2019-9512, CVE-2019-9514).
-- While something is awaited and nothing arrives, the peer is asked whether it is there; one that answers none of
-  `ASKS_MAX` questions is given up. The kernel finds lost hosts, not processes that stand still.
+- A silent peer is pinged while a response is awaited, and given up after `ASKS_MAX` pings. TCP keepalive detects failed
+  hosts but not stalled processes.
 """
 
 from swarmlet.cluster.transport.mux import frames
@@ -24,29 +25,30 @@ from swarmlet.cluster.transport.mux.sending import Sender
 from swarmlet.cluster.transport.mux.stream import Agreed, Ended, Event, ReadWindow, Received, Reset, Stream
 
 STREAMS_MAX = 1024
-"""That the peer may have open at once."""
+"""Maximum number of streams that the peer may have open."""
 ANSWERS_MAX = 8192
-"""Frames that wait to leave besides data; more than anybody causes who reads."""
+"""Maximum number of queued control frames; more than a peer that reads ever causes."""
 
 ASK_AFTER_S = 10.0
 ASKS_MAX = 2
-"""Counted, since time alone would accuse others of what this process slept through itself."""
+"""Unanswered pings before giving up. A pure timeout would blame the peer for a local stall."""
 
 URGENCIES = (Urgency.URGENT, Urgency.NORMAL, Urgency.BULK, Urgency.BULK)
-"""By the two bits that say it."""
+"""Priority by the value of the two priority bits."""
 
 
 class Connection:
-    """`receive` raises `ProtocolViolation`; the connection is useless then. All else raises nothing."""
+    """One end of a multiplexed connection. Only `receive` raises, and the connection is unusable afterwards."""
 
     def __init__(self, *, has_dialled: bool, is_shared: bool = True, features: frozenset[str] = frozenset()) -> None:
-        """`is_shared`: streams run side by side. If not, there is one at a time, and it has no window.
+        """Create an endpoint and queue its hello.
 
-        Both sides have to know that beforehand. `features`: what this side has that others may not.
+        With `is_shared`, streams run concurrently; otherwise there is one at a time, without flow control. Both sides
+        must agree on this beforehand. `features` are the optional capabilities to announce.
         """
         self._reader = FrameReader()
         self._streams: dict[int, Stream] = {}
-        """Those that both sides know, by number."""
+        """The streams known to both sides, by number."""
         self._stream_window_bytes = frames.STREAM_WINDOW_BYTES if is_shared else frames.UNLIMITED_BYTES
         connection_window_bytes = frames.CONNECTION_WINDOW_BYTES if is_shared else frames.UNLIMITED_BYTES
         self._sender = Sender(1 if has_dialled else 2, self._streams, connection_window_bytes)
@@ -54,35 +56,35 @@ class Connection:
         self._controls: list[Buffer] = [frames.encode_hello(features)]
         self._streams_max = STREAMS_MAX if is_shared else 1
         self._theirs = 0
-        """How many of `_streams` the peer opened."""
+        """The number of `_streams` that the peer opened."""
         self._their_last = 0 if has_dialled else -1
         self._has_agreed = False
         self._heard = False
         self._owes_pong = False
         self._silent_since: float | None = None
         self._asked = 0
-        """How often, since then, whether the peer is there."""
+        """Pings sent since the peer fell silent."""
 
-    # What the connection is like.
+    # State
 
     @property
     def queued_bytes(self) -> int:
-        """What waits to leave, all streams together."""
+        """The number of bytes waiting to be sent on all streams."""
         return self._sender.queued_bytes
 
     @property
     def has_output(self) -> bool:
-        """Something waits to leave, though perhaps for room at the peer."""
+        """Whether anything is waiting to be sent, even if flow control blocks it."""
         return bool(self._controls or self._sender.queued_bytes or self._owes_pong)
 
-    # What this side does.
+    # Sending
 
     def open(self, urgency: Urgency = Urgency.NORMAL) -> Stream:
-        """The peer learns of it with the first that is sent."""
+        """Create a stream. The peer learns of it with its first frame."""
         return self._new_stream(urgency, is_ours=True)
 
     def send(self, stream: Stream, data: Buffer, *, ends_message: bool = False, ends: bool = False) -> None:
-        """`data` must not change any more. On a stream that was reset it goes nowhere."""
+        """Queue data on a stream, or discard it if the stream was reset. `data` must not be modified afterwards."""
         assert not stream.has_ended_here, "sent after the end"
         if stream.is_over:
             return
@@ -90,18 +92,18 @@ class Connection:
         self._sender.put(stream, data, (frames.ENDS_MESSAGE if ends_message else 0) | (frames.ENDS if ends else 0))
 
     def end(self, stream: Stream) -> None:
-        """This side sends no more; the peer may go on."""
+        """Half-close a stream. The peer may continue to send."""
         if not stream.has_ended_here:
             self.send(stream, b"", ends=True)
 
     def fail(self, stream: Stream, why: bytes) -> None:
-        """As `end`, and the peer learns that something is missing. What was sent before arrives before."""
+        """Half-close a stream with an error, which arrives after all data sent before."""
         if not stream.has_ended_here and not stream.is_over:
             stream.has_ended_here = True
             self._sender.put(stream, why[: frames.REASON_BYTES_MAX], frames.ENDS | frames.FAILS)
 
     def reset(self, stream: Stream, reason: Reason = Reason.CANCELLED) -> None:
-        """Both directions end now; what has not left is forgotten."""
+        """Abort both directions of a stream and discard its unsent data."""
         if stream.is_over:
             return
         if stream.number:
@@ -109,9 +111,9 @@ class Connection:
         self._close(stream)
 
     def consumed(self, stream: Stream, cost_bytes: int) -> None:
-        """What `Received` told with this cost is no longer held here."""
+        """Return flow-control credit for a `Received` event whose data is no longer buffered."""
         if stream.is_over:
-            return  # given back when it ended
+            return  # credit was returned when it closed
         credit_bytes = stream.arrived.consumed(cost_bytes)
         if credit_bytes and not stream.has_ended_there:
             self._give_credit(stream.number, credit_bytes)
@@ -120,18 +122,18 @@ class Connection:
             self._close_if_done(stream)
 
     def take(self, size_bytes: int) -> list[Buffer]:
-        """About so much of what is to be written now, in this order."""
-        leaving, self._controls = self._controls, []
+        """Return roughly `size_bytes` of frames to write to the socket, in order."""
+        output, self._controls = self._controls, []
         if self._owes_pong:
             self._owes_pong = False
-            leaving.append(encode(FrameKind.PONG, 0))
+            output.append(encode(FrameKind.PONG, 0))
         if self._sender.queued_bytes:
-            for stream in self._sender.take(size_bytes, leaving):
+            for stream in self._sender.take(size_bytes, output):
                 self._close_if_done(stream)
-        return leaving
+        return output
 
     def tick(self, now: float) -> bool:
-        """Called every few seconds. False: somebody waits for the peer, and it has been silent for too long."""
+        """Run the keep-alive, every few seconds. Return False if an awaited peer has been silent for too long."""
         heard, self._heard = self._heard, False
         is_waiting = self.has_output or any(not stream.has_ended_there for stream in self._streams.values())
         if heard or not is_waiting or self._silent_since is None:
@@ -144,10 +146,10 @@ class Connection:
         self._controls.append(encode(FrameKind.PING, 0))
         return True
 
-    # What the peer does.
+    # Receiving
 
     def receive(self, data: bytes) -> list[Event]:
-        """Raises `ProtocolViolation`."""
+        """Process bytes from the peer and return the resulting events. Raises `ProtocolViolation`."""
         self._heard = True
         events: list[Event] = []
         for frame in self._reader.feed(data):
@@ -179,7 +181,7 @@ class Connection:
             events.append(Ended(stream, bytes(payload) if flags & frames.FAILS else None))
 
     def _on_opened(self, number: int, flags: int) -> Stream | None:
-        """None: it is refused."""
+        """Register a stream opened by the peer, or refuse it and return None."""
         if number <= self._their_last or (number - self._their_last) % 2:
             raise ProtocolViolation(f"stream {number} can't be opened after {self._their_last}")
         self._their_last = number
@@ -207,7 +209,7 @@ class Connection:
                     self._close(stream)
                     events.append(Reset(stream, _reason(payload)))
             case FrameKind.PING:
-                # One answer is enough for all that were not answered yet.
+                # One pong answers all outstanding pings.
                 self._owes_pong = True
 
     def _on_credit(self, number: int, payload: Buffer) -> None:
@@ -219,13 +221,13 @@ class Connection:
         elif (stream := self._known(number)) is not None:
             self._sender.grow_stream(stream, credit_bytes)
 
-    # Inside.
+    # Helpers
 
     def _new_stream(self, urgency: Urgency, *, is_ours: bool) -> Stream:
         return Stream(urgency, self._stream_window_bytes, ReadWindow(self._stream_window_bytes), is_ours)
 
     def _known(self, number: int) -> Stream | None:
-        """None: it is over. Raises `ProtocolViolation` for one that never was."""
+        """Return an open stream, or None if it is closed. Raises `ProtocolViolation` if it never existed."""
         stream = self._streams.get(number)
         if stream is None:
             is_theirs = not (number - self._their_last) % 2

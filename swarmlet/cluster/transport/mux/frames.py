@@ -1,19 +1,18 @@
-"""How frames look: fourteen bytes of header, then as many bytes as it says.
+"""The multiplexer's frame format: a 14-byte header followed by the payload.
 
-| bytes | |
+| bytes | field |
 |---|---|
 | 1 | kind (`FrameKind`) |
-| 1 | flags of `DATA` (`OPENS`, …); 0 for all others |
-| 4 | length of what follows the header |
-| 8 | number of the stream; 0 for the connection |
+| 1 | flags of `DATA` (`OPENS`, …); 0 for other kinds |
+| 4 | payload length |
+| 8 | stream number; 0 for the connection |
 
-Rules:
-- A frame has 64 KiB at most beside its header, of whatever kind it is. All integers are big endian.
-- Each side begins with its `HELLO`, and waits for no answer. Both speak the highest version that both understand.
-- Streams of the side that dialled have odd numbers, the others even ones, each higher than the last (RFC 9113, section
-  5.1.1). Eight bytes of them never run out, so none is used twice.
-- A part of a `DATA` frame is passed on before the rest is here, as if it had been a smaller frame. What is held back is
-  less than `PART_BYTES_MIN` of data, or one frame of another kind.
+- A payload is at most 64 KiB. Integers are big-endian.
+- Each side sends `HELLO` first, without waiting for the other's. The highest common version is used.
+- The dialling side's streams have odd numbers, the other side's even ones, always increasing (RFC 9113, section 5.1.1).
+  Numbers are never reused.
+- A partly received `DATA` frame is delivered as if it were a smaller frame. The reader buffers less than
+  `PART_BYTES_MIN` of data, or one frame of another kind.
 """
 
 import struct
@@ -28,7 +27,7 @@ PAYLOAD_BYTES_MAX = 64 << 10
 FEATURES_MAX = 64
 REASON_BYTES_MAX = 4000
 PART_BYTES_MIN = 4 << 10
-"""Smaller parts would let a peer that sends byte by byte make objects that are larger than what they hold."""
+"""Minimum size of a partial frame, so that a peer sending byte by byte can't inflate object overhead."""
 
 Buffer = bytes | memoryview
 
@@ -36,78 +35,82 @@ Buffer = bytes | memoryview
 OPENS = 1
 ENDS_MESSAGE = 2
 ENDS = 4
-"""This direction of the stream."""
+"""Ends this direction of the stream."""
 FAILS = 8
-"""With `ENDS`: what is here is no data but says why no more comes, in `REASON_BYTES_MAX` bytes at most."""
+"""With `ENDS`: the payload is an error description of at most `REASON_BYTES_MAX` bytes instead of data."""
 URGENCY_SHIFT = 4
-"""With `OPENS`: the two bits from here on are the stream's urgency."""
+"""With `OPENS`: position of the two bits that hold the stream's priority."""
 
 
 class ProtocolViolation(SwarmletError):
-    """A peer sent what this version of the protocol does not allow. Its connection is closed."""
+    """A peer violated the multiplexer protocol. Its connection is closed."""
 
 
 class FrameKind(IntEnum):
+    """The type of a multiplexer frame."""
+
     HELLO = 0
-    """lowest version, highest version (a byte each), names of features separated by spaces"""
+    """Payload: lowest and highest version (one byte each), then space-separated feature names."""
     DATA = 1
     RESET = 2
     """Ends both directions at once; the payload is a `Reason`, one byte."""
     WINDOW = 3
-    """`CREDIT`: so many more bytes may be sent on the stream, or on the connection."""
+    """Grants flow-control credit (`CREDIT`) for the stream or the connection."""
     PING = 4
     PONG = 5
-    # 6 has meant that the sender takes no new streams: it is not to be given again.
+    # 6 is retired and must not be reused. It meant that the sender accepts no new streams.
 
 
 class Urgency(IntEnum):
-    """What leaves first."""
+    """The send priority of a stream."""
 
     URGENT = 0
-    """Small and never late: heartbeats."""
+    """For small, latency-critical messages such as heartbeats."""
     NORMAL = 1
     BULK = 2
 
 
 class Reason(IntEnum):
-    """Why a stream was reset. Others than these may come from later releases and mean `CANCELLED`."""
+    """The reason for a stream reset. Unknown values from later releases mean `CANCELLED`."""
 
     CANCELLED = 0
-    """Nobody is interested in it any longer."""
+    """The stream is no longer needed."""
     REFUSED = 1
-    """Nothing was done: it may be tried again (RFC 9113, section 8.7)."""
+    """The request was not processed and may be retried (RFC 9113, section 8.7)."""
 
 
 STREAM_WINDOW_BYTES = 1 << 20
 CONNECTION_WINDOW_BYTES = 64 << 20
 UNLIMITED_BYTES = 1 << 62
-"""Of a connection that carries one stream at a time: TCP holds its sender back."""
+"""Window of a connection with one stream at a time, where TCP provides the backpressure."""
 FRAME_COST_BYTES = 64
-"""About what the objects take that a small frame becomes."""
+"""Flow-control charge per frame: about the memory overhead of its Python objects."""
 RESERVED_BYTES = {
     Urgency.URGENT: 0,
     Urgency.NORMAL: CONNECTION_WINDOW_BYTES // 8,
     Urgency.BULK: CONNECTION_WINDOW_BYTES // 4,
 }
-"""What a stream leaves of the connection's window for more urgent ones."""
+"""The part of the connection window that each priority leaves to higher priorities."""
 
 DATA = FrameKind.DATA.value
-"""A plain number: it is compared and packed for each frame."""
+"""`FrameKind.DATA` as a plain int, for speed."""
 Frame = tuple[int, int, int, Buffer, bool]
-"""Kind, flags, number of the stream, payload, whether this is its first part. A plain tuple: there are so many."""
+"""(kind, flags, stream number, payload, is first part). A plain tuple, for speed."""
 
 
 def encode(kind: FrameKind, number: int, payload: bytes = b"") -> bytes:
+    """Encode a control frame."""
     return HEADER.pack(kind, 0, len(payload), number) + payload
 
 
 def encode_hello(features: frozenset[str]) -> bytes:
+    """Encode the HELLO frame with the supported versions and features."""
     assert len(features) <= FEATURES_MAX
     return encode(FrameKind.HELLO, 0, bytes(VERSIONS) + " ".join(sorted(features)).encode())
 
 
 def decode_hello(payload: Buffer) -> tuple[int, frozenset[str]]:
-    """The version that both sides understand, and the peer's features. Raises `ProtocolViolation` if there is none."""
+    """Return the highest common version and the peer's features. Raises `ProtocolViolation` if there is none."""
     if len(payload) < len(VERSIONS):
         raise ProtocolViolation("a hello without versions")
     lowest, highest = payload[0], payload[1]
@@ -119,19 +122,19 @@ def decode_hello(payload: Buffer) -> tuple[int, frozenset[str]]:
 
 
 class FrameReader:
-    """Cuts what arrives into frames. Slices of large data are views, not copies."""
+    """An incremental frame parser. Large payloads are returned as views, not copies."""
 
     __slots__ = ("_flags", "_kept", "_left", "_number")
 
     def __init__(self) -> None:
         self._kept = b""
         self._left = 0
-        """Bytes still to come of the DATA frame whose first part was passed on."""
+        """Bytes still expected of a partly delivered DATA frame."""
         self._flags = 0
         self._number = 0
 
     def feed(self, data: bytes) -> list[Frame]:
-        """Raises `ProtocolViolation`."""
+        """Parse received bytes into frames. Raises `ProtocolViolation`."""
         if self._kept:
             data, self._kept = self._kept + data, b""
         frames: list[Frame] = []
@@ -159,7 +162,7 @@ class FrameReader:
         return frames
 
     def _continue(self, data: bytes, frames: list[Frame]) -> int:
-        """More of the frame that is under way. Returns where the next one begins."""
+        """Deliver more of a partial frame, and return the offset of the next frame."""
         size = len(data)
         if size < min(self._left, PART_BYTES_MIN):
             self._kept = data

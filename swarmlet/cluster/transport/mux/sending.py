@@ -1,10 +1,9 @@
-"""What waits to leave, and in which order it does.
+"""Scheduling of the multiplexer's outgoing data.
 
-Rules:
-- More urgent streams go first; those that are alike take turns of `TURN_BYTES`.
-- Whoever has used up its window has no turn until its reader gives credit. One that could send only a sliver waits too
-  (silly windows: RFC 9293, section 3.8.6.2).
-- A stream gets its number with its first frame, so that numbers rise in the order in which they are seen.
+- Higher-priority streams go first. Streams of equal priority alternate in quanta of `TURN_BYTES`.
+- A stream with an exhausted window waits for credit. So does one that could send only a tiny frame (silly window
+  syndrome: RFC 9293, section 3.8.6.2).
+- A stream is numbered when its first frame is sent, so that the peer sees increasing numbers.
 """
 
 from collections import deque
@@ -18,10 +17,12 @@ SLIVER_BYTES = frames.PART_BYTES_MIN + frames.FRAME_COST_BYTES
 
 
 class Sender:
+    """The priority round-robin scheduler for outgoing stream data."""
+
     __slots__ = ("_known", "_next_number", "_turns", "_window_bytes", "queued_bytes")
 
     def __init__(self, first_number: int, known: dict[int, Stream], window_bytes: int) -> None:
-        """`known`: the streams that the peer has seen; those whose first frame leaves are added."""
+        """Create a scheduler. It adds each stream to `known` when sending the stream's first frame."""
         self._known = known
         self._next_number = first_number
         self._turns: dict[Urgency, deque[Stream]] = {urgency: deque() for urgency in Urgency}
@@ -29,10 +30,11 @@ class Sender:
         self.queued_bytes = 0
 
     def has_seen(self, number: int) -> bool:
-        """Whether the peer may speak of this one of our streams."""
+        """Return whether this local stream number has been sent to the peer."""
         return number < self._next_number
 
     def put(self, stream: Stream, data: Buffer, flags: int) -> None:
+        """Queue data on a stream."""
         cost_bytes = len(data) + frames.FRAME_COST_BYTES
         stream.queue.append((data, flags))
         stream.queued_bytes += cost_bytes
@@ -41,27 +43,28 @@ class Sender:
             self._give_turn(stream)
 
     def drop(self, stream: Stream) -> None:
-        """Forget what has not left."""
+        """Discard a stream's unsent data."""
         self.queued_bytes -= stream.queued_bytes
         stream.queued_bytes = 0
         stream.queue.clear()
 
     def grow(self, credit_bytes: int) -> None:
-        """The peer has room for so much more on the connection."""
+        """Add credit to the connection's send window."""
         self._window_bytes += credit_bytes
 
     def grow_stream(self, stream: Stream, credit_bytes: int) -> None:
+        """Add credit to a stream's send window."""
         stream.send_window_bytes += credit_bytes
         if stream.queue and not stream.has_turn:
             self._give_turn(stream)
 
     def take(self, size_bytes: int, leaving: list[Buffer]) -> list[Stream]:
-        """Add about `size_bytes` of frames to `leaving`. Returns the streams that have nothing more to send, ever."""
+        """Append about `size_bytes` of frames to the list, and return the streams that have finished sending."""
         ended: list[Stream] = []
-        for urgency, turns in self._turns.items():
+        for urgency, ready in self._turns.items():
             reserved_bytes = frames.RESERVED_BYTES[urgency]
-            while turns and size_bytes > 0 and self._window_bytes - reserved_bytes >= SLIVER_BYTES:
-                stream = turns.popleft()
+            while ready and size_bytes > 0 and self._window_bytes - reserved_bytes >= SLIVER_BYTES:
+                stream = ready.popleft()
                 stream.has_turn = False
                 size_bytes -= self._take_turn(stream, self._window_bytes - reserved_bytes, leaving)
                 if stream.queue:
@@ -75,14 +78,14 @@ class Sender:
         stream.has_turn = True
         self._turns[stream.urgency].append(stream)
 
-    def _take_turn(self, stream: Stream, room_bytes: int, leaving: list[Buffer]) -> int:
-        """How much of the windows it used."""
+    def _take_turn(self, stream: Stream, window_bytes: int, output: list[Buffer]) -> int:
+        """Emit one quantum of a stream's data and return the window bytes used."""
         queue, used_bytes, done_bytes = stream.queue, 0, 0
-        room_bytes = min(room_bytes, stream.send_window_bytes)
+        window_bytes = min(window_bytes, stream.send_window_bytes)
         while queue and used_bytes < TURN_BYTES:
             data, flags = queue[0]
             size_bytes = len(data)
-            fitting_bytes = min(room_bytes - used_bytes - frames.FRAME_COST_BYTES, frames.PAYLOAD_BYTES_MAX)
+            fitting_bytes = min(window_bytes - used_bytes - frames.FRAME_COST_BYTES, frames.PAYLOAD_BYTES_MAX)
             if size_bytes <= fitting_bytes:
                 queue.popleft()
                 done_bytes += frames.FRAME_COST_BYTES
@@ -94,8 +97,8 @@ class Sender:
                 data, flags, size_bytes = view[:fitting_bytes], 0, fitting_bytes
             if not stream.number:
                 flags |= self._number(stream)
-            leaving.append(frames.HEADER.pack(frames.DATA, flags, size_bytes, stream.number))
-            leaving.append(data)
+            output.append(frames.HEADER.pack(frames.DATA, flags, size_bytes, stream.number))
+            output.append(data)
             used_bytes += size_bytes + frames.FRAME_COST_BYTES
             done_bytes += size_bytes
         stream.queued_bytes -= done_bytes
@@ -105,7 +108,7 @@ class Sender:
         return used_bytes
 
     def _number(self, stream: Stream) -> int:
-        """The flags of its first frame."""
+        """Assign a stream its number and return the flags for its first frame."""
         stream.number, self._next_number = self._next_number, self._next_number + 2
         self._known[stream.number] = stream
         return frames.OPENS | stream.urgency << frames.URGENCY_SHIFT

@@ -1,13 +1,12 @@
-"""One stream as both directions of it stand, and how far a sender may run ahead of its reader.
+"""Stream state, flow-control windows and the events of the multiplexer.
 
-Rules:
-- A window belongs to a stream, or to the whole connection; what is sent counts against both. A frame costs its payload
-  and `FRAME_COST_BYTES`, so that empty messages are bounded as well.
-- Windows begin with a size that the version of the protocol fixes; nobody has to announce one.
-- A reader gives back what it has consumed in pieces of a quarter of the window. What it holds back is less than that,
-  so a sender whose data was all read can always go on.
-- Streams that nobody reads may hold part of the connection's window. The rest is left for what is more urgent
-  (`RESERVED_BYTES`), so that slow readers of logs never keep a call or a heartbeat waiting.
+- Sent data counts against both the stream's and the connection's window. A frame costs its payload plus
+  `FRAME_COST_BYTES`, which bounds empty messages too.
+- Initial window sizes are fixed by the protocol version.
+- The receiver returns credit once a quarter of the window is consumed, so a sender whose data was all read can always
+  continue.
+- Part of the connection window is reserved for higher priorities (`RESERVED_BYTES`), so a slow log reader never blocks
+  a call or heartbeat.
 """
 
 from collections import deque
@@ -19,7 +18,7 @@ from swarmlet.errors import SwarmletError
 
 
 class ReadWindow:
-    """The reader's side: what may still arrive, and what is held here."""
+    """The receiving side of a flow-control window."""
 
     __slots__ = ("_credit_bytes", "_left_bytes", "_owed_bytes", "unread_bytes")
 
@@ -27,17 +26,17 @@ class ReadWindow:
         self._left_bytes = size_bytes
         self._credit_bytes = size_bytes // 4
         self._owed_bytes = 0
-        """Consumed, and not yet given back."""
+        """Consumed bytes whose credit has not been returned yet."""
         self.unread_bytes = 0
 
     def arrived(self, cost_bytes: int) -> bool:
-        """False: the sender had no room for it."""
+        """Charge received bytes to the window. Return False if the sender exceeded it."""
         self._left_bytes -= cost_bytes
         self.unread_bytes += cost_bytes
         return self._left_bytes >= 0
 
     def consumed(self, cost_bytes: int) -> int:
-        """The credit to give back now; 0 for none yet."""
+        """Record consumed bytes and return the credit to grant now, which may be 0."""
         self.unread_bytes -= cost_bytes
         assert self.unread_bytes >= 0, "consumed more than had arrived"
         self._owed_bytes += cost_bytes
@@ -49,57 +48,59 @@ class ReadWindow:
 
 
 class Stream(Struct, eq=False):
-    """Its connection changes it; others only hold it, and read it."""
+    """The state of one multiplexed stream. Only its connection modifies it."""
 
     urgency: Urgency
     send_window_bytes: int
     arrived: ReadWindow
     is_ours: bool
-    """Opened by this side."""
+    """Whether this side opened the stream."""
     number: int = 0
-    """On the wire; 0 until its first frame leaves."""
+    """The stream's number on the wire; 0 until its first frame is sent."""
     has_ended_here: bool = False
-    """Nothing more may be sent; what was may still wait in `queue`."""
+    """Whether this side has half-closed the stream. Data may still wait in `queue`."""
     has_ended_there: bool = False
     is_over: bool = False
-    """Ended both ways with all read, or reset."""
+    """Whether the stream was reset, or has ended in both directions and been fully read."""
 
     queue: deque[tuple[Buffer, int]] = field(default_factory=deque)
-    """What waits to leave, and the flags of its last frame."""
+    """Unsent chunks, each with the flags for its last frame."""
     queued_bytes: int = 0
     has_turn: bool = False
-    """It stands in the line of those that can send."""
+    """Whether the stream is in the scheduler's ready queue."""
 
 
-# What `Connection.receive` tells.
+# Events returned by `Connection.receive`
 
 
 class Agreed(Struct, frozen=True):
-    """The peer's hello has come."""
+    """The arrival of the peer's hello, with the negotiated version."""
 
     version: int
     features: frozenset[str] = frozenset()
-    """That the peer has."""
+    """The optional features that the peer supports."""
 
 
 class Received(Struct, frozen=True):
+    """Data received on a stream."""
+
     stream: Stream
     data: Buffer
     ends_message: bool
     cost_bytes: int
-    """To be given back by `Connection.consumed` once the data is no longer held here."""
+    """The amount to pass to `Connection.consumed` once the data is no longer buffered."""
 
 
 class Ended(Struct, frozen=True):
-    """The peer sends no more on this stream."""
+    """The peer's half-close of a stream."""
 
     stream: Stream
     failure: bytes | None
-    """Why, if that was no regular end: the peer's words."""
+    """The peer's error description, or None for a normal end."""
 
 
 class Reset(Struct, frozen=True):
-    """The stream is over in both directions. Nothing more is told of it, and what is sent on it goes nowhere."""
+    """The peer's abort of a stream. No more events follow, and data sent on it is discarded."""
 
     stream: Stream
     reason: Reason
@@ -109,19 +110,18 @@ Event = Agreed | Received | Ended | Reset
 
 
 class MessageTooLarge(SwarmletError):
-    """The peer sends a longer message than it may on this stream."""
+    """A received message exceeds the stream's size limit."""
 
     def __init__(self, limit_bytes: int) -> None:
         super().__init__(f"a message is over the limit of {limit_bytes} bytes")
 
 
 class Messages:
-    """Whole messages out of what arrives of one stream, in order, and when their room is given back to the sender.
+    """Reassembly of one stream's frames into messages, with flow control.
 
-    - A message that is here keeps its room until somebody takes it: whoever doesn't read is sent a window's worth at
-      most.
-    - A message that is still arriving gets more room only when it is the next to be taken. So one may be larger than a
-      window, and nobody piles up several.
+    - A complete message holds its credit until it is taken, so an idle reader buffers at most one window.
+    - A partial message gets more credit only when it is next in line. So one message may exceed the window, but several
+      can't pile up.
     """
 
     __slots__ = ("_limit_bytes", "_parts", "_parts_cost_bytes", "_whole", "arriving_bytes")
@@ -132,14 +132,14 @@ class Messages:
         self._parts: list[Buffer] = []
         self._parts_cost_bytes = 0
         self.arriving_bytes = 0
-        """Of the message that is not whole yet."""
+        """The size of the incomplete message so far."""
 
     def __len__(self) -> int:
-        """How many are whole."""
+        """Return the number of complete messages."""
         return len(self._whole)
 
     def add(self, received: Received) -> int:
-        """What to tell `Connection.consumed` now. Raises `MessageTooLarge`."""
+        """Add received data and return the credit for `Connection.consumed`. Raises `MessageTooLarge`."""
         data = received.data
         self.arriving_bytes += len(data)
         self._parts_cost_bytes += received.cost_bytes
@@ -156,7 +156,7 @@ class Messages:
         return 0
 
     def take(self) -> tuple[bytes, int]:
-        """The first one, and what to tell `Connection.consumed` when it is no longer held."""
+        """Remove the oldest complete message and return it with the credit for `Connection.consumed`."""
         message, cost_bytes = self._whole.popleft()
         return message, cost_bytes if self._whole else cost_bytes + self._room_for_more()
 

@@ -1,1 +1,1 @@
-"""Connections that are passed on to a task of the peer's host, one at a time on a connection between two hosts."""
+"""Relays: TCP connections tunnelled to a task on a peer's host, one at a time per pooled mTLS connection."""

@@ -1,17 +1,14 @@
-"""The asking side of relays: a connection to the peer per relayed one, kept for the next one where possible.
+"""The client side of relays: a pool of peer connections, each carrying one relayed connection at a time.
 
-Rules:
-- A relay begins with a request that carries its header; nothing else is sent before the peer has accepted it, so a
-  refused or lost attempt can be made again elsewhere without losing a byte.
-- A connection whose relay ended cleanly (or was refused) waits for the next one: at most `IDLE_PER_PEER_MAX` per
-  peer and `idle_max` in all, for `IDLE_S`. One that turns out to be dead is replaced by a fresh one, once.
-- At most `DIALS_PER_PEER_MAX` connections to a peer are being made: many at once would only slow each other down.
-  It is one while short relays to a near peer keep freeing connections. Relays then wait for the processor, and more
-  handshakes would take it from them.
-- Overload must not feed itself. A relay that is given up costs its connection, and the oldest of a long queue is about
-  to be given up. So a connection that is made, or becomes idle, goes to the newest relay that waits (Maurer, "Fail at
-  Scale", ACM Queue 2015: LIFO), and a dial goes on when the relay that caused it is gone.
-- One whose peer's host has vanished is ended when its bytes are unanswered for too long, or by `drop`.
+- A relay starts with a request that carries its header. No data is sent until the peer accepts, so a failed attempt can
+  be retried elsewhere without loss.
+- After a clean end or a refusal the connection is pooled for `IDLE_S`, up to `IDLE_PER_PEER_MAX` per peer and
+  `idle_max` in total. A pooled connection that turns out to be dead is replaced by a new one, once.
+- At most `DIALS_PER_PEER_MAX` dials to a peer run at once, and only one while short relays to a nearby peer keep
+  freeing connections: CPU is then the bottleneck, and more handshakes would make it worse.
+- A free connection goes to the newest waiter (LIFO; Maurer, "Fail at Scale", ACM Queue 2015), since the oldest is about
+  to time out, which would waste the connection. A dial continues even if its waiter is gone.
+- A connection to a vanished host is aborted when its data stays unacknowledged for too long, or by `drop`.
 """
 
 import asyncio
@@ -34,20 +31,22 @@ from swarmlet.model.ids import Address, NodeId
 IDLE_PER_PEER_MAX = 256
 IDLE_S = 30.0
 RESERVE_PER_PEER, SURPLUS_IDLE_S = 16, 3.0
-"""Connections beyond the reserve wait only briefly. Were they closed at once, each burst would pay for handshakes, fall
-behind by them, and so make the next burst."""
+"""Connections beyond the reserve idle only briefly.
+
+Closing them at once would make each burst pay for handshakes, fall behind and so cause the next burst.
+"""
 DIALS_PER_PEER_MAX = 8
-"""A handshake costs as much as ten short relays. With 32 at once a busy peer does little else while any relay waits."""
+"""Concurrent dials per peer. A handshake costs as much as ten short relays; 32 at once saturate a peer."""
 NEAR_S = 0.002
-"""Below this round trip, a handshake spends more time computing than waiting."""
+"""Round-trip time below which a handshake is CPU-bound."""
 TURNOVER_S = 0.5
-"""After a relay has freed a connection, the next one is expected for this long."""
+"""How long after a relay frees a connection another is expected to do so."""
 
 ProtocolFactory = Callable[[], asyncio.Protocol]
 
 
 class RelayClient(RelayCarrier):
-    """One dialled connection; carries one relay at a time."""
+    """An outgoing connection that carries one relay at a time."""
 
     def __init__(
         self,
@@ -60,24 +59,26 @@ class RelayClient(RelayCarrier):
         self.peer, self.address = target, address
         self._on_idle, self._on_lost = on_idle, on_lost
         self.is_fresh = True
-        """It has not idled yet."""
+        """Whether the connection is newly dialled and has never been pooled."""
         self.idle_since = 0.0
         self.is_near = False
         self._answer: asyncio.Future[asyncio.Transport] | None = None
         self._factory: ProtocolFactory | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Record whether the peer is nearby, from the kernel's round-trip time."""
         self.is_near = least_round_trip_s(transport.get_extra_info("socket")) < NEAR_S
         super().connection_made(transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Fail a pending relay request and leave the pool."""
         if self._answer is not None and not self._answer.done():
             self._answer.set_exception(PeerUnavailable(self.peer, f"connection lost: {exc or 'closed'}"))
         super().connection_lost(exc)
         self._on_lost(self)
 
     async def open(self, header: bytes, factory: ProtocolFactory) -> asyncio.Transport:
-        """The relay's transport once the peer accepted. Raises `RemoteError` when it refused, `PeerUnavailable`."""
+        """Request a relay and return its transport. Raises `RemoteError` if refused, or `PeerUnavailable`."""
         if self.wire is None:
             raise PeerUnavailable(self.peer, "connection closed")
         self._factory = factory
@@ -87,21 +88,21 @@ class RelayClient(RelayCarrier):
         try:
             return await self._answer
         except asyncio.CancelledError:
-            # The peer may accept at any moment now; a relay that nobody holds must not stay.
+            # The peer may still accept, and a relay without an owner must not stay open.
             self.abort()
             raise
         finally:
             self._answer = self._factory = None
 
     def on_message(self, received: Received) -> None:
-        """The peer has accepted the relay, whose first bytes may follow in the same segment."""
+        """Start the relay that the peer has accepted. Its first bytes may follow in the same segment."""
         if self._answer is None or self._answer.done() or self._factory is None:
             self.abort()
         else:
             self._answer.set_result(self.carry(received.stream, self._factory()))
 
     def on_end(self, stream: Stream, failure: bytes | None) -> None:
-        """The peer has refused the relay."""
+        """Fail the pending request with the peer's refusal."""
         if self._answer is None or self._answer.done() or failure is None:
             self.abort()
         else:
@@ -110,14 +111,17 @@ class RelayClient(RelayCarrier):
             self.finished()
 
     def finished(self) -> None:
+        """Return the connection to the pool after its relay has ended."""
         super().finished()
         self._on_idle(self)
 
 
 class RelayCounters(Struct):
+    """Counts of outgoing relays."""
+
     opened: int = 0
     reused: int = 0
-    """Of `opened`: without a new connection."""
+    """Opened relays that used a pooled connection."""
     refused: int = 0
 
 
@@ -127,32 +131,32 @@ class _Queue(Struct):
     target: NodeId
     address: Address
     waiting: dict[asyncio.Future[RelayClient], float] = field(default_factory=dict)
-    """Oldest first, and since when. One that was given up stays until the next turn of the loop."""
+    """Waiters and their start times, oldest first. A cancelled one stays until the next loop iteration."""
     dials: int = 0
-    """Under way."""
+    """The number of dials in progress."""
 
     def serve_newest(self, client: RelayClient) -> bool:
-        """False: no relay waits."""
+        """Give the connection to the newest waiter. Return False if there is none."""
         while self.waiting:
-            wanted, _ = self.waiting.popitem()
-            if not wanted.cancelled():
-                wanted.set_result(client)
+            waiter, _ = self.waiting.popitem()
+            if not waiter.cancelled():
+                waiter.set_result(client)
                 return True
         return False
 
     def fail_oldest(self, error: PeerUnavailable, dialled_at: float) -> None:
-        """Unless it came after the dial began: the peer may be back since, so it gets a dial of its own."""
-        wanted = next((each for each in self.waiting if not each.cancelled()), None)
-        if wanted is not None and self.waiting[wanted] <= dialled_at:
-            del self.waiting[wanted]
-            wanted.set_exception(error)
+        """Fail the oldest waiter, unless it arrived after the dial began and so deserves its own dial."""
+        waiter = next((future for future in self.waiting if not future.cancelled()), None)
+        if waiter is not None and self.waiting[waiter] <= dialled_at:
+            del self.waiting[waiter]
+            waiter.set_exception(error)
 
 
 class RelayPool:
-    """All relay connections of this agent to its peers, in use or idle."""
+    """The pool of this agent's outgoing relay connections, active and idle."""
 
     def __init__(self, credentials: PeerContexts, scope: TaskScope, idle_max: int) -> None:
-        """`scope` owns the dials."""
+        """Create an empty pool whose dials run in `scope`."""
         self._credentials, self._scope = credentials, scope
         self._idle_max = idle_max
         self.connections: set[RelayClient] = set()
@@ -166,7 +170,7 @@ class RelayPool:
     async def open(
         self, target: NodeId, address: Address, header: bytes, factory: ProtocolFactory
     ) -> asyncio.Transport:
-        """Has no deadline of its own: the caller cancels it."""
+        """Open a relay to a peer on a pooled or new connection. There is no timeout; the caller cancels."""
         while True:
             client = self._take_idle(target, address) or await self._idle_or_fresh(target, address)
             is_fresh = client.is_fresh
@@ -178,26 +182,26 @@ class RelayPool:
             except PeerUnavailable:
                 if is_fresh:
                     raise
-                # It had died unnoticed; so may have the others that idle.
+                # The pooled connection was dead, as other idle ones may be.
                 continue
             self.counters.opened += 1
             self.counters.reused += not is_fresh
             return transport
 
     async def _idle_or_fresh(self, target: NodeId, address: Address) -> RelayClient:
-        """The peer's answer to a relay is not waited for here: a task that takes long to connect delays no other."""
+        """Wait for a freed or new connection, but not for the peer's response, so a slow task delays no other."""
         if self._closed:
             raise PeerUnavailable(target, STOPPING)
         queue = self._queues.setdefault((target, address), _Queue(target, address))
-        wanted: asyncio.Future[RelayClient] = asyncio.get_running_loop().create_future()
-        queue.waiting[wanted] = time.monotonic()
+        waiter: asyncio.Future[RelayClient] = asyncio.get_running_loop().create_future()
+        queue.waiting[waiter] = time.monotonic()
         self._dial_enough(queue)
         try:
-            return await wanted
+            return await waiter
         except asyncio.CancelledError:
-            queue.waiting.pop(wanted, None)
-            if not wanted.cancelled() and wanted.exception() is None:  # it got one in this very turn
-                self._keep(wanted.result())
+            queue.waiting.pop(waiter, None)
+            if not waiter.cancelled() and waiter.exception() is None:  # served just as it was cancelled
+                self._keep(waiter.result())
             raise
 
     def _dial_enough(self, queue: _Queue) -> None:
@@ -214,7 +218,7 @@ class RelayPool:
             queue.fail_oldest(error, dialled_at)
         else:
             if not queue.serve_newest(fresh):
-                self._keep(fresh)  # until the peer misses its hello, in two seconds: for the rest of this rush
+                self._keep(fresh)  # usable for this burst, until the peer's two-second hello timeout
         finally:
             queue.dials -= 1
         self._dial_enough(queue)
@@ -224,7 +228,7 @@ class RelayPool:
         fresh = RelayClient(target, address, self._free, self._forget)
         self.connections.add(fresh)
         try:
-            # A client waits, and there may be another way: by the agent's port, or by a third node.
+            # Use the short timeout: a client is waiting, and another route (the agent's port, a third node) may work.
             await dial(target, address, credentials.relay_context, fresh, credentials.bars, is_patient=False)
         except BaseException:
             fresh.abort()
@@ -233,11 +237,11 @@ class RelayPool:
         return fresh
 
     def expire(self, now: float) -> None:
-        """Called now and then by the owner."""
+        """Close connections that have been idle for too long. The owner calls this periodically."""
         for target, clients in list(self._idle.items()):
             while clients:  # oldest first
-                patience_s = SURPLUS_IDLE_S if len(clients) > RESERVE_PER_PEER else IDLE_S
-                if now - clients[0].idle_since <= patience_s:
+                idle_max_s = SURPLUS_IDLE_S if len(clients) > RESERVE_PER_PEER else IDLE_S
+                if now - clients[0].idle_since <= idle_max_s:
                     break
                 clients.pop(0).close()
             if not clients:
@@ -246,7 +250,7 @@ class RelayPool:
         self._freed_at = {peer: at for peer, at in self._freed_at.items() if time.monotonic() - at < TURNOVER_S}
 
     def close(self) -> None:
-        """After its scope."""
+        """Fail all waiters and abort all connections. Close the task scope first."""
         self._closed = True
         self._idle.clear()
         for queue in self._queues.values():

@@ -1,7 +1,7 @@
-"""An accepted connection that carries relays, one after the other.
+"""The server side of relays: an accepted connection that carries one relay after another.
 
-Rules: while the handler decides about one, nothing is read; the handler has a deadline of its own. Between two relays a
-connection may idle for `IDLE_S`, longer than the asking side keeps it.
+Reading is paused while the handler, which has its own timeout, decides on a relay. Between relays a connection may idle
+for `IDLE_S`, longer than the client pools it.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ IDLE_S = 45.0
 
 
 class RelayAnswerer(RelayCarrier):
-    """Takes over an accepted connection."""
+    """The protocol that serves relay requests on an accepted connection."""
 
     def __init__(
         self,
@@ -36,28 +36,33 @@ class RelayAnswerer(RelayCarrier):
 
     @property
     def is_idle(self) -> bool:
-        """Between two relays."""
+        """Whether the connection is between two relays."""
         return self.timer is not None
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Cancel the pending handler and notify the listener."""
         super().connection_lost(exc)
         if self._deciding is not None:
             self._deciding.cancel()
         self._on_lost(exc)
 
     def finished(self) -> None:
+        """Start the idle timer after a relay has ended."""
         super().finished()
         self.end_within(IDLE_S)
 
-    # What the peer says.
+    # Incoming events
 
     def on_hello(self) -> None:
+        """Notify the listener of the peer's hello."""
         self._on_hello()
 
     def on_violation(self, error: ProtocolViolation) -> None:
+        """Count and log the peer's protocol violation."""
         self._handlers.broke_protocol(self.peer, error)
 
     def on_message(self, received: Received) -> None:
+        """Parse a relay request and start its handler."""
         if self._deciding is not None or not received.ends_message:
             raise ProtocolViolation("bytes before a relay was accepted")
         form, _, header = decode_request(bytes(received.data))
@@ -69,6 +74,7 @@ class RelayAnswerer(RelayCarrier):
         self._deciding = self._scope.spawn(self._decide(received.stream, header))
 
     def on_end(self, stream: Stream, failure: bytes | None) -> None:
+        """Reject the end of a stream whose relay has not been accepted yet."""
         if self._deciding is not None:
             raise ProtocolViolation("the end of a relay that was not accepted yet")
 
@@ -77,7 +83,7 @@ class RelayAnswerer(RelayCarrier):
             if self._handlers.relay is None:
                 raise RemoteError("NoRelays", "this peer relays nothing")
             protocol = await self._handlers.relay(self.peer, header)
-        except Exception as error:  # noqa: BLE001 - whoever asked is told
+        except Exception as error:  # noqa: BLE001 - sent to the caller
             self._deciding = None
             if self.is_open:
                 self.mux.fail(stream, encode_refusal(as_remote_error(error, "relay", self.peer)))
@@ -87,7 +93,7 @@ class RelayAnswerer(RelayCarrier):
             return
         self._deciding = None
         if self.wire is None:
-            # In the very turn in which the handler was done: it must learn that nobody comes.
+            # The connection closed just as the handler finished, so its protocol must be told.
             protocol.connection_lost(ConnectionResetError("the relay was given up"))
             return
         self.mux.send(stream, b"", ends_message=True)

@@ -1,9 +1,8 @@
-"""One relayed connection as the protocol at its end sees it: raw bytes, and an end of each direction.
+"""A relayed connection as an asyncio transport, with half-close.
 
-TLS as asyncio has it can't close one direction only, and a relay must: many protocols say "that was all" by a
-half-close. So a relay is a stream of the multiplexer, alone on its connection: a slow reader holds the sender back by
-TCP, as if nothing were between them. A connection whose relay has ended is as good as new and serves the next one; that
-saves a handshake, which costs more than most requests.
+asyncio's TLS can't half-close, but many protocols rely on it. So a relay is a multiplexer stream that has its
+connection to itself, and TCP provides end-to-end backpressure. After the relay ends, the connection is reused, which
+saves a handshake that costs more than most requests.
 """
 
 import asyncio
@@ -17,7 +16,7 @@ ALL_BYTES = 1 << 62
 
 
 class RelayStream(asyncio.Transport):
-    """What the relay's protocol sees as its transport."""
+    """The asyncio transport of one relayed connection."""
 
     def __init__(self, carrier: "RelayCarrier", stream: Stream, protocol: asyncio.Protocol) -> None:
         assert carrier.wire is not None, "there is a connection"
@@ -28,27 +27,31 @@ class RelayStream(asyncio.Transport):
         self._protocol = protocol
         self._closing = False
 
-    # What the protocol above calls.
+    # Transport interface
 
     def write(self, data: Any) -> None:
+        """Send data through the relay."""
         if self._closing or not len(data):
             return
         self._carrier.mux.send(self._stream, bytes(data) if isinstance(data, bytearray) else data)
         self._carrier.write_out()
 
     def can_write_eof(self) -> bool:
+        """Return True, since relays support half-close."""
         return True
 
     def write_eof(self) -> None:
+        """Half-close the relay."""
         if not self._closing:
             self._carrier.mux.end(self._stream)
             self._carrier.write_out()
 
     def close(self) -> None:
+        """Close the relay. The underlying connection is reused if both directions ended cleanly."""
         if self._closing:
             return
         if self._stream.has_ended_there and not self._stream.has_ended_here:
-            self.write_eof()  # nothing is missing: this is a regular end
+            self.write_eof()  # the peer has finished, so this is a clean end
         self._closing = True
         if self._stream.has_ended_here and self._stream.has_ended_there:
             self._wire.resume_reading()
@@ -58,50 +61,60 @@ class RelayStream(asyncio.Transport):
             self._wire.close()
 
     def abort(self) -> None:
+        """Abort the relay and its underlying connection."""
         self._closing = True
         self._wire.abort()
 
     def is_closing(self) -> bool:
+        """Return whether the relay or its connection is closing."""
         return self._closing or self._wire.is_closing()
 
     def pause_reading(self) -> None:
-        # A finished relay has no say any more: its connection may serve the next one already.
+        """Pause reading from the underlying connection."""
+        # A finished relay must not touch the connection, which may already carry the next relay.
         if not self._closing:
             self._wire.pause_reading()
 
     def resume_reading(self) -> None:
+        """Resume reading from the underlying connection."""
         if not self._closing:
             self._wire.resume_reading()
 
     def is_reading(self) -> bool:
+        """Return whether the underlying connection is reading."""
         return self._wire.is_reading()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """Set the write buffer limits of the underlying connection."""
         self._wire.set_write_buffer_limits(high, low)
 
     def get_write_buffer_size(self) -> int:
+        """Return the write buffer size of the underlying connection."""
         return self._wire.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """Return transport information of the underlying connection."""
         return self._wire.get_extra_info(name, default)
 
     def get_protocol(self) -> asyncio.BaseProtocol:
+        """Return the protocol that receives the relay's data."""
         return self._protocol
 
-    # What the connection below calls.
+    # Callbacks from the underlying connection
 
     def received(self, data: Buffer) -> None:
+        """Deliver received data to the protocol."""
         if not self._closing:
-            # Large data comes as a view of what was read: whoever only passes it on need not copy it.
+            # Large data arrives as a memoryview, so a protocol that only forwards it needs no copy.
             self._protocol.data_received(data)  # type: ignore[arg-type]
 
     def ended(self) -> None:
-        """The peer sends no more."""
+        """Deliver the peer's EOF to the protocol."""
         if not self._closing and not self._protocol.eof_received():
             self.close()
 
     def lost(self, error: Exception | None) -> None:
-        """The connection below is gone. Before both ends were seen that is a reset, however politely it came."""
+        """Report the loss of the underlying connection, as a reset unless this side closed the relay."""
         closed_by_us, self._closing = self._closing, True
         if error is None and not closed_by_us:
             error = ConnectionResetError("the relay's connection ended before the relayed one")
@@ -109,31 +122,35 @@ class RelayStream(asyncio.Transport):
 
 
 class RelayCarrier(MuxProtocol):
-    """A connection that carries one relay at a time. Each side's hello leaves with the first that it has to say."""
+    """Base protocol of a connection that carries one relay at a time. Its hello is sent with its first data."""
 
     is_for_calls = False
     _relay: RelayStream | None = None
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Report the loss of the connection to the active relay."""
         super().connection_lost(exc)
         relay, self._relay = self._relay, None
         if relay is not None:
             relay.lost(exc)
 
     def pause_writing(self) -> None:
+        """Pass backpressure on to the active relay's protocol."""
         if self._relay is not None:
             self._relay.get_protocol().pause_writing()
 
     def resume_writing(self) -> None:
+        """Let the active relay's protocol write again."""
         if self._relay is not None:
             self._relay.get_protocol().resume_writing()
 
     def write_out(self) -> None:
-        """Whatever waits, at once: the transport below has the only buffer, and tells when it is full."""
+        """Write all pending output at once. The transport has the only buffer and signals backpressure."""
         if (leaving := self.mux.take(ALL_BYTES)) and self.wire is not None:
             self.wire.write(b"".join(leaving))
 
     def on_event(self, event: Event) -> None:
+        """Route a multiplexer event to the active relay, or to the request handlers if there is none."""
         match event:
             case Received(stream, data, _, cost_bytes):
                 self.mux.consumed(stream, cost_bytes)
@@ -152,21 +169,24 @@ class RelayCarrier(MuxProtocol):
                 self.on_hello()
 
     def carry(self, stream: Stream, protocol: asyncio.Protocol) -> RelayStream:
-        """The relay was accepted: its bytes may follow at once."""
+        """Attach a protocol to an accepted relay and return its transport."""
         self._relay = RelayStream(self, stream, protocol)
         protocol.connection_made(self._relay)
         return self._relay
 
     def finished(self) -> None:
-        """Both directions of the relay have ended: the connection may serve the next one."""
+        """Release the connection for the next relay after both directions have ended."""
         self._relay = None
 
-    # What the peer says while there is no relay.
+    # Events while no relay is active
 
-    def on_hello(self) -> None: ...
+    def on_hello(self) -> None:
+        """Handle the peer's hello."""
 
     def on_message(self, received: Received) -> None:
+        """Handle a relay request or acceptance."""
         raise NotImplementedError
 
     def on_end(self, stream: Stream, failure: bytes | None) -> None:
+        """Handle the end of a stream that carries no active relay."""
         raise NotImplementedError

@@ -1,1 +1,1 @@
-"""Calls, notifications and streams of items, all on one connection between two agents."""
+"""RPC between two agents: calls, notifications and streams, multiplexed on one connection."""

@@ -1,13 +1,13 @@
-"""Small calls of one method that are made in one turn of the event loop travel as one (decision 150).
+"""Batching of small calls to the same method that are made in one loop iteration.
 
-A stream of its own costs a forwarded write more than the store takes to apply it. Rules:
-- Nothing waits for company: a bundle leaves at the end of the turn, with one call or with `CALLS_MAX`.
-- Each call has its own handler's run, and its own answer or refusal. They all come when the last is there, so this is
-  only for calls that take about as long as each other and have small answers.
-- The peer goes on with all calls of a bundle while anybody waits for one of them.
+A separate stream costs a forwarded write more than applying it to the store does.
 
-The request's body is a msgpack list of the calls' bodies; the answer a list of as many pairs: whether the call was
-answered, and its answer or refusal.
+- A batch is sent at the end of the iteration, with 1 to `CALLS_MAX` calls. No call waits for others to join.
+- Each call gets its own handler run and result. All results return together, so batching suits only calls with similar
+  durations and small responses.
+- The peer keeps running all calls of a batch while any caller is waiting.
+
+The request is a msgpack list of the call bodies. The response is a list of (succeeded, response or error) pairs.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from swarmlet.errors import SwarmletError
 
 CALLS_MAX = 128
 BODY_BYTES_MAX = 4 << 10
-"""Of a call in a bundle; beside a larger one its stream hardly counts."""
+"""Maximum body size of a batched call. For larger ones the stream overhead is negligible."""
 
 _BODIES = Decoder(list[bytes])
 _OUTCOMES = Decoder(list[tuple[bool, bytes]])
@@ -31,20 +31,20 @@ _OUTCOMES = Decoder(list[tuple[bool, bytes]])
 Answer = asyncio.Future[bytes]
 
 
-# Asking
+# Client side
 
 
 class Bundler:
-    """Of one connection. `ask` makes a call of a method's name and a bundle's body."""
+    """The call batcher of one connection. `ask` sends a batch, given the method and the encoded bodies."""
 
     def __init__(self, ask: Callable[[str, bytes], Answer]) -> None:
         self._ask = ask
         self._loop = asyncio.get_running_loop()
         self._calls: dict[str, dict[Answer, bytes]] = {}
-        """This turn's, by method."""
+        """The calls of the current loop iteration, by method."""
 
     def call(self, method: str, body: bytes) -> Answer:
-        """The future gets all that `ask` raises, too. Whoever loses interest cancels it."""
+        """Add a call to the current batch and return a cancellable future for its response or error."""
         calls = self._calls.get(method)
         if calls is None or len(calls) >= CALLS_MAX:
             calls = self._calls[method] = {}
@@ -59,45 +59,45 @@ class Bundler:
         if not answers:
             return
         try:
-            whole = self._ask(method, encode([calls[answer] for answer in answers]))
+            combined = self._ask(method, encode([calls[answer] for answer in answers]))
         except SwarmletError as error:
             _fail_all(answers, error)
             return
-        whole.add_done_callback(partial(_hand_out, answers))
-        _after_all(answers.copy(), whole.cancel)
+        combined.add_done_callback(partial(_hand_out, answers))
+        _after_all(answers.copy(), combined.cancel)
 
 
-def _hand_out(answers: list[Answer], whole: Answer) -> None:
-    if whole.cancelled():
+def _hand_out(responses: list[Answer], combined: Answer) -> None:
+    if combined.cancelled():
         return
     try:
-        outcomes = list(zip(answers, _OUTCOMES.decode(whole.result()), strict=True))
+        outcomes = list(zip(responses, _OUTCOMES.decode(combined.result()), strict=True))
     except SwarmletError as error:
-        _fail_all(answers, error)
+        _fail_all(responses, error)
         return
     except (DecodeError, ValueError):
-        _fail_all(answers, RemoteError(UNREADABLE, "the peer's answers do not fit the calls"))
+        _fail_all(responses, RemoteError(UNREADABLE, "the peer's answers do not fit the calls"))
         return
-    for answer, (is_answered, outcome) in outcomes:
-        if answer.done():
+    for response, (succeeded, outcome) in outcomes:
+        if response.done():
             continue
-        if is_answered:
-            answer.set_result(outcome)
+        if succeeded:
+            response.set_result(outcome)
         else:
-            answer.set_exception(decode_refusal(outcome))
+            response.set_exception(decode_refusal(outcome))
 
 
-def _fail_all(answers: list[Answer], error: Exception) -> None:
-    for answer in answers:
-        if not answer.done():
-            answer.set_exception(error)
+def _fail_all(responses: list[Answer], error: Exception) -> None:
+    for response in responses:
+        if not response.done():
+            response.set_exception(error)
 
 
-# Answering
+# Server side
 
 
 def decode_bundle(bundle: bytes) -> list[bytes]:
-    """The bodies of its calls. Raises `RemoteError`."""
+    """Return the call bodies of a batch. Raises `RemoteError` if it is malformed."""
     try:
         bodies = _BODIES.decode(bundle)
     except DecodeError as error:
@@ -108,49 +108,52 @@ def decode_bundle(bundle: bytes) -> list[bytes]:
 
 
 def answer_bundle(
-    bodies: list[bytes], begin: Callable[[bytes], Answer], told: Callable[[Exception], RemoteError]
+    bodies: list[bytes], begin: Callable[[bytes], Answer], to_remote_error: Callable[[Exception], RemoteError]
 ) -> Answer:
-    """`begin` each call; `told` is what its asker gets to see of an error. Cancelling the future cancels them all."""
-    whole: Answer = asyncio.get_running_loop().create_future()
-    answers = []
+    """Start each call of a batch and return a future for the combined response. Cancelling it cancels them all.
+
+    `to_remote_error` converts an exception to the error that the caller sees.
+    """
+    combined: Answer = asyncio.get_running_loop().create_future()
+    responses = []
     for body in bodies:
         try:
-            answers.append(begin(body))
-        except Exception as error:  # noqa: BLE001 - whoever asked is told
-            answers.append(whole.get_loop().create_future())
-            answers[-1].set_exception(error)
-    whole.add_done_callback(partial(_cancel_with, answers))
-    _after_all(answers.copy(), partial(_collect, answers, told, whole))
-    return whole
+            responses.append(begin(body))
+        except Exception as error:  # noqa: BLE001 - sent to the caller
+            responses.append(combined.get_loop().create_future())
+            responses[-1].set_exception(error)
+    combined.add_done_callback(partial(_cancel_with, responses))
+    _after_all(responses.copy(), partial(_collect, responses, to_remote_error, combined))
+    return combined
 
 
-def _collect(answers: list[Answer], told: Callable[[Exception], RemoteError], whole: Answer) -> None:
+def _collect(responses: list[Answer], to_remote_error: Callable[[Exception], RemoteError], combined: Answer) -> None:
     outcomes = []
-    for answer in answers:
+    for response in responses:
         try:
-            outcomes.append((True, answer.result()))
+            outcomes.append((True, response.result()))
         except asyncio.CancelledError:
-            whole.cancel()  # the asker has lost interest, or this agent stops
-        except Exception as error:  # noqa: BLE001 - whoever asked is told
-            outcomes.append((False, encode_refusal(told(error))))
-    if not whole.done():
-        whole.set_result(encode(outcomes))
+            combined.cancel()  # the caller cancelled, or this agent is stopping
+        except Exception as error:  # noqa: BLE001 - sent to the caller
+            outcomes.append((False, encode_refusal(to_remote_error(error))))
+    if not combined.done():
+        combined.set_result(encode(outcomes))
 
 
-def _cancel_with(answers: list[Answer], whole: Answer) -> None:
-    if whole.cancelled():
-        for answer in answers:
-            answer.cancel()
+def _cancel_with(responses: list[Answer], combined: Answer) -> None:
+    if combined.cancelled():
+        for response in responses:
+            response.cancel()
 
 
-# Both
+# Shared helpers
 
 
-def _after_all(left: list[Answer], then: Callable[[], object], _done: object = None) -> None:
-    """Uses `left` up. Watches one at a time, the last: `asyncio.wait` would cost each a callback."""
-    while left and left[-1].done():
-        left.pop()
-    if left:
-        left[-1].add_done_callback(partial(_after_all, left, then))
+def _after_all(pending: list[Answer], then: Callable[[], object], _done: object = None) -> None:
+    """Call `then` once all futures are done, emptying the list. Cheaper than `asyncio.wait`'s callback per future."""
+    while pending and pending[-1].done():
+        pending.pop()
+    if pending:
+        pending[-1].add_done_callback(partial(_after_all, pending, then))
     else:
         then()

@@ -1,7 +1,7 @@
-"""The asking side of a connection: notifications, calls and streams of items.
+"""The client side of an RPC connection.
 
-Rules: each call, or bundle of calls, is a stream of its own; notifications of one kind and urgency share one, and so
-keep their order. When the connection is lost everything open on it fails with `PeerUnavailable`, at once.
+Each call or batch has its own stream. Notifications with the same method and priority share one, which keeps their
+order. When the connection is lost, all open requests fail at once with `PeerUnavailable`.
 """
 
 import asyncio
@@ -19,11 +19,11 @@ from swarmlet.cluster.transport.rpc.session import Session
 
 TOO_MUCH = "this peer has too much to do"
 OPEN_REQUESTS_MAX = 4096
-"""Calls and streams of one connection that wait for an answer; a caller above it is refused."""
+"""Maximum number of open calls and streams per connection. Further requests are rejected."""
 
 
 class RpcClient(Session):
-    """Made by `PeerLink`. It may be asked at once; what it has to say leaves when it is connected."""
+    """The RPC client of a `PeerLink`. Requests made before it is connected are queued."""
 
     def __init__(self, target: Target, on_lost: Callable[["RpcClient"], None]) -> None:
         super().__init__(has_dialled=True)
@@ -34,41 +34,43 @@ class RpcClient(Session):
         self._bundler = Bundler(partial(self.call, form=Form.BUNDLE))
         self.has_answered = False
         self._ended: PeerUnavailable | None = None
-        """Why it can't be asked any more."""
+        """The error that ended this client, raised for all later requests."""
 
     @property
     def is_idle(self) -> bool:
+        """Whether no call or stream is open."""
         return not self._calls and not self._items
 
-    # What the transport calls.
+    # Transport callbacks
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Fail all open requests and notify the link."""
         super().connection_lost(exc)
         self.end(PeerUnavailable(self._target, f"connection lost: {exc}" if exc else "connection closed"))
         self._on_lost(self)
 
-    # What `PeerLink` calls.
+    # Interface for `PeerLink`
 
     def end(self, error: PeerUnavailable) -> None:
-        """All that waits for an answer fails."""
+        """Abort the connection and fail all open requests with the error."""
         self._ended = error
         self.abort()
-        for answer in self._calls.values():
-            if not answer.done():
-                answer.set_exception(error)
+        for response in self._calls.values():
+            if not response.done():
+                response.set_exception(error)
         for items in self._items.values():
             items.end(error)
         self._calls.clear()
         self._items.clear()
 
     def look_after(self, now: float) -> None:
-        """Called now and then by the owner: find out whether a peer that says nothing is still there."""
+        """Ping a silent peer and abort if it stays silent. The owner calls this periodically."""
         if not self.mux.tick(now):
             self.abort()
         self.write_out()
 
     def notify(self, method: str, body: bytes, urgency: Urgency) -> bool:
-        """Never blocks. False: dropped."""
+        """Send a one-way message without blocking. Return False if it was dropped."""
         if self._ended is not None or not self.has_room:
             return False
         stream = self._notifications.get((method, urgency))
@@ -80,20 +82,21 @@ class RpcClient(Session):
         return True
 
     def call(self, method: str, body: bytes, form: Form = Form.CALL) -> asyncio.Future[bytes]:
-        """Sent when it returns. Has no deadline of its own: whoever loses interest cancels the future."""
+        """Send a request and return a future for the response. There is no timeout; cancel the future instead."""
         stream = self._ask(form, method, body)
-        answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._calls[stream] = answer
-        answer.add_done_callback(partial(self._call_ended, stream))
-        return answer
+        response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._calls[stream] = response
+        response.add_done_callback(partial(self._call_ended, stream))
+        return response
 
     def call_bundled(self, method: str, body: bytes) -> asyncio.Future[bytes]:
-        """As `call`, but with this turn's others of the method where that can be."""
+        """Send a request like `call`, batched with others of this loop iteration if it is small."""
         if len(body) > BODY_BYTES_MAX:
             return self.call(method, body)
         return self._bundler.call(method, body)
 
     async def stream(self, method: str, body: bytes) -> AsyncGenerator[bytes, None]:
+        """Send a streaming request and yield the peer's items."""
         stream = self._ask(Form.ITEMS, method, body)
         items = self._items[stream] = DuplexStream(self, stream, MESSAGE_BYTES_MAX)
         try:
@@ -106,6 +109,7 @@ class RpcClient(Session):
             self._forget(stream)
 
     async def duplex(self, method: str, body: bytes, near: Channel) -> None:
+        """Connect a local channel to the peer's bidirectional handler until that returns."""
         stream = self._ask(Form.ITEMS, method, body, ends=False)
         far = self._items[stream] = DuplexStream(self, stream)
         try:
@@ -129,7 +133,7 @@ class RpcClient(Session):
 
     def _call_ended(self, stream: Stream, _answer: asyncio.Future[bytes]) -> None:
         if self._calls.pop(stream, None) is not None:
-            # It ended without an answer: the peer need not go on.
+            # Cancelled before the response, so tell the peer to stop.
             self._forget(stream)
 
     def _forget(self, stream: Stream) -> None:
@@ -137,11 +141,12 @@ class RpcClient(Session):
             self.mux.reset(stream)
             self.write_out()
 
-    # What the peer says.
+    # Incoming events
 
     def on_event(self, event: Event) -> None:
+        """Route a multiplexer event to the call or stream that it belongs to."""
         if isinstance(event, Agreed):
-            return  # whoever says hello has answered nothing yet
+            return  # a hello does not count as a response
         self.has_answered = True
         match event:
             case Received():
@@ -150,7 +155,7 @@ class RpcClient(Session):
                 except MessageTooLarge as error:
                     self._fail(event.stream, RemoteError(type(error).__name__, str(error)))
             case Ended() if event.stream not in self._calls and event.stream not in self._items:
-                pass  # as every call does after its answer
+                pass  # the normal end after a response
             case Ended(stream, failure):
                 self._fail(stream, StopAsyncIteration() if failure is None else decode_refusal(failure))
             case Reset(stream, reason):
@@ -159,19 +164,19 @@ class RpcClient(Session):
 
     def _on_received(self, stream: Stream, received: Received) -> None:
         if stream in self._calls:
-            answer = self.whole(received)
-            if answer is not None:
+            response = self.whole(received)
+            if response is not None:
                 waiting = self._calls.pop(stream)
                 if not waiting.done():
-                    waiting.set_result(answer)
+                    waiting.set_result(response)
         elif (items := self._items.get(stream)) is not None:
             items.add(received)
 
     def _fail(self, stream: Stream, error: Exception) -> None:
-        """Nothing more comes of it. A call that had its answer is not open any more."""
-        answer, items = self._calls.pop(stream, None), self._items.get(stream)
-        if answer is not None and not answer.done():
+        """End the call or stream with an error, unless it has already completed."""
+        response, items = self._calls.pop(stream, None), self._items.get(stream)
+        if response is not None and not response.done():
             is_end = isinstance(error, StopAsyncIteration)
-            answer.set_exception(PeerUnavailable(self._target, "it gave no answer") if is_end else error)
+            response.set_exception(PeerUnavailable(self._target, "it gave no answer") if is_end else error)
         if items is not None:
             items.end(error)

@@ -1,9 +1,9 @@
-"""A stream of messages in both directions (`_util.channel`), as either end has it; a stream of items uses one half.
+"""Bidirectional message streams (`_util.channel`) over RPC. Server streaming uses one direction of them.
 
-Rules:
-- It begins as a request for items that leaves its stream open. The first item is empty and says that the handler
-  accepts. The asker sends nothing before that.
-- A message keeps its room in the window until it is taken: a slow reader holds up its own stream, and fills no memory.
+- The stream starts as a streaming request that the client leaves open. An empty first item signals that the handler
+  accepts, and the client sends nothing before it.
+- A message holds its flow-control credit until it is read, so a slow reader blocks only its own stream and memory stays
+  bounded.
 """
 
 import asyncio
@@ -17,6 +17,8 @@ DUPLEX_MESSAGE_BYTES_MAX = 1 << 20
 
 
 class DuplexStream:
+    """One end of a bidirectional message stream on an RPC connection."""
+
     def __init__(self, session: Session, stream: Stream, message_bytes_max: int = DUPLEX_MESSAGE_BYTES_MAX) -> None:
         self._session, self._stream = session, stream
         self._messages = Messages(message_bytes_max)
@@ -24,15 +26,17 @@ class DuplexStream:
         self._error: Exception | None = None
 
     async def accept(self) -> None:
+        """Tell the client that the handler accepts the stream."""
         await self.send(b"")
 
     async def send(self, message: bytes) -> None:
+        """Send a message, waiting while the stream's backlog is large."""
         self._session.mux.send(self._stream, message, ends_message=True)
         self._session.write_out()
         await self._session.writable(self._stream)
 
     async def receive(self) -> bytes:
-        """After the last message it raises what `end` was given."""
+        """Return the next message. After the last one, raise the error that was passed to `end`."""
         while not self._messages:
             if self._error is not None:
                 raise self._error
@@ -43,7 +47,7 @@ class DuplexStream:
         return message
 
     async def join(self, near: Channel) -> None:
-        """The asker's side: passes messages between its channel and the peer's handler until that returns."""
+        """Forward messages between the client's channel and the peer's handler until the handler returns."""
         try:
             await self.receive()
             await near.accept()
@@ -52,6 +56,7 @@ class DuplexStream:
             return
 
     def add(self, received: Received) -> None:
+        """Buffer data received from the multiplexer."""
         try:
             self._consumed(self._messages.add(received))
         except MessageTooLarge as error:
@@ -59,7 +64,7 @@ class DuplexStream:
         self._arrived.set()
 
     def end(self, error: Exception) -> None:
-        """`StopAsyncIteration` for the regular end."""
+        """End the incoming direction with an error, or with `StopAsyncIteration` for a normal end."""
         self._error = self._error or error
         self._arrived.set()
 

@@ -1,4 +1,4 @@
-"""What an agent answers: its methods by name, the same for peers and for itself."""
+"""The registry of an agent's RPC handlers, used for both remote and local callers."""
 
 import asyncio
 import time
@@ -18,13 +18,14 @@ NotifyHandler = Callable[[NodeId, bytes], None]
 """Called from the event loop; must not block."""
 Answer = Coroutine[Any, Any, bytes] | asyncio.Future[bytes]
 CallHandler = Callable[[NodeId, bytes], Answer]
-"""A coroutine mostly. One that gives a future only begins the work, and must not block: for what is asked thousands of
-times a second, where a task for each would cost more than the work."""
+"""Usually a coroutine function. A high-rate handler may instead return a future, without blocking, to save a task."""
 StreamHandler = Callable[[NodeId, bytes], AsyncIterator[bytes]]
 DuplexHandler = Callable[[NodeId, bytes, Channel], Coroutine[Any, Any, None]]
 RelayHandler = Callable[[NodeId, bytes], Awaitable[asyncio.Protocol]]
-"""Gets a relay's header; returns the protocol for its bytes, or raises `SwarmletError` to refuse it. It does so in less
-time than whoever asked waits."""
+"""Takes a relay's header and returns the protocol for its data, or raises `SwarmletError` to refuse.
+
+It must finish before the client's timeout.
+"""
 
 UNKNOWN_METHOD = "UnknownMethod"
 INTERNAL_ERROR = "InternalError"
@@ -38,13 +39,14 @@ T = TypeVar("T")
 
 
 class FaultLog:
-    """A peer can cause a fault with each message. So each event is logged once in a while for each method."""
+    """A log of handler failures, rate-limited per event and method since a peer can cause one per message."""
 
     def __init__(self) -> None:
         self._last: dict[tuple[str, str], tuple[float, int]] = {}
-        """When, and how many were left out since. Only methods with a handler get here."""
+        """Time of the last log line and the number suppressed since. Only registered methods get here."""
 
     def tell(self, event: str, method: str, now: float, **fields: object) -> None:
+        """Log a failure, unless the same event was logged for this method recently."""
         logged_at, left_out = self._last.get((event, method), (None, 0))
         if logged_at is not None and now < logged_at + FAULTS_LOGGED_EVERY_S:
             self._last[event, method] = logged_at, left_out + 1
@@ -54,10 +56,12 @@ class FaultLog:
 
 
 _faults = FaultLog()
-"""One for the process, as its log is."""
+"""Process-wide, like the log itself."""
 
 
 class Handlers(Struct):
+    """The RPC handlers by method name, with the authorization check."""
+
     may_ask: Callable[[NodeId, str], bool] = lambda _peer, _method: True
     notify: dict[str, NotifyHandler] = field(default_factory=dict)
     call: dict[str, CallHandler] = field(default_factory=dict)
@@ -65,28 +69,32 @@ class Handlers(Struct):
     duplex: dict[str, DuplexHandler] = field(default_factory=dict)
     relay: RelayHandler | None = None
     notifies_failed: int = 0
-    """Notifications that their handler did not take: malformed, or a fault of ours."""
+    """Notifications whose handler raised, because of malformed input or a bug."""
     violations: int = 0
-    """Connections that were closed since their peer broke the protocol."""
+    """Connections closed for a protocol violation."""
 
     def broke_protocol(self, sender: NodeId, error: ProtocolViolation) -> None:
+        """Count and log a peer's protocol violation."""
         self.violations += 1
         _faults.tell("peer_protocol_violation", "", time.monotonic(), peer=sender, problem=str(error))
 
     def run_notify(self, sender: NodeId, method: str, body: bytes) -> None:
-        """What nobody here takes is passed over."""
+        """Run a notification's handler. Unknown and unauthorized methods are ignored."""
         handler = self.notify.get(method)
         if handler is None or not self.may_ask(sender, method):
             return
         try:
             handler(sender, body)
         except Exception as error:  # noqa: BLE001 - it is counted and logged
-            # One bad notification must not take the connection, and every other message on it, along.
+            # One bad notification must not close the connection that other messages share.
             self.notifies_failed += 1
             _faults.tell("notify_handler_failed", method, time.monotonic(), peer=sender, exc_info=error)
 
     def of_call(self, sender: NodeId, method: str) -> CallHandler:
-        """Raises `RemoteError`. What the handler raises, and its answer, has to go through `as_remote_error`."""
+        """Return the handler for a call, or raise `RemoteError` if the method is unknown or not permitted.
+
+        Pass the handler's errors through `as_remote_error`.
+        """
         return self._found(self.call, sender, method)
 
     def _found(self, handlers: Mapping[str, T], sender: NodeId, method: str) -> T:
@@ -101,7 +109,7 @@ class Handlers(Struct):
         return handler
 
     async def run_stream(self, sender: NodeId, method: str, body: bytes) -> AsyncGenerator[bytes, None]:
-        """Raises `RemoteError` only (and cancellation). Ending it early ends the handler's generator."""
+        """Run a streaming handler and yield its items. Raises only `RemoteError`; closing early closes the handler."""
         handler = self._found(self.stream, sender, method)
         items = handler(sender, body)
         try:
@@ -114,7 +122,7 @@ class Handlers(Struct):
                 await items.aclose()
 
     async def run_duplex(self, sender: NodeId, method: str, body: bytes, channel: Channel) -> None:
-        """Raises `RemoteError` only (and cancellation). It ends when the asker loses the right to it."""
+        """Run a bidirectional handler until it returns or the caller loses permission. Raises only `RemoteError`."""
 
         async def keep_checking() -> None:
             while True:
@@ -128,14 +136,15 @@ class Handlers(Struct):
 
 
 class ForTheRemoved(Handlers):
-    """Has no methods, and says why to whoever calls."""
+    """Handlers for a removed node, which reject every call with that reason."""
 
     def of_call(self, sender: NodeId, method: str) -> CallHandler:
+        """Raise a `RemoteError` saying that the caller was removed from the cluster."""
         raise RemoteError(REMOVED, f"node {sender} was removed from the cluster")
 
 
 def as_remote_error(error: Exception, method: str, sender: NodeId) -> RemoteError:
-    """What the asker gets to see. Errors that nobody foresaw are logged here and stay here."""
+    """Convert an exception to the error that the caller sees. Unexpected errors are logged, not disclosed."""
     if isinstance(error, RemoteError):
         return error
     if isinstance(error, SwarmletError):

@@ -1,14 +1,15 @@
-"""What is asked on a stream: its first message, and how a refusal reads.
+"""Wire format of RPC requests and errors.
+
+A stream's first message is the request: one byte for the form, one for the length of the method name, the name and the
+body.
 
 | form | what follows |
 |---|---|
-| `CALL` | one message as the answer |
-| `BUNDLE` | as `CALL`, for several calls at once (`bundles`); only of a peer whose hello says that it takes them |
-| `ITEMS` | any number of messages, until the asker has enough or there are no more; also both ways (`duplex`) |
-| `RELAY` | an empty message once it is accepted, then bytes both ways; the body is the relay's header |
-| `NOTIFY` | each further message of the asker is a notification; nothing is answered |
-
-The first message is one byte for the form, one for the length of the method's name, the name, and the body.
+| `CALL` | one response message |
+| `BUNDLE` | like `CALL`, for a batch (`bundles`); only to a peer whose hello announces support |
+| `ITEMS` | any number of messages, until either side stops; may be bidirectional (`duplex`) |
+| `RELAY` | an empty message on acceptance, then bytes both ways; the body is the relay's header |
+| `NOTIFY` | each further client message is a notification; there is no response |
 """
 
 from enum import IntEnum
@@ -21,13 +22,15 @@ from swarmlet.cluster.transport.mux.frames import REASON_BYTES_MAX
 
 REQUEST_BYTES_MAX = 8 << 20
 MESSAGE_BYTES_MAX = REQUEST_BYTES_MAX - 512
-"""Of a body: the rest is for the name of its method."""
+"""Maximum body size, which leaves space for the method name."""
 REFUSAL_CHARACTERS_MAX = REASON_BYTES_MAX // 4 - 64
-"""Of its text: a character has four bytes at most."""
+"""Maximum length of an error message, at up to four bytes per character."""
 UNREADABLE = "Unreadable"
 
 
 class Form(IntEnum):
+    """The kind of an RPC request."""
+
     CALL = 0
     ITEMS = 1
     NOTIFY = 2
@@ -36,17 +39,17 @@ class Form(IntEnum):
 
 
 _FORMS = tuple(Form)
-"""By their numbers: quicker than to ask the class."""
+"""Request kinds by number; faster than calling the enum."""
 
 
 def encode_request(form: Form, method: str, body: bytes = b"") -> bytes:
-    """Raises `FrameTooLarge`."""
+    """Encode the first message of an RPC stream. Raises `FrameTooLarge`."""
     name = method.encode()
     return b"".join((bytes((form, len(name))), name, checked(body)))
 
 
 def decode_request(message: bytes) -> tuple[Form, str, bytes]:
-    """Raises `ProtocolViolation`."""
+    """Decode a request into its kind, method and body. Raises `ProtocolViolation`."""
     try:
         end = 2 + message[1]
         return _FORMS[message[0]], message[2:end].decode(), message[end:]
@@ -55,6 +58,7 @@ def decode_request(message: bytes) -> tuple[Form, str, bytes]:
 
 
 def encode_refusal(error: RemoteError) -> bytes:
+    """Encode an error response, truncating a long message."""
     text = error.message
     if len(text) > REFUSAL_CHARACTERS_MAX:
         text = text[: REFUSAL_CHARACTERS_MAX - 1] + "…"
@@ -62,6 +66,7 @@ def encode_refusal(error: RemoteError) -> bytes:
 
 
 def decode_refusal(refusal: bytes) -> RemoteError:
+    """Decode an error response. An unreadable one becomes a generic `RemoteError`."""
     try:
         code, text = msgpack.unpackb(refusal)
         return RemoteError(str(code), str(text))
@@ -70,7 +75,7 @@ def decode_refusal(refusal: bytes) -> RemoteError:
 
 
 def checked(body: bytes) -> bytes:
-    """Raises `FrameTooLarge` for what no peer would take."""
+    """Return the body, or raise `FrameTooLarge` if it exceeds the message size limit."""
     if len(body) > MESSAGE_BYTES_MAX:
         raise FrameTooLarge(len(body), MESSAGE_BYTES_MAX)
     return body

@@ -1,8 +1,8 @@
-"""The answering side of a connection.
+"""The server side of an RPC connection.
 
-Rules: notifications are handled at once, in order, without a task. Streams of items, and calls whose handler gives no
-future, run in a task each. At most `RUNNING_MAX` calls and streams are open on one connection; they are cancelled when
-the asker says so or the connection is lost. A stream waits for a reader that is a window behind.
+Notifications are handled immediately and in order, without a task. Each stream, and each call whose handler returns no
+future, runs in a task. At most `RUNNING_MAX` run per connection; they are cancelled when the client cancels or
+disconnects. A stream pauses when its reader is a window behind.
 """
 
 import asyncio
@@ -32,11 +32,11 @@ from swarmlet.cluster.transport.rpc.session import Session
 from swarmlet.model.ids import NodeId
 
 RUNNING_MAX = 1024
-"""Calls and streams that one peer may have running here at once; the last bundle may go beyond."""
+"""Maximum number of concurrent calls and streams per peer. The last batch may exceed it."""
 
 
 class RpcServer(Session):
-    """Takes over an accepted connection."""
+    """The protocol that serves RPC requests on an accepted connection."""
 
     def __init__(
         self,
@@ -52,21 +52,23 @@ class RpcServer(Session):
         self._running: dict[Stream, asyncio.Future[Any]] = {}
         self._duplex: dict[Stream, DuplexStream] = {}
         self._bundled = 0
-        """Calls that run beside the first of their stream."""
+        """Running batched calls, not counting the first of each batch."""
         self._notified: dict[Stream, str] = {}
-        """The method of what else comes on a stream."""
+        """The method of each notification stream."""
 
-    # What the transport calls.
+    # Transport callbacks
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Cancel all running handlers and notify the listener."""
         super().connection_lost(exc)
         for work in self._running.values():
             work.cancel()
         self._on_lost(exc)
 
-    # What the peer says.
+    # Incoming events
 
     def on_event(self, event: Event) -> None:
+        """Dispatch a multiplexer event: a request, a cancellation or the peer's hello."""
         match event:
             case Received():
                 self._on_received(event.stream, event)
@@ -80,6 +82,7 @@ class RpcServer(Session):
                 self._on_hello()
 
     def on_violation(self, error: ProtocolViolation) -> None:
+        """Count and log the peer's protocol violation."""
         self._handlers.broke_protocol(self.peer, error)
 
     def _on_received(self, stream: Stream, received: Received) -> None:
@@ -87,7 +90,7 @@ class RpcServer(Session):
             duplex.add(received)
             return
         if stream.has_ended_here and stream not in self._notified:
-            self.mux.consumed(stream, received.cost_bytes)  # it was under way when the handler returned
+            self.mux.consumed(stream, received.cost_bytes)  # in flight when the handler returned
             return
         try:
             message = self.whole(received)
@@ -126,16 +129,16 @@ class RpcServer(Session):
     def _begin_call(self, stream: Stream, form: Form, method: str, body: bytes) -> None:
         try:
             begin = partial(self._begin, self._handlers.of_call(self.peer, method))
-            answer = self._begin_bundle(method, decode_bundle(body), begin) if form is Form.BUNDLE else begin(body)
-        except Exception as error:  # noqa: BLE001 - whoever asked is told
+            response = self._begin_bundle(method, decode_bundle(body), begin) if form is Form.BUNDLE else begin(body)
+        except Exception as error:  # noqa: BLE001 - sent to the caller
             self._fail(stream, method, error)
             return
-        self._running[stream] = answer
-        answer.add_done_callback(partial(self._answered, stream, method))
+        self._running[stream] = response
+        response.add_done_callback(partial(self._answered, stream, method))
 
     def _begin(self, handler: CallHandler, body: bytes) -> asyncio.Future[bytes]:
-        answer = handler(self.peer, body)
-        return answer if isinstance(answer, asyncio.Future) else self._scope.spawn(answer, is_heard=True)
+        response = handler(self.peer, body)
+        return response if isinstance(response, asyncio.Future) else self._scope.spawn(response, is_heard=True)
 
     def _begin_bundle(
         self, method: str, bodies: list[bytes], begin: Callable[[bytes], asyncio.Future[bytes]]
@@ -148,14 +151,14 @@ class RpcServer(Session):
         answer.add_done_callback(ended)
         return answer
 
-    def _answered(self, stream: Stream, method: str, answer: asyncio.Future[bytes]) -> None:
+    def _answered(self, stream: Stream, method: str, response: asyncio.Future[bytes]) -> None:
         self._running.pop(stream, None)
-        if answer.cancelled():
+        if response.cancelled():
             return
         try:
-            self.mux.send(stream, checked(answer.result()), ends_message=True, ends=True)
+            self.mux.send(stream, checked(response.result()), ends_message=True, ends=True)
             self.write_out()
-        except Exception as error:  # noqa: BLE001 - whoever asked is told
+        except Exception as error:  # noqa: BLE001 - sent to the caller
             self._fail(stream, method, error)
 
     async def _answer_items(self, stream: Stream, method: str, body: bytes) -> None:
