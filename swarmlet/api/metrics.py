@@ -67,7 +67,7 @@ def _gauge(name: str, text: str, value: float) -> GaugeMetricFamily:
     return GaugeMetricFamily(name, text, value=value)
 
 
-def metrics_page(peer: Peer, counters: Counters) -> bytes:
+def render_metrics(peer: Peer, counters: Counters) -> bytes:
     """Render all metrics in the Prometheus text format 0.0.4."""
     registry = CollectorRegistry()
     registry.register(PeerCollector(peer, counters))

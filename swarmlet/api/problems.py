@@ -28,9 +28,9 @@ class CompareFailed(SwarmletError):
     """A conditional write found the object at another revision. Nothing was changed."""
 
     def __init__(self, key: str, wanted: int, present: int) -> None:
-        meant = f"store revision {wanted}" if wanted else "no such object"
-        found = f"it is at store revision {present}" if present else "it does not exist"
-        super().__init__(f"{key}: the write is meant for {meant}, but {found}: read it and try again")
+        expected = f"store revision {wanted}" if wanted else "no such object"
+        actual = f"it is at store revision {present}" if present else "it does not exist"
+        super().__init__(f"{key}: the write is meant for {expected}, but {actual}: read it and try again")
         self.present = present
 
 
@@ -86,8 +86,8 @@ TOLD_BY_A_PEER: Mapping[str, type[SwarmletError]] = {
 class NotFound(web.HTTPNotFound):
     """An HTTP 404 response with a message."""
 
-    def __init__(self, what: str, headers: Mapping[str, str] | None = None) -> None:
-        super().__init__(text=what, headers=headers)
+    def __init__(self, message: str, headers: Mapping[str, str] | None = None) -> None:
+        super().__init__(text=message, headers=headers)
 
 
 def problem_response(problem: Problem, original_headers: Mapping[str, str] | None = None) -> web.Response:

@@ -103,7 +103,7 @@ def _metrics_route(peer: Peer, counters: Counters) -> web.RouteDef:
     @needs(Right.READ)
     async def scrape(_request: web.Request) -> web.Response:
         metrics = await asyncio.to_thread(import_module, "swarmlet.api.metrics")
-        return web.Response(body=metrics.metrics_page(peer, counters), headers={"Content-Type": METRICS_TYPE})
+        return web.Response(body=metrics.render_metrics(peer, counters), headers={"Content-Type": METRICS_TYPE})
 
     return web.get("/metrics", enforce(Contract(body=(), query=(), returns=("text/plain",)), scrape))
 

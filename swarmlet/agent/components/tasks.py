@@ -148,7 +148,7 @@ class TasksComponent(Component):
             self._publish(evidence.task, status)
 
     async def _follow_assignments(self) -> None:
-        """Pass this node's assignments to the node loop, but only after catching up: stale state must not stop tasks."""
+        """Pass assignments to the node loop, but only after catching up: stale state must not stop tasks."""
         while True:
             try:
                 await self._cluster.consensus.barrier()

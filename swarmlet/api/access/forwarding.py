@@ -124,6 +124,7 @@ class ForwardedCalls:
     async def __call__(
         self, worker: NodeId, message: bytes, channel: Channel | None = None
     ) -> AsyncGenerator[bytes, None]:
+        """Serve one forwarded request, yielding its response in parts. Raises `NotForwarded`."""
         # Imported lazily: a cluster without workers never needs the parser.
         from swarmlet.api.access.memory_connection import MemoryConnection
 

@@ -16,7 +16,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Versioned
 
 if TYPE_CHECKING:
-    from swarmlet.api.oidc.keys import ProviderKeys
+    from swarmlet.api.oidc.keys import SigningKeyCache
 
 
 def provider_of(state: ClusterState) -> Versioned[OidcProvider] | None:
@@ -29,10 +29,11 @@ class IdTokenBearer:
 
     def __init__(self, peer: Peer) -> None:
         self._peer = peer
-        self._keys: ProviderKeys | None = None
+        self._keys: SigningKeyCache | None = None
         self._changing = asyncio.Lock()
 
     async def __call__(self, token: str) -> Principal | None:
+        """Return an ID token's principal, or None if it is no JWT or OIDC is off. Raises `Unauthenticated`."""
         if token.count(".") != 2:
             return None
         await self._peer.consensus.recall()  # after a restart, the log's tail may remove a mapping
@@ -51,10 +52,10 @@ class IdTokenBearer:
         if keys is not None:
             await keys.close()
 
-    async def _keys_of(self, client: OidcClient) -> "ProviderKeys":
+    async def _keys_of(self, client: OidcClient) -> "SigningKeyCache":
         """Return the provider's key cache, importing joserfc on first use."""
         async with self._changing:
             if self._keys is None or self._keys.client != client:
                 await self.close()
-                self._keys = (await asyncio.to_thread(import_module, "swarmlet.api.oidc.keys")).ProviderKeys(client)
+                self._keys = (await asyncio.to_thread(import_module, "swarmlet.api.oidc.keys")).SigningKeyCache(client)
             return self._keys

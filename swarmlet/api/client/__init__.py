@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """Loading aiohttp takes longer than most commands do."""
+        """Import `AsyncApiClient` lazily: loading aiohttp takes longer than most commands run."""
         if name != "AsyncApiClient":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from swarmlet.api.client.asynchronous import AsyncApiClient

@@ -134,6 +134,7 @@ class BoundCall(Generic[P, T, PlanT]):
         update_wrapper(self, make)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Send the request and return its parsed response."""
         return self._send(self._make(*args, **kwargs))
 
     def dry_run(self, *args: P.args, **kwargs: P.kwargs) -> PlanT:

@@ -56,8 +56,8 @@ def may_pass(error: SwarmletError) -> bool:
 class NotAPeer(SwarmletError):
     """The server is not a swarmlet agent of a compatible version."""
 
-    def __init__(self, what: str, address: str = "") -> None:
+    def __init__(self, detail: str, address: str = "") -> None:
         where = f" at {address}" if address else ""
         super().__init__(
-            f"what answers{where} is no peer of this version ({what}): set {ADDRESS_VARIABLE} to a peer's address"
+            f"what answers{where} is no peer of this version ({detail}): set {ADDRESS_VARIABLE} to a peer's address"
         )

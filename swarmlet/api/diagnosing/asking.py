@@ -100,17 +100,22 @@ def _completed(
     hosts, by_task = dict(facts.hosts), dict[tuple[str, str], TaskEvidence]()
     for node, answer in answers.items():
         name, evidence = moment.node_name(node), answer.evidence
-        by_task |= {(name, each.task): each for each in evidence.tasks}
+        by_task |= {(name, task_evidence.task): task_evidence for task_evidence in evidence.tasks}
         if name in hosts:
             measured = {"clock_ahead_s": answer.ahead_s - right_s, "pressure": evidence.pressure, "disk": evidence.disk}
             hosts[name] = hosts[name].model_copy(update=measured)
     services = {
-        id_: each.model_copy(
-            update={"tasks": tuple(_with(task, by_task.get((task.node, task.id)), asker) for task in each.tasks)}
+        id_: service.model_copy(
+            update={"tasks": tuple(_with(task, by_task.get((task.node, task.id)), asker) for task in service.tasks)}
         )
-        for id_, each in facts.services.items()
+        for id_, service in facts.services.items()
     }
-    runs = [(node, run) for (node, _), each in by_task.items() for run in (each.now, *each.deaths[:1]) if run]
+    runs = [
+        (node, run)
+        for (node, _), task_evidence in by_task.items()
+        for run in (task_evidence.now, *task_evidence.deaths[:1])
+        if run
+    ]
     names = (lookup.name.split(".") for _, run in runs for lookup in run.lookups)
     for id_ in {ServiceId(f"{labels[1]}.{labels[0]}") for labels in names if len(labels) > 1}:
         if id_ not in services and id_ in moment.state.services and asker.sees(id_):  # called, but shares no network
@@ -123,7 +128,7 @@ def _completed(
             for gap in run.missing
         }
     )
-    shown = {*facts.scope.hosts, *(task.node for each in services.values() for task in each.tasks)}
+    shown = {*facts.scope.hosts, *(task.node for service in services.values() for task in service.tasks)}
     for name in hosts.keys() - shown:  # a viewer of one stack may not see other nodes' health
         hosts[name] = HostFacts(**hosts[name].model_dump(include={"name", "address", "is_alive", "changed_at"}))
     update = {
@@ -142,7 +147,7 @@ def _with(task: TaskFacts, evidence: TaskEvidence | None, asker: Principal) -> T
 
     def shown(run: TaskSnapshot) -> TaskSnapshot:
         """Remove the command and probe output, which may contain passwords."""
-        probes = (each if may_inspect else each.model_copy(update={"output": ""}) for each in run.probes)
+        probes = (probe if may_inspect else probe.model_copy(update={"output": ""}) for probe in run.probes)
         return run.model_copy(update={"command": (), "probes": tuple(probes)})
 
     now = evidence.now and shown(evidence.now)

@@ -68,12 +68,12 @@ def service_facts(moment: Moment, vault: Vault, service: Service, scope: Diagnos
     failure, attempt = _failed_attempt(moment, service)
     tasks = [
         TaskFacts.of(task, moment.node_name(task.node), moment.status(task), is_of_failed_attempt=has_failed)
-        for task in sorted((each.value for each in state.tasks_of(service.id)), key=lambda task: -task.created_at)
+        for task in sorted((stored.value for stored in state.tasks_of(service.id)), key=lambda task: -task.created_at)
         if (has_failed := attempt == (task.run or task.revision) or scope.tasks == (task.id,)) or _matters(moment, task)
     ]
     named = frozenset(scope.tasks or ())
     tasks = sorted(_mixed(tasks), key=lambda task: task.id not in named)
-    history = [each.value for _, each in sorted(state.history.get(service.id, {}).items(), reverse=True)]
+    history = [stored.value for _, stored in sorted(state.history.get(service.id, {}).items(), reverse=True)]
     opened = partial(opened_spec, state, vault, service.id)
     policy = policy_summary(state, service, moment.now)
     is_counted = spec.mode is Mode.REPLICATED and spec.job is None and not state.is_asleep(service.id)
@@ -90,12 +90,13 @@ def service_facts(moment: Moment, vault: Vault, service: Service, scope: Diagnos
         depends_on=tuple(service_id(service.stack, name) for name in spec.depends_on),
         problem=problem.message,
         is_unplaceable=bool(problem.unplaceable),
-        waits_for_data=any(each.reason == name_of(data_is_there) for each in problem.unplaceable),
+        waits_for_data=any(group.reason == name_of(data_is_there) for group in problem.unplaceable),
         per_node=problem.per_node,
         closed_ports=tuple(closed_ports(moment.observed, service, moment.http_ports)),
         failure=failure,
         revisions=tuple(
-            _revision(each, history[at + 1 :], opened, policy) for at, each in enumerate(history[:REVISIONS_MAX])
+            _revision(revision, history[at + 1 :], opened, policy)
+            for at, revision in enumerate(history[:REVISIONS_MAX])
         ),
         tasks=tuple(tasks[:TASKS_OF_A_SERVICE_MAX]),
     )
@@ -124,14 +125,14 @@ def _matters(moment: Moment, task: Task) -> bool:
 
 
 def _seems_well(moment: Moment, service: Service) -> bool:
-    wanted = (each.value for each in moment.state.tasks_of(service.id) if each.value.desired is Desired.RUN)
+    wanted = (task.value for task in moment.state.tasks_of(service.id) if task.value.desired is Desired.RUN)
     return not moment.problem(service.id).message and all(map(moment.is_ready, wanted))
 
 
 def _failed_attempt(moment: Moment, service: Service) -> tuple[str, str]:
     """Return the reason for the latest failure, and its run id or revision hash."""
     state = moment.state
-    for run in (each.value for each in state.runs_of(service.id)[-1:]):
+    for run in (stored_run.value for stored_run in state.runs_of(service.id)[-1:]):
         if run.state in (RunState.FAILED, RunState.RUNNING):
             return run.reason if run.state is RunState.FAILED else "", run.id
     stored = state.rollouts.get(service.id)
@@ -145,11 +146,11 @@ def _failed_attempt(moment: Moment, service: Service) -> tuple[str, str]:
 def _revision(
     revision: Revision, earlier: list[Revision], opened: SpecOpener, policy: Mapping[str, str]
 ) -> RevisionFacts:
-    healthy = next((each for each in earlier if each.outcome is RevisionOutcome.HEALTHY), None)
+    healthy = next((entry for entry in earlier if entry.outcome is RevisionOutcome.HEALTHY), None)
     changes = tuple(_changes(healthy, revision, opened)) if healthy else ()
     if len(changes) > CHANGES_MAX:
         changes = (*changes[:CHANGES_MAX], f"and {len(changes) - CHANGES_MAX} more")
-    baselines = {each.number: each.baseline for each in (revision, healthy) if each and each.baseline}
+    baselines = {entry.number: entry.baseline for entry in (revision, healthy) if entry and entry.baseline}
     return RevisionFacts(
         number=revision.number,
         revision=revision.revision,

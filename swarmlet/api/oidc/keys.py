@@ -34,7 +34,7 @@ async def fetch_keys(client: OidcClient) -> list[ProviderKey]:
     return list(usable_keys(document(url, *await https_request(url, client.ca), _KeySet).keys[:KEYS_MAX]))
 
 
-class ProviderKeys:
+class SigningKeyCache:
     """A cache of one OIDC provider's signing keys."""
 
     def __init__(self, client: OidcClient) -> None:

@@ -23,14 +23,14 @@ FOLLOWED_MAX = 3_000
 routes = ApiRoutes()
 
 
-def _text(text: str, _what: str) -> str:
+def _text(text: str, _name: str) -> str:
     if len(text) > TEXT_LENGTH_MAX or not text.isprintable():
         raise web.HTTPBadRequest(text=f"write each filter in at most {TEXT_LENGTH_MAX} printable characters")
     return text
 
 
-def _outcome(text: str, what: str) -> str | None:
-    if _text(text, what) not in ("", *get_args(AuditOutcome)):
+def _outcome(text: str, name: str) -> str | None:
+    if _text(text, name) not in ("", *get_args(AuditOutcome)):
         raise web.HTTPBadRequest(text=f"outcome is {text!r}; write one of {', '.join(get_args(AuditOutcome))}")
     return text or None
 

@@ -61,9 +61,9 @@ async def list_deaths(request: web.Request) -> web.Response:
             return
         if evidence.left_out:
             view.missing.append(f"the records of {evidence.left_out} more tasks on {name}: name a service or a task")
-        for task in (each for each in evidence.tasks if principal.sees(each.service)):
+        for task in (entry for entry in evidence.tasks if principal.sees(entry.service)):
             view.items += [_view(task, death, name, principal) for death in task.deaths]
-        view.items.sort(key=lambda each: -each.record.at)
+        view.items.sort(key=lambda entry: -entry.record.at)
         older.append(len(view.items[limit:]))
         del view.items[limit:]
 

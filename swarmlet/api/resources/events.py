@@ -87,7 +87,10 @@ async def _follow(peer: Peer, principal: Principal, last: int, response: web.Str
 
 
 def _may_see(principal: Principal, change: Change) -> bool:
-    """Check whether a principal may see a change. Deleted tasks and runs name no stack, so they need cluster-wide read."""
+    """Return True if the principal may see a change.
+
+    The deletion of a task or run names no stack, so it requires cluster-wide read permission.
+    """
     if change.key.startswith(TEMPLATES):
         return principal.may(Right.INSPECT)  # template names are digests of configured values
     if principal.may(Right.READ):

@@ -101,11 +101,14 @@ async def rotate_ca(request: web.Request) -> web.Response:
 def _ca(request: web.Request, outdated: Iterable[str] = ()) -> web.Response:
     state = request.app[PEER].consensus.replica.state
     trusted = TrustedNodes.of(state)
-    in_use = {node: each.value for node, each in state.tables[NODE_CERTIFICATES].objects.items()}
-    members = sorted((each for each in trusted.identities.values() if not each.is_removed), key=lambda each: each.name)
+    in_use = {node: stored.value for node, stored in state.tables[NODE_CERTIFICATES].objects.items()}
+    members = sorted(
+        (identity for identity in trusted.identities.values() if not identity.is_removed),
+        key=lambda identity: identity.name,
+    )
     view = CaView(
-        roots=[RootView.of(each.value) for each in roots_of(state)],
-        nodes=[NodeCertificateView.of(each, in_use.get(each.node)) for each in members],
+        roots=[RootView.of(root.value) for root in roots_of(state)],
+        nodes=[NodeCertificateView.of(member, in_use.get(member.node)) for member in members],
         outdated_credentials=sorted(outdated),
     )
     return answer(view, state.revision)

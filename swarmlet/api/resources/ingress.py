@@ -32,18 +32,20 @@ class UrlQuery(Query):
 @needs(Right.READ, Scope.FILTERED)
 def show_ingress(moment: Moment, request: web.Request) -> IngressView:
     """Return the ingress routes, the nodes that serve them, and the floating IPs."""
-    services = (each.value for id_, each in sorted(moment.state.services.items()) if principal_of(request).sees(id_))
+    services = (
+        stored.value for id_, stored in sorted(moment.state.services.items()) if principal_of(request).sees(id_)
+    )
     certificates = served(moment.state, hosts_of(moment.state), moment.now)
     places = [place for service in services for place in _places(moment, service, certificates)]
     nodes = _ingress_nodes(moment)
     drained = {id_ for id_, node in moment.state.nodes.items() if node.value.drain}
     return IngressView(
         revision=moment.state.revision,
-        places=sorted(places, key=lambda each: (each.host, each.path, not each.exact)),
+        places=sorted(places, key=lambda place: (place.host, place.path, not place.exact)),
         nodes=[
-            AnsweringNode(node=each.name, address=each.address.host, problems=_closed(moment, each)) for each in nodes
+            AnsweringNode(node=node.name, address=node.address.host, problems=_closed(moment, node)) for node in nodes
         ],
-        round_robin=tuple(each.address.host for each in nodes if each.id not in drained and not _closed(moment, each)),
+        round_robin=tuple(node.address.host for node in nodes if node.id not in drained and not _closed(moment, node)),
         vips=tuple(_vips(nodes)),
     )
 

@@ -11,7 +11,7 @@ from lab.openid import CLIENT_ID, OpenIdProvider, an_openid_provider, ec_key, si
 from swarmlet._util.https import HttpsFailed
 from swarmlet.api.oidc.device_flow import GrantRefused, log_in, refresh
 from swarmlet.api.oidc.id_token import IdTokenRefused
-from swarmlet.api.oidc.keys import FRESH_S, PAUSE_S, USABLE_S, ProviderKeys, fetch_keys
+from swarmlet.api.oidc.keys import FRESH_S, PAUSE_S, USABLE_S, SigningKeyCache, fetch_keys
 from swarmlet.model.oidc import OidcClient, OidcProvider
 
 ADA = "oidc:ada@example.org"
@@ -29,14 +29,14 @@ def client(provider: OpenIdProvider) -> OidcClient:
 
 
 @pytest.fixture
-async def keys(provider: OpenIdProvider, client: OidcClient) -> AsyncIterator[ProviderKeys]:
-    made = ProviderKeys(client)
+async def keys(provider: OpenIdProvider, client: OidcClient) -> AsyncIterator[SigningKeyCache]:
+    made = SigningKeyCache(client)
     assert await verdict(made, provider.token(), 0) == ADA
     yield made
     await made.close()
 
 
-async def verdict(keys: ProviderKeys, token: str, at: float) -> str:
+async def verdict(keys: SigningKeyCache, token: str, at: float) -> str:
     try:
         return (await keys.authenticate(token, OidcProvider(client=keys.client), time.time(), at)).name
     except IdTokenRefused as refused:
@@ -44,13 +44,13 @@ async def verdict(keys: ProviderKeys, token: str, at: float) -> str:
 
 
 @pytest.mark.parametrize("kid", ["first", "second"])
-async def test_a_new_key_works_also_under_an_old_id(keys: ProviderKeys, provider: OpenIdProvider, kid: str) -> None:
+async def test_a_new_key_works_also_under_an_old_id(keys: SigningKeyCache, provider: OpenIdProvider, kid: str) -> None:
     provider.keys[kid] = ec_key()
 
     assert await verdict(keys, provider.token(), PAUSE_S) == ADA
 
 
-async def test_t5_10_a_flood_of_key_ids_is_one_fetch(keys: ProviderKeys, provider: OpenIdProvider) -> None:
+async def test_t5_10_a_flood_of_key_ids_is_one_fetch(keys: SigningKeyCache, provider: OpenIdProvider) -> None:
     tokens = [signed(provider.claims(), ec_key(), kid=str(number)) for number in range(100)]
 
     for _ in range(2):
@@ -59,7 +59,7 @@ async def test_t5_10_a_flood_of_key_ids_is_one_fetch(keys: ProviderKeys, provide
     assert provider.asked["/keys"] == 2
 
 
-async def test_t5_10_who_hangs_up_keeps_no_new_key_away(keys: ProviderKeys, provider: OpenIdProvider) -> None:
+async def test_t5_10_who_hangs_up_keeps_no_new_key_away(keys: SigningKeyCache, provider: OpenIdProvider) -> None:
     provider.keys["second"] = ec_key()
     stranger = asyncio.create_task(verdict(keys, signed(provider.claims(), ec_key()), PAUSE_S))
     await asyncio.sleep(0)
@@ -68,13 +68,13 @@ async def test_t5_10_who_hangs_up_keeps_no_new_key_away(keys: ProviderKeys, prov
     assert await verdict(keys, provider.token(), PAUSE_S) == ADA
 
 
-async def test_t5_11_a_withdrawn_key_ends(keys: ProviderKeys, provider: OpenIdProvider) -> None:
+async def test_t5_11_a_withdrawn_key_ends(keys: SigningKeyCache, provider: OpenIdProvider) -> None:
     token, provider.keys = provider.token(), {}
 
     assert "no key" in await verdict(keys, token, FRESH_S)
 
 
-async def test_t5_11_keys_outlast_an_outage_but_not_for_ever(keys: ProviderKeys, provider: OpenIdProvider) -> None:
+async def test_t5_11_keys_outlast_an_outage_but_not_for_ever(keys: SigningKeyCache, provider: OpenIdProvider) -> None:
     provider.is_down = True
 
     assert await verdict(keys, provider.token(), FRESH_S) == ADA
