@@ -127,11 +127,11 @@ class ApiRoutes:
             @wraps(view)  # keeps the view's required permission
             async def handle(request: web.Request) -> web.Response:
                 if takes_long:
-                    moment, result = await aside(request, lambda moment: view(moment, request))
+                    snapshot, result = await aside(request, lambda snapshot: view(snapshot, request))
                 else:
-                    moment = await read(request)
-                    result = view(moment, request)
-                revision = moment.state.revision
+                    snapshot = await read(request)
+                    result = view(snapshot, request)
+                revision = snapshot.state.revision
                 model = result if isinstance(result, BaseModel) else returns(revision=revision, items=result)
                 return answer(model, revision)
 
@@ -240,7 +240,7 @@ async def respond_with_plan(
     """
     check_output(request, PlanView)
     check_transaction(transaction)
-    _, plan = await aside(request, lambda moment: plan_change(moment, request.app[PEER].vault, transaction, parsed))
+    _, plan = await aside(request, lambda snapshot: plan_change(snapshot, request.app[PEER].vault, transaction, parsed))
     plan.elsewhere = [task for task in plan.elsewhere if principal_of(request).sees(task.service)]
     raise web.HTTPOk(text=plan.model_dump_json(), content_type=JSON)
 
@@ -280,15 +280,15 @@ async def aside(request: web.Request, view: Callable[[Moment], T]) -> tuple[Mome
     lock = request.app[ONE_AT_A_TIME]
     await lock.acquire()
     try:
-        moment = await read(request)
-        moment = replace(moment, state=moment.state.copy())  # the live state keeps changing
-        future = asyncio.get_running_loop().run_in_executor(None, view, moment)
+        snapshot = await read(request)
+        snapshot = replace(snapshot, state=snapshot.state.copy())  # the live state keeps changing
+        future = asyncio.get_running_loop().run_in_executor(None, view, snapshot)
     except BaseException:
         lock.release()
         raise
     # A thread cannot be cancelled, so the next view waits for it even if this client has disconnected.
     future.add_done_callback(lambda _: lock.release())
-    return moment, await asyncio.shield(future)
+    return snapshot, await asyncio.shield(future)
 
 
 @asynccontextmanager

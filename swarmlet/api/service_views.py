@@ -31,31 +31,33 @@ SHOWN_TO_VIEWERS = ("image", "deploy.", "ports", "networks")
 """The Compose keys whose values viewers may see. Any other value may contain a password."""
 
 
-def service_views(moment: Moment) -> list[ServiceView]:
+def service_views(snapshot: Moment) -> list[ServiceView]:
     """Build the API representation of every service, sorted by id."""
     tasks: dict[ServiceId, list[Task]] = defaultdict(list)
-    for task in moment.state.tasks.values():
+    for task in snapshot.state.tasks.values():
         if not task.value.is_one_off:
             tasks[task.value.service].append(task.value)
-    services = (stored.value for stored in moment.state.services.values())
-    return sorted((service_view(moment, service, tasks[service.id]) for service in services), key=lambda view: view.id)
+    services = (stored.value for stored in snapshot.state.services.values())
+    return sorted(
+        (service_view(snapshot, service, tasks[service.id]) for service in services), key=lambda view: view.id
+    )
 
 
-def service_view(moment: Moment, service: Service, tasks: list[Task]) -> ServiceView:
+def service_view(snapshot: Moment, service: Service, tasks: list[Task]) -> ServiceView:
     """Build the API representation of a service, deriving its state from its tasks."""
     running = [task for task in tasks if task.desired is Desired.RUN]
     current = [task for task in running if task.revision == service.revision]
-    job = job_progress(moment.state, service) if service.spec.job else None
-    wanted = job.wanted if job else _wanted(moment, service, running)
-    fulfilled = [task for task in running if moment.is_ready(task) or _ended_as_declared(moment, task)]
+    job = job_progress(snapshot.state, service) if service.spec.job else None
+    wanted = job.wanted if job else _wanted(snapshot, service, running)
+    fulfilled = [task for task in running if snapshot.is_ready(task) or _ended_as_declared(snapshot, task)]
     # A task and its replacement may both be ready; together they fill one slot.
     slots = {slot_key(task, service.spec.mode) for task in fulfilled}
     ready = job.ready if job else min(wanted, len(slots))
     updated = sum(task.revision == service.revision for task in fulfilled)
     outdated = len(running) - len(current)
-    placement = moment.problem(service.id)
-    problem = placement.message or _failure_reason(moment, current)
-    rollout = None if job else rollout_view(moment.state, service)
+    placement = snapshot.problem(service.id)
+    problem = placement.message or _failure_reason(snapshot, current)
+    rollout = None if job else rollout_view(snapshot.state, service)
     is_done = rollout is None or rollout.state == RolloutState.DONE
     if job and job.state:
         state, problem = job.state, job.problem or placement.message
@@ -64,18 +66,20 @@ def service_view(moment: Moment, service: Service, tasks: list[Task]) -> Service
         and updated == wanted == len(current)
         and not outdated
         and is_done
-        and not _moves(moment, service, current)
+        and not _moves(snapshot, service, current)
     ):
-        state, problem = ServiceState.CONVERGED, placement.message if _on_draining_node(moment, running) else ""
+        state, problem = ServiceState.CONVERGED, placement.message if _on_draining_node(snapshot, running) else ""
     else:
-        state = ServiceState.STUCK if problem and _is_failing(moment, current, placement) else ServiceState.PROGRESSING
-    looping = sum(status.crash_looping for status in map(moment.status, current) if status)
+        state = (
+            ServiceState.STUCK if problem and _is_failing(snapshot, current, placement) else ServiceState.PROGRESSING
+        )
+    looping = sum(status.crash_looping for status in map(snapshot.status, current) if status)
     if looping and not job and state is ServiceState.CONVERGED:
         problem = f"ready now, but in a crash loop: see 'swarmlet diagnose {service.id}'"
     template = service.spec.template
     notes = (
-        differences(moment.observed, service, current, moment.http_ports),
-        kept_by_data(moment, service),
+        differences(snapshot.observed, service, current, snapshot.http_ports),
+        kept_by_data(snapshot, service),
     )
     return ServiceView.of(
         service,
@@ -86,13 +90,13 @@ def service_view(moment: Moment, service: Service, tasks: list[Task]) -> Service
         ready=ready,
         updated=updated,
         outdated=outdated,
-        asleep=moment.state.is_asleep(service.id),
+        asleep=snapshot.state.is_asleep(service.id),
         crash_looping=looping,
-        stopping=sum(task.desired is Desired.STOP and _still_runs(moment, task) for task in tasks),
+        stopping=sum(task.desired is Desired.STOP and _still_runs(snapshot, task) for task in tasks),
         ports=port_views(template),
         state=state,
         problem="; ".join(filter(None, (problem, *notes))),
-        verdict=_verdict(moment, running),
+        verdict=_verdict(snapshot, running),
         per_node=placement.per_node if problem else {},
         unplaceable=unplaceable_views(placement),
         rollout=rollout,
@@ -117,63 +121,63 @@ def port_views(template: TaskTemplate) -> list[PortView]:
     return [PortView.of(port) for port in template.published_ports if port.published is not None]
 
 
-def kept_by_data(moment: Moment, service: Service) -> str:
+def kept_by_data(snapshot: Moment, service: Service) -> str:
     """Describe the nodes where local data pins a service's tasks against its placement constraints, if any."""
     if not service.spec.placement.constraints and not service.spec.placement.platform:
         return ""
-    running = {task.value.node for task in moment.state.tasks_of(service.id) if task.value.desired is Desired.RUN}
-    eligibility, spec = moment.eligibility, service.spec
+    running = {task.value.node for task in snapshot.state.tasks_of(service.id) if task.value.desired is Desired.RUN}
+    eligibility, spec = snapshot.eligibility, service.spec
     excluded = [node for node in running if eligibility.ineligible_because(spec, node)]
-    stays = [moment.node_name(node) for node in excluded if not eligibility.why_misplaced(service.id, spec, node)]
+    stays = [snapshot.node_name(node) for node in excluded if not eligibility.why_misplaced(service.id, spec, node)]
     return f"stays on {', '.join(sorted(stays))}, which its placement excludes: its data is there" if stays else ""
 
 
-def _wanted(moment: Moment, service: Service, running: Iterable[Task]) -> int:
+def _wanted(snapshot: Moment, service: Service, running: Iterable[Task]) -> int:
     if service.spec.mode is Mode.REPLICATED:
-        return moment.state.replicas_of(service)
-    return len(moment.hosts_of(service, {task.node for task in running}))
+        return snapshot.state.replicas_of(service)
+    return len(snapshot.hosts_of(service, {task.node for task in running}))
 
 
-def _moves(moment: Moment, service: Service, tasks: list[Task]) -> bool:
+def _moves(snapshot: Moment, service: Service, tasks: list[Task]) -> bool:
     """Return True if a task violates the current placement constraints, which the leader may not have seen yet."""
     if not service.spec.placement.constraints and not service.spec.placement.platform:
         return False
-    return any(moment.eligibility.why_misplaced(service.id, service.spec, task.node) for task in tasks)
+    return any(snapshot.eligibility.why_misplaced(service.id, service.spec, task.node) for task in tasks)
 
 
-def _on_draining_node(moment: Moment, tasks: list[Task]) -> bool:
-    nodes = (moment.state.nodes.get(task.node) for task in tasks)
+def _on_draining_node(snapshot: Moment, tasks: list[Task]) -> bool:
+    nodes = (snapshot.state.nodes.get(task.node) for task in tasks)
     return any(node is not None and node.value.drain is not None for node in nodes)
 
 
-def _still_runs(moment: Moment, task: Task) -> bool:
-    status = moment.status(task)
+def _still_runs(snapshot: Moment, task: Task) -> bool:
+    status = snapshot.status(task)
     ended = status is None or status.phase in (Phase.STOPPED, Phase.EXITED)
-    return not ended and moment.observed.liveness(task.node) is Liveness.ALIVE
+    return not ended and snapshot.observed.liveness(task.node) is Liveness.ALIVE
 
 
-def _ended_as_declared(moment: Moment, task: Task) -> bool:
-    status = moment.status(task)
+def _ended_as_declared(snapshot: Moment, task: Task) -> bool:
+    status = snapshot.status(task)
     seen = status is not None and status.phase is Phase.EXITED and status.exit_code == 0
     return seen or task.ended_with == 0
 
 
-def _failure_reason(moment: Moment, tasks: list[Task]) -> str:
+def _failure_reason(snapshot: Moment, tasks: list[Task]) -> str:
     """Return the most frequent status message of the tasks that are not ready."""
-    statuses = filter(None, map(moment.status, tasks))
+    statuses = filter(None, map(snapshot.status, tasks))
     messages = Counter(status.message for status in statuses if status.message and not status.ready)
     return messages.most_common(1)[0][0] if messages else ""
 
 
-def _verdict(moment: Moment, tasks: list[Task]) -> str:
-    verdicts = Counter(status.verdict for status in map(moment.status, tasks) if status and status.verdict)
+def _verdict(snapshot: Moment, tasks: list[Task]) -> str:
+    verdicts = Counter(status.verdict for status in map(snapshot.status, tasks) if status and status.verdict)
     return verdicts.most_common(1)[0][0] if verdicts else ""
 
 
-def _is_failing(moment: Moment, tasks: list[Task], placement: ServiceProblem) -> bool:
+def _is_failing(snapshot: Moment, tasks: list[Task], placement: ServiceProblem) -> bool:
     if placement.unplaceable or placement.per_node:
         return True
-    statuses = [moment.status(task) for task in tasks]
+    statuses = [snapshot.status(task) for task in tasks]
     ended_badly = any(status and status.phase is Phase.EXITED and status.exit_code != 0 for status in statuses)
     return ended_badly or any(map(is_stuck, statuses))
 

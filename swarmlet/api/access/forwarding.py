@@ -156,10 +156,10 @@ def _is_for_a_voter(request: web.Request) -> bool:
 
 def _voters(peer: Peer) -> list[NodeId]:
     """Return the other voters: live nodes first, and among them the leader."""
-    moment = peer.moment()
-    others = moment.voters - {peer.node_id}
+    snapshot = peer.moment()
+    others = snapshot.voters - {peer.node_id}
     return sorted(
-        others, key=lambda voter: (moment.observed.liveness(voter) is not Liveness.ALIVE, voter != moment.leader)
+        others, key=lambda voter: (snapshot.observed.liveness(voter) is not Liveness.ALIVE, voter != snapshot.leader)
     )
 
 

@@ -27,19 +27,19 @@ if TYPE_CHECKING:
 HAS_ITS_IMAGE = frozenset(Phase) - {Phase.PENDING, Phase.PULLING}
 
 
-def plan_change(moment: Moment, vault: Vault, transaction: Transaction, parsed: "ParsedStack | None") -> PlanView:
+def plan_change(snapshot: Moment, vault: Vault, transaction: Transaction, parsed: "ParsedStack | None") -> PlanView:
     """Simulate a transaction and describe its effects. This can take seconds, so call it in a thread.
 
     `parsed` is the stack, if the change is a deploy.
     """
-    state, keys = moment.state, [operation.key for operation in transaction.operations]
+    state, keys = snapshot.state, [operation.key for operation in transaction.operations]
     written = {ServiceId(key.removeprefix(SERVICES)) for key in keys if key.startswith(SERVICES)}
     stacks = {parsed.spec.name} if parsed else {service.partition(".")[0] for service in written}
     stack = StackName(min(stacks) if len(stacks) == 1 else "")  # a rotated secret may affect several stacks
     own = written | services_of(state, stack).keys()
-    simulation = simulate(state, moment.observed, transaction, own, moment.now, moment.voters)
+    simulation = simulate(state, snapshot.observed, transaction, own, snapshot.now, snapshot.voters)
     is_wider = bool(simulation.problems) or any(task.service not in own for task in simulation.moved.values())
-    baseline = simulate(state, moment.observed, None, (), moment.now, moment.voters) if is_wider else None
+    baseline = simulate(state, snapshot.observed, None, (), snapshot.now, snapshot.voters) if is_wider else None
     settled = simulation.settled
     if not stack:
         own = written | _concerned(simulation, baseline)
@@ -56,10 +56,10 @@ def plan_change(moment: Moment, vault: Vault, transaction: Transaction, parsed: 
         settled=settled,
         cut_short=simulation.cut_short,
         services=[_service(simulation, change) for change in service_changes(before, after)],
-        tasks=_tasks(moment, simulation, own),
-        elsewhere=_elsewhere(moment, simulation, baseline, own),
+        tasks=_tasks(snapshot, simulation, own),
+        elsewhere=_elsewhere(snapshot, simulation, baseline, own),
         images=_images(
-            moment,
+            snapshot,
             [task for task in simulation.staying.values() if task.service in own],
             parsed.unbuilt.values() if parsed else (),
         ),
@@ -112,7 +112,7 @@ def _standing(state: ClusterState, service: Service | None) -> tuple[int, int]:
     return running, running if service.spec.mode is Mode.GLOBAL else state.replicas_of(service)
 
 
-def _tasks(moment: Moment, simulation: DryRun, own: Collection[ServiceId]) -> list[TaskPlanView]:
+def _tasks(snapshot: Moment, simulation: DryRun, own: Collection[ServiceId]) -> list[TaskPlanView]:
     """List the tasks that stop or that start and remain, pairing each replacement with the task it replaces."""
     stopped = [task for task in simulation.stopped.values() if task.service in own]
     leaving = {(task.service, _slot(simulation, task)): task for task in stopped}
@@ -122,8 +122,8 @@ def _tasks(moment: Moment, simulation: DryRun, own: Collection[ServiceId]) -> li
         if task.service in own:
             outdated = leaving.get((task.service, _slot(simulation, task)))
             paired |= {outdated.id} if outdated else set()
-            views.append(_starting(moment, task, outdated))
-    views += [_stopping(moment, task) for task in stopped if task.id not in paired]
+            views.append(_starting(snapshot, task, outdated))
+    views += [_stopping(snapshot, task) for task in stopped if task.id not in paired]
     return sorted(views, key=lambda view: (view.service, view.slot, view.node, view.action))
 
 
@@ -139,32 +139,32 @@ def _slot(simulation: DryRun, task: Task) -> SlotKey:
     return slot_key(task, service.spec.mode if service else Mode.REPLICATED)
 
 
-def _starting(moment: Moment, task: Task, outdated: Task | None) -> TaskPlanView:
+def _starting(snapshot: Moment, task: Task, outdated: Task | None) -> TaskPlanView:
     if outdated is None:
-        return _move(moment, task, action="create")
-    return _move(moment, task, action="replace", replaces=outdated.id, reason=outdated.stop_reason)
+        return _move(snapshot, task, action="create")
+    return _move(snapshot, task, action="replace", replaces=outdated.id, reason=outdated.stop_reason)
 
 
-def _stopping(moment: Moment, task: Task) -> TaskPlanView:
-    return _move(moment, task, action="stop", task=task.id, reason=task.stop_reason)
+def _stopping(snapshot: Moment, task: Task) -> TaskPlanView:
+    return _move(snapshot, task, action="stop", task=task.id, reason=task.stop_reason)
 
 
-def _move(moment: Moment, moved: Task, **fields: str) -> TaskPlanView:
-    return TaskPlanView.of(moved, node=moment.node_name(moved.node), image=moved.template.image, **fields)
+def _move(snapshot: Moment, moved: Task, **fields: str) -> TaskPlanView:
+    return TaskPlanView.of(moved, node=snapshot.node_name(moved.node), image=moved.template.image, **fields)
 
 
 def _elsewhere(
-    moment: Moment, simulation: DryRun, baseline: DryRun | None, own: Collection[ServiceId]
+    snapshot: Moment, simulation: DryRun, baseline: DryRun | None, own: Collection[ServiceId]
 ) -> list[TaskPlanView]:
     """List task changes in other stacks, excluding those that would happen without the deploy."""
     usual = baseline.moved if baseline else {}
     stopping = [task for id_, task in simulation.stopped.items() if task.service not in own and id_ not in usual]
     starting = [task for id_, task in simulation.staying.items() if task.service not in own and id_ not in usual]
-    return [_stopping(moment, task) for task in stopping] + [_starting(moment, task, None) for task in starting]
+    return [_stopping(snapshot, task) for task in stopping] + [_starting(snapshot, task, None) for task in starting]
 
 
-def _images(moment: Moment, tasks: Iterable[Task], unbuilt: Collection[str]) -> list[ImagePlanView]:
-    present = _known_images(moment)
+def _images(snapshot: Moment, tasks: Iterable[Task], unbuilt: Collection[str]) -> list[ImagePlanView]:
+    present = _known_images(snapshot)
     wanted: dict[tuple[str, PullPolicy], set[NodeId]] = defaultdict(set)
     for task in tasks:
         image, policy = task.template.image, task.template.pull_policy
@@ -173,7 +173,7 @@ def _images(moment: Moment, tasks: Iterable[Task], unbuilt: Collection[str]) -> 
     return [
         ImagePlanView(
             image=image,
-            nodes=sorted(moment.node_name(node) for node in nodes),
+            nodes=sorted(snapshot.node_name(node) for node in nodes),
             pull_policy=policy,
             unbuilt=image in unbuilt,
         )
@@ -181,11 +181,11 @@ def _images(moment: Moment, tasks: Iterable[Task], unbuilt: Collection[str]) -> 
     ]
 
 
-def _known_images(moment: Moment) -> Mapping[NodeId, set[str]]:
+def _known_images(snapshot: Moment) -> Mapping[NodeId, set[str]]:
     """Return the images presumed present on each node, because it runs or ran a task with them."""
     images: dict[NodeId, set[str]] = defaultdict(set)
-    for versioned in moment.state.tasks.values():
-        status = moment.status(versioned.value)
+    for versioned in snapshot.state.tasks.values():
+        status = snapshot.status(versioned.value)
         if status is not None and status.phase in HAS_ITS_IMAGE:
             images[versioned.value.node].add(versioned.value.template.image)
     return images

@@ -134,10 +134,10 @@ class Deployment:
 
     async def _retry_parked_tasks(self) -> None:
         """Retry tasks that wait after repeated failures. Users expect this even if the file has not changed."""
-        moment = self._peer.moment()
-        services = stacks.services_of(moment.state, self._stack)
-        tasks = (task.value for service in services for task in moment.state.tasks_of(service))
-        parked = [task for task in tasks if (status := moment.status(task)) is not None and status.parked]
+        snapshot = self._peer.moment()
+        services = stacks.services_of(snapshot.state, self._stack)
+        tasks = (task.value for service in services for task in snapshot.state.tasks_of(service))
+        parked = [task for task in tasks if (status := snapshot.status(task)) is not None and status.parked]
         await asyncio.gather(*map(self._retry_task, parked))
 
     async def _retry_task(self, task: Task) -> None:
@@ -147,11 +147,11 @@ class Deployment:
             log.info("task_not_retried", task=task.id, reason=str(error))
 
     def _collect_warnings(self) -> list[str]:
-        moment, stack = self._peer.moment(), self._stack
+        snapshot, stack = self._peer.moment(), self._stack
         warnings = [str(warning) for warning in self.parsed.warnings]
-        for id_, stored in stacks.services_of(moment.state, stack).items():
+        for id_, stored in stacks.services_of(snapshot.state, stack).items():
             service = stored.value
-            problems = *closed_ports(moment.observed, service, moment.http_ports), kept_by_data(moment, service)
+            problems = *closed_ports(snapshot.observed, service, snapshot.http_ports), kept_by_data(snapshot, service)
             warnings += [f"{id_}: {problem}" for problem in problems if problem]
-        warnings += notices.ending_exceptions(moment.state, stack, moment.now)
+        warnings += notices.ending_exceptions(snapshot.state, stack, snapshot.now)
         return warnings

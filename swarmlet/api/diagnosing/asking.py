@@ -36,27 +36,27 @@ class _NodeAnswer(Struct, frozen=True):
     """A lower bound on how far the node's clock is ahead of ours."""
 
 
-async def gather_facts(peer: Peer, moment: Moment, scope: DiagnosisScope, asker: Principal) -> DiagnosisFacts:
+async def gather_facts(peer: Peer, snapshot: Moment, scope: DiagnosisScope, asker: Principal) -> DiagnosisFacts:
     """Collect the facts for a diagnosis from local state and the nodes, limited to what `asker` may see."""
-    moment = replace(moment, state=moment.state.copy())  # the live state keeps changing
-    facts = await to_side_thread(known_facts, moment, peer.vault, scope, asker)
-    questions, missing = _questions(moment, facts)
-    queries = (_ask(peer, moment, node, tasks) for node, tasks in questions.items())
+    snapshot = replace(snapshot, state=snapshot.state.copy())  # the live state keeps changing
+    facts = await to_side_thread(known_facts, snapshot, peer.vault, scope, asker)
+    questions, missing = _questions(snapshot, facts)
+    queries = (_ask(peer, snapshot, node, tasks) for node, tasks in questions.items())
     answers = {}
     for node, answer in zip(questions, await asyncio.gather(*queries), strict=True):
         if isinstance(answer, str):
-            missing.append(f"{moment.node_name(node)} {answer}")
+            missing.append(f"{snapshot.node_name(node)} {answer}")
             continue
         answers[node] = answer
         if answer.evidence.left_out:
-            missing.append(f"{moment.node_name(node)} left out {answer.evidence.left_out} tasks: name a service")
-    return await to_side_thread(_completed, moment, peer.vault, facts, answers, missing, asker)
+            missing.append(f"{snapshot.node_name(node)} left out {answer.evidence.left_out} tasks: name a service")
+    return await to_side_thread(_completed, snapshot, peer.vault, facts, answers, missing, asker)
 
 
-def _questions(moment: Moment, facts: DiagnosisFacts) -> tuple[dict[NodeId, list[TaskId]], list[str]]:
+def _questions(snapshot: Moment, facts: DiagnosisFacts) -> tuple[dict[NodeId, list[TaskId]], list[str]]:
     """Return the tasks to query on each node, and notes about omitted tasks."""
-    named = (node for node in moment.state.nodes if moment.node_name(node) in facts.scope.hosts)
-    alive = (node for node in (*moment.voters, *named) if moment.observed.liveness(node) is Liveness.ALIVE)
+    named = (node for node in snapshot.state.nodes if snapshot.node_name(node) in facts.scope.hosts)
+    alive = (node for node in (*snapshot.voters, *named) if snapshot.observed.liveness(node) is Liveness.ALIVE)
     questions: dict[NodeId, list[TaskId]] = {node: [] for node in alive}
     candidates = sorted(
         (place, suspicion(task), TaskId(task.id))
@@ -64,7 +64,7 @@ def _questions(moment: Moment, facts: DiagnosisFacts) -> tuple[dict[NodeId, list
         for place, task in enumerate(service.tasks[:EXAMINED_OF_A_SERVICE_MAX])
     )
     for *_, id_ in candidates[:EXAMINED_MAX]:
-        questions.setdefault(moment.state.tasks[id_].value.node, []).append(id_)
+        questions.setdefault(snapshot.state.tasks[id_].value.node, []).append(id_)
     examined = {id_ for *_, id_ in candidates[:EXAMINED_MAX]}
     tasks = (task for id_ in facts.scope.services for task in facts.services[id_].tasks)
     if facts.scope.tasks is None and any(task.is_wanted and task.id not in examined for task in tasks):
@@ -72,9 +72,9 @@ def _questions(moment: Moment, facts: DiagnosisFacts) -> tuple[dict[NodeId, list
     return questions, []
 
 
-async def _ask(peer: Peer, moment: Moment, node: NodeId, tasks: list[TaskId]) -> _NodeAnswer | str:
+async def _ask(peer: Peer, snapshot: Moment, node: NodeId, tasks: list[TaskId]) -> _NodeAnswer | str:
     """Query one node for evidence. On failure, return the reason instead."""
-    if moment.observed.liveness(node) not in (Liveness.ALIVE, Liveness.SUSPECT):
+    if snapshot.observed.liveness(node) not in (Liveness.ALIVE, Liveness.SUSPECT):
         return "is down: its records can't be read"
     sent_at = time.time()
     try:
@@ -88,18 +88,18 @@ async def _ask(peer: Peer, moment: Moment, node: NodeId, tasks: list[TaskId]) ->
 
 
 def _completed(
-    moment: Moment,
+    snapshot: Moment,
     vault: Vault,
     facts: DiagnosisFacts,
     answers: Mapping[NodeId, _NodeAnswer],
     missing: list[str],
     asker: Principal,
 ) -> DiagnosisFacts:
-    clocks = [answer.ahead_s for node, answer in answers.items() if node in moment.voters]
+    clocks = [answer.ahead_s for node, answer in answers.items() if node in snapshot.voters]
     right_s = median_low(clocks) if len(clocks) > 2 else 0.0
     hosts, by_task = dict(facts.hosts), dict[tuple[str, str], TaskEvidence]()
     for node, answer in answers.items():
-        name, evidence = moment.node_name(node), answer.evidence
+        name, evidence = snapshot.node_name(node), answer.evidence
         by_task |= {(name, task_evidence.task): task_evidence for task_evidence in evidence.tasks}
         if name in hosts:
             measured = {"clock_ahead_s": answer.ahead_s - right_s, "pressure": evidence.pressure, "disk": evidence.disk}
@@ -118,8 +118,8 @@ def _completed(
     ]
     names = (lookup.name.split(".") for _, run in runs for lookup in run.lookups)
     for id_ in {ServiceId(f"{labels[1]}.{labels[0]}") for labels in names if len(labels) > 1}:
-        if id_ not in services and id_ in moment.state.services and asker.sees(id_):  # called, but shares no network
-            services[id_] = service_facts(moment, vault, moment.state.services[id_].value, facts.scope)
+        if id_ not in services and id_ in snapshot.state.services and asker.sees(id_):  # called, but shares no network
+            services[id_] = service_facts(snapshot, vault, snapshot.state.services[id_].value, facts.scope)
     gaps = sorted(
         {
             f"{node}: {' '.join(gap.split())}"

@@ -40,42 +40,43 @@ SpecOpener = Callable[[ServiceSpec], ServiceSpec]
 """Decrypts a spec. Encrypted values all look alike, so specs are decrypted before comparison."""
 
 
-def known_facts(moment: Moment, vault: Vault, scope: DiagnosisScope, asker: Principal) -> DiagnosisFacts:
+def known_facts(snapshot: Moment, vault: Vault, scope: DiagnosisScope, asker: Principal) -> DiagnosisFacts:
     """Return the facts about the services in scope and those that share their stacks or networks."""
-    visible = [stored.value for id_, stored in sorted(moment.state.services.items()) if asker.sees(id_)]
+    visible = [stored.value for id_, stored in sorted(snapshot.state.services.items()) if asker.sees(id_)]
     in_scope = frozenset(scope.services)
     stacks = {service.stack for service in visible if service.id in in_scope}
     networks = {name for service in visible if service.stack in stacks for name in service.networks}
     chosen = [service for service in visible if not networks.isdisjoint(service.networks)]
-    chosen.sort(key=lambda service: (service.id not in in_scope, _seems_well(moment, service)))
+    chosen.sort(key=lambda service: (service.id not in in_scope, _seems_well(snapshot, service)))
     published = tuple(port.published for service in visible for port in service.spec.template.ports if port.published)
-    services = {service.id: service_facts(moment, vault, service, scope) for service in chosen[:SERVICES_MAX]}
-    hosts = sorted((_host(moment, node, asker) for node in moment.state.nodes), key=lambda host: host.is_alive)
+    services = {service.id: service_facts(snapshot, vault, service, scope) for service in chosen[:SERVICES_MAX]}
+    hosts = sorted((_host(snapshot, node, asker) for node in snapshot.state.nodes), key=lambda host: host.is_alive)
     left_out = len(chosen) - len(services)
     return DiagnosisFacts(
-        at=moment.now,
+        at=snapshot.now,
         scope=scope.model_copy(update={"services": tuple(id_ for id_ in services if id_ in in_scope)}),
         services=services,
         hosts={host.name: host for host in hosts},
-        published_ports=(*published, *moment.http_ports),
+        published_ports=(*published, *snapshot.http_ports),
         missing=(f"{left_out} services were not examined: name a stack or a service",) if left_out else (),
     )
 
 
-def service_facts(moment: Moment, vault: Vault, service: Service, scope: DiagnosisScope) -> ServiceFacts:
+def service_facts(snapshot: Moment, vault: Vault, service: Service, scope: DiagnosisScope) -> ServiceFacts:
     """Return the diagnosis facts about one service, its revisions and its tasks."""
-    state, spec, problem = moment.state, service.spec, moment.problem(service.id)
-    failure, attempt = _failed_attempt(moment, service)
+    state, spec, problem = snapshot.state, service.spec, snapshot.problem(service.id)
+    failure, attempt = _failed_attempt(snapshot, service)
     tasks = [
-        TaskFacts.of(task, moment.node_name(task.node), moment.status(task), is_of_failed_attempt=has_failed)
+        TaskFacts.of(task, snapshot.node_name(task.node), snapshot.status(task), is_of_failed_attempt=has_failed)
         for task in sorted((stored.value for stored in state.tasks_of(service.id)), key=lambda task: -task.created_at)
-        if (has_failed := attempt == (task.run or task.revision) or scope.tasks == (task.id,)) or _matters(moment, task)
+        if (has_failed := attempt == (task.run or task.revision) or scope.tasks == (task.id,))
+        or _matters(snapshot, task)
     ]
     named = frozenset(scope.tasks or ())
     tasks = sorted(_mixed(tasks), key=lambda task: task.id not in named)
     history = [stored.value for _, stored in sorted(state.history.get(service.id, {}).items(), reverse=True)]
     opened = partial(opened_spec, state, vault, service.id)
-    policy = policy_summary(state, service, moment.now)
+    policy = policy_summary(state, service, snapshot.now)
     is_counted = spec.mode is Mode.REPLICATED and spec.job is None and not state.is_asleep(service.id)
     return ServiceFacts(
         id=service.id,
@@ -92,7 +93,7 @@ def service_facts(moment: Moment, vault: Vault, service: Service, scope: Diagnos
         is_unplaceable=bool(problem.unplaceable),
         waits_for_data=any(group.reason == name_of(data_is_there) for group in problem.unplaceable),
         per_node=problem.per_node,
-        closed_ports=tuple(closed_ports(moment.observed, service, moment.http_ports)),
+        closed_ports=tuple(closed_ports(snapshot.observed, service, snapshot.http_ports)),
         failure=failure,
         revisions=tuple(
             _revision(revision, history[at + 1 :], opened, policy)
@@ -120,23 +121,23 @@ def _mixed(tasks: list[TaskFacts]) -> list[TaskFacts]:
     return sorted(tasks, key=lambda task: places[task.id])
 
 
-def _matters(moment: Moment, task: Task) -> bool:
-    return task.desired is Desired.RUN or (not task.run and moment.now - task.stopped_at < OVER_AFTER_S)
+def _matters(snapshot: Moment, task: Task) -> bool:
+    return task.desired is Desired.RUN or (not task.run and snapshot.now - task.stopped_at < OVER_AFTER_S)
 
 
-def _seems_well(moment: Moment, service: Service) -> bool:
-    wanted = (task.value for task in moment.state.tasks_of(service.id) if task.value.desired is Desired.RUN)
-    return not moment.problem(service.id).message and all(map(moment.is_ready, wanted))
+def _seems_well(snapshot: Moment, service: Service) -> bool:
+    wanted = (task.value for task in snapshot.state.tasks_of(service.id) if task.value.desired is Desired.RUN)
+    return not snapshot.problem(service.id).message and all(map(snapshot.is_ready, wanted))
 
 
-def _failed_attempt(moment: Moment, service: Service) -> tuple[str, str]:
+def _failed_attempt(snapshot: Moment, service: Service) -> tuple[str, str]:
     """Return the reason for the latest failure, and its run id or revision hash."""
-    state = moment.state
+    state = snapshot.state
     for run in (stored_run.value for stored_run in state.runs_of(service.id)[-1:]):
         if run.state in (RunState.FAILED, RunState.RUNNING):
             return run.reason if run.state is RunState.FAILED else "", run.id
     stored = state.rollouts.get(service.id)
-    if stored is not None and stored.value.rollback and moment.now - stored.value.begun_at < OVER_AFTER_S:
+    if stored is not None and stored.value.rollback and snapshot.now - stored.value.begun_at < OVER_AFTER_S:
         undone = state.history.get(service.id, {}).get(stored.value.number - 1)
         if undone is not None and undone.value.outcome is RevisionOutcome.FAILED:
             return stored.value.reason, undone.value.revision
@@ -178,15 +179,15 @@ def _changes(old: Revision, new: Revision, opened: SpecOpener) -> Iterator[str]:
             yield f"{field.key} {'added' if field.before is None else 'removed' if field.after is None else 'changed'}"
 
 
-def _host(moment: Moment, node: NodeId, asker: Principal) -> HostFacts:
-    seen = moment.observed.nodes.get(node)
+def _host(snapshot: Moment, node: NodeId, asker: Principal) -> HostFacts:
+    seen = snapshot.observed.nodes.get(node)
     problems = seen.own_problems.messages if seen else ()
     return HostFacts(
-        name=moment.node_name(node),
+        name=snapshot.node_name(node),
         address=seen.address.host if seen else "",
         architecture=seen.facts.architecture if seen and seen.facts else "",
         is_alive=seen is not None and seen.liveness in (Liveness.ALIVE, Liveness.SUSPECT),
-        changed_at=moment.state.nodes[node].value.status_since,
+        changed_at=snapshot.state.nodes[node].value.status_since,
         # other messages name stacks
         problems=tuple(problem for problem in problems if asker.may(Right.READ) or ENGINE_DOWN in problem),
     )

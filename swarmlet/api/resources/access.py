@@ -47,7 +47,7 @@ class RootsQuery(Query):
 
 @routes.shows("/v1/whoami")
 @needs(Right.READ, Scope.FILTERED)
-def whoami(_moment: Moment, request: web.Request) -> WhoAmIView:
+def whoami(_snapshot: Moment, request: web.Request) -> WhoAmIView:
     """Return the caller's name and roles."""
     return WhoAmIView.of(principal_of(request))
 
@@ -68,10 +68,10 @@ async def show_roots(request: web.Request) -> web.Response:
 
 @routes.shows("/v1/access/credentials")
 @needs(Right.ADMINISTER)
-def list_credentials(moment: Moment, _request: web.Request) -> list[CredentialView]:
+def list_credentials(snapshot: Moment, _request: web.Request) -> list[CredentialView]:
     """List API tokens and client certificates, without their digests."""
-    credentials = sorted(moment.state.tables[CREDENTIALS].objects.items())
-    outdated = outdated_credentials(moment.state)
+    credentials = sorted(snapshot.state.tables[CREDENTIALS].objects.items())
+    outdated = outdated_credentials(snapshot.state)
     return [
         CredentialView.of(stored.value, stored.value.grant, is_outdated=name in outdated)
         for name, stored in credentials

@@ -39,31 +39,31 @@ class AlertsQuery(Query):
 
 @routes.shows("/v1/alerts", query=AlertsQuery)
 @needs(Right.READ, Scope.FILTERED)
-def list_alerts(moment: Moment, request: web.Request) -> list[IncidentView]:
+def list_alerts(snapshot: Moment, request: web.Request) -> list[IncidentView]:
     """List open incidents, newest first, and with `all` also resolved ones.
 
     The list is empty if no receiver is configured.
     """
     principal, everything = principal_of(request), query(request, AlertsQuery).all
-    incidents = stored_incidents(moment.state) if moment.state.tables[RECEIVERS].objects else []
+    incidents = stored_incidents(snapshot.state) if snapshot.state.tables[RECEIVERS].objects else []
     return [
-        _view(moment, incident)
+        _view(snapshot, incident)
         for incident in sorted(incidents, key=lambda incident: -incident.opened_at)
         if (everything or incident.resolved_at is None) and principal.may(Right.READ, incident.stack or None)
     ]
 
 
-def _view(moment: Moment, incident: Incident) -> IncidentView:
-    state = "silenced" if silence_of(moment.state, incident, moment.now) else "firing"
+def _view(snapshot: Moment, incident: Incident) -> IncidentView:
+    state = "silenced" if silence_of(snapshot.state, incident, snapshot.now) else "firing"
     deliveries = {name: delivery_text(delivery) for name, delivery in incident.deliveries.items()}
     return IncidentView.of(incident, state="resolved" if incident.resolved_at else state, deliveries=deliveries)
 
 
 @routes.shows("/v1/receivers")
 @needs(Right.READ)
-def list_receivers(moment: Moment, _request: web.Request) -> list[ReceiverView]:
+def list_receivers(snapshot: Moment, _request: web.Request) -> list[ReceiverView]:
     """List the alert receivers."""
-    return [ReceiverView.of(stored.value) for _, stored in sorted(moment.state.tables[RECEIVERS].objects.items())]
+    return [ReceiverView.of(stored.value) for _, stored in sorted(snapshot.state.tables[RECEIVERS].objects.items())]
 
 
 @routes.put("/v1/receivers/{receiver}", body=ReceiverRequest)
@@ -123,10 +123,10 @@ async def send_test(request: web.Request) -> web.Response:
 
 @routes.shows("/v1/silences")
 @needs(Right.READ)
-def list_silences(moment: Moment, _request: web.Request) -> list[SilenceView]:
+def list_silences(snapshot: Moment, _request: web.Request) -> list[SilenceView]:
     """List the active alert silences."""
-    views = (SilenceView.of(stored.value) for stored in moment.state.tables[SILENCES].objects.values())
-    return sorted((view for view in views if view.ends_at > moment.now), key=lambda view: view.ends_at)
+    views = (SilenceView.of(stored.value) for stored in snapshot.state.tables[SILENCES].objects.values())
+    return sorted((view for view in views if view.ends_at > snapshot.now), key=lambda view: view.ends_at)
 
 
 @routes.post("/v1/silences", body=SilenceRequest, returns=SilenceView)

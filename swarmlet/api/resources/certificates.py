@@ -22,10 +22,10 @@ routes = ApiRoutes()
 
 @routes.shows("/v1/certificates")
 @needs(Right.READ)
-def list_certificates(moment: Moment, _request: web.Request) -> list[CertificateView]:
+def list_certificates(snapshot: Moment, _request: web.Request) -> list[CertificateView]:
     """List the certificate status of each host that a route or certificate names."""
-    state, hosts = moment.state, hosts_of(moment.state)
-    by_host = served(state, hosts, moment.now)
+    state, hosts = snapshot.state, hosts_of(snapshot.state)
+    by_host = served(state, hosts, snapshot.now)
     orders = {name: order.value for order in state.tables[ORDERS].objects.values() for name in order.value.names}
     return [_view(state, host, by_host.get(host), orders.get(host)) for host in sorted({*hosts, *by_host})]
 
@@ -88,9 +88,9 @@ async def renew_certificate(request: web.Request) -> web.Response:
 
 @routes.shows("/v1/certificate-authority")
 @needs(Right.READ, Scope.FILTERED)
-def show_authority(moment: Moment, _request: web.Request) -> AuthorityView:
+def show_authority(snapshot: Moment, _request: web.Request) -> AuthorityView:
     """Return the certificate of the cluster's internal ingress CA."""
-    authority = own_authority(moment.state)
+    authority = own_authority(snapshot.state)
     if authority is None:
         raise NotFound("the cluster makes its own authority with the first ingress: no service has one yet")
     return AuthorityView(certificate=authority.chain)

@@ -44,13 +44,13 @@ class DeathsQuery(Query):
 @needs(Right.READ, Scope.FILTERED, by_voter=True)
 async def list_deaths(request: web.Request) -> web.Response:
     """List the crash reports of a `stack`, `service` or `task`, even a removed one. `all=1` includes normal exits."""
-    moment, principal, options = await read(request), principal_of(request), query(request, DeathsQuery)
+    snapshot, principal, options = await read(request), principal_of(request), query(request, DeathsQuery)
     evidence_query, limit = _wanted(options, principal), min(options.limit, DEATHS_MAX)
     view, concurrency, older = DeathsView(items=[], missing=[]), asyncio.Semaphore(NODES_AT_ONCE), list[int]()
 
     async def ask(node: NodeId) -> None:
-        name = moment.node_name(node)
-        if moment.observed.liveness(node) in (Liveness.DEAD, Liveness.LEFT):
+        name = snapshot.node_name(node)
+        if snapshot.observed.liveness(node) in (Liveness.DEAD, Liveness.LEFT):
             view.missing.append(f"the records of {name}, which is down")
             return
         try:
@@ -67,23 +67,23 @@ async def list_deaths(request: web.Request) -> web.Response:
         older.append(len(view.items[limit:]))
         del view.items[limit:]
 
-    await asyncio.gather(*map(ask, _nodes(moment, evidence_query)))
+    await asyncio.gather(*map(ask, _nodes(snapshot, evidence_query)))
     if sum(older):
         view.missing.append(f"{sum(older)} older records, beyond the limit of {limit}")
-    return answer(DeathsView(items=view.items, missing=sorted(view.missing)), moment.state.revision)
+    return answer(DeathsView(items=view.items, missing=sorted(view.missing)), snapshot.state.revision)
 
 
 @routes.get("/v1/tasks/{task}/snapshot", query=ReadQuery, returns=SnapshotView)
 @needs(Right.READ, Scope.STACK, by_voter=True)
 async def get_snapshot(request: web.Request) -> web.Response:
     """Return the data that a crash report would contain if the task crashed now."""
-    moment = await read(request)
-    task = named_task(request, moment.state)
-    name = moment.node_name(task.node)
+    snapshot = await read(request)
+    task = named_task(request, snapshot.state)
+    name = snapshot.node_name(task.node)
     evidence = await request.app[PEER].evidence(task.node, EvidenceQuery(tasks=(task.id,), deaths_max=0))
     if not evidence.tasks or (now := evidence.tasks[0].now) is None:
         raise NotFound(f"{name} knows nothing of task {task.id} yet: ask again in a moment")
-    return answer(_view(evidence.tasks[0], now, name, principal_of(request)), moment.state.revision)
+    return answer(_view(evidence.tasks[0], now, name, principal_of(request)), snapshot.state.revision)
 
 
 def _wanted(options: DeathsQuery, principal: Principal) -> EvidenceQuery:
@@ -101,10 +101,10 @@ def _wanted(options: DeathsQuery, principal: Principal) -> EvidenceQuery:
     )
 
 
-def _nodes(moment: Moment, wanted: EvidenceQuery) -> Iterable[NodeId]:
+def _nodes(snapshot: Moment, wanted: EvidenceQuery) -> Iterable[NodeId]:
     """Return the nodes to query: the task's node, or all nodes if the task is no longer known."""
-    nodes = [moment.state.tasks[task].value.node for task in wanted.tasks if task in moment.state.tasks]
-    return nodes or list(moment.state.nodes)
+    nodes = [snapshot.state.tasks[task].value.node for task in wanted.tasks if task in snapshot.state.tasks]
+    return nodes or list(snapshot.state.nodes)
 
 
 def _view(task: TaskEvidence, record: TaskSnapshot, node: str, principal: Principal) -> SnapshotView:

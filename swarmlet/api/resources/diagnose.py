@@ -72,19 +72,19 @@ async def _diagnosed(request: web.Request) -> "tuple[int, DiagnosisFacts, Diagno
     from swarmlet.monitoring.diagnosis.remarks import remarks_of
 
     async with request.app[DIAGNOSES]:
-        moment, principal = await read(request), principal_of(request)
-        revision, scope = moment.state.revision, _scope(moment, principal, query(request, TargetQuery).target)
-        facts = await gather_facts(request.app[PEER], moment, scope, principal)
+        snapshot, principal = await read(request), principal_of(request)
+        revision, scope = snapshot.state.revision, _scope(snapshot, principal, query(request, TargetQuery).target)
+        facts = await gather_facts(request.app[PEER], snapshot, scope, principal)
         findings = [CauseView.of(finding) for finding in await to_side_thread(findings_of, facts)]
     return revision, facts, DiagnosisView(findings=findings, remarks=remarks_of(facts), missing=list(facts.missing))
 
 
-def _scope(moment: Moment, principal: Principal, target: str) -> "DiagnosisScope":
+def _scope(snapshot: Moment, principal: Principal, target: str) -> "DiagnosisScope":
     """Resolve a target to a scope; a stack wins over a node of the same name. Raises if unknown or forbidden."""
     from swarmlet.monitoring.diagnosis.facts import DiagnosisScope
 
-    state = moment.state
-    nodes = {node: moment.node_name(node) for node in state.nodes if principal.may(Right.READ)}
+    state = snapshot.state
+    nodes = {node: snapshot.node_name(node) for node in state.nodes if principal.may(Right.READ)}
     if not target:
         return DiagnosisScope(services=tuple(state.services), hosts=tuple(sorted(set(nodes.values()))))
     if (task := state.tasks.get(TaskId(target))) is not None and principal.sees(task.value.service):

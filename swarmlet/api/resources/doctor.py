@@ -33,24 +33,24 @@ async def examine_cluster(request: web.Request) -> web.Response:
 
 
 async def _facts(peer: Peer) -> ExaminedCluster:
-    moment, raft = peer.moment(), peer.consensus.raft
-    members = sorted({peer.node_id, *moment.state.nodes, *moment.voters}, key=moment.node_name)
-    alive = [node for node in members if moment.observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT)]
+    snapshot, raft = peer.moment(), peer.consensus.raft
+    members = sorted({peer.node_id, *snapshot.state.nodes, *snapshot.voters}, key=snapshot.node_name)
+    alive = [node for node in members if snapshot.observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT)]
     positions, surveys = await asyncio.gather(peer.log_positions.ask(), peer.surveyor.survey(alive))
-    logs = {voter.id: voter for voter in voters_view(moment, raft.membership, raft.term, positions).items}
+    logs = {voter.id: voter for voter in voters_view(snapshot, raft.membership, raft.term, positions).items}
     return ExaminedCluster(
-        nodes=tuple(_node(moment, node, logs.get(node), surveys.get(node)) for node in members),
-        leader=moment.node_name(moment.leader) if moment.leader else None,
+        nodes=tuple(_node(snapshot, node, logs.get(node), surveys.get(node)) for node in members),
+        leader=snapshot.node_name(snapshot.leader) if snapshot.leader else None,
         certificate_alarm_s=LIFE_S - ALARM_AFTER_S,
-        certificate_problems=tuple(problems_of_certificates(moment.state, moment.now)),
+        certificate_problems=tuple(problems_of_certificates(snapshot.state, snapshot.now)),
     )
 
 
-def _node(moment: Moment, node: NodeId, log: VoterView | None, survey: NodeSurvey | None) -> ExaminedNode:
-    seen, certificate = moment.observed.nodes.get(node), moment.state.tables[NODE_CERTIFICATES].objects.get(node)
+def _node(snapshot: Moment, node: NodeId, log: VoterView | None, survey: NodeSurvey | None) -> ExaminedNode:
+    seen, certificate = snapshot.observed.nodes.get(node), snapshot.state.tables[NODE_CERTIFICATES].objects.get(node)
     return ExaminedNode(
         id=node,
-        name=moment.node_name(node),
+        name=snapshot.node_name(node),
         port=seen.address.port if seen else 0,
         is_alive=survey is not None,
         votes=log is not None and log.votes,
@@ -58,7 +58,7 @@ def _node(moment: Moment, node: NodeId, log: VoterView | None, survey: NodeSurve
         level=seen.level if seen else 0,
         health=log.health if log else "unknown",
         lag=log.lag if log else None,
-        certificate_left_s=certificate.value.ends_at - moment.now if certificate else None,
+        certificate_left_s=certificate.value.ends_at - snapshot.now if certificate else None,
         problems=seen.own_problems.messages if seen else (),
         survey=survey or NodeSurvey(),
     )

@@ -19,12 +19,12 @@ routes = ApiRoutes()
 
 @routes.shows("/v1/explain/tasks/{task}", takes_long=True)
 @needs(Right.READ, Scope.STACK)
-def explain_one_task(moment: Moment, request: web.Request) -> PlacementExplanation:
+def explain_one_task(snapshot: Moment, request: web.Request) -> PlacementExplanation:
     """Explain a task's placement, with each scheduling rule's verdict on each node."""
-    task = named_task(request, moment.state)
-    verdicts = explain_place(moment.situation, task.service, task.template, task.id)
-    shown = task_view(moment, task)
-    service = moment.state.services.get(task.service)
+    task = named_task(request, snapshot.state)
+    verdicts = explain_place(snapshot.situation, task.service, task.template, task.id)
+    shown = task_view(snapshot, task)
+    service = snapshot.state.services.get(task.service)
     desired = "is to run" if task.desired is Desired.RUN else f"was told to stop ({task.stop_reason})"
     return PlacementExplanation.of(
         shown,
@@ -38,11 +38,11 @@ def explain_one_task(moment: Moment, request: web.Request) -> PlacementExplanati
 
 @routes.shows("/v1/explain/services/{service}", takes_long=True)
 @needs(Right.READ, Scope.STACK)
-def explain_one_service(moment: Moment, request: web.Request) -> PlacementExplanation:
+def explain_one_service(snapshot: Moment, request: web.Request) -> PlacementExplanation:
     """Explain where the scheduler would place one more task of a service."""
-    service = named_service(request, moment.state)
-    nodes = _nodes(explain_place(moment.situation, service.id, service.spec.template))
-    problem = moment.problem(service.id)
+    service = named_service(request, snapshot.state)
+    nodes = _nodes(explain_place(snapshot.situation, service.id, service.spec.template))
+    problem = snapshot.problem(service.id)
     return PlacementExplanation(
         service=service.id,
         state=problem.message,
@@ -58,15 +58,15 @@ def _nodes(verdicts: PlacementVerdicts) -> list[NodeVerdictView]:
 
 @routes.shows("/v1/services/{service}/scaling")
 @needs(Right.READ, Scope.STACK)
-def explain_scaling(moment: Moment, request: web.Request) -> ScalingView:
+def explain_scaling(snapshot: Moment, request: web.Request) -> ScalingView:
     """Explain a service's replica count and the autoscaler's recommendations."""
-    service = named_service(request, moment.state)
+    service = named_service(request, snapshot.state)
     scaling = autoscaled(service.spec)
     if scaling is None:
         return ScalingView(service=service.id, replicas=service.spec.replicas, autoscaled=False)
-    stored = moment.state.autoscaling.get(service.id)
-    tasks = [task.value for task in moment.state.tasks_of(service.id)]
-    assessment = assess(service, tasks, stored.value if stored else None, moment.observed, moment.now)
+    stored = snapshot.state.autoscaling.get(service.id)
+    tasks = [task.value for task in snapshot.state.tasks_of(service.id)]
+    assessment = assess(service, tasks, stored.value if stored else None, snapshot.observed, snapshot.now)
     return ScalingView.of(
         assessment,
         service=service.id,

@@ -59,10 +59,10 @@ async def create_join_token(request: web.Request) -> web.Response:
         return would(
             request, f"make a token that joins {hosts} as {terms.role} within {timedelta(seconds=terms.ttl_s)}"
         )
-    moment = peer.moment()
-    voters = (node for node in moment.voters if moment.observed.liveness(node) is Liveness.ALIVE)
-    addresses = sorted(str(moment.observed.nodes[node].address) for node in voters)
-    return answer(NewJoinToken(id=stored.id, token=text, addresses=addresses), moment.state.revision)
+    snapshot = peer.moment()
+    voters = (node for node in snapshot.voters if snapshot.observed.liveness(node) is Liveness.ALIVE)
+    addresses = sorted(str(snapshot.observed.nodes[node].address) for node in voters)
+    return answer(NewJoinToken(id=stored.id, token=text, addresses=addresses), snapshot.state.revision)
 
 
 @routes.delete("/v1/join-tokens/{id}")

@@ -30,22 +30,24 @@ class UrlQuery(Query):
 
 @routes.shows("/v1/ingress")
 @needs(Right.READ, Scope.FILTERED)
-def show_ingress(moment: Moment, request: web.Request) -> IngressView:
+def show_ingress(snapshot: Moment, request: web.Request) -> IngressView:
     """Return the ingress routes, the nodes that serve them, and the floating IPs."""
     services = (
-        stored.value for id_, stored in sorted(moment.state.services.items()) if principal_of(request).sees(id_)
+        stored.value for id_, stored in sorted(snapshot.state.services.items()) if principal_of(request).sees(id_)
     )
-    certificates = served(moment.state, hosts_of(moment.state), moment.now)
-    places = [place for service in services for place in _places(moment, service, certificates)]
-    nodes = _ingress_nodes(moment)
-    drained = {id_ for id_, node in moment.state.nodes.items() if node.value.drain}
+    certificates = served(snapshot.state, hosts_of(snapshot.state), snapshot.now)
+    places = [place for service in services for place in _places(snapshot, service, certificates)]
+    nodes = _ingress_nodes(snapshot)
+    drained = {id_ for id_, node in snapshot.state.nodes.items() if node.value.drain}
     return IngressView(
-        revision=moment.state.revision,
+        revision=snapshot.state.revision,
         places=sorted(places, key=lambda place: (place.host, place.path, not place.exact)),
         nodes=[
-            AnsweringNode(node=node.name, address=node.address.host, problems=_closed(moment, node)) for node in nodes
+            AnsweringNode(node=node.name, address=node.address.host, problems=_closed(snapshot, node)) for node in nodes
         ],
-        round_robin=tuple(node.address.host for node in nodes if node.id not in drained and not _closed(moment, node)),
+        round_robin=tuple(
+            node.address.host for node in nodes if node.id not in drained and not _closed(snapshot, node)
+        ),
         vips=tuple(_vips(nodes)),
     )
 
@@ -62,14 +64,14 @@ async def trace(request: web.Request) -> web.Response:
         traced = TracedRequest.of(url)
     except ValueError as error:
         raise web.HTTPBadRequest(text=str(error)) from None
-    moment, steps = await aside(request, lambda at: trace_request(at.state, at.observed, node, traced, at.now))
+    snapshot, steps = await aside(request, lambda at: trace_request(at.state, at.observed, node, traced, at.now))
     step_views = [TraceStep(**step._asdict()) for step in steps]
     view = RequestTrace(url=url, arrives=all(step.passes for step in steps), steps=step_views)
-    return answer(view, moment.state.revision)
+    return answer(view, snapshot.state.revision)
 
 
-def _places(moment: Moment, service: Service, certificates: Mapping[str, Certificate]) -> Iterator[AnsweredPlace]:
-    running = [task.value for task in moment.state.tasks_of(service.id) if task.value.desired is Desired.RUN]
+def _places(snapshot: Moment, service: Service, certificates: Mapping[str, Certificate]) -> Iterator[AnsweredPlace]:
+    running = [task.value for task in snapshot.state.tasks_of(service.id) if task.value.desired is Desired.RUN]
     for route, policy in service.spec.answered:
         yield AnsweredPlace(
             host=route.host or ANY_HOST,
@@ -77,7 +79,7 @@ def _places(moment: Moment, service: Service, certificates: Mapping[str, Certifi
             exact=policy.is_exact,
             service=service.id,
             port=route.port,
-            ready=sum(map(moment.is_ready, running)),
+            ready=sum(map(snapshot.is_ready, running)),
             wanted=len(running),
             http=policy.plain,
             redirect=policy.redirect,
@@ -87,13 +89,13 @@ def _places(moment: Moment, service: Service, certificates: Mapping[str, Certifi
         )
 
 
-def _ingress_nodes(moment: Moment) -> list[ObservedNode]:
-    alive = (node for node in moment.observed.nodes.values() if node.liveness is Liveness.ALIVE)
+def _ingress_nodes(snapshot: Moment) -> list[ObservedNode]:
+    alive = (node for node in snapshot.observed.nodes.values() if node.liveness is Liveness.ALIVE)
     return sorted((node for node in alive if node.takes_ingress), key=lambda node: node.name)
 
 
-def _closed(moment: Moment, node: ObservedNode) -> list[str]:
-    return [f"port {port}: {why}" for port in moment.http_ports if (why := why_closed(node, port))]
+def _closed(snapshot: Moment, node: ObservedNode) -> list[str]:
+    return [f"port {port}: {why}" for port in snapshot.http_ports if (why := why_closed(node, port))]
 
 
 def _vips(nodes: list[ObservedNode]) -> Iterator[FloatingAddress]:

@@ -27,14 +27,14 @@ routes = ApiRoutes()
 
 @routes.shows("/v1/jobs", query=StackQuery)
 @needs(Right.READ, Scope.FILTERED)
-def list_jobs(moment: Moment, request: web.Request) -> list[JobView]:
+def list_jobs(snapshot: Moment, request: web.Request) -> list[JobView]:
     """List the jobs, optionally of one stack."""
-    stack = stack_asked_for(request, moment.state)
+    stack = stack_asked_for(request, snapshot.state)
     declared = (
-        stored.value for _, stored in sorted(moment.state.services.items()) if stored.value.spec.job is not None
+        stored.value for _, stored in sorted(snapshot.state.services.items()) if stored.value.spec.job is not None
     )
     return [
-        job_view(moment, job)
+        job_view(snapshot, job)
         for job in declared
         if stack in (None, job.stack) and principal_of(request).sees(job.stack)
     ]
@@ -42,19 +42,19 @@ def list_jobs(moment: Moment, request: web.Request) -> list[JobView]:
 
 @routes.shows("/v1/jobs/{job}")
 @needs(Right.READ, Scope.STACK)
-def get_job(moment: Moment, request: web.Request) -> JobDetailView:
+def get_job(snapshot: Moment, request: web.Request) -> JobDetailView:
     """Return a job and its retained runs."""
-    declared = known_job(moment.state, ServiceId(request.match_info["job"]))
-    runs = [run_view(moment, run.value) for run in reversed(moment.state.runs_of(declared.value.id))]
-    return JobDetailView.of(job_view(moment, declared.value), runs=runs)
+    declared = known_job(snapshot.state, ServiceId(request.match_info["job"]))
+    runs = [run_view(snapshot, run.value) for run in reversed(snapshot.state.runs_of(declared.value.id))]
+    return JobDetailView.of(job_view(snapshot, declared.value), runs=runs)
 
 
 @routes.shows("/v1/jobs/{job}/runs")
 @needs(Right.READ, Scope.STACK)
-def list_runs(moment: Moment, request: web.Request) -> list[RunView]:
+def list_runs(snapshot: Moment, request: web.Request) -> list[RunView]:
     """List a job's runs, oldest first."""
-    declared = known_job(moment.state, ServiceId(request.match_info["job"]))
-    return [run_view(moment, run.value) for run in moment.state.runs_of(declared.value.id)]
+    declared = known_job(snapshot.state, ServiceId(request.match_info["job"]))
+    return [run_view(snapshot, run.value) for run in snapshot.state.runs_of(declared.value.id)]
 
 
 @routes.post("/v1/jobs/{job}/runs", body=RunRequest, returns=RunReply)
@@ -76,11 +76,11 @@ async def run_job(request: web.Request) -> web.Response:
 
 @routes.shows("/v1/runs/{run}")
 @needs(Right.READ, Scope.STACK)
-def get_run(moment: Moment, request: web.Request) -> RunDetailView:
+def get_run(snapshot: Moment, request: web.Request) -> RunDetailView:
     """Return a job run and its tasks."""
-    run = known_run(moment.state, RunId(request.match_info["run"]))
-    tasks = task_views(moment, run_tasks(moment, run.value))
-    return RunDetailView.of(run_view(moment, run.value), tasks=tasks)
+    run = known_run(snapshot.state, RunId(request.match_info["run"]))
+    tasks = task_views(snapshot, run_tasks(snapshot, run.value))
+    return RunDetailView.of(run_view(snapshot, run.value), tasks=tasks)
 
 
 @routes.post("/v1/runs/{run}/cancel")
@@ -91,11 +91,11 @@ async def cancel_run(request: web.Request) -> web.Response:
     return await write(request, lambda state: jobs.cancel(state, run, time.time()))
 
 
-def job_view(moment: Moment, service: Service) -> JobView:
+def job_view(snapshot: Moment, service: Service) -> JobView:
     """Build the API representation of a job."""
-    policy, runs = service.spec.job, moment.state.runs_of(service.id)
+    policy, runs = service.spec.job, snapshot.state.runs_of(service.id)
     assert policy is not None, f"{service.id} is no job"
-    stored = moment.state.jobs.get(service.id)
+    stored = snapshot.state.jobs.get(service.id)
     job = stored.value if stored else Job(service=service.id)
     return JobView.of(
         policy,
@@ -106,31 +106,31 @@ def job_view(moment: Moment, service: Service) -> JobView:
         mode=mode_text(service.spec),
         completions=None if service.spec.mode is Mode.GLOBAL else policy.completions,
         deadline_s=policy.deadline_s or None,
-        next_at=_next_at(policy, moment.now),
+        next_at=_next_at(policy, snapshot.now),
         missed_last=job.missed_last or None,
         skipped_last=job.skipped_last or None,
         active=sum(run.value.state.is_active for run in runs),
-        last=run_view(moment, runs[-1].value) if runs else None,
-        problem=moment.problem(service.id).message,
+        last=run_view(snapshot, runs[-1].value) if runs else None,
+        problem=snapshot.problem(service.id).message,
     )
 
 
-def run_view(moment: Moment, run: JobRun) -> RunView:
+def run_view(snapshot: Moment, run: JobRun) -> RunView:
     """Build the API representation of a job run."""
     return RunView.of(
         run,
         job=run.service,
-        reason=run.reason or (moment.problem(run.service).message if run.state.is_active else ""),
+        reason=run.reason or (snapshot.problem(run.service).message if run.state.is_active else ""),
         moment=run.moment or None,
         started_at=run.started_at or None,
         ended_at=run.ended_at or None,
-        running=sum(task.desired is Desired.RUN for task in run_tasks(moment, run)),
+        running=sum(task.desired is Desired.RUN for task in run_tasks(snapshot, run)),
     )
 
 
-def run_tasks(moment: Moment, run: JobRun) -> list[Task]:
+def run_tasks(snapshot: Moment, run: JobRun) -> list[Task]:
     """Return the tasks of a job run."""
-    return [task.value for task in moment.state.tasks.values() if task.value.run == run.id]
+    return [task.value for task in snapshot.state.tasks.values() if task.value.run == run.id]
 
 
 def _next_at(policy: JobPolicy, now: float) -> float | None:

@@ -15,10 +15,10 @@ routes = ApiRoutes()
 
 @routes.shows("/v1/networks")
 @needs(Right.READ, Scope.FILTERED)
-def list_networks(moment: Moment, request: web.Request) -> list[NetworkMember]:
+def list_networks(snapshot: Moment, request: web.Request) -> list[NetworkMember]:
     """List the services in each network, with their addresses and DNS names."""
     sees = principal_of(request).sees
-    return [member for member in network_members(moment.state) if sees(member.service)]
+    return [member for member in network_members(snapshot.state) if sees(member.service)]
 
 
 def network_members(state: ClusterState) -> list[NetworkMember]:

@@ -38,16 +38,16 @@ class NodeQuery(Query):
 
 @routes.shows("/v1/nodes")
 @needs(Right.READ)
-def list_nodes(moment: Moment, request: web.Request) -> list[NodeView]:
+def list_nodes(snapshot: Moment, request: web.Request) -> list[NodeView]:
     """List the nodes."""
-    return node_views(moment)
+    return node_views(snapshot)
 
 
 @routes.shows("/v1/nodes/{node}")
 @needs(Right.READ)
-def get_node(moment: Moment, request: web.Request) -> NodeView:
+def get_node(snapshot: Moment, request: web.Request) -> NodeView:
     """Return a node by name or id."""
-    matches = nodes_called(moment, request.match_info["node"])
+    matches = nodes_called(snapshot, request.match_info["node"])
     # If several nodes share the name, prefer the one that is up, as node updates do.
     return min(matches, key=lambda view: view.status != NodeStatus.UP)
 
@@ -86,21 +86,21 @@ async def drain_node(request: web.Request) -> web.Response:
 async def show_traffic(request: web.Request) -> web.Response:
     """List the ports and endpoints of this node's proxy, or with `node=NAME` another node's."""
     peer = request.app[PEER]
-    moment, name = peer.moment(), query(request, NodeQuery).node
-    selected = [peer.node_id] if name is None else [NodeId(view.id) for view in nodes_called(moment, name)]
+    snapshot, name = peer.moment(), query(request, NodeQuery).node
+    selected = [peer.node_id] if name is None else [NodeId(view.id) for view in nodes_called(snapshot, name)]
     rows = [
         schema.CarriedView.of(
             endpoint,
             port=str(PublishedAddress(port.host, port.port, port.protocol)),
             service=port.service,
             clients=port.active,
-            node=moment.node_name(NodeId(endpoint.node)) if endpoint else "",
+            node=snapshot.node_name(NodeId(endpoint.node)) if endpoint else "",
         )
         for node in selected
         for port in await peer.traffic(node)
         for endpoint in port.endpoints or (None,)
     ]
-    return answer(Listing[schema.CarriedView](revision=moment.state.revision, items=rows), moment.state.revision)
+    return answer(Listing[schema.CarriedView](revision=snapshot.state.revision, items=rows), snapshot.state.revision)
 
 
 @routes.delete("/v1/nodes/{node}")
@@ -168,7 +168,7 @@ async def rebalance_cluster(request: web.Request) -> web.Response:
     attempts: list[tuple[Moment, Rebalancing]] = []
 
     async def make(_state: ClusterState | None = None) -> Transaction:
-        attempts.append(await aside(request, lambda moment: rebalance(moment.situation, wanted.moves_max)))
+        attempts.append(await aside(request, lambda snapshot: rebalance(snapshot.situation, wanted.moves_max)))
         return attempts[-1][1].transaction
 
     if wanted.dry_run:
@@ -176,41 +176,41 @@ async def rebalance_cluster(request: web.Request) -> web.Response:
         revision = attempts[-1][0].state.revision
     else:
         revision, _ = await commit(request, make)
-    moment, rebalancing = attempts[-1]
+    snapshot, rebalancing = attempts[-1]
     moves = [
         schema.MoveView.of(
             move,
-            service=moment.state.tasks[move.task].value.service,
-            source=moment.node_name(move.source),
-            target=moment.node_name(move.target),
+            service=snapshot.state.tasks[move.task].value.service,
+            source=snapshot.node_name(move.source),
+            target=snapshot.node_name(move.target),
         )
         for move in rebalancing.moves
     ]
     return answer(schema.RebalanceReply(revision=revision, moves=moves), revision)
 
 
-def node_views(moment: Moment) -> list[NodeView]:
+def node_views(snapshot: Moment) -> list[NodeView]:
     """Build the API representation of every node, sorted by name."""
     tasks: dict[NodeId, int] = defaultdict(int)
-    for task in moment.state.tasks.values():
+    for task in snapshot.state.tasks.values():
         if task.value.desired is Desired.RUN:
             tasks[task.value.node] += 1
-    ids = {*filter(moment.is_member, moment.observed.nodes), *moment.state.nodes}
-    ids.update(filter(moment.state.role_of, moment.state.identities))  # includes nodes that joined but never ran
-    return sorted((_node(moment, node, tasks[node]) for node in ids), key=lambda view: (view.name, view.id))
+    ids = {*filter(snapshot.is_member, snapshot.observed.nodes), *snapshot.state.nodes}
+    ids.update(filter(snapshot.state.role_of, snapshot.state.identities))  # includes nodes that joined but never ran
+    return sorted((_node(snapshot, node, tasks[node]) for node in ids), key=lambda view: (view.name, view.id))
 
 
-def nodes_called(moment: Moment, wanted: str) -> list[NodeView]:
+def nodes_called(snapshot: Moment, wanted: str) -> list[NodeView]:
     """Return the nodes with this id or name; names may be shared. Raises `Refused` if there is none."""
-    views = node_views(moment)
+    views = node_views(snapshot)
     matches = [view for view in views if wanted in (view.id, view.name)]
     if not matches:
         raise unknown("node", NODES + wanted, wanted, sorted({view.name for view in views}))
     return matches
 
 
-def _node(moment: Moment, node: NodeId, tasks: int) -> NodeView:
-    observed, stored = moment.observed.nodes.get(node), moment.state.nodes.get(node)
+def _node(snapshot: Moment, node: NodeId, tasks: int) -> NodeView:
+    observed, stored = snapshot.observed.nodes.get(node), snapshot.state.nodes.get(node)
     facts, committed = observed.facts if observed else None, stored.value if stored else None
     reported = observed.own_problems if observed and observed.liveness is Liveness.ALIVE else NodeProblems()
     own = facts.labels if facts else {}
@@ -220,16 +220,16 @@ def _node(moment: Moment, node: NodeId, tasks: int) -> NodeView:
         facts,
         committed,
         id=node,
-        name=moment.node_name(node),
+        name=snapshot.node_name(node),
         address=str(observed.address) if observed else "",
         liveness=observed.liveness if observed else Liveness.DEAD,
         status=committed.status if committed else "",
-        role=moment.roles.get(node, schema.RaftRole.NONE),
-        node_role=moment.state.role_of(node) or "",
+        role=snapshot.roles.get(node, schema.RaftRole.NONE),
+        node_role=snapshot.state.role_of(node) or "",
         labels={key: own[key] for key in own if key not in ignored} | (committed.labels if committed else {}),
         tasks=tasks,
-        data=sorted({location.name for location in moment.state.data_on(node)}),
-        drain=_drain(moment, committed, committed.drain) if committed and committed.drain else None,
+        data=sorted({location.name for location in snapshot.state.data_on(node)}),
+        drain=_drain(snapshot, committed, committed.drain) if committed and committed.drain else None,
         problems=[
             *reported.messages,
             *([hint] if ignored else []),
@@ -238,12 +238,12 @@ def _node(moment: Moment, node: NodeId, tasks: int) -> NodeView:
     )
 
 
-def _drain(moment: Moment, node: Node, drain: Drain) -> DrainView:
+def _drain(snapshot: Moment, node: Node, drain: Drain) -> DrainView:
     left: dict[str, int] = defaultdict(int)
     stopping: dict[str, str] = {}
     grace_s, held, others_leave = 0.0, set[str](), False
-    for task in moment.state.tasks_on(node.id):
-        status = moment.status(task)
+    for task in snapshot.state.tasks_on(node.id):
+        status = snapshot.status(task)
         ended = status is not None and status.phase in (Phase.STOPPED, Phase.EXITED)
         if task.desired is Desired.RUN or not (ended or node.status is not NodeStatus.UP):
             left[task.service] += 1
@@ -251,11 +251,11 @@ def _drain(moment: Moment, node: Node, drain: Drain) -> DrainView:
             if task.desired is Desired.STOP:
                 stopping[task.service] = f"is stopping, has up to {task.template.stops_within_s:g} s to end"
                 others_leave = True
-            elif not task.run and not ended and moment.eligibility.is_held_by_data(task.service):
+            elif not task.run and not ended and snapshot.eligibility.is_held_by_data(task.service):
                 held.add(task.service)
             elif task.slot and not ended:  # global tasks (slot 0) wait for all others
                 others_leave = True
-    problems = {service: moment.problem(ServiceId(service)).message for service in left}
+    problems = {service: snapshot.problem(ServiceId(service)).message for service in left}
     waits_for = stopping | {service: problem for service, problem in problems.items() if problem}
     return DrainView.of(
         drain,

@@ -27,9 +27,9 @@ async def show_login(request: web.Request) -> web.Response:
 
 @routes.shows("/v1/oidc")
 @needs(Right.ADMINISTER)
-def show_provider(moment: Moment, _request: web.Request) -> ProviderView:
+def show_provider(snapshot: Moment, _request: web.Request) -> ProviderView:
     """Return the OIDC provider and its role mappings."""
-    return ProviderView.of(_known(moment.state).value)
+    return ProviderView.of(_known(snapshot.state).value)
 
 
 @routes.put("/v1/oidc", body=ProviderRequest)

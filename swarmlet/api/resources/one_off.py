@@ -43,14 +43,16 @@ async def start_one_off(request: web.Request) -> web.Response:
 
 @routes.shows(PATH)
 @needs(Right.READ, Scope.STACK)
-def get_one_off(moment: Moment, request: web.Request) -> OneOffView:
+def get_one_off(snapshot: Moment, request: web.Request) -> OneOffView:
     """Show a one-off command's state, task and exit code."""
     service, name = _named(request)
-    stored = moment.state.one_off_runs.get(one_off.one_off_id(service, name))
+    stored = snapshot.state.one_off_runs.get(one_off.one_off_id(service, name))
     if stored is None:
         raise NotFound(f"{shown(service)} has no one-off command {shown(name)}: it or its service has been removed")
     run = stored.value
-    tasks = (task_view(moment, task.value) for task in moment.state.all_tasks_of(service) if task.value.run == run.id)
+    tasks = (
+        task_view(snapshot, task.value) for task in snapshot.state.all_tasks_of(service) if task.value.run == run.id
+    )
     return OneOffView.of(run, ended_at=run.ended_at or None, task=next(tasks, None))
 
 

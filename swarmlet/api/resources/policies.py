@@ -45,24 +45,24 @@ class ServiceQuery(Query):
 
 @routes.shows("/v1/policies")
 @needs(Right.READ, Scope.FILTERED)
-def list_policies(moment: Moment, request: web.Request) -> list[PolicyView]:
+def list_policies(snapshot: Moment, request: web.Request) -> list[PolicyView]:
     """List the cluster's security policy, followed by those of stacks that have their own."""
-    state = moment.state
+    state = snapshot.state
     stacks = state.tables[POLICIES].objects.keys() - {CLUSTER_SCOPE}
     scopes = (CLUSTER_SCOPE, *filter(principal_of(request).sees, sorted(stacks)))
-    return [PolicyView.of(effective_policy(state, scope), notes=[*_notes(moment, scope)]) for scope in scopes]
+    return [PolicyView.of(effective_policy(state, scope), notes=[*_notes(snapshot, scope)]) for scope in scopes]
 
 
-def _notes(moment: Moment, scope: str) -> Iterator[str]:
+def _notes(snapshot: Moment, scope: str) -> Iterator[str]:
     if scope == CLUSTER_SCOPE:
-        yield from notices.gaps(moment.observed)
+        yield from notices.gaps(snapshot.observed)
 
 
 @routes.shows("/v1/policy-findings", takes_long=True)
 @needs(Right.INSPECT, Scope.FILTERED, by_voter=True)
-def check_policies(moment: Moment, request: web.Request) -> PolicyReport:
+def check_policies(snapshot: Moment, request: web.Request) -> PolicyReport:
     """List the running workloads that would be rejected if they were deployed now."""
-    return _report(moment, lambda stack: principal_of(request).may(Right.INSPECT, stack))
+    return _report(snapshot, lambda stack: principal_of(request).may(Right.INSPECT, stack))
 
 
 @routes.patch(
@@ -175,19 +175,19 @@ async def _change(request: web.Request, command: Callable[[ClusterState, str], T
     else:
         revision, change = await commit(request, make)
 
-    def after(moment: Moment) -> PolicyReport:
+    def after(snapshot: Moment) -> PolicyReport:
         for key, value in change.written().items():
             if value is None:
-                moment.state.delete(key, revision)
+                snapshot.state.delete(key, revision)
             else:
-                moment.state.put(key, value, revision)
-        return _report(moment, lambda stack: scope in (CLUSTER_SCOPE, stack))
+                snapshot.state.put(key, value, revision)
+        return _report(snapshot, lambda stack: scope in (CLUSTER_SCOPE, stack))
 
     report: PolicyReport = (await aside(request, after))[1]
     return answer(report, revision or report.revision)
 
 
-def _report(moment: Moment, is_wanted: Callable[[str], bool]) -> PolicyReport:
-    findings = PolicyChecker(moment.state, AdmissionContext.of(moment.observed, FREE_PORTS)).of_running(is_wanted)
-    views = [PolicyFindingView.of(finding, allowed=finding.is_allowed(moment.now)) for finding in findings]
-    return PolicyReport(revision=moment.state.revision, findings=views)
+def _report(snapshot: Moment, is_wanted: Callable[[str], bool]) -> PolicyReport:
+    findings = PolicyChecker(snapshot.state, AdmissionContext.of(snapshot.observed, FREE_PORTS)).of_running(is_wanted)
+    views = [PolicyFindingView.of(finding, allowed=finding.is_allowed(snapshot.now)) for finding in findings]
+    return PolicyReport(revision=snapshot.state.revision, findings=views)

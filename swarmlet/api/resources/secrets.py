@@ -84,9 +84,9 @@ async def sealing_keys(request: web.Request) -> web.Response:
 @routes.shows("/v1/configs")
 @routes.shows("/v1/secrets")
 @needs(Right.READ, Scope.FILTERED)
-def list_secrets(moment: Moment, request: web.Request) -> list[SecretView]:
+def list_secrets(snapshot: Moment, request: web.Request) -> list[SecretView]:
     """List secrets or configs, with their versions and the services that mount them."""
-    state, principal = moment.state, principal_of(request)
+    state, principal = snapshot.state, principal_of(request)
     users: dict[str, set[str]] = {}
     for id_ in filter(principal.sees, state.services):
         for file in state.services[id_].value.spec.template.files:
@@ -183,9 +183,9 @@ async def reveal_secret(request: web.Request) -> web.Response:
 
 @routes.shows("/v1/recipients")
 @needs(Right.ADMINISTER)
-def show_recipients(moment: Moment, _request: web.Request) -> RecipientsView:
+def show_recipients(snapshot: Moment, _request: web.Request) -> RecipientsView:
     """Return the age public keys that can decrypt the secrets in backups."""
-    return RecipientsView(recipients=list(recipients_of(moment.state)))
+    return RecipientsView(recipients=list(recipients_of(snapshot.state)))
 
 
 @routes.put("/v1/recipients", body=RecipientsRequest)

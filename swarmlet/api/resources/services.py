@@ -30,19 +30,19 @@ routes = ApiRoutes()
 
 @routes.shows("/v1/services", query=StackQuery)
 @needs(Right.READ, Scope.FILTERED)
-def list_services(moment: Moment, request: web.Request) -> list[ServiceView]:
+def list_services(snapshot: Moment, request: web.Request) -> list[ServiceView]:
     """List the services, optionally of one stack."""
-    stack = stack_asked_for(request, moment.state)
+    stack = stack_asked_for(request, snapshot.state)
     sees = principal_of(request).sees
-    return [view for view in service_views(moment) if stack in (None, view.stack) and sees(view.stack)]
+    return [view for view in service_views(snapshot) if stack in (None, view.stack) and sees(view.stack)]
 
 
 @routes.shows("/v1/services/{service}")
 @needs(Right.READ, Scope.STACK)
-def get_service(moment: Moment, request: web.Request) -> ServiceView:
+def get_service(snapshot: Moment, request: web.Request) -> ServiceView:
     """Return a service and its status."""
-    service = named_service(request, moment.state)
-    return service_view(moment, service, [task.value for task in moment.state.tasks_of(service.id)])
+    service = named_service(request, snapshot.state)
+    return service_view(snapshot, service, [task.value for task in snapshot.state.tasks_of(service.id)])
 
 
 def named_service(request: web.Request, state: ClusterState) -> Service:
@@ -52,10 +52,10 @@ def named_service(request: web.Request, state: ClusterState) -> Service:
 
 @routes.shows("/v1/services/{service}/declared")
 @needs(Right.READ, Scope.STACK)
-def get_declared(moment: Moment, request: web.Request) -> schema.DeclaredService:
+def get_declared(snapshot: Moment, request: web.Request) -> schema.DeclaredService:
     """Return a service's deployed configuration. Sensitive values require the `inspect` permission."""
-    service = named_service(request, moment.state)
-    fields = declared(opened_spec(moment.state, request.app[PEER].vault, service.id, service.spec))
+    service = named_service(request, snapshot.state)
+    fields = declared(opened_spec(snapshot.state, request.app[PEER].vault, service.id, service.spec))
     if not principal_of(request).may(Right.INSPECT, service.stack):
         fields = {key: value if key.startswith(SHOWN_TO_VIEWERS) else HIDDEN for key, value in fields.items()}
     return schema.DeclaredService(id=service.id, fields=fields)
@@ -82,18 +82,18 @@ async def restart_service(request: web.Request) -> web.Response:
 
 @routes.shows("/v1/services/{service}/history")
 @needs(Right.READ, Scope.STACK)
-def service_history(moment: Moment, request: web.Request) -> list[RevisionView]:
+def service_history(snapshot: Moment, request: web.Request) -> list[RevisionView]:
     """List a service's revisions."""
-    return revision_views(moment.state, request.app[PEER].vault, named_service(request, moment.state).id)
+    return revision_views(snapshot.state, request.app[PEER].vault, named_service(request, snapshot.state).id)
 
 
 @routes.shows("/v1/stacks/{stack}/history", takes_long=True)
 @needs(Right.READ, Scope.STACK)
-def stack_history(moment: Moment, request: web.Request) -> list[RevisionView]:
+def stack_history(snapshot: Moment, request: web.Request) -> list[RevisionView]:
     """List the revisions of all services in a stack."""
-    stack = known_stack(moment.state, StackName(request.match_info["stack"])).value.name
-    services = sorted(stacks.services_of(moment.state, stack))
-    return [view for service in services for view in revision_views(moment.state, request.app[PEER].vault, service)]
+    stack = known_stack(snapshot.state, StackName(request.match_info["stack"])).value.name
+    services = sorted(stacks.services_of(snapshot.state, stack))
+    return [view for service in services for view in revision_views(snapshot.state, request.app[PEER].vault, service)]
 
 
 @routes.post("/v1/services/{service}/rollback", body=schema.RollbackRequest)

@@ -190,9 +190,9 @@ async def _ready_tasks(request: web.Request, service: ServiceId, deadline: float
     with listening(peer.consensus.replica.changed, peer.membership.changed) as changed:
         while True:
             changed.clear()
-            moment = peer.moment()
-            tasks = (task.value for task in moment.state.tasks_of(service))
-            ready = [task for task in tasks if task.desired is Desired.RUN and moment.is_ready(task)]
+            snapshot = peer.moment()
+            tasks = (task.value for task in snapshot.state.tasks_of(service))
+            ready = [task for task in tasks if task.desired is Desired.RUN and snapshot.is_ready(task)]
             if ready or time.monotonic() >= deadline:
                 return ready
             await wait_at_most(changed, deadline - time.monotonic())

@@ -39,16 +39,16 @@ routes = ApiRoutes()
 
 @routes.shows("/v1/stacks")
 @needs(Right.READ, Scope.FILTERED)
-def list_stacks(moment: Moment, request: web.Request) -> list[StackView]:
+def list_stacks(snapshot: Moment, request: web.Request) -> list[StackView]:
     """List the stacks and their services."""
-    return [stack_view(moment, name) for name in sorted(moment.state.stacks) if principal_of(request).sees(name)]
+    return [stack_view(snapshot, name) for name in sorted(snapshot.state.stacks) if principal_of(request).sees(name)]
 
 
 @routes.shows("/v1/stacks/{stack}")
 @needs(Right.READ, Scope.STACK)
-def get_stack(moment: Moment, request: web.Request) -> StackView:
+def get_stack(snapshot: Moment, request: web.Request) -> StackView:
     """Return a stack and the status of its services."""
-    return stack_view(moment, StackName(request.match_info["stack"]))
+    return stack_view(snapshot, StackName(request.match_info["stack"]))
 
 
 @routes.post(PLAN, body=DEPLOY_BODY, query=ReadQuery, returns=PlanView)
@@ -91,10 +91,10 @@ def _text(content: bytes) -> str:
         raise web.HTTPBadRequest(text=f"not UTF-8 text: {error.reason} at byte {error.start}") from error
 
 
-def stack_view(moment: Moment, name: StackName) -> StackView:
+def stack_view(snapshot: Moment, name: StackName) -> StackView:
     """Build the API representation of a stack. Raises `Refused` if it does not exist."""
-    stored = known_stack(moment.state, name)
-    services = [view for view in service_views(moment) if view.stack == name]
+    stored = known_stack(snapshot.state, name)
+    services = [view for view in service_views(snapshot) if view.stack == name]
     states = {view.state for view in services}
     state = next(
         (worst for worst in (ServiceState.STUCK, ServiceState.PROGRESSING) if worst in states), ServiceState.CONVERGED
@@ -106,13 +106,13 @@ def stack_view(moment: Moment, name: StackName) -> StackView:
 @needs(Right.INSPECT, Scope.STACK, by_voter=True)
 async def export_kubernetes(request: web.Request) -> web.Response:
     """Export a stack as Kubernetes manifests, without secret values."""
-    moment = await read(request)
+    snapshot = await read(request)
     name = StackName(request.match_info["stack"])
-    known_stack(moment.state, name)
-    state, vault = moment.state, request.app[PEER].vault
+    known_stack(snapshot.state, name)
+    state, vault = snapshot.state, request.app[PEER].vault
     services = (opened_spec(state, vault, id_, service.value.spec) for id_, service in services_of(state, name).items())
     spec = StackSpec(name=name, services={service.name: service for service in services})
-    return answer(await asyncio.to_thread(_exported, spec), moment.state.revision)
+    return answer(await asyncio.to_thread(_exported, spec), snapshot.state.revision)
 
 
 def _exported(spec: StackSpec) -> ExportView:

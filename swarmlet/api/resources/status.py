@@ -28,12 +28,12 @@ async def healthz(request: web.Request) -> web.Response:
 
 @routes.shows("/v1/status")
 @needs(Right.READ, Scope.FILTERED)
-def status(moment: Moment, request: web.Request) -> StatusView:
+def status(snapshot: Moment, request: web.Request) -> StatusView:
     """Return a summary of the cluster and its problems, as seen by this node."""
     peer, principal = request.app[PEER], principal_of(request)
-    services = [view for view in service_views(moment) if principal.sees(view.stack)]
-    nodes = [node for id_, node in moment.observed.nodes.items() if moment.is_member(id_)]
-    others = [view for view in node_views(moment) if view.id != peer.node_id]
+    services = [view for view in service_views(snapshot) if principal.sees(view.stack)]
+    nodes = [node for id_, node in snapshot.observed.nodes.items() if snapshot.is_member(id_)]
+    others = [view for view in node_views(snapshot) if view.id != peer.node_id]
     node_problems = [f"{view.name}: {problem}" for view in others for problem in view.problems]
     # A converged service may still be crash-looping; its port problems are listed with the nodes. A scheduled job
     # always counts as converged, even if its runs are blocked.
@@ -44,25 +44,25 @@ def status(moment: Moment, request: web.Request) -> StatusView:
         and (view.state is not ServiceState.CONVERGED or view.crash_looping or view.mode.endswith("-job"))
     ]
     service_problems = [f"{view.id}: {view.problem}" for view in with_problems]
-    for stack in filter(principal.sees, sorted(moment.state.stacks)):
-        service_problems += ending_exceptions(moment.state, stack, moment.now)
+    for stack in filter(principal.sees, sorted(snapshot.state.stacks)):
+        service_problems += ending_exceptions(snapshot.state, stack, snapshot.now)
     return StatusView.of(
         peer,
         node=peer.name,
         version=swarmlet.__version__,
-        revision=moment.state.revision,
+        revision=snapshot.state.revision,
         term=peer.consensus.raft.term,
-        role=moment.roles.get(peer.node_id, RaftRole.NONE),
-        leader=moment.node_name(moment.leader) if moment.leader else None,
-        voters=sorted(moment.node_name(node) for node in peer.consensus.raft.membership.voters),
+        role=snapshot.roles.get(peer.node_id, RaftRole.NONE),
+        leader=snapshot.node_name(snapshot.leader) if snapshot.leader else None,
+        voters=sorted(snapshot.node_name(node) for node in peer.consensus.raft.membership.voters),
         nodes_alive=sum(1 for node in nodes if node.liveness is Liveness.ALIVE),
         nodes_total=len(nodes),
         services=len(services),
         tasks_wanted=sum(service.wanted for service in services),
         tasks_ready=sum(service.ready for service in services),
-        feature_level=moment.state.level,
+        feature_level=snapshot.state.level,
         links=[
-            LinkView(node=node.name, **way_to(moment.observed, peer.node_id, node.id, peer.links())._asdict())
+            LinkView(node=node.name, **way_to(snapshot.observed, peer.node_id, node.id, peer.links())._asdict())
             for node in sorted(nodes, key=lambda node: node.name)
             if node.id != peer.node_id
         ],

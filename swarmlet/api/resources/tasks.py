@@ -52,7 +52,7 @@ class LogsQuery(Query):
 
 @routes.shows("/v1/tasks", query=TasksQuery)
 @needs(Right.READ, Scope.FILTERED)
-def list_tasks(moment: Moment, request: web.Request) -> list[TaskView]:
+def list_tasks(snapshot: Moment, request: web.Request) -> list[TaskView]:
     """List the tasks that should be running. `all=1` includes stopped tasks and one-off commands.
 
     Stopped tasks of deleted nodes are omitted, since their exit will never be reported.
@@ -61,34 +61,34 @@ def list_tasks(moment: Moment, request: web.Request) -> list[TaskView]:
     sees = principal_of(request).sees
     chosen = [
         task.value
-        for task in moment.state.tasks.values()
-        if (task.value.desired is Desired.RUN or (filters.all and moment.is_member(task.value.node)))
+        for task in snapshot.state.tasks.values()
+        if (task.value.desired is Desired.RUN or (filters.all and snapshot.is_member(task.value.node)))
         and (filters.all or not task.value.is_one_off)
         and filters.service in (None, task.value.service)
         and filters.stack in (None, task.value.service.partition(".")[0])
-        and filters.node in (None, task.value.node, moment.node_name(task.value.node))
+        and filters.node in (None, task.value.node, snapshot.node_name(task.value.node))
         and sees(task.value.service)
     ]
     if not chosen:
-        _check_names(moment, filters)
-    return task_views(moment, chosen)
+        _check_names(snapshot, filters)
+    return task_views(snapshot, chosen)
 
 
-def _check_names(moment: Moment, filters: TasksQuery) -> None:
+def _check_names(snapshot: Moment, filters: TasksQuery) -> None:
     """Raise if a filter names an unknown object. Only for empty listings, since tasks outlive their service."""
     if (stack := filters.stack) is not None:
-        known_stack(moment.state, StackName(stack))
+        known_stack(snapshot.state, StackName(stack))
     if (service := filters.service) is not None:
-        known_service(moment.state, ServiceId(service))
+        known_service(snapshot.state, ServiceId(service))
     if (node := filters.node) is not None:
-        nodes_called(moment, node)
+        nodes_called(snapshot, node)
 
 
 @routes.shows("/v1/tasks/{task}")
 @needs(Right.READ, Scope.STACK)
-def get_task(moment: Moment, request: web.Request) -> TaskView:
+def get_task(snapshot: Moment, request: web.Request) -> TaskView:
     """Return a task and its status."""
-    return task_view(moment, named_task(request, moment.state))
+    return task_view(snapshot, named_task(request, snapshot.state))
 
 
 def _runs_elsewhere(request: web.Request) -> bool:
@@ -99,11 +99,11 @@ def _runs_elsewhere(request: web.Request) -> bool:
 
 @routes.shows("/v1/tasks/{task}/trace", query=DestinationQuery, takes_long=True)
 @needs(Right.READ, Scope.STACK)
-def trace_connection(moment: Moment, request: web.Request) -> TraceView:
+def trace_connection(snapshot: Moment, request: web.Request) -> TraceView:
     """Trace a task's connection to `to=HOST[:PORT]` through DNS, network policy and load balancing."""
-    task, to = named_task(request, moment.state), query(request, DestinationQuery).to
+    task, to = named_task(request, snapshot.state), query(request, DestinationQuery).to
     try:
-        steps = trace(moment.state, moment.observed, task, Destination.of(to), moment.http_ports)
+        steps = trace(snapshot.state, snapshot.observed, task, Destination.of(to), snapshot.http_ports)
     except ValueError as error:
         raise web.HTTPBadRequest(text=str(error)) from None
     arrives = all(step.passes for step in steps)
@@ -120,18 +120,18 @@ async def retry_task(request: web.Request) -> web.Response:
     state = peer.consensus.replica.state
     task = named_task(request, state)
     if is_dry_run(request):
-        moment = peer.moment()
-        _check_waiting(moment, task)
-        return would(request, f"try task {task.id} of {task.service} again now, on {moment.node_name(task.node)}")
+        snapshot = peer.moment()
+        _check_waiting(snapshot, task)
+        return would(request, f"try task {task.id} of {task.service} again now, on {snapshot.node_name(task.node)}")
     await peer.retry(task)
     return answer(WriteReply(revision=state.revision), state.revision)
 
 
-def _check_waiting(moment: Moment, task: Task) -> None:
+def _check_waiting(snapshot: Moment, task: Task) -> None:
     """Raise the error that a retry would raise, judging by the node's last report."""
-    if moment.observed.liveness(task.node) not in (Liveness.ALIVE, Liveness.SUSPECT):
+    if snapshot.observed.liveness(task.node) not in (Liveness.ALIVE, Liveness.SUSPECT):
         raise PeerUnavailable(task.node, "it is down")
-    if (status := moment.status(task)) is None:
+    if (status := snapshot.status(task)) is None:
         raise UnknownTask(task.id)
     if status.phase not in WAITING:
         raise NothingToRetry(task.id, status.phase.value)
@@ -145,21 +145,21 @@ def named_task(request: web.Request, state: ClusterState) -> Task:
     return task.value
 
 
-def task_view(moment: Moment, task: Task) -> TaskView:
+def task_view(snapshot: Moment, task: Task) -> TaskView:
     """Build the API representation of a task."""
-    status = moment.status(task)
-    usage = moment.observed.usage_of(task.node, task.id)
-    alive = moment.observed.liveness(task.node) in (Liveness.ALIVE, Liveness.SUSPECT)
+    status = snapshot.status(task)
+    usage = snapshot.observed.usage_of(task.node, task.id)
+    alive = snapshot.observed.liveness(task.node) in (Liveness.ALIVE, Liveness.SUSPECT)
     phase = (status.phase if status else Phase.PENDING) if alive else "unknown"
     return TaskView.of(
         task,
         status,
-        node=moment.node_name(task.node),
+        node=snapshot.node_name(task.node),
         node_id=task.node,
         image=task.template.image,
         phase=phase,
         health=status.health if status and alive else "unknown",
-        ready=moment.is_ready(task),
+        ready=snapshot.is_ready(task),
         message=(status.message if status else "") or task.stop_reason,
         stop_grace_s=task.template.stops_within_s,
         cpus_used=usage.cpu_milli / 1000 if usage else None,
@@ -169,9 +169,9 @@ def task_view(moment: Moment, task: Task) -> TaskView:
     )
 
 
-def task_views(moment: Moment, tasks: Iterable[Task]) -> list[TaskView]:
+def task_views(snapshot: Moment, tasks: Iterable[Task]) -> list[TaskView]:
     """Build the API representations of tasks, sorted by service, slot and age."""
-    views = [task_view(moment, task) for task in tasks]
+    views = [task_view(snapshot, task) for task in tasks]
     return sorted(views, key=lambda view: (view.service, view.slot, view.created_at, view.id))
 
 

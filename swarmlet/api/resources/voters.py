@@ -26,9 +26,9 @@ async def get_voters(request: web.Request) -> web.Response:
     """List the Raft members with their health and replication lag. The lag is null if the leader does not respond."""
     peer = request.app[PEER]
     positions = await peer.log_positions.ask()
-    moment = await read(request)
-    view = voters_view(moment, peer.consensus.raft.membership, peer.consensus.raft.term, positions)
-    return answer(view, moment.state.revision)
+    snapshot = await read(request)
+    view = voters_view(snapshot, peer.consensus.raft.membership, peer.consensus.raft.term, positions)
+    return answer(view, snapshot.state.revision)
 
 
 @routes.put("/v1/voters", body=VotersRequest, returns=VotersReply)
@@ -50,32 +50,32 @@ async def put_voters(request: web.Request) -> web.Response:
     return answer(VotersReply(revision=revision, warnings=warnings), revision)
 
 
-def voters_view(moment: Moment, membership: Membership, term: int, positions: LogPositions | None) -> VotersView:
+def voters_view(snapshot: Moment, membership: Membership, term: int, positions: LogPositions | None) -> VotersView:
     """Build the API representation of the Raft membership."""
-    stored = moment.state.voter_list
+    stored = snapshot.state.voter_list
     listed = frozenset(stored.value.nodes) if stored else None
     members = membership.members | (listed or frozenset())
-    items = [_voter(moment, node, membership, listed, positions) for node in members]
+    items = [_voter(snapshot, node, membership, listed, positions) for node in members]
     return VotersView(
         automatic=listed is None,
-        listed=sorted(map(moment.node_name, listed or ())),
+        listed=sorted(map(snapshot.node_name, listed or ())),
         changing=membership.is_joint,
         term=term,
-        leader=moment.node_name(moment.leader) if moment.leader else None,
+        leader=snapshot.node_name(snapshot.leader) if snapshot.leader else None,
         last_index=positions.last_index if positions else None,
-        problem=_problem(moment, membership, listed),
+        problem=_problem(snapshot, membership, listed),
         items=sorted(items, key=lambda view: (not view.votes, view.name, view.id)),
     )
 
 
 def _voter(
-    moment: Moment,
+    snapshot: Moment,
     node: NodeId,
     membership: Membership,
     listed: frozenset[NodeId] | None,
     positions: LogPositions | None,
 ) -> VoterView:
-    observed = moment.observed.nodes.get(node)
+    observed = snapshot.observed.nodes.get(node)
     position = positions.of.get(node) if positions else None
     lag = positions.last_index - position.match_index if positions and position else None
     liveness = observed.liveness if observed else None
@@ -85,8 +85,8 @@ def _voter(
         health = "silent" if silent else "behind" if lag is not None and lag > BEHIND_ENTRIES else "healthy"
     return VoterView(
         id=node,
-        name=moment.node_name(node),
-        role=moment.roles.get(node, RaftRole.NONE),
+        name=snapshot.node_name(node),
+        role=snapshot.roles.get(node, RaftRole.NONE),
         votes=membership.is_voter(node),
         listed=listed is not None and node in listed,
         zone=observed.facts.zone if observed and observed.facts else "",
@@ -96,14 +96,14 @@ def _voter(
     )
 
 
-def _problem(moment: Moment, membership: Membership, listed: frozenset[NodeId] | None) -> str:
-    if moment.leader is None:
+def _problem(snapshot: Moment, membership: Membership, listed: frozenset[NodeId] | None) -> str:
+    if snapshot.leader is None:
         return "no leader: nothing can be changed until a majority of voters is back"
     if membership.is_joint:
         return "the voters are being changed"
     if listed is None or listed == membership.voters:
         return ""
-    waiting = sorted(map(moment.node_name, listed - membership.voters))
+    waiting = sorted(map(snapshot.node_name, listed - membership.voters))
     if waiting:
         return f"the list is followed once all on it have the log and a majority is alive; {', '.join(waiting)} not yet"
     return "the list is followed once a majority of those on it is alive"
