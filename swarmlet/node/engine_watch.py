@@ -99,8 +99,8 @@ class EngineWatch:
         self._silent_since = self._wall() if self._silent_since is None else self._silent_since
         since = time.strftime("%H:%M:%S UTC", time.gmtime(self._silent_since))
         self._engine_problem = (
-            f"{self._runtime.name} {reason}, since {since}: what runs here goes on, but nothing can be started, stopped, "
-            "or checked by a command"
+            f"{self._runtime.name} {reason}, since {since}: what runs here goes on, but nothing can be started, "
+            "stopped, or checked by a command"
         )
         if is_first_failure:
             log.warning("engine_away", problem=self._engine_problem)

@@ -1,64 +1,66 @@
-"""The node loop's parameters, each with its reason. All times are seconds."""
+"""Tuning parameters of the node's reconcile loop. All times are in seconds."""
 
 from msgspec import Struct
 
 from swarmlet._util.backoff import Backoff
 
 MESSAGE_CHARS_MAX = 400
-"""A status travels in one gossip datagram; an engine's error page does not fit there and nobody reads it whole."""
+"""Limit on a status message, since a status must fit in one gossip datagram."""
 
 
 class NodeSettings(Struct, frozen=True):
+    """Timeouts, backoffs and thresholds for running tasks on a node."""
+
     restart: Backoff = Backoff(first_s=0.1, longest_s=300.0)
-    """Between the end of a container and its next start: a single crash hardly shows, a crash loop costs nothing."""
+    """Delay between a container's exit and its restart: short after one crash, long in a crash loop."""
     restart_jitter: float = 0.2
-    """So much of the delay, more or less: tasks that fail for one cause (a lost database) don't return as one."""
+    """Relative jitter, so that tasks that failed for the same cause do not restart together."""
     crash_loop_after: int = 4
-    """Ends in a row that make a crash loop."""
+    """Consecutive exits that count as a crash loop."""
     crash_loop_over_s: float = 30.0
-    """A crash loop is over when the task is healthy so long after its start, or twice as long as it was before."""
+    """A crash loop ends when the task is healthy this long after starting, or for twice its previous run."""
     brief_run_s: float = 10.0
-    """A shorter run counts towards a crash loop even with exit status 0."""
+    """A shorter run counts towards a crash loop even with exit code 0."""
     paged_delay_s_max: float = 30.0
-    """Between starts with `on_crash_loop: page`."""
+    """Maximum restart delay with `on_crash_loop: page`."""
     park_after: int = 10
-    """Failed runs in a row, within two minutes at least, after which a task is parked: nothing mends it by itself."""
+    """Consecutive failed runs (at least two minutes' worth) after which a task is parked: retried only rarely."""
     park_unrunnable_after: int = 6
-    """The same where the engine refuses the start, or the program can't be run at all (exit status 126 or 127)."""
+    """The lower threshold for refused starts and programs that cannot be executed (exit code 126 or 127)."""
     made_anew_after: int = 3
-    """Refused starts of a container that has never run, after which another one takes its place."""
+    """Refused starts after which a container that has never run is recreated."""
     parked: Backoff = Backoff(first_s=60.0, longest_s=1800.0)
-    """Between attempts at a parked task: soon back where an engine or a disk had a bad minute, costing nothing where
-    nobody mends the cause."""
+    """Retry delay of a parked task: short enough to recover from a brief outage, cheap if nobody fixes it."""
     restart_reset_after_s: float = 600.0
-    """After so long in good health an exit counts as the first one again."""
+    """Reset the failure counts after the task has been healthy this long."""
     image: Backoff = Backoff(first_s=1.0, longest_s=300.0)
-    """Between attempts to get an image that could not be had."""
+    """Delay between attempts to pull an unavailable image."""
     image_lacking_after: int = 3
-    """Attempts in a row, after which the node says that it can't get the image: its tasks may go where that is. A
-    registry that fails for a moment moves nothing."""
+    """Consecutive failed pulls after which the node reports the image as unavailable.
+
+    Its tasks may then move to a node that has it. A brief registry outage moves nothing.
+    """
     engine: Backoff = Backoff(first_s=0.5, longest_s=30.0)
-    """Between attempts while the container engine does not answer or contradicts itself."""
+    """Retry delay while the container engine is unresponsive or inconsistent."""
     readiness: Backoff = Backoff(first_s=0.05, longest_s=0.25)
-    """Between connection attempts to a task that has ports and no health check, until one succeeds: clients may wait
-    for that."""
+    """Delay between TCP probes of a starting task without a health check. Short, since clients may be waiting."""
     readiness_timeout_s: float = 1.0
-    """For one such attempt: it goes to an address on this host."""
+    """Timeout of one such probe, which goes to a local address."""
     steady_s: float = 1.0
-    """A task without ports and health check is ready when it has run for so long, once."""
+    """A task without ports or a health check is ready once it has run this long."""
     has_names: bool = False
-    """Tasks reach each other at addresses of their own: the node has to know them also of those without ports."""
+    """Service discovery is on, so the node needs the IP of every task, even one without ports."""
     drain_s: float = 1.0
-    """Between the withdrawal of a task's endpoints and its stop, for the connections that it has (`proxy.drain_s`)."""
+    """Connection draining time between withdrawing a task's endpoints and stopping it (`proxy.drain_s`)."""
     resync_s: float = 30.0
-    """The slow comparison with what the engine really has: catches whatever an event stream may have lost."""
+    """Interval of the full container listing that catches lost events."""
     orphan_grace_s: float = 10.0
-    """Grace for a container whose task object is unknown: Compose's default."""
+    """Stop grace period for a container without a task; Compose's default."""
     exit_doubt_s: float = 2.0
-    """An exit told within so long after a start may be a late word about the run before: looked into first."""
+    """An exit event this soon after a start may belong to the previous run, so it is verified first."""
     image_timeout_s: float = 900.0
-    """One pull: the largest images over a slow line."""
+    """Timeout of one pull, enough for large images on a slow link."""
     call_timeout_s: float = 300.0
-    """One create or start, including its wait for a free worker when hundreds arrive at once."""
+    """Timeout of one create or start, including queueing behind hundreds of others."""
     query_timeout_s: float = 30.0
-    """One listing or removal; also added to the grace period when stopping, and to a command probe's own timeout."""
+    """Timeout of one listing or removal. Also added to stop grace periods and command probe timeouts."""

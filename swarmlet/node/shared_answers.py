@@ -1,12 +1,12 @@
-"""What many tasks ask the engine for at once, asked once for all of them: listings, and images.
+"""Coalesce concurrent container listings and image pulls into single runtime calls.
 
-One listing runs at a time. It answers only those who asked before it began, since it may be older than what a later
-asker did; so at most one runs and one waits. Each has a deadline; its error goes to all who wait for it.
+A listing serves only callers that asked before it began, since it could be stale for later ones. So at most one listing
+runs and one waits. Each has a timeout, and its error goes to all waiters.
 
-Whether an image is fetched at all is the runtime's matter. A fetch goes on when those who waited are cancelled: it is
-bounded, and the image is likely wanted again. An image that was had a moment ago is not asked for again, so that many
-tasks of one service cost one question; should it vanish in between, creating the container says so and the next attempt
-fetches it. Where the registry is always to be asked, each revision asks for itself: it keeps what it gets.
+The runtime decides whether to pull. A pull continues when its waiters are cancelled, since it is bounded and the image
+is probably still needed. A recently ensured image is not checked again; if it vanishes meanwhile, creating the
+container fails and the next attempt pulls it. With pull policy "always", each revision pulls separately and keeps its
+result.
 """
 
 import asyncio
@@ -24,22 +24,26 @@ from swarmlet.model.spec import HealthCheck
 from swarmlet.node.runtime.interface import Container, ContainerState, ImageUnknown, Runtime
 
 FRESH_S = 5.0
-"""How long 'it is here' is believed: about as long as one deployment's tasks take to arrive."""
+"""How long an image is assumed to be present: about as long as one deployment's tasks take to arrive."""
 REMEMBERED_MAX = 1_000
-"""Images remembered as fresh; the oldest is forgotten first."""
+"""Maximum number of cached results; the oldest is evicted first."""
 
 log = structlog.get_logger()
 
 _Wanted = tuple[str, PullPolicy, RevisionHash | None, str]
-"""And by which revision, where no other one's answer will do; and the key that must have signed it, if any."""
+"""Key of a pull: image, policy, revision (if results must not be shared) and required signing key."""
 
 
 class SharedListing(Struct, frozen=True):
+    """A node's containers by task, and the time at which the listing began."""
+
     asked_at: float
     containers: Mapping[TaskId, Container]
 
 
 class Inventory:
+    """Container lister that shares one runtime call among concurrent callers."""
+
     def __init__(self, runtime: Runtime, clock: Callable[[], float], timeout_s: float) -> None:
         self._runtime = runtime
         self._clock = clock
@@ -48,13 +52,14 @@ class Inventory:
         self._waiting: asyncio.Task[SharedListing] | None = None
 
     async def listing(self) -> SharedListing:
-        """What there is now or later. Raises the runtime's errors and `TimeoutError`."""
+        """Return a listing that began after this call. Raises runtime errors and `TimeoutError`."""
         if self._waiting is None:
             self._waiting = asyncio.get_running_loop().create_task(self._list_after(self._running))
             self._waiting.add_done_callback(_retrieve)
         return await asyncio.shield(self._waiting)
 
     async def close(self) -> None:
+        """Cancel the listings in progress."""
         unfinished = [task for task in (self._running, self._waiting) if task is not None]
         for task in unfinished:
             task.cancel()
@@ -66,27 +71,31 @@ class Inventory:
         self._running, self._waiting = self._waiting, None
         asked_at = self._clock()
         async with asyncio.timeout(self._timeout_s):
-            found = await self._runtime.list()
-        # The running one last: should there ever be two, that one is the task's.
-        found.sort(key=lambda container: container.state is ContainerState.RUNNING)
-        return SharedListing(asked_at, {container.task: container for container in found})
+            containers = await self._runtime.list()
+        # Sort running containers last, so that they win if a task ever has two.
+        containers.sort(key=lambda container: container.state is ContainerState.RUNNING)
+        return SharedListing(asked_at, {container.task: container for container in containers})
 
 
 class Had(NamedTuple):
+    """An image that is present on this node."""
+
     name: str
-    """By which the engine knows it."""
+    """The name to give the engine."""
     digest: str
-    """If it was fetched for that."""
+    """The registry digest, if the image was pulled."""
 
 
 class Images:
+    """Image puller that shares one runtime call among concurrent callers."""
+
     def __init__(self, runtime: Runtime, clock: Callable[[], float], timeout_s: float) -> None:
         self._runtime = runtime
         self._clock = clock
         self._timeout_s = timeout_s
         self._fetches: dict[_Wanted, asyncio.Task[str]] = {}
         self._had_at: dict[_Wanted, tuple[float, str]] = {}
-        """And the digest, if it was fetched then."""
+        """When each image was last ensured, and its digest if it was pulled."""
         self._checks: dict[tuple[str, RevisionHash], asyncio.Task[HealthCheck | None]] = {}
 
     async def ensure(
@@ -97,20 +106,20 @@ class Images:
         revision: RevisionHash | None = None,
         signed_by: str = "",
     ) -> Had:
-        """Return when the image is here, as the policy wants it. Raises the runtime's errors and `TimeoutError`.
+        """Ensure that an image is present, following the pull policy. Raises runtime errors and `TimeoutError`.
 
-        `digest`: of the one that it has to be. Registries clean up: where that is gone, what the name says now will do.
-        Where it only can't be had at the moment, another one won't: this node may have an old one by the same name.
-        A signed image has its digest in its name, and no other one ever takes its place.
+        `digest` pins the image. If the registry has deleted that digest, the tag is used instead. After a temporary
+        failure there is no fallback, since this node may have an older image under the tag. A signed image has its
+        digest in its name and is never substituted.
         """
-        exactly = pinned(image, digest)
-        if exactly != image:
+        pinned_name = pinned(image, digest)
+        if pinned_name != image:
             try:
-                return Had(exactly, await self._ensure((exactly, policy, None, signed_by)))
+                return Had(pinned_name, await self._ensure((pinned_name, policy, None, signed_by)))
             except ImageUnknown as gone:
-                log.warning("pinned_image_gone", image=exactly, reason=gone.message)
-        asker = revision if policy is PullPolicy.ALWAYS else None
-        return Had(image, await self._ensure((image, policy, asker, signed_by)))
+                log.warning("pinned_image_gone", image=pinned_name, reason=gone.message)
+        revision_key = revision if policy is PullPolicy.ALWAYS else None
+        return Had(image, await self._ensure((image, policy, revision_key, signed_by)))
 
     async def _ensure(self, wanted: _Wanted) -> str:
         had_at, digest = self._had_at.get(wanted, (-math.inf, ""))
@@ -124,11 +133,11 @@ class Images:
         return await asyncio.shield(fetch)
 
     async def health_check(self, image: str, revision: RevisionHash, timeout_s: float) -> HealthCheck | None:
-        """The image's own. Replicas that ask at the same time share the answer. Raises as `ensure` does."""
+        """Return an image's HEALTHCHECK, sharing the call among replicas. Raises the same errors as `ensure`."""
         key = image, revision
         if key not in self._checks:
-            asked = self._checks[key] = asyncio.get_running_loop().create_task(self._ask_for_check(image, timeout_s))
-            asked.add_done_callback(lambda _done: _retrieve(self._checks.pop(key)))
+            lookup = self._checks[key] = asyncio.get_running_loop().create_task(self._ask_for_check(image, timeout_s))
+            lookup.add_done_callback(lambda _done: _retrieve(self._checks.pop(key)))
         return await asyncio.shield(self._checks[key])
 
     async def _ask_for_check(self, image: str, timeout_s: float) -> HealthCheck | None:
@@ -136,10 +145,11 @@ class Images:
             return await self._runtime.image_check(image)
 
     def doubt(self, image: str) -> None:
-        """A container could not be made from it: ask again next time."""
+        """Forget that an image is present, after creating a container from it has failed."""
         self._had_at = {wanted: had for wanted, had in self._had_at.items() if wanted[0] != image}
 
     async def close(self) -> None:
+        """Cancel the pulls and lookups in progress."""
         unfinished = [*self._fetches.values(), *self._checks.values()]
         for task in unfinished:
             task.cancel()
@@ -165,6 +175,6 @@ class Images:
 
 
 def _retrieve(task: "asyncio.Task[Any]") -> None:
-    """Those who waited got the error; when all of them were cancelled nobody needs it."""
+    """Mark a task's exception as retrieved, in case all its waiters were cancelled."""
     if not task.cancelled():
         task.exception()

@@ -29,13 +29,15 @@ log = structlog.get_logger()
 
 
 class TemplateDelivery:
+    """In-memory cache of the decrypted template fields of local tasks."""
+
     def __init__(self, fetch: Callable[[TaskId, PrivateField], Awaitable[FieldValue]]) -> None:
         self._fetch = fetch
         self._opened: dict[str, FieldValue] = {}
-        """By their sealed texts."""
+        """Plaintext values by ciphertext."""
 
     async def provide(self, task: Task) -> TaskTemplate:
-        """The task's template, in clear. Raises `HostLacks`."""
+        """Return a task's template with all fields decrypted. Raises `HostLacks`."""
         values = {}
         for field, text in sealed_texts(task.template).items():
             if text not in self._opened:
@@ -47,15 +49,17 @@ class TemplateDelivery:
         return task.template.model_copy(update=as_opened(values))
 
     async def run(self, node: NodeId, state: Callable[[], ClusterState], changed: Signal) -> None:
-        """Also fetches those of tasks that ran before this agent did."""
+        """Prefetch the fields of all local tasks, including adopted ones, and evict unused ones, until cancelled."""
         with listening(changed) as woken:
             while True:
                 woken.clear()
-                own = (each for each in state().tasks_on(node) if each.may_start)
-                tasks = {text: each for each in own for text in sealed_texts(each.template).values()}
-                self._opened = {text: each for text, each in self._opened.items() if text in tasks}
+                startable = (assigned for assigned in state().tasks_on(node) if assigned.may_start)
+                tasks = {
+                    text: local_task for local_task in startable for text in sealed_texts(local_task.template).values()
+                }
+                self._opened = {text: value for text, value in self._opened.items() if text in tasks}
                 pause_s = REST_S
-                for task in (each for text, each in tasks.items() if text not in self._opened):
+                for task in (missing for text, missing in tasks.items() if text not in self._opened):
                     try:
                         await self.provide(task)
                     except HostLacks as error:

@@ -1,8 +1,9 @@
-"""What a node does about `networks` and `allow_from` where it can't write the kernel's rules for its containers. Pure.
+"""Handle `networks` and `allow_from` on a node that cannot enforce network policy. No I/O.
 
-That is a node without root, or without virtual addresses. Nothing is to be open without anybody being told:
-- It makes no container of a service whose networks are all internal. One that is there already runs on.
-- It reports each service whose tasks are open to more than its file says.
+This applies to nodes without root or without service IPs. To avoid exposing tasks silently, such a node:
+
+- creates no containers for a service whose networks are all internal (existing ones keep running);
+- reports every service whose tasks are more reachable than its Compose file specifies.
 """
 
 from swarmlet.model.ids import NodeId
@@ -16,25 +17,25 @@ CAUSE = "this node has no firewall rules for tasks, since it runs without root o
 
 
 def check_not_isolated(service: Service) -> None:
-    """Raises `ContainerFailed`."""
+    """Raise `ContainerFailed` if the service needs network isolation, which this node cannot enforce."""
     if service.spec.isolated and _is_bridged(service):
         raise ContainerFailed(f"its networks are internal, and {CAUSE}: keep it off this node by a constraint")
 
 
 def unfenced_services(state: ClusterState, node: NodeId) -> list[str]:
-    """As a problem of the node."""
+    """Return a problem message naming the local services whose network policy is not enforced, if any."""
     ids = {task.service for task in state.tasks_on(node) if task.desired is Desired.RUN} & state.services.keys()
-    here = [*filter(_is_bridged, (state.services[id_].value for id_ in sorted(ids)))]
-    memberships = {frozenset(each.networks) for each in here}
-    found = [
-        each.id
-        for each in here
-        if each.spec.isolated
-        or each.spec.allow_from is not None
-        or any(other.isdisjoint(each.networks) for other in memberships)
+    local_services = [*filter(_is_bridged, (state.services[id_].value for id_ in sorted(ids)))]
+    memberships = {frozenset(service.networks) for service in local_services}
+    exposed = [
+        service.id
+        for service in local_services
+        if service.spec.isolated
+        or service.spec.allow_from is not None
+        or any(other.isdisjoint(service.networks) for other in memberships)
     ]
-    names = ", ".join(found[:NAMED_MAX]) + (" and others" if len(found) > NAMED_MAX else "")
-    return [f"'networks' and 'allow_from' don't keep other tasks from {names}: {CAUSE}"] if found else []
+    names = ", ".join(exposed[:NAMED_MAX]) + (" and others" if len(exposed) > NAMED_MAX else "")
+    return [f"'networks' and 'allow_from' don't keep other tasks from {names}: {CAUSE}"] if exposed else []
 
 
 def _is_bridged(service: Service) -> bool:

@@ -1,20 +1,20 @@
-"""Sees when the event loop is stuck, while it is: a thread that looks at it each 100 ms.
+"""Detect event loop stalls while they happen, from a thread that checks every 100 ms.
 
-A stuck loop delays Raft heartbeats, probes and proxied bytes at once, and from inside it can't be seen. Where the
-thread finds the loop at work it hands it a callback; if that has not run in time it samples the loop thread's stack,
-which names the culprit. A loop that runs no Python at that moment is left alone: it waits, or goes on in an instant.
+A stalled loop delays Raft heartbeats, probes and proxied traffic, and cannot observe that itself. When the loop is
+busy, the thread schedules a callback on it. If that runs late, the thread samples the loop's stack to identify the
+cause. A loop that is running no Python code is skipped.
 
-What counts: the delay of the answer, less what was not the loop's doing:
-- the time its thread waited for a CPU (run-queue delay, the second number of `/proc/self/task/TID/schedstat`; a
-  kernel without it makes this 0): on an overloaded machine everything is late and no stack explains it;
-- the time by which this thread itself woke late, unless this process burned CPU meanwhile: a stopped or starved
-  process is not stuck, one whose loop holds the interpreter lock in C code is. A sleep that ends very late counts
-  as late from its beginning, since the process may have been stopped at any moment of it.
-A stall of `THRESHOLD_S` plus one beat is always found; one between the two only if a beat falls into its beginning.
+The stall duration is the callback's delay minus two things that are not the loop's fault:
 
-At rest a beat costs one wake-up of this thread and none of the loop's: 0.1 % of a core where a wake-up costs 100 µs, as
-on a small virtual machine. That price sets its interval. A node that no quorum waits for pauses a second between two
-beats, and so misses most stalls that are shorter.
+- Time its thread waited for a CPU (the second field of `/proc/self/task/TID/schedstat`, or 0 if unavailable). On an
+  overloaded machine everything is late.
+- Time by which the watchdog thread itself woke late, unless the process used CPU meanwhile. A stopped or starved
+  process is not stalled, but one that holds the GIL in C code is. A very late sleep counts as late in full, since the
+  process may have been stopped at any point in it.
+
+A stall of `THRESHOLD_S` plus one check interval is always detected; a shorter one only if a check falls at its start.
+An idle check wakes only this thread, which costs 0.1 % of a core on a small VM (100 µs per wake-up) and determines the
+interval. A node that no quorum depends on pauses a second between checks and misses most shorter stalls.
 """
 
 import asyncio
@@ -35,15 +35,15 @@ log = structlog.get_logger()
 THRESHOLD_S = 0.1
 RELAXED_PAUSE_S = 1.0
 FRAMES_MAX = 16
-"""Of a sampled stack, the innermost ones: deeper than that is the event loop itself."""
+"""Number of innermost stack frames to log; the outer ones are the event loop itself."""
 STUCK_SLICE_S = 0.02
-"""While an answer is overdue it is looked for this often."""
+"""Polling interval while the callback is overdue."""
 STUCK_AFTER_S = 5.0
-"""A stall this long is told while it lasts: it may never end."""
+"""A stall this long is logged immediately, since it may never end."""
 
 
 def queued_s(native_thread_id: int) -> float:
-    """How long a thread has waited for a CPU so far."""
+    """Return the total seconds that a thread has waited for a CPU."""
     try:
         return int(Path(f"/proc/self/task/{native_thread_id}/schedstat").read_text().split()[1]) / 1e9
     except (OSError, ValueError, IndexError):
@@ -51,24 +51,25 @@ def queued_s(native_thread_id: int) -> float:
 
 
 class Beat(Struct):
-    """One question to the loop, and what the clocks said when it was asked."""
+    """One ping of the event loop, with the clock readings at the time it was sent."""
 
     cpu_s: float
     queued_s: float
     sent_at: float = 0.0
     answered_at: float | None = None
     watched_s: float = 0.0
-    """For so long since then the process has certainly run."""
+    """Time since the ping during which the process was certainly running."""
 
     def answer(self) -> None:
+        """Record that the event loop has run the ping's callback."""
         self.answered_at = time.monotonic()
 
 
 class Watchdog:
-    """Made and entered in the loop's thread."""
+    """Context manager that logs event loop stalls. Create and enter it on the loop's thread."""
 
     def __init__(self, beat_s: float = 0.1, is_urgent: Callable[[], bool] = lambda: True) -> None:
-        """`is_urgent`: whether others would feel a short stall of this node. The thread asks it."""
+        """`is_urgent`, called from the watchdog thread, returns whether a short stall would affect other nodes."""
         assert 0 < beat_s <= THRESHOLD_S
         self.stalls = 0
         self._beat_s, self._is_urgent = beat_s, is_urgent
@@ -83,7 +84,7 @@ class Watchdog:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Waits for the thread, which looks up once a beat."""
+        """Stop the thread and wait for it, which takes up to one check interval."""
         self._stopping.set()
         self._thread.join()
 
@@ -107,20 +108,20 @@ class Watchdog:
                 self._judge(beat, beat.answered_at - beat.sent_at, late_s, stack)
 
     def _loop_is_idle(self) -> bool:
-        """Whether its thread runs nothing but uvloop, which has no Python frames. Other loops are always asked."""
+        """Return whether the thread is inside uvloop with no Python frames. Always False for other loops."""
         frame = sys._current_frames().get(self._loop_thread)
         return frame is not None and frame.f_code is asyncio.Runner.run.__code__
 
     def _await_answer(self, beat: Beat) -> str:
-        """Returns the loop's stack if the answer took too long."""
-        stack, told = "", False
+        """Wait for the callback, and return the loop's stack if it took too long."""
+        stack, logged = "", False
         while beat.answered_at is None and not self._stopping.is_set() and not self._loop.is_closed():
             if not stack and time.monotonic() - beat.sent_at >= THRESHOLD_S:
                 stack = self._sample()
             self._sleep(beat, STUCK_SLICE_S)
             waited_s = time.monotonic() - beat.sent_at
-            if not told and beat.watched_s > STUCK_AFTER_S:
-                told = True
+            if not logged and beat.watched_s > STUCK_AFTER_S:
+                logged = True
                 log.error("event_loop_stuck", so_far_s=round(waited_s, 1), stack=self._sample())
         return stack
 
@@ -135,7 +136,7 @@ class Watchdog:
         if frame is None:
             return ""
         stack = "".join(traceback.format_stack(frame)[-FRAMES_MAX:])
-        linecache.clearcache()  # the sources of all these modules: 2 MB that would stay until the agent ends
+        linecache.clearcache()  # otherwise 2 MB of module sources would stay cached
         return stack
 
     def _judge(self, beat: Beat, delay_s: float, late_s: float, stack: str) -> None:

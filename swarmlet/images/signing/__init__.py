@@ -1,1 +1,1 @@
-"""Signed images: a client of registries, and the verification of signatures."""
+"""Image signature verification, with a minimal registry client."""

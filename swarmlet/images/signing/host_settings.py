@@ -1,4 +1,4 @@
-"""How this host reaches a registry. The agent reads Podman's own files, so that nothing is set up twice.
+"""Read registry credentials and TLS settings from Podman's files, so that they are configured only once.
 
 Sources: containers-auth.json(5), containers-certs.d(5), containers-registries.conf(5). Credential helpers, mirrors and
 client certificates are not used.
@@ -18,21 +18,23 @@ from swarmlet.images.signing.signatures import ImageUnverified
 from swarmlet.model.image_reference import DOCKER_HUB, ImageReference
 
 DOCKER_HUB_LOGIN = "https://index.docker.io/v1/"
-"""As `docker login` calls it."""
+"""The key under which `docker login` stores Docker Hub credentials."""
 
 
 class RegistryAccess(Struct, frozen=True):
+    """The TLS settings and credentials for one registry."""
+
     tls: ssl.SSLContext | None
-    """None: the host calls it insecure, so any certificate will do, and plain HTTP."""
+    """None if the host marks the registry as insecure, which allows any certificate and plain HTTP."""
     login_base64: str
-    """`USER:PASSWORD`; empty: none."""
+    """Base64 of `USER:PASSWORD`, or empty for anonymous access."""
 
     def __repr__(self) -> str:
         return "RegistryAccess(…)"
 
 
 def access_to(image: ImageReference) -> RegistryAccess:
-    """Blocks. Raises `ImageUnverified`."""
+    """Load this host's TLS settings and credentials for an image's registry. Blocks; raises `ImageUnverified`."""
     try:
         return RegistryAccess(None if _is_insecure(image) else _tls(image.registry), _login(image))
     except (OSError, ValueError, TypeError, AttributeError) as error:
@@ -44,7 +46,7 @@ def _folders() -> list[Path]:
 
 
 def _readable(*paths: Path | str) -> list[Path]:
-    return [Path(each) for each in paths if each and os.access(each, os.R_OK)]
+    return [Path(path) for path in paths if path and os.access(path, os.R_OK)]
 
 
 @lru_cache(32)
@@ -53,26 +55,26 @@ def _parsed(text: str) -> dict[str, Any]:
 
 
 def registries_conf() -> list[dict[str, Any]]:
-    """The file and its drop-ins; later ones win. Blocks. Raises `OSError` and `ValueError`."""
+    """Load registries.conf and its drop-ins; later entries win. Blocks; raises `OSError` and `ValueError`."""
     main = _readable(
-        os.environ.get("CONTAINERS_REGISTRIES_CONF", ""), *(each / "registries.conf" for each in _folders())
+        os.environ.get("CONTAINERS_REGISTRIES_CONF", ""), *(directory / "registries.conf" for directory in _folders())
     )
-    drop_ins = (sorted(each.glob("registries.conf.d/*.conf")) for each in _readable(*reversed(_folders())))
-    files = [*main[:1], *(file for some in drop_ins for file in some)]
+    drop_ins = (sorted(directory.glob("registries.conf.d/*.conf")) for directory in _readable(*reversed(_folders())))
+    files = [*main[:1], *(file for group in drop_ins for file in group)]
     return [_parsed(file.read_text()) for file in files]
 
 
 def _is_insecure(image: ImageReference) -> bool:
-    entries = (entry for each in registries_conf() for entry in each.get("registry", ()))
+    entries = (entry for conf in registries_conf() for entry in conf.get("registry", ()))
     by_prefix = {entry.get("prefix") or entry.get("location", ""): entry.get("insecure") for entry in entries}
     return by_prefix.get(max(filter(image.is_within, by_prefix), key=len, default=None)) is True
 
 
 def _tls(registry: str) -> ssl.SSLContext:
     context = ssl.create_default_context()
-    for folder in _readable(*(each / "certs.d" / registry for each in _folders())):
-        for authority in folder.glob("*.crt"):
-            context.load_verify_locations(authority)
+    for folder in _readable(*(directory / "certs.d" / registry for directory in _folders())):
+        for ca_file in folder.glob("*.crt"):
+            context.load_verify_locations(ca_file)
     return context
 
 
@@ -85,8 +87,8 @@ def _login(image: ImageReference) -> str:
         Path.home() / ".config/containers/auth.json",
         Path.home() / ".docker/config.json",
     ):
-        written = json.loads(file.read_text()).get("auths", {})
-        logins = {DOCKER_HUB if scope == DOCKER_HUB_LOGIN else scope: each for scope, each in written.items()}
+        auths = json.loads(file.read_text()).get("auths", {})
+        logins = {DOCKER_HUB if scope == DOCKER_HUB_LOGIN else scope: entry for scope, entry in auths.items()}
         if scope := max(filter(image.is_within, logins), key=len, default=""):
             return str(logins[scope].get("auth", ""))
     return ""

@@ -1,11 +1,10 @@
-"""Reads manifests and small blobs of one repository. The registry is not trusted.
+"""Read manifests and small blobs from one repository of an untrusted registry.
 
-Rules:
-- A digest is computed here from the bytes, never taken from a header.
-- Answers have a size limit and are not decompressed. The caller sets the deadline.
-- The token goes to the registry alone, never along a redirect to another origin. Nothing falls back to plain HTTP
-  unless the host calls the registry insecure.
-- Errors never quote an answer: a deployer chooses the address, and must not read what only nodes can reach.
+- Digests are computed from the content, never taken from a header.
+- Responses are size-limited and not decompressed. The caller sets the deadline.
+- The token is never sent along a redirect to another origin. Plain HTTP is used only if the host marks the registry as
+  insecure.
+- Errors never quote a response: a deployer chooses the address and must not read what only nodes can reach.
 
 Sources: the OCI distribution specification, and Docker's token authentication.
 """
@@ -45,40 +44,46 @@ class _RegistryToken(msgspec.Struct):
 
 
 def digest_of(content: bytes) -> str:
+    """Return the `sha256:…` digest of some content."""
     return f"sha256:{hashlib.sha256(content).hexdigest()}"
 
 
 class RegistryClient:
+    """A read-only client for one repository in an OCI registry."""
+
     def __init__(self, session: aiohttp.ClientSession, image: ImageReference, access: RegistryAccess) -> None:
         self._session, self._image, self._access = session, image, access
         self._scheme, self._authorization = "https", ""
 
     async def fetch(self, kind: str, name: str) -> bytes | None:
-        """One of the `manifests` or `blobs`, by tag or digest; None where there is none. Raises `ImageUnverified`."""
+        """Fetch a manifest or blob by tag or digest, or return None if it does not exist.
+
+        `kind` is `manifests` or `blobs`. Raises `ImageUnverified`.
+        """
         registry = self._image.registry
         try:
-            answer = await self._ask(f"{kind}/{name}")
-            if answer.status == HTTPStatus.UNAUTHORIZED:
-                self._authorization = await self._log_in(answer.challenge)
-                answer = await self._ask(f"{kind}/{name}")
+            response = await self._ask(f"{kind}/{name}")
+            if response.status == HTTPStatus.UNAUTHORIZED:
+                self._authorization = await self._log_in(response.challenge)
+                response = await self._ask(f"{kind}/{name}")
         except aiohttp.ClientSSLError as error:
             where = f"/etc/containers/certs.d/{registry}/ca.crt"
             raise ImageUnverified(f"{registry} shows no trusted certificate (its CA belongs in {where})") from error
         except (aiohttp.ClientError, OSError, ValueError, msgspec.DecodeError, RecursionError) as error:
             raise ImageUnverified(f"{registry} can't be asked ({type(error).__name__})") from error
-        if answer.status == HTTPStatus.NOT_FOUND:
+        if response.status == HTTPStatus.NOT_FOUND:
             return None
-        content = self._content(answer)
+        content = self._content(response)
         if name.startswith("sha256:") and digest_of(content) != name:
             raise ImageUnverified(f"{registry} gives other content than {name}")
         return content
 
-    def _content(self, answer: _RegistryAnswer) -> bytes:
-        if answer.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+    def _content(self, response: _RegistryAnswer) -> bytes:
+        if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
             raise ImageUnverified(f"{self._image.registry} denies access (run 'podman login' on the nodes)")
-        if answer.status != HTTPStatus.OK:
-            raise ImageUnverified(f"{self._image.registry} answers with status {answer.status}")
-        return answer.content
+        if response.status != HTTPStatus.OK:
+            raise ImageUnverified(f"{self._image.registry} answers with status {response.status}")
+        return response.content
 
     async def _ask(self, path: str) -> _RegistryAnswer:
         host = DOCKER_HUB_API if self._image.registry == DOCKER_HUB else self._image.registry
@@ -94,12 +99,12 @@ class RegistryClient:
         basic = f"Basic {self._access.login_base64}" if self._access.login_base64 else ""
         if not challenge.lower().startswith("bearer "):
             return basic
-        told = dict(re.findall(r'\b(realm|service)="([^"]*)"', challenge))
-        realm = told.pop("realm", "")
-        query = urlencode({**told, "scope": f"repository:{self._image.path}:pull"})
-        answer = await self._get(f"{realm}{'&' if '?' in realm else '?'}{query}", basic)
-        given = msgspec.json.decode(self._content(answer), type=_RegistryToken)
-        return f"Bearer {given.token or given.access_token}"
+        params = dict(re.findall(r'\b(realm|service)="([^"]*)"', challenge))
+        realm = params.pop("realm", "")
+        query = urlencode({**params, "scope": f"repository:{self._image.path}:pull"})
+        response = await self._get(f"{realm}{'&' if '?' in realm else '?'}{query}", basic)
+        tokens = msgspec.json.decode(self._content(response), type=_RegistryToken)
+        return f"Bearer {tokens.token or tokens.access_token}"
 
     async def _get(self, url: str, authorization: str) -> _RegistryAnswer:
         origin = urlsplit(url)[:2]

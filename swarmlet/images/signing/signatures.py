@@ -1,10 +1,10 @@
-"""Cosign's simple signing: an ECDSA signature over a small JSON document that names an image and its digest. Pure.
+"""Cosign simple signing: an ECDSA signature over a JSON payload that names an image and its digest. No I/O.
 
-The signature is checked before the document is parsed. The document must name this very digest and this repository,
-so a signature can't be copied to another image, nor an image with its signature to another repository. Where the
-signer named a tag, as Podman does, it can't be moved to another tag either.
+The signature is checked before the payload is parsed. The payload must name this digest and repository, so a signature
+cannot be copied to another image, nor a signed image to another repository. If the signer named a tag, as Podman does,
+the tag must match too.
 
-Sources: cosign's SIGNATURE_SPEC.md, containers-signature(5). Decision record 0181.
+Sources: cosign's SIGNATURE_SPEC.md, containers-signature(5).
 """
 
 import base64
@@ -23,7 +23,7 @@ CURVES = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
 
 
 class ImageUnverified(SwarmletError):
-    """Why nobody can tell that an image is signed."""
+    """An image's signature could not be verified."""
 
 
 class _SignedIdentity(Struct, rename="kebab", forbid_unknown_fields=True):
@@ -45,11 +45,12 @@ class _SignedPayload(Struct):
 
 
 def canonical_key(pem: str) -> str:
-    """The same text for the same key. Raises `ImageUnverified`."""
+    """Normalize a PEM public key, so that equal keys have equal text. Raises `ImageUnverified`."""
     return _key(pem).public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo).decode()
 
 
 def is_signed_by(key_pem: str, payload: bytes, signature_base64: str) -> bool:
+    """Return whether the signature over the payload is valid for this public key."""
     try:
         _key(key_pem).verify(base64.b64decode(signature_base64, validate=True), payload, ec.ECDSA(hashes.SHA256()))
     except (InvalidSignature, ValueError):
@@ -58,7 +59,7 @@ def is_signed_by(key_pem: str, payload: bytes, signature_base64: str) -> bool:
 
 
 def mismatch(payload: bytes, image: ImageReference, digest: str) -> str:
-    """Why a signed payload does not vouch for this image; empty where it does."""
+    """Return why a signed payload does not match this image, or "" if it does."""
     try:
         claims = msgspec.json.decode(payload, type=_SignedPayload).critical
     except (msgspec.DecodeError, ValueError, RecursionError):

@@ -1,9 +1,7 @@
-"""Before a deploy is admitted: resolve each tag to a digest, verify its signature, and pin the template to both.
+"""Before admission, resolve each image tag to a digest, verify its signature and pin the template to both.
 
-This module refuses nothing. An image that fails stays as it was written, and admission refuses it with the reason.
-Of an index, each Linux image needs a signature too, since a host's Podman verifies the one for its platform.
-
-Decision record 0181.
+This module rejects nothing itself. An image that fails is left unchanged, and admission rejects it with the reason. In
+a multi-platform index each Linux image must be signed too, since a host's Podman verifies the one for its platform.
 """
 
 import asyncio
@@ -22,10 +20,10 @@ from swarmlet.model.policy import SecurityPolicy
 from swarmlet.workloads.admission.policies.requirements import signers_of
 
 DEADLINE_S = 10.0
-"""For all images of a deploy: the command waits 15 s for its answer."""
+"""Deadline for all images of a deploy. The CLI waits 15 s for the response."""
 IMAGES_AT_ONCE = 8
 SIGNATURES_MAX = 32
-"""The latest ones of an image are tried."""
+"""Only this many of an image's newest signatures are tried."""
 PLATFORMS_MAX = 64
 PAYLOAD_TYPE = "application/vnd.dev.cosign.simplesigning.v1+json"
 SIGNATURE_ANNOTATION = "dev.cosignproject.cosign/signature"
@@ -48,19 +46,22 @@ class _OciManifest(Struct):
 
 
 class VerifiedImages(NamedTuple):
+    """The results of verifying the images of a deploy."""
+
     pins: dict[str, dict[str, str]]
-    """By image: the fields that its templates get."""
+    """For each verified image, the fields to set in its templates."""
     unverified: dict[str, str]
-    """Why, by image."""
+    """The failure reason for each other image."""
 
 
 async def verify_images(names: Set[str], policy: SecurityPolicy, deadline_s: float = DEADLINE_S) -> VerifiedImages:
+    """Verify, concurrently, each image for which the policy requires a signature."""
     pins, unverified = dict[str, dict[str, str]](), dict[str, str]()
-    turns = asyncio.Semaphore(IMAGES_AT_ONCE)
+    slots = asyncio.Semaphore(IMAGES_AT_ONCE)
 
     async def verify(name: str, image: ImageReference, keys: Sequence[str]) -> None:
         try:
-            async with asyncio.timeout(deadline_s), turns:
+            async with asyncio.timeout(deadline_s), slots:
                 digest, key = await verify_image(image, keys)
             pins[name] = {"image": image.pinned_to(digest), "signed_by": key}
         except TimeoutError:
@@ -75,13 +76,16 @@ async def verify_images(names: Set[str], policy: SecurityPolicy, deadline_s: flo
                 continue
             if policy.registries and not any(map(image.is_within, policy.registries)):
                 unverified[name] = "only allowed registries are asked"
-            elif keys := [each.public_key for each in signers_of(image, policy.signers)]:
+            elif keys := [signer.public_key for signer in signers_of(image, policy.signers)]:
                 group.create_task(verify(name, image, keys))
     return VerifiedImages(pins, unverified)
 
 
 async def verify_image(image: ImageReference, keys: Sequence[str]) -> tuple[str, str]:
-    """Its digest, and the key that signed it. The caller sets the deadline. Raises `ImageUnverified`."""
+    """Verify an image's signature and return its digest and the signing key.
+
+    The caller sets the deadline. Raises `ImageUnverified`.
+    """
     access = await asyncio.to_thread(access_to, image)
     async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:
         return await _verified(RegistryClient(session, image, access), image, keys)
@@ -103,22 +107,22 @@ async def _verified(client: RegistryClient, image: ImageReference, keys: Sequenc
 
 
 async def _signing_keys(client: RegistryClient, image: ImageReference, digest: str, keys: Sequence[str]) -> list[str]:
-    """At least one, in the order of the policy: a further signature then replaces no task."""
+    """Return the keys that signed a digest, in policy order so that an added signature replaces no task."""
     content = await client.fetch("manifests", f"{digest.replace(':', '-')}.sig")
-    layers = [each for each in _manifest(content or b"{}").layers if each.media_type == PAYLOAD_TYPE]
-    found, why = set[str](), "no signature fits the key" if layers else "the registry has no signature"
+    layers = [descriptor for descriptor in _manifest(content or b"{}").layers if descriptor.media_type == PAYLOAD_TYPE]
+    valid_keys, reason = set[str](), "no signature fits the key" if layers else "the registry has no signature"
     for layer in reversed(layers[-SIGNATURES_MAX:]):
         payload = await client.fetch("blobs", layer.digest) or b""
         if key := await asyncio.to_thread(_signer, keys, payload, layer.annotations.get(SIGNATURE_ANNOTATION, "")):
             if problem := mismatch(payload, image, digest):
-                why = problem
+                reason = problem
             else:
-                found.add(key)
-        if found.issuperset(keys):
+                valid_keys.add(key)
+        if valid_keys.issuperset(keys):
             break
-    if not found:
-        raise ImageUnverified(why)
-    return [key for key in keys if key in found]
+    if not valid_keys:
+        raise ImageUnverified(reason)
+    return [key for key in keys if key in valid_keys]
 
 
 def _signer(keys: Sequence[str], payload: bytes, signature: str) -> str | None:

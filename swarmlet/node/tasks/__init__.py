@@ -1,1 +1,1 @@
-"""One task on this node: what is known of it, what follows from that, and what is done."""
+"""The lifecycle of one task on a node: observed state, state machine and the runner that executes its effects."""

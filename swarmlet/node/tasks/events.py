@@ -1,8 +1,8 @@
-"""What goes into a `TaskMachine` and what comes out of it: small typed values, nothing else.
+"""The input events and output effects of a `TaskMachine`.
 
-At most one operation (`EnsureImage` to `RemoveContainer`, `Inspect`) is out at any time; the shell answers each with
-its event or with `OperationFailed`, unless `CancelOperation` called it back. Probes go beside operations and carry
-the number of the run that they belong to.
+At most one operation (`EnsureImage` to `RemoveContainer`, or `Inspect`) is in flight. The runner responds with its
+result event or `OperationFailed`, unless `CancelOperation` cancelled it. Probes run alongside operations and carry
+their run's number.
 """
 
 from msgspec import Struct
@@ -17,76 +17,86 @@ from swarmlet.node.tasks.health import ProbeVerdict
 
 
 class Assigned(Struct, frozen=True):
-    """The task object as it is now; None: there is none (any more)."""
+    """Event: the task's desired state changed. `task` is None if the task no longer exists."""
 
     task: Task | None
     is_proven: bool = False
-    """What it runs has served before: it needs no monitor period."""
+    """The same workload has served before, so it needs no monitor period."""
 
 
 class Found(Struct, frozen=True):
-    """What a listing that nobody asked for on this task's behalf said of its container; it began at `asked_at`."""
+    """Event: a node-wide listing, begun at `asked_at`, reported this task's container or its absence."""
 
     container: Container | None
     asked_at: float
 
 
 class Inspected(Struct, frozen=True):
-    """The answer to `Inspect`."""
+    """Event: the result of `Inspect`."""
 
     container: Container | None
 
 
 class ImageReady(Struct, frozen=True):
+    """Event: the task's image is present."""
+
     digest: str = ""
-    """By which its registry gives exactly this one, where it was fetched just now."""
+    """The registry digest, if the image was just pulled."""
 
 
 class Created(Struct, frozen=True):
+    """Event: the task's container was created."""
+
     container: ContainerId
     image_check: HealthCheck | None = None
-    """Its image's own health check, where the task has none."""
+    """The image's HEALTHCHECK, if the task defines no health check."""
 
 
 class Returned(Struct, frozen=True):
-    """`StartContainer`, `StopContainer` or `RemoveContainer` was carried out."""
+    """Event: `StartContainer`, `StopContainer` or `RemoveContainer` succeeded."""
 
 
 class OperationFailed(Struct, frozen=True):
+    """Event: the operation in flight failed."""
+
     kind: type[ContainerRuntimeError]
-    """An image that can't be had, a container that the engine refuses or does not know (any more). After another kind
-    it is unknown what the engine did, to be seen by a listing."""
+    """The error type.
+
+    Except for an unavailable image and a refused or missing container, the outcome is unknown until the next listing.
+    """
     message: str
 
 
 class ProbeAnswered(Struct, frozen=True):
+    """Event: a health or readiness probe finished."""
+
     run: int
     verdict: ProbeVerdict
     message: str
     readiness: bool = False
-    """It was the readiness probe."""
+    """Whether it was the readiness probe."""
     output: str = ""
-    """What the task said, word for word. Unlike `message` it is never gossiped."""
+    """The task's raw output. Unlike `message`, it is never gossiped."""
 
 
 class Leased(Struct, frozen=True):
-    """The leader lets this exclusive task run until then, in the clock of `now`."""
+    """Event: the leader allows this exclusive task to run until the given time, on the machine's clock."""
 
     until: float
 
 
 class Blocked(Struct, frozen=True):
-    """Another task's container, which is to stop, still has a port of the host that this one needs; None: no more."""
+    """Event: another task's stopping container holds a host port that this task needs. `by` is None once freed."""
 
     by: TaskId | None
 
 
 class RetryAsked(Struct, frozen=True):
-    """Somebody says that what was in its way is mended: whatever waits for another attempt is tried at once."""
+    """Event: a user asked to skip the backoff and retry now."""
 
 
 class Woken(Struct, frozen=True):
-    """`wake_at` has come."""
+    """Event: the machine's `wake_at` timer fired."""
 
 
 Event = (
@@ -107,54 +117,64 @@ Event = (
 
 
 class EnsureImage(Struct, frozen=True):
+    """Effect: make the task's image available on this node."""
+
     image: str
     policy: PullPolicy = PullPolicy.MISSING
     digest: str = ""
-    """Of the one that it has to be, if that can still be had."""
+    """The digest to use, if the registry still has it."""
     signed_by: str = ""
 
 
 class CreateContainer(Struct, frozen=True):
+    """Effect: create the task's container."""
+
     task: Task
 
 
 class StartContainer(Struct, frozen=True):
+    """Effect: start the task's container."""
+
     container: ContainerId
 
 
 class StopContainer(Struct, frozen=True):
+    """Effect: stop the task's container, killing it after `grace_s`."""
+
     container: ContainerId
     grace_s: float
 
 
 class RemoveContainer(Struct, frozen=True):
+    """Effect: remove the task's container."""
+
     container: ContainerId
 
 
 class Inspect(Struct, frozen=True):
-    """List, and feed what the listing says as `Inspected`. The listing must begin after this effect."""
+    """Effect: start a new container listing and deliver the result as `Inspected`."""
 
 
 class CancelOperation(Struct, frozen=True):
-    """Forget the operation that is out; its answer must not be fed."""
+    """Effect: cancel the operation in flight and discard its result."""
 
 
 class RunProbe(Struct, frozen=True):
-    """Probe once; replaces a probe of the same kind that is still out."""
+    """Effect: run one probe, replacing any probe of the same kind in flight."""
 
     run: int
     probe: Probe
     container: ContainerId
     endpoint: Endpoint | None
-    """Where to connect; None for a command."""
+    """The address to connect to; None for a command probe."""
     timeout_s: float
     readiness: bool = False
     greets: bool = False
-    """The program expects connections to begin with who the client is."""
+    """Whether the program expects a PROXY protocol header."""
 
 
 class Publish(Struct, frozen=True):
-    """`changed_at` is left to the shell. None: there is nothing to say of this task any more."""
+    """Effect: publish the task's status, or withdraw it if None. The runner's side sets `changed_at`."""
 
     status: TaskStatus | None
 

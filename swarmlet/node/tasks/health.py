@@ -1,20 +1,18 @@
-"""Is a running task healthy? Counts probe results and says when the next probe is due. Pure.
+"""Track a running task's health from probe results and schedule its next probe. No I/O.
 
-Three kinds of task:
-- with a health check: probed each `start_interval_s` until the first success, and ever more rarely the longer that
-  takes (`START_INTERVAL_S_MAX`), then each `interval_s`; unhealthy after `retries` failures in a row. Failures within
-  `start_period_s` never count. Until the first success at most one failure an `interval_s` counts: quick probing finds
-  a ready task sooner, it never condemns a slow one sooner than Compose's rules would. Liveness applies: the owner
-  restarts it when it becomes unhealthy.
-- with TCP ports or an ingress and no health check: healthy once the first port has accepted a connection, for good.
-- with neither: healthy once it has run for `steady_s`, so that one which ends as soon as it starts never is. What
-  has proven itself (its last run lasted so long, or it was met running) is healthy at once.
+- With a health check: probe every `start_interval_s`, slowing down to `START_INTERVAL_S_MAX`, until the first success,
+  then every `interval_s`. The task is unhealthy, and is restarted, after `retries` consecutive failures. Failures
+  within `start_period_s` never count. Before the first success at most one failure per `interval_s` counts, so fast
+  probing never fails a slow task sooner than Compose would.
+- With TCP ports or an ingress but no health check: permanently healthy once the first port accepts a connection.
+- With neither: healthy after running for `steady_s`, so a task that exits at once never is. A task whose previous run
+  lasted that long, or that was adopted while running, is healthy immediately.
 
-A command that passes before Docker would have run it first makes its task healthy, but *early*: many say yes too soon
-(`rabbitmq-diagnostics ping`, `pg_isready` during `initdb`), and their files work only because nobody asks so soon. It
-runs again when Docker would run it, and what depends on the task waits for that (decision record 0144).
+A command that passes before Docker would first have run it makes the task healthy but *early*. Many checks pass too
+soon (`rabbitmq-diagnostics ping`, `pg_isready` during `initdb`), and Compose files rely on Docker's delay. The command
+runs again at Docker's time, and dependent tasks wait for that.
 
-A probe that could not be carried out (the engine was away) says nothing about the task and counts for nothing.
+A probe that could not run, for example during an engine outage, does not count.
 """
 
 from enum import StrEnum
@@ -25,26 +23,30 @@ from swarmlet.model.spec import START_INTERVAL_S, CommandProbe, HealthCheck, Tas
 from swarmlet.node.settings import NodeSettings
 
 START_INTERVAL_S_MAX = 5.0
-"""Compose's default. Probing starts more often than that, to find a quick task ready soon, and slows down to it: many
-probes of a slow one would take its host's processors from it."""
+"""Compose's default start interval.
+
+Probing starts faster, to detect quick tasks early, and slows to this so that it does not take CPU from slow ones.
+"""
 _SLOWDOWN = 10
-"""Of the time that a task has been starting, the next probe waits for a tenth."""
+"""The next probe waits for a tenth of the time that the task has been starting."""
 
 
 class ProbeVerdict(StrEnum):
+    """The outcome of one probe."""
+
     PASSED = "passed"
     FAILED = "failed"
     INCONCLUSIVE = "inconclusive"
 
 
 class ImpliedCheck(HealthCheck):
-    """That a task with ports and without a health check accepts connections."""
+    """The default TCP check for a task that has ports but no health check."""
 
 
 def check_of(
     template: TaskTemplate, settings: NodeSettings, image_check: HealthCheck | None = None
 ) -> HealthCheck | None:
-    """What a task is probed by; `image_check`: its image's own, which counts where the template has none."""
+    """Return a task's health check: the template's, else the image's, else a TCP check of its first port."""
     check = template.health_check or template.image_health_check.applied_to(image_check)
     published = (port.target for port in template.ports if port.protocol == "tcp")
     accepting = next(chain(published, template.ingress_ports), None)
@@ -54,17 +56,17 @@ def check_of(
 
 
 def _first_probe_s(check: HealthCheck) -> float:
-    """When Docker runs a check for the first time, after its container's start."""
-    if check.start_interval_s != START_INTERVAL_S:  # its author has said how soon it may be asked
+    """Return how long after the start Docker would first run a check."""
+    if check.start_interval_s != START_INTERVAL_S:  # set explicitly by the user
         return min(check.start_interval_s, check.interval_s)
     return min(START_INTERVAL_S_MAX, check.interval_s) if check.start_period_s else check.interval_s
 
 
 class HealthTracker:
-    """The health of one run of a task's container, from its start (or adoption) to its end.
+    """The health or readiness of one run of a container, from start or adoption to exit.
 
-    Its readiness, too, where a task has a probe for that (`called` is for messages): the same counting, and nobody
-    restarts it for that. `adopted`: the run began before `now`, nobody knows when.
+    Readiness is counted the same way but never causes a restart. `called` names the check in messages. `adopted` means
+    that the run began at an unknown time before `now`.
     """
 
     def __init__(
@@ -79,14 +81,14 @@ class HealthTracker:
         self.check = check
         self._called = called
         self.probe_at: float | None = None
-        """When the next probe is due; None while one is out, or when none will be."""
+        """When the next probe is due. None while one is in flight or if no more are needed."""
         self.steady_at: float | None = None
-        """When a run that nothing probes has lasted long enough; None once it has, and where probes decide."""
+        """When a run without probes becomes healthy. None afterwards, and if there are probes."""
         self.health = Health.UNKNOWN
         self.message = ""
         self.healthy_since: float | None = None
         self.is_early = False
-        """Its command has passed, but only before Docker would have run it."""
+        """The command has passed, but only before Docker would have run it."""
         self._settings = settings
         self._attempts = 0
         self._failures = 0
@@ -112,14 +114,17 @@ class HealthTracker:
             self._count_from = now + max(check.start_period_s, check.interval_s)
 
     def stood_the_trial(self, now: float) -> None:
+        """Mark a task without probes as healthy, once it has run for `steady_s`."""
         assert self.steady_at is not None and now >= self.steady_at
         self.steady_at = None
         self._passed(now)
 
     def healthy_for_s(self, now: float) -> float:
+        """Return for how many seconds the task has been continuously healthy."""
         return 0.0 if self.healthy_since is None else now - self.healthy_since
 
     def answered(self, verdict: ProbeVerdict, message: str, now: float) -> None:
+        """Record a probe result and schedule the next probe."""
         assert self.check is not None
         self._attempts += 1
         match verdict:

@@ -1,14 +1,13 @@
-"""What a node knows of one task and its container, and how each event changes that. Pure.
+"""The observed state of one task and its container, and how each event updates it. No I/O.
 
-Decisions are not made here (see `machine`), but for one: an end is handed to the restart policy as soon as it
-is known, since the delay counts from then.
+Decisions belong in `machine`, with one exception: an exit goes to the restart policy immediately, because the restart
+delay counts from then.
 
-Rules:
-1. What the engine did not say is not assumed. While the outcome of a call is uncertain there is `doubt`, which only
-   a listing ends; one that may be older than what was seen since is not believed.
-2. An engine that lists its containers is back: what it did not do is asked for again at once.
-3. An exit told shortly after a start may be a late word about the run before: it raises doubt, nothing more. Any
-   other is believed at once, so that a killed container is back soon.
+1. Nothing is assumed that the engine has not reported. An uncertain outcome sets `doubt`, which only a listing clears.
+A listing that may predate newer information is ignored.
+2. A successful listing shows that the engine has recovered, so failed calls are retried at once.
+3. An exit event shortly after a start may belong to the previous run, so it only sets `doubt`. Any other exit is
+trusted immediately, so that a killed container restarts quickly.
 """
 
 from enum import StrEnum
@@ -44,68 +43,75 @@ from swarmlet.node.tasks.run import CurrentRun
 
 
 class TaskGoal(StrEnum):
+    """The desired state of a task on this node."""
+
     RUN = "run"
     STOP = "stop"
     GONE = "gone"
-    """There is no task object (any more)."""
+    """The task does not exist in the cluster state."""
 
 
 class RunEnd(Struct, frozen=True):
-    """Of a run, or of an attempt at one."""
+    """How a run, or an attempt to start one, ended."""
 
     at: float
     why: str
     by: EndedBy | None
-    """None where the agent had no part in it."""
+    """None if the agent did not cause it."""
     exit_code: int | None = None
 
     @property
     def has_run(self) -> bool:
+        """Whether the container actually started."""
         return self.by is not EndedBy.NOT_STARTED
 
 
 class TaskImage(Struct):
+    """The observed state of a task's image."""
+
     is_present: bool = False
     digest: str = ""
-    """Of the image as it was pulled for this task."""
+    """The digest that was pulled for this task."""
     id: str = ""
-    """Of the image that the container was created from, according to the engine's listing."""
+    """The id of the image that the container was created from, according to the engine's listing."""
     check: HealthCheck | None = None
     """The health check built into the container's image."""
 
 
 class TaskKnowledge:
+    """The desired and observed state of one task and its container."""
+
     def __init__(self, task_id: TaskId, settings: NodeSettings, absent: bool) -> None:
         self.task_id = task_id
         self.task: Task | None = None
-        """As last seen; kept when its object is gone. None: never seen, the container is an orphan."""
+        """The last version seen, kept after deletion. None if the container is an orphan."""
         self.wanted = TaskGoal.GONE
 
         self.container: ContainerId | None = None
         self.state: ContainerState | None = None
-        """None: there is no container, as far as is known."""
+        """None if no container is known."""
         self.endpoints: tuple[Endpoint, ...] = ()
         self.address = ""
         self.exit_code: int | None = None
         self.last_end: RunEnd | None = None
         self.image = TaskImage()
         self.doubt = not absent
-        """`container` and `state` are to be checked by a listing before they are acted upon."""
+        """`container` and `state` must be verified by a listing before they are acted on."""
 
         self.busy: events.OperationEffect | None = None
-        """The operation that is out."""
+        """The operation in flight."""
         self.retries = OperationRetries(settings)
         self.start_uncertain = False
-        """A start was asked for and whether it happened is not known yet."""
+        """A start was requested and its outcome is not yet known."""
         self._starts_refused = 0
-        """In a row, of this container."""
+        """Consecutive refused starts of this container."""
         self._is_unused = False
-        """It has never run: nothing is lost with it."""
+        """The container has never run, so it is safe to recreate."""
         self.stop_returned = False
-        """A stop was carried out and the end of the run is still to be seen."""
+        """A stop call succeeded but the exit has not been observed yet."""
         self.lease = TaskLease()
         self.blocked_by: TaskId | None = None
-        """Whose container must have ended before this one may start."""
+        """The task whose container must exit before this one may start."""
 
         self.restarts = Restarts(settings, task_id)
         self.run = CurrentRun(settings)
@@ -116,22 +122,24 @@ class TaskKnowledge:
 
     @property
     def wants_to_run(self) -> bool:
+        """Whether the task's desired state is running."""
         return self.wanted is TaskGoal.RUN
 
     @property
     def is_beyond_start(self) -> bool:
-        """The engine has refused each start of this container; it may well start a new one."""
+        """Whether the engine has refused to start this container so often that it should be recreated."""
         return self._is_unused and self._starts_refused >= self._settings.made_anew_after
 
     @property
     def held_ports(self) -> frozenset[int]:
-        """Ports of the host that its container has, or may have."""
+        """The host ports that the container holds or may hold."""
         if self.task is not None:
             may_run = self.doubt or self.start_uncertain or self.state is ContainerState.RUNNING
             return frozenset(self.task.template.host_ports) if may_run else frozenset()
         return frozenset(endpoint.port for endpoint in self.endpoints if endpoint.host == LOOPBACK)
 
     def absorb(self, event: events.Event, now: float) -> None:
+        """Update the state from one event."""
         match event:
             case events.Assigned() | events.Leased() | events.Blocked() | events.RetryAsked():
                 self._told(event, now)
@@ -155,7 +163,7 @@ class TaskKnowledge:
                 self._operation_returned(event, now)
 
     def _told(self, event: events.Assigned | events.Leased | events.Blocked | events.RetryAsked, now: float) -> None:
-        """By others than the engine."""
+        """Apply an event that does not come from the engine."""
         match event:
             case events.Assigned():
                 self._assigned(event)
@@ -177,7 +185,7 @@ class TaskKnowledge:
             self.task = event.task
             self.wanted = TaskGoal.RUN if event.task.desired is Desired.RUN else TaskGoal.STOP
         if self.wanted is not before:
-            self.retries.due_at = None  # the failure was one of something else
+            self.retries.due_at = None  # the backoff applied to the previous goal
             self.retries.reason = self.retries.reason if self.doubt else ""
 
     def _probe_answered(self, event: events.ProbeAnswered, now: float) -> None:
@@ -211,7 +219,7 @@ class TaskKnowledge:
             case _, events.StartContainer():
                 self._runs(now)
             case _, events.StopContainer():
-                # The exit is usually known by now from its event; otherwise its code is worth a look.
+                # The exit event has usually arrived by now; otherwise inspect to get the exit code.
                 self.stop_returned = True
                 self.doubt = self.doubt or self.state is ContainerState.RUNNING
             case _, events.RemoveContainer():
@@ -241,7 +249,7 @@ class TaskKnowledge:
             self._start_refused(operation, event.message, now)
         elif issubclass(event.kind, NoSuchContainer) and isinstance(operation, events.StartContainer):
             self.retries.reason = ""
-            self._forget_container()  # it did not run: another is made at once
+            self._forget_container()  # it never ran, so recreate it without delay
         else:
             self.retries.call_failed(now)
             self.doubt = self.doubt or hinted or not isinstance(operation, events.EnsureImage)
@@ -252,7 +260,7 @@ class TaskKnowledge:
         self.start_uncertain = False
         self.retries.reason = ""
         if isinstance(operation, events.CreateContainer):
-            self.doubt = True  # its name may be taken by a container that an unanswered call has made
+            self.doubt = True  # an earlier call that timed out may have created a container with this name
         else:
             self.state = ContainerState.EXITED
             self._starts_refused += 1
@@ -262,7 +270,7 @@ class TaskKnowledge:
         assert isinstance(self.busy, events.Inspect), f"{event} answers nothing"
         self.busy = None
         self.retries.reason = ""
-        if self._hinted:  # something happened while the listing was made: it may be older than that
+        if self._hinted:  # an event arrived during the listing, which may therefore be stale
             self._hinted = False
         else:
             self._found(event.container, now)
@@ -290,7 +298,7 @@ class TaskKnowledge:
         if self.state is not ContainerState.RUNNING:
             self._runs(now)
             self.doubt = False
-        elif self.stop_returned:  # the engine contradicts itself: stop it again, but not in a hot loop
+        elif self.stop_returned:  # the engine is inconsistent: stop the container again, with backoff
             self.stop_returned = False
             self.retries.reason = "the engine said it was stopped, yet it runs"
             self.retries.call_failed(now)
@@ -303,7 +311,7 @@ class TaskKnowledge:
 
     def _exit_seen(self, event: ContainerEvent, now: float) -> None:
         if isinstance(self.busy, events.Inspect):
-            self._hinted = True  # even of a container that is only being found
+            self._hinted = True  # even if the container's id is not known yet
         if event.container_id != self.container:
             return
         self._settled_at = now
@@ -319,7 +327,7 @@ class TaskKnowledge:
             self.exit_code = event.exit_code
 
     def _runs(self, now: float) -> None:
-        """A run began, or is met for the first time."""
+        """Record that a run has started or was adopted."""
         adopted = not self.start_uncertain
         self.state = ContainerState.RUNNING
         self.start_uncertain = False
@@ -334,7 +342,7 @@ class TaskKnowledge:
         template = self.task.template if self.task is not None else None
         self.run.begin(template, self.image.check, now, adopted)
         if template is not None and (self._settings.has_names or target_ports(template) or template.exposed_ports):
-            self.doubt = True  # its addresses are new with each start
+            self.doubt = True  # addresses change with each start
 
     def _ended(self, exit_code: int | None, reason: str, now: float) -> None:
         self.state, self._is_unused = ContainerState.EXITED, False
@@ -380,7 +388,7 @@ class TaskKnowledge:
         lapsed, self.lease.is_stopping_task = self.lease.is_stopping_task, False
         self.stop_returned = False
         self.endpoints, self.address = (), ""
-        # One without a lease did not fail, whatever its restart policy: it goes on when it has one again.
+        # Losing a lease is not a failure. The task resumes when it has one again, whatever its restart policy.
         if self.wants_to_run and self.task is not None and not lapsed:
             policy = self.task.template.restart
             self.restarts.ended(policy, failed, healthy_for_s, why, now, unrunnable=unrunnable, refused=refused)

@@ -4,6 +4,8 @@ from swarmlet.model.exclusive import STOP_AHEAD_S
 
 
 class TaskLease:
+    """The expiry of an exclusive task's lease on its node."""
+
     def __init__(self) -> None:
         self.until = float("-inf")
         """The task may run until this time."""
@@ -13,10 +15,12 @@ class TaskLease:
         """The lease expired during the current run, however briefly."""
 
     def extend(self, until: float, now: float) -> None:
+        """Extend the lease, noting whether it had already expired."""
         self._had_gap |= self.until <= now
         self.until = max(self.until, until)
 
     def begin_run(self) -> None:
+        """Forget earlier expiries at the start of a new run."""
         self._had_gap = False
 
     def may_have_expired(self, now: float) -> bool:

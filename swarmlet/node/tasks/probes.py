@@ -1,10 +1,10 @@
-"""Carries out one health probe: a command in the container, an HTTP request, or a TCP connect. Never raises.
+"""Run one health probe: a command in the container, an HTTP request or a TCP connect. Never raises.
 
-HTTP is spoken by hand: one request, of which only the status line counts. A client library would bring redirects,
-pools and cookies, none of which a probe may have. Healthy is any status from 200 to 399.
+HTTP is written by hand, since only the status line matters and a client library would add redirects, pools and cookies.
+Statuses from 200 to 399 are healthy.
 
-What this agent or its engine lacks is no verdict on the task: a node that is out of descriptors, or stood still while
-an answer was waiting, would otherwise restart all that runs well on it.
+Problems of the agent or engine give an inconclusive result. Otherwise a node that ran out of file descriptors or
+stalled would restart all its healthy tasks.
 """
 
 import asyncio
@@ -21,31 +21,31 @@ from swarmlet.node.tasks.health import ProbeVerdict
 
 OWN_FAULTS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EADDRNOTAVAIL)
 LATE_S = 0.5
-"""A time-out that fires so much too late was not the task's."""
+"""If the timeout fires this late, the agent stalled and the task is not at fault."""
 STATUS_LINE_BYTES_MAX = 4096
 OUTPUT_CHARS_MAX = 200
-"""Of a failing command's output: the last line usually says it."""
+"""Limit on the last output line of a failed command, which goes into the status message."""
 
 QUOTED_CHARS_MAX = 2048
 BODY_WITHIN_S = 0.05
-"""For the body of an answer that has failed, which is only quoted."""
+"""Timeout for reading a failed response's body, which is only used for diagnostics."""
 
 SHELLS_WORDS = {126: "a program that it needs can't be run", 127: "a program that it needs is missing"}
-"""What these exit statuses mean, by convention."""
+"""The conventional meanings of these exit codes."""
 
 
 async def run_probe(request: RunProbe, runtime: Runtime, margin_s: float) -> ProbeAnswered:
-    """`margin_s`: what the engine may take on top of a command's own timeout."""
+    """Run a probe and return its result. `margin_s` is extra time for the engine beyond a command's timeout."""
     due_at, late_s = time.monotonic() + request.timeout_s, list[float]()
-    # By how much a timer of the event loop that is due with the probe fires too late.
+    # Measure event loop lag with a timer that is due together with the probe's timeout.
     timer = asyncio.get_running_loop().call_later(request.timeout_s, lambda: late_s.append(time.monotonic() - due_at))
-    said: list[str] = []
+    output: list[str] = []
     try:
         match request.probe:
             case CommandProbe():
-                verdict, message = await _probe_command(request, request.probe, runtime, margin_s, said)
+                verdict, message = await _probe_command(request, request.probe, runtime, margin_s, output)
             case HttpProbe() | TcpProbe():
-                verdict, message = await _probe_endpoint(request, request.probe, said)
+                verdict, message = await _probe_endpoint(request, request.probe, output)
                 if verdict is ProbeVerdict.PASSED and not await _answered_itself(request, runtime):
                     verdict, message = (
                         ProbeVerdict.FAILED,
@@ -55,11 +55,11 @@ async def run_probe(request: RunProbe, runtime: Runtime, margin_s: float) -> Pro
         timer.cancel()
     if verdict is ProbeVerdict.FAILED and late_s and late_s[0] > LATE_S:
         verdict, message = ProbeVerdict.INCONCLUSIVE, f"this node's agent stood still for {late_s[0]:.1f} s"
-    return ProbeAnswered(request.run, verdict, message, request.readiness, "\n".join(said).strip())
+    return ProbeAnswered(request.run, verdict, message, request.readiness, "\n".join(output).strip())
 
 
 async def _probe_command(
-    request: RunProbe, probe: CommandProbe, runtime: Runtime, margin_s: float, said: list[str]
+    request: RunProbe, probe: CommandProbe, runtime: Runtime, margin_s: float, output: list[str]
 ) -> tuple[ProbeVerdict, str]:
     try:
         async with asyncio.timeout(request.timeout_s + margin_s):
@@ -68,21 +68,23 @@ async def _probe_command(
         return ProbeVerdict.FAILED, str(refused)
     except (ContainerRuntimeError, TimeoutError) as unavailable:
         return ProbeVerdict.INCONCLUSIVE, str(unavailable)
-    said.append(result.output[:QUOTED_CHARS_MAX])
+    output.append(result.output[:QUOTED_CHARS_MAX])
     if result.exit_code == 0:
         return ProbeVerdict.PASSED, ""
     last = result.output.strip().rpartition("\n")[2][:OUTPUT_CHARS_MAX]
-    what = SHELLS_WORDS.get(result.exit_code) or f"{probe.argv[0]} exited with status {result.exit_code}"
-    return ProbeVerdict.FAILED, what + (f": {last}" if last else "")
+    summary = SHELLS_WORDS.get(result.exit_code) or f"{probe.argv[0]} exited with status {result.exit_code}"
+    return ProbeVerdict.FAILED, summary + (f": {last}" if last else "")
 
 
-async def _probe_endpoint(request: RunProbe, probe: HttpProbe | TcpProbe, said: list[str]) -> tuple[ProbeVerdict, str]:
+async def _probe_endpoint(
+    request: RunProbe, probe: HttpProbe | TcpProbe, output: list[str]
+) -> tuple[ProbeVerdict, str]:
     if request.endpoint is None:
         return ProbeVerdict.FAILED, f"port {probe.port} has no address yet"
     try:
         async with asyncio.timeout(request.timeout_s):
             if isinstance(probe, HttpProbe):
-                return await _get(request.endpoint, probe.path, OWN if request.greets else b"", said)
+                return await _get(request.endpoint, probe.path, OWN if request.greets else b"", output)
             return await _connect(request.endpoint)
     except TimeoutError:
         return ProbeVerdict.FAILED, f"no answer on port {probe.port} within {request.timeout_s:g} s"
@@ -93,7 +95,7 @@ async def _probe_endpoint(request: RunProbe, probe: HttpProbe | TcpProbe, said: 
 
 
 async def _answered_itself(request: RunProbe, runtime: Runtime) -> bool:
-    """In its host's network a port may be anybody's."""
+    """Return whether the container itself owns the port; on the host network any process could."""
     endpoint = request.endpoint
     if endpoint is None or endpoint.host != LOOPBACK:
         return True
@@ -106,15 +108,15 @@ async def _connect(endpoint: Endpoint) -> tuple[ProbeVerdict, str]:
     return ProbeVerdict.PASSED, ""
 
 
-async def _get(endpoint: Endpoint, path: str, greeting: bytes, said: list[str]) -> tuple[ProbeVerdict, str]:
+async def _get(endpoint: Endpoint, path: str, greeting: bytes, output: list[str]) -> tuple[ProbeVerdict, str]:
     reader, writer = await asyncio.open_connection(endpoint.host, endpoint.port, limit=STATUS_LINE_BYTES_MAX)
     try:
         head = f"GET {path} HTTP/1.1\r\nHost: {Address(endpoint.host, endpoint.port)}\r\n"
         writer.write(greeting + f"{head}User-Agent: swarmlet-probe\r\nConnection: close\r\n\r\n".encode())
         status_line = await reader.readuntil(b"\n")
-        said.append(status_line.decode("latin-1").strip())
+        output.append(status_line.decode("latin-1").strip())
         if status_line.partition(b" ")[2].startswith((b"4", b"5")):
-            said.append(await _body(reader))
+            output.append(await _body(reader))
     except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
         return ProbeVerdict.FAILED, f"no HTTP answer from port {endpoint.target_port}"
     finally:
@@ -129,7 +131,7 @@ async def _get(endpoint: Endpoint, path: str, greeting: bytes, said: list[str]) 
 
 
 async def _body(reader: asyncio.StreamReader) -> str:
-    """As much of its beginning as comes at once. Headers are left out: they may hold cookies."""
+    """Read the start of the body, if it arrives promptly. Headers are skipped because they may hold cookies."""
     rest = b"\r\n"
     with suppress(OSError):
         async with asyncio.timeout(BODY_WITHIN_S):

@@ -1,10 +1,11 @@
-"""May a task's container be started again, and when? The restart policy, counted. Pure.
+"""Apply a task's restart policy: decide whether and when its container restarts. No I/O.
 
-Each end of a run (and each start that the engine refused) is an attempt used up; the delay before the next start
-doubles with each in a row, moved a little by a number that is the task's own, so that tasks which failed together do
-not come back together. A task that has failed too often in a row is parked: it says why, and is tried again ever more
-seldom, until it costs nothing; sooner when somebody asks for it. A run that was healthy for `restart_reset_after_s`
-wipes the slate. A crash loop is reported long before a task is parked; with `on_crash_loop: page` it never is parked.
+Every exit or refused start uses one attempt. The delay doubles with each consecutive attempt, with per-task jitter so
+that tasks that failed together do not restart together. A run that stays healthy for `restart_reset_after_s` resets the
+counts.
+
+After too many consecutive failures a task is parked: it reports the reason and is retried at growing intervals, or on
+request. A crash loop is reported long before that. With `on_crash_loop: page` a task is never parked.
 """
 
 from math import inf
@@ -16,14 +17,14 @@ from swarmlet.model.spec import CrashLoopAction, RestartCondition, RestartPolicy
 from swarmlet.node.settings import NodeSettings
 
 CANT_BE_RUN = (126, 127)
-"""By the shell's convention: found but not executable, or not found."""
+"""Shell exit codes for "not executable" and "not found"."""
 
 SIGNALLED = 128
-"""What exit codes of programs that a signal ended begin after."""
+"""Exit codes above this mean that signal (code - 128) killed the process."""
 
 
 def end_in_words(exit_code: int | None, reason: str = "") -> str:
-    """How a run ended; `reason`: what is known of it beside the exit code."""
+    """Describe an exit for users, from its exit code and an optional reason."""
     if exit_code is None:
         return reason or "ended, nobody saw how"
     words = f"exited with status {exit_code}"
@@ -33,20 +34,22 @@ def end_in_words(exit_code: int | None, reason: str = "") -> str:
 
 
 class Restarts:
+    """Restart backoff and crash loop detection for one task."""
+
     def __init__(self, settings: NodeSettings, task: TaskId) -> None:
         self.count = 0
-        """How often it was started again after a run, since this node took the task on (or adopted it)."""
+        """Restarts since this node started or adopted the task."""
         self.given_up = False
-        """It ended and the policy leaves it so."""
+        """The container has exited and the policy allows no restart."""
         self.due_at: float | None = None
-        """The earliest time of the next start, where it ended and is to be started again."""
+        """The earliest time of a pending restart."""
         self.parked = False
-        """It is tried again, but seldom."""
+        """The task has failed so often that it is retried only rarely."""
         self.message = ""
         self.failure = ""
-        """Why its last run failed; empty once it has been healthy for long enough again."""
+        """Why the last run failed. Cleared once the task has been healthy long enough."""
         self.crash_loop_until: float | None = None
-        """None unless it is in a crash loop. That is over when it is healthy at this time, or later."""
+        """Set during a crash loop, which ends when the task is healthy at or after this time."""
         self._crashes = 0
         self._settings = settings
         self._task = task
@@ -55,10 +58,10 @@ class Restarts:
         self._unrunnable_in_a_row = 0
         self._parked_in_a_row = 0
         self._has_run = False
-        """What ended last was a run, not a start that was refused."""
+        """The last attempt was a real run rather than a refused start."""
 
     def allowed(self, policy: RestartPolicy) -> bool:
-        """Would a failure now be followed by a restart?"""
+        """Return whether a failure now would be followed by a restart."""
         if policy.condition is RestartCondition.NEVER:
             return False
         return policy.attempts_max == 0 or self._in_a_row < policy.attempts_max
@@ -74,7 +77,10 @@ class Restarts:
         unrunnable: bool = False,
         refused: bool = False,
     ) -> None:
-        """A run ended, or its start was `refused`; `why` says so in words. `unrunnable`: the program can't be run."""
+        """Record an exit or a `refused` start, and schedule a restart if the policy allows it.
+
+        `why` describes the exit for users. `unrunnable` means that the program cannot be executed.
+        """
         self._has_run = not refused
         if healthy_for_s >= self._settings.restart_reset_after_s:
             self._forget_failures()
@@ -102,6 +108,7 @@ class Restarts:
             self.crash_loop_until = self.due_at + max(settings.crash_loop_over_s, 2 * healthy_for_s)
 
     def leave_crash_loop(self) -> None:
+        """Clear the crash loop state."""
         self._crashes, self.crash_loop_until = 0, None
 
     def _wait(self, why: str, now: float, *, pages: bool) -> None:
@@ -124,24 +131,24 @@ class Restarts:
         self.message = f"{why}; {how}"
 
     def _spread(self) -> float:
-        """From 0 to 1: another for each task and each of its restarts, the same whenever it is asked for."""
+        """Return a deterministic jitter value from 0 to 1 for this task and attempt."""
         return crc32(f"{self._task}/{self._in_a_row}".encode()) / 0xFFFFFFFF
 
     def begun(self) -> None:
-        """A start is under way: count it if it is one after a run."""
+        """Record that a start has begun, counting it as a restart if it follows a run."""
         if self.due_at is not None:
             self.count += self._has_run
             self.due_at = None
 
     def retry(self, now: float) -> None:
-        """Somebody asks for it: no more waiting, and its failures so far count for nothing."""
+        """Skip the remaining backoff and reset the failure counts, at a user's request."""
         self._forget_failures()
         self.parked = False
         if self.due_at is not None:
             self.due_at = now
 
     def forget_end(self) -> None:
-        """The container turned out to run after all."""
+        """Cancel the pending restart, because the container is running."""
         self.due_at = None
         self.given_up = False
         self.parked = False

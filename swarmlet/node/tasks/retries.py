@@ -20,10 +20,12 @@ class OperationRetries:
         return self._image_failures >= self._settings.image_lacking_after
 
     def image_failed(self, now: float) -> None:
+        """Record a failed image pull and schedule the next attempt."""
         self._image_failures += 1
         self.due_at = now + self._settings.image.delay_s(self._image_failures)
 
     def image_succeeded(self) -> None:
+        """Reset the count of failed image pulls."""
         self._image_failures = 0
 
     def resources_failed(self, now: float) -> None:
@@ -32,13 +34,16 @@ class OperationRetries:
         self.due_at = now + self._settings.engine.delay_s(self._resource_failures)
 
     def resources_succeeded(self) -> None:
+        """Reset the count of failures caused by exhausted host resources."""
         self._resource_failures = 0
 
     def call_failed(self, now: float) -> None:
+        """Record a failed engine call and schedule the next attempt."""
         self._call_failures += 1
         self.due_at = now + self._settings.engine.delay_s(self._call_failures)
 
     def call_succeeded(self) -> None:
+        """Reset the count of failed engine calls and clear the failure reason."""
         self.reason, self._call_failures = "", 0
 
     def engine_responded(self) -> None:
@@ -47,5 +52,6 @@ class OperationRetries:
             self.due_at, self.reason = None, ""
 
     def retry_now(self) -> None:
+        """Cancel the backoff and reset the image and call failure counts."""
         self.due_at = None
         self._image_failures = self._call_failures = 0

@@ -6,6 +6,8 @@ from swarmlet.node.tasks.health import HealthTracker, check_of
 
 
 class CurrentRun:
+    """The start time, health and readiness of a container's current run."""
+
     def __init__(self, settings: NodeSettings) -> None:
         self.number = 0
         """Increases with each run, so that late probe results of an earlier run can be ignored."""

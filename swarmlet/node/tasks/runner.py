@@ -1,12 +1,11 @@
-"""Carries one task through: feeds its machine, carries out its effects, wakes it when it asked to be.
+"""The I/O shell for one task: feed events to its state machine, execute the effects and run its timer.
 
-The machine is stepped synchronously wherever an event comes from, so there is no queue that could fill up or fall
-behind. Each operation and each probe is an asyncio task of the node loop's group, with a deadline; a cancelled
-node loop cancels them and nothing else: containers keep running.
+The machine is stepped synchronously at the event's source, so there is no queue to fill up. Each operation and probe is
+an asyncio task with a timeout, in the node loop's task group. Cancelling the node loop cancels them but leaves
+containers running.
 
-An unforeseen exception costs its own task a pause and nobody else anything: the machine is thrown away, as it may be at
-any moment, and after a back-off a new one finds out how things stand. Until then what was published stays, with the
-fault as its message.
+An unexpected exception pauses only its own task. The machine is discarded, and after a backoff a new one rediscovers
+the state. Meanwhile the last status stays published, with the error as its message.
 """
 
 import asyncio
@@ -52,7 +51,7 @@ log = structlog.get_logger()
 
 
 class RunnerContext(Struct, frozen=True):
-    """What all task runners of a node share."""
+    """Dependencies shared by all task runners of a node."""
 
     node_id: NodeId
     node_name: str
@@ -67,22 +66,24 @@ class RunnerContext(Struct, frozen=True):
     """Must not feed a runner from inside the call."""
     finished: Callable[[TaskId], None]
     network: Callable[[ServiceId], ContainerNetwork]
-    """Of containers that are made now for a service's tasks."""
+    """Returns the network settings for a service's new containers."""
     predecessors: Callable[[Task], tuple[TaskId, ...]]
-    """Who had a task's place here before, the latest first."""
+    """Returns the earlier tasks in a task's slot on this node, newest first."""
     is_proven: Callable[[Task], bool]
-    """Whether what a new task runs has served before."""
+    """Returns whether a new task's workload has served before."""
     unreadable: Callable[[TaskId], str]
-    """What of a task is not understood, since a newer agent wrote it; empty where all is."""
+    """Returns the part of a task, written by a newer agent, that this version cannot read, or ""."""
     provide_template: Callable[[Task], Awaitable[TaskTemplate]]
-    """Gives a task's template, with its sealed fields in clear."""
+    """Returns a task's template with its encrypted fields decrypted."""
     provide_files: Callable[[Task], Awaitable[str]]
-    """Sees to it that a task's sealed secrets and configs are there, and says where."""
+    """Writes a task's secrets and configs and returns their directory."""
     stepped: Callable[[TaskKnowledge, events.Event], None]
-    """Hears of each event that a machine has taken, before its effects are carried out."""
+    """Called after a machine has processed an event, before the effects are executed."""
 
 
 class TaskRunner:
+    """Executor of one task's state machine against the container runtime."""
+
     def __init__(self, task_id: TaskId, around: RunnerContext, absent: bool) -> None:
         self.task: Task | None = None
         self._around = around
@@ -90,22 +91,24 @@ class TaskRunner:
         self._faults = 0
         self._blocked = events.Blocked(None)
         self._resumes_at: float | None = None
-        """When a new machine takes over from one that failed."""
+        """When a new machine replaces one that raised an exception."""
         self._lease: events.Leased | None = None
         self._published: TaskStatus | None = None
         self._image = ""
-        """What its image was had as."""
+        """The name under which the image was made available."""
         self._operation: asyncio.Task[None] | None = None
         self._probes: dict[bool, asyncio.Task[None]] = {}
-        """Those that are out: of health, and of readiness (True)."""
+        """Probes in flight, keyed by whether they check readiness."""
         self._stepping = False
         self._stepped = asyncio.Event()
 
     @property
     def known(self) -> TaskKnowledge:
+        """The task's desired and observed state."""
         return self._machine.known
 
     def assign(self, task: Task | None) -> None:
+        """Set the task's desired state, or None if the task was deleted."""
         if task is not self.task and task != self.task:
             self.task = task
             self._feed_assigned()
@@ -114,15 +117,17 @@ class TaskRunner:
         self.feed(events.Assigned(self.task, self.task is not None and self._around.is_proven(self.task)))
 
     def block(self, by: TaskId | None) -> None:
+        """Make the task wait for another task to release a host port, or unblock it with None."""
         if by != self._blocked.by:
             self._blocked = events.Blocked(by)
             self.feed(self._blocked)
 
     def feed(self, event: events.Event) -> None:
+        """Step the state machine with an event and execute the resulting effects."""
         if isinstance(event, events.Leased):
             self._lease = event
         if self._machine.finished or self._resumes_at is not None:
-            return  # a late word about something that is gone, or one that the next machine finds out by itself
+            return  # the task is gone, or the next machine will rediscover the state
         assert not self._stepping, "fed from inside an effect"
         self._stepping = True
         try:
@@ -142,7 +147,7 @@ class TaskRunner:
         self._stepped.set()
 
     async def run(self) -> None:
-        """Wakes the machine in time, until nothing is left of the task."""
+        """Fire the machine's timer until the task is fully removed."""
         while not self._machine.finished:
             self._stepped.clear()
             wake_at = self._machine.wake_at if self._resumes_at is None else self._resumes_at
@@ -159,24 +164,24 @@ class TaskRunner:
         self._faults += 1
         delay_s = self._around.settings.engine.delay_s(self._faults)
         self._resumes_at = self._around.clock() + delay_s
-        for out in (self._operation, *self._probes.values()):
-            if out is not None and out is not asyncio.current_task():
-                out.cancel()
+        for pending in (self._operation, *self._probes.values()):
+            if pending is not None and pending is not asyncio.current_task():
+                pending.cancel()
         self._operation = None
         self._probes.clear()
         if self.task is None:
             return
-        known = self._published or TaskStatus(
+        status = self._published or TaskStatus(
             task=self.task.id, service=self.task.service, revision=self.task.revision, phase=Phase.PENDING
         )
         message = f"a fault of this node's agent, {type(fault).__name__}: {fault}; it goes on {delay_s:g} s later"
-        self._published = known.model_copy(update={"message": message[:MESSAGE_CHARS_MAX]})
+        self._published = status.model_copy(update={"message": message[:MESSAGE_CHARS_MAX]})
         self._around.publish(self.task.id, self._published)
 
     def _resume(self) -> None:
         self._resumes_at = None
         if self.task is None and self._published is not None:
-            # Deleted meanwhile: the new machine has published nothing, and so has nothing to take back.
+            # The task was deleted meanwhile. The new machine has published nothing, so withdraw the status here.
             self._published = None
             self._around.publish(self._machine.task_id, None)
         self._machine = TaskMachine(self._machine.task_id, self._around.settings)
@@ -204,21 +209,21 @@ class TaskRunner:
 
     async def _run_probe(self, request: events.RunProbe) -> None:
         try:
-            answer = await run_probe(request, self._around.runtime, self._around.settings.query_timeout_s)
+            result = await run_probe(request, self._around.runtime, self._around.settings.query_timeout_s)
         except Exception as fault:
             log.exception("probe_failed_unforeseen", task=self._machine.task_id)
-            answer = events.ProbeAnswered(
+            result = events.ProbeAnswered(
                 request.run, ProbeVerdict.INCONCLUSIVE, f"{type(fault).__name__}: {fault}", request.readiness
             )
         if self._probes.get(request.readiness) is asyncio.current_task():
             del self._probes[request.readiness]
-            self.feed(answer)
+            self.feed(result)
 
     async def _perform(self, operation: events.OperationEffect) -> None:
-        answer = await self._answer(operation)
-        if self._operation is asyncio.current_task():  # not called back in the meantime
+        result = await self._answer(operation)
+        if self._operation is asyncio.current_task():  # not cancelled meanwhile
             self._operation = None
-            self.feed(answer)
+            self.feed(result)
 
     async def _answer(self, operation: events.OperationEffect) -> events.Event:
         limit_s = self._limit_s(operation)
@@ -234,7 +239,7 @@ class TaskRunner:
             log.warning("runtime_call_timed_out", call=name, task=self._machine.task_id, timeout_s=limit_s)
             message = f"{self._around.runtime.name} did not answer within {limit_s:g} s ({name})"
         except Exception as unforeseen:
-            # A defect in a runtime must not take the other tasks down with it.
+            # A bug in the runtime must not affect other tasks.
             log.exception("runtime_call_failed", call=_call_name(operation), task=self._machine.task_id)
             message = f"{type(unforeseen).__name__}: {unforeseen}"
         return events.OperationFailed(ContainerRuntimeError, message)
@@ -244,9 +249,9 @@ class TaskRunner:
         match operation:
             case events.EnsureImage(image, policy, digest, signed_by):
                 revision = self.task.revision if self.task is not None else None
-                had = await self._around.images.ensure(image, policy, digest, revision, signed_by)
-                self._image = had.name
-                return events.ImageReady(had.digest)
+                local_image = await self._around.images.ensure(image, policy, digest, revision, signed_by)
+                self._image = local_image.name
+                return events.ImageReady(local_image.digest)
             case events.CreateContainer():
                 if (problem := self._around.unreadable(operation.task.id)) != "":
                     raise ContainerFailed(
@@ -269,33 +274,33 @@ class TaskRunner:
         return events.Returned()
 
     async def _create(self, task: Task) -> events.Created:
-        around, image = self._around, self._image or task.template.image
-        template = await around.provide_template(task)
+        context, image = self._around, self._image or task.template.image
+        template = await context.provide_template(task)
         check = None
         if template.health_check is None and template.image_health_check.enabled:
-            check = await around.images.health_check(image, task.revision, around.settings.call_timeout_s)
-        own = {
+            check = await context.images.health_check(image, task.revision, context.settings.call_timeout_s)
+        variables = {
             "SWARMLET_TASK": task.id,
             "SWARMLET_SERVICE": task.service,
             "SWARMLET_SLOT": str(task.slot),
-            "SWARMLET_NODE": around.node_id,
-            "SWARMLET_NODE_NAME": around.node_name,
+            "SWARMLET_NODE": context.node_id,
+            "SWARMLET_NODE_NAME": context.node_name,
             **({"SWARMLET_RUN": task.run} if task.run else {}),
         }
-        written = {name: _filled(value, own) for name, value in template.environment.items()}
+        environment = {name: _filled(value, variables) for name, value in template.environment.items()}
         spec = ContainerSpec(
             task=task.id,
             service=task.service,
             name=f"swarmlet-{task.service}-{task.id}",
-            template=template.model_copy(update={"image": image, "environment": written}),
+            template=template.model_copy(update={"image": image, "environment": environment}),
             pod=_pod(task),
-            environment=own,
+            environment=variables,
             image_check=check,
-            network=around.network(task.service),
-            predecessors=around.predecessors(task),
-            files_dir=await around.provide_files(task),
+            network=context.network(task.service),
+            predecessors=context.predecessors(task),
+            files_dir=await context.provide_files(task),
         )
-        return events.Created(await around.devices.create(spec, task.devices), check)
+        return events.Created(await context.devices.create(spec, task.devices), check)
 
     def _limit_s(self, operation: events.OperationEffect) -> float:
         settings = self._around.settings
@@ -303,20 +308,22 @@ class TaskRunner:
             case events.EnsureImage():
                 return settings.image_timeout_s
             case events.Inspect():
-                return 3 * settings.query_timeout_s  # the one that runs, the one it waits for, and a margin
+                return 3 * settings.query_timeout_s  # the listing in progress, our own, and a margin
             case events.StopContainer():
                 return operation.grace_s + settings.call_timeout_s
             case _:
                 return settings.call_timeout_s
 
 
-def _filled(value: str, own: Mapping[str, str]) -> str:
-    """With Docker Swarm's placeholders, like `{{.Task.Slot}}`; all others stay, which may be the program's own."""
-    return PLACEHOLDER.sub(lambda found: own.get(PLACEHOLDERS.get(found[1], ""), found[0]), value)
+def _filled(value: str, variables: Mapping[str, str]) -> str:
+    """Expand Docker Swarm placeholders such as `{{.Task.Slot}}`. Unknown ones are left for the program."""
+    return PLACEHOLDER.sub(
+        lambda placeholder: variables.get(PLACEHOLDERS.get(placeholder[1], ""), placeholder[0]), value
+    )
 
 
 def _pod(task: Task) -> str:
-    """The same for all tasks on one node that share a network; a service's name has its stack's before a dot."""
+    """Return the name of the pod shared by a stack's tasks in the same slot, or "" if the task has no pod."""
     stack = task.service.partition(".")[0]
     return f"swarmlet-pod-{stack}.{task.template.pod}-{task.slot}" if task.template.pod else ""
 

@@ -1,1 +1,1 @@
-"""What this node's tasks use of processors and memory, and what they say of themselves."""
+"""CPU and memory usage and application metrics of this node's tasks."""

@@ -1,6 +1,6 @@
-"""Measures what this node's tasks use, and publishes it when it is worth telling.
+"""Measure the resource usage of local tasks and publish significant changes.
 
-Often while something is scaled by it, seldom otherwise: an agent at rest has to stay below a hundredth of a processor.
+Sampling is frequent only while a task is autoscaled, because an idle agent must stay below 1 % of a CPU.
 """
 
 import asyncio
@@ -19,10 +19,12 @@ FAST_S = 5.0
 SLOW_S = 15.0
 
 Watched = Mapping[TaskId, tuple[PrometheusMetric, ...]]
-"""This node's tasks that are scaled by what they use, with the metrics to ask them for."""
+"""This node's autoscaled tasks, with the metrics to scrape from each."""
 
 
 class UsageLoop:
+    """Background loop that samples and publishes the usage of local tasks."""
+
     def __init__(
         self,
         runtime: Runtime,
@@ -37,28 +39,29 @@ class UsageLoop:
         self._meter, self._metrics, self._news = UsageMeter(), MetricMeter(), UsageNews()
 
     async def run(self) -> None:
-        looked_at = self._clock()
+        """Sample periodically until cancelled."""
+        sampled_at = self._clock()
         while True:
             began = self._clock()
             watched = self._watched()
-            if watched or began >= looked_at + SLOW_S:
-                looked_at = began
+            if watched or began >= sampled_at + SLOW_S:
+                sampled_at = began
                 await self.look(watched)
             await asyncio.sleep(max(0.0, began + FAST_S - self._clock()))
 
     async def look(self, watched: Watched) -> None:
-        """One sample, and what follows from it."""
+        """Take one sample and publish it if it changed significantly."""
         with faults_logged("usage_not_measured"):
-            found = await self._measured(watched)
-            if self._news.worth_telling(found, watched.keys(), self._nodes(), self._clock()):
-                self._publish(found)
+            usage = await self._measured(watched)
+            if self._news.worth_telling(usage, watched.keys(), self._nodes(), self._clock()):
+                self._publish(usage)
 
     async def _measured(self, watched: Watched) -> NodeUsage:
-        """Without tasks nothing is asked for."""
+        """Collect usage and scraped metrics. The runtime is not called if there are no tasks."""
         statuses = self._statuses()
         ready = {task: status for task, status in statuses.items() if status.ready}
         self._meter.take(await self._runtime.usage() if statuses else {}, ready.keys(), self._clock())
-        figures = self._meter.figures()
+        usage = self._meter.figures()
         scraped = await scrape(
             [Target(task, ready[task].endpoints, metrics) for task, metrics in watched.items() if task in ready]
         )
@@ -66,7 +69,7 @@ class UsageLoop:
         for (task, key), value in self._metrics.take(scraped.readings, self._clock()).items():
             metrics.setdefault(task, {})[key] = value
         return NodeUsage(
-            tasks=figures,
-            metrics={task: values for task, values in sorted(metrics.items()) if task in figures},
-            problems={task: problem for task, problem in sorted(scraped.problems.items()) if task in figures},
+            tasks=usage,
+            metrics={task: values for task, values in sorted(metrics.items()) if task in usage},
+            problems={task: problem for task, problem in sorted(scraped.problems.items()) if task in usage},
         )

@@ -1,13 +1,11 @@
-"""From what containers have used so far, and what they say of themselves, to what that is now. Pure.
+"""Turn cumulative usage samples and scraped metrics into current values. No I/O.
 
-Rules:
-- Processor time and counters are rates over the last `window_s`, and over two samples at least: a task has figures from
-  its second sample on. Gauges are as they were read.
-- The rate begins anew when a task becomes ready, so that the work of starting up is never taken for load; and when its
-  processor time falls, which means that it was started again.
-- Memory is what the last sample said.
-- A counter that fell began anew: what it says now is what it grew by. A series that appears grew by nothing yet, since
-  nobody knows when it began.
+- CPU time and counters become rates over the last `window_s` and need at least two samples. Gauges and memory use the
+  latest sample.
+- A CPU rate resets when the task becomes ready, so that startup work is not taken for load, and when its CPU time
+  decreases, which indicates a restart.
+- A counter that decreased was reset, so its new value is its growth. A new series has no growth yet, since its start is
+  unknown.
 """
 
 import math
@@ -34,25 +32,26 @@ class MetricReading(Struct, frozen=True):
 
 
 class CounterRate:
-    """How fast something grows that only its total is known of: over a window of samples, two at least."""
+    """The rate of increase of a cumulative value over a sliding window of at least two samples."""
 
     def __init__(self, window_s: float) -> None:
         self._window_s = window_s
         self._samples: deque[tuple[float, float]] = deque()
-        """Moment, and the total then."""
+        """(timestamp, total) pairs."""
 
     @property
     def total(self) -> float | None:
-        """What the last sample said; None before the first."""
+        """The latest sample's value, or None if there is none."""
         return self._samples[-1][1] if self._samples else None
 
     def add(self, at: float, total: float) -> None:
+        """Add a sample and drop those that have left the window."""
         self._samples.append((at, total))
         while len(self._samples) > 2 and self._samples[0][0] < at - self._window_s:
             self._samples.popleft()
 
     def per_s(self) -> float | None:
-        """None until there are two samples of different moments."""
+        """Return the rate per second, or None until there are two samples with different timestamps."""
         if not self._samples:
             return None
         (first, before), (last, after) = self._samples[0], self._samples[-1]
@@ -60,6 +59,8 @@ class CounterRate:
 
 
 class UsageMeter:
+    """Calculator of each task's current CPU and memory usage."""
+
     def __init__(self, window_s: float = WINDOW_S) -> None:
         self._window_s = window_s
         self._rates: dict[TaskId, CounterRate] = {}
@@ -67,17 +68,19 @@ class UsageMeter:
         self._ready: Set[TaskId] = frozenset()
 
     def take(self, used: Mapping[TaskId, Used], ready: Set[TaskId], now: float) -> None:
-        """One sample of all that runs; what is not in it is forgotten."""
+        """Record a sample of all running tasks, and forget tasks that are not in it."""
         rates: dict[TaskId, CounterRate] = {}
-        for task, each in used.items():
+        for task, usage in used.items():
             before = self._used.get(task)
-            goes_on = before is not None and each.cpu_s >= before.cpu_s and (task in self._ready or task not in ready)
-            rates[task] = self._rates[task] if goes_on else CounterRate(self._window_s)
-            rates[task].add(now, each.cpu_s)
+            continues = (
+                before is not None and usage.cpu_s >= before.cpu_s and (task in self._ready or task not in ready)
+            )
+            rates[task] = self._rates[task] if continues else CounterRate(self._window_s)
+            rates[task].add(now, usage.cpu_s)
         self._rates, self._used, self._ready = rates, used, frozenset(ready)
 
     def figures(self) -> dict[TaskId, tuple[int, int]]:
-        """Thousandths of a processor and KiB, of the tasks that have been measured for long enough."""
+        """Return (millicores, KiB) for each task that has enough samples."""
         rates = ((task, rate.per_s()) for task, rate in sorted(self._rates.items()))
         return {
             task: (round(rate * 1000), self._used[task].memory_bytes // 1024)
@@ -87,14 +90,16 @@ class UsageMeter:
 
 
 class MetricMeter:
+    """Calculator of current values for scraped Prometheus gauges and counters."""
+
     def __init__(self, window_s: float = WINDOW_S) -> None:
         self._window_s = window_s
         self._grown: dict[Name, CounterRate] = {}
-        """Of each counter, by how much all its series together have grown since it was first read."""
+        """For each counter, the total growth of all its series since it was first scraped."""
         self._read: Mapping[Name, MetricReading] = {}
 
     def take(self, readings: Mapping[Name, MetricReading], now: float) -> dict[Name, float]:
-        """The values of what was read this time; what was not is forgotten."""
+        """Record a scrape and return gauge values and counter rates. Metrics missing from it are forgotten."""
         values = {name: math.fsum(reading.series.values()) for name, reading in readings.items() if not reading.counter}
         grown: dict[Name, CounterRate] = {}
         for name, reading in readings.items():

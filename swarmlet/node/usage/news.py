@@ -1,11 +1,12 @@
-"""When a node's figures are worth telling everybody. Pure.
+"""Decide when a node's usage has changed enough to gossip. No I/O.
 
-Each piece of news crosses every node several times, so not every tiny change is one. Rules:
-- A figure that moved by a twentieth (of tasks that are scaled by it; by a quarter otherwise) is news, and so are a task
-  that comes or goes, another problem, and a metric that appears or vanishes.
-- News about tasks that nothing is scaled by waits until `COARSE_S` after the last.
-- All nodes' news together may bring each node BUDGET_BYTES_S: a node that has used up its part waits. One that was
-  quiet speaks at once.
+Each update passes through every node several times, so small changes are suppressed.
+
+- Significant changes are 5 % for autoscaled tasks and 25 % for others, a task or metric appearing or disappearing, and
+  a different problem.
+- Updates for tasks that are not autoscaled wait until `COARSE_S` after the previous update.
+- All nodes' updates together may cost each node `BUDGET_BYTES_S`. A node that has used its share waits; one that has
+  been quiet publishes at once.
 """
 
 import math
@@ -16,71 +17,75 @@ from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import NodeUsage
 
 BUDGET_BYTES_S = 1_000.0
-"""At each node, of the 5 kB/s that gossip may take."""
+"""Per node, out of gossip's total budget of 5 kB/s."""
 SAVED_S_MAX = 10.0
-"""A quiet node may make up for so much silence with one burst."""
+"""Burst size, in seconds of budget."""
 COARSE_S = 60.0
 OVERHEAD_BYTES = 60
-"""Of a record beside its value."""
+"""Size of a gossip record without its value."""
 SENDS_PER_DIGIT = 4
-"""How often gossip sends a piece of news on, times the digits of the number of nodes (`GossipSettings`)."""
+"""Gossip retransmissions of an update per decimal digit of the node count (`GossipSettings`)."""
 FINE, COARSE = 0.05, 0.25
 FLOORS = (10, 1_024)
-"""A change of less than a hundredth of a processor or of a MiB is none."""
+"""Changes below 10 millicores or 1 MiB are ignored."""
 
 
 class NewsBudget:
-    """A token bucket for one kind of figures."""
+    """A token bucket that limits the gossip bandwidth of one kind of metrics."""
 
     def __init__(self) -> None:
         self._allowance_bytes = BUDGET_BYTES_S * SAVED_S_MAX
         self._counted_at: float | None = None
 
     def allows(self, now: float) -> bool:
+        """Refill the bucket and return whether an update may be sent."""
         earned = 0.0 if self._counted_at is None else (now - self._counted_at) * BUDGET_BYTES_S
         self._allowance_bytes = min(self._allowance_bytes + earned, BUDGET_BYTES_S * SAVED_S_MAX)
         self._counted_at = now
         return self._allowance_bytes > 0
 
     def spend(self, record: Frozen, nodes: int) -> None:
+        """Deduct the cost of gossiping a record to a cluster of `nodes` nodes."""
         self._allowance_bytes -= (len(encode(record)) + OVERHEAD_BYTES) * nodes * _sends(nodes)
 
 
 class UsageNews:
+    """Filter that lets only significant usage changes be published, within a bandwidth budget."""
+
     def __init__(self) -> None:
         self._said: NodeUsage | None = None
         self._said_at = -math.inf
         self._budget = NewsBudget()
 
-    def worth_telling(self, found: NodeUsage, scaled: Set[TaskId], nodes: int, now: float) -> bool:
-        """Whether to publish it; what is told counts as said. `nodes` is the size of the cluster."""
-        if not self._budget.allows(now) or not self._is_news(found, scaled, now):
+    def worth_telling(self, usage: NodeUsage, scaled: Set[TaskId], nodes: int, now: float) -> bool:
+        """Return whether to publish this usage, and if so record it as published. `nodes` is the cluster size."""
+        if not self._budget.allows(now) or not self._is_news(usage, scaled, now):
             return False
-        self._budget.spend(found, nodes)
-        self._said, self._said_at = found, now
+        self._budget.spend(usage, nodes)
+        self._said, self._said_at = usage, now
         return True
 
-    def _is_news(self, found: NodeUsage, scaled: Set[TaskId], now: float) -> bool:
-        said = self._said or NodeUsage()
-        if found == said:
+    def _is_news(self, usage: NodeUsage, scaled: Set[TaskId], now: float) -> bool:
+        published = self._said or NodeUsage()
+        if usage == published:
             return False
-        fine = [task for task in found.tasks.keys() | said.tasks.keys() if task in scaled]
-        if any(_differs(said, found, task, FINE) for task in fine):
+        fine = [task for task in usage.tasks.keys() | published.tasks.keys() if task in scaled]
+        if any(_differs(published, usage, task, FINE) for task in fine):
             return True
-        if self._said is not None and now < self._said_at + COARSE_S and found.tasks.keys() <= said.tasks.keys():
+        if self._said is not None and now < self._said_at + COARSE_S and usage.tasks.keys() <= published.tasks.keys():
             return False
-        return any(_differs(said, found, task, COARSE) for task in found.tasks.keys() | said.tasks.keys())
+        return any(_differs(published, usage, task, COARSE) for task in usage.tasks.keys() | published.tasks.keys())
 
 
-def _differs(said: NodeUsage, found: NodeUsage, task: TaskId, share: float) -> bool:
-    before, after = said.tasks.get(task), found.tasks.get(task)
+def _differs(published: NodeUsage, usage: NodeUsage, task: TaskId, share: float) -> bool:
+    before, after = published.tasks.get(task), usage.tasks.get(task)
     if before is None or after is None:
         return before is not after
     if any(_moved(*pair, share) for pair in zip(before, after, FLOORS, strict=True)):
         return True
-    if said.problems.get(task) != found.problems.get(task):
+    if published.problems.get(task) != usage.problems.get(task):
         return True
-    old, new = said.metrics.get(task, {}), found.metrics.get(task, {})
+    old, new = published.metrics.get(task, {}), usage.metrics.get(task, {})
     return old.keys() != new.keys() or any(_moved(old[key], new[key], 0.0, share) for key in old)
 
 

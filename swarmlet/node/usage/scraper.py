@@ -1,9 +1,9 @@
-"""Asks this node's tasks for their own metrics over HTTP: with a deadline, a limit of size, no redirect, no cookie.
+"""Scrape Prometheus metrics from local tasks, with a timeout, a size limit and no redirects or cookies.
 
-A page that several metrics are on is asked for once. What fails is told in words, and counts as no figure.
+A page with several wanted metrics is fetched once. A failure gives a problem message and no value.
 
-Tasks are untrusted. prometheus_client parses in a thread, and gets only the lines of the wanted metric, whose number
-and length are limited.
+Tasks are untrusted. prometheus_client parses in a thread and gets only the wanted metric's lines, whose number and
+length are limited.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ LINE_CHARS_MAX = 4_096
 CUMULATIVE_SUFFIXES = ("_count", "_sum", "_bucket")
 AT_ONCE_MAX = 16
 PROBLEM_CHARS_MAX = 100
-"""It is gossiped with the figures."""
+"""Problem messages are gossiped with the metrics, so they are kept short."""
 HEADERS = {"Accept": "text/plain;version=0.0.4", "Accept-Encoding": "identity", "User-Agent": "swarmlet"}
 
 
@@ -35,18 +35,23 @@ class MetricUnreadable(SwarmletError):
 
 
 class Scraped(Struct):
+    """The readings and per-task errors of one scrape."""
+
     readings: dict[Name, MetricReading] = field(default_factory=dict)
     problems: dict[TaskId, str] = field(default_factory=dict)
 
 
 class Target(Struct, frozen=True):
+    """A task to scrape, with its endpoints and wanted metrics."""
+
     task: TaskId
     endpoints: Sequence[Endpoint]
     metrics: Sequence[PrometheusMetric]
 
 
 async def scrape(targets: Sequence[Target]) -> Scraped:
-    found = Scraped()
+    """Fetch the wanted metrics from all targets concurrently."""
+    result = Scraped()
     if targets:
         slots = asyncio.Semaphore(AT_ONCE_MAX)
         async with aiohttp.ClientSession(
@@ -56,11 +61,11 @@ async def scrape(targets: Sequence[Target]) -> Scraped:
             connector=aiohttp.TCPConnector(force_close=True),
             auto_decompress=False,
         ) as session:
-            await asyncio.gather(*(_ask(target, session, slots, found) for target in targets))
-    return found
+            await asyncio.gather(*(_ask(target, session, slots, result) for target in targets))
+    return result
 
 
-async def _ask(target: Target, session: aiohttp.ClientSession, slots: asyncio.Semaphore, found: Scraped) -> None:
+async def _ask(target: Target, session: aiohttp.ClientSession, slots: asyncio.Semaphore, result: Scraped) -> None:
     pages: dict[tuple[int, str], list[PrometheusMetric]] = {}
     for metric in target.metrics:
         pages.setdefault((metric.port, metric.path), []).append(metric)
@@ -68,17 +73,17 @@ async def _ask(target: Target, session: aiohttp.ClientSession, slots: asyncio.Se
         try:
             async with slots:
                 page = await _page(session, target.endpoints, port, path)
-            # Off the event loop: a large page takes its time.
+            # Parse in a thread, since a large page is slow.
             readings, problem = await asyncio.to_thread(_read, page, metrics)
         except MetricUnreadable as error:
             readings, problem = {}, str(error)
-        found.readings |= {(target.task, key): reading for key, reading in readings.items()}
+        result.readings |= {(target.task, key): reading for key, reading in readings.items()}
         if problem:
-            found.problems.setdefault(target.task, problem[:PROBLEM_CHARS_MAX])
+            result.problems.setdefault(target.task, problem[:PROBLEM_CHARS_MAX])
 
 
 async def _page(session: aiohttp.ClientSession, endpoints: Sequence[Endpoint], port: int, path: str) -> str:
-    endpoint = next((each for each in endpoints if each.target_port == port), None)
+    endpoint = next((candidate for candidate in endpoints if candidate.target_port == port), None)
     if endpoint is None:
         raise MetricUnreadable(f"port {port} has no address yet")
     try:
@@ -123,7 +128,7 @@ def read_metric(page: str, metric: PrometheusMetric) -> MetricReading:
 
     name = metric.name
     try:
-        families = [found for found in text_string_to_metric_families(_lines_of(name, page)) if found.samples]
+        families = [parsed for parsed in text_string_to_metric_families(_lines_of(name, page)) if parsed.samples]
         series = {
             tuple(sorted(sample.labels.items())): float(sample.value)
             for family in families

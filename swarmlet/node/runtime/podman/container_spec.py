@@ -175,7 +175,10 @@ def _mount(mount: Mount) -> dict[str, Any]:
 
 
 def _tmpfs(mount: Mount) -> list[str]:
-    """Return tmpfs options. Podman cannot set an owner, so if one is requested, everyone gets the owner's permissions."""
+    """Return tmpfs mount options.
+
+    Podman cannot set an owner, so if one is requested, everyone gets the owner's permissions.
+    """
     flags = [option for option in mount.options if not option.startswith(("uid=", "gid="))]
     mode = mount.mode | (mount.mode >> 6 & 0o7) if flags != list(mount.options) else mount.mode
     size = [f"size={mount.size_bytes}"] if mount.size_bytes else []

@@ -320,8 +320,8 @@ class PodmanRuntime:
         try:
             await self._pods.sweep()
             await self._end_severed()
-        except (ContainerFailed, NoSuchContainer) as odd:
-            log.warning("podman.pods_unclear", reason=str(odd))
+        except (ContainerFailed, NoSuchContainer) as error:
+            log.warning("podman.pods_unclear", reason=str(error))
         rows = [row for row in await self._listing.rows() if self._is_ours(row.labels)]
         vanished = self._observer.ledger.known() - {ContainerId(row.id) for row in rows}
         containers = await asyncio.gather(
@@ -420,8 +420,8 @@ class PodmanRuntime:
                 seen = await self._observer.refresh(container_id)
             except NoSuchContainer:
                 return None
-            except ContainerFailed as odd:
-                log.warning("podman.container_unclear", container=container_id, reason=str(odd))
+            except ContainerFailed as error:
+                log.warning("podman.container_unclear", container=container_id, reason=str(error))
                 state = state_of(row.state)
                 if state is ContainerState.CREATED and row.started_at > 0:  # the host has rebooted
                     state = ContainerState.EXITED
