@@ -40,7 +40,7 @@ class ImageCacheLoop:
         publish: Callable[[CacheKeys], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`changes` returns the number of task status changes on this node so far."""
+        """Create the loop. `changes` returns the number of task status changes on this node so far."""
         self._runtime, self._changes, self._publish, self._clock = runtime, changes, publish, clock
         self._told: CacheKeys = ((), ())
         self._seen: int | None = None
