@@ -1,1 +1,1 @@
-"""Drives alerts: every node measures itself, the leader keeps incidents, and notifications go out."""
+"""Alerting: every node measures itself, and the leader tracks incidents and sends notifications."""

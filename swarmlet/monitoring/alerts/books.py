@@ -1,4 +1,4 @@
-"""Where incidents are kept: in the store, or in a voter's memory while nothing can be stored."""
+"""Incident storage: in the cluster state, or in a voter's memory while there is no quorum."""
 
 from typing import Protocol
 
@@ -9,26 +9,38 @@ from swarmlet.monitoring.alerts.core.deliveries import stored_incidents
 
 
 class IncidentBook(Protocol):
-    def all(self) -> list[Incident]: ...
+    """Storage for alert incidents with compare-and-swap updates."""
 
-    def get(self, id_: str) -> Incident | None: ...
+    def all(self) -> list[Incident]:
+        """Return all open and resolved incidents."""
+
+    def get(self, id_: str) -> Incident | None:
+        """Return the incident with this id, or None."""
 
     async def swap(self, before: Incident | None, after: Incident | None) -> bool:
-        """False where `before` is out of date. Raises `SwarmletError`."""
+        """Replace an incident (None means absent). Return False if `before` is outdated.
+
+        Raises `SwarmletError`.
+        """
 
 
 class StoredIncidents:
+    """Incident storage in the Raft-replicated cluster state."""
+
     def __init__(self, consensus: Consensus) -> None:
         self._consensus = consensus
 
     def all(self) -> list[Incident]:
+        """Return all incidents in the committed state."""
         return stored_incidents(self._consensus.replica.state)
 
     def get(self, id_: str) -> Incident | None:
+        """Return the committed incident with this id, or None."""
         stored = self._consensus.replica.state.tables[INCIDENTS].objects.get(id_)
         return stored.value if stored else None
 
     async def swap(self, before: Incident | None, after: Incident | None) -> bool:
+        """Create, update or delete an incident through Raft. Return False if `before` is outdated."""
         incident = before or after
         assert incident is not None
         stored = self._consensus.replica.state.tables[INCIDENTS].objects.get(incident.id)
@@ -40,16 +52,21 @@ class StoredIncidents:
 
 
 class LocalIncidents:
+    """In-memory incident storage for a voter that has no leader."""
+
     def __init__(self) -> None:
         self._incidents: dict[str, Incident] = {}
 
     def all(self) -> list[Incident]:
+        """Return all incidents in memory."""
         return list(self._incidents.values())
 
     def get(self, id_: str) -> Incident | None:
+        """Return the incident with this id, or None."""
         return self._incidents.get(id_)
 
     async def swap(self, before: Incident | None, after: Incident | None) -> bool:
+        """Create, update or delete an incident in memory. Return False if `before` is outdated."""
         if before is not None and self.get(before.id) != before:
             return False
         if after is not None:
@@ -59,6 +76,10 @@ class LocalIncidents:
         return True
 
     def drop_untold(self) -> None:
-        """A voter that reached no receiver either was cut off itself, and the leader has told of that."""
-        told = (each for each in self.all() if any(to.is_sent or to.is_resolution for to in each.deliveries.values()))
-        self._incidents = {each.id: each for each in told}
+        """Drop incidents that reached no receiver: this voter was partitioned, which the leader has reported."""
+        delivered = (
+            incident
+            for incident in self.all()
+            if any(delivery.is_sent or delivery.is_resolution for delivery in incident.deliveries.values())
+        )
+        self._incidents = {incident.id: incident for incident in delivered}

@@ -1,7 +1,8 @@
-"""Keeps the incidents of one book, and delivers them.
+"""Updates the incidents in one store and sends their notifications.
 
-An attempt is recorded before it is made, by compare-and-swap, so of two leaders one sends. The sender records the
-outcome also when it leads no more. Only a sender that is lost between the two causes a repeat, which has the same id.
+Each attempt is recorded by compare-and-swap before it is made, so only one of two competing leaders sends it. The
+sender records the outcome even after losing leadership. A duplicate, with the same id, occurs only if the sender fails
+between the two writes.
 """
 
 import asyncio
@@ -22,16 +23,18 @@ from swarmlet.monitoring.alerts.sending import AlertNotification, NotDelivered, 
 
 CHANGES_AT_ONCE = 8
 SENT_AT_ONCE = 4
-"""To one receiver: a slow one holds up no other."""
+"""The limit is per receiver, so a slow receiver does not delay the others."""
 VERDICT_WITHIN_S = 2.0
 RECORD_ATTEMPTS_MAX, RECORD_AGAIN_S = 1000, 0.2
-"""Without a leader each takes five seconds: an outcome outlasts an hour without a quorum."""
+"""Without a leader each attempt takes five seconds, so an outcome survives an hour without a quorum."""
 
 VerdictOf = Callable[[ServiceId], Awaitable[str]]
 log = structlog.get_logger()
 
 
 class AlertDispatcher:
+    """Dispatcher that stores incident changes and delivers notifications to receivers."""
+
     def __init__(
         self, book: IncidentBook, state: Callable[[], ClusterState], vault: Vault, cluster: str, verdict: VerdictOf
     ) -> None:
@@ -40,20 +43,26 @@ class AlertDispatcher:
         self.begin_term()
 
     def begin_term(self) -> None:
+        """Reset the hold and retry timers for a new leadership term."""
         self._tracker, self._schedule = IncidentTracker(), DeliverySchedule()
 
     async def look(self, conditions: Collection[AlertCondition], wall: float, senders: asyncio.TaskGroup) -> None:
-        """Raises `SwarmletError`."""
-        book, before = self._book, {each.id: each for each in self._book.all()}
+        """Update the incidents from the conditions, and start due deliveries in `senders`. Raises `SwarmletError`."""
+        store, before = self._book, {incident.id: incident for incident in self._book.all()}
         changes = self._tracker.step(conditions, list(before.values()), time.monotonic(), wall)
-        for each in await asyncio.gather(*map(self._with_verdict, changes.opened[:CHANGES_AT_ONCE])):
-            if await book.swap(None, each):
-                log.warning("incident_opened", rule=each.rule.value, subject=each.subject, summary=each.summary)
-        for each in changes.changed[:CHANGES_AT_ONCE]:
-            await book.swap(before[each.id], each)
-        for each in changes.forgotten[:CHANGES_AT_ONCE]:
-            await book.swap(each, None)
-        incidents, holding = {each.id: each for each in book.all()}, {each.key for each in conditions}
+        for incident in await asyncio.gather(*map(self._with_verdict, changes.opened[:CHANGES_AT_ONCE])):
+            if await store.swap(None, incident):
+                log.warning(
+                    "incident_opened", rule=incident.rule.value, subject=incident.subject, summary=incident.summary
+                )
+        for incident in changes.changed[:CHANGES_AT_ONCE]:
+            await store.swap(before[incident.id], incident)
+        for incident in changes.forgotten[:CHANGES_AT_ONCE]:
+            await store.swap(incident, None)
+        incidents, holding = (
+            {incident.id: incident for incident in store.all()},
+            {condition.key for condition in conditions},
+        )
         for due in self._schedule.due(self._state(), incidents.values(), holding, time.monotonic(), wall):
             if due[:2] not in self._sending and sum(to == due.receiver for _, to in self._sending) < SENT_AT_ONCE:
                 self._sending.add(due[:2])
@@ -65,7 +74,7 @@ class AlertDispatcher:
         try:
             async with asyncio.timeout(VERDICT_WITHIN_S):
                 verdict = await self._verdict(ServiceId(incident.subject))
-        except Exception as error:  # the alert must go out without it
+        except Exception as error:  # send the alert without a verdict
             log.warning("alert_without_verdict", subject=incident.subject, exc_info=not isinstance(error, TimeoutError))
             return incident
         return incident.model_copy(update={"verdict": clipped(verdict)})
@@ -76,13 +85,13 @@ class AlertDispatcher:
                 problem = await self._send(due, incident)
                 outcome = due.delivery.model_copy(update={"is_sent": not problem, "problem": problem})
                 await self._record(due, due.delivery, outcome)
-        except Exception:  # no receiver may end the agent; the attempt stays in doubt
+        except Exception:  # a receiver must not crash the agent; the outcome stays unknown
             log.exception("alert_delivery_broke", incident=due.incident, receiver=due.receiver)
         finally:
             self._sending.discard(due[:2])
 
     async def _send(self, due: DeliveryAttempt, incident: Incident) -> str:
-        """Why it failed; empty where it did not."""
+        """Send a notification. Return the error message, or an empty string on success."""
         receiver = self._state().tables[RECEIVERS].objects.get(due.receiver)
         if receiver is None:
             return "the receiver was removed"
@@ -96,7 +105,7 @@ class AlertDispatcher:
         return ""
 
     async def _record(self, due: DeliveryAttempt, before: AlertDelivery | None, after: AlertDelivery) -> bool:
-        """False where somebody else has gone on with this delivery."""
+        """Update a delivery's status by compare-and-swap. Return False if another sender has taken it over."""
         for _ in range(RECORD_ATTEMPTS_MAX):
             incident = self._book.get(due.incident)
             if incident is None or incident.deliveries.get(due.receiver) != before:

@@ -1,6 +1,6 @@
-"""Measures this node's disks, clock and tasks' memory for the alert rules.
+"""Measures this node's disks, clock and task memory for the alert rules.
 
-Only readings beyond their thresholds are gossiped, and their figures are renewed once a minute.
+Only readings beyond their thresholds are gossiped, and their values are refreshed once a minute.
 """
 
 import asyncio
@@ -21,10 +21,12 @@ from swarmlet.node.runtime.interface import Runtime, faults_logged
 RENEWED_EVERY_S = 60.0
 MEMORY_WITHIN_S = 2.0
 TASKS_MAX = 16
-"""They have to fit into a datagram."""
+"""The most tasks to report, so that the readings fit into a datagram."""
 
 
 class NodeGauges:
+    """Sampler of this node's disk space, task memory and clock skew."""
+
     def __init__(
         self, consensus: Consensus, clocks: VoterClocks, runtime: Runtime, disks: Iterable[Path], horizon_s: float
     ) -> None:
@@ -36,46 +38,47 @@ class NodeGauges:
         self.problems: list[str] = []
 
     async def look(self) -> None:
+        """Take new measurements, and update `readings` if a threshold was crossed or they are a minute old."""
         is_old = time.monotonic() >= self._renewed_at + RENEWED_EVERY_S
-        found = NodeReadings(
+        readings = NodeReadings(
             disk=await asyncio.to_thread(self._disk),
             memory_percent=await self._memory(),
             clock_ahead_s=await self._clock(is_old),
         )
-        if is_old or _outline(found) != _outline(self.readings):
-            self.readings, self._renewed_at = found, time.monotonic()
+        if is_old or _outline(readings) != _outline(self.readings):
+            self.readings, self._renewed_at = readings, time.monotonic()
 
     def _disk(self) -> DiskReading | None:
-        """The one that will be full first."""
-        found, problems = [], []
+        """Return the reading of the disk that will be full first."""
+        readings, problems = [], []
         for path, trend in self._trends.items():
             try:
                 usage = shutil.disk_usage(path)
             except FileNotFoundError:
-                continue  # not every host has the default
+                continue  # the default path does not exist on every host
             except OSError as error:
                 problems.append(f"alerts.disks: {path} can't be measured: {error.strerror}")
                 continue
             if (full_in_s := trend.full_in_s(usage.free, usage.used + usage.free, time.monotonic())) is not None:
-                found.append(DiskReading(path=str(path), free_bytes=usage.free, full_in_s=full_in_s))
+                readings.append(DiskReading(path=str(path), free_bytes=usage.free, full_in_s=full_in_s))
         self.problems = problems
-        return min(found, key=lambda each: each.full_in_s, default=None)
+        return min(readings, key=lambda reading: reading.full_in_s, default=None)
 
     async def _memory(self) -> dict[TaskId, int]:
         tasks = self._consensus.replica.state.tasks_on(self._consensus.node_id)
-        limits = {each.id: limit for each in tasks if (limit := each.template.limits.memory_bytes)}
-        found = self.readings.memory_percent
+        limits = {task.id: limit for task in tasks if (limit := task.template.limits.memory_bytes)}
+        percents = self.readings.memory_percent
         with faults_logged("memory_not_measured"):
             async with asyncio.timeout(MEMORY_WITHIN_S):
                 used = await self._runtime.usage() if limits else {}
-            found = near_limit({task: each.memory_bytes for task, each in used.items()}, limits, found)
-        return dict(islice(found.items(), TASKS_MAX))
+            percents = near_limit({task: usage.memory_bytes for task, usage in used.items()}, limits, percents)
+        return dict(islice(percents.items(), TASKS_MAX))
 
     async def _clock(self, is_old: bool) -> int:
-        """The voters are asked once a minute, while this clock is off, and for a minute after it has leapt."""
+        """Measure clock skew: once a minute, and on every call while it is skewed or for a minute after a jump."""
         before, self._epoch = self._epoch, time.time() - time.monotonic()
         if abs(self._epoch - before) > CLOCK_OFF_S / 2:
-            self._doubted_until = time.monotonic() + RENEWED_EVERY_S  # a voter may not answer just now
+            self._doubted_until = time.monotonic() + RENEWED_EVERY_S  # a voter may miss the first query
         if not (is_old or self.readings.clock_ahead_s or time.monotonic() < self._doubted_until):
             return 0
         return clock_ahead_s(await self._clocks.all_ahead_s(), len(self._consensus.raft.membership.voters))

@@ -1,7 +1,7 @@
-"""A voter's copy on disk of what it needs to tell of a lost quorum. Credentials stay sealed, as in the log.
+"""A voter's on-disk copy of the state that it needs to report a lost quorum. Credentials stay encrypted.
 
-A restarted agent applies the end of its log only when a leader says what is committed. After a power cut that only one
-voter survives, it would know no receiver just when it has something to say.
+A restarted agent applies the tail of its log only when a leader confirms that it is committed. After a power failure
+that only one voter survives, that voter would otherwise know no receivers just when it must send an alert.
 """
 
 import asyncio
@@ -23,8 +23,10 @@ log = structlog.get_logger()
 
 
 class ReceiverFile:
+    """On-disk cache of alert receivers, silences and keys, for alerting without a leader."""
+
     def __init__(self, data_dir: Path, consensus: Consensus) -> None:
-        """Reads the file."""
+        """Load the file if it exists."""
         self._path, self._consensus = data_dir / FILE, consensus
         self._saved: Objects = []
         self._revision = 0
@@ -36,14 +38,14 @@ class ReceiverFile:
         self._at_start: ClusterState | None = ClusterState.of(self._saved, self._revision)
 
     def state(self) -> ClusterState:
-        """The replica, unless there is no leader and the file is newer."""
+        """Return the replica's state, or the cached state if there is no leader and the cache is newer."""
         present = self._consensus.replica.state
         if self._at_start is None or self._consensus.leader_id is not None:
             return present
         return self._at_start if present.revision < self._at_start.revision else present
 
     async def save(self) -> None:
-        """Where something has changed. Raises `OSError`."""
+        """Write the file if its content has changed. Raises `OSError`."""
         state = self._consensus.replica.state
         if self._consensus.leader_id is None or state.revision == self._revision:
             return
@@ -55,6 +57,10 @@ class ReceiverFile:
     def _needed(self, state: ClusterState) -> Objects:
         if not (self._consensus.votes and state.tables[RECEIVERS].objects):
             return []
-        found = [each for kind in (RECEIVERS, SILENCES, DATA_KEYS) for each in state.tables[kind].objects.values()]
-        found += [state.nodes[each] for each in sorted(self._consensus.raft.membership.voters) if each in state.nodes]
-        return [(each.key, encode(each.value), each.revision) for each in found]
+        objects = [
+            stored for kind in (RECEIVERS, SILENCES, DATA_KEYS) for stored in state.tables[kind].objects.values()
+        ]
+        objects += [
+            state.nodes[voter] for voter in sorted(self._consensus.raft.membership.voters) if voter in state.nodes
+        ]
+        return [(stored.key, encode(stored.value), stored.revision) for stored in objects]

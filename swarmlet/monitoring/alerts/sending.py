@@ -1,6 +1,6 @@
-"""One notification to one receiver: a webhook, ntfy (docs.ntfy.sh/publish, "Publish as JSON"), or mail.
+"""Sends one notification to one receiver by webhook, ntfy (docs.ntfy.sh/publish, "Publish as JSON") or email.
 
-No error quotes a URL or a server's answer: errors are stored, and viewers read them.
+Error messages never quote a URL or a server's response, because they are stored and viewers can read them.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from swarmlet.model.state import ClusterState
 MAIL_WITHIN_S = 15.0
 FIRING, RESOLVED, TEST = "firing", "resolved", "test"
 NTFY_STYLES = {"critical": (5, "rotating_light"), "warning": (3, "warning"), RESOLVED: (2, "white_check_mark")}
-"""Priority and tag."""
+"""The ntfy priority and tag for each label."""
 
 
 class NotDelivered(SwarmletError):
@@ -30,7 +30,7 @@ class NotDelivered(SwarmletError):
 
 
 class AlertNotification(Struct, frozen=True):
-    """Its fields are the webhook's JSON."""
+    """A notification that an incident is firing or resolved. Its fields are the webhook's JSON payload."""
 
     incident: str
     status: str
@@ -46,31 +46,35 @@ class AlertNotification(Struct, frozen=True):
 
     @classmethod
     def of(cls, incident: Incident, cluster: str, is_resolution: bool) -> "AlertNotification":
+        """Build the firing or resolved notification for an incident."""
         shared = incident.model_dump(include=set(cls.__struct_fields__))
         return cls(incident.id, RESOLVED if is_resolution else FIRING, cluster, **shared)
 
     @property
     def id(self) -> str:
-        """The same in every attempt."""
+        """The idempotency key, which is the same for every attempt."""
         return f"{self.incident}-{self.opened_at:.0f}-{self.status}"
 
     @property
     def label(self) -> str:
+        """The severity, or `resolved`."""
         return RESOLVED if self.status == RESOLVED else self.severity
 
     @property
     def title(self) -> str:
+        """The subject line: cluster, label, rule and subject."""
         return f"[{self.cluster}] {self.label}: {self.rule} {self.subject}"
 
     @property
     def body(self) -> str:
+        """The message text: summary, likely cause and suggested command."""
         if self.resolved_at is not None:
             return f"This is over: {self.summary}"
         return "\n".join((self.summary, *([f"Cause: {self.verdict}"] if self.verdict else []), f"Next: {self.command}"))
 
 
 async def notify(vault: Vault, state: ClusterState, receiver: AlertReceiver, notification: AlertNotification) -> None:
-    """Raises `NotDelivered`."""
+    """Decrypt a receiver's address and send it a notification. Raises `NotDelivered`."""
     try:
         address = decode(ReceiverAddress, vault.open(state, receiver.address))
     except SecretLost as error:
@@ -79,7 +83,7 @@ async def notify(vault: Vault, state: ClusterState, receiver: AlertReceiver, not
 
 
 async def send(address: ReceiverAddress, notification: AlertNotification) -> None:
-    """Raises `NotDelivered`."""
+    """Send a notification to a webhook, ntfy or email address. Raises `NotDelivered`."""
     title, body = notification.title, notification.body
     match address.kind:
         case ReceiverKind.WEBHOOK:
@@ -140,7 +144,7 @@ async def _mail(address: ReceiverAddress, notification: AlertNotification) -> No
         raise NotDelivered(_cause(error.__cause__ or error)) from None
     except aiosmtplib.SMTPException as error:
         raise NotDelivered(error.message) from None
-    if refused and notification.status == TEST:  # to repeat an alert would send it to the others again
+    if refused and notification.status == TEST:  # retrying a real alert would duplicate it for the other recipients
         raise NotDelivered(f"the server refused {', '.join(refused)}")
 
 

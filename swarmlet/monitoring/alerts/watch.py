@@ -1,4 +1,4 @@
-"""Evaluates the alert rules: all of them while this node leads, and `quorum-lost` while it votes and nobody leads."""
+"""Evaluates the alert rules: all of them on the leader, and `quorum-lost` on a voter that has no leader."""
 
 import asyncio
 from collections.abc import Callable
@@ -16,6 +16,8 @@ from swarmlet.monitoring.alerts.dispatcher import AlertDispatcher, VerdictOf
 
 
 class AlertWatch:
+    """Evaluator of the alert rules that apply to this node's Raft role."""
+
     def __init__(
         self,
         consensus: Consensus,
@@ -31,11 +33,11 @@ class AlertWatch:
         self._state, self._agent_grace_s, self._term = state, agent_grace_s, 0
         self._stored, self._local = StoredIncidents(consensus), LocalIncidents()
         self._as_leader, self._as_voter = (
-            AlertDispatcher(book, state, vault, cluster, verdict) for book in (self._stored, self._local)
+            AlertDispatcher(store, state, vault, cluster, verdict) for store in (self._stored, self._local)
         )
 
     async def look(self, senders: asyncio.TaskGroup) -> None:
-        """Raises `SwarmletError` and `TimeoutError`."""
+        """Evaluate the rules once and start due deliveries in `senders`. Raises `SwarmletError` and `TimeoutError`."""
         consensus = self._consensus
         is_leaderless = consensus.votes and consensus.leader_id is None
         if not is_leaderless:
@@ -53,11 +55,12 @@ class AlertWatch:
             await self._as_leader.look([*cluster_conditions(facts), *service_conditions(facts)], facts.now, senders)
 
     def problems(self) -> list[str]:
+        """Return a message for each receiver that alerts fail to reach."""
         return list(delivery_problems(self._state(), [*self._stored.all(), *self._local.all()]))
 
     def _facts(self) -> AlertFacts:
         consensus = self._consensus
-        silent = {node for node, each in consensus.raft.progress().items() if not each.recently_active}
+        silent = {node for node, progress in consensus.raft.progress().items() if not progress.recently_active}
         return AlertFacts(
             self._state(),
             self._membership.observed(),

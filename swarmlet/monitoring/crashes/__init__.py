@@ -1,1 +1,1 @@
-"""What a node finds out about its tasks, and keeps of their deaths (`model.evidence`)."""
+"""Collects evidence about a node's tasks, and keeps records of their crashes (`model.evidence`)."""

@@ -1,14 +1,13 @@
-"""The records of deaths on a node's disk: one file a task, with a line for the index and a line for the records.
+"""Stores crash records on a node's disk: one file per task, with an index line and a line of records.
 
-Rules:
-- A task keeps its latest deaths and its very first one, which often caused the others.
-- The node keeps `TASKS_MAX` tasks, `BYTES_MAX` and `KEPT_S` at most. Then the service with most tasks loses one,
-  an ordinary end before a failure: neither a rollout nor a job that fails each minute displaces a rare crash.
-- Files are not synced, so they never delay the Raft log. A file that a power cut has torn is dropped.
-- A full disk is a cause of deaths. Records that can't be written stay in memory, `UNWRITTEN_MAX` at most.
-- So they do while the task's file can't be read, as without descriptors: writing it would lose the earlier ones.
+- Each task keeps its latest records and its very first, which often caused the others.
+- The node keeps at most `TASKS_MAX` tasks and `BYTES_MAX`, for `KEPT_S`. Eviction takes from the service with the most
+  tasks, and normal exits before failures, so neither a rollout nor a frequently failing job displaces a rare crash.
+- Files are not fsynced, so they never delay the Raft log. A file corrupted by a power failure is dropped.
+- A full disk can itself cause crashes, so up to `UNWRITTEN_MAX` records that cannot be written stay in memory.
+- Records also stay in memory while the task's file is unreadable, since writing it would lose the earlier records.
 
-The methods block, and any thread may call them.
+The methods block and are thread-safe.
 """
 
 import threading
@@ -33,63 +32,75 @@ log = structlog.get_logger()
 
 
 class ArchiveEntry(msgspec.Struct, frozen=True):
+    """The index entry for one task's crash records."""
+
     task: TaskId
     service: str
     created_at: float
-    """Of the task: a stack that is removed and deployed again may use an id again."""
+    """When the task was created. A stack that is removed and redeployed may reuse a task id."""
     died_at: float
     has_failed: bool
     size_bytes: int
 
 
 class DeathArchive:
+    """Size-limited on-disk archive of the crash records of a node's tasks."""
+
     def __init__(self, folder: Path) -> None:
         self.index: Mapping[TaskId, ArchiveEntry] = {}
-        """Replaced at each change, so the event loop may read it."""
+        """Replaced on each change rather than mutated, so the event loop may read it."""
         self._folder, self._lock = folder, threading.Lock()
         self._unwritten: dict[TaskId, TaskEvidence] = {}
 
     def load(self) -> None:
-        found = {}
-        with self._lock, suppress(OSError):  # there is no folder before the first death
+        """Load the index from disk, deleting corrupt files."""
+        index = {}
+        with self._lock, suppress(OSError):  # the directory does not exist before the first record
             for path in list(self._folder.iterdir()):
                 try:
                     with path.open("rb") as file:
                         entry = msgspec.json.decode(file.readline(), type=ArchiveEntry)
-                    found[entry.task] = entry
+                    index[entry.task] = entry
                 except OSError as error:
                     log.warning("death_record_unreadable", file=path.name, problem=error.strerror)
                 except msgspec.DecodeError as error:
                     log.warning("death_record_dropped", file=path.name, problem=str(error))
                     path.unlink()
-        self.index = found
+        self.index = index
 
     def read(self, task: TaskId) -> TaskEvidence | None:
+        """Return the crash records for a task id, or None if there are none."""
         return self._recalled(self.index.get(task))[0]
 
     def of(self, task: Task) -> TaskEvidence:
-        """Also of one that has never died."""
+        """Return a task's crash records, which are empty if it has never exited."""
         return self._recalled(self._entry_of(task))[0] or _without_deaths(task)
 
     def add(self, task: Task, death: TaskSnapshot) -> TaskEvidence:
-        """An agent that starts meets ended containers again: a run that has its record keeps that."""
+        """Add a crash record and return all of the task's records.
+
+        A run that already has a record keeps it, since a restarted agent finds exited containers again.
+        """
         with self._lock:
-            kept, is_whole = self._recalled(before := self._entry_of(task))
-            kept = kept or _without_deaths(task)
-            if death.started_at is not None and any(each.started_at == death.started_at for each in kept.deaths):
-                return kept
-            self._unwritten[task.id] = kept = _with_later(kept, [death])
-            body = kept.model_dump_json(exclude_defaults=True).encode()
-            has_failed_unread = not is_whole and before is not None and before.has_failed
-            has_failed = has_failed_unread or any(each.is_failure for each in kept.deaths)
+            evidence, is_complete = self._recalled(before := self._entry_of(task))
+            evidence = evidence or _without_deaths(task)
+            if death.started_at is not None and any(
+                record.started_at == death.started_at for record in evidence.deaths
+            ):
+                return evidence
+            self._unwritten[task.id] = evidence = _with_later(evidence, [death])
+            body = evidence.model_dump_json(exclude_defaults=True).encode()
+            has_failed_unread = not is_complete and before is not None and before.has_failed
+            has_failed = has_failed_unread or any(record.is_failure for record in evidence.deaths)
             entry = ArchiveEntry(task.id, task.service, task.created_at, death.at, has_failed, len(body))
             self.index = {**self.index, task.id: entry}
-            if is_whole:
+            if is_complete:
                 self._write(entry, body)
             self._make_room(task.id)
-            return kept
+            return evidence
 
     def expire(self, now: float) -> None:
+        """Delete the records of tasks whose last exit is older than the retention period."""
         with self._lock:
             for entry in self.index.values():
                 if entry.died_at < now - KEPT_S:
@@ -100,7 +111,7 @@ class DeathArchive:
         return entry if entry is not None and entry.created_at == task.created_at else None
 
     def _recalled(self, entry: ArchiveEntry | None) -> tuple[TaskEvidence | None, bool]:
-        """What memory and the file have of a task, and whether that is all there is."""
+        """Return a task's records from memory and disk, and whether they are complete."""
         if entry is None:
             return None, True
         unwritten = self._unwritten.get(entry.task)
@@ -116,12 +127,12 @@ class DeathArchive:
             return unwritten, not isinstance(error, OSError)
 
     def _write(self, entry: ArchiveEntry, body: bytes) -> None:
-        beside = self._folder / "new"
+        temporary = self._folder / "new"
         try:
             self._folder.mkdir(mode=0o700, exist_ok=True)
-            beside.touch(mode=0o600)
-            beside.write_bytes(msgspec.json.encode(entry) + b"\n" + body)
-            beside.replace(self._path(entry.task))
+            temporary.touch(mode=0o600)
+            temporary.write_bytes(msgspec.json.encode(entry) + b"\n" + body)
+            temporary.replace(self._path(entry.task))
             self._unwritten.pop(entry.task, None)
         except OSError as error:
             log.warning("death_record_not_written", task=entry.task, problem=error.strerror)
@@ -129,13 +140,15 @@ class DeathArchive:
     def _make_room(self, newest: TaskId) -> None:
         if len(self._unwritten) > UNWRITTEN_MAX:
             self._drop(next(iter(self._unwritten)))
-        while len(self.index) > TASKS_MAX or sum(each.size_bytes for each in self.index.values()) > BYTES_MAX:
-            others = [each for each in self.index.values() if each.task != newest]
-            tasks = Counter(each.service for each in others)
-            self._drop(min((-tasks[each.service], each.has_failed, each.died_at, each.task) for each in others)[-1])
+        while len(self.index) > TASKS_MAX or sum(entry.size_bytes for entry in self.index.values()) > BYTES_MAX:
+            others = [entry for entry in self.index.values() if entry.task != newest]
+            tasks = Counter(entry.service for entry in others)
+            self._drop(
+                min((-tasks[entry.service], entry.has_failed, entry.died_at, entry.task) for entry in others)[-1]
+            )
 
     def _drop(self, task: TaskId) -> None:
-        self.index = {id_: each for id_, each in self.index.items() if id_ != task}
+        self.index = {id_: entry for id_, entry in self.index.items() if id_ != task}
         self._unwritten.pop(task, None)
         with suppress(OSError):  # it was never written, or the next start finds it again
             self._path(task).unlink()
@@ -148,8 +161,8 @@ def _without_deaths(task: Task) -> TaskEvidence:
     return TaskEvidence(task=task.id, service=task.service, revision=task.revision, slot=task.slot)
 
 
-def _with_later(kept: TaskEvidence, later: Sequence[TaskSnapshot]) -> TaskEvidence:
-    """`later`: newest first; it may repeat some that are kept."""
-    deaths = [*(each for each in later if each not in kept.deaths), *kept.deaths]
+def _with_later(evidence: TaskEvidence, later: Sequence[TaskSnapshot]) -> TaskEvidence:
+    """Merge newer records into a task's evidence. `later` is ordered newest first and may contain duplicates."""
+    deaths = [*(record for record in later if record not in evidence.deaths), *evidence.deaths]
     del deaths[DEATHS_OF_A_TASK_MAX - 1 : -1]
-    return kept.model_copy(update={"deaths": tuple(deaths)})
+    return evidence.model_copy(update={"deaths": tuple(deaths)})

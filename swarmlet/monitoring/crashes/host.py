@@ -1,9 +1,7 @@
-"""The node around a task: how much its processes wait (PSI), and how full its disks are.
+"""Measures a node's resource pressure (PSI) and free disk space.
 
-A network file system may never answer. So each measurement has a thread of its own that nobody has to wait for, and a
-path that hangs is not asked again until it has answered.
-
-Sources: kernel documentation accounting/psi.rst; statvfs(3).
+A network file system may hang, so each measurement runs in its own daemon thread, and a hanging path is not queried
+again until it responds. Sources: kernel documentation accounting/psi.rst; statvfs(3).
 """
 
 import asyncio
@@ -25,37 +23,39 @@ HANGS_AFTER_S = 0.8
 
 
 def node_pressure(folder: Path = PRESSURE) -> NodePressure:
-    """The kernel answers from memory. Empty where it has no PSI."""
-    found = {}
+    """Read the node's pressure stall information, which never blocks. Empty if the kernel lacks PSI."""
+    percents = {}
     for resource in NodePressure.model_fields:
         with suppress(OSError):
             if some := re.match(r"some avg10=([\d.]+)", (folder / resource).read_text()):
-                found[resource] = float(some[1])
-    return NodePressure(**found)
+                percents[resource] = float(some[1])
+    return NodePressure(**percents)
 
 
 class DiskMeter:
+    """Reader of free disk space that tolerates hanging file systems."""
+
     def __init__(self) -> None:
         self._asked_at: dict[str, float] = {}
 
     async def measure(self, paths: Mapping[str, str]) -> tuple[DiskSpace, ...]:
-        """`paths`: of the host, by the names that they are to have. Leaves out those that are gone or hang."""
-        found: list[DiskSpace] = []
+        """Return the disk space at each host path, given by display name. Missing or hanging paths are omitted."""
+        disks: list[DiskSpace] = []
         if paths:
             done: Future[None] = Future()
             done.set_running_or_notify_cancel()
-            threading.Thread(target=self._measure, args=(paths, found, done), daemon=True).start()
+            threading.Thread(target=self._measure, args=(paths, disks, done), daemon=True).start()
             with suppress(TimeoutError):
                 await asyncio.wait_for(asyncio.wrap_future(done), HANGS_AFTER_S)
-        return tuple(found)
+        return tuple(disks)
 
-    def _measure(self, paths: Mapping[str, str], found: list[DiskSpace], done: Future[None]) -> None:
+    def _measure(self, paths: Mapping[str, str], disks: list[DiskSpace], done: Future[None]) -> None:
         for name, path in islice(paths.items(), DISKS_MAX):
             now = time.monotonic()
             if now - self._asked_at.setdefault(path, now) < HANGS_AFTER_S:
                 with suppress(OSError, ValueError):
                     if (disk := os.statvfs(path)).f_blocks:
-                        found.append(_space(name, disk))
+                        disks.append(_space(name, disk))
                 self._asked_at.pop(path, None)
         done.set_result(None)
 

@@ -1,9 +1,8 @@
-"""What a node notes about one run of a task while it lasts, and who ended it. Pure.
+"""Accumulates observations about one run of a task, and determines what ended it. Pure.
 
-Rules:
-- A young run is sampled often and an old one seldom: most deaths come early, and an agent at rest must cost little.
-- The history of memory spans the whole run. When it is full, the sample whose neighbours are closest goes.
-- A figure that can no longer be read keeps its last value.
+- New runs are sampled often and old runs rarely: most crashes happen early, and an idle agent must be cheap.
+- The memory history spans the whole run. When it is full, the sample whose neighbours are closest is dropped.
+- A metric that can no longer be read keeps its last value.
 """
 
 import signal
@@ -20,19 +19,21 @@ from swarmlet.node.tasks.restarts import SIGNALLED
 PROBES_MAX, SAMPLES_MAX = 8, 24
 SAMPLE_EVERY_S_MIN, SAMPLE_EVERY_S_MAX = 1.0, 60.0
 CRASHES = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP, signal.SIGPIPE)
-"""A program brings these upon itself."""
+"""Signals that a program causes itself."""
 
 
 class RunJournal:
+    """Resource samples and probe results collected during one run of a task."""
+
     def __init__(self) -> None:
         self.asked_at: float | None = None
-        """Wall time at which the agent asked for its start; None for one that it has adopted."""
+        """Unix time at which the agent started the container, or None if it adopted a running one."""
         self.address = ""
         self.was_ready = False
         self.kill_at: float | None = None
-        """Monotonic time at which its grace period ends; None unless the agent has sent its stop signal."""
+        """Monotonic time at which the stop grace period ends. None unless the stop signal was sent."""
         self.sample_at: float | None = None
-        """Monotonic time of the next sample; None until it runs."""
+        """Monotonic time of the next sample. None until the container runs."""
         self.gauges = TaskGauges()
         self.listening_ports: tuple[str, ...] = ()
         self.tmpfs: tuple[DiskSpace, ...] = ()
@@ -41,11 +42,13 @@ class RunJournal:
         self._probes: deque[tuple[ProbeAnswered, float, int]] = deque(maxlen=PROBES_MAX)
 
     def plan_sample(self, now: float) -> None:
+        """Schedule the next resource sample, at an interval that grows with the run's age."""
         if self.sample_at is None:
             self._running_since = now
         self.sample_at = now + min(max((now - self._running_since) / 4, SAMPLE_EVERY_S_MIN), SAMPLE_EVERY_S_MAX)
 
     def measured(self, gauges: TaskGauges, at: float) -> None:
+        """Record a sample of the task's resource metrics."""
         self.gauges = self.gauges.model_copy(update=gauges.model_dump(exclude_defaults=True))
         if gauges.memory_bytes is None:
             return
@@ -54,31 +57,35 @@ class RunJournal:
         if len(samples) > SAMPLES_MAX:
             del samples[min(range(1, SAMPLES_MAX), key=lambda index: samples[index + 1][0] - samples[index - 1][0])]
 
-    def probed(self, answer: ProbeAnswered, at: float) -> None:
-        last = next((each for each in reversed(self._probes) if each[0].readiness == answer.readiness), None)
-        if last is not None and last[0] == answer:
+    def probed(self, result: ProbeAnswered, at: float) -> None:
+        """Record a probe result, counting consecutive identical results as one entry."""
+        last = next((entry for entry in reversed(self._probes) if entry[0].readiness == result.readiness), None)
+        if last is not None and last[0] == result:
             self._probes.remove(last)
-            self._probes.append((answer, at, last[2] + 1))
+            self._probes.append((result, at, last[2] + 1))
         else:
-            self._probes.append((answer, at, 1))
+            self._probes.append((result, at, 1))
 
     def memory_history(self) -> tuple[MemorySample, ...]:
+        """Return the memory samples, oldest first."""
         return tuple(MemorySample(at=at, memory_bytes=size) for at, size in self._memory.copy())
 
     def probes(self, mask: Mask) -> tuple[ProbeResult, ...]:
+        """Return the recent probe results, with secrets redacted."""
         return tuple(
             ProbeResult(
                 at=at,
-                verdict=answer.verdict.value,
+                verdict=result.verdict.value,
                 count=count,
-                is_readiness=answer.readiness,
-                message=mask(answer.message),
-                output=mask(answer.output),
+                is_readiness=result.readiness,
+                message=mask(result.message),
+                output=mask(result.output),
             )
-            for answer, at, count in self._probes.copy()  # a thread reads them while the run goes on
+            for result, at, count in self._probes.copy()  # copy, since this runs in a thread while probes are added
         )
 
     def end(self, ended: RunEnd, mask: Mask) -> TaskEnd:
+        """Describe how the run ended: its cause, exit code and signal."""
         number = (ended.exit_code or 0) - SIGNALLED
         is_overdue = self.kill_at is not None and ended.at >= self.kill_at
         return TaskEnd(

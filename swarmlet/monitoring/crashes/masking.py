@@ -1,10 +1,9 @@
-"""Takes the values of a task's secrets and environment out of what a record quotes. Pure.
+"""Redacts a task's secrets and environment values from the text in crash records. Pure.
 
-Rules:
-- A variable's value becomes `${NAME}`, and each line of a secret `${secret}`.
-- A short value, a number or one plain word stays unless its name suggests a secret: `HOST=database` must not turn
-  'database is full' into a riddle.
-- Only literal copies are found. A program that prints a secret in another encoding has put it into its log.
+- A variable's value becomes `${NAME}`, and each line of a secret becomes `${secret}`.
+- A short value, number or plain word is kept unless its name suggests a secret: `HOST=database` must not garble
+  'database is full'.
+- Only literal copies are found. A secret printed in another encoding is not redacted, but is in the log anyway.
 """
 
 import re
@@ -14,7 +13,7 @@ from swarmlet.model.evidence import TEXT_CHARS_MAX, printable
 
 SECRET_CHARS_MIN, NAME_CHARS_MAX = 4, 64
 VALUES_MAX = 500
-"""A task with more has no lines quoted."""
+"""The output of a task with more values than this is not quoted at all."""
 
 _SENSITIVE = re.compile(r"PASS|PWD|SECRET|TOKEN|KEY|CREDENTIAL|AUTH|PRIVATE|SALT|PIN\b", re.IGNORECASE)
 _ORDINARY = re.compile(r".{0,7}|[a-z]{,12}|[\d.]{,15}")
@@ -22,25 +21,27 @@ _PASSWORD_IN_URL = re.compile(r"://[^/:@\s]{0,200}:([^/@\s]{1,200})@")
 
 
 class Mask:
+    """A callable that replaces a task's secrets and environment values in text with placeholders."""
+
     def __init__(self, environment: Mapping[str, str], secrets: Iterable[bytes] | None) -> None:
-        """`secrets`: their contents; None where the task has some that the node can no longer read."""
-        named = [*environment.items(), *(("secret", each.decode(errors="replace")) for each in secrets or ())]
-        found: dict[str, str] = {}
+        """`secrets` holds their contents, or is None if the node can no longer read some of them."""
+        named = [*environment.items(), *(("secret", content.decode(errors="replace")) for content in secrets or ())]
+        placeholders: dict[str, str] = {}
         for name, value in named:
             lines = [printable(line).strip() for line in value.splitlines()]
             hidden = lines if _SENSITIVE.search(name) else [line for line in lines if not _ORDINARY.fullmatch(line)]
-            for each in (*hidden, *_PASSWORD_IN_URL.findall(value)):
-                if len(each) >= SECRET_CHARS_MIN:
-                    found[each] = f"${{{name[:NAME_CHARS_MAX]}}}"
-        self.is_complete = secrets is not None and len(found) <= VALUES_MAX
-        self._values = list(found.items())[:VALUES_MAX]
+            for text in (*hidden, *_PASSWORD_IN_URL.findall(value)):
+                if len(text) >= SECRET_CHARS_MIN:
+                    placeholders[text] = f"${{{name[:NAME_CHARS_MAX]}}}"
+        self.is_complete = secrets is not None and len(placeholders) <= VALUES_MAX
+        self._values = list(placeholders.items())[:VALUES_MAX]
         self._longest = max((len(value) for value, _ in self._values), default=0)
 
     def __call__(self, text: str, *, is_lower_case: bool = False) -> str:
-        """Also cuts the text to its size: a cut beforehand would leave a part of a value."""
+        """Redact the text, then truncate it. Truncating first could leave part of a secret."""
         text, spans = printable(text[: 4 * TEXT_CHARS_MAX + self._longest]), []
-        for written, name in self._values:
-            value, end = written.lower() if is_lower_case else written, 0
+        for original, name in self._values:
+            value, end = original.lower() if is_lower_case else original, 0
             while (start := text.find(value, end, TEXT_CHARS_MAX + len(value))) >= 0:
                 end = start + len(value)
                 spans.append((start, end, name))

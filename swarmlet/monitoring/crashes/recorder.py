@@ -1,9 +1,8 @@
-"""Watches a node's tasks, records each death, and answers what the node knows. Decision record 0185.
+"""Samples a node's tasks, records each exit, and responds to queries for this evidence.
 
-Rules:
-- Healing never waits for it. A task's runner tells it of each step; it notes that and works beside the restart.
-- It samples one run at a time, and rests after each: its cost has a limit however many tasks there are.
-- A question waits for the records that are being made, so whoever has seen a task fail finds its death.
+- Restarts never wait for the recorder. The task runner reports each step, and recording runs concurrently.
+- It samples one run at a time and pauses after each, so its cost is bounded however many tasks there are.
+- A query waits for records in progress, so a client that has seen a task fail finds its crash record.
 """
 
 import asyncio
@@ -30,7 +29,7 @@ from swarmlet.node.tasks.knowledge import RunEnd, TaskKnowledge
 RECORDED_WITHIN_S, ANSWERED_WITHIN_S = 5.0, 1.2
 REST_S = 0.1
 PORTS_REST_S = 2.0
-"""Listing a task's ports costs the kernel far more than all else in a sample."""
+"""Listing a task's ports costs the kernel far more than the rest of a sample."""
 EXPIRE_EVERY_S = 3600.0
 ANSWER_BYTES_MAX = 4 << 20
 
@@ -38,7 +37,7 @@ ANSWER_BYTES_MAX = 4 << 20
 class _WatchedTask(Struct):
     known: TaskKnowledge
     journal: RunJournal = field(default_factory=RunJournal)
-    """Of the present run, or of the next one."""
+    """The journal of the current or the next run."""
     is_ready: bool = False
     end: RunEnd | None = None
     recording: asyncio.Task[None] | None = None
@@ -46,16 +45,19 @@ class _WatchedTask(Struct):
 
 
 class DeathRecorder:
+    """Recorder that samples a node's running tasks and archives a snapshot whenever one exits."""
+
     def __init__(
         self, sources: EvidenceSources, archive: DeathArchive, recorded: Callable[[TaskEvidence], None]
     ) -> None:
-        """`recorded` hears of a task that has a new record, or has some from before the agent started."""
+        """Call `recorded` for each task that has a new record, or records from before the agent started."""
         self._sources, self._archive, self._recorded = sources, archive, recorded
         self._watched: dict[TaskId, _WatchedTask] = {}
         self._scope = TaskScope("death records")
         self._loaded, self._run_began = asyncio.Event(), asyncio.Event()
 
     async def run(self) -> None:
+        """Load the archive, then sample tasks and expire old records until cancelled."""
         await to_side_thread(self._archive.load)
         self._loaded.set()
         self._scope.spawn(self._keep_sampling())
@@ -66,27 +68,30 @@ class DeathRecorder:
         finally:
             await self._scope.close()
 
-    # What the node loop tells
+    # Events from the node loop
 
-    def stepped(self, known: TaskKnowledge, event: events.Event) -> None:
-        """Before the step's effects are carried out: they may remove the task's secrets and its container."""
-        if known.task is None:
+    def stepped(self, knowledge: TaskKnowledge, event: events.Event) -> None:
+        """Observe a step of a task's state machine, and start a record if its run has ended.
+
+        Call before the step's effects are executed, since they may remove the task's secrets and container.
+        """
+        if knowledge.task is None:
             return
-        watched = self._watched.get(known.task_id)
+        watched = self._watched.get(knowledge.task_id)
         if watched is None:
-            watched = self._watched[known.task_id] = _WatchedTask(known)
-            if not self._loaded.is_set() or known.task_id in self._archive.index:
-                watched.recording = self._scope.spawn(self._recall(watched, known.task))
-        watched.known = known
-        if known.last_end is not None and known.last_end is not watched.end:
-            journal, watched.journal, watched.end = watched.journal, RunJournal(), known.last_end
+            watched = self._watched[knowledge.task_id] = _WatchedTask(knowledge)
+            if not self._loaded.is_set() or knowledge.task_id in self._archive.index:
+                watched.recording = self._scope.spawn(self._recall(watched, knowledge.task))
+        watched.known = knowledge
+        if knowledge.last_end is not None and knowledge.last_end is not watched.end:
+            journal, watched.journal, watched.end = watched.journal, RunJournal(), knowledge.last_end
             with faults_logged("death_not_recorded"):
-                taker = SnapshotTaker(self._sources, known, journal, known.last_end)
-                watched.recording = self._scope.spawn(self._record(watched, known.task, taker, watched.recording))
-        self._note(watched.journal, known, event)
+                taker = SnapshotTaker(self._sources, knowledge, journal, knowledge.last_end)
+                watched.recording = self._scope.spawn(self._record(watched, knowledge.task, taker, watched.recording))
+        self._note(watched.journal, knowledge, event)
 
     def with_last_death(self, task: TaskId, status: TaskStatus | None) -> TaskStatus | None:
-        """To be called with each status that is published."""
+        """Return the status with a summary of the task's last crash. Call for every published status."""
         watched = self._watched.get(task)
         if watched is None or status is None:
             self._watched.pop(task, None)
@@ -95,19 +100,19 @@ class DeathRecorder:
         watched.journal.was_ready |= status.ready
         return status.model_copy(update={"last_death": watched.last_death}) if watched.last_death else status
 
-    def _note(self, journal: RunJournal, known: TaskKnowledge, event: events.Event) -> None:
-        if isinstance(known.busy, events.StartContainer) and journal.asked_at is None:
+    def _note(self, journal: RunJournal, knowledge: TaskKnowledge, event: events.Event) -> None:
+        if isinstance(knowledge.busy, events.StartContainer) and journal.asked_at is None:
             journal.asked_at = time.time()
-        if known.state is not ContainerState.RUNNING:
+        if knowledge.state is not ContainerState.RUNNING:
             return
-        journal.address = known.address or journal.address
+        journal.address = knowledge.address or journal.address
         if journal.sample_at is None:
             journal.plan_sample(time.monotonic())
             self._run_began.set()
-        if isinstance(event, events.ProbeAnswered) and event.run == known.run.number:
+        if isinstance(event, events.ProbeAnswered) and event.run == knowledge.run.number:
             journal.probed(event, time.time())
-        if isinstance(known.busy, events.StopContainer) and known.busy.grace_s and journal.kill_at is None:
-            journal.kill_at = time.monotonic() + known.busy.grace_s
+        if isinstance(knowledge.busy, events.StopContainer) and knowledge.busy.grace_s and journal.kill_at is None:
+            journal.kill_at = time.monotonic() + knowledge.busy.grace_s
 
     async def _recall(self, watched: _WatchedTask, task: Task) -> None:
         await self._loaded.wait()
@@ -130,7 +135,9 @@ class DeathRecorder:
         ports_at = 0.0
         while True:
             self._run_began.clear()
-            planned = ((each.journal.sample_at, id_) for id_, each in self._watched.items() if each.journal.sample_at)
+            planned = (
+                (entry.journal.sample_at, id_) for id_, entry in self._watched.items() if entry.journal.sample_at
+            )
             due_at, task = min(planned, default=(time.monotonic() + EXPIRE_EVERY_S, None))
             if task is None or due_at > time.monotonic():
                 with suppress(TimeoutError):
@@ -138,25 +145,26 @@ class DeathRecorder:
                         await self._run_began.wait()
                 continue
             watched = self._watched[task]
-            known, journal = watched.known, watched.journal
+            knowledge, journal = watched.known, watched.journal
             journal.plan_sample(time.monotonic())
-            if known.task is not None and known.container is not None:
+            if knowledge.task is not None and knowledge.container is not None:
                 if with_ports := not watched.is_ready and time.monotonic() >= ports_at:
                     ports_at = time.monotonic() + PORTS_REST_S
                 with faults_logged("task_not_sampled"):
-                    await sample(self._sources, known.task, known.container, journal, with_ports=with_ports)
+                    await sample(self._sources, knowledge.task, knowledge.container, journal, with_ports=with_ports)
             await asyncio.sleep(REST_S)
 
-    # What others ask
+    # Queries
 
     async def answer(self, query: EvidenceQuery) -> NodeEvidence:
+        """Return the crash records, task snapshots and node metrics that a query selects."""
         await self._loaded.wait()
         chosen = self._chosen(query)
-        found, disks = await asyncio.gather(
+        results, disks = await asyncio.gather(
             asyncio.gather(*(self._evidence(task, query) for task in chosen[:ITEMS_MAX])),
             self._sources.disks.measure({"": self._sources.data_dir}),
         )
-        tasks = await to_side_thread(_fitting, [each for each in found if each is not None])
+        tasks = await to_side_thread(_fitting, [evidence for evidence in results if evidence is not None])
         return NodeEvidence(
             at=time.time(),
             pressure=node_pressure(),
@@ -167,11 +175,11 @@ class DeathRecorder:
 
     def _chosen(self, query: EvidenceQuery) -> list[TaskId]:
         index = self._archive.index
-        services = {id_: each.service for id_, each in index.items() if each.has_failed or not query.only_failures}
-        for id_, each in self._watched.items():
-            is_recorded_now = each.recording is not None and not each.recording.done()
-            if each.known.task is not None and (query.with_present or is_recorded_now):
-                services[id_] = each.known.task.service
+        services = {id_: entry.service for id_, entry in index.items() if entry.has_failed or not query.only_failures}
+        for id_, watched in self._watched.items():
+            is_recorded_now = watched.recording is not None and not watched.recording.done()
+            if watched.known.task is not None and (query.with_present or is_recorded_now):
+                services[id_] = watched.known.task.service
         others = [id_ for id_, service in services.items() if query.covers(service)]
         others.sort(key=lambda id_: (id_ in self._watched, index[id_].died_at if id_ in index else 0.0), reverse=True)
         return list(dict.fromkeys((*(id_ for id_ in query.tasks if id_ in services), *others)))
@@ -179,22 +187,22 @@ class DeathRecorder:
     async def _evidence(self, task_id: TaskId, query: EvidenceQuery) -> TaskEvidence | None:
         watched, now = self._watched.get(task_id), None
         if watched is None or (task := watched.known.task) is None:
-            kept = await to_side_thread(self._archive.read, task_id)
+            evidence = await to_side_thread(self._archive.read, task_id)
         else:
             deadline = time.monotonic() + ANSWERED_WITHIN_S
             if query.with_present:
                 now = await SnapshotTaker(self._sources, watched.known, watched.journal, None).take(ANSWERED_WITHIN_S)
             if watched.recording is not None:
                 await asyncio.wait([watched.recording], timeout=deadline - time.monotonic())
-            kept = await to_side_thread(self._archive.of, task)
-        if kept is None:
+            evidence = await to_side_thread(self._archive.of, task)
+        if evidence is None:
             return None
-        deaths = tuple(each for each in kept.deaths if each.is_failure or not query.only_failures)
-        return kept.model_copy(update={"now": now, "deaths": deaths[: query.deaths_max]})
+        deaths = tuple(record for record in evidence.deaths if record.is_failure or not query.only_failures)
+        return evidence.model_copy(update={"now": now, "deaths": deaths[: query.deaths_max]})
 
 
 def _in_short(task: Task, evidence: TaskEvidence) -> LastDeath | None:
-    """Of its last failure."""
+    """Summarize the task's most recent failure."""
     for death in evidence.deaths:
         if death.end is not None and death.end.is_failure:
             from swarmlet.monitoring.diagnosis.rules import verdict_of_death
@@ -210,10 +218,10 @@ def _in_short(task: Task, evidence: TaskEvidence) -> LastDeath | None:
     return None
 
 
-def _fitting(found: list[TaskEvidence]) -> tuple[TaskEvidence, ...]:
+def _fitting(results: list[TaskEvidence]) -> tuple[TaskEvidence, ...]:
     size_bytes = 0
-    for number, each in enumerate(found):
-        size_bytes += len(each.model_dump_json(exclude_defaults=True).encode())
+    for number, evidence in enumerate(results):
+        size_bytes += len(evidence.model_dump_json(exclude_defaults=True).encode())
         if size_bytes > ANSWER_BYTES_MAX:
-            return tuple(found[:number])
-    return tuple(found)
+            return tuple(results[:number])
+    return tuple(results)

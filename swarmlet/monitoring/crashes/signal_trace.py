@@ -1,14 +1,13 @@
-"""Names the process whose signal ended a container, from the kernel's tracepoint `signal_generate`.
+"""Identifies the process whose signal killed a container, using the kernel tracepoint `signal_generate`.
 
-Rules:
-- All agents of a host, past and present, share one tracefs instance. The kernel filters into a small ring, and an agent
-  reads that only at a death. Reading consumes nothing.
-- No name is better than a wrong one: exactly one process must have sent that signal shortly before the end.
-- The trace counts processes as the host does, so an agent in a pid namespace does not use it.
-- A process chooses its name, line ends included. The sender's name has a fixed width, and the 15 bytes of the target's
-  are too few to imitate the rest of a line.
+- All agents on a host share one tracefs instance. The kernel filters events into a small ring buffer, which an agent
+  reads only after a crash. Reading does not consume events.
+- No name is better than a wrong one: exactly one process must have sent the signal shortly before the exit.
+- The trace uses the host's pids, so an agent in a pid namespace does not use it.
+- A process can put newlines in its name. The sender's name has a fixed width, and the target's 15 bytes are too few to
+  forge the rest of a line.
 
-Sources: kernel documentation trace/ftrace.rst ('Instances'), include/trace/events/signal.h; decision record 0206.
+Sources: kernel documentation trace/ftrace.rst ('Instances'), include/trace/events/signal.h.
 """
 
 import os
@@ -27,23 +26,23 @@ INSTANCE = Path("/sys/kernel/tracing/instances/swarmlet")
 HOST_PID_NAMESPACE = 0xEFFFFFFC
 """PROC_PID_INIT_INO."""
 SENT_WITHIN_S = 10.0
-"""A program may clean up first, and a large one takes seconds to free its memory."""
+"""The longest time from signal to exit. A program may clean up first, and take seconds to free its memory."""
 TRACED = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGKILL, signal.SIGTERM)
-"""Programs use the others among themselves, often enough to flood the ring."""
+"""Programs use the other signals internally, often enough to flood the ring buffer."""
 SENT_BY_A_PROCESS = (0, -1, -6)
-"""SI_USER, SI_QUEUE, SI_TKILL. With another code, the trace names whichever process had the processor."""
+"""SI_USER, SI_QUEUE and SI_TKILL. For other codes, the trace names whichever process was on the CPU."""
 NAME_FORGOTTEN = "<...>"
 
-_DELIVERED = f"result == 0 && ({' || '.join(f'sig == {each:d}' for each in TRACED)})"
+_DELIVERED = f"result == 0 && ({' || '.join(f'sig == {number:d}' for number in TRACED)})"
 _CHILD_KILLED = f"sig == {signal.SIGCHLD:d} && code == {os.CLD_KILLED}"
 _ENABLE = "events/signal/signal_generate/enable"
 SETTINGS = {
-    "buffer_size_kb": "16",  # for each processor: about 300 signals
+    "buffer_size_kb": "16",  # per CPU: about 300 signals
     "trace_clock": "mono",
     "events/signal/signal_generate/filter": f"({_DELIVERED}) || ({_CHILD_KILLED})",
     _ENABLE: "1",
 }
-"""In this order. The agent's unit lets it write these files and no others."""
+"""Written in this order. The agent's systemd unit lets it write only these files."""
 _LINE = re.compile(
     rb"^(?P<name>.{16})-(?P<sender>\d+) +(?:\([ \d-]+\) )?\[\d+\] (?:\S{4,5} )? *(?P<at>\d+\.\d{6}): signal_generate: "
     rb"sig=(?P<number>\d+) errno=-?\d+ code=(?P<code>-?\d+) comm=.{0,15} pid=(?P<target>\d+) grp=\d res=\d$",
@@ -54,8 +53,10 @@ log = structlog.get_logger()
 
 
 class TracedSignal(Struct, frozen=True):
+    """One signal from the kernel trace, with its sender and target."""
+
     at: float
-    """Monotonic."""
+    """Monotonic time."""
     number: int
     code: int
     target: int
@@ -64,13 +65,14 @@ class TracedSignal(Struct, frozen=True):
 
 
 class SignalTrace:
-    """The methods block."""
+    """Reader of the kernel's trace of signals sent between processes. Its methods block."""
 
     def __init__(self, instance: Path = INSTANCE, pid_namespace: Path = Path("/proc/self/ns/pid")) -> None:
         self._instance, self._pid_namespace = instance, pid_namespace
         self._is_on = False
 
     def start(self) -> None:
+        """Enable signal tracing if possible, and otherwise log why not."""
         try:
             if self._pid_namespace.stat().st_ino != HOST_PID_NAMESPACE:
                 log.info("signals_not_traced", problem="the agent is in a pid namespace")
@@ -84,11 +86,12 @@ class SignalTrace:
             log.info("signals_not_traced", problem=str(error))
 
     def read(self) -> list[TracedSignal]:
-        """Raises `OSError`."""
+        """Return the traced signals, or none if tracing is off. Raises `OSError`."""
         return traced_signals((self._instance / "trace").read_bytes()) if self._is_on else []
 
 
 def traced_signals(trace: bytes) -> list[TracedSignal]:
+    """Parse the signals from the contents of a tracefs `trace` file."""
     return [
         TracedSignal(
             at=float(line["at"]),
@@ -103,17 +106,20 @@ def traced_signals(trace: bytes) -> list[TracedSignal]:
 
 
 def sender_of(number: int, ended: EndedProcess, trace: Sequence[TracedSignal], *, is_init: bool) -> SignalSender | None:
-    """An init process passes signals on to its child, and exits with 128 + N when signal N has killed that."""
+    """Return the process that sent the fatal signal, or None if that is unknown or ambiguous.
+
+    An init process (`is_init`) forwards signals to its child, and exits with 128 + N if signal N killed the child.
+    """
     since = max(ended.seen_at, ended.ended_at - SENT_WITHIN_S)
-    recent = [each for each in trace if since <= each.at <= ended.ended_at]
-    sent = [each for each in recent if each.number == number and each.target == ended.pid]
+    recent = [event for event in trace if since <= event.at <= ended.ended_at]
+    sent = [event for event in recent if event.number == number and event.target == ended.pid]
     if is_init and not (sent and number == signal.SIGKILL):
-        children = {each.sender for each in recent if each.number == signal.SIGCHLD and each.target == ended.pid}
-        if len(children) > 1:  # the trace does not say which of them was the program
+        children = {event.sender for event in recent if event.number == signal.SIGCHLD and event.target == ended.pid}
+        if len(children) > 1:  # the trace does not show which child was the main program
             return None
-        sent += [each for each in recent if each.number == number and each.target in children]
-        sent = [each for each in sent if each.sender != ended.pid]
-    if len({each.sender for each in sent}) != 1 or any(each.code not in SENT_BY_A_PROCESS for each in sent):
+        sent += [event for event in recent if event.number == number and event.target in children]
+        sent = [event for event in sent if event.sender != ended.pid]
+    if len({event.sender for event in sent}) != 1 or any(event.code not in SENT_BY_A_PROCESS for event in sent):
         return None
     name = sent[0].sender_name
     return SignalSender(pid=sent[0].sender, name="" if name == NAME_FORGOTTEN else name)

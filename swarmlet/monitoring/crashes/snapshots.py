@@ -1,9 +1,8 @@
-"""Takes one snapshot of a run, living or dead, from the runtime, the traffic process and the host.
+"""Takes a snapshot of a running or exited task from the container runtime, the data plane and the host.
 
-Rules:
-- What the agent has in memory is taken at once, in the constructor. The rest is asked for side by side.
-- A source that fails or is late costs its own facts only, and `missing` says so.
-- Of a run that ended while no agent was there, the node's present state is left out: it is not that of the death.
+- In-memory state is captured immediately, in the constructor. Other sources are queried concurrently.
+- A source that fails or times out loses only its own facts, and is listed in `missing`.
+- For a run that ended while no agent was running, the node's current state is omitted, since it is unrelated.
 """
 
 import asyncio
@@ -40,20 +39,22 @@ from swarmlet.node.tasks.knowledge import RunEnd, TaskKnowledge
 from swarmlet.node.tasks.restarts import SIGNALLED
 
 LINES_OF_THE_NEXT_RUN_MAX = 200
-"""It may have begun to write before the log is read."""
+"""The next run may write lines before the log is read."""
 START_NOTED_WITHIN_S = 0.1
-"""An engine notes a start after the program has begun."""
+"""The container engine records the start time slightly after the program starts."""
 UNSEEN = "the node's state, probes and calls at that time: the run ended while the agent was away"
 
 
 class EvidenceSources(Struct, frozen=True):
+    """The runtime, callbacks and meters from which task snapshots are collected."""
+
     runtime: Runtime
     data_dir: str
     dependencies: Callable[[Task], tuple[DependencyState, ...]]
     secrets: Callable[[Task], list[bytes] | None]
-    """As `Mask` takes them."""
+    """Returns the contents of a task's secrets for `Mask`."""
     notes: Callable[[str, float], Awaitable[Notes | None]]
-    """Of an address since a wall time; None without a traffic process."""
+    """Returns the DNS lookups and refused connections of a task IP since a Unix time. None without a data plane."""
     disks: DiskMeter = field(default_factory=DiskMeter)
     signals: SignalTrace = field(default_factory=SignalTrace)
 
@@ -61,11 +62,11 @@ class EvidenceSources(Struct, frozen=True):
 async def sample(
     sources: EvidenceSources, task: Task, container: ContainerId, journal: RunJournal, *, with_ports: bool
 ) -> RunVitals:
-    """Notes in the journal what will vanish with the run. Raises `ContainerRuntimeError`."""
+    """Sample a container's metrics, tmpfs usage and ports into its journal. Raises `ContainerRuntimeError`."""
     vitals = await sources.runtime.vitals(container)
     journal.measured(vitals.gauges, time.time())
     if vitals.pid:
-        targets = (each.target for each in task.template.mounts if each.kind is MountKind.TMPFS)
+        targets = (mount.target for mount in task.template.mounts if mount.kind is MountKind.TMPFS)
         inside = {target: f"/proc/{vitals.pid}/root{target}" for target in targets}
         journal.tmpfs = await sources.disks.measure(inside) or journal.tmpfs
         if with_ports and journal.address:
@@ -74,28 +75,33 @@ async def sample(
 
 
 class SnapshotTaker:
-    def __init__(self, sources: EvidenceSources, known: TaskKnowledge, journal: RunJournal, end: RunEnd | None) -> None:
-        assert known.task is not None
-        self._sources, self._task, self._journal, self._end = sources, known.task, journal, end
-        self._at, self._secrets = time.time(), sources.secrets(known.task)
+    """Collector of one diagnostic snapshot of a task: metrics, log lines, disks and network activity."""
+
+    def __init__(
+        self, sources: EvidenceSources, knowledge: TaskKnowledge, journal: RunJournal, end: RunEnd | None
+    ) -> None:
+        assert knowledge.task is not None
+        self._sources, self._task, self._journal, self._end = sources, knowledge.task, journal, end
+        self._at, self._secrets = time.time(), sources.secrets(knowledge.task)
         has_run = end.has_run if end is not None else journal.sample_at is not None
-        self._container = known.container if has_run else None
+        self._container = knowledge.container if has_run else None
         self._is_unseen = has_run and journal.asked_at is None and journal.sample_at is None
         self._vitals = RunVitals(started_at=journal.asked_at if has_run else None)
         self._lines: list[LogLine] = []
         self._notes: Notes = (), ()
         self._missing = [UNSEEN] if self._is_unseen else []
         self._found: dict[str, Any] = {
-            "restarts": known.restarts.count,
-            "image": known.task.template.image,
-            "image_id": known.image.id,
-            "image_digest": known.image.digest or known.task.image_digest,
-            "dependencies": () if self._is_unseen else sources.dependencies(known.task)[:ITEMS_MAX],
+            "restarts": knowledge.restarts.count,
+            "image": knowledge.task.template.image,
+            "image_id": knowledge.image.id,
+            "image_digest": knowledge.image.digest or knowledge.task.image_digest,
+            "dependencies": () if self._is_unseen else sources.dependencies(knowledge.task)[:ITEMS_MAX],
         }
 
     async def take(self, within_s: float) -> TaskSnapshot:
+        """Query all sources within the time limit and return the snapshot, with secrets redacted."""
         end = asyncio.get_running_loop().time() + within_s
-        deadline = end - within_s / 4  # the second round needs the first one's paths and times
+        deadline = end - within_s / 4  # the second round needs the paths and times from the first
 
         async def ask(what: str, source: Callable[[], Awaitable[None]]) -> None:
             try:
@@ -111,9 +117,10 @@ class SnapshotTaker:
         return await to_side_thread(self._snapshot)
 
     def _mask(self) -> Mask:
-        given = dict(each.partition("=")[::2] for each in self._vitals.environment)  # the template's may be sealed
-        values = {name: given.get(name, value) for name, value in self._task.template.environment.items()}
-        return Mask(values, self._secrets if given or not values else None)
+        # the template's values may be encrypted
+        actual = dict(assignment.partition("=")[::2] for assignment in self._vitals.environment)
+        values = {name: actual.get(name, value) for name, value in self._task.template.environment.items()}
+        return Mask(values, self._secrets if actual or not values else None)
 
     @property
     def _since(self) -> float:
@@ -135,10 +142,10 @@ class SnapshotTaker:
         template = self._task.template
         self._found["pressure"] = node_pressure()
         disks = await self._sources.disks.measure({"": self._sources.data_dir, **self._vitals.paths})
-        read_only = {"/": template.read_only} | {each.target: each.read_only for each in template.mounts}
+        read_only = {"/": template.read_only} | {mount.target: mount.read_only for mount in template.mounts}
         self._found["disks"] = [
-            each.model_copy(update={"read_only": read_only.get(each.path, False)})
-            for each in (*disks, *self._journal.tmpfs)
+            disk.model_copy(update={"read_only": read_only.get(disk.path, False)})
+            for disk in (*disks, *self._journal.tmpfs)
         ]
 
     async def _read_calls(self) -> None:
@@ -151,15 +158,15 @@ class SnapshotTaker:
             self._notes = notes
 
     def _quoted(self, mask: Mask) -> tuple[OutputLine, ...]:
-        own = [each for each in self._lines if each.at >= self._since and (not self._end or each.at <= self._at)]
-        if own and not mask.is_complete:
+        lines = [line for line in self._lines if line.at >= self._since and (not self._end or line.at <= self._at)]
+        if lines and not mask.is_complete:
             self._missing.append("its lines: the node could not take its secrets out of them")
             return ()
-        self._missing += [each.text for each in own[-LINES_MAX:] if each.stream == "gap"][:1]
+        self._missing += [line.text for line in lines[-LINES_MAX:] if line.stream == "gap"][:1]
         return tuple(
-            OutputLine(at=each.at, stream=each.stream, text=mask(each.text))
-            for each in own[-LINES_MAX:]
-            if each.stream != "gap"
+            OutputLine(at=line.at, stream=line.stream, text=mask(line.text))
+            for line in lines[-LINES_MAX:]
+            if line.stream != "gap"
         )
 
     def _with_sender(self, end: TaskEnd, mask: Mask) -> TaskEnd:
@@ -193,8 +200,10 @@ class SnapshotTaker:
             memory_history=journal.memory_history(),
             listening_ports=journal.listening_ports,
             lines=self._quoted(mask),
-            lookups=tuple(NameLookup(**each | {"name": mask(each["name"], is_lower_case=True)}) for each in lookups),
-            refused=tuple(RefusedCall(**each) for each in refused),
+            lookups=tuple(
+                NameLookup(**fields | {"name": mask(fields["name"], is_lower_case=True)}) for fields in lookups
+            ),
+            refused=tuple(RefusedCall(**fields) for fields in refused),
             probes=journal.probes(mask),
             missing=tuple(self._missing),
             **self._found,

@@ -1,8 +1,8 @@
-"""Why an application fails. Pure: facts in, findings out. Decision record 0188.
+"""Root cause analysis for failing applications. Pure: it takes facts and returns findings.
 
-1. `facts` is all that a diagnosis knows. A bundle is exactly that, so every diagnosis can be repeated from its bundle.
-2. `cases` decides what is wrong with each task (its symptom), and which of its runs shows it.
-3. `phrases` recognises what programs print; `calls` finds out whom a task calls.
-4. Each of the `rules` offers a hypothesis with a score. The best one explains the task.
-5. `findings` follows failed calls to the service where the trouble begins, and adds the `circumstances`.
+1. `facts` is the complete input. A bundle contains exactly these, so every diagnosis can be repeated from its bundle.
+2. `cases` determines each task's symptom, and the run that shows it.
+3. `phrases` recognizes error messages; `calls` determines which services a task calls.
+4. Each of the `rules` proposes a hypothesis with a score, and the best one explains the task.
+5. `findings` follows failed calls to the service where the problem originates, and adds the `circumstances`.
 """

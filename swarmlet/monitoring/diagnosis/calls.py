@@ -1,6 +1,6 @@
-"""Whom a task calls: by `depends_on`, by the names that it asked for, and by the names and addresses in its errors.
+"""Infers which services a task calls, from `depends_on`, its DNS lookups, and names and addresses in its errors.
 
-A short name means a service of the caller's own stack or networks. Many stacks have a `db`, and those are strangers.
+A short name refers only to a service in the caller's stack or networks, since many unrelated stacks have a `db`.
 """
 
 import re
@@ -16,61 +16,73 @@ _PORT = re.compile(r"(?:[a-z)]:|\.\d{1,3}:|port[ =])(\d{2,5})\b")
 
 
 def callees(case: TaskCase) -> tuple[str, ...]:
-    """Those that it was seen to call first."""
+    """Return the ids of the services that a task calls, observed calls before declared dependencies."""
     run = case.run
-    seen = (*(each.to for each in run.refused), *(each.service for each in run.lookups), *case.service.depends_on)
-    return tuple(each for each in dict.fromkeys(seen) if each in case.facts.services and each != case.service.id)
+    seen = (
+        *(refused.to for refused in run.refused),
+        *(lookup.service for lookup in run.lookups),
+        *case.service.depends_on,
+    )
+    return tuple(
+        service_id
+        for service_id in dict.fromkeys(seen)
+        if service_id in case.facts.services and service_id != case.service.id
+    )
 
 
 def hosts_in(text: str) -> list[str]:
-    """Every word that could be a name or an address."""
+    """Return every word in the text that could be a host name or an address."""
     return [word.rstrip(".").removesuffix(".swarmlet.internal") for word in _HOST.findall(text.lower())]
 
 
 def port_in(text: str) -> int | None:
+    """Return the last port number mentioned in the text, if any."""
     ports = _PORT.findall(text.lower())
     return int(ports[-1]) if ports else None
 
 
 def named_in(case: TaskCase, text: str) -> list[ServiceFacts]:
+    """Return the other services that the text mentions by name or address."""
     caller = case.service
-    found = {
-        each.id: each
+    services = {
+        service.id: service
         for word in hosts_in(text)
-        for each in case.facts.by_name.get(word, ())
-        if each.id != caller.id and ("." in word or each.stack == caller.stack or share_network(caller, each))
+        for service in case.facts.by_name.get(word, ())
+        if service.id != caller.id and ("." in word or service.stack == caller.stack or share_network(caller, service))
     }
-    return list(found.values())
+    return list(services.values())
 
 
 def meant_by(case: TaskCase, clue: Clue) -> tuple[str, ...]:
-    """The services that an error may be about."""
-    return tuple(each.id for each in named_in(case, clue.text)) or callees(case)
+    """Return the ids of the services that an error message may refer to."""
+    return tuple(service.id for service in named_in(case, clue.text)) or callees(case)
 
 
 def share_network(one: ServiceFacts, other: ServiceFacts) -> bool:
+    """Return whether two services have a network in common."""
     return not one.networks.keys().isdisjoint(other.networks)
 
 
 def failed_call(case: TaskCase, *causes: RootCause) -> Clue | None:
-    """A probe that can't reach the task itself tells of no call."""
-    found = (case.clues[cause] for cause in causes if cause in case.clues)
-    return next((clue for clue in found if clue.source != BY_PROBE or named_in(case, clue.text)), None)
+    """Return the first clue of a failed outgoing call. A probe that cannot reach the task itself does not count."""
+    clues = (case.clues[cause] for cause in causes if cause in case.clues)
+    return next((clue for clue in clues if clue.source != BY_PROBE or named_in(case, clue.text)), None)
 
 
 def refusal(case: TaskCase, *reasons: RefusalReason) -> RefusedCall | None:
-    """The latest one, if it is recent. A task that serves must have met it several times.
+    """Return the latest recent connection that was refused for one of these reasons.
 
-    Once is enough while none of the callee's tasks is ready: such a call waits, so it repeats slowly.
+    A ready task must have been refused several times. Once is enough while the callee has no ready task, since such
+    calls wait and so repeat slowly.
     """
-    found = (
-        each
-        for each in case.run.refused
-        if each.reason in reasons
-        and each.to != case.service.id
-        and (_is_current(case, each) or (not case.fails and _is_down(case, each.to)))
+    candidates = (
+        refused
+        for refused in case.run.refused
+        if refused.reason in reasons
+        and refused.to != case.service.id
+        and (_is_current(case, refused) or (not case.fails and _is_down(case, refused.to)))
     )
-    return max(found, key=lambda each: each.at, default=None)
+    return max(candidates, key=lambda refused: refused.at, default=None)
 
 
 def _is_current(case: TaskCase, refused: RefusedCall) -> bool:
@@ -83,8 +95,8 @@ def _is_down(case: TaskCase, callee: str) -> bool:
 
 
 def unresolved(case: TaskCase) -> list[NameLookup]:
-    """Shortest first. Resolvers also try a name with each search domain: those are left out."""
-    asked = [each for each in case.run.lookups if each.type == "A"]
-    longer = tuple(f"{each.name}." for each in asked)
-    failed = (each for each in asked if each.outcome != "NOERROR" and not each.name.startswith(longer))
-    return sorted(failed, key=lambda each: len(each.name))
+    """Return the task's failed DNS lookups, shortest name first, without the search domain variants."""
+    lookups = [lookup for lookup in case.run.lookups if lookup.type == "A"]
+    longer = tuple(f"{lookup.name}." for lookup in lookups)
+    failed = (lookup for lookup in lookups if lookup.outcome != "NOERROR" and not lookup.name.startswith(longer))
+    return sorted(failed, key=lambda lookup: len(lookup.name))

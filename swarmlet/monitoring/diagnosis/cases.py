@@ -1,12 +1,11 @@
-"""One task under examination: its symptom, the run that shows it, and the clues in what that run printed.
+"""Examines one task: its symptom, the run that shows it, and the clues in that run's output.
 
-Rules:
-- A task has recovered when it is ready and has clearly outlived the runs that failed. Programs that crash until their
-  database is up are common, and nothing is wrong with them afterwards.
-- A line counts the more, the nearer it is to the end. A line after which the program went on working does not count.
-- Healthy programs print errors, too. In a task that serves, only an error that still repeats is a clue, or a recent
-  shortage: a server may say that once, and refuse its clients from then on.
-- Ages are differences of times of one node, so a wrong clock does not change them.
+- A task has recovered once it is ready and has clearly outlived its failed runs. Programs often crash until their
+  database is up, and are healthy afterwards.
+- Lines closer to the end of the output weigh more. A line after which the program kept working does not count.
+- Healthy programs print errors too. In a ready task, only a still repeating error or a recent resource shortage is a
+  clue: a server may log a shortage once and then refuse all clients.
+- Ages are differences between one node's timestamps, so clock skew does not affect them.
 """
 
 import re
@@ -23,11 +22,11 @@ from swarmlet.monitoring.diagnosis.hypotheses import Grounds, RootCause
 from swarmlet.monitoring.diagnosis.phrases import meanings
 
 USUAL_START_S = 5.0
-"""A task that is not ready sooner is not late."""
+"""A task is not considered late before it has run this long."""
 SINGLE_DEATH_MATTERS_S = 600.0
 LOOP_RESTARTS = 2
 LOOP_RUN_S_MAX = 60.0
-"""A worker that exits with status 0 after a longer run probably means to."""
+"""An exit with status 0 after a longer run is probably intentional."""
 LAST_WORDS_S = 5.0
 REPEATS_MIN = 3
 RECENT_S = 60.0
@@ -41,7 +40,7 @@ _SUCCESS = re.compile(r"(?i)(?<!not )\b((re)?connected|connection established|li
 
 
 class Symptom(IntEnum):
-    """The worse, the higher."""
+    """The way in which a task misbehaves. Higher values are worse."""
 
     NONE = 0
     KILLED_AT_STOP = 1
@@ -51,16 +50,19 @@ class Symptom(IntEnum):
 
 
 class Clue(Struct, frozen=True):
+    """A line of output or a status message that points to a root cause."""
+
     cause: RootCause
     text: str
     source: str
-    """As the beginning of a sentence."""
+    """Where the text came from, phrased as the start of a sentence."""
     weight: int = Grounds.SAID
     is_dominant: bool = True
-    """The task prints little else."""
+    """Whether such lines make up most of the task's output."""
 
     @property
     def quote(self) -> str:
+        """The clue's text, shortened to one line."""
         return quoted(self.text)
 
     def __str__(self) -> str:
@@ -68,6 +70,8 @@ class Clue(Struct, frozen=True):
 
 
 class TaskCase(Struct, frozen=True, dict=True):
+    """A task under diagnosis, with its symptom and the run that shows it."""
+
     facts: DiagnosisFacts
     service: ServiceFacts
     task: TaskFacts
@@ -76,49 +80,55 @@ class TaskCase(Struct, frozen=True, dict=True):
 
     @property
     def host(self) -> HostFacts:
+        """The facts about the task's node."""
         return self.facts.hosts.get(self.task.node) or HostFacts(name=self.task.node)
 
     @property
     def revision(self) -> RevisionFacts | None:
-        return next((each for each in self.service.revisions if each.revision == self.task.revision), None)
+        """The facts about the task's service revision, if known."""
+        return next((revision for revision in self.service.revisions if revision.revision == self.task.revision), None)
 
     @property
     def fails(self) -> bool:
+        """Whether the task is unready, crashing or unable to start."""
         return self.symptom >= Symptom.UNREADY
 
     @property
     def ran_s(self) -> float:
+        """The duration of the examined run, in seconds."""
         return _ran_s(self.run)
 
     @property
     def ended_by(self) -> EndedBy | None:
+        """The cause of the run's end, or None if it is still running."""
         return self.run.end.by if self.run.end else None
 
     @property
     def reason(self) -> str:
-        """In its node's words."""
+        """The node's message about the run's end or the task's status."""
         if self.run.end is not None:
             return self.run.end.reason
         return self.task.status.message if self.task.status else ""
 
     @property
     def logs_command(self) -> str:
+        """The CLI command that shows more details about this task's failure."""
         if self.symptom is Symptom.NOT_STARTED:
             return f"swarmlet service inspect {self.service.id}"
         return f"swarmlet {'task crashes' if self.run.end else 'logs'} {self.task.id}"
 
     @property
     def failed_probe(self) -> ProbeResult | None:
-        """The last answer, where probes are what is wrong with the task."""
+        """The last failed probe result, if the task is unready or was killed by its health check."""
         if self.symptom is not Symptom.UNREADY and self.ended_by is not EndedBy.HEALTH_CHECK:
             return None
-        return next((each for each in reversed(self.run.probes) if each.verdict == "failed"), None)
+        return next((probe for probe in reversed(self.run.probes) if probe.verdict == "failed"), None)
 
     @cached_property
     def clues(self) -> dict[RootCause, Clue]:
-        """The best one for each cause."""
-        found = [*self._last_words(), *self._words_of_others()] if self.fails else self._complaints()
-        return {clue.cause: clue for clue in sorted(found, key=lambda clue: clue.weight)}
+        """The strongest clue for each root cause."""
+        candidates = [*self._last_words(), *self._words_of_others()] if self.fails else self._complaints()
+        return {clue.cause: clue for clue in sorted(candidates, key=lambda clue: clue.weight)}
 
     def _last_words(self) -> Iterator[Clue]:
         lines = self.run.lines
@@ -155,9 +165,9 @@ class TaskCase(Struct, frozen=True, dict=True):
 
 
 def case_of(facts: DiagnosisFacts, service: ServiceFacts, task: TaskFacts) -> TaskCase | None:
-    """None where there is nothing to examine."""
-    found = _of_wanted(task, facts.at) if task.is_wanted else _of_stopped(task)
-    return TaskCase(facts, service, task, *found) if found else None
+    """Determine a task's symptom and the run that shows it. Return None if there is nothing to examine."""
+    symptom_and_run = _of_wanted(task, facts.at) if task.is_wanted else _of_stopped(task)
+    return TaskCase(facts, service, task, *symptom_and_run) if symptom_and_run else None
 
 
 def _symptom_of(end: TaskEnd) -> Symptom:
@@ -165,13 +175,13 @@ def _symptom_of(end: TaskEnd) -> Symptom:
 
 
 def quoted(text: str) -> str:
-    """On one line. Of a long line the beginning and the end say most."""
+    """Shorten text to one line, keeping its beginning and end."""
     text, half = " ".join(text.split()), QUOTE_CHARS_MAX // 2
     return text if len(text) <= QUOTE_CHARS_MAX else f"{text[:half]} … {text[-half:]}"
 
 
 def failed_runs(task: TaskFacts) -> list[TaskSnapshot]:
-    """Newest first."""
+    """Return a task's failed runs, newest first."""
     loops = task.status is not None and task.status.restarts >= LOOP_RESTARTS
     return [
         run
@@ -203,7 +213,7 @@ def _of_wanted(task: TaskFacts, at: float) -> tuple[Symptom, TaskSnapshot] | Non
 
 
 def _clearest(failed: Sequence[TaskSnapshot]) -> TaskSnapshot:
-    """The latest run, unless its record has gaps: a busy node may come too late to see the OOM killer, or the log."""
+    """Return the latest run, or a similar one with a fuller record: a busy node may miss the OOM kill or the log."""
     latest = failed[0]
     alike = [run for run in failed if run.end and latest.end and run.end.exit_code == latest.end.exit_code]
     if "oom_kill" not in latest.gauges.memory_events:

@@ -1,4 +1,4 @@
-"""The circumstances of a failure: which revisions and nodes it hits, since when, what changed, what else began then."""
+"""Describes the context of a failure: affected revisions and nodes, start time, changes and coinciding events."""
 
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -19,7 +19,10 @@ MAY_BE_STARVATION = (
 
 
 def circumstances(cases: Sequence[TaskCase], cause: RootCause) -> Iterator[str]:
-    """`cases`: of one service and one cause, the clearest first."""
+    """Yield evidence lines about where and when a failure occurs, and what changed.
+
+    `cases` share one service and one cause, and are ordered clearest first.
+    """
     first = cases[0]
     ran = f" after {span_in_words(first.ran_s)}" if first.ran_s else ""
     restarts = f" (restarts: {first.task.status.restarts})" if first.task.status and first.task.status.restarts else ""
@@ -40,7 +43,10 @@ def circumstances(cases: Sequence[TaskCase], cause: RootCause) -> Iterator[str]:
 
 
 def changes_of_service(service: ServiceFacts, cause: RootCause, now: float) -> Iterator[str]:
-    """Where no task shows the failure: none could be placed, or those of a rolled back revision have left no trace."""
+    """Yield a service's recent changes when no task shows the failure.
+
+    That happens if no task could be scheduled, or a rolled back revision left no records.
+    """
     if cause in (RootCause.UNSCHEDULABLE, RootCause.UNKNOWN):
         is_undone = service.failure and not service.is_job and not service.is_unplaceable
         for revision in service.revisions[1:2] if is_undone else service.revisions[:1]:
@@ -54,13 +60,13 @@ def _changes(revision: RevisionFacts, now: float) -> Iterator[str]:
         subject = f"revision {revision.number} ({span_in_words(now - revision.begun_at)} old)"
         changes = "; ".join(revision.changes) or "at most the value of a variable"
         yield f"{subject} differs from healthy revision {revision.healthy_before}: {changes}"
-    if then := next((each for each in revision.baselines if each.policy_changes), None):
-        changes = "; ".join(then.policy_changes)
-        yield f"its security policy changed since revision {then.number} became healthy: {changes}"
+    if baseline := next((candidate for candidate in revision.baselines if candidate.policy_changes), None):
+        changes = "; ".join(baseline.policy_changes)
+        yield f"its security policy changed since revision {baseline.number} became healthy: {changes}"
 
 
 def onset(cases: Iterable[TaskCase]) -> float | None:
-    """The earliest failure on record, by the cluster's clock."""
+    """Return the time of the earliest recorded failure, corrected for clock skew."""
     times = []
     for case in cases:
         if case.symptom >= Symptom.DIES and (runs := failed_runs(case.task)):
@@ -71,7 +77,7 @@ def onset(cases: Iterable[TaskCase]) -> float | None:
 
 
 def rollback_command(case: TaskCase) -> str:
-    """Where the present revision has never worked and an earlier one has."""
+    """Return the rollback command if the current revision was never healthy but an earlier one was, or ""."""
     revision = case.revision
     if revision is None or revision.was_healthy or revision.healthy_before is None:
         return ""
@@ -83,13 +89,13 @@ def _is_well(task: TaskFacts) -> bool:
 
 
 def _spread(cases: Sequence[TaskCase]) -> Iterator[str]:
-    first, hit = cases[0], {case.task.id for case in cases}
-    well = [task for task in first.service.tasks if task.id not in hit and _is_well(task)]
+    first, affected = cases[0], {case.task.id for case in cases}
+    healthy = [task for task in first.service.tasks if task.id not in affected and _is_well(task)]
     revisions, nodes = {case.task.revision for case in cases}, {case.task.node for case in cases}
-    peers = [task for task in well if task.revision in revisions]
+    peers = [task for task in healthy if task.revision in revisions]
     if len(revisions) > 1:
         yield f"tasks of {len(revisions)} revisions fail alike, so the last deploy is not the cause"
-    elif well and not peers:
+    elif healthy and not peers:
         yield "only this revision fails: tasks of another one are healthy"
     if peers and nodes.isdisjoint(task.node for task in peers):
         yield f"it fails only on {_some(nodes)}: the same revision is healthy on {_some(task.node for task in peers)}"
@@ -102,9 +108,9 @@ def _spread(cases: Sequence[TaskCase]) -> Iterator[str]:
 
 def _new_nodes(cases: Sequence[TaskCase], revision: RevisionFacts) -> Iterator[str]:
     nodes = {case.task.node for case in cases}
-    for then in revision.baselines:
-        if then.nodes and (new := nodes.difference(then.nodes)):
-            yield f"revision {then.number} became healthy on {_some(then.nodes)}, not on {_some(new)}"
+    for baseline in revision.baselines:
+        if baseline.nodes and (new := nodes.difference(baseline.nodes)):
+            yield f"revision {baseline.number} became healthy on {_some(baseline.nodes)}, not on {_some(new)}"
             return
     if not revision.baselines and revision.healthy_before is not None:
         before = {task.node for task in cases[0].service.tasks if task.revision != revision.revision}
@@ -116,15 +122,17 @@ def _coincidences(case: TaskCase, began_at: float) -> Iterator[str]:
     own = case.revision
     for service in case.facts.services.values():
         if service.id != case.service.id and not service.networks.keys().isdisjoint(case.service.networks):
-            for each in service.revisions[:1]:
-                came_together = each.number == 1 and own is not None and own.number == 1
-                if 0 <= began_at - each.begun_at <= COINCIDENCE_S and not came_together:
-                    yield f"{service.id} got revision {each.number}"
+            for revision in service.revisions[:1]:
+                came_together = revision.number == 1 and own is not None and own.number == 1
+                if 0 <= began_at - revision.begun_at <= COINCIDENCE_S and not came_together:
+                    yield f"{service.id} got revision {revision.number}"
     for host in case.facts.hosts.values():
         if 0 <= began_at - host.changed_at <= COINCIDENCE_S and (own is None or host.changed_at > own.begun_at):
             yield f"{host.name} {'came up' if host.is_alive else 'went down'}"
 
 
 def _some(names: Iterable[str]) -> str:
-    found = sorted(set(names))
-    return ", ".join(found[:NAMED_MAX]) + (f" and {len(found) - NAMED_MAX} more" if len(found) > NAMED_MAX else "")
+    ordered = sorted(set(names))
+    return ", ".join(ordered[:NAMED_MAX]) + (
+        f" and {len(ordered) - NAMED_MAX} more" if len(ordered) > NAMED_MAX else ""
+    )

@@ -1,6 +1,6 @@
-"""All that a diagnosis knows: what is declared, what is gossiped, and what the nodes answered.
+"""The input of a diagnosis: desired state, gossiped state and the evidence collected from nodes.
 
-No value of a secret, a config or the environment is part of it, and no command.
+It contains no command, and no value of a secret, a config or an environment variable.
 """
 
 from functools import cached_property
@@ -16,16 +16,18 @@ from swarmlet.model.service.callers import Caller
 from swarmlet.model.spec import CommandProbe, TaskTemplate
 
 ENGINE_DOWN = "nothing can be started"
-"""In the problem that `node.engine_watch` reports."""
+"""A phrase in the problem that `node.engine_watch` reports."""
 
 
 class TemplateFacts(Frozen):
+    """The non-secret parts of a task template that diagnosis uses."""
+
     image: str = ""
     variables: tuple[str, ...] = ()
-    """The names of those that are not empty."""
+    """The names of the non-empty environment variables."""
     secrets: tuple[str, ...] = ()
     configs: tuple[str, ...] = ()
-    """Both by their paths in the container."""
+    """Configs and secrets are listed by their paths in the container."""
     read_only_paths: tuple[str, ...] = ()
     probed_port: int | None = None
     start_period_s: float = 0.0
@@ -33,6 +35,7 @@ class TemplateFacts(Frozen):
 
     @classmethod
     def of(cls, template: TaskTemplate) -> Self:
+        """Extract the facts for diagnosis from a task template."""
         check = template.health_check or template.readiness
         if check is None:
             ports = (*(port.target for port in template.ports if port.protocol == "tcp"), *template.ingress_ports)
@@ -52,22 +55,25 @@ class TemplateFacts(Frozen):
 
 
 class TaskFacts(Frozen):
+    """A task's status, current snapshot and crash records, as input for diagnosis."""
+
     id: str
     node: str
-    """The name of one of `DiagnosisFacts.hosts`."""
+    """The node's name, which is a key of `DiagnosisFacts.hosts`."""
     revision: str
     is_wanted: bool = True
     is_of_failed_attempt: bool = False
-    """It belongs to the revision that was just rolled back, or to a job's last run, which has not succeeded."""
+    """Whether it belongs to a revision that was just rolled back, or to a job's unsuccessful last run."""
     template: TemplateFacts = TemplateFacts()
     status: TaskStatus | None = None
     now: TaskSnapshot | None = None
-    """None where its node was not asked about it, or did not answer."""
+    """The current snapshot. None if the node was not queried or did not respond."""
     deaths: tuple[TaskSnapshot, ...] = ()
-    """Newest first."""
+    """The crash records, newest first."""
 
     @classmethod
     def of(cls, task: Task, node: str, status: TaskStatus | None, *, is_of_failed_attempt: bool = False) -> Self:
+        """Build the facts for a task, without snapshots."""
         return cls(
             id=task.id,
             node=node,
@@ -80,19 +86,22 @@ class TaskFacts(Frozen):
 
     @property
     def is_ready(self) -> bool:
+        """Whether the task reports that it is ready."""
         return self.status is not None and self.status.ready
 
 
 class BaselineFacts(Frozen):
-    """Of the moment when a revision became healthy."""
+    """The nodes and security policy under which a revision became healthy."""
 
     number: int
     nodes: tuple[str, ...] = ()
     policy_changes: tuple[str, ...] = ()
-    """From then until now."""
+    """Changes to the security policy since then."""
 
 
 class RevisionFacts(Frozen):
+    """A service revision's health history and its changes since the last healthy revision."""
+
     number: int
     revision: str
     begun_at: float
@@ -100,48 +109,54 @@ class RevisionFacts(Frozen):
     healthy_before: int | None = None
     """The number of the last healthy revision before it."""
     changes: tuple[str, ...] = ()
-    """Since that one."""
+    """The changes since that healthy revision."""
     baselines: tuple[BaselineFacts, ...] = ()
-    """Its own, then that of the last healthy revision before it, where they are on record."""
+    """The baselines of this and of the last healthy revision before it, if recorded."""
 
 
 class ServiceFacts(Frozen):
+    """A service's configuration, problems, revisions and tasks, as input for diagnosis."""
+
     id: str
     revision: str = ""
     replicas: int | None = None
-    """None for a global service, a job, and a service that sleeps."""
+    """None for a global service, a job, and a service that is scaled to zero while idle."""
     is_job: bool = False
     address: str = ""
     networks: dict[str, tuple[str, ...]] = Field(default_factory=dict)
-    """With its aliases."""
+    """The service's aliases in each of its networks."""
     is_isolated: bool = False
     allow_from: tuple[Caller, ...] | None = None
     node_ports: tuple[int, ...] = ()
-    """The ports of nodes that it may call, though no service publishes them."""
+    """Unpublished node ports that the service may connect to."""
     depends_on: tuple[str, ...] = ()
     problem: str = ""
-    """In the leader's words."""
+    """The problem that the leader reports for the service."""
     is_unplaceable: bool = False
     waits_for_data: bool = False
     """A replica cannot be placed on the node that has its data."""
     per_node: dict[str, str] = Field(default_factory=dict)
     closed_ports: tuple[str, ...] = ()
     failure: str = ""
-    """Why its last rollout was rolled back a short while ago, or why its last run failed."""
+    """Why the last rollout was recently rolled back, or why the last job run failed."""
     revisions: tuple[RevisionFacts, ...] = ()
     """Newest first."""
     tasks: tuple[TaskFacts, ...] = ()
 
     @property
     def stack(self) -> str:
+        """The name of the service's stack."""
         return self.id.partition(".")[0]
 
     @property
     def name(self) -> str:
+        """The service's name without its stack, in lower case."""
         return self.id.partition(".")[2].lower()
 
 
 class HostFacts(Frozen):
+    """A node's liveness, problems and resource usage, as input for diagnosis."""
+
     name: str
     address: str = ""
     architecture: str = ""
@@ -150,36 +165,38 @@ class HostFacts(Frozen):
     """When it last came up or went down."""
     problems: tuple[str, ...] = ()
     clock_ahead_s: float = 0.0
-    """Of the median of the voters that answered."""
+    """The clock's lead over the median of the responding voters."""
     pressure: NodePressure = NodePressure()
     disk: DiskSpace | None = None
 
 
 class DiagnosisScope(Frozen):
-    """What was asked about. The facts hold more, since a cause may lie elsewhere."""
+    """The services, tasks and nodes to diagnose. The facts cover more, since a cause may lie elsewhere."""
 
     services: tuple[str, ...] = ()
     tasks: tuple[str, ...] | None = None
-    """None: all tasks of those services."""
+    """None selects all tasks of those services."""
     hosts: tuple[str, ...] = ()
 
 
 class DiagnosisFacts(Frozen):
+    """The complete input of a diagnosis."""
+
     at: float
     scope: DiagnosisScope = DiagnosisScope()
     services: dict[str, ServiceFacts] = Field(default_factory=dict)
     hosts: dict[str, HostFacts] = Field(default_factory=dict)
     published_ports: tuple[int, ...] = ()
     missing: tuple[str, ...] = ()
-    """What could not be found out, and why."""
+    """Information that could not be collected, with the reason."""
 
     @cached_property
     def by_name(self) -> dict[str, list[ServiceFacts]]:
-        """The services that a name or an address may mean, to one caller or another."""
-        found: dict[str, list[ServiceFacts]] = {}
-        for each in self.services.values():
-            aliases = (alias.lower() for names in each.networks.values() for alias in names)
-            addresses = (task.status.address for task in each.tasks if task.status)
-            for name in {each.name, f"{each.name}.{each.stack}", each.address, *aliases, *addresses} - {""}:
-                found.setdefault(name, []).append(each)
-        return found
+        """The services that each name, alias or address may refer to, for any caller."""
+        index: dict[str, list[ServiceFacts]] = {}
+        for service in self.services.values():
+            aliases = (alias.lower() for names in service.networks.values() for alias in names)
+            addresses = (task.status.address for task in service.tasks if task.status)
+            for name in {service.name, f"{service.name}.{service.stack}", service.address, *aliases, *addresses} - {""}:
+                index.setdefault(name, []).append(service)
+        return index

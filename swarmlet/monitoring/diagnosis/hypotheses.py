@@ -1,4 +1,4 @@
-"""What a rule may answer: a cause, how well the facts support it, and what would help."""
+"""The result of a diagnosis rule: a root cause, the strength of its evidence, and advice."""
 
 from enum import IntEnum, StrEnum
 
@@ -6,7 +6,7 @@ from msgspec import Struct
 
 
 class RootCause(StrEnum):
-    """Programs rely on these names: add some, rename none."""
+    """The root causes that diagnosis can report. Clients depend on these values, so never rename one."""
 
     BAD_CONFIGURATION = "bad-configuration"
     BAD_CREDENTIALS = "bad-credentials"
@@ -47,50 +47,55 @@ class RootCause(StrEnum):
 
 
 class Grounds(IntEnum):
-    """The scale of scores. What a node measured beats what a program said, and that beats the bare symptom."""
+    """The score scale for hypotheses: measurements outrank program output, which outranks a bare symptom."""
 
     NONE = 10
     SYMPTOM = 30
-    """It only says how the task fails."""
+    """The evidence only shows how the task fails."""
     CIRCUMSTANTIAL = 45
-    """Something is wrong nearby, and nothing ties it to the failure."""
+    """Something related is wrong, but nothing links it to the failure."""
     SAID = 70
-    """The program's last line says it. Earlier lines count less."""
+    """The program's last line names the cause. Earlier lines score less."""
     CONFIRMED = 90
-    """The program says it, and a fact agrees."""
+    """The program's output names the cause, and a fact confirms it."""
     MEASURED = 95
-    """The kernel, the engine or the cluster did it."""
+    """The kernel, the container engine or the cluster observed the cause directly."""
 
 
 class Hypothesis(Struct, frozen=True):
+    """A possible root cause proposed by a diagnosis rule, with its score, evidence and advice."""
+
     cause: RootCause
     score: int
     summary: str
-    """A predicate for the service. It quotes nothing that a container printed, so it may be gossiped."""
+    """A phrase that follows the service's name. It quotes no container output, so it may be gossiped."""
     evidence: tuple[str, ...] = ()
     advice: str = ""
     command: str = ""
     quote: str = ""
-    """The line of the program that says it best."""
+    """The line of output that best shows the cause."""
     callees: tuple[str, ...] = ()
-    """Services whose own trouble would explain this one."""
+    """Services whose own problems would explain this one."""
     lies_in: str = ""
-    """The service or node that the summary is about, where that is not the examined service."""
+    """The service or node that the summary is about, if that is not the examined service."""
     is_latent: bool = False
-    """It is no finding by itself, but explains the failure of a caller."""
+    """Whether it is reported only as the explanation of a caller's failure."""
 
     @property
     def confidence(self) -> str:
+        """The score as `high`, `medium` or `low`."""
         if self.score > Grounds.SAID:
             return "high"
         return "medium" if self.score > Grounds.CIRCUMSTANTIAL else "low"
 
 
 def size_in_words(size_bytes: float) -> str:
+    """Format a byte count in KiB or MiB."""
     return f"{size_bytes / 2**20:.0f} MiB" if size_bytes >= 2**20 else f"{size_bytes / 2**10:.0f} KiB"
 
 
 def span_in_words(span_s: float) -> str:
+    """Format a duration in seconds, minutes, hours or days."""
     for unit, unit_s in (("days", 86_400), ("h", 3600), ("min", 60)):
         if span_s >= 2 * unit_s:
             return f"{span_s / unit_s:.0f} {unit}"

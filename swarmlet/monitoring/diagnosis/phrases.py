@@ -1,11 +1,10 @@
-"""What real programs print when they fail: C libraries, shells, OCI runtimes, language runtimes and servers.
+"""Classifies the error messages of C libraries, shells, OCI runtimes, language runtimes and servers by root cause.
 
-Rules:
-- A line means one cause, the first of the table that fits. So the specific stands before the general: Java's
-  'OutOfMemoryError: unable to create native thread' is about pids, and an unreadable config is about permissions.
-- Phrases are plain text in lower case, separated by `|`; `…` stands for any text. They are no regular expressions, so
-  the work is linear in whatever a container prints.
-- Each phrase begins where a word begins.
+- The first matching table entry wins, so specific entries come before general ones: Java's 'OutOfMemoryError: unable to
+  create native thread' is about pids, and an unreadable config is about permissions.
+- Phrases are lower-case plain text separated by `|`, and `…` matches any text. They are not regular expressions, so
+  matching is linear in the container's output.
+- Each phrase must start at a word boundary.
 """
 
 import re
@@ -16,7 +15,7 @@ from swarmlet.monitoring.diagnosis.hypotheses import RootCause
 
 
 def _together(subjects: str, predicates: str) -> str:
-    """Any of the subjects with any of the predicates, in either order."""
+    """Build phrases that combine every subject with every predicate, in both orders."""
     return "|".join(f"{a}…{b}|{b}…{a}" for a, b in product(subjects.split("|"), predicates.split("|")))
 
 
@@ -29,7 +28,7 @@ _MALFORMED = (
 )
 _CONFIGS = "config|.conf|.cnf|.cfg|.yaml|.yml|.toml|.ini |.ini:|.properties|settings"
 _SECRET_FILES = "/secrets/|password_file}|secret_file}|token_file}|key_file}"
-"""A record shows the value of a variable as `${NAME}`."""
+"""Crash records show a variable's value as `${NAME}`."""
 _UNSET = "not set|unset|missing|required|must be|not defined|undefined|empty|not found|not specified|not provided"
 
 _TABLE = (
@@ -109,14 +108,14 @@ _UNSET_VARIABLE = re.compile(
     rf"|(?i:missing|keyerror|key not found|please set|undefined)\b.{{1,30}}{VARIABLE.pattern}"
 )
 _DEMANDED = re.compile(r"\S{1,200}: (line )?\d{1,5}: (?!ERROR|FATAL|WARN|INFO|DEBUG)[A-Z][A-Z0-9_]{1,60}: ")
-"""How shells report `${NAME:?any words}`."""
+"""Matches a shell's error for `${NAME:?message}`."""
 _STACK_FRAME = re.compile(r'\s+(at |File "|from |/\S+\.go:)')
 _REQUEST = re.compile(r'"(GET|HEAD|POST|PUT|PATCH|DELETE) [^"]{1,400}"')
-"""In an access log. Anybody on the internet can write there."""
+"""Matches a request in an access log, whose text any internet client controls."""
 
 
 def meanings(lines: Sequence[str]) -> list[RootCause | None]:
-    """Of each line."""
+    """Return the root cause that each log line indicates, or None for lines that match nothing."""
     whole = "\n".join(lines).lower()
     present = {part for part in _PARTS if part in whole}
     candidates = [(cause, parts) for cause, parts in _PHRASES if present.issuperset(parts)]
@@ -125,11 +124,13 @@ def meanings(lines: Sequence[str]) -> list[RootCause | None]:
 
 def _meaning(line: str, candidates: list[tuple[RootCause, list[str]]]) -> RootCause | None:
     text = line.lower()
-    found = next((cause for cause, parts in candidates if _has(text, parts)), None)
-    if found is None and _DEMANDED.match(line):
+    matched = next((cause for cause, parts in candidates if _has(text, parts)), None)
+    if matched is None and _DEMANDED.match(line):
         return RootCause.MISSING_VARIABLE
-    is_vague = found in (None, RootCause.BAD_CONFIGURATION) or (found is RootCause.MISSING_SECRET and "/" not in line)
-    return RootCause.MISSING_VARIABLE if is_vague and "_" in line and _UNSET_VARIABLE.search(line) else found
+    is_vague = matched in (None, RootCause.BAD_CONFIGURATION) or (
+        matched is RootCause.MISSING_SECRET and "/" not in line
+    )
+    return RootCause.MISSING_VARIABLE if is_vague and "_" in line and _UNSET_VARIABLE.search(line) else matched
 
 
 def _has(text: str, parts: list[str]) -> bool:

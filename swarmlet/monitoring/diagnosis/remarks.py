@@ -1,4 +1,4 @@
-"""What is no fault, but may be why something is slow. A busy stack has remarks and no findings."""
+"""Performance remarks: conditions that are not failures but may explain slowness. A busy stack has no findings."""
 
 from collections.abc import Iterator
 
@@ -11,23 +11,23 @@ REMARKS_MAX = 20
 
 
 def remarks_of(facts: DiagnosisFacts) -> list[str]:
-    """Also about the other services of the same stacks: a caller is as slow as its callee."""
+    """Return remarks on resource limits and busy nodes. They cover whole stacks, since a callee slows its callers."""
     stacks = {facts.services[id_].stack for id_ in facts.scope.services}
-    found = [line for service in facts.services.values() if service.stack in stacks for line in _at_limits(service)]
+    remarks = [line for service in facts.services.values() if service.stack in stacks for line in _at_limits(service)]
     for host in facts.hosts.values():
-        found += [
+        remarks += [
             f"{host.name} is busy: processes wait for {resource} {percent:.0f}% of the time"
             for resource, percent in host.pressure
             if percent is not None and percent >= PRESSURE_PERCENT
         ]
-    return found[:REMARKS_MAX]
+    return remarks[:REMARKS_MAX]
 
 
 def _at_limits(service: ServiceFacts) -> Iterator[str]:
     gauges = [task.now.gauges for task in service.tasks if task.now and task.is_wanted]
     if throttled := next(filter(None, map(throttling, gauges)), ""):
         yield f"{service.id}: {throttled}; {_about_limit(service, 'cpus')}"
-    if full := next((each for each in gauges if is_near(each.memory_bytes, each.memory_limit_bytes)), None):
+    if full := next((usage for usage in gauges if is_near(usage.memory_bytes, usage.memory_limit_bytes)), None):
         limit = size_in_words(full.memory_limit_bytes or 0)
         yield f"{service.id}: it uses nearly all of its {limit} of memory; {_about_limit(service, 'memory')}"
 

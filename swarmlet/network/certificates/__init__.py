@@ -1,1 +1,1 @@
-"""Certificates of hosts: got and renewed by the leader, and handed to the traffic process by every agent."""
+"""TLS certificates for ingress hosts: obtained and renewed by the leader, and installed by every agent."""

@@ -1,8 +1,8 @@
-"""Asks a certificate authority by ACME: RFC 8555, with the renewal times of RFC 9773.
+"""ACME client (RFC 8555), with renewal information (RFC 9773).
 
-Each call is one thing to ask, as `controllers.certificates.orders` has it; nothing is decided here. Requests are signed
-with the account's key (ES256) and carry a nonce of the authority's. It gives those up when it likes, so a request whose
-nonce is refused is sent again. Decision record 0134.
+Each method performs one operation and makes no decisions; `core.orders` does that. Requests are signed with the account
+key (ES256) and carry a nonce from the CA. The CA may expire nonces at any time, so a request with a rejected nonce is
+retried.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ from swarmlet.network.certificates.core.orders import Offer, OrderStatus, Questi
 ANSWER_WITHIN_S = 30.0
 ANSWER_BYTES_MAX = 1024 * 1024
 ATTEMPTS_MAX = 10
-"""For one request, while its nonce is refused."""
+"""The most attempts for one request whose nonce is rejected."""
 NONCES_KEPT_MAX = 20
 PROBLEMS = "urn:ietf:params:acme:error:"
 NO_ACCOUNT, BAD_NONCE, ALREADY_REPLACED = "accountDoesNotExist", "badNonce", "alreadyReplaced"
@@ -40,7 +40,7 @@ T = TypeVar("T")
 
 
 class AuthorityUnreachable(SwarmletError):
-    """It gives no answer, or none that says anything of what it was asked."""
+    """The CA did not respond, or its response was unusable."""
 
     def __init__(self, problem: str, not_before_s: float = 0.0) -> None:
         super().__init__(one_line(problem))
@@ -48,14 +48,17 @@ class AuthorityUnreachable(SwarmletError):
 
 
 class AuthorityRefuses(SwarmletError):
-    """`names`: what is wrong with each, where it says that. `not_before_s`: when to ask again at the earliest."""
+    """The CA rejected a request.
+
+    `names` holds the problem with each domain name, if given. `not_before_s` is the minimum delay before a retry.
+    """
 
     def __init__(self, kind: str, detail: str, names: Mapping[str, str], not_before_s: float) -> None:
         super().__init__(one_line(detail))
         self.kind, self.names, self.not_before_s = kind, names, not_before_s
 
 
-# What it says, as far as it matters here
+# ACME resources, reduced to the fields in use
 
 
 class _Identifier(Struct):
@@ -112,10 +115,10 @@ class _Renewal(Struct, rename="camel"):
 
 
 class Renewal(Struct, frozen=True):
-    """When an authority wants a certificate to be renewed."""
+    """The CA's suggested renewal window for a certificate."""
 
     window: tuple[float, float]
-    """Wall times."""
+    """Start and end as Unix times."""
     look_again_s: float
 
 
@@ -126,7 +129,7 @@ class _Reply(Struct, frozen=True):
 
     @property
     def not_before_s(self) -> float:
-        """How long it asks not to be asked again (RFC 9110, 10.2.3)."""
+        """The delay that the Retry-After header requests (RFC 9110, 10.2.3)."""
         text = self.headers.get("Retry-After", "")
         try:
             return float(text) if text.isdigit() else parsedate_to_datetime(text).timestamp() - time.time()
@@ -134,7 +137,7 @@ class _Reply(Struct, frozen=True):
             return 0.0
 
     def read(self, kind: type[T]) -> T:
-        """Raises `AuthorityUnreachable`."""
+        """Decode the JSON body. Raises `AuthorityUnreachable`."""
         try:
             return decode(self.body, type=kind)
         except (MsgspecError, UnicodeDecodeError) as error:
@@ -142,10 +145,10 @@ class _Reply(Struct, frozen=True):
 
 
 class AcmeClient:
-    """Each call raises `AuthorityUnreachable` or `AuthorityRefuses`."""
+    """Client for one account at an ACME CA. Its requests raise `AuthorityUnreachable` or `AuthorityRefuses`."""
 
     def __init__(self, directory: str, key: EllipticCurvePrivateKey, account: str, ca_file: Path | None = None) -> None:
-        """`account`: its URL; empty before it is registered."""
+        """`account` is the account URL, or empty before registration."""
         self.account = account
         self._url, self._key, self._ca_file = directory, key, ca_file
         self._directory: _Directory | None = None
@@ -153,47 +156,52 @@ class AcmeClient:
         self._session: aiohttp.ClientSession | None = None
 
     async def close(self) -> None:
+        """Close the HTTP session."""
         if self._session is not None:
             await self._session.close()
 
     async def register(self, email: str) -> str:
-        """The account's URL: the same one where this key is registered already."""
+        """Register the account and return its URL. A key that is already registered gets the same URL."""
         self.account = ""
-        wanted = {"termsOfServiceAgreed": True, "contact": [f"mailto:{email}"] if email else []}
-        reply = await self._ask((await self._paths()).new_account, wanted)
+        payload = {"termsOfServiceAgreed": True, "contact": [f"mailto:{email}"] if email else []}
+        reply = await self._ask((await self._paths()).new_account, payload)
         self.account = reply.headers.get("Location", "")
         return self.account
 
     async def order(self, names: Sequence[str], replaces: str) -> OrderStatus:
-        """`replaces`: the certificate that it renews (RFC 9773, 5); empty where there is none."""
+        """Create a certificate order. `replaces` is the id of the certificate being renewed (RFC 9773, 5), or empty."""
         paths = await self._paths()
-        wanted: dict[str, Any] = {"identifiers": [{"type": "dns", "value": name} for name in names]}
+        payload: dict[str, Any] = {"identifiers": [{"type": "dns", "value": name} for name in names]}
         try:
             renewing = {"replaces": replaces} if replaces and paths.renewal_info else {}
-            return _standing(await self._ask(paths.new_order, {**wanted, **renewing}))
+            return _standing(await self._ask(paths.new_order, {**payload, **renewing}))
         except AuthorityRefuses as error:
             if error.kind != ALREADY_REPLACED:
                 raise
-        return _standing(await self._ask(paths.new_order, wanted))
+        return _standing(await self._ask(paths.new_order, payload))
 
     async def look(self, url: str) -> OrderStatus:
+        """Fetch the status of an order and its authorizations."""
         order = await self._ask(url)
-        asked = await asyncio.gather(*(self._ask(each) for each in order.read(_Order).authorizations))
-        return _standing(order, url, [_question(each.read(_Authorization)) for each in asked])
+        authorizations = await asyncio.gather(
+            *(self._ask(authorization_url) for authorization_url in order.read(_Order).authorizations)
+        )
+        return _standing(order, url, [_question(reply.read(_Authorization)) for reply in authorizations])
 
     async def prove(self, url: str) -> None:
-        """Have it look for the answer."""
+        """Ask the CA to validate a challenge."""
         await self._ask(url, {})
 
     async def finish(self, url: str, signing_request: bytes) -> None:
+        """Finalize an order by submitting the certificate signing request."""
         await self._ask(url, {"csr": base64_url(signing_request)})
 
     async def take(self, url: str) -> bytes:
-        """The certificate and its issuers', as PEM."""
+        """Download the certificate chain as PEM."""
         return (await self._ask(url)).body
 
     async def renewal(self, certificate: str) -> Renewal | None:
-        """None: it leaves that to its clients."""
+        """Fetch a certificate's suggested renewal window, or return None if the CA offers none."""
         path = (await self._paths()).renewal_info
         if not path or not certificate:
             return None
@@ -209,7 +217,7 @@ class AcmeClient:
         return self._directory
 
     async def _ask(self, url: str, payload: Mapping[str, Any] | None = None) -> _Reply:
-        """Signed. Without a payload it only reads (RFC 8555, 6.3)."""
+        """Send a signed request. Without a payload it is a POST-as-GET (RFC 8555, 6.3)."""
         for _ in range(ATTEMPTS_MAX):
             if not self._nonces:
                 await self._send("HEAD", (await self._paths()).new_nonce)
@@ -230,16 +238,16 @@ class AcmeClient:
                 connector=aiohttp.TCPConnector(ssl=trusted),
                 headers={"User-Agent": f"swarmlet/{swarmlet.__version__}", "Content-Type": "application/jose+json"},
                 timeout=aiohttp.ClientTimeout(ANSWER_WITHIN_S),
-                trust_env=True,  # a host may have to ask by a proxy
+                trust_env=True,  # the host may need an HTTP proxy
             )
         try:
-            async with self._session.request(method, url, data=body or None) as answer:
+            async with self._session.request(method, url, data=body or None) as response:
                 content = bytearray()
-                async for part in answer.content.iter_any():
+                async for part in response.content.iter_any():
                     content += part
                     if len(content) > ANSWER_BYTES_MAX:
                         raise AuthorityUnreachable("its answer has no end")
-                reply = _Reply(answer.status, answer.headers, bytes(content))
+                reply = _Reply(response.status, response.headers, bytes(content))
         except aiohttp.ClientConnectorCertificateError as error:
             hint = "install ca-certificates on this node, or set ca_file"
             raise AuthorityUnreachable(f"its own certificate is not trusted: {hint}") from error
@@ -257,28 +265,33 @@ def _refusal(reply: _Reply) -> SwarmletError:
     detail = problem.detail or f"it answers with status {reply.status}"
     if reply.status >= 500 or (reply.status == HTTPStatus.TOO_MANY_REQUESTS and not problem.type):
         return AuthorityUnreachable(detail, reply.not_before_s)
-    names = {each.identifier.value: each.detail for each in problem.subproblems if each.identifier}
+    names = {
+        subproblem.identifier.value: subproblem.detail for subproblem in problem.subproblems if subproblem.identifier
+    }
     return AuthorityRefuses(problem.type.removeprefix(PROBLEMS), detail, names, reply.not_before_s)
 
 
 def _standing(order: _Reply, url: str = "", questions: Sequence[Question] = ()) -> OrderStatus:
-    told = order.read(_Order)
+    parsed = order.read(_Order)
     return OrderStatus(
         url=url or order.headers.get("Location", ""),
-        status=told.status,
+        status=parsed.status,
         questions=tuple(questions),
-        finish_url=told.finalize,
-        certificate_url=told.certificate,
-        problem=told.error.detail if told.error else "",
+        finish_url=parsed.finalize,
+        certificate_url=parsed.certificate,
+        problem=parsed.error.detail if parsed.error else "",
         look_again_s=order.not_before_s,
     )
 
 
-def _question(told: _Authorization) -> Question:
-    offers = [Offer(each.type, each.url, each.token, each.status == "pending") for each in told.challenges]
-    problems = (each.error.detail for each in told.challenges if each.error)
-    name = f"*.{told.identifier.value}" if told.wildcard else told.identifier.value
-    return Question(name, told.status, tuple(offers), next(problems, ""))
+def _question(authorization: _Authorization) -> Question:
+    offers = [
+        Offer(challenge.type, challenge.url, challenge.token, challenge.status == "pending")
+        for challenge in authorization.challenges
+    ]
+    problems = (challenge.error.detail for challenge in authorization.challenges if challenge.error)
+    name = f"*.{authorization.identifier.value}" if authorization.wildcard else authorization.identifier.value
+    return Question(name, authorization.status, tuple(offers), next(problems, ""))
 
 
 # Signatures (RFC 7515)
@@ -287,9 +300,9 @@ def _question(told: _Authorization) -> Question:
 def signed(
     key: EllipticCurvePrivateKey, account: str, url: str, nonce: str, payload: Mapping[str, Any] | None
 ) -> bytes:
-    """Without an account the request says which key it is signed with."""
-    who = {"kid": account} if account else {"jwk": _public(key)}
-    head = base64_url(json.dumps({"alg": "ES256", "nonce": nonce, "url": url, **who}).encode())
+    """Build a signed JWS request body. Without an account URL, it embeds the public key."""
+    key_header = {"kid": account} if account else {"jwk": _public(key)}
+    head = base64_url(json.dumps({"alg": "ES256", "nonce": nonce, "url": url, **key_header}).encode())
     body = "" if payload is None else base64_url(json.dumps(payload).encode())
     r, s = decode_dss_signature(key.sign(f"{head}.{body}".encode(), ECDSA(SHA256())))
     signature = base64_url(r.to_bytes(32) + s.to_bytes(32))
@@ -297,7 +310,7 @@ def signed(
 
 
 def thumbprint_of(key: EllipticCurvePrivateKey) -> str:
-    """RFC 7638."""
+    """Return the JWK thumbprint of an account key (RFC 7638)."""
     return base64_url(sha256(json.dumps(_public(key), sort_keys=True, separators=(",", ":")).encode()).digest())
 
 
@@ -306,5 +319,5 @@ def _public(key: EllipticCurvePrivateKey) -> dict[str, str]:
     return {
         "crv": "P-256",
         "kty": "EC",
-        **{each: base64_url(getattr(numbers, each).to_bytes(32)) for each in ("x", "y")},
+        **{coordinate: base64_url(getattr(numbers, coordinate).to_bytes(32)) for coordinate in ("x", "y")},
     }

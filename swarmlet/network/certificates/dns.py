@@ -1,7 +1,7 @@
-"""Proofs by DNS: a program of the user's puts records into the zone, and takes them out again.
+"""ACME DNS-01 challenges: a user-supplied program adds and removes the TXT records.
 
-It is called as lego calls its own (https://go-acme.github.io/lego/dns/exec), `PROGRAM present|cleanup NAME VALUE`, and
-ends when everybody can see the record, or when it is gone.
+The program is called like lego's exec provider (https://go-acme.github.io/lego/dns/exec), as `PROGRAM present|cleanup
+NAME VALUE`. It must exit once the record has propagated or been removed.
 """
 
 import asyncio
@@ -18,34 +18,36 @@ from swarmlet.model.certificates import Challenge, Method
 from swarmlet.network.certificates.core.hosts import WILDCARD
 
 ENDS_WITHIN_S = 600.0
-"""Some zones take minutes to spread."""
+"""Some zones take minutes to propagate."""
 SAID_MAX = 200
 
 log = structlog.get_logger()
 
 
 class DnsFailed(SwarmletError):
-    """The program did not do it."""
+    """The DNS challenge program is missing, failed or timed out."""
 
 
 class DnsRecords:
+    """Runner of the user's program that manages TXT records for DNS-01 challenges."""
+
     def __init__(self, program: Path | None) -> None:
         self._program = program
 
     async def present(self, challenges: Iterable[Challenge]) -> None:
-        """Raises `DnsFailed`."""
-        for each in challenges:
-            if each.method is Method.DNS:
-                await self._call("present", each)
+        """Create the TXT records for the DNS-01 challenges. Raises `DnsFailed`."""
+        for challenge in challenges:
+            if challenge.method is Method.DNS:
+                await self._call("present", challenge)
 
     async def clean_up(self, challenges: Iterable[Challenge]) -> None:
-        """What stays there does no harm."""
-        for each in challenges:
-            if each.method is Method.DNS:
+        """Remove the TXT records. Failures are only logged, since leftover records are harmless."""
+        for challenge in challenges:
+            if challenge.method is Method.DNS:
                 try:
-                    await self._call("cleanup", each)
+                    await self._call("cleanup", challenge)
                 except DnsFailed as error:
-                    log.warning("dns_record_left", host=each.name, problem=str(error))
+                    log.warning("dns_record_left", host=challenge.name, problem=str(error))
 
     async def _call(self, action: str, challenge: Challenge) -> None:
         if self._program is None:
@@ -60,7 +62,7 @@ class DnsRecords:
             raise DnsFailed(f"{self._program} can't be started: {error.strerror}") from error
         try:
             async with asyncio.timeout(ENDS_WITHIN_S):
-                said, _ = await process.communicate()
+                output, _ = await process.communicate()
         except TimeoutError:
             raise DnsFailed(f"{self._program} does not end") from None
         finally:
@@ -68,5 +70,5 @@ class DnsRecords:
                 process.kill()
                 await process.wait()
         if process.returncode:
-            last = one_line(said.decode(errors="replace").strip().rpartition("\n")[2])[:SAID_MAX]
+            last = one_line(output.decode(errors="replace").strip().rpartition("\n")[2])[:SAID_MAX]
             raise DnsFailed(f"{self._program} {action} ended with {process.returncode}: {last}")

@@ -1,6 +1,7 @@
-"""What a host's traffic process is told of certificates: one for each host name, and what authorities are answered.
+"""Prepares the TLS certificates and ACME challenge responses that the agent sends to its data plane.
 
-A worker opens no key: it fetches each host's certificate from a voter, and serves the one before until then.
+A worker cannot decrypt private keys. It fetches each host's certificate from a voter, and serves the previous one until
+then.
 """
 
 import asyncio
@@ -24,31 +25,33 @@ from swarmlet.network.certificates.host_authority import HostAuthority, challeng
 from swarmlet.network.protocol.messages import ControlKind
 
 SIGNED_AGAIN_S = 300 * DAY_S
-"""What the cluster's own authority signs is valid for a year."""
+"""When certificates from the internal CA are reissued. They are valid for a year."""
 LOOK_EVERY_S = 60.0
-"""Certificates begin and end by themselves."""
+"""Certificates become valid and expire without any state change."""
 FETCHED_AT_ONCE = 50
 RETRY_S, RETRY_S_MAX = 0.5, 10.0
 HERE = ("localhost", "127.0.0.1", "::1")
 
 HostCertificate = tuple[bytes, bool]
-"""The chain with its key, and whether clients trust it (`traffic.ingress.certificates`)."""
+"""The PEM chain with its private key, and whether clients trust it."""
 GivenCertificates = dict[str, tuple[HostCertificate, float]]
-"""By host, each with the seconds for which it holds."""
+"""Certificates by host name, each with the seconds until it must be fetched again."""
 Challenges = tuple[Mapping[str, str], Mapping[str, bytes], Mapping[str, str]]
-"""`traffic.ingress.challenges`"""
+"""HTTP-01 responses by token, TLS-ALPN-01 certificates by name, and account thumbprints by name."""
 
 
 class _Made(Struct, frozen=True):
     by: Certificate
-    """It, or the authority that signed it."""
+    """The stored certificate, or the CA that signed this one."""
     told: HostCertificate
     until: float
 
 
 class HostCertificates:
+    """This node's ingress certificates by host name, with a record of what its data plane has received."""
+
     def __init__(self, vault: Vault, own_names: Collection[str], clock: Callable[[], float] = time.time) -> None:
-        """`own_names`: names and addresses of this very host."""
+        """`own_names` are this node's own host names and addresses."""
         self._vault, self._clock = vault, clock
         self._own_names = tuple(dict.fromkeys((*HERE, *own_names)))
         self._made: dict[str, _Made] = {}
@@ -56,69 +59,76 @@ class HostCertificates:
         self._look_at = 0.0
         self._proofs: dict[Challenge, bytes] = {}
         self._lacking: dict[str, Certificate] = {}
-        """What a worker has to fetch."""
+        """Certificates that a worker still has to fetch."""
         self._lacks, self._failure = asyncio.Event(), ""
         self.begin()
 
     def begin(self) -> None:
-        """Another process is told from now on."""
+        """Forget what was sent, because a new data plane process has connected."""
         self._told: dict[str, HostCertificate] = {}
         self._told_challenges: Challenges | None = None
-        """The process may still have those of the agent before."""
+        """None forces an update, since the process may still have a previous agent's challenges."""
         self._is_all_told = False
 
     def news(self, state: ClusterState, hosts: Collection[str], is_certain: bool) -> Iterator[tuple[Any, ...]]:
-        """What the process is to be told now. `hosts`: as rules name them. `is_certain`: this agent knows all of it."""
+        """Yield the control messages that bring the data plane's certificates and challenges up to date.
+
+        `hosts` are the host names in ingress rules. `is_certain` means that the agent has caught up.
+        """
         self._look(state, hosts)
         has_all = is_certain and not self._lacking
-        told, is_whole = {host: each.told for host, each in self._made.items()}, has_all and not self._is_all_told
-        if changes := {host: told.get(host) for host in (told if is_whole else changed(self._told, told))}:
+        current, is_whole = (
+            {host: prepared.told for host, prepared in self._made.items()},
+            has_all and not self._is_all_told,
+        )
+        if changes := {host: current.get(host) for host in (current if is_whole else changed(self._told, current))}:
             yield ControlKind.HOST_CERTIFICATES, changes, is_whole
         if is_certain and (challenges := self._challenges(state)) != self._told_challenges:
             self._told_challenges = challenges
             yield ControlKind.CHALLENGES, *challenges
-        self._told, self._is_all_told = told, has_all or (is_certain and self._is_all_told)
+        self._told, self._is_all_told = current, has_all or (is_certain and self._is_all_told)
 
     def _look(self, state: ClusterState, hosts: Collection[str]) -> None:
-        """What has not changed stays the very same."""
+        """Refresh the certificates, keeping the same objects for those that are unchanged."""
         now, tables = self._clock(), state.tables
         made_from = frozenset(hosts), dict(tables[CERTIFICATES].objects), dict(tables[DATA_KEYS].objects)
         if made_from == self._made_from and now < self._look_at:
             return
         self._made_from, self._look_at = made_from, now + LOOK_EVERY_S
-        by = self._issuers(state, hosts, now)
-        self._lacking = {host: each for host, each in by.items() if self._as_before(host, each, now) is None}
-        self._made = {host: each for host, each in self._made.items() if host in by}
+        issuers = self._issuers(state, hosts, now)
+        self._lacking = {host: issuer for host, issuer in issuers.items() if self._as_before(host, issuer, now) is None}
+        self._made = {host: prepared for host, prepared in self._made.items() if host in issuers}
         if self._vault.is_ready(state):
-            self._made |= {host: self._make(state, host, each, now) for host, each in self._lacking.items()}
+            self._made |= {host: self._make(state, host, issuer, now) for host, issuer in self._lacking.items()}
             self._lacking = {}
         elif self._lacking:
             self._lacks.set()
 
     def given(self, state: ClusterState, hosts: Collection[str]) -> GivenCertificates:
-        """For a worker: those of the hosts that a route or a certificate names."""
+        """Return certificates with private keys for a worker, for the hosts that a route or certificate names."""
         now = self._clock()
-        by = self._issuers(state, hosts_of(state), now)
-        made = {host: self._make(state, host, by[host], now) for host in hosts if host in by}
-        return {host: (each.told, each.until - now) for host, each in made.items()}
+        issuers = self._issuers(state, hosts_of(state), now)
+        by_host = {host: self._make(state, host, issuers[host], now) for host in hosts if host in issuers}
+        return {host: (prepared.told, prepared.until - now) for host, prepared in by_host.items()}
 
     async def keep_fetching(
         self, fetch: Callable[[Sequence[str]], Awaitable[GivenCertificates]], fetched: Callable[[], None]
     ) -> None:
+        """Fetch missing certificates from a voter with backoff, until cancelled. Calls `fetched` after each success."""
         delay_s = RETRY_S
         while True:
             await self._lacks.wait()
-            wanted, given = dict(islice(self._lacking.items(), FETCHED_AT_ONCE)), GivenCertificates()
+            wanted, received = dict(islice(self._lacking.items(), FETCHED_AT_ONCE)), GivenCertificates()
             try:
-                given, self._failure = await fetch(list(wanted)) if wanted else {}, ""
+                received, self._failure = await fetch(list(wanted)) if wanted else {}, ""
             except SwarmletError as error:
                 self._failure = str(error)
-            for host, (told, for_s) in given.items():
+            for host, (certificate, for_s) in received.items():
                 if host in wanted and self._lacking.get(host) is wanted[host]:
-                    self._made[host] = _Made(self._lacking.pop(host), told, self._clock() + for_s)
+                    self._made[host] = _Made(self._lacking.pop(host), certificate, self._clock() + for_s)
             if not self._lacking:
                 self._lacks.clear()
-            if given:
+            if received:
                 delay_s = RETRY_S
                 fetched()
             elif wanted:
@@ -126,28 +136,32 @@ class HostCertificates:
                 delay_s = min(2 * delay_s, RETRY_S_MAX)
 
     def problems(self, state: ClusterState) -> list[str]:
-        """Of certificates that people have to bring again, or that a worker does not get."""
+        """Return problems with certificates that must be imported again, or that a worker cannot fetch."""
         if not self._vault.is_ready(state):
             return [f"this node lacks certificates for HTTPS: {self._failure}"] if self._failure else []
         return [
-            f"{each.name}: its certificate's key is sealed with a data key that is not here: import it again"
-            for each in certificates_of(state, Source.IMPORTED)
-            if self._vault.is_lost(state, each.private_key)
+            f"{certificate.name}: its certificate's key is sealed with a data key that is not here: import it again"
+            for certificate in certificates_of(state, Source.IMPORTED)
+            if self._vault.is_lost(state, certificate.private_key)
         ]
 
     def _issuers(self, state: ClusterState, hosts: Collection[str], now: float) -> dict[str, Certificate]:
-        """By host: its certificate, or the authority that signs one."""
-        opens = self._vault.is_ready(state)
+        """Return each host's certificate, or the CA that must sign one."""
+        can_decrypt = self._vault.is_ready(state)
 
         def readable(each: Certificate | None) -> Certificate | None:
-            return None if each is None or (opens and self._vault.is_lost(state, each.private_key)) else each
+            return None if each is None or (can_decrypt and self._vault.is_lost(state, each.private_key)) else each
 
-        found, own = served(state, hosts, now), readable(own_authority(state))
-        return {host: by for host in {*hosts, *found, ANY} if (by := readable(found.get(host)) or own) is not None}
+        selected, own = served(state, hosts, now), readable(own_authority(state))
+        return {
+            host: issuer
+            for host in {*hosts, *selected, ANY}
+            if (issuer := readable(selected.get(host)) or own) is not None
+        }
 
-    def _as_before(self, host: str, by: Certificate, now: float) -> _Made | None:
-        made = self._made.get(host)
-        return made if made is not None and made.by is by and now < made.until else None
+    def _as_before(self, host: str, issuer: Certificate, now: float) -> _Made | None:
+        prepared = self._made.get(host)
+        return prepared if prepared is not None and prepared.by is issuer and now < prepared.until else None
 
     def _make(self, state: ClusterState, host: str, by: Certificate, now: float) -> _Made:
         key = self._vault.open(state, by.private_key)
@@ -158,15 +172,15 @@ class HostCertificates:
         return _Made(by, (by.chain.encode() + key, by.begins_at <= now < by.ends_at), changes_at)
 
     def _challenges(self, state: ClusterState) -> Challenges:
-        """All that are open."""
+        """Return the responses to all pending ACME challenges."""
         open_ = [challenge for order in state.tables[ORDERS].objects.values() for challenge in order.value.challenges]
         self._proofs = {
-            each: self._proofs.get(each) or challenge_certificate(each.name, each.answer)
-            for each in open_
-            if each.method is Method.TLS
+            challenge: self._proofs.get(challenge) or challenge_certificate(challenge.name, challenge.answer)
+            for challenge in open_
+            if challenge.method is Method.TLS
         }
-        texts = {each.token: each.answer for each in open_ if each.method is Method.HTTP}
-        return texts, {each.name: pem for each, pem in self._proofs.items()}, self._thumbprints(state)
+        texts = {challenge.token: challenge.answer for challenge in open_ if challenge.method is Method.HTTP}
+        return texts, {challenge.name: pem for challenge, pem in self._proofs.items()}, self._thumbprints(state)
 
     def _thumbprints(self, state: ClusterState) -> dict[str, str]:
         accounts, now = state.tables[ACCOUNTS].objects, self._clock()

@@ -1,8 +1,8 @@
-"""The cluster's own authority, for hosts that no other one has given a certificate; and certificates for challenges.
+"""The cluster's internal ingress CA for hosts without another certificate, and TLS-ALPN-01 challenge certificates.
 
-- It is made once, and its key is kept sealed in the store. It is separate from the nodes' CA, whose
-  rotation would otherwise invalidate the root that browsers were told to trust.
-- What it signs each agent makes for itself, in memory.
+- The CA is created once, and its key is stored encrypted. It is separate from the nodes' CA, whose rotation would
+  otherwise invalidate the root that browsers were told to trust.
+- Each agent signs its own host certificates, in memory.
 """
 
 import datetime
@@ -19,15 +19,15 @@ from swarmlet.cluster.pki.host_certificates import ServerKey, key_pem, named, ne
 
 DAY = datetime.timedelta(days=1)
 SIGNED_FOR = 397 * DAY
-"""Browsers take no certificate for much longer, though some make an exception for private authorities."""
+"""Browsers reject much longer lifetimes, though some exempt private CAs."""
 COMMON_NAME_MAX = 64
 ACME_IDENTIFIER = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.31")
 DIGEST_IN_DER = b"\x04\x20"
-"""An octet string of 32 bytes follows."""
+"""The DER header of a 32-byte octet string."""
 
 
 def new_authority(cluster: str) -> tuple[str, bytes]:
-    """Its certificate and its key, as PEM."""
+    """Create a self-signed ingress CA and return its certificate and private key as PEM."""
     key, name = new_key(), _name(f"swarmlet cluster {cluster}")
     certificate = (
         _builder(name, name, key, VALID_FROM, VALID_UNTIL)
@@ -40,12 +40,14 @@ def new_authority(cluster: str) -> tuple[str, bytes]:
 
 
 class HostAuthority:
+    """The cluster's internal CA that signs server certificates for ingress hosts."""
+
     def __init__(self, certificate_pem: str, private_key_pem: bytes) -> None:
         self._name = x509.load_pem_x509_certificate(certificate_pem.encode()).subject
         self._key = read_key(private_key_pem)
 
     def sign(self, hosts: Sequence[str], now: float) -> bytes:
-        """A certificate with its key, as PEM. Valid since yesterday: clocks differ."""
+        """Issue a server certificate and return it with its key as PEM. It is backdated a day for clock skew."""
         key, begins = new_key(), datetime.datetime.fromtimestamp(now, datetime.UTC) - DAY
         certificate = (
             _builder(_name(hosts[0]), self._name, key, begins, begins + SIGNED_FOR)
@@ -59,7 +61,7 @@ class HostAuthority:
 
 
 def challenge_certificate(host: str, answer: str) -> bytes:
-    """With its key, as PEM: what an authority is shown that asks by TLS (RFC 8737, 3)."""
+    """Create a TLS-ALPN-01 challenge certificate (RFC 8737, 3) and return it with its key as PEM."""
     key, name = new_key(), _name(host)
     proof = x509.UnrecognizedExtension(ACME_IDENTIFIER, DIGEST_IN_DER + hashlib.sha256(answer.encode()).digest())
     builder = _builder(name, name, key, VALID_FROM, VALID_UNTIL)

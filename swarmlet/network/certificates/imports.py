@@ -1,4 +1,4 @@
-"""Certificates that people bring: by the API, in secrets of a stack, or in files that a program renews on a node."""
+"""Imports user-supplied certificates from the API, from a stack's secrets, or from files on a node."""
 
 import asyncio
 from collections.abc import Sequence
@@ -16,7 +16,7 @@ from swarmlet.network.certificates.core.hosts import pattern_of
 from swarmlet.network.certificates.records import CertificateRecords
 
 ATTEMPTS_MAX = 5
-"""When others write the same objects meanwhile."""
+"""The most attempts when concurrent writes conflict."""
 LOOK_EVERY_S = 10.0
 FILE_BYTES_MAX = 256 * 1024
 
@@ -24,14 +24,16 @@ log = structlog.get_logger()
 
 
 class CheckedCertificate(NamedTuple):
+    """A user-supplied certificate chain and private key that have passed validation."""
+
     host: str
-    """It is stored under this name."""
+    """The host name under which it is stored."""
     chain: Chain
     key: ServerKey
 
     @classmethod
     def of(cls, hosts: Sequence[str], certificates: bytes, private_key: bytes, now: float) -> "CheckedCertificate":
-        """Raises `CertificateRefused` unless it can be served for all these hosts."""
+        """Parse a PEM chain and key. Raises `CertificateRefused` unless it is unexpired and covers all hosts."""
         key = read_key(private_key)
         chain = read_chain(certificates, key)
         for host in hosts:
@@ -43,17 +45,19 @@ class CheckedCertificate(NamedTuple):
 
 
 class Imports:
+    """Importer that stores user-supplied certificates, with encrypted keys, in the cluster state."""
+
     def __init__(self, records: CertificateRecords, vault: Vault) -> None:
         self._records, self._vault = records, vault
 
     async def take(self, host: str, certificates: bytes, private_key: bytes, now: float) -> Chain:
-        """Serve it from now on. Raises `CertificateRefused`."""
+        """Validate and store a certificate for a host. Raises `CertificateRefused`."""
         checked = CheckedCertificate.of((host,), certificates, private_key, now)
         await self._keep(*checked)
         return checked.chain
 
     async def take_if_changed(self, checked: CheckedCertificate) -> bool:
-        """Whether it has changed. A deploy that brings the same certificate again writes nothing."""
+        """Store a certificate unless the same one is already stored. Return whether it was written."""
         before = self._stored(checked.host)
         if before is not None and before.value.chain == checked.chain.pem and not self._is_lost(before.value):
             return False
@@ -61,7 +65,7 @@ class Imports:
         return True
 
     async def take_if_newer(self, chain: Chain, key: ServerKey) -> None:
-        """Nodes whose files differ for a while don't undo each other's."""
+        """Store a certificate only if it is newer, so that nodes with different files do not overwrite each other."""
         before = self._stored(chain.names[0])
         if before is None or before.value.begins_at < chain.begins_at or self._is_lost(before.value):
             await self._keep(chain.names[0], chain, key)
@@ -95,16 +99,17 @@ class Imports:
 
 
 class CertificateFilesLoop:
-    """Looks after the files that this node's configuration names (`ingress.certificates`)."""
+    """Watcher that imports the certificate files listed in this node's `ingress.certificates`."""
 
     def __init__(self, files: Sequence[tuple[Path, Path]], imports: Imports) -> None:
-        """Each certificate with its key."""
+        """`files` are pairs of certificate path and key path."""
         self._files, self._imports = files, imports
         self._seen: dict[Path, tuple[bytes, bytes]] = {}
-        """Contents that are in the store."""
+        """File contents that have already been imported."""
         self._problems: dict[Path, str] = {}
 
     async def run(self) -> None:
+        """Poll the files and import changed certificates until cancelled."""
         while self._files:
             for certificate, key in self._files:
                 try:
@@ -115,6 +120,7 @@ class CertificateFilesLoop:
             await asyncio.sleep(LOOK_EVERY_S)
 
     def problems(self) -> list[str]:
+        """Return a message for each file that could not be imported."""
         return [f"{path} is not imported: {problem}" for path, problem in self._problems.items()]
 
     def _tell(self, path: Path, problem: str) -> None:
@@ -123,11 +129,11 @@ class CertificateFilesLoop:
         self._problems[path] = problem
 
     async def _look(self, certificate: Path, key: Path) -> None:
-        found = await asyncio.to_thread(lambda: (_content(certificate), _content(key)))
-        if found != self._seen.get(certificate):
-            private = read_key(found[1])
-            await self._imports.take_if_newer(read_chain(found[0], private), private)
-            self._seen[certificate] = found
+        contents = await asyncio.to_thread(lambda: (_content(certificate), _content(key)))
+        if contents != self._seen.get(certificate):
+            private = read_key(contents[1])
+            await self._imports.take_if_newer(read_chain(contents[0], private), private)
+            self._seen[certificate] = contents
 
 
 def _content(path: Path) -> bytes:

@@ -1,4 +1,4 @@
-"""The peer call by which a worker gets ingress certificates and their private keys from a voter.
+"""The RPC by which a worker gets ingress certificates and their private keys from a voter.
 
 A node gets them if the voter's own `ingress.nodes` is empty or names it. A CA's key never leaves a voter.
 """
@@ -17,7 +17,7 @@ HTTPS_KEYS = "secrets.https_keys"
 
 
 class CertificateKeyCalls:
-    """Both ends of the `HTTPS_KEYS` call."""
+    """Client and handler of the RPC that gives workers their ingress certificates and keys."""
 
     def __init__(self, calls: VoterCalls, membership: Memberlist, vault: Vault, ingress_nodes: Sequence[str]) -> None:
         self._calls, self._membership, self._vault, self._ingress_nodes = calls, membership, vault, ingress_nodes

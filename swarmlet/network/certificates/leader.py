@@ -1,4 +1,4 @@
-"""The leader's part in certificates: those of an authority (`ordering`), its own one, and the keys of secrets."""
+"""The leader's certificate duties: ACME orders (`ordering`), the internal CA, and the data keys for secrets."""
 
 import asyncio
 from collections.abc import Callable
@@ -19,14 +19,16 @@ from swarmlet.network.certificates.ordering import AT_REST_S, Ordering
 from swarmlet.network.certificates.records import AgreedRecords, CertificateRecords
 
 REST_S, STEP_S = 1.0, 0.05
-"""Between two looks, however much changes; and where one has just written something, and another one goes on."""
+"""The minimum pause between two passes, and the shorter pause after a pass that wrote something."""
 OWN = "own"
-"""What the cluster's own authority is stored as."""
+"""The name under which the internal CA is stored."""
 
 log = structlog.get_logger()
 
 
 class CertificateKeeper:
+    """Controller that, on the leader, maintains data keys, the internal CA and ACME certificates."""
+
     def __init__(
         self,
         consensus: Consensus,
@@ -35,7 +37,7 @@ class CertificateKeeper:
         make_ordering: Callable[[CertificateRecords], Ordering] | None,
         clock: Callable[[], float],
     ) -> None:
-        """`make_ordering`: for each term in office; None where no authority is to be asked."""
+        """`make_ordering` is called once per leadership term. It is None if ACME is not configured."""
         self._consensus, self._vault, self._cluster, self._clock = consensus, vault, cluster, clock
         self._make_ordering = make_ordering
         self._records = AgreedRecords(consensus)
@@ -44,6 +46,7 @@ class CertificateKeeper:
         self._failure = ""
 
     async def run(self) -> None:
+        """Reconcile certificates whenever this node is the leader, until cancelled."""
         try:
             with listening(self._consensus.role_changed, self._consensus.replica.changed) as woken:
                 while True:
@@ -55,20 +58,26 @@ class CertificateKeeper:
             await self._end_term()
 
     def problems(self) -> list[str]:
+        """Return why this leader cannot maintain or renew certificates."""
         if not self._consensus.is_leader:
             return []
-        told = [f"certificates are not looked after: {self._failure}"] if self._failure else []
+        messages = [f"certificates are not looked after: {self._failure}"] if self._failure else []
         if self._make_ordering is None and self._are_renewals_due():
-            told.append("no certificate is renewed: this node leads, and its configuration has no ingress.acme")
-        return told
+            messages.append("no certificate is renewed: this node leads, and its configuration has no ingress.acme")
+        return messages
 
     def _are_renewals_due(self) -> bool:
         state, now = self._records.state, self._clock()
-        due = [name for each in certificates_of(state, Source.ACME) if each.renew_at < now for name in each.names]
+        due = [
+            name
+            for certificate in certificates_of(state, Source.ACME)
+            if certificate.renew_at < now
+            for name in certificate.names
+        ]
         return not hosts_of(state).isdisjoint(due)
 
     async def _round(self) -> float:
-        """After how many seconds to look again."""
+        """Run one reconcile pass and return the seconds until the next."""
         if not self._consensus.is_leader:
             await self._end_term()
             return AT_REST_S
@@ -91,11 +100,11 @@ class CertificateKeeper:
             await self._consensus.barrier()
             self._term = self._consensus.raft.term
         state = self._records.state
-        opens_all = self._vault.is_ready(state)
-        if change := self._vault.tended(state) or (self._own_authority(state) if opens_all else None):
+        can_decrypt = self._vault.is_ready(state)
+        if change := self._vault.tended(state) or (self._own_authority(state) if can_decrypt else None):
             await self._records.commit(change)
             return 0.0
-        if not opens_all:
+        if not can_decrypt:
             return AT_REST_S
         if self._ordering is None and self._make_ordering is not None:
             self._ordering = self._make_ordering(self._records)
@@ -107,14 +116,14 @@ class CertificateKeeper:
             await ordering.close()
 
     def _own_authority(self, state: ClusterState) -> Transaction | None:
-        """It is made with the first route, and again where the key of the one before is lost."""
+        """Plan the creation of the internal CA, once the first route exists or if its key is lost."""
         own = own_authority(state)
         if (own is not None and not self._vault.is_lost(state, own.private_key)) or not hosts_of(state):
             return None
         if (first := self._vault.needs(state)) is not None:
             return first
         pem, key = new_authority(self._cluster)
-        made = Certificate(
+        certificate = Certificate(
             source=Source.AUTHORITY,
             name=OWN,
             chain=pem,
@@ -123,5 +132,5 @@ class CertificateKeeper:
             begins_at=VALID_FROM.timestamp(),
             ends_at=VALID_UNTIL.timestamp(),
         )
-        before = state.tables[CERTIFICATES].objects.get(made.key.removeprefix(CERTIFICATES))
-        return write(made, before, "make the cluster's own certificate authority")
+        before = state.tables[CERTIFICATES].objects.get(certificate.key.removeprefix(CERTIFICATES))
+        return write(certificate, before, "make the cluster's own certificate authority")

@@ -1,10 +1,9 @@
-"""Gets and renews certificates at one authority, for as long as this node leads.
+"""Obtains and renews certificates from one ACME CA while this node is the leader.
 
-Rules:
-- What is to be asked is written down before; what the authority says is asked anew by each leader. So a new one goes on
-  where the last one stopped (`controllers.certificates.orders`).
-- An authority that gives no answer is asked less and less often, and after a while people are told. Meanwhile all
-  certificates are served as they are.
+- Each order is committed before it is sent, and each leader queries the CA for its status. A new leader therefore
+  continues where the previous one stopped (`core.orders`).
+- Requests to an unreachable CA back off, and after a while the problem is reported to users. Existing certificates are
+  still served.
 """
 
 import asyncio
@@ -66,34 +65,51 @@ from swarmlet.network.certificates.dns import DnsFailed, DnsRecords
 from swarmlet.network.certificates.records import CertificateRecords
 
 AT_REST_S = 30.0
-"""Nothing that is due waits longer."""
+"""The longest pause between reconcile passes."""
 POLL_S = 2.0
 SPREAD_S = 2.0
-"""Until each host answers what has just been written down. One that is behind costs another attempt."""
+"""The time for committed challenge responses to reach every node. A lagging node costs another attempt."""
 RETRIES = Backoff(10.0, 3600.0)
 TOLD_AFTER = 4
-"""Failures, which take a minute."""
+"""The number of consecutive failures, about a minute's worth, after which the problem is reported."""
 RENEWALS_ASKED_EVERY_S = (3600.0, 86_400.0)
-"""At most, and at least, whatever the authority says."""
+"""The bounds on the polling interval for renewal information, whatever the CA requests."""
 RENEWALS_AT_ONCE = 5
 
 log = structlog.get_logger()
 
 
 class Authority(Protocol):
-    """`acme.AcmeClient`."""
+    """The ACME operations that ordering needs. Implemented by `acme.AcmeClient`."""
 
-    async def register(self, email: str) -> str: ...
-    async def order(self, names: Sequence[str], replaces: str) -> OrderStatus: ...
-    async def look(self, url: str) -> OrderStatus: ...
-    async def prove(self, url: str) -> None: ...
-    async def finish(self, url: str, signing_request: bytes) -> None: ...
-    async def take(self, url: str) -> bytes: ...
-    async def renewal(self, certificate: str) -> Renewal | None: ...
-    async def close(self) -> None: ...
+    async def register(self, email: str) -> str:
+        """Register the account and return its URL."""
+
+    async def order(self, names: Sequence[str], replaces: str) -> OrderStatus:
+        """Create a certificate order for the domain names."""
+
+    async def look(self, url: str) -> OrderStatus:
+        """Fetch the status of an order."""
+
+    async def prove(self, url: str) -> None:
+        """Ask the CA to validate a challenge."""
+
+    async def finish(self, url: str, signing_request: bytes) -> None:
+        """Finalize an order by submitting the certificate signing request."""
+
+    async def take(self, url: str) -> bytes:
+        """Download the certificate chain as PEM."""
+
+    async def renewal(self, certificate: str) -> Renewal | None:
+        """Fetch a certificate's suggested renewal window, if the CA offers one."""
+
+    async def close(self) -> None:
+        """Close the connection to the CA."""
 
 
 class Ordering:
+    """Manager of the ACME account, orders and renewals during one leadership term."""
+
     def __init__(
         self,
         acme: wishes.Acme,
@@ -105,31 +121,32 @@ class Ordering:
         clock: Callable[[], float],
         rng: Random,
     ) -> None:
-        """`connect`: to the authority, with an account's key and URL. `clock`: wall time, as all times here."""
+        """`connect` creates a CA client from an account's key and URL. `clock` and all times are Unix time."""
         self._acme, self._email, self._connect, self._dns = acme, email, connect, dns
         self._records, self._vault, self._clock, self._rng = records, vault, clock, rng
         self._authority: Authority | None = None
         self._proved: set[str] = set()
-        """Offers that the authority was told to look at."""
+        """URLs of the challenges that the CA was asked to validate."""
         self._look_at: dict[str, float] = {}
-        """When it is next to be asked about each order."""
+        """When each order is next polled."""
         self._renewal_at: dict[str, float] = {}
-        """And about the renewal of each certificate."""
+        """When each certificate's renewal information is next polled."""
         self._failures, self._quiet_until = 0, 0.0
 
     async def close(self) -> None:
+        """Close the client for the CA."""
         authority, self._authority = self._authority, None
         if authority is not None:
             await authority.close()
 
     async def look(self) -> float:
-        """One step of all that is to be done; after how many seconds to look again."""
+        """Advance all due orders and renewals by one step. Return the seconds until the next pass."""
         state, now = self._records.state, self._clock()
         names = wishes.wanted(state, hosts_of(state), self._acme, now)
         account: Versioned[AcmeAccount] | None = state.tables[ACCOUNTS].objects.get(self._acme.directory)
         if changes := self._on_record(state, names, account, now):
-            for each in changes:
-                await self._records.commit(each)
+            for change in changes:
+                await self._records.commit(change)
             return 0.0
         if account is not None and now >= self._quiet_until:
             try:
@@ -141,7 +158,7 @@ class Ordering:
     def _on_record(
         self, state: ClusterState, names: Collection[str], account: Versioned[AcmeAccount] | None, now: float
     ) -> list[Transaction]:
-        """What is to be written before the authority is asked anything."""
+        """Return the transactions to commit before any request to the CA."""
         changes = wishes.given_up(state, names, self._acme, now) + self._lost(state)
         groups = wishes.due(state, names, self._acme, now)
         if groups or state.tables[ORDERS].objects:
@@ -149,56 +166,56 @@ class Ordering:
                 return [first]
             if account is None:
                 return [write(self._new_account(state), None, "an account for certificates")]
-        return changes + [write(self._new_order(state, each), None, "a certificate is wanted") for each in groups]
+        return changes + [write(self._new_order(state, group), None, "a certificate is wanted") for group in groups]
 
     def _lost(self, state: ClusterState) -> list[Transaction]:
-        """Certificates that nobody can serve: others are wanted in their place."""
+        """Plan the deletion of certificates whose keys are lost, so that they are ordered again."""
         return [
-            each.deleted("the key of a certificate is lost")
-            for each in state.tables[CERTIFICATES].objects.values()
-            if each.value.source is Source.ACME and self._vault.is_lost(state, each.value.private_key)
+            stored.deleted("the key of a certificate is lost")
+            for stored in state.tables[CERTIFICATES].objects.values()
+            if stored.value.source is Source.ACME and self._vault.is_lost(state, stored.value.private_key)
         ]
 
     def _new_account(self, state: ClusterState) -> AcmeAccount:
         key = new_key()
-        sealed, thumbprint = self._vault.seal(state, key_pem(key)), thumbprint_of(key)
-        return AcmeAccount(directory=self._acme.directory, private_key=sealed, thumbprint=thumbprint)
+        encrypted_key, thumbprint = self._vault.seal(state, key_pem(key)), thumbprint_of(key)
+        return AcmeAccount(directory=self._acme.directory, private_key=encrypted_key, thumbprint=thumbprint)
 
     def _new_order(self, state: ClusterState, names: tuple[str, ...]) -> CertificateOrder:
-        sealed = self._vault.seal(state, key_pem(new_key()))
-        return CertificateOrder(name=names[0], names=names, directory=self._acme.directory, private_key=sealed)
+        encrypted_key = self._vault.seal(state, key_pem(new_key()))
+        return CertificateOrder(name=names[0], names=names, directory=self._acme.directory, private_key=encrypted_key)
 
     async def _bear(self, account: Versioned[AcmeAccount], error: AuthorityUnreachable) -> None:
         self._failures += 1
         self._quiet_until = self._clock() + max(RETRIES.delay_s(self._failures), error.not_before_s)
         log.warning("certificate_authority_unreachable", directory=self._acme.directory, problem=str(error))
         if self._failures >= TOLD_AFTER and not account.value.problem:
-            told = {"problem": str(error), "problem_since": self._clock()}
-            await self._records.commit(account.changed("the authority does not answer", **told))
+            fields = {"problem": str(error), "problem_since": self._clock()}
+            await self._records.commit(account.changed("the authority does not answer", **fields))
 
     async def _recover(self, account: Versioned[AcmeAccount]) -> None:
         self._failures = 0
         if account.value.problem:
             await self._records.commit(account.changed("the authority answers again", problem="", problem_since=0.0))
 
-    # What the authority is asked
+    # Requests to the CA
 
     async def _ask(
         self, state: ClusterState, names: Collection[str], account: Versioned[AcmeAccount], now: float
     ) -> float:
-        """After how many seconds to look again. Raises `AuthorityUnreachable`."""
-        orders = [each for each in state.tables[ORDERS].objects.values() if each.value.wait_until <= now]
-        self._look_at = {each.key: self._look_at.get(each.key, 0.0) for each in orders}
+        """Send all due requests and return the seconds until the next pass. Raises `AuthorityUnreachable`."""
+        orders = [stored for stored in state.tables[ORDERS].objects.values() if stored.value.wait_until <= now]
+        self._look_at = {stored.key: self._look_at.get(stored.key, 0.0) for stored in orders}
         if not orders:
             self._proved.clear()
-        due = [each for each in orders if self._look_at[each.key] <= now]
+        due = [stored for stored in orders if self._look_at[stored.key] <= now]
         certificates = self._renewals_due(state, names, now)
         if due or certificates:
             authority = await self._connected(state, account)
             if authority is None:
                 return 0.0
-            steps = [self._go_on(authority, state, account, each) for each in due]
-            steps += [self._look_at_renewal(authority, each) for each in certificates]
+            steps = [self._go_on(authority, state, account, stored) for stored in due]
+            steps += [self._look_at_renewal(authority, stored) for stored in certificates]
             for outcome in await asyncio.gather(*steps, return_exceptions=True):
                 if outcome is not None:
                     raise outcome
@@ -206,7 +223,7 @@ class Ordering:
         return max(0.0, min([AT_REST_S, *(at - now for at in self._look_at.values())]))
 
     async def _connected(self, state: ClusterState, account: Versioned[AcmeAccount]) -> Authority | None:
-        """None: the account is another one now."""
+        """Return the CA client, or None if the stored account has just changed."""
         if self._authority is None:
             try:
                 key = read_key(self._vault.open(state, account.value.private_key))
@@ -231,19 +248,19 @@ class Ordering:
         account: Versioned[AcmeAccount],
         stored: Versioned[CertificateOrder],
     ) -> None:
-        """One step of an order."""
+        """Advance an order by one step."""
         order, wait_s = stored.value, 0.0
         try:
             if order.url:
-                standing = await authority.look(order.url)
+                status = await authority.look(order.url)
                 step = next_step(
-                    order, standing, account.value.thumbprint, self._acme.by_dns, self._proved, self._clock()
+                    order, status, account.value.thumbprint, self._acme.by_dns, self._proved, self._clock()
                 )
-                wait_s = max(await self._take(step, authority, state, stored), standing.look_again_s)
+                wait_s = max(await self._take(step, authority, state, stored), status.look_again_s)
             else:
-                standing = await authority.order(order.names, self._replaced(state, order))
+                status = await authority.order(order.names, self._replaced(state, order))
                 await self._records.commit(
-                    stored.changed("a certificate is ordered", url=standing.url, asked_at=self._clock())
+                    stored.changed("a certificate is ordered", url=status.url, asked_at=self._clock())
                 )
         except AuthorityRefuses as error:
             if error.kind == NO_ACCOUNT:
@@ -259,7 +276,7 @@ class Ordering:
     async def _take(
         self, step: Step, authority: Authority, state: ClusterState, stored: Versioned[CertificateOrder]
     ) -> float:
-        """How long to wait then, in seconds."""
+        """Execute an order step and return the seconds to wait afterwards."""
         order = stored.value
         match step:
             case PublishChallenges(challenges):
@@ -268,7 +285,7 @@ class Ordering:
             case Prove(urls):
                 await self._dns.present(order.challenges)
                 for url in urls:
-                    with suppress(AuthorityRefuses):  # it has looked in the meantime
+                    with suppress(AuthorityRefuses):  # the CA has validated it in the meantime
                         await authority.prove(url)
                 self._proved.update(urls)
             case Finish(url):
@@ -301,40 +318,44 @@ class Ordering:
         if await self._records.commit(succeeded(stored, certificate, before)):
             log.info("certificate_got", hosts=order.names, issuer=chain.issuer)
 
-    async def _fail(self, stored: Versioned[CertificateOrder], why: GiveUp, not_before_s: float = 0.0) -> None:
+    async def _fail(self, stored: Versioned[CertificateOrder], failure: GiveUp, not_before_s: float = 0.0) -> None:
         await self._dns.clean_up(stored.value.challenges)
-        await self._records.commit(failed(self._records.state, stored, why, self._clock(), self._rng, not_before_s))
-        log.warning("certificate_not_got", hosts=stored.value.names, problem=why.problem, problems=dict(why.problems))
+        await self._records.commit(failed(self._records.state, stored, failure, self._clock(), self._rng, not_before_s))
+        log.warning(
+            "certificate_not_got", hosts=stored.value.names, problem=failure.problem, problems=dict(failure.problems)
+        )
 
     # Renewals
 
     def _replaced(self, state: ClusterState, order: CertificateOrder) -> str:
-        """What the authority calls the certificate that it renews."""
-        before = next((each for each in certificates_of(state, Source.ACME) if each.name == order.name), None)
+        """Return the CA's id for the certificate that an order renews, or an empty string."""
+        before = next(
+            (certificate for certificate in certificates_of(state, Source.ACME) if certificate.name == order.name), None
+        )
         return renewal_id(before.chain) if before and before.directory == order.directory else ""
 
     def _renewals_due(self, state: ClusterState, names: Collection[str], now: float) -> list[Versioned[Certificate]]:
-        """First some time after this node began to lead, and not for all at once."""
-        given = [
-            each
-            for each in state.tables[CERTIFICATES].objects.values()
-            if each.value.directory == self._acme.directory and not set(names).isdisjoint(each.value.names)
+        """Return the certificates whose renewal information is due. A new leader spreads the first polls randomly."""
+        issued = [
+            stored
+            for stored in state.tables[CERTIFICATES].objects.values()
+            if stored.value.directory == self._acme.directory and not set(names).isdisjoint(stored.value.names)
         ]
         first_s, _ = RENEWALS_ASKED_EVERY_S
-        at = {each.key: self._renewal_at.get(each.key, now + self._rng.uniform(0, first_s)) for each in given}
+        at = {stored.key: self._renewal_at.get(stored.key, now + self._rng.uniform(0, first_s)) for stored in issued}
         self._renewal_at = at
-        return list(islice((each for each in given if at[each.key] <= now), RENEWALS_AT_ONCE))
+        return list(islice((stored for stored in issued if at[stored.key] <= now), RENEWALS_AT_ONCE))
 
     async def _look_at_renewal(self, authority: Authority, stored: Versioned[Certificate]) -> None:
-        """An authority may want a certificate to be renewed early, since it has to revoke it, or late."""
+        """Move a renewal into the CA's suggested window, which may be early because of a revocation."""
         certificate, (least_s, most_s) = stored.value, RENEWALS_ASKED_EVERY_S
-        found = None
-        with suppress(AuthorityRefuses):  # it may know nothing of this certificate any more
-            found = await authority.renewal(renewal_id(certificate.chain))
-        if found is None:
+        info = None
+        with suppress(AuthorityRefuses):  # the CA may no longer know this certificate
+            info = await authority.renewal(renewal_id(certificate.chain))
+        if info is None:
             self._renewal_at[stored.key] = self._clock() + most_s
             return
-        self._renewal_at[stored.key] = self._clock() + min(max(found.look_again_s, least_s), most_s)
-        renew_at = suggested_time(certificate.renew_at, found.window, self._rng)
+        self._renewal_at[stored.key] = self._clock() + min(max(info.look_again_s, least_s), most_s)
+        renew_at = suggested_time(certificate.renew_at, info.window, self._rng)
         if renew_at != certificate.renew_at:
             await self._records.commit(stored.changed("the authority moves a renewal", renew_at=renew_at))

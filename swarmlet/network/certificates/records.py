@@ -1,4 +1,4 @@
-"""What the cluster has on record, for those who write there step by step; a simulation has its own."""
+"""Access to the cluster state for certificate management, behind an interface that simulations can replace."""
 
 from typing import Protocol
 
@@ -8,20 +8,27 @@ from swarmlet.model.transaction import Transaction
 
 
 class CertificateRecords(Protocol):
+    """Read and write access to the cluster state that holds certificates."""
+
     @property
-    def state(self) -> ClusterState: ...
+    def state(self) -> ClusterState:
+        """The current committed cluster state."""
 
     async def commit(self, transaction: Transaction) -> bool:
-        """Whether all that it compares was so. Raises what `Consensus.submit` does."""
+        """Commit a transaction and return whether its preconditions held. Raises like `Consensus.submit`."""
 
 
 class AgreedRecords:
+    """Certificate storage backed by Raft."""
+
     def __init__(self, consensus: Consensus) -> None:
         self._consensus = consensus
 
     @property
     def state(self) -> ClusterState:
+        """The local replica's committed state."""
         return self._consensus.replica.state
 
     async def commit(self, transaction: Transaction) -> bool:
+        """Submit a transaction to Raft and return whether its preconditions held."""
         return (await self._consensus.submit(transaction)).succeeded

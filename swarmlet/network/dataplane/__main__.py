@@ -1,4 +1,7 @@
-"""`python -m swarmlet.network.dataplane DIRECTORY`: started by an agent, which gives it all that it needs to know."""
+"""Entry point of the data plane process: `python -m swarmlet.network.dataplane DIRECTORY`.
+
+The agent starts it and passes its configuration on stdin.
+"""
 
 import asyncio
 import resource
@@ -15,10 +18,11 @@ from swarmlet.network.protocol.messages import Start
 
 
 def main() -> None:
+    """Read the start parameters from stdin, drop privileges and run the main or a worker process."""
     start = Start.unpack(sys.stdin.buffer.read())
     directory = drop_privileges(Path(sys.argv[1]), start)
     interpreter.forbid_core_dumps()
-    if start.ready >= 0:  # an agent without CAP_SYS_RESOURCE could not pass its own limit on
+    if start.ready >= 0:  # an agent without CAP_SYS_RESOURCE cannot raise the predecessor's limit
         limit = min(start.setup.descriptors, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     interpreter.tune()

@@ -1,6 +1,7 @@
-"""How a removal reaches traffic processes that drain: they keep connections for up to a day, and have no agent.
+"""Shares the peer admission rules (`PeerGate`) with draining data plane processes through a file.
 
-The process that serves writes each gate that it is told to a file; the others read that once a second.
+A draining process keeps connections for up to a day and has no agent, but must still learn of removed nodes. The
+serving process writes every update to the file, and draining processes read it once a second.
 """
 
 import os
@@ -19,17 +20,18 @@ log = structlog.get_logger()
 
 
 def save_gate(directory: Path, gate: tuple[Any, ...]) -> None:
-    """Nothing is synced: no reader outlives a crash of the host."""
-    fresh = directory / f"{GATE_NAME}.new"
+    """Write the peer admission rules atomically. No fsync is needed, since no reader survives a host crash."""
+    temporary = directory / f"{GATE_NAME}.new"
     try:
-        with os.fdopen(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+        with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
             file.write(msgpack.packb(gate))
-        fresh.replace(directory / GATE_NAME)
+        temporary.replace(directory / GATE_NAME)
     except OSError as error:
         log.warning("gate_not_saved", problem=str(error))
 
 
 def follow_gate(directory: Path, plane: DataPlane) -> None:
+    """Load the peer admission rules from the file, if it exists, and apply them to the data plane."""
     try:
         plane.hear(ControlKind.GATE, msgpack.unpackb((directory / GATE_NAME).read_bytes(), use_list=False))
     except FileNotFoundError:

@@ -1,11 +1,10 @@
-"""More than one core for a host's traffic: helping processes, to which the first one hands clients.
+"""Worker processes that spread a host's traffic over several CPU cores.
 
-Rules:
-- The first process alone has the published ports, and talks to the agent. What it is told it passes on.
-- Clients it hands out in turn, itself included, each as a descriptor. Who can't be handed out at once is its own. So
-  are all clients of a service that limits their number: one process has to count them.
-- Relays from other nodes are accepted by all: they listen at one socket.
-- A helper whose first process is gone, or has let go, ends with its last connection. One that ends is replaced.
+- Only the main process listens on published ports and talks to the agent. It forwards control messages to the workers.
+- It distributes clients round robin, including to itself, by passing file descriptors. It keeps a client that cannot be
+  passed at once, and all clients of services with a connection limit, which one process must count.
+- All processes accept relay connections from other nodes on one shared socket.
+- A worker exits with its last connection once the main process is gone or draining. A worker that dies is replaced.
 """
 
 import asyncio
@@ -33,7 +32,7 @@ from swarmlet.network.protocol.shown import ShownPort, shown_ports, together
 from swarmlet.network.protocol.table import PublishedAddress
 
 OUTPUT_NAME = "traffic-helper.log"
-"""As that of the first process."""
+"""The file that receives a worker's stdout and stderr."""
 REPLACED_AFTER_S = 1.0
 TICK_S = 1.0
 SHOWN_WITHIN_S = 0.2
@@ -43,7 +42,7 @@ log = structlog.get_logger()
 
 
 class _Helper:
-    """As the first process sees it."""
+    """The main process's handle on one worker process."""
 
     def __init__(self, control: asyncio.StreamWriter, clients: socket.socket) -> None:
         self.control, self.clients = control, clients
@@ -53,6 +52,8 @@ class _Helper:
 
 
 class Helpers:
+    """The pool of worker processes, managed by the main data plane process."""
+
     def __init__(self, directory: Path, setup: Setup, plane: DataPlane) -> None:
         self._directory, self._setup, self._plane = directory, setup, plane
         self._scope = TaskScope("traffic helpers")
@@ -61,49 +62,55 @@ class Helpers:
         self._turn = 0
         self._keeping: list[asyncio.Task[None]] = []
         self._gone: list[subprocess.Popen[bytes]] = []
-        """They may have connections left; the system keeps something of each until it is asked how it ended."""
+        """Disconnected workers that may still have connections. They are polled so that they leave no zombies."""
 
     def start(self) -> None:
+        """Start one worker for each additional CPU core."""
         self._keeping = [self._scope.spawn(self._keep()) for _ in range(self._setup.cores - 1)]
         if self._keeping:
             self._plane.proxy.hand_out = self._hand_out
 
     def let_go(self) -> None:
-        for keeping in self._keeping:
-            keeping.cancel()
+        """Disconnect from the workers, which makes them drain."""
+        for supervisor in self._keeping:
+            supervisor.cancel()
 
     async def close(self) -> None:
+        """Stop supervising the workers."""
         await self._scope.close()
 
-    def tell(self, kind: str, what: tuple[object, ...]) -> None:
+    def tell(self, kind: str, fields: tuple[object, ...]) -> None:
+        """Forward a control message to all workers."""
         for helper in self._told:
-            write(helper.control, kind, *what)
+            write(helper.control, kind, *fields)
 
-    def show(self, answer: Callable[[list[ShownPort]], None]) -> None:
-        """What all of them carry, as soon as they have had time to say it."""
+    def show(self, reply: Callable[[list[ShownPort]], None]) -> None:
+        """Collect the ports served by all processes, and pass them to the callback after a short wait for replies."""
         own = self._plane.show()
         if not self._ready:
-            answer(own)
+            reply(own)
             return
         for helper in self._ready:
             write(helper.control, ControlKind.SHOW)
 
-        def answer_for_all() -> None:
-            answer(together([own, *(helper.shown for helper in self._ready)]))
+        def reply_for_all() -> None:
+            reply(together([own, *(helper.shown for helper in self._ready)]))
 
-        asyncio.get_running_loop().call_later(SHOWN_WITHIN_S, answer_for_all)
+        asyncio.get_running_loop().call_later(SHOWN_WITHIN_S, reply_for_all)
 
     def with_theirs(self, own: Report) -> Report:
-        """What all of them did. Ports are the first process's own matter."""
+        """Merge the workers' counters and problems into the main process's report, except for ports."""
         counters, ports, problems = own
-        for theirs, _, others in (helper.report for helper in self._ready):
+        for worker_counters, _, worker_problems in (helper.report for helper in self._ready):
             counters = {
-                name: count + (theirs.get(name, 0) if name != "ports" else 0) for name, count in counters.items()
+                name: count + (worker_counters.get(name, 0) if name != "ports" else 0)
+                for name, count in counters.items()
             }
-            problems = [*problems, *(problem for problem in others if problem not in problems)]
+            problems = [*problems, *(problem for problem in worker_problems if problem not in problems)]
         return counters, ports, problems
 
     def with_served(self, own: list[Measured]) -> list[Measured]:
+        """Merge the workers' ingress metrics into those of the main process."""
         return together_served([own, *(helper.served for helper in self._ready)]) if self._ready else own
 
     def _hand_out(self, published: PublishedAddress, client: socket.socket) -> bool:
@@ -113,7 +120,7 @@ class Helpers:
         try:
             socket.send_fds(self._ready[self._turn].clients, [msgpack.packb(published)], [client.fileno()])
         except OSError:
-            return False  # it has too many waiting, or has just ended
+            return False  # the worker's queue is full, or it has just exited
         client.close()
         return True
 
@@ -126,15 +133,15 @@ class Helpers:
             await asyncio.sleep(REPLACED_AFTER_S)
 
     async def _run_one(self) -> None:
-        """Until it is gone."""
-        (control, its_control), (clients, its_clients) = (
+        """Start one worker and handle its messages until it disconnects."""
+        (control, worker_control), (clients, worker_clients) = (
             socket.socketpair(socket.AF_UNIX, kind) for kind in (socket.SOCK_STREAM, socket.SOCK_SEQPACKET)
         )
         with clients:
             clients.setblocking(False)
-            with its_control, its_clients:
+            with worker_control, worker_clients:
                 try:
-                    process = self._launch(its_control, its_clients)
+                    process = self._launch(worker_control, worker_clients)
                 except OSError:
                     control.close()
                     raise
@@ -142,89 +149,89 @@ class Helpers:
             helper = _Helper(writer, clients)
             self._told.append(helper)
             try:
-                async for kind, what in read_all(reader):
-                    self._on_message(helper, kind, what)
+                async for kind, fields in read_all(reader):
+                    self._on_message(helper, kind, fields)
             finally:
                 self._told.remove(helper)
                 if helper in self._ready:
                     self._ready.remove(helper)
                 writer.close()
-                self._gone = [each for each in (*self._gone, process) if each.poll() is None]
+                self._gone = [child for child in (*self._gone, process) if child.poll() is None]
         log.warning("traffic_helper_gone", pid=process.pid, hint="another one is started")
 
     def _launch(self, control: socket.socket, clients: socket.socket) -> subprocess.Popen[bytes]:
         listening = self._plane.relay_listener()
         helps = control.fileno(), clients.fileno()
         start = self._plane.start_of(self._setup, listening, helps=helps)
-        inherited = (*helps, *(each.fileno() for each in listening.values()))
-        words = command(Path(sys.argv[-1]))  # the data directory, by which people tell whose process it is
-        return launch(words, environment(), start, self._directory / OUTPUT_NAME, inherited)
+        inherited = (*helps, *(listener.fileno() for listener in listening.values()))
+        argv = command(Path(sys.argv[-1]))  # the data directory identifies the process in `ps`
+        return launch(argv, environment(), start, self._directory / OUTPUT_NAME, inherited)
 
-    def _on_message(self, helper: _Helper, kind: str, what: tuple[object, ...]) -> None:
+    def _on_message(self, helper: _Helper, kind: str, fields: tuple[object, ...]) -> None:
         match kind:
             case ControlKind.SETUP:
                 self._ready.append(helper)
-                log.info("traffic_helper_started", pid=what[1])
+                log.info("traffic_helper_started", pid=fields[1])
             case ControlKind.REPORT:
-                helper.report = what  # type: ignore[assignment]
+                helper.report = fields  # type: ignore[assignment]
             case ControlKind.SERVED:
-                helper.served = [Measured(*each) for each in what[0]]  # type: ignore[attr-defined]
+                helper.served = [Measured(*row) for row in fields[0]]  # type: ignore[attr-defined]
             case ControlKind.SHOWN:
-                helper.shown = shown_ports(what[0])  # type: ignore[arg-type]
+                helper.shown = shown_ports(fields[0])  # type: ignore[arg-type]
             case ControlKind.USED:
-                self._plane.tell_use(*what)  # type: ignore[arg-type]
+                self._plane.tell_use(*fields)  # type: ignore[arg-type]
             case ControlKind.COUNTED:
-                self._plane.tell_counted(*what)  # type: ignore[arg-type]
+                self._plane.tell_counted(*fields)  # type: ignore[arg-type]
             case ControlKind.CALL_REFUSED:
-                self._plane.notes.refused(*what)  # type: ignore[arg-type]
+                self._plane.notes.refused(*fields)  # type: ignore[arg-type]
             case ControlKind.LOG:
-                log_told(*what)  # type: ignore[arg-type]
+                log_told(*fields)  # type: ignore[arg-type]
 
 
 async def help_out(directory: Path, start: Start) -> None:
-    """What a helping process does."""
+    """Run a worker process until it has drained."""
     assert start.helps is not None
     control, clients = (socket.socket(fileno=number) for number in start.helps)
     clients.setblocking(False)
-    reader, first = await asyncio.open_unix_connection(sock=control)
-    tell_log(lambda *event: write(first, ControlKind.LOG, *event))
+    reader, main_process = await asyncio.open_unix_connection(sock=control)
+    tell_log(lambda *event: write(main_process, ControlKind.LOG, *event))
     plane = DataPlane(start)
     plane.proxy.listens = False
-    plane.tell_use = lambda service: write(first, ControlKind.USED, service)
-    plane.tell_counted = lambda counts: write(first, ControlKind.COUNTED, counts)
-    plane.proxy.tasks.on_refused = lambda *refusal: write(first, ControlKind.CALL_REFUSED, *refusal)
+    plane.tell_use = lambda service: write(main_process, ControlKind.USED, service)
+    plane.tell_counted = lambda counts: write(main_process, ControlKind.COUNTED, counts)
+    plane.proxy.tasks.on_refused = lambda *refusal: write(main_process, ControlKind.CALL_REFUSED, *refusal)
     await plane.open(start)
     loop, life = asyncio.get_running_loop(), Life(0.0, time.monotonic())
-    loop.add_signal_handler(signal.SIGTERM, first.close)
+    loop.add_signal_handler(signal.SIGTERM, main_process.close)
     loop.add_reader(clients, _take_clients, clients, plane)
-    write(first, ControlKind.SETUP, start.setup, os.getpid())
-    hearing, reported, served = asyncio.create_task(_hear(reader, first, plane)), None, list[Measured]()
+    write(main_process, ControlKind.SETUP, start.setup, os.getpid())
+    receiver, reported, served = asyncio.create_task(_hear(reader, main_process, plane)), None, list[Measured]()
     while True:
-        now, is_led = time.monotonic(), not hearing.done()
-        stage = life.tick(now, has_agent=is_led, can_be_found=False, connections=plane.connections)
+        now, has_main_process = time.monotonic(), not receiver.done()
+        stage = life.tick(now, has_agent=has_main_process, can_be_found=False, connections=plane.connections)
         if stage is Stage.OVER:
             break
         if stage is Stage.DRAINING:
             plane.stop_accepting()
             follow_gate(directory, plane)
         elif (report := plane.report()) != reported:
-            write(first, ControlKind.REPORT, *report)
+            write(main_process, ControlKind.REPORT, *report)
             reported = report
         if (measured := plane.measured()) != served:
-            write(first, ControlKind.SERVED, measured)
+            write(main_process, ControlKind.SERVED, measured)
             served = measured
         await asyncio.sleep(TICK_S)
-        await plane.tick(is_led)
-    await hearing
+        await plane.tick(has_main_process)
+    await receiver
     await plane.close()
 
 
-async def _hear(reader: asyncio.StreamReader, first: asyncio.StreamWriter, plane: DataPlane) -> None:
-    async for kind, what in read_all(reader):
+async def _hear(reader: asyncio.StreamReader, main_process: asyncio.StreamWriter, plane: DataPlane) -> None:
+    async for kind, fields in read_all(reader):
         if kind == ControlKind.SHOW:
-            write(first, ControlKind.SHOWN, plane.show())
+            write(main_process, ControlKind.SHOWN, plane.show())
         else:
-            plane.hear(kind, what)
+            plane.hear(kind, fields)
 
 
 def _take_clients(clients: socket.socket, plane: DataPlane) -> None:

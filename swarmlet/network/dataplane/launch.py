@@ -1,7 +1,7 @@
-"""Starts a traffic process: by the agent where there is none, and by each process its own successor.
+"""Starts data plane processes. The agent starts the first, and each process starts its own successor.
 
-A successor is a child of the process before it, so that it inherits the very sockets on which that one listens: no
-client is refused in between, and none that waits in the kernel is lost.
+A successor is a child of its predecessor and inherits the listening sockets, so no client is refused during the
+handover and no connection in the accept queue is lost.
 """
 
 import os
@@ -20,46 +20,53 @@ from swarmlet.network.protocol.messages import Start
 
 MODULE = "swarmlet.network.dataplane"
 PASSED_ON = ("PATH", "PYTHON", "LANG", "LC_", "LD_", "TZ", "MALLOC_", "OPENSSL_", "SSL_CERT_")
-"""What the names of the variables begin with that a process inherits."""
+"""Prefixes of the environment variables that the process inherits."""
 OUTPUT_NAME = "traffic.log"
-"""What a process says that can't tell its agent: why it didn't start, or what the interpreter says last."""
+"""The file for output that cannot reach the agent, such as startup errors and fatal interpreter messages."""
 KEPT_SUFFIX = ".before"
-"""Of the output of the process before: one that crashes is followed by the next one at once."""
+"""Suffix of the previous process's output file, which is kept because a crashed process is replaced at once."""
 
 
 def command(directory: Path) -> list[str]:
-    # -P: what lies in the folder that the agent was started from is none of its modules.
+    """Return the command line that starts a data plane process."""
+    # -P keeps the agent's working directory off the module search path.
     return [sys.executable, "-P", "-m", MODULE, str(directory)]
 
 
 def environment() -> dict[str, str]:
-    """With the place of this very release. The agent's other variables may hold credentials; they are passed on
-    only beside a preloaded library, which may need any."""
+    """Return the environment of a data plane process, with `PYTHONPATH` set to this release.
+
+    The agent's other variables may hold credentials. They are inherited only with `LD_PRELOAD`, since a preloaded
+    library may need any of them.
+    """
     prefixes = "" if "LD_PRELOAD" in os.environ else PASSED_ON
     passed_on = {name: value for name, value in os.environ.items() if name.startswith(prefixes)}
     return {**passed_on, "PYTHONPATH": str(Path(swarmlet.__file__).parents[1])}
 
 
 def launch(
-    words: Sequence[str], env: Mapping[str, str], start: Start, output: Path, inherited: Collection[int] = ()
+    argv: Sequence[str], env: Mapping[str, str], start: Start, output: Path, inherited: Collection[int] = ()
 ) -> subprocess.Popen[bytes]:
-    """Raises `OSError`."""
-    told = os.memfd_create("start")
+    """Start a data plane process with `start` on its stdin. Raises `OSError`."""
+    start_fd = os.memfd_create("start")
     try:
-        with open(told, "wb", closefd=False) as file:
+        with open(start_fd, "wb", closefd=False) as file:
             file.write(start.pack())
-        os.lseek(told, 0, os.SEEK_SET)
+        os.lseek(start_fd, 0, os.SEEK_SET)
         with _opened(output) as log:
             return subprocess.Popen(
-                words, stdin=told, stdout=log, stderr=log, env=env, start_new_session=True, pass_fds=inherited
+                argv, stdin=start_fd, stdout=log, stderr=log, env=env, start_new_session=True, pass_fds=inherited
             )
     finally:
-        os.close(told)
+        os.close(start_fd)
 
 
 def prepare_handover(pid: int) -> bool:
-    """By the agent. False where that process can't start its successor: it lets go, and the agent starts another."""
-    with suppress(OSError):  # it has ended; or the agent lacks CAP_SYS_RESOURCE, and the limit stays
+    """Prepare a running data plane process to start its successor. Called by the agent.
+
+    Return False if the process cannot start this release. It is then told to drain, and the agent starts a new one.
+    """
+    with suppress(OSError):  # the process has exited, or the agent lacks CAP_SYS_RESOURCE and the limit stays
         if not can_start_this_release(pid):
             os.kill(pid, signal.SIGTERM)
             return False
@@ -68,9 +75,9 @@ def prepare_handover(pid: int) -> bool:
 
 
 def _opened(output: Path) -> BinaryIO:
-    with suppress(OSError):  # there is none yet
+    with suppress(OSError):  # no previous output file
         output.rename(f"{output}{KEPT_SUFFIX}")
     try:
         return output.open("wb")
     except OSError:
-        return Path(os.devnull).open("wb")  # a full disk closes no port
+        return Path(os.devnull).open("wb")  # a full disk must not take the ports down

@@ -1,6 +1,6 @@
-"""What carries users' bytes in one process: published ports, relays to and from other nodes, and what they follow.
+"""The components that carry user traffic in one process: published ports, relays between nodes, DNS and ingress.
 
-It decides nothing: others tell it (`hear`), in the words of `messages`.
+The data plane makes no decisions. It is configured by the control messages that are passed to `DataPlane.hear`.
 """
 
 import asyncio
@@ -49,13 +49,15 @@ LOST_CHECK_EVERY_S = 10.0
 USE_TOLD_EVERY_S = 1.0
 
 Report = tuple[dict[str, int], tuple[PortProblem, ...], list[str]]
-"""Counters, published ports that don't listen, other problems."""
+"""A process's status: counters, published ports that failed to listen, and other problems."""
 
 
 class DataPlane:
+    """The proxy, relay server, DNS server and ingress of one process, configured by control messages."""
+
     def __init__(self, start: Start) -> None:
         self._setup = start.setup
-        self._shared = frozenset(Address(*each) for each in start.shared)
+        self._shared = frozenset(Address(*address) for address in start.shared)
         self._budget = ConnectionBudget.of(interpreter.raise_descriptor_limit())
         self._subnet = ""
         self._contexts = PeerContexts(*start.certificates)
@@ -73,12 +75,12 @@ class DataPlane:
         self._relay_listener = inherited.pop(start.setup.relays, None)
         self._relay_problem = ""
         node, host, published = start.setup.node, start.setup.listen_host, self._budget.published
-        # Before the proxy sees them: it closes what no table names.
+        # Take this listener before the proxy closes it for not being in the routing table.
         names_at = Address(ALL_ADDRESSES, self._names_port)
         self._names_listener = inherited.pop(names_at, None) if start.setup.virtual else None
         self._table, self._here = ReceivedTable(), dict[tuple[TaskId, int], Address]()
         self._living: tuple[object, set[NodeId]] = None, set()
-        """Of which routes, and the nodes whose tasks serve by them."""
+        """A cache: the routes, and the nodes that have serving tasks according to them."""
         self.proxy = Proxy(node, host, self._nodes.open_relay, published, inherited, shared=self._shared)
         self._relays = RelayServer(self._endpoint, self._budget, self.proxy.tasks.here, self._nodes.pass_on)
         self._guard = RelayGuard(self._table)
@@ -94,41 +96,42 @@ class DataPlane:
             self.proxy.client_at = self._names.client_at
             self._names.wake_by(self._used)
         self._ingress: Ingress | None = None
-        """Loaded with the first rule."""
+        """Loaded lazily with the first ingress rule."""
         self.proxy.tasks.on_use = self._used
         self._uses_told: dict[ServiceId, float] = {}
         self.tell_use: Callable[[ServiceId], None] = lambda _service: None
-        """Who hears that a service is used that sleeps otherwise."""
+        """Called when a service that can scale to zero receives traffic."""
         self.tell_counted: Callable[[CountsByTask], None] = lambda _counts: None
         self._lost_check_at = time.monotonic() + LOST_CHECK_EVERY_S
 
     async def open(self, start: Start) -> None:
+        """Start listening and apply the configuration that was passed at startup."""
         if self._relay_listener is None:
             try:
                 self._relay_listener = open_listener(self._setup.relays)
             except CannotListen as error:
-                # Any other port: what is asked for elsewhere leaves through the same network.
+                # Fall back to any port, since outgoing relays use the same network.
                 self._relay_problem = f"other nodes cannot reach this node's tasks: {error}"
                 self._relay_listener = open_listener(Address(self._setup.relays.host, 0))
         await self._network.start(self._relay_listener)
-        self._network.inbound.batch_max = BATCH_MAX  # relays keep pace with the clients of published ports
+        self._network.inbound.batch_max = BATCH_MAX  # accept relays as fast as clients of published ports
         self._network.inbound.open()
         self.hear(ControlKind.PEERS, (start.peers,))
         if start.rules:
-            self.hear(ControlKind.INGRESS, start.rules)  # before the table, with which all that nobody names is closed
+            self.hear(ControlKind.INGRESS, start.rules)  # before the table, which closes all unclaimed listeners
             self.hear(ControlKind.HOST_CERTIFICATES, start.host_certificates)
         if start.table:
             self.hear(ControlKind.UPDATE, (start.table,))
-        for kind, what in zip(
+        for kind, fields in zip(
             (ControlKind.SERVICES, ControlKind.CLIENTS, ControlKind.NODES, ControlKind.EGRESS),
             start.names,
             strict=False,
         ):
-            self.hear(kind, what)
+            self.hear(kind, fields)
         if self._names is not None:
             await self._names.open(self._names_listener)
         if self._envoy is not None:
-            await self._envoy.wait_until_it_serves()  # the process before this one lets go of its ports next
+            await self._envoy.wait_until_it_serves()  # the previous process releases its ports next
 
     @property
     def _envoy(self) -> "EnvoyFront | None":
@@ -136,46 +139,49 @@ class DataPlane:
 
     @property
     def connections(self) -> int:
+        """The number of open connections, including Envoy's."""
         of_envoy = self._envoy.connections if self._envoy is not None else 0
         return self.proxy.counters.active + self._relays.active + self.proxy.lingering + of_envoy
 
-    # What it is told
+    # Control messages
 
-    def hear(self, kind: str, what: tuple[Any, ...]) -> bool:
-        """False: an update of the table that is refused."""
+    def hear(self, kind: str, fields: tuple[Any, ...]) -> bool:
+        """Apply a control message. Return False if it is a routing table update that was rejected."""
         match kind:
             case ControlKind.UPDATE:
-                return self._take(Update.unpack(what[0]))
+                return self._take(Update.unpack(fields[0]))
             case ControlKind.PEERS:
-                self._learn_peers(what[0])
+                self._learn_peers(fields[0])
             case ControlKind.INGRESS:
-                self._learn_rules(*what)
+                self._learn_rules(*fields)
             case ControlKind.HOST_CERTIFICATES | ControlKind.CHALLENGES if self._ingress is not None:
                 certificates = self._ingress.certificates
-                (certificates.learn if kind == ControlKind.HOST_CERTIFICATES else certificates.learn_challenges)(*what)
+                (certificates.learn if kind == ControlKind.HOST_CERTIFICATES else certificates.learn_challenges)(
+                    *fields
+                )
             case ControlKind.CANARIES if self._ingress is not None:
-                self.tell_counted(self._ingress.canaries.poll(what[0]))
+                self.tell_counted(self._ingress.canaries.poll(fields[0]))
             case ControlKind.SERVICES:
-                self._learn_services(Stamp(*what[0]), *what[1:])
+                self._learn_services(Stamp(*fields[0]), *fields[1:])
             case ControlKind.CLIENTS:
-                self._learn_clients(*what)
+                self._learn_clients(*fields)
             case ControlKind.NODES | ControlKind.EGRESS if self._names is not None:
-                (self._names.learn_nodes if kind == ControlKind.NODES else self._names.learn_egress)(*what)
+                (self._names.learn_nodes if kind == ControlKind.NODES else self._names.learn_egress)(*fields)
             case _:
-                self._hear_of_peers(kind, what)
+                self._hear_of_peers(kind, fields)
         return True
 
-    def _hear_of_peers(self, kind: str, what: tuple[Any, ...]) -> None:
+    def _hear_of_peers(self, kind: str, fields: tuple[Any, ...]) -> None:
         match kind:
             case ControlKind.GATE:
-                self._network.set_gate(PeerGate(*what))
+                self._network.set_gate(PeerGate(*fields))
             case ControlKind.GUARDED:
-                guarded = tuple(GuardedTasks(*each) for each in what)
+                guarded = tuple(GuardedTasks(*row) for row in fields)
                 self._relays.guarded = lambda: guarded
             case ControlKind.SILENT:
-                self._network.end_unanswered(what[0])
+                self._network.end_unanswered(fields[0])
             case ControlKind.CERTIFICATES:
-                self._contexts.use(*what)
+                self._contexts.use(*fields)
 
     def _learn_peers(self, peers: tuple[tuple[NodeId, str, int], ...]) -> None:
         self._nodes.addresses.update({node: Address(host, port) for node, host, port in peers})
@@ -188,35 +194,38 @@ class DataPlane:
 
     def _learn_clients(self, clients: dict[str, ServiceId], is_whole: bool = True, subnet: str = "") -> None:
         self._guard.learn_clients(clients, is_whole)
-        if is_whole or subnet:  # else its agent has just started, and does not know yet
+        if is_whole or subnet:  # otherwise the agent has just started and does not know the subnet yet
             self._subnet = subnet
         if self._names is not None:
             self._names.learn_clients(clients, is_whole, subnet)
 
     def learn_links(self, agreed: frozenset[str], open_: frozenset[str]) -> None:
+        """Update the node subnets whose kernel links are agreed on, and those whose links are open."""
         if self._names is not None:
             self._names.learn_links(agreed, open_)
 
     def expect_sender(self) -> None:
-        """Another one, who doesn't know yet what the table here says."""
+        """Prepare for a newly connected agent, which does not know the current routing table."""
         self._table.expect_sender()
 
-    def when_fenced(self, tell: Callable[[], None]) -> None:
-        """As `HostNames.on_fenced`."""
+    def when_fenced(self, callback: Callable[[], None]) -> None:
+        """Register a callback for when the firewall rules for this node's subnet are installed."""
         if self._names is not None:
-            self._names.on_fenced = tell
+            self._names.on_fenced = callback
 
     def _take(self, update: Update) -> bool:
         if not self._table.take(update):
             return False
         routes = {
-            each: route for each, route in self._table.routes.items() if not each.host_address.startswith(BACKEND)
+            published: route
+            for published, route in self._table.routes.items()
+            if not published.host_address.startswith(BACKEND)
         }
         here = routes.pop(HERE, None)
         self._here = {
-            (each.task, each.target_port): each.local_address
-            for each in (here.endpoints if here else ())
-            if each.local_address is not None
+            (endpoint.task, endpoint.target_port): endpoint.local_address
+            for endpoint in (here.endpoints if here else ())
+            if endpoint.local_address is not None
         }
         self.proxy.update(routes, self._table.owners, is_whole=update.is_whole)
         if self._names is not None:
@@ -229,29 +238,29 @@ class DataPlane:
         if self._ingress is None:
             if not rules:
                 return
-            from swarmlet.network.ingress.engine import Ingress  # most clusters do without
+            from swarmlet.network.ingress.engine import Ingress  # lazy: most clusters have no ingress
 
             self._ingress = Ingress(self._setup, self.proxy, self._budget.published)
             self._ingress.follow(self._table.routes)
         self._ingress.learn(Stamp(*stamp), is_certain, rules)
 
     def _used(self, service: ServiceId) -> None:
-        """Told once a second."""
+        """Report traffic to a service, at most once a second."""
         now = time.monotonic()
         if now >= self._uses_told.get(service, 0.0) + USE_TOLD_EVERY_S:
             self._uses_told[service] = now
             self.tell_use(service)
 
-    # What others begin with
+    # Handover to other processes
 
     def start_of(self, setup: Setup, listening: dict[Address, socket.socket], **others: Any) -> Start:
-        """Of another process, which is to know what this one knows."""
+        """Build the start parameters that give a successor or worker process the current configuration."""
         return Start(
             setup,
             self._contexts.pem,
             self._table.as_update().pack() if self._table.stamp else b"",
             tuple((node, *address) for node, address in self._nodes.addresses.items()),
-            tuple((*address, each.fileno()) for address, each in listening.items()),
+            tuple((*address, listener.fileno()) for address, listener in listening.items()),
             names=self._names.told if self._names is not None else (),
             rules=self._ingress.told if self._ingress is not None else (),
             host_certificates=(self._ingress.certificates.told,) if self._ingress is not None else (),
@@ -261,26 +270,28 @@ class DataPlane:
         )
 
     def share(self) -> tuple[Address, ...]:
-        """UDP ports, with the process that is to succeed this one."""
+        """Share the UDP ports with a successor process, and return their addresses."""
         return (*self.proxy.share(), *(self._names.share() if self._names is not None else ()))
 
     def names_listener(self) -> dict[Address, socket.socket]:
+        """Return the listening socket for service IPs, by address. Empty if there is none."""
         return self._names.listening() if self._names is not None else {}
 
     def relay_listener(self) -> dict[Address, socket.socket]:
-        """As `Proxy.listening`; none where it could not have its own port."""
+        """Return the listening socket for relays, by address. Empty if the relay port could not be bound."""
         if self._relay_listener is None or self._relay_problem:
             return {}
         return {self._setup.relays: self._relay_listener}
 
     def show(self) -> list[ShownPort]:
-        """What the proxy carries, and the kernel."""
+        """Return the ports served by the proxy and by the kernel path."""
         by_kernel = self._names.show() if self._names is not None else []
         return together((self.proxy.show(), by_kernel))
 
-    # Now and then
+    # Reporting and housekeeping
 
     def report(self) -> Report:
+        """Return the current counters and problems."""
         counters = counters_of(self.proxy.counters) | counters_of(self._network.counters.relays, "relays_")
         counters["datagrams_dropped"] += self._relays.answers_dropped
         problems = self._budget.problems(time.monotonic())
@@ -294,11 +305,11 @@ class DataPlane:
         return counters, ports, problems + ([self._relay_problem] if self._relay_problem else [])
 
     def measured(self) -> list[Measured]:
-        """What the ingress has served."""
+        """Return the ingress request metrics."""
         return self._ingress.measured() if self._ingress is not None else []
 
     async def tick(self, has_agent: bool) -> None:
-        """To be called every second or so."""
+        """Run periodic housekeeping. Call about once a second."""
         if has_agent and self._names is not None:
             self._names.note_agent()
         sleepers = self.proxy.sleepers_in_use()
@@ -311,14 +322,14 @@ class DataPlane:
         now = time.monotonic()
         if now >= self._lost_check_at:
             self._lost_check_at = now + LOST_CHECK_EVERY_S
-            if self._may_find_rules:  # not at the start: the process before this one may still see to them
+            if self._may_find_rules:  # not at startup, when the previous process may still maintain the rules
                 self._may_find_rules = False
                 await asyncio.to_thread(remove_rules, self._names_port)
             upstreams = self._ingress.upstreams if self._ingress is not None else ()
             await end_lost([*self.proxy.connections(), *upstreams, *self._relays.pipes()])
 
     def regain_relay_port(self) -> None:
-        """Whoever had it may have gone: mostly a process before this one."""
+        """Retry binding the relay port if it was in use, usually by the previous process."""
         if self._relay_problem:
             with suppress(CannotListen):
                 self._relay_listener = open_listener(self._setup.relays)
@@ -326,7 +337,7 @@ class DataPlane:
                 self._relay_problem = ""
 
     def stop_accepting(self) -> None:
-        """To be called again while connections last: some may have waited for another relay."""
+        """Stop accepting connections. Call repeatedly while draining, since some may have waited for a relay."""
         self.proxy.stop_accepting()
         if self._envoy is not None:
             self._envoy.stop_accepting()
@@ -336,6 +347,7 @@ class DataPlane:
         self._network.inbound.stop_accepting()
 
     async def close(self) -> None:
+        """Close all listeners and connections."""
         if self._names is not None:
             await self._names.close()
         await self.proxy.close()
@@ -360,24 +372,24 @@ class DataPlane:
             shared=self._shared,
         )
 
-    def _take_virtual(self, asked: Address, client: socket.socket) -> None:
-        published = PublishedAddress(*asked)
+    def _take_virtual(self, destination: Address, client: socket.socket) -> None:
+        published = PublishedAddress(*destination)
         if not self.proxy.hand_out(published, client):
             self.proxy.take(published, client)
 
-    # What the network and the proxy ask
+    # Callbacks of the peer network and the proxy
 
     def _endpoint(self, task: TaskId, target_port: int, protocol: str) -> Address | None:
-        """For a relay. A published port of this node is none: it would send the connection round and round."""
+        """Return a local task's address for a relay. This node's published ports are excluded, as they would loop."""
         address = self._here.get((task, target_port))
         if address is None and (anywhere := self._here.get((task, ANY_PORT))) is not None:
             address = Address(anywhere.host, target_port)
         return None if address is None or self.proxy.is_own(address, protocol) else address
 
     def _living_nodes(self) -> set[NodeId]:
-        """Whose tasks serve."""
+        """Return the nodes that have serving tasks."""
         if self._living[0] is not self._table.routes:
             routes = self._table.routes.values()
-            found = {each.node for route in routes for each in route.endpoints if not each.is_doubtful}
-            self._living = self._table.routes, found
+            nodes = {endpoint.node for route in routes for endpoint in route.endpoints if not endpoint.is_doubtful}
+            self._living = self._table.routes, nodes
         return self._living[1]

@@ -1,7 +1,7 @@
-"""The traffic process of a host: published ports, and relays to and from other nodes. Users' bytes are here alone.
+"""The main data plane process of a host, which serves published ports and relays to and from other nodes.
 
-It decides nothing: the agent tells it a table (`table`), and `life` when to end. What it has to say goes to the agent's
-log, or waits for the next agent. Decision record 0110.
+User traffic never passes through the agent. The agent sends this process its routing table, and `Life` decides when it
+exits. Log events go to the agent, and are buffered while no agent is connected.
 """
 
 import asyncio
@@ -44,12 +44,14 @@ if TYPE_CHECKING:
 
 TICK_S = 1.0
 EVENTS_KEPT_MAX = 200
-"""Of the log, while there is no agent: the latest."""
+"""The number of recent log events buffered while no agent is connected."""
 
 log = structlog.get_logger()
 
 
 class TrafficProcess:
+    """The main data plane process: it talks to the agent, runs the workers and hands over to a successor."""
+
     def __init__(self, directory: Path, start: Start) -> None:
         self._directory, self._setup = directory, start.setup
         self._started_in = directory.absolute()
@@ -72,9 +74,9 @@ class TrafficProcess:
 
     @classmethod
     async def run(cls, directory: Path, start: Start) -> None:
-        """Until its time is over."""
+        """Serve traffic until the process has drained."""
         if start.ready < 0 and await _is_served(directory):
-            return  # an agent that was killed had started it a moment before
+            return  # a killed agent started another process just before this one
         process = cls(directory, start)
         await process._open(start)
         if start.ready >= 0:
@@ -105,7 +107,7 @@ class TrafficProcess:
         (self._directory / name).rename(self._directory / SOCKET_NAME)
         self._socket_inode = (self._directory / SOCKET_NAME).stat().st_ino
 
-    # Its life
+    # Lifecycle
 
     def _tick(self) -> Stage:
         has_agent = self._agent is not None
@@ -129,7 +131,7 @@ class TrafficProcess:
             return False
 
     def _let_go(self) -> None:
-        """No new clients. The agent finds a successor, or starts a process anew."""
+        """Stop accepting clients. The agent then connects to a successor or starts a new process."""
         self._life.let_go(time.monotonic())
         if self._server is None:
             return
@@ -142,19 +144,19 @@ class TrafficProcess:
         self._helpers.let_go()
         if self._links is not None:
             self._links.let_go()
-        self._plane.stop_accepting()  # all ports, and at once: the next process wants them
+        self._plane.stop_accepting()  # release all ports at once for the next process
         if self._agent is not None:
             self._agent.close()
 
-    # What the agent tells
+    # Messages from the agent
 
     async def _serve_agent(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if self._server is None:
-            writer.close()  # it came in the very moment in which the ports were let go: another process will have them
+            writer.close()  # the agent connected just as draining began; another process will serve it
             return
-        before, self._agent, self._reported, self._served = self._agent, writer, None, []
-        if before is not None:
-            before.close()
+        previous, self._agent, self._reported, self._served = self._agent, writer, None, []
+        if previous is not None:
+            previous.close()
         self._links_reported = None
         self._plane.expect_sender()
         write(writer, ControlKind.SETUP, self._setup, os.getpid())
@@ -162,9 +164,9 @@ class TrafficProcess:
         while self._events:
             write(writer, ControlKind.LOG, *self._events.popleft())
         try:
-            async for kind, what in read_all(reader):
+            async for kind, fields in read_all(reader):
                 if self._agent is writer:
-                    self._on_message(writer, kind, what)
+                    self._on_message(writer, kind, fields)
         except Exception:
             log.exception("agent_not_understood")
         finally:
@@ -172,40 +174,40 @@ class TrafficProcess:
                 self._agent = None
             writer.close()
 
-    def _on_message(self, agent: asyncio.StreamWriter, kind: str, what: tuple[Any, ...]) -> None:
+    def _on_message(self, agent: asyncio.StreamWriter, kind: str, fields: tuple[Any, ...]) -> None:
         if kind == ControlKind.SUCCEED:
-            self._succeed(*what)
+            self._succeed(*fields)
         elif kind == ControlKind.SHOW:
             self._helpers.show(lambda ports: write(agent, ControlKind.SHOWN, ports))
         elif kind == ControlKind.NOTES:
-            write(agent, ControlKind.NOTED, what[0], self._plane.notes.of(*what[1:]))
+            write(agent, ControlKind.NOTED, fields[0], self._plane.notes.of(*fields[1:]))
         elif kind == ControlKind.ROSTER:
             if self._links is not None:
-                self._links.learn(*what)
-        elif self._plane.hear(kind, what):
-            self._helpers.tell(kind, what)
+                self._links.learn(*fields)
+        elif self._plane.hear(kind, fields):
+            self._helpers.tell(kind, fields)
             if kind == ControlKind.GATE:
-                save_gate(self._directory, what)
+                save_gate(self._directory, fields)
         else:
             write(agent, ControlKind.REFUSED)
 
-    # A successor
+    # Handover to a successor
 
-    def _succeed(self, setup: Setup, words: Sequence[str], environment: dict[str, str]) -> None:
+    def _succeed(self, setup: Setup, argv: Sequence[str], environment: dict[str, str]) -> None:
         if self._successor is not None and self._successor.poll() is None:
             return
-        ready, told = os.pipe()
+        ready, ready_writer = os.pipe()
         listening = {**self._plane.proxy.listening(), **self._plane.relay_listener(), **self._plane.names_listener()}
-        start = self._plane.start_of(setup, listening, ready=told, shared=self._plane.share())
-        inherited = (told, *(each.fileno() for each in listening.values()))
+        start = self._plane.start_of(setup, listening, ready=ready_writer, shared=self._plane.share())
+        inherited = (ready_writer, *(listener.fileno() for listener in listening.values()))
         try:
-            self._successor = launch(words, environment, start, self._directory / OUTPUT_NAME, inherited)
+            self._successor = launch(argv, environment, start, self._directory / OUTPUT_NAME, inherited)
         except OSError as error:
             os.close(ready)
             log.error("traffic_successor_not_started", problem=str(error))
             return
         finally:
-            os.close(told)
+            os.close(ready_writer)
         asyncio.get_running_loop().add_reader(ready, self._on_successor, ready)
 
     def _on_successor(self, ready: int) -> None:
@@ -217,7 +219,7 @@ class TrafficProcess:
         else:
             log.error("traffic_successor_failed", hint=f"see {self._started_in / OUTPUT_NAME}")
 
-    # What it tells
+    # Messages to the agent
 
     def _report(self) -> None:
         report = self._helpers.with_theirs(self._plane.report())
@@ -234,9 +236,9 @@ class TrafficProcess:
             self._links_reported = links
             self._tell_agent(ControlKind.LINKS, links)
 
-    def _tell_agent(self, kind: ControlKind, what: object) -> None:
+    def _tell_agent(self, kind: ControlKind, payload: object) -> None:
         if self._agent is not None:
-            write(self._agent, kind, what)
+            write(self._agent, kind, payload)
 
     def _tell_event(self, *event: Any) -> None:
         if self._agent is None:
@@ -246,16 +248,16 @@ class TrafficProcess:
 
 
 def _link_keeper(directory: Path, setup: Setup, plane: DataPlane) -> "LinkKeeper | None":
-    """Where the host is to have links, or has some to remove."""
+    """Create the link manager if the host needs kernel links or has some to remove."""
     if not (setup.is_direct and setup.containers) and not has_links(setup.relays.port - 1, ROUTES.read_text()):
         return None
-    from swarmlet.network.links.keeper import LinkKeeper  # most hosts do without
+    from swarmlet.network.links.keeper import LinkKeeper  # lazy: most hosts have no links
 
     return LinkKeeper(directory, setup, plane.learn_links)
 
 
 async def _is_served(directory: Path) -> bool:
-    """Whether another process answers there."""
+    """Return whether another process listens on the directory's control socket."""
     try:
         with short_path(directory, SOCKET_NAME) as path:
             _, writer = await asyncio.open_unix_connection(path)

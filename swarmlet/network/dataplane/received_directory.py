@@ -8,6 +8,8 @@ from swarmlet.network.protocol.table import Stamp, is_not_older, trimmed
 
 
 class ReceivedDirectory:
+    """The service discovery directory, as assembled from the agent's latest messages."""
+
     def __init__(self, initial: Directory, ranges: tuple[IPv4Network, ...]) -> None:
         """`ranges` are the cluster's address ranges for services and tasks."""
         self.directory = initial
@@ -15,7 +17,7 @@ class ReceivedDirectory:
         """The service of each local task, by the task's address."""
         self.has_all_clients = False
         self.subnet = ""
-        """Of this node's containers."""
+        """The subnet of this node's containers."""
         self._ranges = ranges
         self._stamp: Stamp | None = None
         self._services: tuple[NamedService, ...] = ()
@@ -38,6 +40,7 @@ class ReceivedDirectory:
         self._rebuild()
 
     def set_nodes(self, nodes: dict[str, str]) -> None:
+        """Replace the mapping of node names to addresses."""
         self._nodes = nodes
         self._rebuild()
 

@@ -1,4 +1,4 @@
-"""Names and virtual addresses of one host, put together: what its tasks ask, and where they connect to."""
+"""Networking for one host's tasks: DNS, service IPs, firewall rules and the kernel path."""
 
 import asyncio
 import socket
@@ -39,6 +39,8 @@ log = structlog.get_logger()
 
 
 class HostNames:
+    """The DNS server, service IP listeners and firewall rules that serve this host's tasks."""
+
     def __init__(
         self,
         virtual: str,
@@ -51,18 +53,23 @@ class HostNames:
         is_direct: bool = False,
         shared: Collection[Address],
     ) -> None:
-        """`virtual`: the range of addresses. `port`: of this host, where connections to them arrive.
-        Datagrams do at the next one. `containers`: the range of their own addresses on all nodes.
-        `is_direct`: the kernel may take connections past this process.
-        `shared`: as for `VirtualDatagrams`."""
+        """Create the components without opening any socket.
+
+        `virtual` is the service IP range, and `containers` the cluster-wide task IP range. Connections to service IPs
+        are redirected to `port`, and datagrams to the next port. With `is_direct`, the kernel may forward connections
+        without this process. For `shared`, see `VirtualDatagrams`.
+        """
         self.at = Address(ALL_ADDRESSES, port)
         self._known, self._containers = Known(table), containers
         self.notes = self._known.notes
-        ranges = tuple(IPv4Network(each) for each in (virtual, containers) if each)
+        ranges = tuple(IPv4Network(cidr) for cidr in (virtual, containers) if cidr)
         self._received = ReceivedDirectory(self._known.directory, ranges)
-        """As it was told last. It is known once the kernel lets its tasks meet: who is given an address calls it."""
+        """The latest directory.
+
+        It is served only after the firewall admits its tasks, since clients connect as soon as a name resolves.
+        """
         self._led_at = time.monotonic()
-        """When there last was an agent."""
+        """When an agent was last connected."""
         self._server = NameServer(self._known, UpstreamResolver())
         self._addresses = VirtualAddresses(self._known, self._server, name_server_of(virtual), take)
         self._datagrams = VirtualDatagrams(self._known, Address(ALL_ADDRESSES, port + 1), take_datagram, shared=shared)
@@ -74,17 +81,18 @@ class HostNames:
         self._scope = TaskScope("names")
         self._changed = asyncio.Event()
         self._lacking: dict[str, str] = {}
-        """What of it this host can't have, and why."""
+        """Features that are unavailable on this host, with the reason."""
         self._has_egress = self._is_egress_certain = False
         self._held: DesiredRules | None = None
-        """What the kernel was last told."""
+        """The rules that were last applied to the kernel."""
         self._firewall_at = 0.0
         self._is_over = False
         self.on_fenced: Callable[[], None] | None = None
-        """Called once, when the kernel has been told the rules for this node's subnet."""
+        """Called once, when the firewall rules for this node's subnet are installed."""
 
     async def open(self, inherited: socket.socket | None) -> None:
-        self._known.learn(self._received.directory)  # of the process before this one, which has told the kernel already
+        """Start serving, on the predecessor's listener if there is one."""
+        self._known.learn(self._received.directory)  # the previous process has already installed the rules for it
         if inherited is not None:
             self._listen(inherited)
         await self._reconcile()
@@ -93,19 +101,19 @@ class HostNames:
             self._keeping_path = self._scope.spawn(self._kernel_path.keep())
 
     async def _keep(self) -> None:
-        """Twice a second, and at once where tasks come and go."""
+        """Reconcile twice a second, and immediately when tasks change."""
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(READ_BACK_EVERY_S):
                     await self._changed.wait()
             self._changed.clear()
             if self._is_over:
-                continue  # another process sees to it
+                continue  # the next process has taken over
             try:
                 await self._reconcile()
                 await self._check_firewall()
                 self._lead_kernel_path()
-            except Exception:  # whatever this host's rules are like, the next pass may understand them
+            except Exception:  # the next pass may succeed, whatever is wrong with the host's rules
                 log.exception("names_not_looked_after")
 
     async def _reconcile(self) -> None:
@@ -117,34 +125,34 @@ class HostNames:
                 self._known.learn(directory)
 
     async def _hold(self) -> None:
-        """All that names need of this host."""
-        lacking = dict[str, str]()
+        """Open the listeners and apply the firewall rules."""
+        unavailable = dict[str, str]()
         try:
             if self._listener is None:
                 self._listen(open_listener(self.at))
             if not self._server.is_open:
                 self._server.open(*self.at)
         except (CannotListen, OSError) as error:
-            lacking[NAMES] = str(error)
+            unavailable[NAMES] = str(error)
         try:
             self._datagrams.open()
         except (CannotListen, OSError) as error:
-            lacking["services can't be reached by UDP at their names on this node"] = str(error)
+            unavailable["services can't be reached by UDP at their names on this node"] = str(error)
         had_tasks, self._held = self._held is not None and bool(self._held.tasks), self._wanted()
         if self._held.tasks and not had_tasks:
-            self._firewall_at = 0.0  # the engine has written its rules by now
+            self._firewall_at = 0.0  # the container engine has written its rules by now
         if await asyncio.to_thread(self._rules.hold, self._held):
             self._mended += 1
-            self._firewall_at = 0.0  # it may have been loaded anew
+            self._firewall_at = 0.0  # the firewall may have been reloaded
             log.warning(RULES_MENDED, hint="somebody had changed the rules for tasks and virtual addresses")
         if self.on_fenced is not None and self._held.subnet:
             self.on_fenced()
             self.on_fenced = None
-        lacking |= self._rules.problems
-        for what, why in lacking.items():
-            if self._lacking.get(what) != why:
-                log.error("names_lack_something", problem=what, reason=why)
-        self._lacking = lacking
+        unavailable |= self._rules.problems
+        for feature, reason in unavailable.items():
+            if self._lacking.get(feature) != reason:
+                log.error("names_lack_something", problem=feature, reason=reason)
+        self._lacking = unavailable
 
     async def _check_firewall(self) -> None:
         if NAMES not in self._lacking and time.monotonic() >= self._firewall_at:
@@ -167,32 +175,38 @@ class HostNames:
 
     def _lead_kernel_path(self) -> None:
         if self._kernel_path is not None:
-            # Without an agent nobody says which tasks are gone: then this process tries several.
+            # Without an agent, dead tasks stay in the table. Fall back to the proxy, which tries several.
             is_on = not self._rules.is_forwarding_shut and time.monotonic() < self._led_at + UNLED_S_MAX
             self._kernel_path.learn_tasks(
                 self._known.directory if self._received.has_all_clients else None, self._received.subnet, is_on=is_on
             )
 
     def _callers(self) -> dict[ServiceId, tuple[AllowedCaller, ...]]:
-        """Of services with tasks here that name them."""
-        here = {each.id: each for each in self._received.directory.clients.values()}
-        return {id_: named for id_, each in here.items() if (named := self._known.callers_of(each)) is not None}
+        """Return the allowed callers of each service that has local tasks and a network policy."""
+        local_services = {service.id: service for service in self._received.directory.clients.values()}
+        return {
+            id_: callers
+            for id_, service in local_services.items()
+            if (callers := self._known.callers_of(service)) is not None
+        }
 
     @property
     def problems(self) -> list[str]:
-        shut = FORWARDING_SHUT.format(containers=self._containers) if self._rules.is_forwarding_shut else ""
-        found = (f"{what}: {why}" for what, why in self._lacking.items())
-        of_path = self._kernel_path.problem if self._kernel_path is not None else ""
-        return [*found, *filter(None, [self._rules.firewall_problem, shut, of_path])]
+        """The current problems with listeners, firewall and kernel path."""
+        blocked = FORWARDING_SHUT.format(containers=self._containers) if self._rules.is_forwarding_shut else ""
+        unavailable = (f"{feature}: {reason}" for feature, reason in self._lacking.items())
+        path_problem = self._kernel_path.problem if self._kernel_path is not None else ""
+        return [*unavailable, *filter(None, [self._rules.firewall_problem, blocked, path_problem])]
 
     @property
     def counters(self) -> dict[str, int]:
+        """Counts of repaired rules and flushed flows, by metric name."""
         path = self._kernel_path
         of_path = {"direct_rules_mended": path.mended, "direct_flows_flushed": path.flushed} if path else {}
         return {"rules_mended": self._mended, **of_path}
 
     def show(self) -> list[ShownPort]:
-        """What the kernel carries by itself."""
+        """Return the ports that the kernel forwards without the proxy."""
         return self._kernel_path.show() if self._kernel_path is not None else []
 
     def _listen(self, listener: socket.socket) -> None:
@@ -200,13 +214,15 @@ class HostNames:
         self._addresses.listen(listener)
 
     def listening(self) -> dict[Address, socket.socket]:
+        """Return the listening socket for service IPs, by address."""
         return {self.at: self._listener} if self._listener is not None else {}
 
     def share(self) -> list[Address]:
-        """UDP ports with the process that is to succeed this one."""
+        """Share the UDP ports with a successor process, and return their addresses."""
         return self._datagrams.share()
 
     def stop_accepting(self) -> None:
+        """Stop listening and leave the firewall rules to the next process."""
         self._is_over = True
         if self._keeping_path is not None:
             self._keeping_path.cancel()
@@ -215,6 +231,7 @@ class HostNames:
         self._datagrams.stop_listening()
 
     async def close(self) -> None:
+        """Close all listeners and connections."""
         await self._scope.close()
         await self._datagrams.close()
         await self._addresses.close()
@@ -222,57 +239,60 @@ class HostNames:
 
     @property
     def told(self) -> tuple[tuple[object, ...], ...]:
-        """For another process that is to go on with it: what the `learn_` methods take, in their order."""
+        """The arguments with which another process restores the services, clients, nodes and egress policy."""
         if not (directory := self._received.handover()):
             return ()
         egress = [(self._known.egress, self._is_egress_certain)] if self._has_egress else []
         return *directory, *egress
 
-    # What it is told
+    # Control messages
 
     def learn_services(self, stamp: Stamp, is_certain: bool, services: tuple[tuple[object, ...], ...]) -> None:
+        """Replace the known services, unless the message is outdated."""
         if self._received.set_services(stamp, is_certain, services):
             self._changed.set()
 
     def learn_clients(self, clients: dict[str, ServiceId], is_whole: bool = True, subnet: str = "") -> None:
-        """`is_whole`: these are all. An agent that has just started does not know yet of all tasks that run here.
-        `subnet`: of this node's containers."""
+        """Update the service of each local task address, and the subnet of this node's containers.
+
+        `is_whole` is False while a newly started agent does not know all local tasks yet.
+        """
         for address, _ in clients.items() - self._received.clients.items():
             self.notes.begin(address)
         self._received.set_clients(clients, is_whole, subnet)
         self._changed.set()
 
     def learn_nodes(self, nodes: dict[str, str]) -> None:
-        """Their addresses, by their names."""
+        """Replace the mapping of node names to addresses."""
         self._received.set_nodes(nodes)
         self._changed.set()
 
     def learn_egress(self, policy: tuple[object, ...], is_certain: bool) -> None:
-        """An agent that has just started knows less than the one before it did."""
+        """Replace the egress policy, unless a provisional policy would replace a complete one."""
         if is_certain or not self._is_egress_certain:
             self._known.egress, self._is_egress_certain = EgressPolicy.unpack(policy), is_certain
             self._has_egress = True
             self._changed.set()
 
     def learn_links(self, agreed: frozenset[str], open_: frozenset[str]) -> None:
-        """As `KernelPath.learn_links`."""
+        """Pass the state of the kernel links to `KernelPath.learn_links`."""
         if self._kernel_path is not None:
             self._kernel_path.learn_links(agreed, open_)
 
     def note_agent(self) -> None:
-        """There is one; to be called every second or so."""
+        """Record that an agent is connected. Call about once a second."""
         self._led_at = time.monotonic()
 
     def wake_by(self, wake: Callable[[ServiceId], None]) -> None:
-        """`wake` hears of each question about a service that sleeps."""
+        """Register a callback for DNS queries about services that are scaled to zero."""
         self._server.wake = wake
 
     def client_at(self, address: str) -> NamedService | None:
-        """Whose task on this node has it."""
+        """Return the service of the local task that has this address."""
         return self._known.directory.client(address)
 
     def table_changed(self) -> None:
-        """Services may have named other callers, or have other tasks."""
+        """React to a new routing table, in which allowed callers or tasks may have changed."""
         self._known.note_change()
         if self._held is not None and self._wanted() != self._held:
             self._changed.set()

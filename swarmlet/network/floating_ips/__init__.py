@@ -1,1 +1,1 @@
-"""Floating addresses (`ingress.vip`): one healthy node at a time has each of them on its link."""
+"""Floating IPs (`ingress.vip`): each is assigned to the network interface of one healthy node at a time."""

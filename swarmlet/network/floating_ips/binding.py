@@ -1,10 +1,9 @@
-"""One floating address in this host's kernel: on an interface, behind its fence.
+"""Assigns a floating IP to one of this host's interfaces, guarded by a fence.
 
-Rules:
-- The address goes to the interface that has an address of its own in the same subnet.
-- The fence comes before the address and goes after it.
-- Each renewal adds the address again: network managers remove what they don't know (acassen/keepalived#836).
-- An address that somebody else gave this host is never changed or removed.
+- The IP goes on the interface that has its own address in the same subnet.
+- The fence is installed before the IP is added, and removed after the IP.
+- Each renewal adds the IP again, because network managers remove unknown addresses (acassen/keepalived#836).
+- An address that something else assigned to this host is never changed or removed.
 """
 
 import os
@@ -19,29 +18,30 @@ from swarmlet.network.floating_ips.fence import Fence
 
 
 class CannotHold(SwarmletError):
-    """Why this node can't hold a floating address now."""
+    """This node cannot hold a floating IP at the moment."""
 
 
 class Binding(Protocol):
-    """Its methods block, and raise `SwarmletError` or `OSError`."""
+    """The assignment of a floating IP to this host. Its methods block, and raise `SwarmletError` or `OSError`."""
 
     def check(self) -> None:
-        """Raises what keeps this host from the address."""
+        """Raise an error if this host cannot hold the floating IP."""
 
     def start_timer(self, lease_s: float) -> None:
-        """Before the node asks for a lease."""
+        """Start the kernel's lease timer. Call before requesting a lease."""
 
     def bind(self) -> None:
-        """Use the address until the timer ends that was started last."""
+        """Assign the floating IP to this host until the most recently started timer expires."""
 
-    def announce(self) -> None: ...
+    def announce(self) -> None:
+        """Announce the floating IP to the local network."""
 
     def unbind(self) -> None:
-        """Also removes what an earlier agent has left."""
+        """Remove the floating IP from this host, including leftovers of a previous agent."""
 
 
 class KernelBinding:
-    """Make it before the process takes connections."""
+    """A floating IP binding that uses netlink and nftables. Create it before the process accepts connections."""
 
     def __init__(self, address: str) -> None:
         self._address = ip_address(address)
@@ -49,31 +49,36 @@ class KernelBinding:
         self._nftables = quickest_nftables()
 
     def check(self) -> None:
-        own = [each for each in interfaces.addresses(self._address.version) if not each.is_floating]
-        if any(each.address == self._address for each in own):
+        """Select the interface for the floating IP. Raises `CannotHold` if there is none or the IP is in use."""
+        own = [assigned for assigned in interfaces.addresses(self._address.version) if not assigned.is_floating]
+        if any(assigned.address == self._address for assigned in own):
             raise CannotHold("something else has given this host that address: remove it there, or choose a free one")
-        near = [each for each in own if each.is_neighbour_of(self._address)]
-        if not near:
+        same_subnet = [assigned for assigned in own if assigned.is_neighbour_of(self._address)]
+        if not same_subnet:
             raise CannotHold("no interface has an address in its subnet")
-        usable = [each for each in near if interfaces.reaches_neighbours(each.interface)]
+        usable = [assigned for assigned in same_subnet if interfaces.reaches_neighbours(assigned.interface)]
         if not usable:
-            raise CannotHold(f"the interface with {near[0].address} is down, or has no layer 2")
-        self._interface = max(usable, key=lambda each: each.prefix_bits).interface
+            raise CannotHold(f"the interface with {same_subnet[0].address} is down, or has no layer 2")
+        self._interface = max(usable, key=lambda assigned: assigned.prefix_bits).interface
 
     def start_timer(self, lease_s: float) -> None:
+        """Start the fence's lease timer."""
         self._fence.start_timer(lease_s)
 
     def bind(self) -> None:
+        """Open the fence and add the floating IP to the interface."""
         self._fence.open()
         interfaces.add_address(self._interface, self._address)
 
     def announce(self) -> None:
+        """Announce the floating IP by gratuitous ARP or neighbor advertisement."""
         interfaces.announce(self._interface, self._address)
 
     def unbind(self) -> None:
-        for each in interfaces.addresses(self._address.version):
-            if each.is_floating and each.address == self._address:
-                interfaces.delete_address(each.interface, each.address)
+        """Remove the floating IP and its fence."""
+        for assigned in interfaces.addresses(self._address.version):
+            if assigned.is_floating and assigned.address == self._address:
+                interfaces.delete_address(assigned.interface, assigned.address)
         self._fence.remove()
 
     @cached_property

@@ -1,6 +1,6 @@
-"""Requests for leases of floating addresses: any node asks, and the leader answers by the rules of `lease`.
+"""RPCs for floating IP leases: any node sends requests, and the leader responds by the rules of `lease`.
 
-Every agent answers while it leads, whatever its own configuration says of floating addresses.
+Every agent responds while it is the leader, even if it has no floating IPs configured.
 """
 
 import asyncio
@@ -25,8 +25,11 @@ CONNECT_EVERY_S = 2.0
 
 
 async def keep_voters_connected(consensus: Consensus, network: PeerNetwork) -> None:
-    """Until cancelled. Followers that have to dial each other for an election often split the vote, and a floating
-    address has no time for a second round. Any cheap call opens the connection."""
+    """Keep connections to all other voters open with a cheap periodic RPC, until cancelled.
+
+    Followers that must first connect during an election often split the vote, and a floating IP's lease is too short
+    for a second round.
+    """
     while True:
         for voter in consensus.raft.membership.voters - {consensus.node_id} if consensus.votes else ():
             with suppress(SwarmletError):
@@ -35,23 +38,27 @@ async def keep_voters_connected(consensus: Consensus, network: PeerNetwork) -> N
 
 
 class VipCalls:
+    """Client and leader-side handler of the floating IP lease RPC."""
+
     def __init__(self, consensus: Consensus, network: PeerNetwork) -> None:
         self._consensus = consensus
         self._lessor = Lessor(0, time.monotonic())
         network.on_call(VIP_LEASE, self._answer)
 
     async def ask(self, request: LeaseRequest) -> float | None:
-        """What `Lessor.answer` says; None where no leader answers in time."""
+        """Send a lease request. Return the seconds to wait (0 means granted), or None if no leader responds in time."""
         own, body, leader = self._consensus.node_id, msgpack.encode(request), self._consensus.leader_calls
         try:
-            answer = await leader.call(VIP_LEASE, body, lambda: interruptible(self._answer(own, body)), CALL_TIMEOUT_S)
-            return msgpack.decode(answer, type=float)
+            response = await leader.call(
+                VIP_LEASE, body, lambda: interruptible(self._answer(own, body)), CALL_TIMEOUT_S
+            )
+            return msgpack.decode(response, type=float)
         except (SwarmletError, DecodeError):
             return None
 
     async def _answer(self, sender: NodeId, body: bytes) -> bytes:
         request, term = msgpack.decode(body, type=LeaseRequest), self._consensus.raft.term
-        request = replace(request, session=f"{sender} {request.session}")  # nobody renews or ends another's lease
+        request = replace(request, session=f"{sender} {request.session}")  # a node cannot affect another's lease
         self._check_leads(term)
         arrived_at = time.monotonic()
         if self._lessor.term != term:

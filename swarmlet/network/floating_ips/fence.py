@@ -1,10 +1,9 @@
-"""The kernel ends a lease by itself: nftables lets a floating address pass only while it is in a set with a timeout.
+"""Enforces lease expiry in the kernel: nftables passes a floating IP only while it is in a set with a timeout.
 
-Rules:
-- The timeout starts before the node asks for the lease, in a spare set. After the grant the rules switch to that set.
-  An agent that freezes between any two steps therefore can't prolong its lease.
-- Without a lease the host takes no packet for the address, and sends none from it: no ARP and no NDP either.
-- Each step declares all that it needs, so it repairs what a firewall's reload has flushed.
+- The timeout starts in a spare set before the lease is requested, and the rules switch to that set after the grant. An
+  agent that freezes between any two steps therefore cannot extend its lease.
+- Without a lease the host neither accepts packets for the IP nor sends any from it, including ARP and NDP.
+- Each step declares everything it needs, so it repairs what a firewall reload has flushed.
 """
 
 from ipaddress import IPv4Address, IPv6Address
@@ -15,11 +14,11 @@ MATCHES = {
     4: {"ip": {"input": "ip daddr", "output": "ip saddr"}, "arp": {"output": "arp saddr ip"}},
     6: {"ip6": {"input": "ip6 daddr", "output": "ip6 saddr"}},
 }
-"""By IP version, family and hook: where a packet has the address."""
+"""The nftables expression that matches the floating IP, by IP version, family and hook."""
 
 
 class Fence:
-    """Its methods block, and raise `CannotProgram`."""
+    """The nftables rules that block a floating IP when its lease expires. Methods block and raise `CannotProgram`."""
 
     def __init__(self, address: IPv4Address | IPv6Address, nftables: Nftables) -> None:
         self._address, self._nftables = address, nftables
@@ -28,6 +27,7 @@ class Fence:
         self._active, self._spare = "lease_a", "lease_b"
 
     def start_timer(self, lease_s: float) -> None:
+        """Start a lease timeout in the spare set, without affecting traffic yet."""
         commands = self._declarations()
         for table in self._tables:
             commands += [
@@ -37,7 +37,7 @@ class Fence:
         self._nftables.run("\n".join(commands))
 
     def open(self) -> None:
-        """Until the timer ends that was started last."""
+        """Allow traffic for the floating IP until the most recently started timer expires."""
         commands = self._declarations()
         for table, hooks in self._tables.items():
             for hook, match in hooks.items():
@@ -50,6 +50,7 @@ class Fence:
         self._active, self._spare = self._spare, self._active
 
     def remove(self) -> None:
+        """Delete the fence's nftables tables."""
         self._nftables.run("\n".join(f"{verb} table {table}" for table in self._tables for verb in ("add", "delete")))
 
     def _declarations(self) -> list[str]:

@@ -29,28 +29,32 @@ Ip = IPv4Address | IPv6Address
 
 
 class InterfaceAddress(Struct, frozen=True):
+    """An IP address that is assigned to one of this host's interfaces."""
+
     interface: int
     address: Ip
     prefix_bits: int
     is_floating: bool
-    """`add_address` has made it."""
+    """Whether `add_address` created it."""
 
     def is_neighbour_of(self, other: Ip) -> bool:
+        """Return whether `other` is a different address in the same subnet."""
         return other != self.address and other in ip_network((self.address, self.prefix_bits), strict=False)
 
 
 def addresses(version: int) -> Iterator[InterfaceAddress]:
+    """Yield this host's interface addresses of one IP version."""
     with _netlink() as kernel:
         messages = list(kernel.addr("dump", family=FAMILIES[version]))
     for message in messages:
-        if message["family"] == FAMILIES[version]:  # a kernel without IPv6 answers with all other families
+        if message["family"] == FAMILIES[version]:  # a kernel without IPv6 returns all other families
             address, bits = ip_address(message.get("IFA_LOCAL") or message.get("IFA_ADDRESS")), message["prefixlen"]
             is_floating = bits == address.max_prefixlen and message.get("IFA_CACHEINFO")["ifa_valid"] <= LIFETIME_S
             yield InterfaceAddress(message["index"], address, bits, is_floating)
 
 
 def add_address(interface: int, address: Ip) -> None:
-    """Or renew its lifetime."""
+    """Add a floating IP to an interface, or renew its lifetime."""
     with _netlink() as kernel:
         kernel.addr(
             "replace",
@@ -64,27 +68,28 @@ def add_address(interface: int, address: Ip) -> None:
 
 
 def delete_address(interface: int, address: Ip) -> None:
+    """Remove a floating IP from an interface."""
     with _netlink() as kernel:
         kernel.addr("delete", index=interface, address=str(address), prefixlen=address.max_prefixlen)
 
 
 def reaches_neighbours(interface: int) -> bool:
-    """Whether it is up, has a carrier, and speaks ARP."""
+    """Return whether the interface is up, has a carrier and uses ARP."""
     with _netlink() as kernel:
         (link,) = kernel.link("get", index=interface)
     return bool(link["flags"] & (IFF_RUNNING | IFF_NOARP) == IFF_RUNNING)
 
 
 def announce(interface: int, address: Ip) -> None:
-    """Tell all neighbours that the address is at this interface now."""
+    """Announce the address on an interface by gratuitous ARP or an unsolicited neighbor advertisement."""
     name = socket.if_indextoname(interface)
     with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as link:
         link.bind((name, 0))
         mac = link.getsockname()[4]
         if isinstance(address, IPv4Address):
             head = struct.pack("!HHBBH", ARPHRD_ETHER, ETH_P_IP, len(mac), len(address.packed), ARPOP_REQUEST)
-            everybody = name, ETH_P_ARP, 0, 0, b"\xff" * len(mac)
-            link.sendto(head + mac + address.packed + bytes(len(mac)) + address.packed, everybody)
+            broadcast = name, ETH_P_ARP, 0, 0, b"\xff" * len(mac)
+            link.sendto(head + mac + address.packed + bytes(len(mac)) + address.packed, broadcast)
             return
         with socket.socket(socket.AF_INET6, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_ICMPV6) as icmp:
             icmp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, NDP_HOPS)

@@ -1,9 +1,8 @@
-"""A node's loop for one floating address: it asks for the lease while the node is healthy, and binds what it gets.
+"""A node's control loop for one floating IP: it requests the lease while the node is healthy, and binds the IP.
 
-Rules:
-- A healthy holder keeps the address. No node preempts it, since each move breaks connections.
-- A holder that becomes unhealthy, or stops, unbinds the address and then releases the lease.
-- Safety does not depend on this loop's pace: the kernel ends the lease (`fence`).
+- A healthy holder keeps the IP. No node preempts it, since each move breaks connections.
+- A holder that becomes unhealthy or stops unbinds the IP, then releases the lease.
+- Safety does not depend on this loop's timing, because the kernel enforces lease expiry (`fence`).
 """
 
 import asyncio
@@ -25,12 +24,13 @@ from swarmlet.network.floating_ips.lease import LEASE_S, RENEW_S, Lessee
 from swarmlet.node.runtime.lease_files import boot_clock_s
 
 RETRY_S = 1.0
-"""An unhealthy node pauses so long, and a healthy one takes the address meanwhile."""
+"""How long an unhealthy node pauses, which lets a healthy node take the IP."""
 TAKEOVER_S = 2 * RENEW_S
-"""A holder that stops stays so long after its release: it may lead, and a new leader would wait for a whole lease."""
+"""How long a stopping holder lingers after its release. It may be the leader, and a new leader would wait a full lease.
+"""
 STOP_WITHIN_S = 2.0
 ANNOUNCE_FIRST, ANNOUNCE_EVERY = 5, 20
-"""In grants: announcements get lost, and routers forget them (metallb/metallb#259)."""
+"""Counted in grants. Announcements are repeated because they get lost and routers forget them (metallb/metallb#259)."""
 PROBLEM_CHARS_MAX = 200
 DRAINED = "the node is drained"
 
@@ -38,7 +38,7 @@ log = structlog.get_logger()
 
 
 def why_ineligible(address: str, node: NodeId, state: ClusterState, observed: ObservedState) -> str:
-    """What the cluster has against this node holding the address; empty where it has nothing."""
+    """Return why the cluster state forbids this node to hold the floating IP, or an empty string."""
     if node not in state.nodes:
         return "the node has not joined a cluster yet"
     for other in observed.nodes.values():
@@ -48,6 +48,8 @@ def why_ineligible(address: str, node: NodeId, state: ClusterState, observed: Ob
 
 
 class VipKeeper:
+    """Controller that acquires, renews and releases one floating IP on this node."""
+
     def __init__(
         self,
         address: str,
@@ -56,20 +58,20 @@ class VipKeeper:
         why_unhealthy: Callable[[str], str],
         publish: Callable[[str, VipStatus], None],
     ) -> None:
-        """`why_unhealthy` and `publish` get the address."""
+        """`why_unhealthy` and `publish` are called with the floating IP."""
         self._address, self._binding, self._calls = address, binding, calls
         self._why_unhealthy, self._publish = why_unhealthy, publish
         self._lessee = Lessee(address, secrets.token_hex(8))
         self._thread = ThreadPoolExecutor(1, "vip")
-        """Its own: a renewal must not queue behind work for a slow disk."""
+        """A dedicated thread, so that a renewal never queues behind slow disk I/O."""
         self._needs_unbind = True
         self._grants = 0
-        """Since the address came here."""
+        """The number of grants since this node acquired the IP."""
         self._status: VipStatus | None = None
         self._stop, self._stopped = asyncio.Event(), asyncio.Event()
 
     async def run(self) -> None:
-        """Until `stop`."""
+        """Compete for the lease and renew it until `stop` is called."""
         try:
             while not self._stop.is_set():
                 try:
@@ -88,11 +90,12 @@ class VipKeeper:
             self._stopped.set()
 
     async def stop(self) -> None:
-        """Hand the address over to another node."""
+        """Release the floating IP so that another node can take it."""
         self._stop.set()
         await wait_at_most(self._stopped, STOP_WITHIN_S)
 
     def problems(self) -> list[str]:
+        """Return why this node cannot hold the floating IP. Being drained is not a problem."""
         if self._status is None or self._status.problem in ("", DRAINED):
             return []
         return [f"this node can't hold the floating address {self._address}: {self._status.problem}"]
@@ -128,9 +131,9 @@ class VipKeeper:
             await self._in_thread(self._binding.unbind)
             self._needs_unbind, self._grants = False, 0
 
-    async def _release(self, why: str) -> None:
-        self._tell(VipStatus(problem=why[:PROBLEM_CHARS_MAX]))
-        with suppress(SwarmletError, OSError):  # the lease runs out then
+    async def _release(self, reason: str) -> None:
+        self._tell(VipStatus(problem=reason[:PROBLEM_CHARS_MAX]))
+        with suppress(SwarmletError, OSError):  # the lease then expires by itself
             await self._unbind()
             if self._lessee.holds(boot_clock_s()):
                 await self._calls.ask(self._lessee.release())

@@ -1,15 +1,16 @@
-"""The lease of a floating address, and why no two hosts ever use one at once. Pure: time is handed in.
+"""The lease protocol that ensures no two hosts use a floating IP at once. Pure: the caller passes the time.
 
-Theory of operation. A node asks at `t0`, by its own clock; its lease ends at `t0 + LEASE_S`. The request arrives at
-`t1`, by the leader's clock. The leader confirms that it still leads, and then refuses all other nodes until
-`t1 + LEASE_S + MARGIN_S`. Since `t0` is before `t1`, the lease ends first, however long messages take.
+A node sends a request at `t0` by its own clock, and its lease ends at `t0 + LEASE_S`. The request arrives at `t1` by
+the leader's clock. The leader confirms its leadership, then rejects all other nodes until `t1 + LEASE_S + MARGIN_S`.
+Since `t0` precedes `t1`, the lease ends first, however long messages take.
 
-A new leader knows no grants, so it lets nobody acquire an address for that long. It does renew leases meanwhile, and an
-election therefore interrupts nothing. Two rules make that safe:
-- A renewal counts only if its answer arrives before the lease ends. No other node can have had the address in between.
-- The leader judges a request as of `t1`. It surely led then; later its successor may have renewed what looks expired.
+A new leader knows no grants, so it allows no acquisition for that long. It does renew leases meanwhile, so an election
+causes no interruption. Two rules make that safe:
+- A renewal counts only if its response arrives before the lease ends, so no other node can have held the IP in between.
+- The leader evaluates a request as of `t1`, when it was certainly the leader. Later, a successor may have renewed a
+  lease that looks expired.
 
-Source: Gray and Cheriton, Leases (SOSP 1989), as in `model.exclusive`. Decision record 0141.
+Source: Gray and Cheriton, Leases (SOSP 1989), as in `model.exclusive`.
 """
 
 from enum import StrEnum
@@ -18,30 +19,38 @@ from math import inf
 from msgspec import Struct
 
 LEASE_S = 1.6
-"""Longer than `RENEW_S` and an election (1 s) together; an election, this and the margin are less than 3 s."""
+"""Longer than `RENEW_S` plus an election (1 s). An election, a lease and the margin add up to less than 3 s."""
 MARGIN_S = 0.2
-"""For clocks that drift by `model.exclusive.DRIFT_MAX`, and for the kernel's tick."""
+"""Covers clock drift of up to `model.exclusive.DRIFT_MAX`, and the kernel's timer granularity."""
 RENEW_S = 0.25
 GRANTS_MAX = 256
-"""Addresses that a leader keeps at once."""
+"""The most floating IPs that a leader tracks at once."""
 
 
 class Verb(StrEnum):
+    """The operation in a floating IP lease request."""
+
     QUERY = "query"
-    """Asks when the address is free. It grants nothing, so a standby node costs neither a quorum nor its kernel."""
+    """Asks when the IP becomes free.
+
+    It grants nothing, so a standby node needs neither a quorum round nor kernel changes.
+    """
     ACQUIRE = "acquire"
     RENEW = "renew"
     RELEASE = "release"
 
 
 class LeaseRequest(Struct, frozen=True):
+    """A node's request to query, acquire, renew or release a floating IP lease."""
+
     verb: Verb
     address: str
     session: str
-    """A node begins a new one with each start and after each release: a late release can't end a later lease."""
+    """Changes with each agent start and each release, so that a delayed release cannot end a later lease."""
 
     @property
     def wants_grant(self) -> bool:
+        """Whether the request acquires or renews a lease."""
         return self.verb in (Verb.ACQUIRE, Verb.RENEW)
 
 
@@ -51,25 +60,28 @@ class _Grant(Struct, frozen=True):
 
 
 class Lessor:
-    """The leader's side, for one term."""
+    """The leader's record of floating IP leases during one Raft term."""
 
     def __init__(self, term: int, now: float) -> None:
-        """`now`: any moment after the election."""
+        """`now` is any time after the election."""
         self.term = term
         self._earlier_end_at = now + LEASE_S + MARGIN_S
-        """When all leases of earlier terms are over."""
+        """When all leases from earlier terms have expired."""
         self._grants: dict[str, _Grant] = {}
 
     def answer(self, request: LeaseRequest, arrived_at: float) -> float:
-        """How many seconds the node has to wait; 0 is yes. Before a grant the caller has confirmed that it leads."""
-        nobody = _Grant(request.session, -inf)
-        grant = self._grants.get(request.address, nobody)
+        """Process a lease request and return the seconds that the node must wait; 0 means success.
+
+        Before a grant, the caller must have confirmed its leadership.
+        """
+        no_grant = _Grant(request.session, -inf)
+        grant = self._grants.get(request.address, no_grant)
         is_own = grant.session == request.session
         if request.verb is Verb.RELEASE:
             if is_own:
                 self._grants.pop(request.address, None)
             return 0.0
-        if grant is nobody and len(self._grants) >= GRANTS_MAX:
+        if grant is no_grant and len(self._grants) >= GRANTS_MAX:
             return inf
         free_at = -inf if is_own else grant.ends_at
         if request.verb is not Verb.RENEW:
@@ -83,10 +95,10 @@ class Lessor:
 
 
 class Lessee:
-    """A node's side, for one address. It has one request under way at most."""
+    """A node's side of the lease protocol for one floating IP. At most one request is in flight."""
 
     def __init__(self, address: str, name: str) -> None:
-        """`name` differs for each start of each agent."""
+        """`name` must be unique for each start of each agent."""
         self._address, self._name, self._releases = address, name, 0
         self._asked_at = self._ends_at = -inf
         self._is_free = False
@@ -94,15 +106,20 @@ class Lessee:
         """When the next request is due."""
 
     def holds(self, now: float) -> bool:
+        """Return whether this node holds an unexpired lease."""
         return now < self._ends_at
 
     def ask(self, now: float) -> LeaseRequest:
+        """Build the next request (renew, acquire or query) and schedule the following one."""
         verb = Verb.RENEW if self.holds(now) else Verb.ACQUIRE if self._is_free else Verb.QUERY
         self._asked_at, self.ask_at, self._is_free = now, now + RENEW_S, False
         return self._request(verb)
 
     def answered(self, request: LeaseRequest, wait_s: float, now: float) -> bool:
-        """Whether the node has a new lease, which counts from its request."""
+        """Process the leader's response.
+
+        Return whether it grants a new lease, which counts from the time of the request.
+        """
         is_in_time = self.holds(now) if request.verb is Verb.RENEW else now < self._asked_at + LEASE_S
         if request.wants_grant and not wait_s and is_in_time:
             self._ends_at = self._asked_at + LEASE_S
@@ -111,7 +128,7 @@ class Lessee:
         return False
 
     def release(self) -> LeaseRequest:
-        """The caller has taken the address off its link."""
+        """Give up the lease and return the release request. The caller must have unbound the IP first."""
         request = self._request(Verb.RELEASE)
         self._releases += 1
         self._ends_at, self._is_free = -inf, False

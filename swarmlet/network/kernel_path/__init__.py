@@ -1,1 +1,1 @@
-"""Connections that the kernel takes from task to task by itself (`proxy.direct`). Decision records 0129 and 0155."""
+"""The kernel path (`proxy.direct`): task-to-task connections that nftables forwards, bypassing the proxy."""

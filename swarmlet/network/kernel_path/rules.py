@@ -1,14 +1,14 @@
-"""The kernel path as nftables has it. Pure.
+"""The nftables rules of the kernel path. Pure.
 
-The rules never change. Services, tasks and clients are elements of hashed sets (`plan`), so neither a look-up nor a
-change costs more among a thousand services than among ten. No element is a verdict: the kernel would check the whole
-table again for each new one. A packet's mark is the variable between two look-ups instead, and is cleared after them.
+The rules are static. Services, tasks and clients are elements of hash sets (`plan`), so lookups and updates cost the
+same for a thousand services as for ten. No element is a verdict, because the kernel would revalidate the whole table
+for each new one. Instead the packet mark carries the value between two lookups, and is cleared afterwards.
 
-The first packet of a connection meets three questions: may this client call that address, has a task just refused this
-connection, and which task is it to be. Where one has no answer, the packet goes on to the traffic process.
+A connection's first packet passes three lookups: whether the client may connect to the address, whether a task has just
+refused this connection, and which task to use. If the kernel cannot decide, the packet goes to the proxy.
 
-A task that has just died refuses connections before anybody knows of its end. The client does not hear of that: the
-reset is dropped, the client repeats its SYN a second later (RFC 6298), and the traffic process takes that one.
+A task that has just crashed refuses connections before the crash is known. The client does not notice: the reset is
+dropped, the client retransmits its SYN a second later (RFC 6298), and the proxy handles that one.
 """
 
 import re
@@ -19,32 +19,35 @@ from typing import NamedTuple
 from swarmlet.network.host.conntrack import KERNEL_PATH
 
 TASKS_MAX = 128
-"""Of one service. Each number of tasks has a rule, since a rule can't read from how many it is to choose."""
+"""The most tasks per service. Each task count needs its own rule, since the modulus must be a constant."""
 REFUSED_S = 4
-"""How long a refused client's port is remembered. The client's SYN comes again after 1 s, and after 3 s."""
+"""How long a refused client port is remembered. The client retransmits its SYN after 1 s and after 3 s."""
 COUNTED_FOR, COUNTS_MAX = "10m", 4_096
-"""A count is kept for so long after its last connection."""
+"""How long a counter is kept after its last connection."""
 COUNT = re.compile(r"([\d.]+) \. (\w+) \. (\d+) \. ([\d.]+) [^,}]*counter packets (\d+)")
 PROTOCOLS = {"6": "tcp", "17": "udp"}
 """For hosts without /etc/protocols."""
 
 
 class KernelCount(NamedTuple):
-    """How many connections, or UDP flows, the kernel has taken to one task."""
+    """The number of connections or UDP flows that the kernel has forwarded to one task."""
 
     asked: str
-    """The address that their clients have called."""
+    """The address that the clients connected to."""
     port: int
     protocol: str
     task: str
-    """Its address."""
+    """The task's IP address."""
     connections: int
 
 
 @lru_cache(maxsize=1)
 def outbound(subnet: str, containers: str) -> str:
-    """For the connections that this node's tasks make. `subnet`: theirs. `containers`: the range of all tasks."""
-    by_chance = "\n".join(
+    """Return the nftables rules for connections from local tasks.
+
+    `subnet` is this node's, `containers` the task IP range.
+    """
+    random_rules = "\n".join(
         f"meta mark {count} meta mark set 0 dnat to ip daddr . numgen random mod {count} map @endpoints"
         for count in range(1, TASKS_MAX + 1)
     )
@@ -63,7 +66,7 @@ def outbound(subnet: str, containers: str) -> str:
     flags dynamic,timeout; timeout {COUNTED_FOR}; size {COUNTS_MAX};
   }}
   chain by_chance {{
-    {by_chance}
+    {random_rules}
     meta mark set 0 ct mark set 0
   }}
   chain choose {{
@@ -104,7 +107,7 @@ def outbound(subnet: str, containers: str) -> str:
 
 
 def inbound(subnet: str, linked: Collection[str]) -> str:
-    """For the connections of other nodes' tasks, whose own nodes have admitted them. `linked`: their subnets."""
+    """Return the nftables rules for connections from the `linked` subnets, already admitted by their own nodes."""
     if not linked:
         return ""
     return f"""
@@ -115,7 +118,7 @@ def inbound(subnet: str, linked: Collection[str]) -> str:
 """
 
 
-def counts_in(listed: str) -> Iterator[KernelCount]:
-    """`listed`: the set `counts`, as nftables prints it."""
-    for asked, protocol, port, task, connections in COUNT.findall(listed):
-        yield KernelCount(asked, int(port), PROTOCOLS.get(protocol, protocol), task, int(connections))
+def counts_in(listing: str) -> Iterator[KernelCount]:
+    """Parse the connection counts from the nftables listing of the set `counts`."""
+    for destination, protocol, port, task, connections in COUNT.findall(listing):
+        yield KernelCount(destination, int(port), PROTOCOLS.get(protocol, protocol), task, int(connections))

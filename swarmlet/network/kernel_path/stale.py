@@ -1,13 +1,12 @@
-"""Which connections of the kernel path lead nowhere any more. Pure.
+"""Decides which conntrack entries of the kernel path are stale. Pure.
 
-The kernel asks the rules about the first packet only, and sends all later ones the same way. So a UDP client that never
-pauses would talk to a gone task for ever (kubernetes/kubernetes#139628), and a client that repeats its SYN would wait
-for it. Once its entry is deleted, the next packet meets the rules again.
+The kernel evaluates the rules only for a flow's first packet. A UDP client that never pauses would therefore send to a
+removed task forever (kubernetes/kubernetes#139628), and a client retransmitting its SYN would keep waiting. Once the
+entry is deleted, the next packet is evaluated again.
 
-Rules:
-- A UDP flow or an unanswered SYN is stale where its task has left the service, or its client may not call any more.
-- An established TCP connection drains: its task ends it. It is stale only behind a link that has long been closed.
-- The verdict follows from the routes, never from what the kernel's maps hold. So no restart ends a flow.
+- A UDP flow or unanswered SYN is stale if its task has left the service or its client is no longer allowed.
+- An established TCP connection drains. It is stale only if its link has been closed for a long time.
+- The decision is based on the routes, never on the kernel's maps, so a restart ends no flow.
 """
 
 from collections.abc import Mapping
@@ -20,33 +19,37 @@ from swarmlet.network.protocol.directory import Directory
 from swarmlet.network.protocol.table import ANY_PORT, UDP, PublishedAddress, RoutesByPort, callers_at
 
 DATAGRAMS_WAIT_S = 3.0
-"""For a closed link to open again. It closes, and still carries packets, while a traffic process is restarted."""
+"""How long UDP flows wait for a link to reopen. A link closes but still forwards while a data plane restarts."""
 STREAMS_WAIT_S = 15.0
-"""As long as relays bear a silent host."""
+"""How long TCP connections wait for a link to reopen: as long as relays tolerate an unresponsive host."""
 
 
 class LinkHistory(NamedTuple):
-    """Links are known by the subnets that they lead to."""
+    """The links that are open and the times when the others closed, by peer subnet."""
 
     began_at: float
-    """Links that were never open count as closed since then."""
+    """Links that were never open count as closed since this time."""
     open: frozenset[str] = frozenset()
     closed_at: Mapping[str, float] = {}
 
     def with_open(self, open_: frozenset[str], now: float) -> "LinkHistory":
+        """Return the history updated with the currently open links."""
         closed_at = {**self.closed_at, **dict.fromkeys(self.open, now)}
-        return LinkHistory(self.began_at, open_, {each: at for each, at in closed_at.items() if each not in open_})
+        return LinkHistory(
+            self.began_at, open_, {subnet: at for subnet, at in closed_at.items() if subnet not in open_}
+        )
 
     def is_closed(self, subnet: str, for_s: float, now: float) -> bool:
+        """Return whether the link to a subnet has been closed for at least `for_s`."""
         return subnet not in self.open and self.closed_at.get(subnet, self.began_at) + for_s <= now
 
     def has_wait_ended(self, wait_s: float, since: float, now: float) -> bool:
-        """For any closed link, between the two moments."""
+        """Return whether any link reached `wait_s` of downtime between `since` and `now`."""
         return any(since < at + wait_s <= now for at in (self.began_at, *self.closed_at.values()))
 
 
 class Ways(NamedTuple):
-    """Where connections may lead at one moment."""
+    """A snapshot of the routes, clients and links that determine where connections may go."""
 
     routes: RoutesByPort
     owners: Mapping[str, PublishedAddress]
@@ -56,12 +59,13 @@ class Ways(NamedTuple):
     links: LinkHistory
 
     def is_stale(self, flow: Tracked, now: float) -> bool:
-        client, there = self.directory.client(flow.client.host), subnet_of(flow.answerer.host)
+        """Return whether a conntrack entry leads to a removed task, a forbidden service or a closed link."""
+        client, target_subnet = self.directory.client(flow.client.host), subnet_of(flow.answerer.host)
         if subnet_of(flow.client.host) != self.subnet:
-            return False  # its own node looks after it
+            return False  # the client's node is responsible
         is_established = flow.protocol != UDP and flow.is_answered
         wait_s = DATAGRAMS_WAIT_S if flow.protocol == UDP else STREAMS_WAIT_S if is_established else 0.0
-        if there != self.subnet and self.links.is_closed(there, wait_s, now):
+        if target_subnet != self.subnet and self.links.is_closed(target_subnet, wait_s, now):
             return True
         if is_established:
             return False
@@ -71,4 +75,4 @@ class Ways(NamedTuple):
             return True
         if not may_call(callers_at(route.callers, flow.asked.port), flow.client.host, client):
             return True
-        return all(each.own_address != flow.answerer.host for each in route.endpoints)
+        return all(endpoint.own_address != flow.answerer.host for endpoint in route.endpoints)

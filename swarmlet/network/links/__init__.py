@@ -1,1 +1,1 @@
-"""Links: ways through the kernel between the task subnets of two hosts. See docs/guides/direct-routing.md."""
+"""Links: kernel routes and tunnels (VXLAN, WireGuard) between the task subnets of two hosts, for `proxy.direct`."""

@@ -1,12 +1,9 @@
-"""Which ways two nodes may use between their task subnets. Pure, and without the model's libraries.
+"""Chooses the kinds of link that two nodes may use between their task subnets. Pure; does not import the model.
 
-Rules:
-- Both nodes have `proxy.direct`, or there is no link.
-- Packets go in clear only where each node trusts the other's address: by a route on one layer 2, else by VXLAN.
-  All other pairs get WireGuard.
-- Unknown is not absent: a peer of which the agent has not heard yet keeps its last offer.
-
-Decision record 0157.
+- A link requires `proxy.direct` on both nodes.
+- Traffic is unencrypted only if each node trusts the other's address: by a plain route on a shared layer 2 network,
+  otherwise by VXLAN. All other pairs use WireGuard.
+- A peer that the agent has not heard from yet keeps its last known settings.
 """
 
 from collections.abc import Iterable, Mapping
@@ -19,13 +16,15 @@ from swarmlet.model.ids import NodeId
 
 
 class LinkKind(StrEnum):
+    """The transport of a link between two nodes: plain route, VXLAN or WireGuard."""
+
     ROUTE = "route"
     VXLAN = "vxlan"
     WIREGUARD = "wireguard"
 
 
 class LinkEnd(NamedTuple):
-    """Where a node is, and what it offers."""
+    """A node's address and link settings."""
 
     host: str
     agent_port: int
@@ -34,62 +33,72 @@ class LinkEnd(NamedTuple):
 
     @property
     def vxlan_port(self) -> int:
+        """The node's UDP port for VXLAN."""
         return self.agent_port + 1
 
     @property
     def wireguard_port(self) -> int:
+        """The node's UDP port for WireGuard."""
         return self.agent_port - 1
 
 
 class LinkNode(NamedTuple):
+    """A node's task subnet, link settings and WireGuard public key."""
+
     subnet: str
     end: LinkEnd | None
-    """None: not heard of yet."""
+    """None until the node's settings are known from gossip."""
     public_key: str
 
 
 class LinkRoster(NamedTuple):
-    """What an agent tells its traffic process."""
+    """The nodes and keys that the agent sends to the data plane for setting up links."""
 
     nodes: dict[NodeId, LinkNode]
-    """All that have a subnet and are not down, this one among them."""
+    """All nodes that have a subnet and are not down, including this one."""
     private_key: str = ""
     probe_keys: Mapping[str, bytes] = {}
-    """One for each peer, by the address of its probes."""
+    """The HMAC key for each peer, by its probe address."""
 
     @classmethod
     def of(cls, plain: tuple[Any, ...]) -> "LinkRoster":
+        """Build a roster from its decoded msgpack form."""
         nodes, private_key, probe_keys = plain
-        found = {id_: LinkNode(subnet, end and LinkEnd(*end), key) for id_, (subnet, end, key) in nodes.items()}
-        return cls(found, private_key, probe_keys)
+        members = {id_: LinkNode(subnet, end and LinkEnd(*end), key) for id_, (subnet, end, key) in nodes.items()}
+        return cls(members, private_key, probe_keys)
 
-    def followed_by(self, told: "LinkRoster", is_certain: bool) -> "LinkRoster":
-        """An agent that is not certain may be reading yesterday's log: only the offers that it has heard count."""
-        ends = {id_: node.end for each in (self, told) for id_, node in each.nodes.items() if node.end}
-        roster = told if is_certain else self
+    def followed_by(self, received: "LinkRoster", is_certain: bool) -> "LinkRoster":
+        """Merge a roster received from the agent into this one.
+
+        An agent that has not caught up may have stale state, so only the link settings from its gossip are used.
+        """
+        ends = {id_: node.end for source in (self, received) for id_, node in source.nodes.items() if node.end}
+        roster = received if is_certain else self
         return roster._replace(nodes={id_: node._replace(end=ends.get(id_)) for id_, node in roster.nodes.items()})
 
 
 class LinkReport(NamedTuple):
-    """What a traffic process says of one peer."""
+    """The status of the link to one peer, as reported by the data plane."""
 
     kind: str = ""
-    """Empty where no link is open."""
+    """The `LinkKind`, or empty if no link is open."""
     mtu: int = 0
     why_closed: str = ""
 
 
 @lru_cache(maxsize=4096)
 def trusts(networks: tuple[str, ...], host: str) -> bool:
-    return any(ip_address(host) in ip_network(each) for each in networks)
+    """Return whether the host's address is in one of the trusted networks."""
+    return any(ip_address(host) in ip_network(network) for network in networks)
 
 
 def is_clear(own: LinkEnd, peer: LinkEnd) -> bool:
+    """Return whether two nodes trust each other's address, and so may skip encryption."""
     return trusts(own.trusted, peer.host) and trusts(peer.trusted, own.host)
 
 
 def why_no_link(own: LinkEnd, peer: LinkEnd) -> str:
-    """Empty where the two may try one."""
+    """Return why two nodes cannot have a link, or an empty string if they may try."""
     if not (own.is_direct and peer.is_direct):
         return f"proxy.direct is off {'there' if own.is_direct else 'here'}"
     if ":" in own.host + peer.host:
@@ -100,7 +109,7 @@ def why_no_link(own: LinkEnd, peer: LinkEnd) -> str:
 
 
 def kinds_between(own: LinkEnd, peer: LinkEnd, *, is_neighbour: bool) -> tuple[LinkKind, ...]:
-    """The best one first."""
+    """Return the link kinds that two nodes may use, best first."""
     if why_no_link(own, peer):
         return ()
     if not is_clear(own, peer):
@@ -109,9 +118,10 @@ def kinds_between(own: LinkEnd, peer: LinkEnd, *, is_neighbour: bool) -> tuple[L
 
 
 def why_silent(kinds: Iterable[LinkKind], peer: LinkEnd) -> str:
+    """Return the message for a link whose probes get no response, naming the ports that must be open."""
     needs = {
         LinkKind.ROUTE: "route",
         LinkKind.VXLAN: f"vxlan (UDP {peer.vxlan_port})",
         LinkKind.WIREGUARD: f"wireguard (UDP {peer.wireguard_port})",
     }
-    return f"no probe passes by {' or '.join(needs[each] for each in kinds)}"
+    return f"no probe passes by {' or '.join(needs[kind] for kind in kinds)}"

@@ -1,10 +1,9 @@
-"""Makes this host's kernel agree with the layout of its links, and mends what others have changed.
+"""Applies the link layout to this host's kernel, and repairs external changes.
 
-Rules:
-- Nothing is removed at a start or an end of the process: connections go on meanwhile.
-- The table comes first. Without it the host has no link.
+- Nothing is removed when the process starts or exits, so connections survive restarts.
+- The nftables table is applied first. Without it the host has no links.
 - Devices and routes are read back when the kernel announces a change (rtnetlink(7)), and every `READ_EVERY_S`.
-- Routes are known as ours by their metric, which has the agent's port in it.
+- Our routes are identified by their metric, which includes the agent's port.
 
 The netlink socket only shows whether anything has changed. Its messages are never decoded, so pyroute2 is not needed.
 """
@@ -28,21 +27,26 @@ READ_EVERY_S = 10.0
 RTMGRP_LINK, RTMGRP_IPV4_ROUTE = 0x1, 0x40
 NEWS_AT_ONCE = 4096
 PROBES_QUEUED_MAX = 4096
-"""All of 255 peers may search at once."""
+"""Large enough for 255 peers that search at once."""
 PROTOCOL = 83
-"""Of our routes, for `ip route show proto 83`. No routing daemon has this number."""
+"""The protocol number of our routes, as in `ip route show proto 83`. No routing daemon uses it."""
 FORWARDING = Path("/proc/sys/net/ipv4/ip_forward")
 
 
 class HostSurvey(NamedTuple):
+    """The host's directly attached networks, and whether IP forwarding is on."""
+
     networks: dict[IPv4Network, str]
-    """On which the host has neighbours, with their interfaces."""
+    """The interface of each directly attached network."""
     is_forwarding: bool
 
 
 class HostLinks:
-    """Make it before the process takes connections. Its methods block, are for one thread at a time, and raise
-    `OSError` and `CannotProgram`."""
+    """The routes, tunnel devices and nftables table of this host's links.
+
+    Create it before the process accepts connections. Its methods block, are not thread-safe, and raise `OSError` and
+    `CannotProgram`.
+    """
 
     def __init__(self, agent_port: int) -> None:
         self._devices, self._metric = LinkDevices.of(agent_port), LINK_METRICS[agent_port]
@@ -56,21 +60,21 @@ class HostLinks:
         self._lacking: dict[LinkKind, str] = {}
 
     def survey(self) -> HostSurvey:
-        """To be called before each `hold`."""
+        """Read the host's networks and forwarding setting. Call before each `hold`."""
         if self._has_news() or time.monotonic() >= self._read_at:
             self._routed, self._read_at = None, 0.0
             self._networks = {
-                IPv4Network((each["local"], each["prefixlen"]), strict=False): device["ifname"]
+                IPv4Network((address["local"], address["prefixlen"]), strict=False): device["ifname"]
                 for device in listed("ip", "-4 address show up")
                 if "BROADCAST" in device.get("flags", ()) and not device["ifname"].startswith(OWN)
-                for each in device["addr_info"]
-                if each
+                for address in device["addr_info"]
+                if address
             }
             self._read_at = time.monotonic() + READ_EVERY_S
         return HostSurvey(self._networks, FORWARDING.read_text().strip() != "0")
 
     def hold(self, layout: LinkLayout) -> dict[LinkKind, str]:
-        """The kinds that this host can't have, and why."""
+        """Apply the layout to the kernel. Return the link kinds that are unavailable on this host, with the reason."""
         ruled = layout, generation()
         if ruled != self._ruled:
             try:
@@ -83,7 +87,10 @@ class HostLinks:
         return self._lacking
 
     def remove(self, containers: str) -> None:
-        """All but the `unreachable` route of that range: else old connections would go on by the default route."""
+        """Remove all links.
+
+        The `unreachable` route for `containers` stays, or old connections would use the default route.
+        """
         self._ruled = self._routed = None
         self._delete_routes(self._routes() - {(containers, 0)})
         remove_device(self._devices.vxlan)
@@ -91,28 +98,29 @@ class HostLinks:
         self._table.hold("")
 
     def close(self) -> None:
+        """Close the netlink socket."""
         self._news.close()
 
     def _route(self, layout: LinkLayout) -> None:
         if layout == self._routed:
             return
         self._routed, self._lacking = None, {}
-        for kind, hold in ((LinkKind.VXLAN, hold_vxlan), (LinkKind.WIREGUARD, hold_wireguard)):
+        for kind, ensure_device in ((LinkKind.VXLAN, hold_vxlan), (LinkKind.WIREGUARD, hold_wireguard)):
             try:
-                hold(layout)
+                ensure_device(layout)
             except OSError as error:
                 self._lacking[kind] = str(error)
-        wanted = {(to, tos): words for to, tos, words in link_routes(layout, without=self._lacking)}
+        wanted = {(to, tos): route for to, tos, route in link_routes(layout, without=self._lacking)}
         self._delete_routes(self._routes() - wanted.keys())
-        # The kernel announces nothing where a route is replaced by its like.
-        routes = (f"route replace {words} proto {PROTOCOL} metric {self._metric}" for words in wanted.values())
+        # Replacing a route with an identical one causes no netlink event.
+        routes = (f"route replace {route} proto {PROTOCOL} metric {self._metric}" for route in wanted.values())
         change("ip", [f"link set {self._devices.probes} txqueuelen {PROBES_QUEUED_MAX} up", *routes])
         self._routed = layout
 
     def _routes(self) -> set[tuple[str, int]]:
-        """Their destinations and types of service."""
-        found = listed("ip", f"-4 -Numeric route show table all proto {PROTOCOL} metric {self._metric}")
-        return {(each["dst"], int(each.get("tos", "0"), 16)) for each in found}
+        """Return the destination and type of service of each of our routes."""
+        routes = listed("ip", f"-4 -Numeric route show table all proto {PROTOCOL} metric {self._metric}")
+        return {(route["dst"], int(route.get("tos", "0"), 16)) for route in routes}
 
     def _delete_routes(self, keys: Iterable[tuple[str, int]]) -> None:
         change("ip", (f"route delete {to} tos {tos:#04x} metric {self._metric}" for to, tos in keys))
@@ -124,5 +132,5 @@ class HostLinks:
             except BlockingIOError:
                 return count > 0
             except OSError:
-                continue  # there was more news than the socket holds
+                continue  # the socket's buffer overflowed
         return True

@@ -1,4 +1,4 @@
-"""The programs of iproute2, `ip` and `bridge`. All here blocks, and raises `OSError` in their words."""
+"""Runs the iproute2 programs `ip` and `bridge`. All functions block, and raise `OSError` with the program's message."""
 
 import json
 import os
@@ -11,26 +11,27 @@ from swarmlet._util.nftables import SYSTEM_PROGRAMS
 WITHIN_S = 10.0
 
 
-def listed(program: str, what: str) -> list[dict[str, Any]]:
-    return [each for each in json.loads(_run([program, "-json", *what.split()]) or "[]") if each]
+def listed(program: str, arguments: str) -> list[dict[str, Any]]:
+    """Run an iproute2 query and return its parsed JSON output."""
+    return [entry for entry in json.loads(_run([program, "-json", *arguments.split()]) or "[]") if entry]
 
 
 def change(program: str, commands: Iterable[str]) -> None:
-    """One that fails does not keep the others from being tried."""
-    if batch := "".join(f"{each}\n" for each in commands):
+    """Run iproute2 commands as a batch. A failing command does not stop the others."""
+    if batch := "".join(f"{line}\n" for line in commands):
         _run([program, "-force", "-batch", "-"], batch)
 
 
-def _run(words: list[str], batch: str = "") -> str:
+def _run(argv: list[str], batch: str = "") -> str:
     path = {"PATH": f"{os.environ.get('PATH', os.defpath)}:{SYSTEM_PROGRAMS}"}
     try:
-        done = subprocess.run(
-            words, input=batch, env=path, capture_output=True, text=True, timeout=WITHIN_S, check=False
+        result = subprocess.run(
+            argv, input=batch, env=path, capture_output=True, text=True, timeout=WITHIN_S, check=False
         )
     except subprocess.TimeoutExpired as error:
         raise OSError(str(error)) from None
     except FileNotFoundError:
-        raise OSError(f"{words[0]} is missing: install iproute2") from None
-    if done.returncode:
-        raise OSError(done.stderr.partition("\n")[0].removeprefix("Error: ").rstrip(".") or f"{words[0]} has failed")
-    return done.stdout
+        raise OSError(f"{argv[0]} is missing: install iproute2") from None
+    if result.returncode:
+        raise OSError(result.stderr.partition("\n")[0].removeprefix("Error: ").rstrip(".") or f"{argv[0]} has failed")
+    return result.stdout

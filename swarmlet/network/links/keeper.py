@@ -1,10 +1,9 @@
-"""The links of one host, put together: one loop keeps the kernel as planned, another one probes.
+"""Manages one host's links: one loop reconciles the kernel with the plan, and another probes the peers.
 
-Rules:
-- A peer is *agreed* once the kernel has its link. Only then are its probes answered, so no peer sends too early.
-- A link is *open* while its probes pass (`probing`). A link that closes keeps its route, for the connections on it.
-- This process's own settings count, whatever an agent or a process before it has said of this node.
-- A process that takes links over says nothing of them until its probes have had time to pass.
+- A peer is *agreed* once its link is in the kernel. Only then are its probes answered, so no peer sends too early.
+- A link is *open* while its probes succeed (`probing`). A closed link keeps its route for existing connections.
+- This process's own settings override what an agent or a previous process recorded about this node.
+- A process that takes over links reports nothing about them until its probes have had time to succeed.
 """
 
 import asyncio
@@ -39,7 +38,7 @@ from swarmlet.network.links.probing import CLOSES_AFTER, ROUND_S, LinkProber
 from swarmlet.network.protocol.messages import Setup
 
 LINKS_MAX = 255
-"""As many as the default range has subnets for. Each costs ten packets a second, and 150 tracked flows."""
+"""The number of subnets in the default range. Each link costs ten packets a second and 150 conntrack entries."""
 RETRY_S = 1.0
 NOT_FORWARDING = "net.ipv4.ip_forward is off here, as before a host's first container"
 
@@ -47,8 +46,10 @@ log = structlog.get_logger()
 
 
 class LinkKeeper:
+    """Manager that sets up and health-checks this host's links to other nodes."""
+
     def __init__(self, directory: Path, setup: Setup, tell: Callable[[frozenset[str], frozenset[str]], None]) -> None:
-        """Make it before the process takes connections. `tell` gets the agreed subnets and the open ones."""
+        """Create it before the process accepts connections. `tell` receives the agreed and the open subnets."""
         self._directory, self._setup, self._tell = directory, setup, tell
         self._port = setup.relays.port - 1
         self._devices = LinkDevices.of(self._port)
@@ -57,43 +58,47 @@ class LinkKeeper:
         self._roster = self._saved.roster
         self._quiet_rounds = CLOSES_AFTER if self._saved.paths else 0
         self._planned: tuple[object, ...] = ()
-        """What `_links` follows from."""
+        """The inputs from which `_links` was derived."""
         self._links: dict[NodeId, PlannedLink] = {}
         self._probers: dict[NodeId, LinkProber] = {}
         self._why_closed: dict[NodeId, str] = {}
         self._agreed: dict[str, tuple[PlannedLink, LinkProber]] | None = None
-        """Links as the kernel has them, by the addresses of their probes; None until it was looked at."""
+        """The links that are in the kernel, by probe address. None before the first reconcile pass."""
         self._address = self._problem = ""
         self._lacking: dict[LinkKind, str] = {}
         self._told: tuple[frozenset[str], frozenset[str]] | None = None
         self._scope, self._changed = TaskScope("links"), asyncio.Event()
         self._is_over = False
         self._is_only_starved = False
-        """The problem is want of descriptors or memory. Links stay open then: relays would need more of these."""
+        """The problem is only a lack of descriptors or memory. Links then stay open, since relays would need more."""
 
     def start(self) -> None:
+        """Start the reconcile loop and the probe loop."""
         self._scope.spawn(self._keep())
         self._scope.spawn(self._probe())
 
     def learn(self, roster: tuple[Any, ...], is_certain: bool) -> None:
+        """Merge a roster from the agent and trigger a reconcile pass."""
         self._roster = self._roster.followed_by(LinkRoster.of(roster), is_certain)
         self._changed.set()
 
     def reports(self) -> dict[NodeId, LinkReport]:
-        found = {id_: LinkReport(why_closed=self._problem) for id_ in self._roster.nodes if self._is_broken}
-        return found or {id_: self._report(id_, why) for id_, why in self._why_closed.items()}
+        """Return the status of the link to each peer."""
+        broken = {id_: LinkReport(why_closed=self._problem) for id_ in self._roster.nodes if self._is_broken}
+        return broken or {id_: self._report(id_, reason) for id_, reason in self._why_closed.items()}
 
     def let_go(self) -> None:
-        """For the next process; the kernel keeps the links."""
+        """Stop managing links so that the next process can take over. They stay in the kernel."""
         self._is_over = True
         self._changed.set()
 
     async def close(self) -> None:
+        """Stop both loops and release the probe device."""
         await self._scope.close()
         await self._device.release()
         self._host.close()
 
-    # The kernel
+    # Kernel reconciliation
 
     async def _keep(self) -> None:
         while not self._is_over:
@@ -102,7 +107,7 @@ class LinkKeeper:
                 if await self._device.acquire():
                     await self._reconcile()
                 self._problem = ""
-            except Exception as error:  # whatever this host is like, the next pass may understand it
+            except Exception as error:  # the next pass may succeed, whatever is wrong with the host
                 problem = f"links can't be set up here: {error}"
                 if problem != self._problem:
                     is_expected = isinstance(error, OSError | CannotProgram)
@@ -144,7 +149,7 @@ class LinkKeeper:
                 if link.interfaces.keys() - self._lacking.keys()
             }
         self._announce()
-        await self._remember(LinkMemory(roster, {id_: each.path for id_, each in links.items()}))
+        await self._remember(LinkMemory(roster, {id_: link.path for id_, link in links.items()}))
 
     def _plan(self, own: LinkEnd, survey: HostSurvey) -> None:
         links, probers = self._links, self._probers
@@ -152,8 +157,10 @@ class LinkKeeper:
         for id_, (subnet, end, key) in sorted(self._roster.nodes.items()):
             if id_ == self._setup.node or end is None:
                 continue
-            near = next((name for network, name in survey.networks.items() if ip_address(end.host) in network), "")
-            kinds = kinds_between(own, end, is_neighbour=bool(near))
+            local_interface = next(
+                (name for network, name in survey.networks.items() if ip_address(end.host) in network), ""
+            )
+            kinds = kinds_between(own, end, is_neighbour=bool(local_interface))
             if not kinds or len(self._links) >= LINKS_MAX:
                 self._why_closed[id_] = why_no_link(own, end) or f"a node has at most {LINKS_MAX} links"
                 continue
@@ -163,7 +170,7 @@ class LinkKeeper:
                 prober = LinkProber(kinds, secrets.randbits(62), self._saved.paths.get(id_))
             self._probers[id_] = prober
             self._links[id_] = PlannedLink(
-                subnet, end, key, {each: tunnels.get(each, near) for each in kinds}, prober.path
+                subnet, end, key, {kind: tunnels.get(kind, local_interface) for kind in kinds}, prober.path
             )
             self._why_closed[id_] = why_silent(kinds, end) if survey.is_forwarding else NOT_FORWARDING
 
@@ -185,7 +192,7 @@ class LinkKeeper:
                     self._send(ProbePacket(self._address, address, probe))
                 if prober.path != path:
                     self._changed.set()
-                await asyncio.sleep(0)  # a write takes a packet all the way through the kernel
+                await asyncio.sleep(0)  # a write carries the packet through the whole kernel stack
             if self._agreed is not None:
                 self._quiet_rounds = max(self._quiet_rounds - 1, 0)
             self._announce()
@@ -197,15 +204,20 @@ class LinkKeeper:
 
     def _take(self, packet: bytes) -> None:
         key = self._roster.probe_keys.get(source_of(packet))
-        found = ProbePacket.unpack(packet, key) if key else None
-        if found is None or not self._agreed or found.source not in self._agreed or found.destination != self._address:
+        received = ProbePacket.unpack(packet, key) if key else None
+        if (
+            received is None
+            or not self._agreed
+            or received.source not in self._agreed
+            or received.destination != self._address
+        ):
             return
-        if found.is_answer:
-            self._agreed[found.source][1].answered(found.probe)
+        if received.is_answer:
+            self._agreed[received.source][1].answered(received.probe)
         else:
-            self._send(found.answer())
+            self._send(received.answer())
 
-    # What it tells
+    # Reporting
 
     @property
     def _is_broken(self) -> bool:
@@ -215,20 +227,23 @@ class LinkKeeper:
         if self._agreed is None or self._quiet_rounds or self._is_over:
             return
         probers = {link.subnet: prober for link, prober in self._agreed.values()}
-        told = frozenset(probers), frozenset(to for to, each in probers.items() if each.is_open and not self._is_broken)
-        if told != self._told:
+        subnets = (
+            frozenset(probers),
+            frozenset(to for to, prober in probers.items() if prober.is_open and not self._is_broken),
+        )
+        if subnets != self._told:
             before = self._told[1] if self._told else frozenset()
-            for subnet in sorted(before ^ told[1]):
+            for subnet in sorted(before ^ subnets[1]):
                 log.info("link_closed" if subnet in before else "link_opened", subnet=subnet)
-            self._told = told
-            self._tell(*told)
+            self._told = subnets
+            self._tell(*subnets)
 
     def _report(self, id_: NodeId, why_closed: str) -> LinkReport:
         prober = self._probers.get(id_)
         if prober is None:
             return LinkReport(why_closed=why_closed)
         if prober.is_open and self._told and self._links[id_].subnet in self._told[1]:
-            return LinkReport(*self._saved.paths.get(id_, prober.path))  # as the kernel has it
+            return LinkReport(*self._saved.paths.get(id_, prober.path))  # the path that is in the kernel
         last = prober.kinds[-1]
         if last in self._lacking:
             cause = "not trusted by both" if last is LinkKind.WIREGUARD else "no route"

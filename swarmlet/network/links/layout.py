@@ -1,15 +1,15 @@
-"""What a host's kernel needs for its links: routes, and a table of nftables. Pure.
+"""Generates the routes and the nftables table that a host needs for its links. Pure.
 
-Two things keep tasks' packets off the default route, each where the other one was removed: an `unreachable` route for
-the whole range, and a rule that lets them leave by their link's interface alone.
+Two redundant measures keep task traffic off the default route: an `unreachable` route for the whole task range, and a
+rule that lets packets leave only through their link's interface.
 
-Rules of the table:
-- A packet from another node's subnet comes in by that link's interface, and is for a task here, not for the host.
-- A task's call leaves by a link only where the kernel path has admitted it.
-- VXLAN has no authentication. Its port is for agreed peers alone, and no task may send there: masquerading would give
-  the task its host's address.
-- Probes are neither redirected to the traffic process nor masqueraded.
-- TCP's MSS is clamped to the link's MTU. For datagrams the route has that MTU, so the sender's own host tells it.
+The table enforces:
+- A packet from another node's subnet must arrive on that link's interface, and be for a local task, not the host.
+- A task's connection uses a link only if the kernel path has admitted it.
+- VXLAN has no authentication. Its port accepts only agreed peers, and no task may send to it, since masquerading would
+  give the task its host's address.
+- Probes are neither redirected to the data plane process nor masqueraded.
+- The TCP MSS is clamped to the link's MTU. For datagrams the route carries the MTU, so the sender's host reports it.
 """
 
 from collections.abc import Container, Hashable, Iterable, Iterator
@@ -26,7 +26,7 @@ SIDES = "saddr", "daddr"
 
 
 class LinkDevices(NamedTuple):
-    """Their names."""
+    """The names of a host's probe, VXLAN and WireGuard network devices."""
 
     probes: str
     vxlan: str
@@ -34,22 +34,30 @@ class LinkDevices(NamedTuple):
 
     @classmethod
     def of(cls, agent_port: int) -> "LinkDevices":
-        """That for probes is named like the tasks' bridge, so that a firewall's rules for `sw-*` judge both."""
+        """Return the device names for an agent port.
+
+        The probe device matches `sw-*` firewall rules, like the task bridge.
+        """
         return cls(f"{OWN}probe{agent_port}", f"swvx{agent_port}", f"swwg{agent_port}")
 
 
 class PlannedLink(NamedTuple):
+    """The desired configuration of the link to one peer."""
+
     subnet: str
     end: LinkEnd
     public_key: str
     interfaces: dict[LinkKind, str]
-    """Of all kinds that the pair may use. Packets may arrive by each: the two ends don't change at the same moment."""
+    """The interface of each allowed kind. Packets may arrive on any, since the two ends do not switch simultaneously.
+    """
     path: LinkPath
 
 
 class LinkLayout(NamedTuple):
+    """The desired configuration of all links of one host."""
+
     containers: str
-    """The range of all tasks' addresses."""
+    """The cluster-wide task IP range."""
     subnet: str
     end: LinkEnd
     private_key: str
@@ -57,19 +65,24 @@ class LinkLayout(NamedTuple):
 
     @property
     def devices(self) -> LinkDevices:
+        """The names of this host's link devices."""
         return LinkDevices.of(self.end.agent_port)
 
     def by(self, kind: LinkKind) -> list[PlannedLink]:
+        """Return the links that may use the given kind."""
         return [link for link in self.links if kind in link.interfaces]
 
 
 def mac_of(subnet: str) -> str:
-    """Of a node's VXLAN device. It is given at creation, or udev would choose another (flannel-io/flannel#1155)."""
+    """Return the MAC address of a node's VXLAN device.
+
+    It must be set at creation, or udev would choose another (flannel-io/flannel#1155).
+    """
     return "0a:76:" + ":".join(f"{int(part):02x}" for part in probe_address(subnet).split("."))
 
 
 def link_routes(layout: LinkLayout, without: Container[LinkKind]) -> Iterator[tuple[str, int, str]]:
-    """Destination, type of service, and the route in the words of ip-route(8)."""
+    """Yield each route's destination, type of service and ip-route(8) arguments."""
     own = probe_address(layout.subnet)
     yield layout.containers, 0, f"unreachable {layout.containers}"
     yield own, 0, f"{own} dev {layout.devices.probes}"
@@ -86,6 +99,7 @@ def link_routes(layout: LinkLayout, without: Container[LinkKind]) -> Iterator[tu
 
 
 def link_rules(layout: LinkLayout) -> str:
+    """Return the nftables chains that filter traffic on the links."""
     containers, subnet, end, _, links = layout
     own, devices = probe_address(subnet), layout.devices
     interfaces = _sets((interface, link.subnet) for link in links for interface in link.interfaces.values())
@@ -93,7 +107,7 @@ def link_rules(layout: LinkLayout) -> str:
     vxlan_hosts = _sets((link.end.vxlan_port, link.end.host) for link in layout.by(LinkKind.VXLAN))
     is_foreign = f'iifname != "lo" ip saddr {containers} ip saddr != {subnet} ip daddr {subnet}'
     probes = f'iifname "{devices.probes}"', f"{is_foreign} ip daddr {own}"
-    of_tasks = f"ip saddr {subnet} ip saddr != {own}"
+    from_tasks = f"ip saddr {subnet} ip saddr != {own}"
     chains = {
         "arriving { type filter hook prerouting priority -300": [
             f'iifname "{OWN}*" ip saddr {subnet} accept',
@@ -101,7 +115,7 @@ def link_rules(layout: LinkLayout) -> str:
             f'iifname {{ "{devices.vxlan}", "{devices.wireguard}" }} drop',
             f"{is_foreign} drop",
         ],
-        "probes { type nat hook prerouting priority -112": [f"{each} dnat to ip daddr" for each in probes],
+        "probes { type nat hook prerouting priority -112": [f"{match} dnat to ip daddr" for match in probes],
         "leaving { type nat hook postrouting priority 88": [f"ip saddr {own} snat to ip saddr"],
         "entering { type filter hook input priority -5": [
             f"{is_foreign} ct state new drop",
@@ -119,7 +133,7 @@ def link_rules(layout: LinkLayout) -> str:
                 for size, peers in sizes
                 for side in SIDES
             ),
-            f"{of_tasks} ip daddr {containers} ct direction original ct mark != {KERNEL_PATH:#x} drop",
+            f"{from_tasks} ip daddr {containers} ct direction original ct mark != {KERNEL_PATH:#x} drop",
             *(f'oifname "{name}" ip saddr {subnet} ip daddr {peers} accept' for name, peers in interfaces),
             *(f"ip daddr {peers} drop" for _, peers in interfaces),
             f"ip saddr {subnet} ip daddr {containers} drop",
@@ -129,8 +143,8 @@ def link_rules(layout: LinkLayout) -> str:
 
 
 def _sets(pairs: Iterable[tuple[Hashable, str]]) -> list[tuple[Hashable, str]]:
-    """Each key once, with the set of its addresses."""
-    found: dict[Hashable, set[str]] = {}
+    """Group addresses by key, and format each group as an nftables set."""
+    groups: dict[Hashable, set[str]] = {}
     for key, address in pairs:
-        found.setdefault(key, set()).add(address)
-    return [(key, f"{{ {', '.join(sorted(addresses))} }}") for key, addresses in found.items()]
+        groups.setdefault(key, set()).add(address)
+    return [(key, f"{{ {', '.join(sorted(addresses))} }}") for key, addresses in groups.items()]

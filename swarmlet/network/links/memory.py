@@ -1,6 +1,6 @@
-"""What a traffic process leaves to the next one about links, in a file that only its owner reads.
+"""Saves link state for the next data plane process, in a file that only its owner can read. All functions block.
 
-The next one then keeps the routes as they are, and applies its own settings, before any agent has caught up. Blocks.
+The next process can then keep the routes and apply its own settings before an agent has caught up.
 """
 
 import os
@@ -20,11 +20,14 @@ LINKS_NAME = "traffic.links"
 
 
 class LinkMemory(NamedTuple):
+    """The link roster and the chosen paths, as saved across data plane restarts."""
+
     roster: LinkRoster
     paths: dict[NodeId, LinkPath]
 
     @classmethod
     def load(cls, directory: Path) -> "LinkMemory":
+        """Load the saved link state. Return an empty state if the file is missing or invalid."""
         try:
             roster, paths = msgpack.unpackb((directory / LINKS_NAME).read_bytes(), use_list=False)
             return cls(
@@ -36,12 +39,12 @@ class LinkMemory(NamedTuple):
             return cls(LinkRoster({}), {})
 
     def save(self, directory: Path) -> None:
-        """Raises `OSError`, and leaves no outdated file then."""
-        fresh = directory / f"{LINKS_NAME}.new"
+        """Save the link state atomically. On `OSError`, remove the outdated file and re-raise."""
+        temporary = directory / f"{LINKS_NAME}.new"
         try:
-            with os.fdopen(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+            with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
                 file.write(msgpack.packb(self))
-            fresh.replace(directory / LINKS_NAME)
+            temporary.replace(directory / LINKS_NAME)
         except OSError:
             (directory / LINKS_NAME).unlink(missing_ok=True)
             raise

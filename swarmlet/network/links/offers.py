@@ -1,7 +1,7 @@
-"""The agent's side of links: what it tells its traffic process of the other nodes, and people of the ways. Pure.
+"""The agent's side of links: builds the roster for the data plane, and describes peer transports for users. Pure.
 
-Offers are gossiped facts, and subnets are agreed in the log. Each node has a key of its own, whose public half is in
-its identity. Decision records 0157 and 0170.
+Link settings come from gossip, and subnets from committed state. Each node has its own key pair, whose public key is
+part of its identity.
 """
 
 import hmac
@@ -23,13 +23,18 @@ from swarmlet.network.links.packets import probe_address
 
 
 class WayToPeer(NamedTuple):
+    """The transport that carries task traffic to a peer, with its MTU and why no direct link is used."""
+
     way: str
     mtu: int | None
     why_not_direct: str
 
 
 def roster_of(range_: str, own_key: NodeKey, state: ClusterState, observed: ObservedState) -> LinkRoster:
-    """`range_`: of all tasks' addresses. A node whose agent restarts stays in it; one that is down does not."""
+    """Build the link roster.
+
+    `range_` is the task IP range. Nodes that are down are left out, but not those whose agent restarts.
+    """
     nodes = {
         id_: LinkNode(subnet, _end_of(observed, id_), "")
         for id_, node in state.nodes.items()
@@ -50,10 +55,10 @@ def is_encrypted(observed: ObservedState, one: NodeId, other: NodeId) -> bool | 
 
 
 def way_to(observed: ObservedState, own: NodeId, peer: NodeId, reports: Mapping[NodeId, LinkReport]) -> WayToPeer:
-    """`reports`: of this node's traffic process."""
+    """Describe the transport to a peer, from the link reports of this node's data plane."""
     end = _end_of(observed, own)
-    kind, mtu, why = reports.get(peer, LinkReport(why_closed="no link is set up" if end and end.is_direct else ""))
-    return WayToPeer(kind or "tls", mtu or None, why)
+    kind, mtu, reason = reports.get(peer, LinkReport(why_closed="no link is set up" if end and end.is_direct else ""))
+    return WayToPeer(kind or "tls", mtu or None, reason)
 
 
 def _end_of(observed: ObservedState, id_: NodeId) -> LinkEnd | None:
@@ -64,10 +69,10 @@ def _end_of(observed: ObservedState, id_: NodeId) -> LinkEnd | None:
 
 
 def _with_own_keys(nodes: Mapping[NodeId, LinkNode], own_key: NodeKey, state: ClusterState) -> LinkRoster:
-    """WireGuard knows peers by their keys. So a node that has joined with another's gets no link."""
+    """Add the keys to the roster. WireGuard identifies peers by key, so a node with a duplicate key is left out."""
     owners: dict[bytes, NodeId] = {}
     linked, probe_keys = {}, {}
-    for stored in sorted(state.identities.values(), key=lambda each: each.created):
+    for stored in sorted(state.identities.values(), key=lambda identity: identity.created):
         id_, public = stored.value.node, stored.value.keys.link
         probe_key = _probe_key(own_key, public) if id_ in nodes and not stored.value.is_removed else None
         if probe_key and owners.setdefault(probe_key, id_) == id_:
@@ -78,7 +83,7 @@ def _with_own_keys(nodes: Mapping[NodeId, LinkNode], own_key: NodeKey, state: Cl
 
 @lru_cache(maxsize=4096)
 def _probe_key(own_key: NodeKey, public: str) -> bytes | None:
-    """Both ends find the same. None for what is no key as WireGuard writes them."""
+    """Derive the probe key that both ends share. Return None unless `public` is a canonical WireGuard key."""
     try:
         raw = b64decode(public)
         shared = own_key.link.exchange(X25519PublicKey.from_public_bytes(raw))

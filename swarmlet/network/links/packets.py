@@ -1,10 +1,10 @@
-"""Probes and their answers as IPv4 packets (RFC 791, RFC 768). Pure.
+"""Encodes link probes and their responses as IPv4 UDP packets (RFC 791, RFC 768). Pure.
 
-Rules:
-- They go between the first addresses (.0) of two task subnets, which no container has. Nobody may fragment them.
-- Each round has other source ports, so that firewalls judge it as they judge a new connection.
-- A tag covers the addresses and all that is said. No router can answer, and a probe that NAT has changed is void.
-- The type of service selects the route of a search (`TOS`).
+- Probes travel between the first addresses (.0) of two task subnets, which no container has, and must not be
+  fragmented.
+- Each round uses new source ports, so firewalls treat it like a new connection.
+- An HMAC covers the addresses and the body. No router can respond, and a probe changed by NAT is invalid.
+- The type of service selects the route that a search probe takes (`TOS`).
 """
 
 import hmac
@@ -26,16 +26,19 @@ TAG_AT = BODY_AT + BODY.size
 
 
 class ProbePacket(NamedTuple):
+    """A link probe or its response, with source and destination address."""
+
     source: str
     destination: str
     probe: LinkProbe
     is_answer: bool = False
 
     def answer(self) -> "ProbePacket":
+        """Return the response to this probe."""
         return ProbePacket(self.destination, self.source, self.probe, is_answer=True)
 
     def pack(self, key: bytes) -> bytes:
-        """An answer is short: each end measures its own direction."""
+        """Encode and authenticate the packet. Responses are not padded, since each end measures its own direction."""
         round_, probed_bytes, kind = self.probe
         size_bytes = TAG_AT + TAG_BYTES if self.is_answer else probed_bytes
         addresses = inet_aton(self.source) + inet_aton(self.destination)
@@ -49,7 +52,7 @@ class ProbePacket(NamedTuple):
 
     @classmethod
     def unpack(cls, packet: bytes, key: bytes) -> "ProbePacket | None":
-        """None for what no node of the cluster has written."""
+        """Decode a packet, or return None if it is not authentic."""
         addresses, body = packet[IP.size - 8 : IP.size], packet[BODY_AT:TAG_AT]
         if not hmac.compare_digest(packet[TAG_AT : TAG_AT + TAG_BYTES], _tag(key, addresses + body)):
             return None
@@ -61,13 +64,14 @@ class ProbePacket(NamedTuple):
 
 
 def source_of(packet: bytes) -> str:
-    """As it claims."""
+    """Return the source address that a packet claims, without verifying it."""
     return inet_ntoa(packet[IP.size - 8 : IP.size - 4].ljust(4))
 
 
 def probe_address(subnet: str) -> str:
+    """Return the address that a node's probes use: the first of its task subnet."""
     return subnet.partition("/")[0]
 
 
-def _tag(key: bytes, said: bytes) -> bytes:
-    return hmac.digest(key, said, "sha256")[:TAG_BYTES]
+def _tag(key: bytes, content: bytes) -> bytes:
+    return hmac.digest(key, content, "sha256")[:TAG_BYTES]

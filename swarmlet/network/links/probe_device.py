@@ -1,7 +1,7 @@
-"""The TUN device by which probes enter and leave the kernel, as a container's packets do by its bridge.
+"""The TUN device through which probes enter and leave the kernel, as a container's packets do through its bridge.
 
-It lasts as long as it is open, and one process at a time can have it. So it also is the lock on the host's links: a
-successor touches nothing until the process before it has let go. Source: Linux, Documentation/networking/tuntap.rst.
+The device exists while it is open, and only one process can open it. It therefore also locks the host's links: a
+successor changes nothing until its predecessor has released it. Source: Linux, Documentation/networking/tuntap.rst.
 """
 
 import asyncio
@@ -17,16 +17,21 @@ from swarmlet.network.host.privileges import OWN_TUN, TUN
 TUNSETIFF, TUNGETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x800454D2, 0x1, 0x1000
 IFREQ = struct.Struct("16sH22x")
 READ_AT_ONCE, READ_BYTES = 64, 128
-"""The rest of a probe is padding."""
+"""Only `READ_BYTES` of a probe are read; the rest is padding."""
 
 
 class ProbeDevice:
+    """The TUN device that sends and receives link probes."""
+
     def __init__(self, name: str, take: Callable[[bytes], None]) -> None:
         self._name, self._take = name, take
         self._descriptor: int | None = None
 
     async def acquire(self) -> bool:
-        """False while another process has it. One that somebody has deleted is made anew. Raises `OSError`."""
+        """Open the device, or recreate it if it was deleted.
+
+        Return False while another process has it. Raises `OSError`.
+        """
         if self._descriptor is not None:
             with suppress(OSError):
                 await asyncio.to_thread(fcntl.ioctl, self._descriptor, TUNGETIFF, bytes(IFREQ.size))
@@ -46,12 +51,14 @@ class ProbeDevice:
         return True
 
     async def release(self) -> None:
+        """Close the device, which removes it from the kernel."""
         descriptor, self._descriptor = self._descriptor, None
         if descriptor is not None:
             asyncio.get_running_loop().remove_reader(descriptor)
-            await asyncio.to_thread(os.close, descriptor)  # which waits until the device is gone
+            await asyncio.to_thread(os.close, descriptor)  # blocks until the device is gone
 
     def send(self, packet: bytes) -> None:
+        """Write a packet to the device, or drop it if the device is unavailable."""
         if self._descriptor is not None:
             with suppress(OSError):  # the device is down or gone: the probe is lost, and its link closes
                 os.write(self._descriptor, packet)
@@ -62,7 +69,7 @@ class ProbeDevice:
                 packet = os.read(descriptor, READ_BYTES)
             except BlockingIOError:
                 return
-            except OSError:  # deleted
+            except OSError:  # the device was deleted
                 asyncio.get_running_loop().remove_reader(descriptor)
                 return
             self._take(packet)

@@ -1,15 +1,12 @@
-"""Whether the link to one peer is open, of which kind it is, and how large its packets may be. Pure.
+"""Determines by probing whether the link to a peer is open, and its best kind and MTU. Pure.
 
-Time is counted in rounds, so a process that stood still blames no peer for it.
+Time is counted in rounds, so a stalled process does not blame its peers.
 
-Rules:
-- Each round a heartbeat of the link's full MTU takes the tasks' own route. `OPENS_AFTER` answers in a row open the
-  link; `CLOSES_AFTER` rounds without one close it.
-- Now and then a search tries every kind at every usual size (RFC 8899, section 5.3), each kind by a route of its own.
-- An open link only changes for the better: a lost probe proves nothing. A closed one takes the best that was found.
-- Silence changes neither kind nor MTU. The peer's process may be restarting, while its kernel carries connections.
-
-Decision record 0158.
+- In each round, a heartbeat of the link's full MTU takes the same route as task traffic. `OPENS_AFTER` consecutive
+  responses open the link; `CLOSES_AFTER` rounds without one close it.
+- A periodic search tries every kind at every common size (RFC 8899, section 5.3), each kind on its own route.
+- An open link only switches to a better path, since a lost probe proves nothing. A closed link takes the best found.
+- Silence changes neither kind nor MTU: the peer's process may be restarting while its kernel still forwards traffic.
 """
 
 from typing import NamedTuple
@@ -19,22 +16,26 @@ from swarmlet.network.links.choice import LinkKind
 ROUND_S = 0.4
 OPENS_AFTER, CLOSES_AFTER = 2, 3
 SEARCH_ROUNDS = 2
-"""So long a search waits for its answers."""
+"""How many rounds a search waits for responses."""
 OPEN_PAUSE_ROUNDS_MAX, CLOSED_PAUSE_ROUNDS_MAX = 75, 16
-"""Between searches. The pause doubles up to these while nothing changes."""
+"""The longest pause between searches. The pause doubles up to this while nothing changes."""
 BASE_MTU = 1200
 """RFC 8899, section 5.1.2. A path that carries less gets no link."""
 PATH_MTUS = (1500, 1492, 1460, 1450, 1420, 1400, 1360, 1280)
-"""Of Ethernet, PPPoE, clouds and VPNs. Containers send no more than the first."""
+"""Common MTUs of Ethernet, PPPoE, clouds and VPNs. Containers never exceed the first."""
 OVERHEAD_BYTES = {LinkKind.ROUTE: 0, LinkKind.VXLAN: 50, LinkKind.WIREGUARD: 80}
 
 
 class LinkPath(NamedTuple):
+    """The kind and MTU that a link uses."""
+
     kind: LinkKind
     mtu: int
 
 
 class LinkProbe(NamedTuple):
+    """One heartbeat or search probe, identified by its round and size."""
+
     round: int
     size_bytes: int
     kind: LinkKind | None = None
@@ -42,8 +43,13 @@ class LinkProbe(NamedTuple):
 
 
 class LinkProber:
+    """State machine for the health, kind and MTU of the link to one peer."""
+
     def __init__(self, kinds: tuple[LinkKind, ...], first_round: int, known: LinkPath | None = None) -> None:
-        """`kinds`: the best one first. `first_round`: by chance, so that no old answer fits. `known`: from before."""
+        """`kinds` is ordered best first. `first_round` should be random, so that no old response matches.
+
+        `known` is the path that a previous process used.
+        """
         self.kinds = kinds
         self.path = known if known and known.kind in kinds else LinkPath(kinds[0], BASE_MTU)
         self.is_open = False
@@ -53,7 +59,10 @@ class LinkProber:
         self._found: set[LinkPath] = set()
 
     def next_round(self, route_mtu: int = PATH_MTUS[0]) -> list[LinkProbe]:
-        """`route_mtu`: as the kernel has it, which follows `path` a moment later."""
+        """Advance by one round and return the probes to send.
+
+        `route_mtu` is the kernel's MTU, which lags behind `path`.
+        """
         if self.is_open and self._round - self._answered >= CLOSES_AFTER:
             self.is_open = False
             self._search_soon()
@@ -69,6 +78,7 @@ class LinkProber:
         return probes
 
     def answered(self, probe: LinkProbe) -> None:
+        """Record the response to a probe."""
         if probe.kind is not None:
             if probe.round == self._search_at and probe.kind in self.kinds:
                 self._found.add(LinkPath(probe.kind, probe.size_bytes))
@@ -84,6 +94,6 @@ class LinkProber:
 
     def _finish_search(self) -> None:
         passing = self._found | ({self.path} if self.is_open else set())
-        self.path = min(passing, key=lambda each: (self.kinds.index(each.kind), -each.mtu), default=self.path)
+        self.path = min(passing, key=lambda path: (self.kinds.index(path.kind), -path.mtu), default=self.path)
         self._search_at = self._round + self._pause
         self._pause = min(self._pause * 2, OPEN_PAUSE_ROUNDS_MAX if self.is_open else CLOSED_PAUSE_ROUNDS_MAX)

@@ -1,7 +1,7 @@
-"""The VXLAN and the WireGuard device of a host: one of each for all peers, and none while no peer needs it.
+"""Configures a host's VXLAN and WireGuard devices. One of each serves all peers, and exists only while needed.
 
-Each function reads what is there and mends it, so a device that is right keeps its sessions. They block, and raise
-`OSError`. Sources: RFC 7348, ip-link(8), bridge(8), linux/wireguard.h.
+Each function changes only what differs, so a correct device keeps its sessions. All block and raise `OSError`. Sources:
+RFC 7348, ip-link(8), bridge(8), linux/wireguard.h.
 """
 
 import socket
@@ -17,7 +17,7 @@ VNI = 5379
 
 
 def hold_vxlan(layout: LinkLayout) -> None:
-    """It learns nothing and floods nothing: each peer has a fixed neighbour entry and a fixed forwarding entry."""
+    """Reconcile the VXLAN device, with static neighbour and forwarding entries instead of learning or flooding."""
     name, end, links = layout.devices.vxlan, layout.end, layout.by(LinkKind.VXLAN)
     if not links:
         remove_device(name)
@@ -31,56 +31,58 @@ def hold_vxlan(layout: LinkLayout) -> None:
     _bring_up(name, LinkKind.VXLAN, f"address {mac} type vxlan {settings}")
 
     entry = f"{{}} dev {name} dst {{}} port {{}} self permanent".format
-    found = listed("bridge", f"fdb show dev {name}")
-    there = {entry(each["mac"], each["dst"], each.get("port", end.vxlan_port)) for each in found if "dst" in each}
+    entries = listed("bridge", f"fdb show dev {name}")
+    actual = {entry(row["mac"], row["dst"], row.get("port", end.vxlan_port)) for row in entries if "dst" in row}
     wanted = {entry(mac_of(link.subnet), link.end.host, link.end.vxlan_port) for link in links}
-    change("bridge", _differences("fdb", there, wanted))
+    change("bridge", _differences("fdb", actual, wanted))
 
     entry = f"{{}} dev {name} lladdr {{}} nud permanent".format
-    there = {entry(each["dst"], each["lladdr"]) for each in listed("ip", f"-4 neighbour show dev {name} nud permanent")}
+    actual = {entry(row["dst"], row["lladdr"]) for row in listed("ip", f"-4 neighbour show dev {name} nud permanent")}
     wanted = {entry(probe_address(link.subnet), mac_of(link.subnet)) for link in links}
-    change("ip", _differences("neighbour", there, wanted))
+    change("ip", _differences("neighbour", actual, wanted))
 
 
 def hold_wireguard(layout: LinkLayout) -> None:
+    """Reconcile the WireGuard device and its peers with the layout."""
     name = layout.devices.wireguard
     if not layout.by(LinkKind.WIREGUARD):
         remove_device(name)
         return
     _bring_up(name, LinkKind.WIREGUARD, "type wireguard")
 
-    from pyroute2 import NetlinkError, WireGuard  # 13 MB, which other hosts do without
+    from pyroute2 import NetlinkError, WireGuard  # lazy: costs 13 MB of memory
 
     wanted = {link.public_key: link for link in layout.by(LinkKind.WIREGUARD)}
     try:
         with WireGuard() as kernel:
             kernel.set(name, private_key=layout.private_key, listen_port=layout.end.wireguard_port)
-            there = {}
+            actual = {}
             for peer in (peer for part in kernel.info(name) for peer in part.get_attr("WGDEVICE_A_PEERS") or ()):
-                at = peer.get_attr("WGPEER_A_ENDPOINT") or {"addr": "", "port": 0}
-                subnets = [each["addr"] for each in peer.get_attr("WGPEER_A_ALLOWEDIPS") or ()]
-                there[peer.get_attr("WGPEER_A_PUBLIC_KEY").decode()] = at["addr"], at["port"], subnets
-            for key in there.keys() - wanted.keys():
+                endpoint = peer.get_attr("WGPEER_A_ENDPOINT") or {"addr": "", "port": 0}
+                subnets = [allowed_ip["addr"] for allowed_ip in peer.get_attr("WGPEER_A_ALLOWEDIPS") or ()]
+                actual[peer.get_attr("WGPEER_A_PUBLIC_KEY").decode()] = endpoint["addr"], endpoint["port"], subnets
+            for key in actual.keys() - wanted.keys():
                 kernel.set(name, peer={"public_key": key, "remove": True})
             for key, link in wanted.items():
-                if there.get(key) != (link.end.host, link.end.wireguard_port, [link.subnet]):
-                    at = {"endpoint_addr": link.end.host, "endpoint_port": link.end.wireguard_port}
+                if actual.get(key) != (link.end.host, link.end.wireguard_port, [link.subnet]):
+                    endpoint = {"endpoint_addr": link.end.host, "endpoint_port": link.end.wireguard_port}
                     allowed = {"allowed_ips": [link.subnet], "replace_allowed_ips": True}
-                    kernel.set(name, peer={"public_key": key, **at, **allowed})
+                    kernel.set(name, peer={"public_key": key, **endpoint, **allowed})
     except NetlinkError as error:
         raise OSError(*error.args) from error
 
 
 def remove_device(name: str) -> None:
+    """Delete a network device if it exists."""
     if _exists(name):
         change("ip", [f"link delete {name}"])
 
 
 def _bring_up(name: str, kind: LinkKind, settings: str) -> None:
-    """Without an IPv6 address: the rules are for IPv4."""
-    made = [] if _exists(name) else [f"link add {name} {settings}"]
+    """Create the device if needed and bring it up. IPv6 is disabled, since the rules cover only IPv4."""
+    commands = [] if _exists(name) else [f"link add {name} {settings}"]
     try:
-        change("ip", made)
+        change("ip", commands)
     except OSError as error:
         if "Unknown device type" in str(error):
             raise OSError("this kernel lacks it") from error
@@ -91,9 +93,11 @@ def _bring_up(name: str, kind: LinkKind, settings: str) -> None:
     change("ip", [f"link set {name} mtu {PATH_MTUS[0] - OVERHEAD_BYTES[kind]} up"])
 
 
-def _differences(what: str, there: set[str], wanted: set[str]) -> list[str]:
-    return [f"{what} delete {each}" for each in there - wanted] + [f"{what} replace {each}" for each in wanted - there]
+def _differences(table: str, actual: set[str], wanted: set[str]) -> list[str]:
+    return [f"{table} delete {entry}" for entry in actual - wanted] + [
+        f"{table} replace {entry}" for entry in wanted - actual
+    ]
 
 
 def _exists(name: str) -> bool:
-    return any(name == each for _, each in socket.if_nameindex())
+    return any(name == interface for _, interface in socket.if_nameindex())

@@ -1,10 +1,7 @@
-"""This node's part in canary analysis: it polls its traffic process for counts, adds them up and gossips the sums.
+"""This node's part in canary analysis: it polls the data plane for request counts, sums them and gossips the totals.
 
-Rules:
-- Each poll names all tasks that are to be counted, so a process that has just started needs nothing else.
-- Without an analysis the node polls nothing and gossips nothing.
-
-Decision record 0142.
+- Each poll lists all tasks to count, so a newly started data plane needs no other setup.
+- While no analysis runs, the node polls and gossips nothing.
 """
 
 import asyncio
@@ -23,13 +20,15 @@ POLL_EVERY_S = 1.0
 
 
 class CanaryReporter:
+    """Collector of this node's request counts for canary tasks, which it publishes by gossip."""
+
     def __init__(
         self,
         poll: Callable[[Mapping[TaskId, float]], None],
         publish: Callable[[ServiceId, CanaryCounts | None], None],
         nodes: Callable[[], int],
     ) -> None:
-        """`poll` gets the tasks with their latency limits; the answers come to `add`."""
+        """`poll` receives the tasks with their latency limits. The responses must be passed to `add`."""
         self._poll, self._publish, self._nodes = poll, publish, nodes
         self._tasks: dict[TaskId, ServiceId] = {}
         self._counts: dict[ServiceId, CanaryCounts] = {}
@@ -37,6 +36,7 @@ class CanaryReporter:
         self._budget = NewsBudget()
 
     async def run(self, state: Callable[[], ClusterState], changed: Signal) -> None:
+        """Poll every second while an analysis is running, until cancelled."""
         with listening(changed) as woken:
             while True:
                 woken.clear()
@@ -46,12 +46,14 @@ class CanaryReporter:
                     await woken.wait()
 
     def add(self, counted: CountsByTask) -> None:
+        """Add per-task request counts to their services' totals."""
         for task, counts in counted.items():
             if (service := self._tasks.get(task)) is not None:
                 self._counts[service] = self._counts[service].plus(*counts)
                 self._unpublished.add(service)
 
     def step(self, state: ClusterState, now: float) -> None:
+        """Drop finished analyses, poll for new counts, and publish changed totals within the gossip budget."""
         runs = running_analyses(state)
         if not runs and not self._counts:
             return

@@ -1,4 +1,4 @@
-"""The agent's side of the node's traffic process (the data plane).
+"""The agent's controller for the node's data plane process.
 
 The controller connects four parts: `supervisor` keeps the process running, `node_routes` derives the routes, `feeder`
 sends them, and `reports` holds what the process sends back. The controller decides what is sent, and in which order.
@@ -33,6 +33,8 @@ RULES_WAIT_S = 5.0
 
 
 class DataPlaneController:
+    """The agent's controller that keeps the data plane's configuration in sync with the cluster state."""
+
     def __init__(
         self, directory: Path, setup: Setup, contexts: PeerContexts, lineage: Callable[[], tuple[str, int, str]]
     ) -> None:
@@ -40,7 +42,7 @@ class DataPlaneController:
         self.supervisor = DataPlaneSupervisor(directory, setup, contexts, self)
         self.reports = DataPlaneReports(lambda: self.supervisor.writer)
         self.certificates: HostCertificates | None = None
-        """For the ingress."""
+        """The source of TLS certificates for the ingress."""
         self.ingress_ports: tuple[int, ...] = ()
         """The cluster's ingress ports, even if this node does not serve them."""
         self.roster: Callable[[ClusterState, ObservedState], LinkRoster] | None = None
@@ -51,7 +53,7 @@ class DataPlaneController:
         self._is_caught_up = False
         self._needs_pass = Signal()
         if setup.virtual:
-            self.supervisor.needed.set()  # tasks need DNS from their first moment
+            self.supervisor.needed.set()  # tasks need DNS as soon as they start
 
     async def run(
         self,
@@ -82,13 +84,16 @@ class DataPlaneController:
         await wait_at_most(self.reports.rules_installed, RULES_WAIT_S)
 
     def request_reconcile(self) -> None:
+        """Trigger a reconcile pass."""
         self._needs_pass.set()
 
     def renew_certificates(self) -> None:
+        """Send the node's current mTLS certificates to the data plane."""
         if self._feeder is not None:
             self._feeder.send(ControlKind.CERTIFICATES, *self._contexts.relay_pem)
 
     def send_gate(self, gate: PeerGate) -> None:
+        """Send the peer admission rules to the data plane if they have changed."""
         if self._feeder is not None:
             self._feeder.send_if_changed(ControlKind.GATE, *gate)
 
@@ -113,6 +118,7 @@ class DataPlaneController:
         return next((str(problem) for problem in self.reports.port_problems if problem.published in own), "")
 
     def problems(self) -> list[str]:
+        """Return the current problems of the data plane process, its ports and its routes."""
         missing, table = self.supervisor.problem(), self._routes.table
         others = *self.reports.port_problems, *table.conflicts, *table.faults, *self.reports.problems
         return [*([missing] if missing else ()), *map(str, others)]
@@ -120,6 +126,7 @@ class DataPlaneController:
     # Called by the supervisor
 
     def on_connected(self, writer: asyncio.StreamWriter) -> None:
+        """Send the initial configuration to a newly connected data plane process."""
         self._feeder = TableFeeder(writer, self._setup.node)
         self.renew_certificates()
         self.send_gate(self._contexts.gate)
@@ -128,6 +135,7 @@ class DataPlaneController:
         self._needs_pass.set()
 
     def on_message(self, kind: str, fields: tuple[Any, ...]) -> None:
+        """Record a report from the data plane, or resend the whole table after a rejected update."""
         if kind != ControlKind.REFUSED:
             self.reports.receive(kind, fields)
         elif self._feeder is not None:
@@ -136,6 +144,7 @@ class DataPlaneController:
                 self._needs_pass.set()
 
     def on_disconnected(self) -> None:
+        """Discard the state of the lost connection to the data plane."""
         self._feeder, self.reports.links = None, {}
 
     # Reconciliation

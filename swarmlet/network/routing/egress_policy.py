@@ -32,7 +32,7 @@ from swarmlet.network.routing.routes import RouteTable
 
 
 class EgressBuilder:
-    """A node's policy as time goes by. Most gossip changes nothing of it, and costs one look at each node."""
+    """Builder of a node's egress policy. It caches the result, since most gossip does not affect it."""
 
     def __init__(self, local: NodeId) -> None:
         self._local, self._policy = local, EgressPolicy()
@@ -41,12 +41,12 @@ class EgressBuilder:
     def update(
         self, state: ClusterState, observed: ObservedState, table: RouteTable, ingress_ports: tuple[int, ...]
     ) -> EgressPolicy:
-        """`table`: this node's routes, of the same state."""
+        """Return the current egress policy. `table` must be this node's routes for the same state."""
         nodes, agent_ports = set[str](), set[int]()
-        for id_, each in observed.nodes.items():
-            if each.liveness is Liveness.ALIVE or id_ in state.nodes:
-                nodes.update((each.address.host,), each.facts.vips if each.facts else ())
-                agent_ports.update((each.address.port,), each.ports.agent)
+        for id_, node in observed.nodes.items():
+            if node.liveness is Liveness.ALIVE or id_ in state.nodes:
+                nodes.update((node.address.host,), node.facts.vips if node.facts else ())
+                agent_ports.update((node.address.port,), node.ports.agent)
         derived_from = state.revision, nodes, agent_ports, ingress_ports, table
         if derived_from != self._derived_from:
             self._derived_from, ipv4 = derived_from, {host for host in nodes if ":" not in host}
@@ -63,25 +63,25 @@ def _services(
     services: dict[ServiceId, ServiceEgress] = {}
     for tasks in _by_pod_or_service(state, local):
         networks = sorted({name for task in tasks for name in state.services[task.service].value.networks})
-        ports = {each for task in tasks for each in _asked_by(task, state, nodes)}
-        ports.update(each for name in networks for each in on_hosts.get(name, ()))
-        found = ServiceEgress(
+        ports = {port for task in tasks for port in _asked_by(task, state, nodes)}
+        ports.update(port for name in networks for port in on_hosts.get(name, ()))
+        egress = ServiceEgress(
             tuple(sorted(ports)),
             {address: virtual for name in networks for address, virtual in fixed.get(name, {}).items()},
             tuple(dict.fromkeys(server for task in tasks for server in task.template.options.dns)),
         )
-        if found != NOTHING_ASKED:
-            services |= {task.service: found for task in tasks}
+        if egress != NOTHING_ASKED:
+            services |= {task.service: egress for task in tasks}
     return services
 
 
 def _by_pod_or_service(state: ClusterState, local: NodeId) -> Iterable[list[Task]]:
-    found: dict[tuple[str, ...], list[Task]] = {}
+    groups: dict[tuple[str, ...], list[Task]] = {}
     for task in state.tasks_on(local):
         if (stored := state.services.get(task.service)) is not None:
             pod = stored.value.spec.template.pod
-            found.setdefault((stored.value.stack, pod) if pod else (task.service,), []).append(task)
-    return found.values()
+            groups.setdefault((stored.value.stack, pod) if pod else (task.service,), []).append(task)
+    return groups.values()
 
 
 def _public(table: RouteTable, ingress_ports: Iterable[int]) -> Iterator[OpenPort]:
@@ -106,21 +106,21 @@ def _asked_by(task: Task, state: ClusterState, nodes: Collection[str]) -> Iterat
 
 
 def _on_hosts(table: RouteTable, nodes: Collection[str]) -> Mapping[str, list[OpenPort]]:
-    """By network: the ports of tasks whose own address is their node's."""
-    found: dict[str, list[OpenPort]] = {}
+    """Return the ports of host-network tasks, by network."""
+    ports: dict[str, list[OpenPort]] = {}
     for service in table.named:
-        for each in table.routes.get(PublishedAddress(service.address, ANY_PORT), NO_ROUTE).endpoints:
-            if each.target_port != ANY_PORT and each.own_address in nodes:
+        for endpoint in table.routes.get(PublishedAddress(service.address, ANY_PORT), NO_ROUTE).endpoints:
+            if endpoint.target_port != ANY_PORT and endpoint.own_address in nodes:
                 for network in service.networks:
                     reason = f"{service.id} listens there, and both are in network {network}"
-                    found.setdefault(network, []).append(OpenPort(each.own_address, each.target_port, reason))
-    return found
+                    ports.setdefault(network, []).append(OpenPort(endpoint.own_address, endpoint.target_port, reason))
+    return ports
 
 
 def _fixed(state: ClusterState, table: RouteTable) -> Mapping[str, Mapping[str, str]]:
-    """By network, as in `ServiceEgress`. Of two stacks that claim one address the first in the alphabet has it."""
-    found: dict[str, dict[str, str]] = {}
+    """Map fixed addresses to service IPs, by network. If two stacks claim an address, the alphabetically first wins."""
+    addresses: dict[str, dict[str, str]] = {}
     for service in table.named:
         for network, address in state.services[service.id].value.spec.fixed_addresses.items():
-            found.setdefault(network, {}).setdefault(address, service.address)
-    return found
+            addresses.setdefault(network, {}).setdefault(address, service.address)
+    return addresses

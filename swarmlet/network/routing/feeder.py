@@ -1,4 +1,4 @@
-"""Sends tables to the traffic process. It remembers what it has sent, so that only changes are sent again."""
+"""Sends tables to the data plane process, remembering what was sent so that only changes follow."""
 
 import asyncio
 from collections.abc import Iterable, Mapping
@@ -17,7 +17,10 @@ from swarmlet.network.routing.routes import RouteTable
 
 
 class TableFeeder:
-    """The sending side of one connection. A new connection gets a new feeder, and therefore complete tables."""
+    """The sender of tables over one connection to the data plane.
+
+    A new connection gets a new sender, and therefore complete tables.
+    """
 
     def __init__(self, writer: asyncio.StreamWriter, node: NodeId) -> None:
         self._writer, self._node = writer, node
@@ -29,6 +32,7 @@ class TableFeeder:
 
     @property
     def has_sent_routes(self) -> bool:
+        """Whether a routing table has been sent on this connection."""
         return self._routes is not None
 
     def forget_routes(self) -> None:
@@ -36,13 +40,16 @@ class TableFeeder:
         self._routes = None
 
     def send(self, kind: ControlKind, *fields: object) -> None:
+        """Send a control message."""
         write(self._writer, kind, *fields)
 
     def send_if_changed(self, kind: ControlKind, *fields: object) -> None:
+        """Send a control message unless it equals the previous one of its kind."""
         if self._record(kind, *fields):
             self.send(kind, *fields)
 
     def send_routes(self, routes: RoutesByPort, stamp: Stamp, *, is_caught_up: bool, in_full: bool) -> None:
+        """Send the changed routes, or the whole table the first time or with `in_full`."""
         sent, self._routes = self._routes, routes
         changes: Mapping[PublishedAddress, Any] = routes
         if sent is not None and not in_full:
@@ -50,16 +57,19 @@ class TableFeeder:
         self.send(ControlKind.UPDATE, Update(stamp, is_caught_up, sent is None or in_full, changes).pack())
 
     def send_ingress_rules(self, table: RouteTable, stamp: Stamp, *, is_caught_up: bool) -> None:
+        """Send the ingress rules if they have changed."""
         if self._record(ControlKind.INGRESS, is_caught_up, table.rules):
             self.send(ControlKind.INGRESS, stamp, is_caught_up, tuple(map(trimmed, table.rules)))
 
     def send_services(self, table: RouteTable, stamp: Stamp, *, is_caught_up: bool) -> None:
+        """Send the service discovery records if they have changed."""
         if table.named is not self._services:
             self._services, self._packed_services = table.named, tuple(map(trimmed, table.named))
         if self._record(ControlKind.SERVICES, is_caught_up, self._packed_services):
             self.send(ControlKind.SERVICES, stamp, is_caught_up, self._packed_services)
 
     def send_node_names(self, nodes: Iterable[ObservedNode]) -> None:
+        """Send the mapping of node names to addresses if it has changed."""
         # A reinstalled host may reuse its predecessor's name. The live node sorts last and wins.
         ordered = sorted(nodes, key=lambda node: node.liveness is Liveness.ALIVE)
         self.send_if_changed(ControlKind.NODES, {node.name: node.address.host for node in ordered})
@@ -69,12 +79,12 @@ class TableFeeder:
         before, self._nodes = self._nodes, nodes
         moved = []
         for id_ in changed(before, nodes):
-            node, known = nodes.get(id_), before.get(id_)
+            node, previous = nodes.get(id_), before.get(id_)
             if node is None or id_ == self._node:
                 continue
-            if known is None or known.address != node.address:
+            if previous is None or previous.address != node.address:
                 moved.append((id_, *_relay_address(node)))
-            if node.liveness is Liveness.DEAD and (known is None or known.liveness is not Liveness.DEAD):
+            if node.liveness is Liveness.DEAD and (previous is None or previous.liveness is not Liveness.DEAD):
                 self.send(ControlKind.SILENT, id_)
         if moved:
             self.send(ControlKind.PEERS, moved)
@@ -87,5 +97,5 @@ class TableFeeder:
 
 
 def _relay_address(node: ObservedNode) -> Address:
-    """A traffic process listens one port above its agent."""
+    """Return the address of a node's data plane, which listens one port above its agent."""
     return Address(node.address.host, node.address.port + 1)

@@ -1,9 +1,8 @@
-"""The ingress' rules as services declare them: the agent's side of `rules`. Pure.
+"""Derives ingress rules from service specs. Pure.
 
-Rules:
-- One service answers at one host and path. Admission sees to it; where two got in, the one that was made first has it.
-- Who names its callers (`allow_from`) is asked for clients with those addresses alone.
-- A canary that is gone gets nobody.
+- One service serves each host and path. Admission enforces this; if two got through, the older service wins.
+- A service with `allow_from` serves only clients with those addresses.
+- A canary service that no longer exists gets no traffic.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -18,12 +17,13 @@ WHOLE = 100
 
 
 def ingress_ports(spec: ServiceSpec) -> list[int]:
-    """At which a service is asked: by its own rules, and as the canary of others."""
+    """Return the ports on which a service receives ingress requests, for its own rules or as a canary."""
     own = {route.port for route, policy in spec.answered if not policy.redirect}
     return sorted(own.union(spec.template.ingress_ports))
 
 
 def rules_of(service: ServiceId, spec: ServiceSpec) -> tuple[Rule, ...]:
+    """Return the ingress rules that a service declares."""
     return tuple(_rules(service, spec))
 
 
@@ -31,10 +31,10 @@ def _rules(service: ServiceId, spec: ServiceSpec) -> Iterator[Rule]:
     for route, policy in spec.answered:
         allowed = policy.allow_from
         if spec.allow_from is not None:
-            callers = [each.addresses for each in spec.allow_from if not each.ports or route.port in each.ports]
+            callers = [caller.addresses for caller in spec.allow_from if not caller.ports or route.port in caller.ports]
             allowed = _in_both(filter(None, callers), allowed)
             if not allowed:
-                continue  # nobody outside may call it
+                continue  # no external client is allowed
         yield Rule(
             route.host or ANY_HOST,
             route.path,
@@ -63,17 +63,17 @@ def _backends(service: ServiceId, route: HttpRoute, policy: HttpPolicy) -> Itera
 
 
 def _in_both(callers: Iterable[str], allowed: tuple[str, ...]) -> tuple[str, ...]:
-    """Ranges that are allowed by both; the second one empty: by the first alone."""
-    ours = [ip_network(each) for each in callers]
-    theirs = [ip_network(each) for each in allowed]
-    if not theirs:
-        return tuple(map(str, ours))
-    pairs = ((a, b) for a in ours for b in theirs if a.version == b.version and a.overlaps(b))
-    return tuple(dict.fromkeys(str(max(pair, key=lambda each: each.prefixlen)) for pair in pairs))
+    """Intersect two lists of CIDR ranges. An empty `allowed` imposes no restriction."""
+    caller_ranges = [ip_network(cidr) for cidr in callers]
+    allowed_ranges = [ip_network(cidr) for cidr in allowed]
+    if not allowed_ranges:
+        return tuple(map(str, caller_ranges))
+    pairs = ((a, b) for a in caller_ranges for b in allowed_ranges if a.version == b.version and a.overlaps(b))
+    return tuple(dict.fromkeys(str(max(pair, key=lambda network: network.prefixlen)) for pair in pairs))
 
 
-def with_living(rule: Rule, living: Collection[ServiceId]) -> Rule:
-    """Without a canary that is gone."""
-    if all(each.service in living for each in rule.backends):
+def with_living(rule: Rule, existing: Collection[ServiceId]) -> Rule:
+    """Return the rule without its canary backend if that service no longer exists."""
+    if all(backend.service in existing for backend in rule.backends):
         return rule
     return rule._replace(backends=(rule.backends[0]._replace(share=WHOLE),))

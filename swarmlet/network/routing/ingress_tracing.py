@@ -1,6 +1,6 @@
-"""What becomes of a request from outside, step by step: its certificate, its rule, and the tasks that answer. Pure.
+"""Traces an external request through the ingress: its certificate, its rule and the tasks that serve it. Pure.
 
-It asks what the ingress itself asks: the same rules, found in the same way.
+The trace uses the same rules and the same lookup as the ingress itself.
 """
 
 from collections.abc import Iterator
@@ -23,7 +23,7 @@ from swarmlet.network.routing.tracing import Step, TaskSteps
 
 
 class TracedRequest(NamedTuple):
-    """What a browser asks for."""
+    """The scheme, host and path of an HTTP request to trace."""
 
     is_secure: bool
     host: bytes
@@ -31,7 +31,7 @@ class TracedRequest(NamedTuple):
 
     @classmethod
     def of(cls, url: str) -> "TracedRequest":
-        """`[http[s]://]HOST[/PATH]`. Raises `ValueError`."""
+        """Parse a URL of the form `[http[s]://]HOST[/PATH]`. Raises `ValueError`."""
         parts = urlsplit(url if "://" in url else f"https://{url}")
         if parts.scheme not in ("http", "https") or not parts.hostname:
             raise ValueError(f"'{url}' is no address of a page, write one like https://shop.example.org/api")
@@ -46,14 +46,16 @@ class _Candidate(NamedTuple):
 
 
 def trace_request(
-    state: ClusterState, observed: ObservedState, node: NodeId, asked: TracedRequest, now: float
+    state: ClusterState, observed: ObservedState, node: NodeId, request: TracedRequest, now: float
 ) -> list[Step]:
-    """`node`: which answers. `now`: wall time."""
+    """Trace a request through the ingress of `node`, up to the first step that fails. `now` is Unix time."""
     table = RouteTable.of(state, observed, node)
     steps = (
-        [Step("certificate", _certificate(state, asked.host.decode(), now))] if asked.is_secure and table.rules else []
+        [Step("certificate", _certificate(state, request.host.decode(), now))]
+        if request.is_secure and table.rules
+        else []
     )
-    for step in _steps(table, TaskSteps(state, observed, node), asked):
+    for step in _steps(table, TaskSteps(state, observed, node), request):
         steps.append(step)
         if not step.passes:
             break
@@ -61,44 +63,46 @@ def trace_request(
 
 
 def _certificate(state: ClusterState, name: str, now: float) -> str:
-    host, found = shown(state, name, now)
-    if found is None:
-        whose = f"the node's own, since no route or certificate names {name}" if host == ANY else f"for {host}"
+    host, certificate = shown(state, name, now)
+    if certificate is None:
+        subject = f"the node's own, since no route or certificate names {name}" if host == ANY else f"for {host}"
         advice = "browsers warn until they trust that (swarmlet network cert authority)"
-        return f"{whose}, from the cluster's authority: {advice}"
-    told = f"for {', '.join(found.names)}, from {found.issuer}"
-    told += " (imported)" if found.source is Source.IMPORTED else ""
-    if now < found.begins_at:
-        return f"{told}, not valid before {day(found.begins_at)}: browsers warn"
-    if now >= found.ends_at:
-        return f"{told}, ended on {day(found.ends_at)}: browsers warn (swarmlet network cert ls)"
-    return f"{told}, valid until {day(found.ends_at)}"
+        return f"{subject}, from the cluster's authority: {advice}"
+    description = f"for {', '.join(certificate.names)}, from {certificate.issuer}"
+    description += " (imported)" if certificate.source is Source.IMPORTED else ""
+    if now < certificate.begins_at:
+        return f"{description}, not valid before {day(certificate.begins_at)}: browsers warn"
+    if now >= certificate.ends_at:
+        return f"{description}, ended on {day(certificate.ends_at)}: browsers warn (swarmlet network cert ls)"
+    return f"{description}, valid until {day(certificate.ends_at)}"
 
 
-def _steps(table: RouteTable, tasks: TaskSteps, asked: TracedRequest) -> Iterator[Step]:
+def _steps(table: RouteTable, tasks: TaskSteps, request: TracedRequest) -> Iterator[Step]:
     candidates = [_Candidate(rule) for rule in table.rules]
-    place = f"{asked.host.decode()}{asked.path.decode(errors='replace')}"
-    found = RuleIndex(candidates).find(asked.host, asked.path)
-    if found is None:
+    place = f"{request.host.decode()}{request.path.decode(errors='replace')}"
+    matched = RuleIndex(candidates).find(request.host, request.path)
+    if matched is None:
         hosts = sorted({rule.host for rule in table.rules})
         others = f"; hosts are {', '.join(hosts)}" if hosts else ""
         yield Step("rule", f"no service answers at {place}{others}", passes=False)
         return
-    rule = found.rule
-    next_best = RuleIndex(each for each in candidates if each is not found).find(asked.host, asked.path)
+    rule = matched.rule
+    next_best = RuleIndex(candidate for candidate in candidates if candidate is not matched).find(
+        request.host, request.path
+    )
     yield Step("rule", f"{_place(rule)} is for {place}{f', before {_place(next_best.rule)}' if next_best else ''}")
-    if not asked.is_secure and rule.plain != "serve":
+    if not request.is_secure and rule.plain != "serve":
         condition = "" if rule.plain == "redirect" else " as soon as they trust the certificate"
         yield Step("http", f"clients are sent to HTTPS{condition}")
     for condition in _conditions(rule):
         yield Step("asks", condition)
     if rule.redirect:
         yield Step("redirect", f"clients are sent to {rule.redirect}")
-    for each in rule.backends:
-        if each.share:
-            share = f" for {each.share} % of all clients" if each.share < 100 else ""
-            yield Step("service", f"{each.service} is asked at port {each.port}{share}")
-            yield from tasks.of(table.routes[backend(each.service, each.port)], each.port)
+    for target in rule.backends:
+        if target.share:
+            share = f" for {target.share} % of all clients" if target.share < 100 else ""
+            yield Step("service", f"{target.service} is asked at port {target.port}{share}")
+            yield from tasks.of(table.routes[backend(target.service, target.port)], target.port)
 
 
 def _place(rule: Rule) -> str:

@@ -29,15 +29,19 @@ log = structlog.get_logger()
 
 
 class RoutesUpdate(NamedTuple):
+    """The result of one routing table update."""
+
     has_changes: bool
     completes_full_pass: bool
 
 
 class NodeRoutes:
+    """One node's routing table, updated incrementally from the cluster state."""
+
     def __init__(self, setup: Setup) -> None:
         self.table = RouteTable()
         self.local_route = route_to_all_here(ClusterState(), ObservedState(), setup.node)
-        """Leads to every task on this node."""
+        """The route that lists every task on this node."""
         self.clients: tuple[dict[str, ServiceId], bool, str] = {}, False, ""
         """The service of each local task address, whether this mapping is complete, and the tasks' subnet."""
         self._setup, self._builder = setup, RouteTableBuilder(setup.node)

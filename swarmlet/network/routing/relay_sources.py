@@ -1,12 +1,10 @@
-"""From which nodes a service that names its callers (`allow_from`) takes relays. Pure; the agent derives it.
+"""Derives the nodes from which a service with a network policy (`allow_from`) accepts relayed connections. Pure.
 
-Rules:
-- Only the log and the sender's certificate count. A stolen node can write any caller into a header, or none.
-- Voters may, and workers that have a task of a caller. A node that passes a relay on checks its sender likewise.
-- Every node may call what it has to serve: published ports and those of the ingress.
-- Nobody can check a client's address. So ports that `allow_from` opens to addresses are open to every node.
-
-Decision record 0204.
+- Only committed state and the sender's certificate count. A compromised node can claim any caller in a header, or none.
+- Voters are allowed, and so are workers that run a task of an allowed caller. A node that forwards a relay checks its
+  sender in the same way.
+- Every node may connect to the ports that it must serve: published ports and ingress backends.
+- A client's address cannot be verified, so ports that `allow_from` opens to addresses are open to every node.
 """
 
 from functools import cached_property
@@ -19,21 +17,24 @@ from swarmlet.network.proxy.relay import GuardedTasks
 
 
 class RelaySources:
+    """The nodes that may relay connections to each service with a network policy, cached per state revision."""
+
     def __init__(self) -> None:
         self._revision = -1
         self._guarded: tuple[GuardedTasks, ...] = ()
 
     def of(self, state: ClusterState) -> tuple[GuardedTasks, ...]:
+        """Return the tasks, open ports and allowed nodes of each service with a network policy."""
         if state.revision != self._revision:
-            has_workers = any(each.value.role is NodeRole.NODE for each in state.identities.values())
+            has_workers = any(identity.value.role is NodeRole.NODE for identity in state.identities.values())
             nodes = _CallerNodes(state)
-            found = (_guarded(state, each.value, nodes) for each in state.services.values() if has_workers)
-            self._revision, self._guarded = state.revision, tuple(filter(None, found))
+            guarded = (_guarded(state, stored.value, nodes) for stored in state.services.values() if has_workers)
+            self._revision, self._guarded = state.revision, tuple(filter(None, guarded))
         return self._guarded
 
 
 class _CallerNodes:
-    """Of one state. Each answer is derived once: the agent's loop waits for this at every change."""
+    """The nodes that run each service's or network's tasks in one state, cached to keep the event loop fast."""
 
     def __init__(self, state: ClusterState) -> None:
         self._state = state
@@ -42,15 +43,18 @@ class _CallerNodes:
 
     @cached_property
     def voters(self) -> set[NodeId]:
+        """The ids of all Raft voters."""
         return {node for node in self._state.identities if self._state.role_of(node) is NodeRole.VOTER}
 
     def of_service(self, id_: ServiceId) -> set[NodeId]:
+        """Return the nodes that run a task of the service."""
         if id_ not in self._of_services:
             tasks = self._state.all_tasks_of(id_) if id_ in self._state.services else ()
-            self._of_services[id_] = {each.value.node for each in tasks}
+            self._of_services[id_] = {stored.value.node for stored in tasks}
         return self._of_services[id_]
 
     def of_network(self, name: str) -> set[NodeId]:
+        """Return the nodes that run a task in the network."""
         if name not in self._of_networks:
             self._of_networks[name] = {node for id_ in self._members.get(name, ()) for node in self.of_service(id_)}
         return self._of_networks[name]
@@ -58,21 +62,25 @@ class _CallerNodes:
     @cached_property
     def _members(self) -> dict[str, list[ServiceId]]:
         members: dict[str, list[ServiceId]] = {}
-        for id_, each in self._state.services.items():
-            for name in each.value.networks:
+        for id_, stored in self._state.services.items():
+            for name in stored.value.networks:
                 members.setdefault(name, []).append(id_)
         return members
 
 
-def _guarded(state: ClusterState, service: Service, known: _CallerNodes) -> GuardedTasks | None:
+def _guarded(state: ClusterState, service: Service, caller_nodes: _CallerNodes) -> GuardedTasks | None:
     callers = service.spec.allow_from
-    if callers is None or any(each.addresses and not each.ports for each in callers):
+    if callers is None or any(caller.addresses and not caller.ports for caller in callers):
         return None
-    tasks = [each.value for each in state.all_tasks_of(service.id)]
-    open_ports = {port for each in callers if each.addresses for port in each.ports}
-    for template in (service.spec.template, *(each.template for each in tasks)):
-        open_ports |= {*template.ingress_ports, *(each.target for each in template.ports)}
-    nodes = set(known.voters)
-    for each in callers:
-        nodes |= known.of_network(each.network) if each.network else known.of_service(ServiceId(each.service))
-    return GuardedTasks(tuple(each.id for each in tasks), tuple(sorted(open_ports)), tuple(sorted(nodes)))
+    tasks = [stored.value for stored in state.all_tasks_of(service.id)]
+    open_ports = {port for caller in callers if caller.addresses for port in caller.ports}
+    for template in (service.spec.template, *(task.template for task in tasks)):
+        open_ports |= {*template.ingress_ports, *(port.target for port in template.ports)}
+    nodes = set(caller_nodes.voters)
+    for caller in callers:
+        nodes |= (
+            caller_nodes.of_network(caller.network)
+            if caller.network
+            else caller_nodes.of_service(ServiceId(caller.service))
+        )
+    return GuardedTasks(tuple(task.id for task in tasks), tuple(sorted(open_ports)), tuple(sorted(nodes)))

@@ -1,4 +1,4 @@
-"""Holds what the traffic process reports to the agent, and passes its events on to subscribers."""
+"""Holds what the data plane process reports to the agent, and passes its events on to subscribers."""
 
 import asyncio
 from collections.abc import Callable
@@ -24,10 +24,12 @@ ShownPorts = tuple[tuple[Any, ...], ...]
 
 
 class NoTraffic(SwarmletError):
-    """Nothing can be shown of this node's traffic."""
+    """The data plane process is not running or does not respond."""
 
 
 class DataPlaneReports:
+    """The latest counters, problems and metrics received from the data plane process."""
+
     def __init__(self, writer: Callable[[], asyncio.StreamWriter | None]) -> None:
         """`writer` returns the current connection to the process."""
         self.counters: dict[str, int] = {}
@@ -56,6 +58,7 @@ class DataPlaneReports:
             raise NoTraffic("the traffic process does not answer") from None
 
     def receive(self, kind: str, fields: tuple[Any, ...]) -> None:
+        """Store a message from the data plane, or pass it to its subscriber."""
         match kind:
             case ControlKind.FENCED:
                 self.rules_installed.set()

@@ -1,23 +1,22 @@
-"""Which published port leads to which tasks: derived from desired and observed state, never stored.
+"""Derives the routing table, from ports to tasks, from desired and observed state. The table is never stored.
 
-Rules:
-- A task gets new connections while it is desired to run and its own node publishes an endpoint for it: as a last
-  resort while that node's agent is silent, since its host and the task may well be there.
-- By its service's name, or its own address, it gets them from its start on, as a last resort: members of a cluster have
-  to meet before any of them is healthy.
-- While a rollout names the revision that has the traffic (blue-green), tasks of no other revision get any.
-- A port's target is read from each task's own template: while a rollout changes a target port, old and new tasks are
-  both reached on theirs.
-- A service's ports are those of its spec and of its running tasks: a port of the old revision answers until its last
+- A task gets new connections while it is desired to run and its node publishes an endpoint for it. While that node's
+  agent is unreachable the task is a last resort, since the host and the task may still be up.
+- By service name or task IP, a task is reachable as a last resort as soon as it starts: members of a clustered
+  application must reach each other before any of them is healthy.
+- During a blue-green rollout, only tasks of the serving revision get traffic.
+- A port's target comes from each task's own template, so old and new tasks are both reachable while a rollout changes a
+  target port.
+- A service's ports are those of its spec and of its running tasks: a port of the old revision is served until its last
   task stops.
-- Two services can't share a port of the same address. Admission sees to it; should both be stored anyway, the
-  service that was made first keeps it, whoever is changed later, and the other one's claim is reported.
-- No port is published at an address that the cluster gives to services or tasks: it would get their connections.
-- The ingress gets to healthy tasks alone, as published ports do: by a route for each port at which it asks a service.
-- What can't be understood of one service costs the others nothing, and it keeps the routes that it had.
+- Two services cannot share a port on one address. Admission enforces this; if both are stored anyway, the service that
+  was created first keeps the port and the conflict is reported.
+- No port is published on a service IP or task IP, since it would capture their connections.
+- Like published ports, the ingress reaches only healthy tasks, through one route per backend port.
+- An error in one service does not affect the others, and that service keeps its previous routes.
 
-Pure: no clock, no I/O; the same states give the same table on every node (but for `local_address`), whatever was there
-before. What of a service can't have changed is not derived again (see `model.dirty`).
+Pure: no clock and no I/O. The same states give the same table on every node (except for `local_address`), regardless of
+history. Unchanged services are not derived again (see `model.dirty`).
 """
 
 import re
@@ -52,6 +51,8 @@ from swarmlet.network.routing.ingress_routes import ingress_ports, rules_of, wit
 
 
 class PortConflict(Struct, frozen=True):
+    """A published port that a service claims although it is already taken."""
+
     published: PublishedAddress
     keeper: str
     refused: ServiceId
@@ -61,7 +62,7 @@ class PortConflict(Struct, frozen=True):
 
 
 class RuleConflict(Struct, frozen=True):
-    """Two services would answer HTTP at one place."""
+    """An ingress host and path that two services claim."""
 
     place: str
     keeper: ServiceId
@@ -82,54 +83,60 @@ class RouteFault(Struct, frozen=True):
 
 
 class RouteTable(Struct, frozen=True):
+    """One node's routes, service discovery records and ingress rules."""
+
     routes: Mapping[PublishedAddress, Route] = field(default_factory=dict)
     named: tuple[NamedService, ...] = ()
-    """All services that have an address, sorted."""
+    """All services that have a service IP, sorted."""
     rules: tuple[Rule, ...] = ()
-    """Of the ingress, each for a place of its own."""
+    """The ingress rules, at most one per host and path."""
     conflicts: tuple[PortConflict | RuleConflict, ...] = ()
     faults: tuple[RouteFault, ...] = ()
 
     @classmethod
     def of(cls, state: ClusterState, observed: ObservedState, local: NodeId) -> "RouteTable":
+        """Build the complete routing table for the node `local`."""
         return RouteTableBuilder(local).update(state, observed)
 
 
 class RouteTableBuilder:
-    """A node's table as time goes by: an update costs what changed since the one before."""
+    """Incremental builder of a node's routing table: an update derives only the services that changed."""
 
     def __init__(self, local: NodeId) -> None:
         self._local = local
         self._dirty = DirtySets()
         self._places: dict[NodeId, tuple[bool, Mapping[str, str]]] = {}
-        """Whether nodes are alive, and their labels."""
+        """Whether each node is alive, and its labels."""
         self._claims: dict[ServiceId, _Claims] = {}
         self._faults: dict[ServiceId, RouteFault] = {}
         self._table = RouteTable()
 
     def update(self, state: ClusterState, observed: ObservedState, again: Collection[ServiceId] = ()) -> RouteTable:
-        """The same object as before where nothing is another. `again`: derived anew, whether dirty or not."""
-        dirty, faults, is_other = self._dirty.take(state, observed), dict(self._faults), False
+        """Return the current table, which is the same object if nothing changed.
+
+        The services in `again` are derived even if they are unchanged.
+        """
+        dirty, faults, has_changed = self._dirty.take(state, observed), dict(self._faults), False
         gone = self._claims.keys() - state.services.keys()
         for service in {*dirty.services, *again, *faults, *gone, *self._moved(dirty.nodes, state, observed)}:
             before = self._claims.get(service)
             self._derive(service, state, observed)
-            is_other |= self._claims.get(service) != before
-        if is_other or self._faults != faults:
+            has_changed |= self._claims.get(service) != before
+        if has_changed or self._faults != faults:
             self._table = self._merged(state)
         return self._table
 
     def _moved(self, nodes: Iterable[NodeId], state: ClusterState, observed: ObservedState) -> Iterator[ServiceId]:
-        """Services with tasks on nodes that get traffic now, or get none any more, or have other labels."""
+        """Yield the services affected by nodes whose liveness or labels changed."""
         for id_ in nodes:
             is_alive = observed.liveness(id_) is Liveness.ALIVE
-            before, now = self._places.get(id_), (is_alive, _labels(id_, state, observed))
-            if now == before:
+            before, current = self._places.get(id_), (is_alive, _labels(id_, state, observed))
+            if current == before:
                 continue
-            self._places[id_] = now
+            self._places[id_] = current
             yield from (task.service for task in state.tasks_on(id_))
             if id_ == self._local:
-                stored = ((service, each.value.spec) for service, each in state.services.items())
+                stored = ((service, entry.value.spec) for service, entry in state.services.items())
                 yield from (service for service, spec in stored if spec.balancing.prefer is Nearness.ZONE)
 
     def _derive(self, service: ServiceId, state: ClusterState, observed: ObservedState) -> None:
@@ -148,7 +155,7 @@ class RouteTableBuilder:
         routes: dict[PublishedAddress, Route] = {}
         rules: dict[tuple[str, str, bool], tuple[ServiceId, Rule]] = {}
         conflicts: list[PortConflict | RuleConflict] = []
-        for service, claims in sorted(self._claims.items(), key=lambda each: (each[1].created, each[0])):
+        for service, claims in sorted(self._claims.items(), key=lambda item: (item[1].created, item[0])):
             for published, route in claims.routes.items():
                 if published in routes:
                     conflicts.append(PortConflict(published, keeper=routes[published].service, refused=service))
@@ -157,25 +164,25 @@ class RouteTableBuilder:
                 else:
                     routes[published] = route
             for rule in claims.rules:
-                keeper, _ = rules.setdefault((rule.host, rule.path, rule.is_exact), (service, rule))
-                if keeper != service:
-                    conflicts.append(RuleConflict(rule.host + rule.path, keeper=keeper, refused=service))
+                owner, _ = rules.setdefault((rule.host, rule.path, rule.is_exact), (service, rule))
+                if owner != service:
+                    conflicts.append(RuleConflict(rule.host + rule.path, keeper=owner, refused=service))
         named = tuple(claims.named for _, claims in sorted(self._claims.items()) if claims.named is not None)
         faults = tuple(fault for _, fault in sorted(self._faults.items()))
-        answered = tuple(with_living(rule, self._claims) for _, rule in rules.values())
-        return RouteTable(routes, named, answered, tuple(conflicts), faults)
+        served = tuple(with_living(rule, self._claims) for _, rule in rules.values())
+        return RouteTable(routes, named, served, tuple(conflicts), faults)
 
 
 class _Claims(NamedTuple):
     created: int
-    """When the service was made: who came first has the port."""
+    """When the service was created. The oldest service wins a conflict."""
     routes: Mapping[PublishedAddress, Route]
     named: NamedService | None
     rules: tuple[Rule, ...] = ()
 
 
 def _is_of_cluster(host: str, state: ClusterState) -> bool:
-    """Whether it is a service's address or a task's. A subnet's gateway is its node's."""
+    """Return whether the address is a service IP or task IP. A subnet's gateway belongs to its node."""
     network, _, last = host.rpartition(".")
     return host in state.tables[ADDRESSES].objects or (last != "1" and f"{network}.0" in state.tables[SUBNETS].objects)
 
@@ -185,22 +192,24 @@ def _routes_of(
 ) -> dict[PublishedAddress, Route]:
     spec = state.services[service].value.spec
     addresses, ports = state.tables[ADDRESSES].by["service"].get(service, {}), ingress_ports(spec)
-    tasks = [each.value for each in state.tasks_of(service)]
+    tasks = [stored.value for stored in state.tasks_of(service)]
     if not (addresses or ports or spec.template.ports or any(task.template.ports for task in tasks)):
         return {}
     running = [task for task in tasks if task.desired is Desired.RUN and _has_traffic(state, task)]
     running.sort(key=lambda task: task.id)
-    said = spec.allow_from
+    allow_from = spec.allow_from
     callers = (
         None
-        if said is None
-        else tuple(AllowedCaller(*(getattr(each, name) for name in AllowedCaller._fields)) for each in said)
+        if allow_from is None
+        else tuple(AllowedCaller(*(getattr(caller, name) for name in AllowedCaller._fields)) for caller in allow_from)
     )
     routes = {}
     for published in _published(spec.template, running):
         route = _route(service, running, published, observed, local)
         targets = [
-            port for each in (spec.template, *(task.template for task in running)) for port in _targets(each, published)
+            port
+            for template in (spec.template, *(task.template for task in running))
+            for port in _targets(template, published)
         ]
         route = _balanced(route, spec.balancing, state, observed, local)
         route = _limited(route, spec.connections)
@@ -210,7 +219,7 @@ def _routes_of(
         route = _balanced(route, spec.balancing, state, observed, local)._replace(sleeps=spec.idle_s > 0)
         named = _limited(route, spec.connections)
         routes |= {PublishedAddress(address, ANY_PORT): named._replace(callers=callers) for address in addresses}
-        ready = route._replace(endpoints=tuple(each for each in route.endpoints if not each.is_unready))
+        ready = route._replace(endpoints=tuple(endpoint for endpoint in route.endpoints if not endpoint.is_unready))
         routes |= {backend(service, port): at_port(ready, port) for port in ports}
     return routes
 
@@ -222,29 +231,34 @@ def _balanced(route: Route, balancing: Balancing, state: ClusterState, observed:
             return node if balancing.prefer is Nearness.NODE else _zone(node, state, observed)
 
         here = place(local)
-        near = (each._replace(is_far=place(each.node) != here) for each in route.endpoints)
+        near = (endpoint._replace(is_far=place(endpoint.node) != here) for endpoint in route.endpoints)
         route = route._replace(endpoints=tuple(near))
     if label := balancing.weight_label:
-        weights = {each.node: _weight(_labels(each.node, state, observed).get(label, "")) for each in route.endpoints}
-        route = route._replace(endpoints=tuple(each._replace(weight=weights[each.node]) for each in route.endpoints))
+        weights = {
+            endpoint.node: _weight(_labels(endpoint.node, state, observed).get(label, ""))
+            for endpoint in route.endpoints
+        }
+        route = route._replace(
+            endpoints=tuple(endpoint._replace(weight=weights[endpoint.node]) for endpoint in route.endpoints)
+        )
     is_round_robin = balancing.method is BalancingMethod.ROUND_ROBIN
     choice = Choice(balancing.sticky, balancing.slow_start_s, balancing.prefer is not None, is_round_robin, label != "")
     return route._replace(choice=choice)
 
 
 def _limited(route: Route, limits: ConnectionLimits) -> Route:
-    """Not for the ingress, which has limits of its own."""
+    """Apply connection limits to a route. Not used for the ingress, which has its own limits."""
     choice = route.choice._replace(connections_max=limits.count_max, idle_s=limits.idle_s, udp_idle_s=limits.udp_idle_s)
     return route._replace(choice=choice)
 
 
 def _weight(label: str) -> float:
-    """1 for all but a positive number: a node's labels may be any text."""
+    """Parse a weight label. Anything but a positive number counts as 1, since labels are arbitrary text."""
     return (float(label) or 1.0) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})?", label) else 1.0
 
 
 def _zone(node: NodeId, state: ClusterState, observed: ObservedState) -> str:
-    """A node without one is a zone of its own."""
+    """Return the node's zone. A node without a zone label forms its own zone."""
     return _labels(node, state, observed).get(ZONE_LABEL) or node
 
 
@@ -261,13 +275,13 @@ def _has_traffic(state: ClusterState, task: Task) -> bool:
 
 def _published(newest: TaskTemplate, running: list[Task]) -> list[PublishedAddress]:
     templates = [newest, *(task.template for task in running)]
-    found = {
+    addresses = {
         PublishedAddress(port.host_address, port.published, port.protocol)
-        for each in templates
-        for port in each.published_ports
+        for template in templates
+        for port in template.published_ports
         if port.published is not None
     }
-    return sorted(found)
+    return sorted(addresses)
 
 
 def _targets(template: TaskTemplate, published: PublishedAddress) -> set[int]:
@@ -282,56 +296,60 @@ def _route(
     service: ServiceId, running: list[Task], published: PublishedAddress, observed: ObservedState, local: NodeId
 ) -> Route:
     endpoints: list[RoutedEndpoint] = []
-    unheard: list[TaskId] = []
+    unreported: list[TaskId] = []
     for task in running:
         targets = _targets(task.template, published)
         status = observed.status(task.node, task.id)
         if targets and not _has_said(status):
-            unheard.append(task.id)
+            unreported.append(task.id)
         for endpoint in status.endpoints if status else ():
             if endpoint.target_port in targets:
                 here = Address(endpoint.host, endpoint.port) if task.node == local else None
                 is_doubtful = observed.liveness(task.node) is not Liveness.ALIVE
-                found = RoutedEndpoint(task.node, task.id, endpoint.target_port, here, is_doubtful)
-                endpoints.append(found._replace(header_ports=task.template.proxy_protocol))
+                routed = RoutedEndpoint(task.node, task.id, endpoint.target_port, here, is_doubtful)
+                endpoints.append(routed._replace(header_ports=task.template.proxy_protocol))
                 break
-    return Route(service, tuple(endpoints), tuple(unheard))
+    return Route(service, tuple(endpoints), tuple(unreported))
 
 
 def _virtual_route(
     service: ServiceId, running: list[Task], state: ClusterState, observed: ObservedState, local: NodeId
 ) -> Route:
-    """To all ports of its tasks; of one that has its node's own network, to those that it names."""
+    """Build the route of a service IP: to all ports of each task, or the declared ports of a host-network task."""
     endpoints: list[RoutedEndpoint] = []
-    unheard: list[TaskId] = []
-    is_met_early = not state.services[service].value.spec.idle_s  # who wakes a service waits until it is ready
+    unreported: list[TaskId] = []
+    # a client that wakes a service waits until it is ready
+    is_reachable_early = not state.services[service].value.spec.idle_s
     for task in running:
         status = observed.status(task.node, task.id)
         if not _has_said(status):
-            unheard.append(task.id)  # should it have served before, that counts
-        if status is not None and (status.ready or (is_met_early and _can_be_met(task, status))):
-            places = {each.target_port: Address(each.host, each.port) for each in status.endpoints}
+            unreported.append(task.id)  # the data plane keeps the task if it served before
+        if status is not None and (status.ready or (is_reachable_early and _can_be_met(task, status))):
+            targets = {endpoint.target_port: Address(endpoint.host, endpoint.port) for endpoint in status.endpoints}
             if status.address:
-                places = {ANY_PORT: Address(status.address, ANY_PORT)}
+                targets = {ANY_PORT: Address(status.address, ANY_PORT)}
             is_doubtful = observed.liveness(task.node) is not Liveness.ALIVE
             own = _own_address(task, status, state, observed)
-            for port, place in places.items():
-                here = place if task.node == local else None
-                found = RoutedEndpoint(task.node, task.id, port, here, is_doubtful, own, task.slot if own else 0)
+            for port, target in targets.items():
+                here = target if task.node == local else None
+                routed = RoutedEndpoint(task.node, task.id, port, here, is_doubtful, own, task.slot if own else 0)
                 expects, ready_at = task.template.proxy_protocol, int(status.changed_at) if status.ready else 0
-                found = found._replace(is_unready=not status.ready, header_ports=expects, ready_at=ready_at)
-                endpoints.append(found)
-    return Route(service, tuple(endpoints), tuple(unheard))
+                routed = routed._replace(is_unready=not status.ready, header_ports=expects, ready_at=ready_at)
+                endpoints.append(routed)
+    return Route(service, tuple(endpoints), tuple(unreported))
 
 
 def _can_be_met(task: Task, status: TaskStatus) -> bool:
-    """By others, before it is healthy. One that is exclusive may be without its lease; an unhealthy one has to end."""
+    """Return whether a starting task may be reached before it is healthy.
+
+    An exclusive task is excluded because it may lack its lease, and an unhealthy task because it must stop.
+    """
     is_starting = status.phase is Phase.RUNNING and status.health is Health.UNKNOWN
     return is_starting and status.address != "" and not status.unready and not task.template.exclusive
 
 
 def _own_address(task: Task, status: TaskStatus, state: ClusterState, observed: ObservedState) -> str:
-    """By which all of the cluster can reach it; empty where its address means something on its own node alone."""
+    """Return the task's cluster-wide address, or an empty string if its address is only valid on its node."""
     subnet = state.subnet_of(task.node)
     if subnet is None:
         return ""
@@ -341,13 +359,13 @@ def _own_address(task: Task, status: TaskStatus, state: ClusterState, observed: 
 
 
 def _named(service: ServiceId, state: ClusterState) -> NamedService | None:
-    """None while it has no address (yet)."""
+    """Build the service discovery record of a service, or return None while it has no service IP."""
     address = state.address_of(service)
     if address is None:
         return None
     stored = state.services[service].value
     links = {alias: service_id(stored.stack, name) for alias, name in stored.spec.links.items()}
-    has_tasks = bool(state.tables[SUBNETS].objects)  # that others can know by their own addresses
+    has_tasks = bool(state.tables[SUBNETS].objects)  # tasks have cluster-wide addresses
     ports = tuple(sorted({port.target for port in stored.spec.template.ports})) if has_tasks else ()
     spec = stored.spec
     is_single = spec.mode is Mode.REPLICATED and spec.autoscale is None and state.replicas_of(stored) == 1
@@ -367,18 +385,18 @@ def _named(service: ServiceId, state: ClusterState) -> NamedService | None:
 def clients_here(
     state: ClusterState, statuses: Mapping[TaskId, TaskStatus], local: NodeId
 ) -> tuple[dict[str, ServiceId], bool]:
-    """Whose tasks have which addresses on this node, and whether these are all.
+    """Return the service of each task IP on this node, and whether the mapping is complete.
 
-    After its start an agent has yet to find what runs here. `statuses`: as the agent itself has them, since
+    It is incomplete until a newly started agent has found all running tasks. `statuses` must be the agent's own, since
     gossip omits fields above the cluster's feature level.
     """
     seen = {id_: status for id_, status in statuses.items() if not status.out_of_sight}
-    found = {status.address: status.service for status in seen.values() if status.address}
-    return found, all(task.id in seen for task in state.tasks_on(local))
+    clients = {status.address: status.service for status in seen.values() if status.address}
+    return clients, all(task.id in seen for task in state.tasks_on(local))
 
 
 def _has_said(status: TaskStatus | None) -> bool:
-    """Whether its node knows if the task serves. An agent that has just started has yet to probe what it finds."""
+    """Return whether the task's node knows if it is serving. A newly started agent has not probed it yet."""
     if status is None:
         return False
     if status.exit_code is not None and status.phase is not Phase.RUNNING and not status.out_of_sight:
@@ -387,19 +405,19 @@ def _has_said(status: TaskStatus | None) -> bool:
 
 
 def route_to_all_here(state: ClusterState, observed: ObservedState, local: NodeId) -> Route:
-    """What other nodes' clients may be relayed to: all that answers on this node, whatever is published."""
+    """Build the route to all endpoints on this node, published or not, as targets for relays from other nodes."""
     node = observed.nodes.get(local)
-    said = node.tasks if node else {}
+    statuses = node.tasks if node else {}
     endpoints = [
         RoutedEndpoint(local, status.task, endpoint.target_port, Address(endpoint.host, endpoint.port))
-        for status in said.values()
+        for status in statuses.values()
         for endpoint in status.endpoints
     ]
     tasks = {task.id: task for task in state.tasks_on(local)}
     endpoints += [
         RoutedEndpoint(local, id_, ANY_PORT, Address(status.address, ANY_PORT), is_unready=not status.ready)
-        for id_, status in said.items()
+        for id_, status in statuses.items()
         if (status.address and status.ready) or (id_ in tasks and _can_be_met(tasks[id_], status))
     ]
-    unheard = (id_ for id_ in tasks if not _has_said(said.get(id_)))
-    return Route(ServiceId(""), tuple(endpoints), tuple(unheard))
+    unreported = (id_ for id_ in tasks if not _has_said(statuses.get(id_)))
+    return Route(ServiceId(""), tuple(endpoints), tuple(unreported))

@@ -1,4 +1,4 @@
-"""This node's part in services that sleep while nobody uses them: it tells the leader of their use, and wakes them."""
+"""This node's part in scale to zero: it reports service activity to the leader and wakes sleeping services."""
 
 import asyncio
 from collections.abc import Callable
@@ -16,12 +16,14 @@ from swarmlet.workloads.controllers.scaling.sleep import woken
 WAKE = "service.wake"
 WAKE_WITHIN_S = 5.0
 TOLD_EVERY_S, TOLD_A_SLEEP = 10.0, 4
-"""And so often at least within the time after which a service sleeps."""
+"""Activity is reported at this interval, and at least `TOLD_A_SLEEP` times per idle timeout."""
 
 log = structlog.get_logger()
 
 
 class Sleepers:
+    """Reporter of this node's traffic to scale-to-zero services, which also wakes them on demand."""
+
     def __init__(self, consensus: Consensus, publish: Callable[[NodeUses], None]) -> None:
         self._consensus, self._publish = consensus, publish
         self._counts: dict[ServiceId, int] = {}
@@ -31,29 +33,33 @@ class Sleepers:
         self._scope = TaskScope("sleeping services")
 
     async def close(self) -> None:
+        """Cancel the pending activity report and wake requests."""
         if self._tell is not None:
             self._tell.cancel()
         await self._scope.close()
 
     def used(self, service: ServiceId) -> None:
-        """By a client of this node, as it is told each second."""
+        """Record that a client on this node used the service, and wake it if it sleeps. Called once a second."""
         state = self._consensus.replica.state
         if service not in state.services:
             return
         self._counts[service] = self._counts.get(service, 0) + 1
         loop = asyncio.get_running_loop()
         every_s = min(TOLD_EVERY_S, state.services[service].value.spec.idle_s / TOLD_A_SLEEP)
-        tell_at = max(loop.time(), self._told_at + every_s)
-        if self._tell is None or tell_at < self._tell.when():
+        publish_at = max(loop.time(), self._told_at + every_s)
+        if self._tell is None or publish_at < self._tell.when():
             if self._tell is not None:
                 self._tell.cancel()
-            self._tell = loop.call_at(tell_at, self._tell_all)
+            self._tell = loop.call_at(publish_at, self._tell_all)
         if service in state.asleep and service not in self._waking:
             self._waking.add(service)
             self._scope.spawn(self._wake(service)).add_done_callback(lambda _: self._waking.discard(service))
 
     async def on_wake(self, _sender: NodeId, body: bytes) -> bytes:
-        """A worker can't write, so it names the service. Any client of that service could wake it as well."""
+        """Handle a request to wake a service.
+
+        Workers cannot write state, so they send the service id. This grants nothing that a client of the service lacks.
+        """
         transaction = woken(self._consensus.replica.state, ServiceId(body.decode(errors="replace")))
         if transaction is not None:
             await self._consensus.submit(transaction)
@@ -66,7 +72,7 @@ class Sleepers:
         self._publish(NodeUses(counts=dict(self._counts)))
 
     async def _wake(self, service: ServiceId) -> None:
-        """Where it fails the client still waits, and is told of again in a second."""
+        """Ask the leader to wake a service. After a failure, the waiting client triggers a retry within a second."""
         consensus, own, body = self._consensus, self._consensus.node_id, service.encode()
         try:
             if consensus.may_lead(own):

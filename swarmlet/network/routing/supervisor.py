@@ -1,4 +1,4 @@
-"""Keeps the node's traffic process (the data plane) running, and holds the agent's connection to it.
+"""Keeps the node's data plane process running, and holds the agent's connection to it.
 
 The process outlives the agent, so the supervisor connects to a running one before it starts a new one. It starts the
 process once it is needed, restarts it when it exits, and kills it when it hangs. A process with another release or
@@ -44,15 +44,21 @@ log = structlog.get_logger()
 
 
 class ConnectionListener(Protocol):
+    """Callbacks for events on the agent's connection to the data plane process."""
+
     def on_connected(self, writer: asyncio.StreamWriter) -> None:
-        """A process that understands this agent's messages has introduced itself."""
+        """Handle a new connection to a data plane process that uses this agent's message format."""
 
-    def on_message(self, kind: str, fields: tuple[Any, ...]) -> None: ...
+    def on_message(self, kind: str, fields: tuple[Any, ...]) -> None:
+        """Handle a message from the data plane process."""
 
-    def on_disconnected(self) -> None: ...
+    def on_disconnected(self) -> None:
+        """Handle the loss of the connection to the data plane process."""
 
 
 class DataPlaneSupervisor:
+    """Supervisor that starts, restarts and upgrades the node's data plane process."""
+
     def __init__(self, directory: Path, setup: Setup, contexts: PeerContexts, listener: ConnectionListener) -> None:
         self.needed = asyncio.Event()
         """No process is started until this is set."""
@@ -68,6 +74,7 @@ class DataPlaneSupervisor:
 
     @property
     def is_missing(self) -> bool:
+        """Whether the data plane process is needed but not connected."""
         return self.needed.is_set() and self.writer is None
 
     def problem(self) -> str:
@@ -82,6 +89,7 @@ class DataPlaneSupervisor:
             group.create_task(self._kill_when_hung())
 
     def replace_if_outdated(self) -> None:
+        """Ask the process to hand over to a successor if its release or configuration is outdated."""
         if self._outdated is None:
             return
         log.info("traffic_process_to_be_succeeded", version=self._setup.version)
@@ -144,12 +152,12 @@ class DataPlaneSupervisor:
                     child = await self._start(child)
                 await asyncio.sleep(CONNECT_RETRY_S)
             except OSError as error:
-                # It is this agent that lacks something: another process would be one too many.
+                # The agent itself lacks a resource, so starting a second process would be wrong.
                 self._fail(f"can't be asked: {error}")
                 await asyncio.sleep(START_RETRY_S)
 
     async def _start(self, before: subprocess.Popen[bytes] | None) -> subprocess.Popen[bytes] | None:
-        """`before`: one that has just been started, and has ended."""
+        """Start a process. `before` is the previous attempt, which exited during startup."""
         output = self._directory / OUTPUT_NAME
         if before is not None:
             self._fail(f"ended as it started, with status {before.returncode}: see {output}{KEPT_SUFFIX}")

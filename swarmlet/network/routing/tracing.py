@@ -1,6 +1,6 @@
-"""What becomes of a connection that a task would make, step by step. Pure.
+"""Traces a task's connection through DNS, network policy and load balancing. Pure.
 
-It asks what name servers, rules and proxies ask, the directory and the routes, as they follow from one moment's state.
+The trace uses the same directory and routes as the DNS server, firewall and proxy, derived from one state snapshot.
 """
 
 from collections.abc import Iterable, Iterator
@@ -26,31 +26,36 @@ ENCRYPTION = {True: "encrypted", False: "in clear", None: "reached"}
 
 
 class Step(NamedTuple):
+    """One step of a connection trace, with its outcome."""
+
     what: str
-    """One word for what is looked at."""
+    """A one-word label for the stage, such as `name` or `rule`."""
     says: str
     passes: bool = True
-    """Whether the connection gets any further."""
+    """Whether the connection gets past this step."""
 
 
 class Destination(NamedTuple):
+    """The host and port that a traced connection is made to."""
+
     host: str
-    """A name or an address."""
+    """A DNS name or an IP address."""
     port: int
-    """`ANY_PORT`: whichever."""
+    """The port, or `ANY_PORT` if unspecified."""
 
     @classmethod
-    def of(cls, written: str) -> "Destination":
-        """`HOST[:PORT]`. Raises `ValueError`."""
-        host, colon, port = written.rpartition(":") if written.count(":") == 1 else (written, "", "")
+    def of(cls, text: str) -> "Destination":
+        """Parse `HOST[:PORT]`. Raises `ValueError`."""
+        host, colon, port = text.rpartition(":") if text.count(":") == 1 else (text, "", "")
         if not host or "/" in host or (colon and not (port.isascii() and port.isdecimal() and 0 < int(port) < 1 << 16)):
-            raise ValueError(f"'{written}' is no destination, write NAME:PORT, as in db:5432")
+            raise ValueError(f"'{text}' is no destination, write NAME:PORT, as in db:5432")
         return cls(host, int(port or ANY_PORT))
 
 
 def trace(
     state: ClusterState, observed: ObservedState, task: Task, to: Destination, ingress_ports: tuple[int, ...] = ()
 ) -> list[Step]:
+    """Trace a connection from a task to a destination, up to the first step that fails."""
     return list(_Trace(state, observed, task, to, ingress_ports).steps())
 
 
@@ -65,12 +70,12 @@ class _Trace:
         self._egress = EgressBuilder(task.node).update(state, observed, self._table, ingress_ports)
         node, subnet = observed.nodes.get(task.node), state.subnet_of(task.node)
         self._own_node = [*([node.address.host] if node else []), *([str(ip_address(subnet) + 1)] if subnet else [])]
-        """Its addresses, the containers' gateway last."""
+        """The addresses of the task's node, with the container gateway last."""
         is_named = task.template.options.network is NetworkMode.BRIDGE
-        self._client = next((each for each in self._table.named if is_named and each.id == task.service), None)
+        self._client = next((service for service in self._table.named if is_named and service.id == task.service), None)
 
     def steps(self) -> Iterator[Step]:
-        """As far as the connection gets."""
+        """Yield the steps up to the first that fails."""
         for step in self._all():
             yield step
             if not step.passes:
@@ -103,10 +108,10 @@ class _Trace:
         node = self._observed.nodes.get(self._task.node)
         return list(node.own_problems.messages) if node is not None else []
 
-    # What the destination means
+    # Name and address resolution
 
     def _translations(self) -> Iterator[Step]:
-        """By `extra_hosts`, and of a fixed address."""
+        """Apply `extra_hosts` entries and fixed addresses to the destination."""
         for line in (*self._task.template.options.extra_hosts, *ENGINES_HOSTS):
             name, _, address = line.partition(":")
             if name.lower() == self._to.host.lower():
@@ -120,22 +125,24 @@ class _Trace:
 
     def _to_name(self) -> Iterator[Step]:
         name = self._to.host.rstrip(".").lower()
-        service, whose = self._directory.find(name, self._client), ""
+        service, selector = self._directory.find(name, self._client), ""
         if service is None:
-            which, _, of = name.partition(".")
-            if which == ALL_TASKS or which.isdecimal():
-                service, whose = self._directory.find(of, self._client), which
+            prefix, _, rest = name.partition(".")
+            if prefix == ALL_TASKS or prefix.isdecimal():
+                service, selector = self._directory.find(rest, self._client), prefix
         if service is None:
             yield from self._to_nobody(name)
             return
-        said = {"": f"{service.id}, at its own address {service.address}", ALL_TASKS: f"all tasks of {service.id}"}
-        yield Step("name", f"{name} means {said.get(whose, f'task {whose} of {service.id}')}")
-        yield from self._to_service(service, whose.replace(ALL_TASKS, ""))
+        meanings = {"": f"{service.id}, at its own address {service.address}", ALL_TASKS: f"all tasks of {service.id}"}
+        yield Step("name", f"{name} means {meanings.get(selector, f'task {selector} of {service.id}')}")
+        yield from self._to_service(service, selector.replace(ALL_TASKS, ""))
 
     def _to_nobody(self, name: str) -> Iterator[Step]:
-        """Somebody may be called so whom this task does not share a network with; or a node."""
-        # A host that was made anew may have the name of the one before.
-        for node in sorted(self._observed.nodes.values(), key=lambda each: each.liveness is not Liveness.ALIVE):
+        """Trace a name that resolves to no service: it may be a node, a service in another network, or external."""
+        # A reinstalled host may reuse its predecessor's name.
+        for node in sorted(
+            self._observed.nodes.values(), key=lambda candidate: candidate.liveness is not Liveness.ALIVE
+        ):
             if name.removesuffix(f".{DOMAIN}") == f"{node.name.lower()}.{NODES}":
                 yield Step("name", f"{name} is that node")
                 self._to = Destination(node.address.host, self._to.port)
@@ -148,10 +155,17 @@ class _Trace:
         for other in self._table.named:
             if name == other.id.lower():
                 yield Step("name", f"a name has its stack last: call {'.'.join(reversed(other.names))}", passes=False)
-            called = {other.names[1], *(alias.lower() for names in other.networks.values() for alias in names)}
-            if name in (".".join(reversed(other.names)), *called) or (short in called and "." in name):
-                theirs = _listed("network", other.networks)
-                yield Step("name", f"{name} is {other.id}, which is in {theirs} alone: {SHARE_ONE}", passes=False)
+            names_and_aliases = {
+                other.names[1],
+                *(alias.lower() for names in other.networks.values() for alias in names),
+            }
+            if name in (".".join(reversed(other.names)), *names_and_aliases) or (
+                short in names_and_aliases and "." in name
+            ):
+                other_networks = _listed("network", other.networks)
+                yield Step(
+                    "name", f"{name} is {other.id}, which is in {other_networks} alone: {SHARE_ONE}", passes=False
+                )
                 return
         yield from self._to_outside(name)
         own = ", ".join(self._task.template.options.dns)
@@ -160,16 +174,16 @@ class _Trace:
 
     def _to_address(self) -> Iterator[Step]:
         host = self._to.host
-        services = [each for each in self._table.named if host == each.address]
+        services = [record for record in self._table.named if host == record.address]
         if services:
             yield Step("address", f"{host} is that of {services[0].id}")
             yield from self._to_service(services[0])
             return
         for service in self._table.named:
-            for each in self._route(service).endpoints:
-                if each.own_address == host and self._to.host not in self._hosts():
-                    yield Step("address", f"{host} is that of task {each.slot} of {service.id}")
-                    yield from self._to_service(service, str(each.slot))
+            for endpoint in self._route(service).endpoints:
+                if endpoint.own_address == host and self._to.host not in self._hosts():
+                    yield Step("address", f"{host} is that of task {endpoint.slot} of {service.id}")
+                    yield from self._to_service(service, str(endpoint.slot))
                     return
         if not ip_address(host).is_loopback:
             yield from self._to_outside(host)
@@ -178,10 +192,12 @@ class _Trace:
         else:
             yield Step("address", f"{host} is none of this cluster's: it is reached as from the node itself")
 
-    def _to_outside(self, what: str) -> Iterator[Step]:
-        """Of what is no task."""
+    def _to_outside(self, destination: str) -> Iterator[Step]:
+        """Block a destination outside the cluster if the client is only in internal networks."""
         if self._client is not None and self._client.isolated:
-            yield Step("rule", f"{what} is no task, and {self._client.id} is in internal networks alone", passes=False)
+            yield Step(
+                "rule", f"{destination} is no task, and {self._client.id} is in internal networks alone", passes=False
+            )
 
     def _hosts(self) -> set[str]:
         return {node.address.host for node in self._observed.nodes.values()}.union(self._egress.nodes, self._own_node)
@@ -203,42 +219,44 @@ class _Trace:
         yield Step("port", f"{port} is published by {route.service}")
         node = self._observed.nodes.get(self._task.node)
         if node is not None and host not in self._own_node and route.callers is not None:
-            # Whoever asks another node leaves its own one by that one's address.
+            # Connections to another node have the task's node as their source address.
             is_allowed = may_call(route.callers, node.address.host, None)
-            told = "has it" if is_allowed else "knows no task there: call the service by its name"
-            yield Step("rule", f"the task is {node.address.host} to that node: allow_from {told}", passes=is_allowed)
+            verdict = "has it" if is_allowed else "knows no task there: call the service by its name"
+            yield Step("rule", f"the task is {node.address.host} to that node: allow_from {verdict}", passes=is_allowed)
         else:
             yield from self._to_callers(route)
         yield from self._tasks.of(route, route.endpoints[0].target_port if route.endpoints else ANY_PORT)
 
     def _to_node(self) -> Step:
-        """At a TCP port that no service publishes."""
+        """Check a connection to a node's port that no service publishes."""
         to, service = Address(*self._to), self._task.service
         if self._client is None:
             return Step("port", f"no service publishes port {to.port}: whatever else listens there on the node answers")
-        for protocol, which in ((TCP, "port"), (UDP, "UDP port")):
-            if found := self._egress.opening(service, to, protocol, is_own_node=to.host in self._own_node):
-                return Step("rule", f"{which} {to.port} of that node is open to the task: {found.reason}")
+        for protocol, label in ((TCP, "port"), (UDP, "UDP port")):
+            if opening := self._egress.opening(service, to, protocol, is_own_node=to.host in self._own_node):
+                return Step("rule", f"{label} {to.port} of that node is open to the task: {opening.reason}")
         why = "is the agent's" if to.port in self._egress.agent_ports else "is not published"
         remedy = f"write 'x-swarmlet: {{allow_to_nodes: [{to.port}]}}' in {service}"
         return Step("rule", f"port {to.port} of that node {why}, so it is closed to tasks: {remedy}", passes=False)
 
-    # Whether it gets there
+    # Network policy and endpoints
 
     def _route(self, service: NamedService) -> Route:
         return self._table.routes.get(PublishedAddress(service.address, ANY_PORT), NO_ROUTE)
 
     def _to_service(self, service: NamedService, slot: str = "") -> Iterator[Step]:
-        """`slot`: of the task that is meant; empty: any."""
+        """Trace a connection to a service. `slot` selects one replica; empty means any."""
         if self._client is not None:
-            both = sorted({*self._client.networks} & {*service.networks})
-            if not both:
+            shared = sorted({*self._client.networks} & {*service.networks})
+            if not shared:
                 yield Step("rule", f"{service.id} is in {_listed('network', service.networks)} alone", passes=False)
-            yield Step("rule", f"both are in {_listed('network', both)}")
+            yield Step("rule", f"both are in {_listed('network', shared)}")
         route = self._route(service)
         yield from self._to_callers(at_port(route, self._to.port) if self._to.port else route)
         if slot:
-            route = route._replace(endpoints=tuple(each for each in route.endpoints if str(each.slot) == slot))
+            route = route._replace(
+                endpoints=tuple(endpoint for endpoint in route.endpoints if str(endpoint.slot) == slot)
+            )
         yield from self._tasks.of(route, self._to.port)
         published = self._table.routes.get(PublishedAddress("", self._to.port), NO_ROUTE)
         if published.service == service.id and service.ports and self._to.port not in service.ports:
@@ -253,7 +271,9 @@ class _Trace:
         if may_call(route.callers, address, self._client):
             yield Step("rule", f"allow_from of {route.service} has it")
         else:
-            named = ", ".join(each.service or each.network or each.addresses for each in route.callers) or "nobody"
+            named = (
+                ", ".join(caller.service or caller.network or caller.addresses for caller in route.callers) or "nobody"
+            )
             yield Step(
                 "rule",
                 f"allow_from of {route.service} names {named} for this call, and not {self._task.service}",
@@ -262,29 +282,29 @@ class _Trace:
 
 
 class TaskSteps:
-    """Of a route: which tasks are asked, as seen from a node, and why the others are not."""
+    """The load balancing part of a trace: which tasks a node would connect to, and why not the others."""
 
     def __init__(self, state: ClusterState, observed: ObservedState, node: NodeId) -> None:
         self._state, self._observed, self._node = state, observed, node
 
     def of(self, route: Route, port: int) -> Iterator[Step]:
-        """`port`: where they are asked; `ANY_PORT`: whichever."""
+        """Yield the trace steps for a route's endpoints. `port` is the target port, or `ANY_PORT`."""
         if route.sleeps and not route.endpoints and not self._tasks_of(route):
             yield Step("tasks", f"{route.service} sleeps: the call wakes it, and waits for its first task")
         elif not route.endpoints:
             others = "; ".join(self._why_not(task) for task in self._tasks_of(route)) or "it is to have none"
             yield Step("tasks", f"no task of {route.service} serves: {others}", passes=False)
-        for node in sorted({each.node for each in route.endpoints}, key=self.name_of):
-            tasks = _listed("task", [each.task for each in route.endpoints if each.node == node])
+        for node in sorted({endpoint.node for endpoint in route.endpoints}, key=self.name_of):
+            tasks = _listed("task", [endpoint.task for endpoint in route.endpoints if endpoint.node == node])
             if node == self._node:
                 yield Step("tasks", f"{tasks}, on the same node")
                 continue
-            there = self._observed.nodes[node]
+            remote = self._observed.nodes[node]
             how = ENCRYPTION[is_encrypted(self._observed, self._node, node)]
-            yield Step("tasks", f"{tasks} on {there.name}, {how} at {there.address.host}")
-            if there.liveness is not Liveness.ALIVE:
-                yield Step("node", f"{there.name} is silent ({there.liveness}): its tasks are asked last")
-        unready = {each.task for each in route.endpoints if each.is_unready}
+            yield Step("tasks", f"{tasks} on {remote.name}, {how} at {remote.address.host}")
+            if remote.liveness is not Liveness.ALIVE:
+                yield Step("node", f"{remote.name} is silent ({remote.liveness}): its tasks are asked last")
+        unready = {endpoint.task for endpoint in route.endpoints if endpoint.is_unready}
         for task in self._tasks_of(route):
             if task.id in unready:
                 yield Step("health", f"{self._why_not(task)}: it is asked last")
@@ -292,20 +312,21 @@ class TaskSteps:
             yield Step("port", f"whether anything listens at {port} there, the task alone knows")
 
     def _tasks_of(self, route: Route) -> list[Task]:
-        tasks = (each.value for each in self._state.tasks_of(route.service))
+        tasks = (stored.value for stored in self._state.tasks_of(route.service))
         return [task for task in tasks if task.desired is Desired.RUN]
 
     def _why_not(self, task: Task) -> str:
         status = self._observed.status(task.node, task.id)
-        said = status.phase if status else Phase.PENDING
-        told = f" ({status.message})" if status and status.message else ""
-        return f"{task.id} on {self.name_of(task.node)} is {said}, {status.health if status else 'unknown'}{told}"
+        phase = status.phase if status else Phase.PENDING
+        detail = f" ({status.message})" if status and status.message else ""
+        return f"{task.id} on {self.name_of(task.node)} is {phase}, {status.health if status else 'unknown'}{detail}"
 
     def name_of(self, node: NodeId) -> str:
+        """Return a node's name, or its id if the node is unknown."""
         stored = self._state.nodes.get(node)
         return stored.value.name if stored else node
 
 
-def _listed(what: str, names: Iterable[str]) -> str:
-    found = sorted(names)
-    return f"{what}{'s' if len(found) > 1 else ''} {', '.join(found)}"
+def _listed(noun: str, names: Iterable[str]) -> str:
+    ordered = sorted(names)
+    return f"{noun}{'s' if len(ordered) > 1 else ''} {', '.join(ordered)}"

@@ -1,1 +1,1 @@
-"""Alerts: rules find conditions, conditions become incidents, and incidents are delivered. Decision record 0193."""
+"""Pure alerting logic: rules find conditions, conditions become incidents, and incidents cause notifications."""

@@ -1,7 +1,7 @@
-"""The rules about nodes, the quorum and certificates. Each yields the conditions that hold at one moment.
+"""Alert rules for nodes, the quorum and certificates. Each yields the conditions that currently hold.
 
-A lost node explains all that follows from it, and says itself what it means for the quorum. An agent that was stopped
-has its grace period, so an upgrade alerts nobody. A drained node may be switched off.
+A node failure inhibits the alerts that follow from it, and its summary states the effect on the quorum. A stopped agent
+has a grace period, so an upgrade causes no alert. A drained node may be switched off.
 """
 
 from collections.abc import Iterable, Iterator
@@ -23,55 +23,62 @@ from swarmlet.network.certificates.core.wishes import DAY_S
 
 CLUSTER = "cluster"
 BRIEF_S, STEADY_S, UNSURE_S = 1.5, 4.5, 30.0
-"""Holds: of what is certain, of what often heals at once, and of what another rule is about to explain."""
+"""Hold times for conditions that are certain, that often heal at once, and that another rule may soon explain."""
 NO_QUORUM_S = 15.0
-"""A voter can't tell a lost majority from a fault of its own link, so it sits short ones out."""
+"""A voter cannot distinguish a lost majority from its own network fault, so it ignores short outages."""
 AFTER_LEAP_S = 300.0
 NODE_CERTIFICATE_LEFT_S = 10 * DAY_S
-"""By then its renewal has failed for ten days."""
+"""With this much lifetime left, renewal has been failing for ten days."""
 ACME_LIFE_LEFT = 1 / 6
-"""Renewal begins with a third left."""
+"""Alert when this fraction of the lifetime is left. Renewal begins at a third."""
 DISK_CRITICAL_S = 3600
 NAMES_SHOWN_MAX = 5
 
 
 class AlertFacts(Struct, frozen=True):
+    """A snapshot of the cluster that alert rules are evaluated against."""
+
     state: ClusterState
     observed: ObservedState
     own: NodeId
     now: float
-    """Wall time, as most voters have it."""
+    """Unix time according to the majority of voters."""
     voters: frozenset[NodeId]
     silent: frozenset[NodeId] = frozenset()
-    """Members that don't answer the leader."""
+    """Raft members that do not respond to the leader."""
     agent_grace_s: float = 60.0
     leapt_at: float = 0.0
 
     def name(self, node: NodeId) -> str:
+        """Return a node's name, or its id if the node is unknown."""
         return self.state.nodes[node].value.name if node in self.state.nodes else node
 
     def key(self, rule: AlertRule, node: NodeId) -> AlertKey:
+        """Return the key of a rule's alert about a node."""
         return AlertKey(rule, self.name(node))
 
     def is_alive(self, node: NodeId) -> bool:
+        """Return whether the node is this node or alive according to gossip."""
         return node == self.own or self.observed.liveness(node) is Liveness.ALIVE
 
     def problems(self, node: NodeId) -> NodeProblems:
+        """Return the problems that a node reports about itself."""
         seen = self.observed.nodes.get(node)
         return seen.own_problems if seen else NodeProblems()
 
     def faults(self, node: NodeId) -> tuple[AlertKey, ...]:
-        """The alerts that would explain why a node does not do its work."""
+        """Return the keys of the alerts that would explain why a node is not working."""
         full = [self.key(AlertRule.DISK_FILLING, node)] if self.problems(node).disk_failed else []
         return self.key(AlertRule.NODE_LOST, node), *full
 
     def failing_voters(self) -> list[NodeId]:
-        return sorted(each for each in self.voters if each in self.silent or self.problems(each).disk_failed)
+        """Return the voters that are unresponsive or have a failed disk."""
+        return sorted(voter for voter in self.voters if voter in self.silent or self.problems(voter).disk_failed)
 
     def quorum_risk(self, node: NodeId) -> str:
-        """To be appended to a summary about the node; mostly empty."""
+        """Return a summary suffix if this node's failure leaves no fault tolerance, otherwise an empty string."""
         failing = self.failing_voters()
-        # There is a leader, so a majority works: a disk is reported as failed for some seconds after it is well.
+        # A leader implies a working majority. A disk is still reported as failed for some seconds after it recovers.
         working = max(len(self.voters) - len(failing), majority(len(self.voters)))
         if node not in failing or working > majority(len(self.voters)):
             return ""
@@ -79,15 +86,16 @@ class AlertFacts(Struct, frozen=True):
 
 
 def node_lost(facts: AlertFacts) -> Iterator[AlertCondition]:
-    for node in (each.value for each in facts.state.nodes.values()):
+    """Yield a condition for each undrained node that is down or whose agent has not come back."""
+    for node in (stored.value for stored in facts.state.nodes.values()):
         if node.status is NodeStatus.UP or node.drain is not None:
             continue
         is_down = node.status is NodeStatus.DOWN
-        what = f"{node.name} does not answer" if is_down else f"the agent of {node.name} has ended and is not back"
+        summary = f"{node.name} does not answer" if is_down else f"the agent of {node.name} has ended and is not back"
         services = listed(task.service for task in facts.state.tasks_on(node.id))
         yield AlertCondition(
             facts.key(AlertRule.NODE_LOST, node.id),
-            what + facts.quorum_risk(node.id) + (f"; it had tasks of {services}" if services else ""),
+            summary + facts.quorum_risk(node.id) + (f"; it had tasks of {services}" if services else ""),
             f"swarmlet diagnose {node.name}",
             BRIEF_S if is_down else facts.agent_grace_s,
             is_critical=True,
@@ -95,6 +103,7 @@ def node_lost(facts: AlertFacts) -> Iterator[AlertCondition]:
 
 
 def quorum_at_risk(facts: AlertFacts) -> Iterator[AlertCondition]:
+    """Yield a condition for each failing voter if one more failure would lose the quorum."""
     for voter in filter(facts.quorum_risk, facts.failing_voters()):
         stored = facts.state.nodes.get(voter)
         is_settled = facts.is_alive(voter) or (stored is not None and stored.value.status is not NodeStatus.UP)
@@ -109,25 +118,26 @@ def quorum_at_risk(facts: AlertFacts) -> Iterator[AlertCondition]:
 
 
 def quorum_lost(facts: AlertFacts) -> Iterator[AlertCondition]:
-    """For a voter that knows no leader. Of the voters that hear each other, the one with the least id tells."""
-    heard = set(filter(facts.is_alive, facts.voters))
-    if facts.own != min(heard, default=None):
+    """Yield the lost-quorum condition on a leaderless voter, if it has the lowest id of the reachable voters."""
+    reachable = set(filter(facts.is_alive, facts.voters))
+    if facts.own != min(reachable, default=None):
         return
-    full = {each for each in heard if facts.problems(each).disk_failed}
+    full = {voter for voter in reachable if facts.problems(voter).disk_failed}
     summary = f"{facts.name(facts.own)} finds no leader: tasks run on, but nothing is changed or replaced"
-    if away := listed(map(facts.name, facts.voters - heard)):
-        summary += f"; it does not reach {away}, and may be cut off itself"
+    if unreachable := listed(map(facts.name, facts.voters - reachable)):
+        summary += f"; it does not reach {unreachable}, and may be cut off itself"
     if full:
         summary += f"; the disk takes no writes on {listed(map(facts.name, full))}"
-    hold_s = NO_QUORUM_S if len(heard - full) < majority(len(facts.voters)) else UNSURE_S
+    hold_s = NO_QUORUM_S if len(reachable - full) < majority(len(facts.voters)) else UNSURE_S
     yield AlertCondition(AlertKey(AlertRule.QUORUM_LOST, CLUSTER), summary, "swarmlet status", hold_s, is_critical=True)
 
 
 def disk_filling(facts: AlertFacts) -> Iterator[AlertCondition]:
+    """Yield a condition for each node whose disk has failed, is nearly full or will soon be full."""
     for node in facts.state.nodes:
-        said, name = facts.problems(node), facts.name(node)
-        disk = said.readings.disk
-        if said.disk_failed:
+        problems, name = facts.problems(node), facts.name(node)
+        disk = problems.readings.disk
+        if problems.disk_failed:
             summary = f"the disk of {name} takes no writes{facts.quorum_risk(node)}"
         elif disk is not None:
             when = f"will be full in about {_span(disk.full_in_s)}" if disk.full_in_s else "is nearly full"
@@ -138,11 +148,12 @@ def disk_filling(facts: AlertFacts) -> Iterator[AlertCondition]:
             facts.key(AlertRule.DISK_FILLING, node),
             summary,
             f"swarmlet diagnose {name}",
-            is_critical=said.disk_failed or disk is None or disk.full_in_s < DISK_CRITICAL_S,
+            is_critical=problems.disk_failed or disk is None or disk.full_in_s < DISK_CRITICAL_S,
         )
 
 
 def clock_off(facts: AlertFacts) -> Iterator[AlertCondition]:
+    """Yield a condition for each node whose clock differs from the majority of voters."""
     for node in facts.state.nodes:
         if ahead_s := facts.problems(node).readings.clock_ahead_s:
             where = f"{_span(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'} most voters' clocks"
@@ -151,7 +162,10 @@ def clock_off(facts: AlertFacts) -> Iterator[AlertCondition]:
 
 
 def certificate_old(facts: AlertFacts) -> Iterator[AlertCondition]:
-    """When the cluster's time has just leapt, the clocks are more likely wrong than all certificates."""
+    """Yield a condition for each ingress or node certificate that is about to expire.
+
+    The hold is longer after a clock jump, when the clocks are more likely wrong than all certificates.
+    """
     hold_s = AFTER_LEAP_S if abs(facts.now - facts.leapt_at) < AFTER_LEAP_S else BRIEF_S
 
     def ending(name: str, ends_at: float, command: str, *causes: AlertKey) -> AlertCondition:
@@ -159,28 +173,31 @@ def certificate_old(facts: AlertFacts) -> Iterator[AlertCondition]:
         key, is_urgent = AlertKey(AlertRule.CERTIFICATE_OLD, name), ends_at < facts.now + 2 * DAY_S
         return AlertCondition(key, summary, command, hold_s, is_urgent, explained_by=causes)
 
-    for each in served(facts.state, (), facts.now).values():
-        is_renewed, left_s = each.source is Source.ACME, each.ends_at - facts.now
-        if left_s < TOLD_BEFORE_S and (not is_renewed or left_s < ACME_LIFE_LEFT * (each.ends_at - each.begins_at)):
-            yield ending(each.name, each.ends_at, "swarmlet network cert ls")
-    for node, shown in facts.state.tables[NODE_CERTIFICATES].objects.items():
-        if node in facts.state.nodes and shown.value.ends_at < facts.now + NODE_CERTIFICATE_LEFT_S:
-            yield ending(facts.name(node), shown.value.ends_at, "swarmlet doctor", *facts.faults(node))
+    for certificate in served(facts.state, (), facts.now).values():
+        is_renewed, left_s = certificate.source is Source.ACME, certificate.ends_at - facts.now
+        if left_s < TOLD_BEFORE_S and (
+            not is_renewed or left_s < ACME_LIFE_LEFT * (certificate.ends_at - certificate.begins_at)
+        ):
+            yield ending(certificate.name, certificate.ends_at, "swarmlet network cert ls")
+    for node, stored in facts.state.tables[NODE_CERTIFICATES].objects.items():
+        if node in facts.state.nodes and stored.value.ends_at < facts.now + NODE_CERTIFICATE_LEFT_S:
+            yield ending(facts.name(node), stored.value.ends_at, "swarmlet doctor", *facts.faults(node))
 
 
 def cluster_conditions(facts: AlertFacts) -> Iterator[AlertCondition]:
-    """For the leader."""
+    """Evaluate the node, quorum and certificate rules that run on the leader."""
     for rule in (node_lost, quorum_at_risk, disk_filling, clock_off, certificate_old):
         yield from rule(facts)
 
 
 def listed(names: Iterable[str]) -> str:
-    found = sorted(set(names))
-    more = len(found) - NAMES_SHOWN_MAX
-    return ", ".join(found[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
+    """Format distinct names as a sorted list, truncated with "and N more"."""
+    ordered = sorted(set(names))
+    more = len(ordered) - NAMES_SHOWN_MAX
+    return ", ".join(ordered[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
 def _span(seconds: float) -> str:
     units = ((DAY_S, "days"), (3600, "hours"), (60, "minutes"))
-    size, unit = next((each for each in units if seconds >= 2 * each[0]), (1, "s"))
+    size, unit = next((candidate for candidate in units if seconds >= 2 * candidate[0]), (1, "s"))
     return f"{seconds / size:.0f} {unit}"

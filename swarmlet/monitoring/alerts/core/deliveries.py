@@ -1,10 +1,9 @@
-"""Which notifications are due.
+"""Decides which alert notifications are due.
 
-Rules:
-- A receiver is told once of an incident, while its condition holds and no silence covers it.
-- A receiver that asks for resolutions gets them of just the incidents that it was told of, also under a silence.
-- A failed attempt is repeated after `RETRY`, `ATTEMPTS_MAX` times in all. An attempt with no outcome is repeated after
-  `IN_DOUBT_S`: its sender, a former leader, has that long to record one.
+- A receiver is notified of an incident once, while its condition holds and no silence covers it.
+- A receiver that wants resolutions gets them only for incidents it was notified of, even under a silence.
+- A failed attempt is retried after `RETRY`, up to `ATTEMPTS_MAX` attempts. An attempt without an outcome is retried
+  after `IN_DOUBT_S`, which gives its sender, a former leader, time to record one.
 """
 
 from collections.abc import Collection, Container, Iterator
@@ -17,17 +16,21 @@ from swarmlet.monitoring.alerts.core.incidents import AlertKey, Stopwatches
 
 RETRY = Backoff(first_s=2.0, longest_s=600.0)
 ATTEMPTS_MAX = 14
-"""About an hour."""
+"""Enough attempts for about an hour."""
 IN_DOUBT_S = 30.0
 
 
 class DeliveryAttempt(NamedTuple):
+    """One attempt to notify a receiver of an incident."""
+
     incident: str
     receiver: str
     delivery: AlertDelivery
 
 
 class DeliverySchedule:
+    """Scheduler of notification attempts, with backoff between retries."""
+
     def __init__(self) -> None:
         self._waiting = Stopwatches()
 
@@ -39,21 +42,25 @@ class DeliverySchedule:
         now: float,
         wall: float,
     ) -> list[DeliveryAttempt]:
+        """Return the attempts that are due, fewest retries first.
+
+        `holding` has the keys of the conditions that hold. `now` is monotonic time, and `wall` is Unix time.
+        """
         waits_s: dict[DeliveryAttempt, float] = {}
         for incident in incidents:
             is_silenced = bool(silence_of(state, incident, wall))
             holds = incident.resolved_at is None and AlertKey.of(incident) in holding
             for name, receiver in state.tables[RECEIVERS].objects.items():
-                found = _next(incident, receiver.value, holds)
-                if found is not None and (found[0].is_resolution or not is_silenced):
-                    waits_s[DeliveryAttempt(incident.id, name, found[0])] = found[1]
+                upcoming = _next(incident, receiver.value, holds)
+                if upcoming is not None and (upcoming[0].is_resolution or not is_silenced):
+                    waits_s[DeliveryAttempt(incident.id, name, upcoming[0])] = upcoming[1]
         waited_s = self._waiting.read(waits_s, now)
-        due = (each for each, wait_s in waits_s.items() if waited_s[each] >= wait_s)
-        return sorted(due, key=lambda each: each.delivery.attempts)
+        due = (attempt for attempt, wait_s in waits_s.items() if waited_s[attempt] >= wait_s)
+        return sorted(due, key=lambda attempt: attempt.delivery.attempts)
 
 
 def _next(incident: Incident, receiver: AlertReceiver, holds: bool) -> tuple[AlertDelivery, float] | None:
-    """The next attempt, and the wait before it."""
+    """Return the next delivery attempt and the delay before it, or None if none is needed."""
     last = incident.deliveries.get(receiver.name)
     if last is None:
         is_wanted = incident.severity is AlertSeverity.CRITICAL or not receiver.only_critical
@@ -68,15 +75,19 @@ def _next(incident: Incident, receiver: AlertReceiver, holds: bool) -> tuple[Ale
 
 
 def silence_of(state: ClusterState, incident: Incident, wall: float) -> str:
-    """The id of a silence that covers it; empty where none does."""
-    return next((id_ for id_, each in state.tables[SILENCES].objects.items() if each.value.covers(incident, wall)), "")
+    """Return the id of a silence that covers the incident, or an empty string."""
+    return next(
+        (id_ for id_, silence in state.tables[SILENCES].objects.items() if silence.value.covers(incident, wall)), ""
+    )
 
 
 def stored_incidents(state: ClusterState) -> list[Incident]:
-    return [each.value for each in state.tables[INCIDENTS].objects.values()]
+    """Return all incidents in the cluster state."""
+    return [stored.value for stored in state.tables[INCIDENTS].objects.values()]
 
 
 def delivery_text(delivery: AlertDelivery) -> str:
+    """Describe the status of a notification for users."""
     if delivery.is_sent:
         return "sent"
     if delivery.attempts >= ATTEMPTS_MAX:
@@ -86,8 +97,14 @@ def delivery_text(delivery: AlertDelivery) -> str:
 
 
 def delivery_problems(state: ClusterState, incidents: Collection[Incident]) -> Iterator[str]:
-    """A line for each receiver that has missed an open incident."""
+    """Yield a message for each receiver that has missed an open incident."""
     for name in state.tables[RECEIVERS].objects:
-        tried = (each.deliveries[name] for each in incidents if name in each.deliveries and not each.resolved_at)
-        if missed := [each for each in tried if not each.is_sent and (each.problem or each.attempts > 1)]:
+        tried = (
+            incident.deliveries[name]
+            for incident in incidents
+            if name in incident.deliveries and not incident.resolved_at
+        )
+        if missed := [
+            delivery for delivery in tried if not delivery.is_sent and (delivery.problem or delivery.attempts > 1)
+        ]:
             yield f"alerts don't reach {name} ({delivery_text(missed[-1])}): run `swarmlet alert receiver test {name}`"

@@ -1,11 +1,10 @@
-"""From conditions to incidents: hold, inhibition, flapping, resolution. The terms are Prometheus'.
+"""Turns alert conditions into incidents, with hold times, inhibition, flap damping and resolution as in Prometheus.
 
-Rules:
-- A condition opens an incident when it has held for `hold_s` without a break.
-- It opens none while something that explains it holds or is an open incident. Its hold begins after that.
-- An incident is resolved when its condition has been absent for `QUIET`. One that returns within `FLAP_WINDOW_S` is a
-  new incident, which needs a longer quiet: what keeps flapping stays one open incident.
-- Only incidents are stored. A new leader counts all times anew, which delays a notification and repeats none.
+- A condition opens an incident once it has held continuously for `hold_s`.
+- It is inhibited while a condition that explains it holds or has an open incident. Its hold starts afterwards.
+- An incident is resolved once its condition has been absent for `QUIET`. A recurrence within `FLAP_WINDOW_S` is a new
+  incident with a longer quiet period, so a flapping condition ends up as one open incident.
+- Only incidents are stored. A new leader restarts all timers, which may delay a notification but never repeats one.
 """
 
 from collections.abc import Collection, Hashable, Iterable, Sequence
@@ -22,24 +21,27 @@ from swarmlet.model.alerts import AlertRule, AlertSeverity, Incident
 QUIET = Backoff(first_s=60.0, longest_s=3600.0)
 FLAP_WINDOW_S = 1800.0
 BLIND_S = 5.0
-"""After a longer gap between two looks nobody knows what has held meanwhile."""
+"""A longer gap between evaluations resets the timers, since the conditions in between are unknown."""
 OPEN_MAX, RESOLVED_MAX = 500, 100
 TEXT_CHARS_MAX = 400
-"""Of a summary and of a verdict: ntfy takes 4096 bytes."""
+"""The limit for a summary or a verdict. ntfy accepts 4096 bytes."""
 
 
 class AlertKey(NamedTuple):
+    """The identity of an alert: its rule, its subject and an optional occasion such as a revision."""
+
     rule: AlertRule
     subject: str
     occasion: str = ""
 
     @classmethod
     def of(cls, incident: Incident) -> "AlertKey":
+        """Return the key of an incident."""
         return cls(incident.rule, incident.subject, incident.occasion)
 
 
 class AlertCondition(Struct, frozen=True):
-    """Something that is wrong at this moment."""
+    """A problem that an alert rule currently detects."""
 
     key: AlertKey
     summary: str
@@ -51,23 +53,28 @@ class AlertCondition(Struct, frozen=True):
 
 
 class IncidentChanges(Struct, frozen=True):
+    """The incidents to open, update and delete after one evaluation."""
+
     opened: list[Incident]
     changed: list[Incident]
     forgotten: list[Incident]
 
 
 class Stopwatches:
-    """For how long each of some things has been so without a break."""
+    """Timers that measure how long each key has been continuously present."""
 
     def __init__(self) -> None:
         self._since: dict[Hashable, float] = {}
 
     def read(self, running: Iterable[Hashable], now: float) -> dict[Hashable, float]:
-        self._since = {each: self._since.get(each, now) for each in running}
-        return {each: now - since for each, since in self._since.items()}
+        """Return the elapsed seconds for each running key, starting new timers and dropping the others."""
+        self._since = {key: self._since.get(key, now) for key in running}
+        return {key: now - since for key, since in self._since.items()}
 
 
 class IncidentTracker:
+    """State machine that opens, escalates and resolves incidents from alert conditions."""
+
     def __init__(self) -> None:
         self._holding, self._quiet = Stopwatches(), Stopwatches()
         self._looked_at = -inf
@@ -75,48 +82,57 @@ class IncidentTracker:
     def step(
         self, conditions: Collection[AlertCondition], incidents: Sequence[Incident], now: float, wall: float
     ) -> IncidentChanges:
-        """`now` is monotonic. A key may have conditions of several holds."""
+        """Compare the current conditions with the stored incidents and return the changes to make.
+
+        `now` is monotonic time, and `wall` is Unix time. One key may have conditions with different hold times.
+        """
         if now - self._looked_at > BLIND_S:
             self._holding, self._quiet = Stopwatches(), Stopwatches()
         self._looked_at = now
-        open_ = {AlertKey.of(each): each for each in incidents if each.resolved_at is None}
-        resolved = sorted((each for each in incidents if each.resolved_at), key=lambda each: each.resolved_at or 0)
-        holding = {each.key for each in conditions}
+        open_ = {AlertKey.of(incident): incident for incident in incidents if incident.resolved_at is None}
+        resolved = sorted(
+            (incident for incident in incidents if incident.resolved_at), key=lambda incident: incident.resolved_at or 0
+        )
+        holding = {condition.key for condition in conditions}
         changes = IncidentChanges([], [], resolved[:-RESOLVED_MAX])
         for due in self._due(conditions, holding | open_.keys(), now):
-            if (known := open_.get(due.key)) is None:
+            if (existing := open_.get(due.key)) is None:
                 if len(open_) + len(changes.opened) < OPEN_MAX or not due.stack:
                     changes.opened.append(_opened(due, resolved, wall))
-            elif due.is_critical and known.severity is AlertSeverity.WARNING:
-                worse = {"severity": AlertSeverity.CRITICAL, "summary": clipped(due.summary)}
-                changes.changed.append(known.model_copy(update=worse))
+            elif due.is_critical and existing.severity is AlertSeverity.WARNING:
+                escalation = {"severity": AlertSeverity.CRITICAL, "summary": clipped(due.summary)}
+                changes.changed.append(existing.model_copy(update=escalation))
         quiet_s = self._quiet.read(open_.keys() - holding, now)
         changes.changed.extend(
-            each.model_copy(update={"resolved_at": wall})
-            for key, each in open_.items()
-            if quiet_s.get(key, 0.0) >= QUIET.delay_s(2 * each.flaps + 1)
+            incident.model_copy(update={"resolved_at": wall})
+            for key, incident in open_.items()
+            if quiet_s.get(key, 0.0) >= QUIET.delay_s(2 * incident.flaps + 1)
         )
         return changes
 
-    def _due(self, conditions: Iterable[AlertCondition], known: set[AlertKey], now: float) -> list[AlertCondition]:
-        """The critical ones first."""
-        own = [each for each in conditions if known.isdisjoint(each.explained_by)]
-        held_s = self._holding.read(((each.key, each.hold_s) for each in own), now)
-        due = {each.key: each for each in own if held_s[each.key, each.hold_s] >= each.hold_s}
-        return sorted(due.values(), key=lambda each: not each.is_critical)
+    def _due(self, conditions: Iterable[AlertCondition], active: set[AlertKey], now: float) -> list[AlertCondition]:
+        """Return the uninhibited conditions that have held long enough, critical ones first."""
+        uninhibited = [condition for condition in conditions if active.isdisjoint(condition.explained_by)]
+        held_s = self._holding.read(((condition.key, condition.hold_s) for condition in uninhibited), now)
+        due = {
+            condition.key: condition
+            for condition in uninhibited
+            if held_s[condition.key, condition.hold_s] >= condition.hold_s
+        }
+        return sorted(due.values(), key=lambda condition: not condition.is_critical)
 
 
 def clipped(text: str) -> str:
-    """Nodes and containers have written parts of it."""
+    """Reduce untrusted text from nodes and containers to one line of bounded length."""
     line = one_line(text)
     return line if len(line) <= TEXT_CHARS_MAX else line[: TEXT_CHARS_MAX - 1] + "…"
 
 
 def _opened(condition: AlertCondition, resolved: Iterable[Incident], wall: float) -> Incident:
-    """Two leaders give it the same id, so only one of them can store it."""
-    earlier = [each for each in resolved if AlertKey.of(each) == condition.key]
-    named_by = (*condition.key, *(f"{each.id} {each.opened_at}" for each in earlier))
-    recent = (each for each in earlier if wall - (each.resolved_at or 0) < FLAP_WINDOW_S)
+    """Create an incident. Its id is deterministic, so only one of two competing leaders can store it."""
+    earlier = [incident for incident in resolved if AlertKey.of(incident) == condition.key]
+    named_by = (*condition.key, *(f"{incident.id} {incident.opened_at}" for incident in earlier))
+    recent = (incident for incident in earlier if wall - (incident.resolved_at or 0) < FLAP_WINDOW_S)
     return Incident(
         id=sha256(" ".join(named_by).encode()).hexdigest()[:12],
         **condition.key._asdict(),
@@ -125,5 +141,5 @@ def _opened(condition: AlertCondition, resolved: Iterable[Incident], wall: float
         summary=clipped(condition.summary),
         command=condition.command,
         opened_at=wall,
-        flaps=max((each.flaps + 1 for each in recent), default=0),
+        flaps=max((incident.flaps + 1 for incident in recent), default=0),
     )

@@ -1,4 +1,4 @@
-"""All rules. Each is asked, and the highest score wins; of equal scores, the rule that stands first."""
+"""The registry of diagnosis rules. All are evaluated and the highest score wins; ties go to the earlier rule."""
 
 from collections.abc import Iterable
 
@@ -34,29 +34,34 @@ HOST_RULES = (
 
 
 def explain_task(case: TaskCase) -> Hypothesis | None:
+    """Return the best hypothesis for a task's symptom, if any rule applies."""
     if case.symptom is Symptom.KILLED_AT_STOP:
         return lifecycle.StopSignalIgnoredRule().examine(case)
     return _best(rule.examine(case) for rule in TASK_RULES)
 
 
 def explain_service(service: ServiceFacts) -> Hypothesis | None:
+    """Return the best hypothesis about a service as a whole, if any rule applies."""
     return _best(rule.examine(service) for rule in SERVICE_RULES)
 
 
 def explain_host(host: HostFacts) -> Hypothesis | None:
+    """Return the best hypothesis about a node, if any rule applies."""
     return _best(rule.examine(host) for rule in HOST_RULES)
 
 
 def verdict_of_death(task: Task, death: TaskSnapshot) -> str:
-    """What the task's node can tell by itself, for its gossip. Empty where its status says as much."""
+    """Diagnose a crash from the node's own data, for gossip. Return "" if that adds nothing to the task's status."""
     if death.end is None or not death.end.is_failure or death.end.by is EndedBy.NOT_STARTED:
         return ""
     facts, service = DiagnosisFacts(at=death.at), ServiceFacts(id=task.service)
-    found = explain_task(TaskCase(facts, service, TaskFacts.of(task, "", None), Symptom.DIES, death))
-    if found is None or found.score <= Grounds.SYMPTOM:
+    hypothesis = explain_task(TaskCase(facts, service, TaskFacts.of(task, "", None), Symptom.DIES, death))
+    if hypothesis is None or hypothesis.score <= Grounds.SYMPTOM:
         return ""
-    return f"{'perhaps ' if found.confidence == 'low' else ''}{found.lies_in or 'it'} {found.summary}"
+    return f"{'perhaps ' if hypothesis.confidence == 'low' else ''}{hypothesis.lies_in or 'it'} {hypothesis.summary}"
 
 
-def _best(offered: Iterable[Hypothesis | None]) -> Hypothesis | None:
-    return max(filter(None, offered), key=lambda each: (not each.is_latent, each.score), default=None)
+def _best(hypotheses: Iterable[Hypothesis | None]) -> Hypothesis | None:
+    return max(
+        filter(None, hypotheses), key=lambda hypothesis: (not hypothesis.is_latent, hypothesis.score), default=None
+    )

@@ -1,4 +1,4 @@
-"""Rules about a whole service or a node, where no task can tell what is wrong."""
+"""Diagnosis rules for whole services and nodes, where no single task shows the problem."""
 
 from swarmlet.monitoring.diagnosis.cases import quoted
 from swarmlet.monitoring.diagnosis.facts import ENGINE_DOWN, HostFacts, ServiceFacts
@@ -11,10 +11,13 @@ NODES_SHOWN_MAX = 5
 
 
 class UnschedulableRule:
+    """Diagnosis rule for tasks that no node can run."""
+
     def examine(self, service: ServiceFacts) -> Hypothesis | None:
+        """Return a hypothesis with each node's reason if the service has unschedulable tasks."""
         if not service.is_unplaceable:
             return None
-        nodes = [f"{node}: {why}" for node, why in sorted(service.per_node.items())[:NODES_SHOWN_MAX]]
+        nodes = [f"{node}: {reason}" for node, reason in sorted(service.per_node.items())[:NODES_SHOWN_MAX]]
         summary, advice = (
             "has tasks that no node can take",
             "lower its reservations, loosen its constraints, or add a node",
@@ -33,23 +36,29 @@ class UnschedulableRule:
 
 
 class NoTasksRule:
+    """Diagnosis rule for a service without running tasks, which explains its callers' failures."""
+
     def examine(self, service: ServiceFacts) -> Hypothesis | None:
+        """Return a latent hypothesis if the service is scaled to 0 or all its tasks exited successfully."""
         if service.replicas == 0:
-            why, command = "it is scaled to 0", f"swarmlet service scale {service.id} 1"
-        elif not service.is_job and (wanted := [task.status for task in service.tasks if task.is_wanted]):
-            if not all(each and each.phase == "exited" and each.exit_code == 0 for each in wanted):
+            reason, command = "it is scaled to 0", f"swarmlet service scale {service.id} 1"
+        elif not service.is_job and (statuses := [task.status for task in service.tasks if task.is_wanted]):
+            if not all(status and status.phase == "exited" and status.exit_code == 0 for status in statuses):
                 return None
-            why, command = "all have exited with status 0", f"swarmlet service restart {service.id}"
+            reason, command = "all have exited with status 0", f"swarmlet service restart {service.id}"
         else:
             return None
-        summary, advice = f"has no tasks: {why}", "start it, or stop calling it"
+        summary, advice = f"has no tasks: {reason}", "start it, or stop calling it"
         return Hypothesis(RootCause.NO_TASKS, Grounds.MEASURED, summary, (), advice, command, is_latent=True)
 
 
 class AwaitedDependencyRule:
+    """Diagnosis rule for a service that waits for its `depends_on` services."""
+
     def examine(self, service: ServiceFacts) -> Hypothesis | None:
+        """Return a hypothesis if the service is waiting for a dependency."""
         words = service.problem.replace(",", " ").split()
-        awaited = tuple(each for each in service.depends_on if each.partition(".")[2] in words)
+        awaited = tuple(dependency for dependency in service.depends_on if dependency.partition(".")[2] in words)
         if not awaited or "wait" not in service.problem:
             return None
         return Hypothesis(
@@ -64,7 +73,10 @@ class AwaitedDependencyRule:
 
 
 class PublishedPortTakenRule:
+    """Diagnosis rule for a published port that a node cannot bind."""
+
     def examine(self, service: ServiceFacts) -> Hypothesis | None:
+        """Return a hypothesis if a node cannot listen on one of the service's published ports."""
         if not service.closed_ports:
             return None
         return Hypothesis(
@@ -78,9 +90,10 @@ class PublishedPortTakenRule:
 
 
 class FailedAttemptRule:
-    """A rollout or a run has failed, and none of its tasks says why."""
+    """Fallback diagnosis rule for a failed rollout or job run that no task explains."""
 
     def examine(self, service: ServiceFacts) -> Hypothesis | None:
+        """Return a lowest-score hypothesis if the last rollout or job run failed."""
         if not service.failure:
             return None
         summary = "failed in its last run" if service.is_job else "was rolled back"
@@ -90,7 +103,10 @@ class FailedAttemptRule:
 
 
 class NodeDownRule:
+    """Diagnosis rule for a node that is down."""
+
     def examine(self, host: HostFacts) -> Hypothesis | None:
+        """Return a hypothesis if the node is unreachable."""
         if host.is_alive:
             return None
         advice = "check the host, its network and its agent (systemctl status swarmlet)"
@@ -99,16 +115,22 @@ class NodeDownRule:
 
 
 class EngineDownRule:
+    """Diagnosis rule for a node whose container engine does not respond."""
+
     def examine(self, host: HostFacts) -> Hypothesis | None:
-        said = tuple(each for each in host.problems if ENGINE_DOWN in each)
-        if not said:
+        """Return a hypothesis if the node reports that its container engine is down."""
+        problems = tuple(problem for problem in host.problems if ENGINE_DOWN in problem)
+        if not problems:
             return None
         summary, advice = "has a container engine that does not answer", "check Podman on that host"
-        return Hypothesis(RootCause.ENGINE_DOWN, Grounds.MEASURED, summary, said, advice, "swarmlet doctor")
+        return Hypothesis(RootCause.ENGINE_DOWN, Grounds.MEASURED, summary, problems, advice, "swarmlet doctor")
 
 
 class NodeDiskFullRule:
+    """Diagnosis rule for a node with a full disk."""
+
     def examine(self, host: HostFacts) -> Hypothesis | None:
+        """Return a hypothesis if the node's data disk is full."""
         if host.disk is None or not (fact := fullness(host.disk)):
             return None
         summary, advice = DiskFullRule.summary, "free space on that host (podman image prune)"
@@ -116,7 +138,10 @@ class NodeDiskFullRule:
 
 
 class NodeClockRule:
+    """Diagnosis rule for a node with clock skew."""
+
     def examine(self, host: HostFacts) -> Hypothesis | None:
+        """Return a hypothesis if the node's clock differs too much from the voters'."""
         if abs(host.clock_ahead_s) < CLOCK_OFF_S:
             return None
         summary = clock_in_words(host.clock_ahead_s)
@@ -124,7 +149,10 @@ class NodeClockRule:
 
 
 class NodeProblemRule:
+    """Fallback diagnosis rule for any other problem that a node reports."""
+
     def examine(self, host: HostFacts) -> Hypothesis | None:
+        """Return a lowest-score hypothesis if the node reports any problem."""
         if not host.problems:
             return None
         summary, advice = "reports a problem", "examine that host"

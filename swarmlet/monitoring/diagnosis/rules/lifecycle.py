@@ -1,4 +1,4 @@
-"""Rules about how a task starts and ends. Most of them describe a symptom, and win only where no cause is known."""
+"""Diagnosis rules for how a task starts and exits. Most describe a symptom, and win only if no cause is known."""
 
 import re
 
@@ -12,23 +12,26 @@ from swarmlet.monitoring.diagnosis.rules.rule import TaskRule
 
 AT_START_S = 3.0
 FAULTS = ("SIGSEGV", "SIGBUS", "SIGILL", "SIGFPE", "SIGSYS")
-"""The kernel sends these for what the program did. A program that aborts has usually said why."""
+"""Signals that the kernel sends for program faults. SIGABRT is excluded: an aborting program usually logs why."""
 _STARTING = re.compile(r"(?i)\b(starting|loading|initiali[sz]ing|warm(ing|-?up)|migrati|booting|recovering|replaying)")
 _ERROR = re.compile(r"(?i)^(?!.{0,60}warn).*(error|exception|fatal|panic|fail|assert|abort)")
 _CLOSED = re.compile(r"(?i)refused|connect call failed|(can't|couldn't|failed to) connect")
 
 
 class SignalRule(TaskRule):
+    """Diagnosis rule for a task killed by a signal that swarmlet did not send."""
+
     cause = RootCause.SIGNAL
     advice = "swarmlet did not send it: look for a bug in native code, or for a process that sends it"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if a signal killed the task, naming the sender if known."""
         end = case.run.end
         if end is None or not end.signal or end.by not in (EndedBy.ITSELF, EndedBy.SIGNAL):
             return None
-        if end.sender is not None:  # a container may have chosen the name, so the summary leaves it out
-            found = self.offer(case, Grounds.CONFIRMED, f"is killed by {end.signal}", f"{end.sender} sent it")
-            return replace(found, advice="find out who runs the process that sent the signal, and why")
+        if end.sender is not None:  # a container may control the name, so the summary omits it
+            hypothesis = self.offer(case, Grounds.CONFIRMED, f"is killed by {end.signal}", f"{end.sender} sent it")
+            return replace(hypothesis, advice="find out who runs the process that sent the signal, and why")
         if end.signal == "SIGKILL" and "oom_kill" not in case.run.gauges.memory_events:
             doubt = "its node could not read whether the OOM killer sent it: check its memory limit first"
             return self.offer(case, Grounds.CIRCUMSTANTIAL, "is killed by SIGKILL", doubt)
@@ -37,19 +40,25 @@ class SignalRule(TaskRule):
 
 
 class CrashAtStartRule(TaskRule):
+    """Diagnosis rule for an unexplained crash during startup."""
+
     cause = RootCause.CRASH_AT_START
     advice = "no rule knows this error: read what the program printed last"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if the task crashed before it was ready, or within seconds of starting."""
         if not _has_crashed(case) or _has_worked(case):
             return None
         return _with_last_error(case, self.offer(case, Grounds.SYMPTOM, "crashes as it starts"))
 
 
 class CrashAfterRunningRule(TaskRule):
+    """Diagnosis rule for an unexplained crash of a task that had been working."""
+
     cause, advice = RootCause.CRASH_AFTER_RUNNING, CrashAtStartRule.advice
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if the task crashed after it had been ready."""
         if not _has_crashed(case) or not _has_worked(case):
             return None
         summary = f"crashes after it has run for {span_in_words(case.ran_s)}"
@@ -57,22 +66,28 @@ class CrashAfterRunningRule(TaskRule):
 
 
 class ExitZeroLoopRule(TaskRule):
+    """Diagnosis rule for a task that keeps exiting successfully and being restarted."""
+
     cause, command = RootCause.EXIT_ZERO_LOOP, "swarmlet service inspect {service}"
     advice = "keep a server in the foreground; give work that ends `restart: on-failure`, or make it a job"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if the task repeatedly exits with status 0."""
         if case.symptom is not Symptom.DIES or case.ended_by is not EndedBy.ITSELF or _has_crashed(case):
             return None
         return self.offer(case, Grounds.CIRCUMSTANTIAL + 1, "exits with status 0, and is started again and again")
 
 
 class StopSignalIgnoredRule(TaskRule):
+    """Diagnosis rule for a task that ignores its stop signal."""
+
     cause = RootCause.STOP_SIGNAL_IGNORED
     advice = (
         "handle SIGTERM (`exec` the program in a script), or set `init: true`, `stop_signal` or `stop_grace_period`"
     )
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if the task was killed at the end of its stop grace period."""
         grace_s = case.task.template.stop_grace_s
         if case.symptom is not Symptom.KILLED_AT_STOP or not grace_s:
             return None
@@ -80,27 +95,33 @@ class StopSignalIgnoredRule(TaskRule):
 
 
 class FailingProbeRule(TaskRule):
+    """Diagnosis rule for a failing health or readiness probe."""
+
     cause = RootCause.FAILING_PROBE
     advice = "make the probe's command, port and path fit the program, or mend what its answer says"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if the task fails its probe, scored higher if the probe is misconfigured."""
         probe = case.failed_probe
         if probe is None and case.ended_by is not EndedBy.HEALTH_CHECK:
             return None
-        answer = quoted(probe.message if probe else case.reason)
+        message = quoted(probe.message if probe else case.reason)
         output = f"{BY_PROBE}: {quoted(probe.output)}" if probe and probe.output.strip() else ""
         if mistake := _mistake_of_probe(case):
-            return replace(self.offer(case, Grounds.SAID, f"fails its probe, which {mistake}", output), quote=answer)
+            return replace(self.offer(case, Grounds.SAID, f"fails its probe, which {mistake}", output), quote=message)
         return replace(
-            self.offer(case, Grounds.SYMPTOM, "fails its probe", output, throttling(case.run.gauges)), quote=answer
+            self.offer(case, Grounds.SYMPTOM, "fails its probe", output, throttling(case.run.gauges)), quote=message
         )
 
 
 class ProbeTooEarlyRule(TaskRule):
+    """Diagnosis rule for a health check whose start period is too short."""
+
     cause, command = RootCause.PROBE_TOO_EARLY, "swarmlet service inspect {service}"
     advice = "set `healthcheck.start_period` to more than the program needs to start"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if the task was declared unhealthy while it was still starting."""
         if not _is_condemned(case) or not (sign := _sign_of_starting(case)):
             return None
         period = f"its start period is {case.task.template.start_period_s:g} s"
@@ -109,10 +130,13 @@ class ProbeTooEarlyRule(TaskRule):
 
 
 class SlowStartRule(TaskRule):
+    """Diagnosis rule for a task that is taking long to start."""
+
     cause = RootCause.SLOW_START
     advice = "wait, or see in its log what takes so long"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if the task is not ready yet but appears to be starting."""
         if case.symptom is not Symptom.UNREADY or case.run.was_ready or _is_condemned(case) or not case.ran_s:
             return None
         period_s = case.task.template.start_period_s
@@ -124,10 +148,13 @@ class SlowStartRule(TaskRule):
 
 
 class UnknownCauseRule(TaskRule):
+    """Fallback diagnosis rule for a failing task that no other rule explains."""
+
     cause = RootCause.UNKNOWN
     advice = "no rule explains this: 'swarmlet diagnose --bundle FILE' writes all facts"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a lowest-score hypothesis if the task is failing."""
         if not case.fails:
             return None
         return replace(self.offer(case, Grounds.NONE, "fails for an unknown reason"), quote=quoted(case.reason))
@@ -141,12 +168,12 @@ def _has_worked(case: TaskCase) -> bool:
     return case.run.was_ready and case.ran_s >= AT_START_S
 
 
-def _with_last_error(case: TaskCase, found: Hypothesis) -> Hypothesis:
+def _with_last_error(case: TaskCase, hypothesis: Hypothesis) -> Hypothesis:
     lines = [line.text for line in case.run.lines if line.text.strip()]
     if not lines:
-        return found
+        return hypothesis
     last = quoted(next((text for text in lines[:-30:-1] if not text[0].isspace() and _ERROR.search(text)), lines[-1]))
-    return replace(found, quote=last, evidence=(*found.evidence, f"it printed: {last}"))
+    return replace(hypothesis, quote=last, evidence=(*hypothesis.evidence, f"it printed: {last}"))
 
 
 def _is_condemned(case: TaskCase) -> bool:
@@ -163,7 +190,9 @@ def _mistake_of_probe(case: TaskCase) -> str:
         return "needs a program that the image can't run"
     if "404 not found" in probe.message.lower():
         return "asks for a path that the program does not have"
-    reachable = [each for each in listening if each.endswith(f":{port}") and not each.startswith(("127.", "[::1]"))]
+    reachable = [
+        address for address in listening if address.endswith(f":{port}") and not address.startswith(("127.", "[::1]"))
+    ]
     if port and listening and not reachable:
         return f"asks at port {port} from outside while the program listens at {', '.join(listening[:3])}"
     return ""

@@ -1,4 +1,4 @@
-"""Rules about what runs out: memory, processes, descriptors, disk space. A task that only uses much is not at fault."""
+"""Diagnosis rules for exhausted memory, pids, file descriptors and disk space. High usage alone is not a fault."""
 
 from abc import abstractmethod
 from itertools import pairwise
@@ -11,20 +11,23 @@ from swarmlet.monitoring.diagnosis.hypotheses import Grounds, Hypothesis, RootCa
 from swarmlet.monitoring.diagnosis.rules.rule import PhraseRule, TaskRule, score_of
 
 LEAK_S_MIN = 4.0
-"""What fills its memory faster needs that memory to start."""
+"""A program that fills its memory faster than this needs that memory to start."""
 LIVING_LEAK_S_MIN = 30.0
-"""Caches grow, too, at first."""
+"""How long a running task must grow before a leak is suspected, since caches also grow at first."""
 NEARLY_ALL = 0.9
 THROTTLED_SHARE = 0.25
 FULL_BYTES = 4 * 2**20
 
 
 class OutOfMemoryRule(PhraseRule):
+    """Diagnosis rule for a task that runs out of memory."""
+
     cause = RootCause.OUT_OF_MEMORY
     summary = "runs out of memory"
     advice = "raise `deploy.resources.limits.memory`, or fit the program's heap and workers to it"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if the OOM killer hit the task or its output reports a lack of memory."""
         gauges = case.run.gauges
         kills, limit = gauges.memory_events.get("oom_kill", 0), gauges.memory_limit_bytes
         if not kills and case.ended_by is not EndedBy.OUT_OF_MEMORY:
@@ -37,12 +40,13 @@ class OutOfMemoryRule(PhraseRule):
 
 
 class MemoryLeakRule(TaskRule):
-    """Memory grew in each third of the run, and has run out or is about to."""
+    """Diagnosis rule for a memory leak."""
 
     cause = RootCause.MEMORY_LEAK
     advice = "find what the program keeps (a heap profile), or bound its cache; a higher limit only delays the end"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if memory grew in each third of the run, and has run out or is about to."""
         history, limit = case.run.memory_history, case.run.gauges.memory_limit_bytes
         if len(history) < 3:
             return None
@@ -63,62 +67,75 @@ class MemoryLeakRule(TaskRule):
 
 
 class ExhaustionRule(PhraseRule):
-    """A program that meets a limit may not say so."""
+    """Base class of diagnosis rules for exhausted resources, which a program may not report in its output."""
 
     harms_serving = True
 
     @abstractmethod
-    def confirmation(self, case: TaskCase, clue: Clue | None) -> str: ...
+    def confirmation(self, case: TaskCase, clue: Clue | None) -> str:
+        """Describe the measurement that shows the exhaustion, or return an empty string."""
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if a measurement or the task's output shows that the resource is exhausted."""
         clue = case.clues.get(self.cause)
         if not (fact := self.confirmation(case, clue)):
             return super().examine(case)
-        found = self.offer(case, score_of(clue, is_confirmed=True), self.summary, fact, clue=clue)
-        return replace(found, is_latent=not case.fails and clue is None)
+        hypothesis = self.offer(case, score_of(clue, is_confirmed=True), self.summary, fact, clue=clue)
+        return replace(hypothesis, is_latent=not case.fails and clue is None)
 
 
 class PidsLimitRule(ExhaustionRule):
+    """Diagnosis rule for a task that hits its process limit."""
+
     cause = RootCause.PIDS_LIMIT
     summary = "starts more processes or threads than its limit allows"
     advice = "find what forks without end (`init: true` reaps zombies), or raise `pids_limit`"
 
     def confirmation(self, case: TaskCase, clue: Clue | None) -> str:
+        """Describe how many forks the kernel refused, or return an empty string."""
         refused, limit = case.run.gauges.forks_refused, case.run.gauges.pids_limit
         return (
             f"the kernel refused {refused} of its forks; its limit is {limit or 'that of its node'}" if refused else ""
         )
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
-        found, gauges = super().examine(case), case.run.gauges
-        if found is None or not gauges.forks_refused:
-            return found
-        if is_near(gauges.pids, gauges.pids_limit) or RootCause.OUT_OF_MEMORY in case.clues:  # as .NET calls it
-            return replace(found, score=Grounds.CONFIRMED, is_latent=False)
-        return found
+        """Return a hypothesis if the task could not fork, scored higher if it is near its pids limit."""
+        hypothesis, gauges = super().examine(case), case.run.gauges
+        if hypothesis is None or not gauges.forks_refused:
+            return hypothesis
+        # .NET reports it as out of memory
+        if is_near(gauges.pids, gauges.pids_limit) or RootCause.OUT_OF_MEMORY in case.clues:
+            return replace(hypothesis, score=Grounds.CONFIRMED, is_latent=False)
+        return hypothesis
 
 
 class OpenFilesLimitRule(ExhaustionRule):
+    """Diagnosis rule for a task that runs out of file descriptors."""
+
     cause = RootCause.OPEN_FILES_LIMIT
     summary = "opens more files and connections than its limit allows"
     advice = "find what the program does not close, or raise `ulimits.nofile`"
 
     def confirmation(self, case: TaskCase, clue: Clue | None) -> str:
+        """Describe the open file count if it is near the limit, or return an empty string."""
         used, limit = case.run.gauges.open_files, case.run.gauges.open_files_limit
         return f"it had {used} of {limit} files open" if is_near(used, limit) else ""
 
 
 class DiskFullRule(ExhaustionRule):
+    """Diagnosis rule for a task whose disk or volume is full."""
+
     cause = RootCause.DISK_FULL
     summary = "has no space left on a disk"
     advice = "free space there, or give the volume or `tmpfs` more"
 
     def confirmation(self, case: TaskCase, clue: Clue | None) -> str:
+        """Describe the task's first full disk, or return an empty string."""
         return next(filter(None, map(fullness, case.run.disks)), "")
 
 
 def fullness(disk: DiskSpace) -> str:
-    """Empty where the disk has room."""
+    """Describe a disk that is out of space or inodes, or return an empty string."""
     name = disk.path or "the disk of the agent's data"
     if disk.read_only or not disk.size_bytes:
         return ""
@@ -128,10 +145,11 @@ def fullness(disk: DiskSpace) -> str:
 
 
 def is_near(used: int | None, limit: int | None) -> bool:
+    """Return whether usage has reached 90% of a limit."""
     return bool(used and limit and used >= NEARLY_ALL * limit)
 
 
 def throttling(gauges: TaskGauges) -> str:
-    """Empty where its CPU limit seldom holds a task back."""
+    """Describe significant CPU throttling, or return an empty string."""
     share = (gauges.cpu_periods_throttled or 0) / (gauges.cpu_periods or 1)
     return f"its CPU limit throttled it {share:.0%} of the time" if share >= THROTTLED_SHARE else ""

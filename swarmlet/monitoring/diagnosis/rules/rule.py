@@ -1,4 +1,4 @@
-"""What a rule about a task is. Most rules recognise a program's words and look for a fact that confirms them."""
+"""Base classes for task diagnosis rules. Most rules match an error message and look for a fact that confirms it."""
 
 from abc import ABC, abstractmethod
 from typing import ClassVar
@@ -10,40 +10,46 @@ from swarmlet.monitoring.diagnosis.hypotheses import Grounds, Hypothesis, RootCa
 
 
 class TaskRule(ABC):
+    """Base class of the rules that diagnose one root cause in a task."""
+
     cause: ClassVar[RootCause]
     advice: ClassVar[str]
     command: ClassVar[str] = ""
-    """With `{service}` and `{task}`. Empty: the command that shows what the task printed."""
+    """The suggested command, with `{service}` and `{task}` placeholders. Defaults to showing the task's output."""
 
     @abstractmethod
-    def examine(self, case: TaskCase) -> Hypothesis | None: ...
+    def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if the rule's root cause fits the task, otherwise None."""
 
     def offer(self, case: TaskCase, score: int, summary: str, *evidence: str, clue: Clue | None = None) -> Hypothesis:
-        """Empty lines of evidence are left out."""
+        """Build a hypothesis with this rule's cause, advice and command. Empty evidence lines are omitted."""
         lines = tuple(filter(None, (str(clue or ""), *evidence)))
         command = self.command.format(service=case.service.id, task=case.task.id) or case.logs_command
         return Hypothesis(self.cause, score, summary, lines, self.advice, command, clue.quote if clue else "")
 
 
 class PhraseRule(TaskRule):
+    """Base class of the diagnosis rules that match known error messages in a task's output."""
+
     summary: ClassVar[str]
     harms_serving: ClassVar[bool] = False
-    """The words alone make a finding even of a task that serves, if it prints little else."""
+    """Whether the message alone causes a finding for a ready task, if it dominates the output."""
 
     def confirmation(self, case: TaskCase, clue: Clue) -> str:
-        """A fact that agrees with the clue; empty where none does."""
+        """Describe a fact that confirms the clue, or return an empty string."""
         return ""
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if the task's output has a clue for this rule's cause."""
         if (clue := case.clues.get(self.cause)) is None:
             return None
         fact = self.confirmation(case, clue)
-        found = self.offer(case, score_of(clue, is_confirmed=bool(fact)), self.summary, fact, clue=clue)
-        return replace(found, is_latent=not (case.fails or (self.harms_serving and clue.is_dominant)))
+        hypothesis = self.offer(case, score_of(clue, is_confirmed=bool(fact)), self.summary, fact, clue=clue)
+        return replace(hypothesis, is_latent=not (case.fails or (self.harms_serving and clue.is_dominant)))
 
 
 def score_of(clue: Clue | None, *, is_confirmed: bool) -> int:
-    """Of a clue, of a fact, or of both."""
+    """Return the hypothesis score for a clue, a confirming fact, or both."""
     if clue is None:
         return Grounds.CIRCUMSTANTIAL
     return min(clue.weight + (Grounds.CONFIRMED - Grounds.SAID) * is_confirmed, Grounds.CONFIRMED)

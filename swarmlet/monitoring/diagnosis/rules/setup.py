@@ -1,4 +1,4 @@
-"""Rules about what a task was given: its image, command, environment, files and rights."""
+"""Diagnosis rules for a task's configuration: its image, command, environment, files and permissions."""
 
 from msgspec.structs import replace
 
@@ -12,14 +12,17 @@ INSPECT = "swarmlet service inspect {service}"
 NOT_FOUND, EX_CONFIG = 127, 78
 """Exit statuses, by the conventions of shells and of sysexits.h."""
 CLOCK_OFF_S = 30.0
-"""Tokens and signatures usually allow for less."""
+"""Tokens and signatures usually tolerate less skew than this."""
 
 
 class BadImageRule(TaskRule):
+    """Diagnosis rule for an image that cannot be pulled."""
+
     cause, command = RootCause.BAD_IMAGE, "swarmlet task retry {task}"
     advice = "correct the name and tag in `image`; or push the image, or log the node in to its registry, and retry"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if the task did not start because its image is unavailable."""
         if case.symptom is not Symptom.NOT_STARTED or "can't be had" not in case.reason:
             return None
         if case.clues.keys() & {RootCause.WRONG_ARCHITECTURE, RootCause.DISK_FULL}:
@@ -28,24 +31,31 @@ class BadImageRule(TaskRule):
 
 
 class WrongArchitectureRule(PhraseRule):
+    """Diagnosis rule for an image built for another CPU architecture."""
+
     cause, command = RootCause.WRONG_ARCHITECTURE, INSPECT
     summary = "has a program that was built for another processor"
     advice = "build the image for the node's platform, or set `platform`; a script needs a first line like #!/bin/sh"
 
     def confirmation(self, case: TaskCase, clue: Clue) -> str:
+        """Describe the node's CPU architecture, if known."""
         return f"{case.host.name} is {case.host.architecture}" if case.host.architecture else ""
 
 
 class WrongCommandRule(PhraseRule):
+    """Diagnosis rule for a command or entrypoint that the image cannot run."""
+
     cause, command = RootCause.WRONG_COMMAND, INSPECT
     summary = "has a command that its image can't run"
     advice = "correct `command` or `entrypoint`: the program must be in the image and know the arguments"
 
     def confirmation(self, case: TaskCase, clue: Clue | None) -> str:
+        """Describe exit status 127 (command not found), or return an empty string."""
         is_missing = case.run.end is not None and case.run.end.exit_code == NOT_FOUND
         return f"exit status {NOT_FOUND} means that a program was not found" if is_missing else ""
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if the output or exit status shows a missing command or invalid arguments."""
         if (clue := case.clues.get(self.cause)) is not None:
             return None if clue.source == BY_PROBE else super().examine(case)
         fact = self.confirmation(case, None)
@@ -53,27 +63,35 @@ class WrongCommandRule(PhraseRule):
 
 
 class MissingLibraryRule(PhraseRule):
+    """Diagnosis rule for a library or module that is missing from the image."""
+
     cause = RootCause.MISSING_LIBRARY
     summary = "needs a library or module that its image lacks"
     advice = "install it in the image, and check that no volume hides its folder"
 
 
 class MissingVariableRule(PhraseRule):
+    """Diagnosis rule for a required environment variable that is not set."""
+
     cause, command = RootCause.MISSING_VARIABLE, INSPECT
     summary = "needs an environment variable that is not set"
     advice = "set it under `environment` and deploy again"
 
     def confirmation(self, case: TaskCase, clue: Clue) -> str:
+        """Name a variable from the error message that the service does not set, if there is one."""
         unset = [name for name in VARIABLE.findall(clue.text) if name not in case.task.template.variables]
         return f"the service gives {unset[0]} no value" if unset else ""
 
 
 class MissingSecretRule(PhraseRule):
+    """Diagnosis rule for a secret that the program needs but is not mounted."""
+
     cause, command = RootCause.MISSING_SECRET, INSPECT
     summary = "needs a secret that it does not get"
     advice = "list the secret under the service's `secrets`, with the `target` that the program reads"
 
     def confirmation(self, case: TaskCase, clue: Clue) -> str:
+        """List the mounted secrets if the error message refers to a secret that is not among them."""
         mounted = case.task.template.secrets
         if "/run/secrets/" not in clue.text or any(path in clue.text for path in mounted):
             return ""
@@ -81,41 +99,52 @@ class MissingSecretRule(PhraseRule):
 
 
 class LostVariableRule(TaskRule):
-    """The same program worked before, was given something else, and now ends early without saying why."""
+    """Diagnosis rule for an unexplained early exit after a deploy removed an environment variable."""
 
     cause, advice = RootCause.MISSING_VARIABLE, "undo that change, or adapt the program to it"
     prefix, change, what = "environment.", " removed", "has lost its variable"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if the same program exits early since a matching configuration change."""
         changes = case.revision.changes if case.revision else ()
-        lost = [each.split()[0] for each in changes if each.startswith(self.prefix) and each.endswith(self.change)]
-        is_another_program = any(each.startswith(("image", "command", "entrypoint")) for each in changes)
+        lost = [
+            change.split()[0] for change in changes if change.startswith(self.prefix) and change.endswith(self.change)
+        ]
+        is_another_program = any(change.startswith(("image", "command", "entrypoint")) for change in changes)
         if not lost or is_another_program or case.ended_by is not EndedBy.ITSELF or case.ran_s > LOOP_RUN_S_MAX:
             return None
-        names = " and ".join(each.removeprefix(self.prefix) for each in lost)
+        names = " and ".join(change.removeprefix(self.prefix) for change in lost)
         last = [f"its last line was: {quoted(line.text)}" for line in case.run.lines[-1:]]
         return self.offer(case, Grounds.SYMPTOM + 10, f"crashes, and {self.what} {names}", *last)
 
 
 class LostSecretRule(LostVariableRule):
+    """Diagnosis rule for an unexplained early exit after a deploy removed a secret."""
+
     cause = RootCause.MISSING_SECRET
     prefix, what = "files./run/secrets/", "has lost its secret"
 
 
 class ChangedFileRule(LostVariableRule):
+    """Diagnosis rule for an unexplained early exit after a deploy changed a mounted file."""
+
     cause = RootCause.BAD_CONFIGURATION
     prefix, change, what = "files.", " changed", "has a new version of"
 
 
 class BadConfigurationRule(PhraseRule):
+    """Diagnosis rule for a program that rejects its configuration."""
+
     cause = RootCause.BAD_CONFIGURATION
     summary = "rejects its configuration"
     advice = "correct the file at the place that the program names, and deploy again"
 
     def confirmation(self, case: TaskCase, clue: Clue) -> str:
+        """Name the mounted config file that the error message mentions, if there is one."""
         return next((f"{path} is one of its configs" for path in case.task.template.configs if path in clue.text), "")
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if the output or exit status 78 indicates a configuration error."""
         if self.cause in case.clues or case.run.end is None or case.failed_probe or not case.run.end.is_failure:
             return super().examine(case)
         for line in case.run.lines[-1:]:
@@ -123,55 +152,68 @@ class BadConfigurationRule(PhraseRule):
             if fact := self.confirmation(case, clue):
                 return self.offer(case, Grounds.CIRCUMSTANTIAL, self.summary, fact, clue=clue)
         fact = f"exit status {EX_CONFIG} means an error in the configuration"
-        is_said = case.run.end.exit_code == EX_CONFIG
-        return self.offer(case, Grounds.CIRCUMSTANTIAL, self.summary, fact) if is_said else None
+        is_config_error = case.run.end.exit_code == EX_CONFIG
+        return self.offer(case, Grounds.CIRCUMSTANTIAL, self.summary, fact) if is_config_error else None
 
 
 class BadCredentialsRule(PhraseRule):
+    """Diagnosis rule for a failed login, such as to a database."""
+
     cause = RootCause.BAD_CREDENTIALS
     summary = "fails to log in"
     advice = "give client and server the same user and password; a database keeps the first ones in its volume"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
-        return super().examine(case) if case.fails else None  # a server prints the same about its clients
+        """Return a hypothesis if a failing task's output shows an authentication error."""
+        return super().examine(case) if case.fails else None  # a healthy server logs the same errors about its clients
 
 
 class PortClashRule(PhraseRule):
+    """Diagnosis rule for a program whose listening port is already in use."""
+
     cause, command = RootCause.PORT_CLASH, INSPECT
     summary = "listens on a port that is taken"
     advice = "choose another port, or stop the other program; a pod shares its ports, and so does `network_mode: host`"
 
 
 class ReadOnlyPathRule(PhraseRule):
+    """Diagnosis rule for a write to a read-only path."""
+
     cause, command, harms_serving = RootCause.READ_ONLY_PATH, INSPECT, True
     summary = "writes to a path that is read-only"
     advice = "mount a volume or a `tmpfs` at that path, or remove `read_only` or `:ro`"
 
     def confirmation(self, case: TaskCase, clue: Clue) -> str:
+        """Name the read-only mount that the error message mentions, if there is one."""
         paths = [path for path in case.task.template.read_only_paths if path in clue.text]
         return f"the service declares {max(paths, key=len)} read-only" if paths else ""
 
 
 class PermissionDeniedRule(PhraseRule):
+    """Diagnosis rule for a missing file permission or capability."""
+
     cause, command = RootCause.PERMISSION_DENIED, INSPECT
     summary = "lacks a permission"
     advice = "make the file's owner and mode fit the service's `user`, or add the capability with `cap_add`"
 
 
 class CertificateExpiredRule(PhraseRule):
+    """Diagnosis rule for a task that encounters an expired certificate."""
+
     cause, harms_serving = RootCause.CERTIFICATE_EXPIRED, True
     summary = "meets a certificate that has expired"
     advice = "renew the certificate; if it is valid, update the CA certificates in the image"
 
 
 class ClockOffRule(PhraseRule):
-    """To a node whose clock is ahead, valid certificates and tokens look expired."""
+    """Diagnosis rule for clock skew. On a node whose clock is ahead, valid certificates and tokens look expired."""
 
     cause, command, harms_serving = RootCause.CLOCK_OFF, "swarmlet doctor", True
     summary = "disagrees with another party about the time"
     advice = "synchronise the clocks (timedatectl set-ntp true, or chrony)"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
+        """Return a hypothesis if the task reports a time mismatch, or fails on a node with clock skew."""
         ahead_s = case.host.clock_ahead_s
         if abs(ahead_s) < CLOCK_OFF_S:
             return super().examine(case)
@@ -179,9 +221,10 @@ class ClockOffRule(PhraseRule):
         if clue is None and not case.fails:
             return None
         last = [f"its last line was: {quoted(line.text)}" for line in case.run.lines[-1:] if clue is None]
-        found = self.offer(case, score_of(clue, is_confirmed=True), clock_in_words(ahead_s), *last, clue=clue)
-        return replace(found, lies_in=case.host.name)
+        hypothesis = self.offer(case, score_of(clue, is_confirmed=True), clock_in_words(ahead_s), *last, clue=clue)
+        return replace(hypothesis, lies_in=case.host.name)
 
 
 def clock_in_words(ahead_s: float) -> str:
+    """Describe how far a node's clock is ahead of or behind the others."""
     return f"has a clock that is {span_in_words(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'} the others"

@@ -1,1 +1,1 @@
-"""Which certificates the cluster needs, and how it comes by them."""
+"""Pure logic that decides which certificates the cluster needs and drives their ACME orders."""

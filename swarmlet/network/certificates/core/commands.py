@@ -1,4 +1,4 @@
-"""What people ask of certificates, as transactions. Raise `Refused` where that can't be. Pure."""
+"""Builds the transactions for user commands on certificates. Raises `Refused` for invalid requests. Pure."""
 
 from functools import reduce
 
@@ -11,15 +11,15 @@ from swarmlet.workloads.admission.refusals import AdmissionRefusal, unknown
 
 
 def renewed(state: ClusterState, host: str) -> Transaction:
-    """An authority is asked for the host's next certificate at once, however often it has refused one."""
+    """Build the transaction that renews a host's ACME certificate now, skipping any retry backoff."""
     steps = [
-        each.changed(f"renew the certificate of {host}", wait_until=0.0)
-        for each in state.tables[ORDERS].objects.values()
-        if host in each.value.names
+        order.changed(f"renew the certificate of {host}", wait_until=0.0)
+        for order in state.tables[ORDERS].objects.values()
+        if host in order.value.names
     ] or [
-        each.changed(f"renew the certificate of {host}", renew_at=0.0)
-        for each in state.tables[CERTIFICATES].objects.values()
-        if each.value.source is Source.ACME and host in each.value.names
+        certificate.changed(f"renew the certificate of {host}", renew_at=0.0)
+        for certificate in state.tables[CERTIFICATES].objects.values()
+        if certificate.value.source is Source.ACME and host in certificate.value.names
     ]
     if not steps:
         if host not in hosts_of(state):
@@ -31,9 +31,9 @@ def renewed(state: ClusterState, host: str) -> Transaction:
 
 
 def removed(state: ClusterState, host: str) -> Transaction:
-    """Of those that were imported."""
-    found = state.tables[CERTIFICATES].objects.get(f"{Source.IMPORTED}/{host}")
-    if found is None:
-        imported = sorted(each.name for each in certificates_of(state, Source.IMPORTED))
+    """Build the transaction that removes a host's imported certificate."""
+    stored = state.tables[CERTIFICATES].objects.get(f"{Source.IMPORTED}/{host}")
+    if stored is None:
+        imported = sorted(certificate.name for certificate in certificates_of(state, Source.IMPORTED))
         raise unknown("imported certificate", CERTIFICATES + host, host, imported)
-    return found.deleted(f"remove the certificate of {host}")
+    return stored.deleted(f"remove the certificate of {host}")

@@ -1,7 +1,7 @@
-"""Which hosts the cluster answers for over HTTPS, and with which certificate each. Pure.
+"""Determines which hosts the cluster serves over HTTPS, and selects a certificate for each. Pure.
 
-A certificate that is valid comes before one that isn't, an imported one before one that was got by ACME, the host's own
-before that of `*.parent`, and then the one that ends later.
+In order of priority, it prefers a valid certificate, an imported one over ACME, an exact name over `*.parent`, and the
+later expiry.
 """
 
 from collections.abc import Collection, Iterator
@@ -17,21 +17,21 @@ NOT_PUBLIC = frozenset(
         "localhost", "onion", "private", "test",
     }
 )  # fmt: skip
-"""Last labels that no public authority certifies: reserved (RFC 6761), or meant for networks of one's own."""
+"""Top-level domains that no public CA certifies: reserved (RFC 6761) or used for private networks."""
 
 
 def hosts_of(state: ClusterState) -> frozenset[str]:
-    """Those that routes name, patterns among them; `ANY` where one names none."""
-    return frozenset(route.host or ANY for each in state.services.values() for route, _ in each.value.spec.answered)
+    """Return the host names and wildcards of all ingress routes, including `ANY` for a route without a host."""
+    return frozenset(route.host or ANY for stored in state.services.values() for route, _ in stored.value.spec.answered)
 
 
 def pattern_of(host: str) -> str:
-    """The one that covers it; a pattern's is itself."""
+    """Return the wildcard name that covers a host. A wildcard covers itself."""
     return WILDCARD + host.partition(".")[2]
 
 
 def why_not_public(host: str, by_dns: bool) -> str:
-    """What keeps public authorities from certifying it; empty where nothing does. `by_dns`: names can be proved so."""
+    """Return why a public CA cannot certify the host, or an empty string. `by_dns` means DNS-01 is available."""
     if is_ip_address(host):
         return "it is an address"
     name = host.removeprefix(WILDCARD)
@@ -43,39 +43,45 @@ def why_not_public(host: str, by_dns: bool) -> str:
 
 
 def certificates_of(state: ClusterState, *sources: Source) -> Iterator[Certificate]:
-    for each in state.tables[CERTIFICATES].objects.values():
-        if each.value.source in sources:
-            yield each.value
+    """Yield the stored certificates that come from the given sources."""
+    for stored in state.tables[CERTIFICATES].objects.values():
+        if stored.value.source in sources:
+            yield stored.value
 
 
 def own_authority(state: ClusterState) -> Certificate | None:
-    """It signs for hosts that have no certificate of another one."""
+    """Return the cluster's internal ingress CA, which signs for hosts that have no other certificate."""
     return next(certificates_of(state, Source.AUTHORITY), None)
 
 
 def served(state: ClusterState, hosts: Collection[str], now: float) -> dict[str, Certificate]:
-    """For hosts that have one. Names that only a certificate has are served too: a route may be for any host."""
+    """Select the best imported or ACME certificate for each host that has one.
+
+    Names that appear only in a certificate are included, since a route may match any host.
+    """
     by_name: dict[str, list[Certificate]] = {}
-    for each in certificates_of(state, Source.IMPORTED, Source.ACME):
-        for name in each.names:
-            by_name.setdefault(name, []).append(each)
-    found = {}
+    for certificate in certificates_of(state, Source.IMPORTED, Source.ACME):
+        for name in certificate.names:
+            by_name.setdefault(name, []).append(certificate)
+    selected = {}
     for host in {*hosts, *by_name}:
         candidates = [*by_name.get(host, ()), *by_name.get(pattern_of(host), ())]
         if candidates:
-            found[host] = max(candidates, key=lambda each: _rank(each, host, now))
-    return found
+            selected[host] = max(candidates, key=lambda certificate: _rank(certificate, host, now))
+    return selected
 
 
 def shown(state: ClusterState, name: str, now: float) -> tuple[str, Certificate | None]:
-    """To a client that asks for this name: the host that stands for it, and that one's certificate.
+    """Return the host entry that matches a client's server name, and its certificate.
 
-    None: the cluster's own authority signs one.
+    The certificate is None if the internal CA signs one.
     """
     hosts = hosts_of(state)
-    found = served(state, hosts, now)
-    host = next((each for each in (name, pattern_of(name)) if each in hosts or each in found), ANY)
-    return host, found.get(host)
+    selected = served(state, hosts, now)
+    host = next(
+        (candidate for candidate in (name, pattern_of(name)) if candidate in hosts or candidate in selected), ANY
+    )
+    return host, selected.get(host)
 
 
 def _rank(certificate: Certificate, host: str, now: float) -> tuple[bool, bool, bool, float]:

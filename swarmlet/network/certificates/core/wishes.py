@@ -1,11 +1,10 @@
-"""What is to be asked of an authority by ACME now, and what no longer. Pure.
+"""Plans which ACME orders to create and which to cancel. Pure.
 
-Rules:
-- A name has a certificate of its own, so that another name's failure is not its own. Where many names of one domain
-  want their first at once, they share some: authorities count certificates for each domain and week.
-- What was certified together is renewed together, so that the authority knows it for a renewal.
-- No name is in two orders. One that failed waits in an order of its own (`orders.failed`).
-- No name is asked for that has an imported certificate, or whose wildcard is asked for and does not fail.
+- Each name gets its own certificate, so that failures are isolated. When many names of one domain need their first
+  certificate at once, they share some, because CAs limit certificates per domain and week.
+- Names that were certified together are renewed together, so that the CA recognizes a renewal.
+- No name is in two orders. A failed name waits in an order of its own (`orders.failed`).
+- A name is not ordered if it has an imported certificate, or if its wildcard is ordered and not failing.
 """
 
 from collections.abc import Collection, Iterator
@@ -20,52 +19,57 @@ from swarmlet.network.certificates.core.hosts import WILDCARD, certificates_of, 
 
 DAY_S = 86_400.0
 RENEWED_BEFORE_S = 7 * DAY_S
-"""An imported certificate counts until then: who forgets to import the next one has one by ACME in time."""
+"""An imported certificate stops counting this long before it expires, so that ACME replaces a forgotten one in time."""
 ALONE_MAX = 10
 TOGETHER_MAX = 50
-"""Authorities allow 100."""
+"""The most names per certificate. CAs allow 100."""
 ORDERS_MAX = 20
-"""At once: more would gain nothing, and authorities limit them."""
+"""The most concurrent orders. More would gain nothing, and CAs limit them."""
 KEPT_S = 30 * DAY_S
-"""After its end."""
+"""How long an expired certificate is kept."""
 
 
 class Acme(Struct, frozen=True):
-    """Which authority is asked, and how."""
+    """The ACME directory URL and the available challenge types."""
 
     directory: str
     by_dns: bool = False
-    """Whether names can be proved by DNS, which wildcards need."""
+    """Whether DNS-01 challenges are available, which wildcards require."""
 
 
 def wanted(state: ClusterState, hosts: Collection[str], acme: Acme, now: float) -> frozenset[str]:
-    """The names that are to have a certificate by ACME."""
+    """Return the names that should have an ACME certificate."""
     imported = {
         name
-        for each in certificates_of(state, Source.IMPORTED)
-        if each.ends_at - RENEWED_BEFORE_S > now
-        for name in each.names
+        for certificate in certificates_of(state, Source.IMPORTED)
+        if certificate.ends_at - RENEWED_BEFORE_S > now
+        for name in certificate.names
     }
     possible = {
-        each
-        for each in hosts
-        if not why_not_public(each, acme.by_dns) and each not in imported and pattern_of(each) not in imported
+        host
+        for host in hosts
+        if not why_not_public(host, acme.by_dns) and host not in imported and pattern_of(host) not in imported
     }
-    certified = {name for each in certificates_of(state, Source.ACME) if each.ends_at > now for name in each.names}
-    failed = (each.value.names for each in state.tables[ORDERS].objects.values() if each.value.failures)
+    certified = {
+        name
+        for certificate in certificates_of(state, Source.ACME)
+        if certificate.ends_at > now
+        for name in certificate.names
+    }
+    failed = (order.value.names for order in state.tables[ORDERS].objects.values() if order.value.failures)
     failing = set(chain.from_iterable(failed))
-    patterns = {each for each in possible - (failing - certified) if each.startswith(WILDCARD)}
-    return frozenset(each for each in possible if each in patterns or pattern_of(each) not in patterns)
+    patterns = {host for host in possible - (failing - certified) if host.startswith(WILDCARD)}
+    return frozenset(host for host in possible if host in patterns or pattern_of(host) not in patterns)
 
 
 def due(state: ClusterState, names: Collection[str], acme: Acme, now: float) -> list[tuple[str, ...]]:
-    """Names that are to be ordered now, those together that are to share a certificate."""
+    """Return the names to order now, grouped by the certificate that they will share."""
     orders = state.tables[ORDERS].objects.values()
-    ordered = {name for each in orders for name in each.value.names}
+    ordered = {name for order in orders for name in order.value.names}
     latest: dict[str, Certificate] = {}
-    for each in sorted(certificates_of(state, Source.ACME), key=lambda each: each.ends_at):
-        if each.directory == acme.directory:
-            latest |= dict.fromkeys(each.names, each)
+    for certificate in sorted(certificates_of(state, Source.ACME), key=lambda certificate: certificate.ends_at):
+        if certificate.directory == acme.directory:
+            latest |= dict.fromkeys(certificate.names, certificate)
     new: list[str] = []
     renewed: dict[str, list[str]] = {}
     for name in sorted(set(names) - ordered):
@@ -73,7 +77,7 @@ def due(state: ClusterState, names: Collection[str], acme: Acme, now: float) -> 
             new.append(name)
         elif latest[name].renew_at <= now:
             renewed.setdefault(latest[name].key, []).append(name)
-    free = ORDERS_MAX - sum(1 for each in orders if each.value.wait_until <= now)
+    free = ORDERS_MAX - sum(1 for order in orders if order.value.wait_until <= now)
     return [*map(tuple, renewed.values()), *_grouped(new)][: max(0, free)]
 
 
@@ -81,21 +85,21 @@ def _grouped(names: list[str]) -> Iterator[tuple[str, ...]]:
     by_domain: dict[str, list[str]] = {}
     for name in names:
         by_domain.setdefault(pattern_of(name), []).append(name)
-    for same in by_domain.values():
-        size = TOGETHER_MAX if len(same) > ALONE_MAX else 1
-        yield from (tuple(same[start : start + size]) for start in range(0, len(same), size))
+    for domain_names in by_domain.values():
+        size = TOGETHER_MAX if len(domain_names) > ALONE_MAX else 1
+        yield from (tuple(domain_names[start : start + size]) for start in range(0, len(domain_names), size))
 
 
 def given_up(state: ClusterState, names: Collection[str], acme: Acme, now: float) -> list[Transaction]:
-    """Orders for what is no longer wanted, or of another authority; and certificates that ended long ago."""
+    """Return transactions that delete long-expired certificates, and orders that are obsolete or for another CA."""
     orders = [
-        each.deleted("no certificate is wanted any more")
-        for each in state.tables[ORDERS].objects.values()
-        if not set(each.value.names) <= set(names) or each.value.directory != acme.directory
+        order.deleted("no certificate is wanted any more")
+        for order in state.tables[ORDERS].objects.values()
+        if not set(order.value.names) <= set(names) or order.value.directory != acme.directory
     ]
-    ended = [
-        each.deleted("a certificate ended long ago")
-        for each in state.tables[CERTIFICATES].objects.values()
-        if each.value.source is Source.ACME and each.value.ends_at + KEPT_S < now
+    expired = [
+        certificate.deleted("a certificate ended long ago")
+        for certificate in state.tables[CERTIFICATES].objects.values()
+        if certificate.value.source is Source.ACME and certificate.value.ends_at + KEPT_S < now
     ]
-    return orders + ended
+    return orders + expired
