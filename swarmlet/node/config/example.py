@@ -42,7 +42,7 @@ def _sections() -> Iterator[str]:
 def _keys(model: type[BaseModel], top: bool) -> Iterator[str]:
     for name, description in descriptions_of(model).items():
         field = model.model_fields[name]
-        yield from _prose(description + _choices(field))
+        yield from _prose(description + choices_sentence(field))
         if top and name in SET_IN_EXAMPLE:
             yield f"{name} = {toml_text(SET_IN_EXAMPLE[name])}"
         else:
@@ -56,7 +56,8 @@ def _shown(field: FieldInfo) -> Any:
     return field.examples[0] if default in (None, DERIVED, (), {}) and field.examples else default
 
 
-def _choices(field: FieldInfo) -> str:
+def choices_sentence(field: FieldInfo) -> str:
+    """Return a sentence that lists the allowed values of a `Literal` field, or "" for any other field."""
     if get_origin(field.annotation) is not Literal:
         return ""
     return f" One of {', '.join(toml_text(choice) for choice in get_args(field.annotation))}."

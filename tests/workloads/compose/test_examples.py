@@ -1,4 +1,4 @@
-"""The example that the README deploys."""
+"""The example that the getting-started tutorial deploys."""
 
 from pathlib import Path
 

@@ -1,0 +1,26 @@
+"""Assemble the site's sources in the given directory, for `scripts/docs`.
+
+Zensical requires its configuration above the pages. Building from a copy keeps that file out of the repository's
+root, and the generated pages out of `docs/`.
+"""
+
+import shutil
+import sys
+from pathlib import Path
+
+from docsite.references import PAGES
+
+CONFIG = Path(__file__).with_name("zensical.toml")
+DOCS = Path(__file__).parents[2] / "docs"
+
+project = Path(sys.argv[1])
+pages = project / "docs"
+shutil.rmtree(pages, ignore_errors=True)
+shutil.copytree(DOCS, pages, ignore=shutil.ignore_patterns("__pycache__"))
+shutil.copy(CONFIG, project)
+for name, render in PAGES.items():
+    (pages / name).write_text("\n".join(render()) + "\n")
+
+names = sorted(str(page.relative_to(pages)) for page in pages.rglob("*.md"))
+if unlisted := [name for name in names if f'"{name}"' not in CONFIG.read_text()]:
+    sys.exit(f"docs: add these pages to `nav` in {CONFIG}: {', '.join(unlisted)}")

@@ -1,0 +1,47 @@
+"""The generated reference pages and the README's example match the code."""
+
+import re
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from docsite.references import api_page, cli_page, configuration_page
+from swarmlet.cli.main import app
+from tests.cli.cli_builders import all_commands
+
+README = Path(__file__).parents[1] / "README.md"
+
+
+def test_the_cli_reference_has_every_command_with_its_options() -> None:
+    page = "\n".join(cli_page())
+
+    assert set(all_commands()) <= set(re.findall(r"(?m)^#+ swarmlet (.+)$", page))
+    assert "| `--file, -f FILE` |" in page
+
+
+def test_the_configuration_reference_shows_defaults_and_required_keys() -> None:
+    page = "\n".join(configuration_page())
+
+    assert "| `name` | required |" in page
+    assert '| `listen` | `"127.0.0.1:8420"` |' in page
+
+
+def test_the_api_reference_links_operations_to_schemas_that_it_defines() -> None:
+    page = "\n".join(api_page())
+
+    linked = set(re.findall(r"\(#schema-(.+?)\)", page))
+    assert "### `PUT /v1/stacks/{" in page
+    assert "DeployRequest" in linked
+    assert linked <= set(re.findall(r"\{#schema-(.+?)\}", page))
+
+
+def test_the_compose_file_in_the_readme_passes_stack_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (text,) = re.findall(r"(?ms)^```yaml\n(.*?)^```", README.read_text())
+    (tmp_path / "compose.yaml").write_text(text)
+    monkeypatch.chdir(tmp_path)
+
+    result = CliRunner().invoke(app, ["stack", "check", "hello"])
+
+    assert result.exit_code == 0, result.output
+    assert "warning" not in result.output
