@@ -1,22 +1,22 @@
-"""The root of swarmlet's error tree.
+"""Base exception classes and helpers for error messages.
 
-Each package grows its own small branch below `SwarmletError`. Errors carry data in attributes, so that the
-API and the command line can phrase them once; `str(error)` is always one line that a user can act on.
+Each package derives its errors from `SwarmletError`. Errors carry data in attributes for the API and CLI, and
+`str(error)` is always one actionable line.
 """
 
 
 class SwarmletError(Exception):
-    """Something that may happen in operation and that a caller is expected to handle or to show."""
+    """Base class for expected runtime errors, which callers should handle or show to the user."""
 
     is_usage_error = False
     """True for a mistake in how the program was started. The command then exits with 2 instead of 1."""
 
 
 class Failed(SwarmletError):
-    """What was asked for is not so. `kind` is a word for programs; `told` is "cause: next step"."""
+    """A failed operation, with a machine-readable `kind` and a message of the form "cause: next step"."""
 
-    def __init__(self, kind: str, told: str) -> None:
-        super().__init__(told)
+    def __init__(self, kind: str, message: str) -> None:
+        super().__init__(message)
         self.kind = kind
 
 
@@ -24,10 +24,10 @@ SHOWN_MAX = 60
 
 
 def shown(text: str) -> str:
-    """A user's text, quoted for a one-line message and shortened where it is long."""
+    """Quote user input for a one-line message, truncating it if it is long."""
     return repr(text if len(text) <= SHOWN_MAX else text[: SHOWN_MAX - 1] + "…")
 
 
 def one_line(text: str) -> str:
-    """Names and keys are users' texts: whatever is in them, a message stays one line."""
-    return text if text.isprintable() else "".join(mark if mark.isprintable() else ascii(mark)[1:-1] for mark in text)
+    """Escape non-printable characters, so that user input cannot break a message into several lines."""
+    return text if text.isprintable() else "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)

@@ -1,6 +1,7 @@
-"""Replaces a file as a whole: after a crash there is the old content or the new, never a mixture.
+"""Atomic file replacement: after a crash the file has either the old or the new content.
 
-The way: write beside it, fsync, rename over it, fsync the directory (rename alone may come before the content).
+Write a temporary file, fsync it, rename it over the target, then fsync the directory. Without the first fsync, the
+rename could reach the disk before the content.
 """
 
 import os
@@ -11,18 +12,21 @@ from pathlib import Path
 from typing import BinaryIO
 
 _ONE_AT_A_TIME = threading.Lock()
-"""The file beside has a fixed name, so that crashes leave one at most."""
+"""The temporary file has a fixed name, so that crashes leave at most one behind. Writers must therefore take turns."""
 
 
 def write_atomically(path: Path, content: bytes) -> None:
-    """Raises `OSError`. Any thread of the one process that the directory belongs to may call it."""
+    """Replace a file's content atomically. Thread-safe, but only one process may use the directory.
+
+    Raises `OSError`.
+    """
     with _ONE_AT_A_TIME, replacing(path, path.with_name(path.name + ".new")) as file:
         file.write(content)
 
 
 @contextmanager
 def replacing(path: Path, beside: Path) -> Iterator[BinaryIO]:
-    """A file for its owner only, written `beside`, that takes the path's place when the block ends well."""
+    """Open a temporary file (mode 0600) at `beside`, and rename it to `path` if the block succeeds."""
     beside.unlink(missing_ok=True)
     try:
         with os.fdopen(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
@@ -37,7 +41,7 @@ def replacing(path: Path, beside: Path) -> Iterator[BinaryIO]:
 
 
 def sync_directory(path: Path) -> None:
-    """Makes sure that names created, renamed or removed in a directory survive a crash."""
+    """Flush a directory to disk, so that created, renamed and removed entries survive a crash."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

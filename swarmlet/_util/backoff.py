@@ -1,12 +1,14 @@
-"""How long to wait between attempts: twice as long after each failure, up to a limit."""
+"""Exponential backoff with an upper limit."""
 
 from msgspec import Struct
 
 DOUBLINGS_MAX = 64
-"""A float would overflow long after any limit is reached."""
+"""Caps the exponent to prevent float overflow."""
 
 
 class Backoff(Struct, frozen=True):
+    """A retry delay that starts at `first_s` and doubles up to `longest_s`."""
+
     first_s: float
     longest_s: float
 
@@ -14,6 +16,6 @@ class Backoff(Struct, frozen=True):
         assert 0 <= self.first_s <= self.longest_s
 
     def delay_s(self, failures: int) -> float:
-        """The wait after the given number of failures in a row (from 1)."""
+        """Return the delay after a number of consecutive failures (at least 1)."""
         assert failures >= 1
         return min(self.first_s * 2.0 ** min(failures - 1, DOUBLINGS_MAX), self.longest_s)

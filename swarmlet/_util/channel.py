@@ -1,7 +1,7 @@
-"""A channel carries messages both ways between somebody who asks and the handler that serves them.
+"""A bidirectional message channel between a client and its handler.
 
-The handler calls `accept`, or refuses by raising before that. The conversation is over when the handler returns, and
-the handler is cancelled when the asker is gone. A client's connection is a channel, and so is a stream between peers.
+The handler calls `accept`, or rejects the client by raising before that. The channel closes when the handler returns,
+and the handler is cancelled when the client disconnects. Both API connections and peer streams are channels.
 """
 
 import asyncio
@@ -12,23 +12,29 @@ T = TypeVar("T")
 
 
 class Channel(Protocol):
+    """The handler's end of a bidirectional message stream."""
+
     async def accept(self) -> None:
-        """Once, before anything is sent or received."""
+        """Accept the client. Call this once, before sending or receiving."""
 
     async def send(self, message: bytes) -> None:
-        """Waits for a reader that is behind. One task at a time sends."""
+        """Send a message, waiting if the reader is slow. Only one task may send at a time."""
 
-    async def receive(self) -> bytes: ...
+    async def receive(self) -> bytes:
+        """Wait for the next message."""
 
 
 async def alongside(main: Coroutine[Any, Any, T], *others: Coroutine[Any, Any, object]) -> T:
-    """The result of `main`. The others end with it, and the first failure of any of them is raised as it is."""
+    """Run `main` with background coroutines, cancel them when it finishes, and return its result.
+
+    The first failure of any of them is raised directly, not in an exception group.
+    """
     try:
         async with asyncio.TaskGroup() as group:
-            running = [group.create_task(each) for each in others]
+            running = [group.create_task(coroutine) for coroutine in others]
             result = await main
-            for each in running:
-                each.cancel()
+            for task in running:
+                task.cancel()
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from None
     return result

@@ -1,19 +1,18 @@
-"""What this process may spend on connections, and on whom. Pure: time and the limit are handed in.
+"""File descriptor quotas for incoming connections. Pure: callers pass in the time and the limit.
 
-Rules:
-- Descriptors run out first, so everything is counted in them. A part is kept for the control plane (the log, the
-  engine, probes, this agent's own calls to its peers); the rest is divided among those who come from outside.
-- Each kind of client has an account of its own: a flood of one costs the others nothing. Where several share an
-  account, as published ports do, the last part of it is for those who have less than an equal share.
-- Whoever finds an account empty is refused at once, which is counted, and told in `status` while it lasts.
-- Memory follows from the number of connections: the more there are, the smaller is the buffer that each new one gets.
-- Time is limited where it is spent: each shell names how long a client may take for what it has to do.
+- Descriptors run out first, so quotas count them. A share is reserved for the control plane (Raft log, engine, probes,
+  outgoing peer calls); the rest is divided among external clients.
+- Each kind of client has its own quota, so a flood of one kind does not affect the others. In a shared quota, such as
+  that of published ports, the last part is reserved for users below their fair share.
+- A client whose quota is exhausted is refused immediately. Refusals are counted and reported in `status`.
+- Buffers shrink as the number of connections grows, which bounds memory.
+- Timeouts are set by the code that does the I/O.
 """
 
 from msgspec import Struct
 
 DESCRIPTORS_USED_MAX = 65_536
-"""Where the system allows more, it is left: this process could not serve so many connections anyway."""
+"""The process could not serve more connections, even if the system allows more descriptors."""
 CONTROL_PART = 0.25
 CONTROL_MAX = 2_048
 API_PART, API_MAX = 0.10, 1_024
@@ -21,17 +20,17 @@ PEERS_PART, PEERS_MAX = 0.15, 4_096
 RELAYS_PART, RELAYS_MAX = 0.25, 8_192
 DATAGRAMS_PART, DATAGRAMS_MAX = 0.05, 4_096
 STRANGERS_PART, STRANGERS_MAX = 0.05, 256
-"""The parts of what the control plane leaves; published ports have all that is not given to others."""
+"""Fractions of what remains after the control plane's share. Published ports get the remainder."""
 FIRST_COME_PART = 0.75
-"""Of an account that several share: whoever asks gets it."""
+"""The fraction of a shared quota that is first come, first served."""
 TOLD_FOR_S = 30.0
-"""How long `status` speaks of clients that were refused."""
+"""How long `status` reports a refused connection."""
 BUFFERED_BYTES = 64 << 20
 BUFFER_BYTES_MAX, BUFFER_BYTES_MIN = 256 << 10, 16 << 10
 
 
 class Grant:
-    """Descriptors that one client got. They go back when the last of those who hold them has let go."""
+    """A reference-counted reservation of file descriptors for one client."""
 
     __slots__ = ("_account", "_descriptors", "_holders")
 
@@ -41,11 +40,12 @@ class Grant:
         self._holders = 1
 
     def hold(self) -> "Grant":
+        """Increment the reference count and return self."""
         self._holders += 1
         return self
 
     def pay_from(self, account: "Account", now: float) -> bool:
-        """Another account pays from now on. False: it has too little left, and all stays as it is."""
+        """Move the reservation to another quota. Return False and change nothing if that quota is exhausted."""
         if account is not self._account:
             if account.take(self._descriptors, now) is None:
                 return False
@@ -54,6 +54,7 @@ class Grant:
         return True
 
     def let_go(self) -> None:
+        """Decrement the reference count, and free the descriptors when it reaches zero."""
         assert self._holders > 0, "let go more often than held"
         self._holders -= 1
         if not self._holders:
@@ -61,10 +62,10 @@ class Grant:
 
 
 class Account:
-    """What one kind of client may have open at once."""
+    """A file descriptor quota for one kind of client."""
 
     def __init__(self, clients: str, limit: int) -> None:
-        """`clients`: what they are called in `status`."""
+        """Create a quota. `clients` is its label in `status`."""
         self._clients = clients
         self.limit = limit
         self.used = 0
@@ -72,9 +73,9 @@ class Account:
         self._refused_at = float("-inf")
 
     def take(self, descriptors: int, now: float, held: int = 0, sharers: int = 1) -> Grant | None:
-        """None: there are too many already; whoever asked is to be told so.
+        """Reserve descriptors, or count a refusal and return None if the quota is exhausted.
 
-        `held`: how many it has already, whom these are for, of as many as there are `sharers`.
+        In a shared quota, `held` is what the requester already has and `sharers` is the number of users.
         """
         if not self.has_room(descriptors, held, sharers):
             self.refuse(now)
@@ -83,17 +84,18 @@ class Account:
         return Grant(self, descriptors)
 
     def has_room(self, descriptors: int, held: int = 0, sharers: int = 1) -> bool:
+        """Return whether a reservation fits within the limit and the requester's fair share."""
         used = self.used + descriptors
         is_fair = used <= self.limit * FIRST_COME_PART or held + descriptors <= self.limit / sharers
         return used <= self.limit and is_fair
 
     def refuse(self, now: float) -> None:
-        """Count a client that was sent away."""
+        """Count a refused connection."""
         self.refused += 1
         self._refused_at = now
 
     def problem(self, now: float) -> str | None:
-        """What people should know if somebody was refused lately."""
+        """Return a warning for `status` if a connection was refused recently."""
         if now - self._refused_at > TOLD_FOR_S:
             return None
         return (
@@ -103,21 +105,23 @@ class Account:
 
 
 class ConnectionBudget(Struct, frozen=True):
+    """The file descriptor quotas for all kinds of incoming connections."""
+
     api: Account
     published: Account
-    """Clients of published ports, and these ports themselves."""
+    """Listeners and clients of published ports."""
     peers: Account
-    """Connections by which peers call this agent: gossip, the log, the API's questions."""
+    """Incoming connections from peers: gossip, Raft and API requests."""
     relays: Account
-    """Clients of other nodes' published ports whose tasks are here: their connection and the one to the task."""
+    """Clients relayed from other nodes to local tasks: the incoming connection and the one to the task."""
     datagrams: Account
-    """As `relays`, for clients of UDP ports: whoever sends can make as many of them as there are ports."""
+    """Like `relays`, but for UDP, where one sender can create a flow per source port."""
     strangers: Account
-    """Connections to the peers' port that have not yet shown who they are."""
+    """Connections to the peer port that have not authenticated yet."""
 
     @classmethod
     def of(cls, descriptors: int) -> "ConnectionBudget":
-        """`descriptors`: how many this process may have open (RLIMIT_NOFILE)."""
+        """Divide the process's descriptor limit (RLIMIT_NOFILE) into quotas."""
         total = min(descriptors, DESCRIPTORS_USED_MAX)
         outside = total - min(int(total * CONTROL_PART), CONTROL_MAX)
         api = min(int(outside * API_PART), API_MAX)
@@ -135,11 +139,11 @@ class ConnectionBudget(Struct, frozen=True):
         )
 
     def problems(self, now: float) -> list[str]:
-        """Strangers are none of them: they come and go, and nothing suffers."""
+        """Return warnings about recent refusals. Refused unauthenticated connections are harmless and omitted."""
         accounts = (self.api, self.published, self.peers, self.relays, self.datagrams)
         return [problem for account in accounts if (problem := account.problem(now)) is not None]
 
 
 def buffer_bytes(connections: int) -> int:
-    """How much may wait for a slow reader on the next connection, when there are so many already."""
+    """Return the write buffer limit for a new connection, given the number already open."""
     return max(BUFFER_BYTES_MIN, min(BUFFER_BYTES_MAX, BUFFERED_BYTES // (connections + 1)))

@@ -1,4 +1,4 @@
-"""The `Date` of HTTP answers (RFC 9110, 6.6.1), for the API and for the ingress: both send thousands in a second."""
+"""The HTTP `Date` header (RFC 9110, 6.6.1), cached because the API and ingress send thousands per second."""
 
 import time
 from email.utils import formatdate
@@ -6,6 +6,7 @@ from functools import lru_cache
 
 
 def http_date() -> bytes:
+    """Return the current time formatted for the HTTP `Date` header."""
     return _of_second(int(time.time()))
 
 

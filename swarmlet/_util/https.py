@@ -1,7 +1,7 @@
-"""One request to a server outside the cluster that is trusted with credentials: an OpenID provider, an audit sink.
+"""A minimal HTTPS client for external servers that receive credentials, such as OIDC providers and audit sinks.
 
-It uses HTTPS only (unless `or_plain`), follows no redirect (which would take the credentials elsewhere), and has
-limits of time and size.
+It requires HTTPS unless `or_plain` is set, limits time and response size, and does not follow redirects, which could
+leak the credentials.
 """
 
 import asyncio
@@ -18,6 +18,8 @@ ANSWER_BYTES_MAX = 256 * 1024
 
 
 class HttpsFailed(SwarmletError):
+    """A request to an external server failed."""
+
     def __init__(self, url: str, cause: str) -> None:
         super().__init__(one_line(f"{url}: {cause}"))
         self.cause = cause
@@ -31,7 +33,10 @@ async def https_request(
     *,
     or_plain: bool = False,
 ) -> tuple[int, bytes]:
-    """Status and body of a GET, or of a POST of bytes or a form. `ca`: PEM, or empty for the host's authorities."""
+    """Send a GET, or a POST of bytes or a form, and return (status, body).
+
+    `ca` holds CA certificates in PEM; empty uses the system trust store.
+    """
     if not url.startswith("https://") and not or_plain:
         raise HttpsFailed(url, "it must begin with https://")
     try:
@@ -39,17 +44,17 @@ async def https_request(
         method, body = "GET" if content is None else "POST", bytearray()
         async with (
             aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(ANSWER_WITHIN_S), trust_env=True) as session,
-            session.request(method, url, data=content, headers=headers, ssl=trusted, allow_redirects=False) as answer,
+            session.request(method, url, data=content, headers=headers, ssl=trusted, allow_redirects=False) as response,
         ):
-            async for part in answer.content.iter_any():
+            async for part in response.content.iter_any():
                 body += part
                 if len(body) > ANSWER_BYTES_MAX:
                     raise HttpsFailed(url, f"its answer is longer than {ANSWER_BYTES_MAX} bytes")
-            return answer.status, bytes(body)
+            return response.status, bytes(body)
     except aiohttp.ClientConnectorCertificateError as error:
-        why = getattr(error.certificate_error, "verify_message", error.certificate_error)
+        cause = getattr(error.certificate_error, "verify_message", error.certificate_error)
         raise HttpsFailed(
-            url, f"its certificate is not trusted ({why}); a private authority needs its CA file"
+            url, f"its certificate is not trusted ({cause}); a private authority needs its CA file"
         ) from error
     except aiohttp.ClientConnectorError as error:
         raise HttpsFailed(url, f"it can't be reached ({error.strerror or type(error.os_error).__name__})") from error
@@ -59,5 +64,6 @@ async def https_request(
 
 @lru_cache(4)
 def trusting(ca: str) -> ssl.SSLContext:
-    # Bundles have comments in any language; `ssl` takes ASCII only.
+    """Return a cached TLS client context that trusts the given PEM certificates."""
+    # CA bundles may have non-ASCII comments, which `ssl` rejects.
     return ssl.create_default_context(cadata=ca.encode("ascii", "replace").decode() or None)

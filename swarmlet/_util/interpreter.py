@@ -1,6 +1,6 @@
-"""How this agent's process is set: one that lives long, answers in milliseconds and has many connections.
+"""Interpreter and process tuning for a long-lived, low-latency agent with many connections.
 
-The figures were found by measuring the store under load (`scripts/bench store`); see decision 28.
+The values come from measuring the store under load (`scripts/bench store`).
 """
 
 import asyncio
@@ -14,47 +14,54 @@ import sys
 from swarmlet._util.connection_budget import DESCRIPTORS_USED_MAX
 
 SWITCH_INTERVAL_S = 0.0005
-"""How long a thread holds the interpreter while others want it. The one that syncs the log needs it for microseconds
-between its calls of SQLite; with Python's own 5 ms a busy event loop delays every write by several times that."""
+"""The GIL switch interval.
+
+The log sync thread needs the GIL briefly between SQLite calls. With the default of 5 ms, a busy event loop delays every
+write by several intervals.
+"""
 COLLECT_AFTER = 10_000
-"""Allocations between two collections of the youngest garbage, instead of 700: most of what a busy agent allocates
-either dies by its reference count or stays (log, store, history), and looking at it often finds nothing."""
+"""Generation 0 garbage collection threshold, raised from 700.
+
+Most allocations are either freed by reference counting or long-lived, so frequent collections find nothing.
+"""
 TRIM_EVERY_S = 10.0
 STANDARD_ERROR = 2
 PR_SET_DUMPABLE = 4
 
 
 def tune() -> None:
-    """At the start, before threads are made and before an event loop runs.
+    """Tune the GIL and garbage collector. Call this at startup, before any threads or event loop.
 
-    What was loaded lives as long as the agent, and no collection need look at it: that would take 0.05 s, and find a
-    hundred objects.
+    Objects loaded so far are frozen: they live as long as the agent, and scanning them would take 0.05 s.
     """
-    faulthandler.enable(STANDARD_ERROR)  # a library of C that ends the process does not say who called it
+    faulthandler.enable(STANDARD_ERROR)  # show a Python traceback if a C library crashes the process
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.set_threshold(COLLECT_AFTER, *gc.get_threshold()[1:])
     gc.freeze()
 
 
 def forbid_core_dumps() -> None:
-    """Keys are in this memory. The limit holds for children, too; but a kernel that pipes dumps to a program ignores it
-    (core(5)). The flag holds there as well, and keeps debuggers of the same user out."""
+    """Disable core dumps, because the process memory contains keys.
+
+    Child processes inherit the rlimit, but the kernel ignores it when it pipes dumps to a program (core(5)). The
+    dumpable flag covers that case and also blocks debuggers of the same user.
+    """
     resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
     prctl(PR_SET_DUMPABLE, 0)
 
 
 def prctl(option: int, first: int, second: int = 0) -> None:
-    """prctl(2). Raises `OSError`."""
+    """Call prctl(2). Raises `OSError`."""
     if ctypes.CDLL(None, use_errno=True).prctl(option, *map(ctypes.c_ulong, (first, second, 0, 0))):
         raise OSError(ctypes.get_errno(), f"prctl {option}: {os.strerror(ctypes.get_errno())}")
 
 
 def raise_descriptor_limit() -> int:
-    """As far as the system allows and there is use for; how many this process may have open now.
+    """Raise the soft limit on open files, and return the usable number of descriptors.
 
-    The limit that a process is started with is low for the sake of programs that use select(2), which nothing here does
-    (https://0pointer.net/blog/file-descriptor-limits.html). Plain processes of tasks inherit it, and some programs try
-    to close as many as they may have: so it is not raised to a billion where that is allowed.
+    The default is low for the sake of select(2), which the agent does not use
+    (https://0pointer.net/blog/file-descriptor-limits.html). The new limit is capped because process tasks inherit it,
+    and some programs try to close every possible descriptor.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = DESCRIPTORS_USED_MAX if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS_USED_MAX)
@@ -64,19 +71,21 @@ def raise_descriptor_limit() -> int:
 
 
 def settle() -> None:
-    """Once the agent is made and its state is read: that stays, too. Looks at nothing, so it holds nothing up."""
+    """Exclude all existing objects from garbage collection. Call this once the state is loaded."""
     gc.freeze()
 
 
 def unsettle() -> None:
-    """Before another agent is made in this process: the last one, with all its state, is garbage now."""
+    """Unfreeze and collect the previous agent's objects before starting another agent in this process."""
     gc.unfreeze()
     gc.collect()
 
 
 async def give_memory_back() -> None:
-    """All along. glibc keeps what was freed between blocks in use, so a process would stay as large as after its
-    largest deploy or snapshot (malloc_trim(3)). Returns at once with another library of C."""
+    """Periodically return freed heap memory to the OS with malloc_trim(3).
+
+    Otherwise glibc keeps the process at its peak size. Returns immediately with other C libraries.
+    """
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     while trim is not None:
         await asyncio.to_thread(trim, 0)

@@ -1,4 +1,4 @@
-"""The agent's own log: structured events on standard error, as lines for people or as JSON objects."""
+"""Structured logging for the agent, written to standard error as text or JSON."""
 
 import logging
 import sys
@@ -8,6 +8,7 @@ import structlog
 
 
 def configure_logging(level: str, form: Literal["text", "json"]) -> None:
+    """Configure structlog with a minimum level and an output format."""
     renderer: structlog.typing.Processor = (
         structlog.processors.JSONRenderer()
         if form == "json"

@@ -1,8 +1,8 @@
-"""Two ways to nftables: its program, which is always safe, and its library, which is quicker.
+"""Access to nftables through the `nft` program, which is always safe, or through libnftables, which is faster.
 
-The library ends the whole process where it gets no socket, and where its socket has a number that select(2) can't take:
-so it does in any process with a thousand connections. It is therefore opened at a process's start only, and kept.
-Decision record 0151. The netlink socket here sends nothing: it only shows which descriptor the library would get.
+The library aborts the process if it cannot open a socket or if the descriptor is too high for select(2), as in any
+process with a thousand connections. It is therefore opened only at startup and kept. The netlink socket here sends
+nothing; it only reveals which descriptor the library would get.
 """
 
 import ctypes
@@ -24,32 +24,39 @@ PROGRAM_TIMEOUT_S = 30.0
 WITH_HANDLES, TERSE = 1 << 3, 1 << 11
 """NFT_CTX_OUTPUT_HANDLE and _TERSE: libnftables(3)"""
 _IN_THE_LIBRARY = Lock()
-"""All contexts share its list of interfaces, and each command frees that list."""
+"""All library contexts share one interface cache, which each command frees."""
 
 
 class CannotProgram(SwarmletError):
-    """In the words of nftables."""
+    """An nftables command failed. The message comes from nftables."""
 
 
 class Nftables:
-    """By the program, in the network of the calling thread. Its methods block, and are for whichever thread."""
+    """A blocking, thread-safe nftables client that runs `nft` in the calling thread's network namespace."""
 
     def __init__(self) -> None:
         self.one_at_a_time = RLock()
 
     def run(self, commands: str) -> str:
-        """One transaction; what it says. Raises `CannotProgram`, also where this process may not change anything."""
+        """Run commands as one transaction and return the output.
+
+        Raises `CannotProgram`, also for missing privileges.
+        """
         with self.one_at_a_time:
             return _run_program("--file", "-", commands=commands)
 
     def outline(self, table: str) -> str:
-        """Without the elements of its sets. It has its handle, so a copy that took its place looks different.
-        Raises `CannotProgram`."""
+        """List a table without set elements. The output includes handles, so a recreated table looks different.
+
+        Raises `CannotProgram`.
+        """
         return _run_program("--terse", "--handle", f"list table {table}")
 
     def ruleset(self) -> str:
-        """Without the elements of named sets: a long block list takes seconds, and each change starts the reading anew.
-        Raises `CannotProgram`."""
+        """List the whole ruleset without the elements of named sets.
+
+        A long block list would take seconds to read, and every change restarts the listing. Raises `CannotProgram`.
+        """
         return _run_program("--terse", "list", "ruleset")
 
 
@@ -81,8 +88,11 @@ class _ByLibrary(Nftables):
 
 
 def quickest_nftables() -> Nftables:
-    """For whoever has many commands. Call it before the process takes connections, and keep what it gives."""
-    with suppress(OSError):  # then the program says what is missing
+    """Return a libnftables client if that is safe, otherwise one that runs `nft`.
+
+    Call this before the process accepts connections, and keep the result.
+    """
+    with suppress(OSError):  # fall back to `nft`, which reports what is missing
         library = ctypes.CDLL(LIBRARY)
         with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as probe:
             next_descriptor = probe.fileno()

@@ -1,6 +1,6 @@
-"""Threads for records of deaths and diagnoses, whose cost depends on what tasks print.
+"""A separate thread pool for crash records and diagnoses, whose cost depends on task output.
 
-Healing waits for the loop's default threads, so this work must not fill them.
+Self-healing uses the event loop's default executor, so this work must not exhaust it.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ _POOL = ThreadPoolExecutor(THREADS, "side")
 
 
 def start_side_threads() -> None:
-    """Before the event loop runs: whoever starts a thread waits until it gets a processor and the interpreter."""
+    """Start the pool's threads before the event loop runs, because starting a thread blocks until it is scheduled."""
     all_started = threading.Event()
     try:
         for _ in range(THREADS):
@@ -27,5 +27,5 @@ def start_side_threads() -> None:
 
 
 async def to_side_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-    """As `asyncio.to_thread`."""
+    """Run a function in the diagnostics thread pool, like `asyncio.to_thread`."""
     return await asyncio.get_running_loop().run_in_executor(_POOL, partial(work, *args, **kwargs))

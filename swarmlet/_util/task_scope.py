@@ -1,7 +1,7 @@
-"""The tasks of one owner: whoever starts them waits for their end.
+"""A group of asyncio tasks that fail independently.
 
-`asyncio.TaskGroup` ends all tasks when one fails; connections must not do that to each other. A `TaskScope`
-logs a task's unexpected failure instead, and `close` cancels what still runs and waits for it.
+`asyncio.TaskGroup` cancels all tasks when one fails, which is wrong for unrelated connections. A `TaskScope` logs the
+failure instead.
 """
 
 import asyncio
@@ -15,6 +15,8 @@ T = TypeVar("T")
 
 
 class TaskScope:
+    """An owner of asyncio tasks that logs their failures and cancels them on close."""
+
     def __init__(self, name: str) -> None:
         self._name = name
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -25,12 +27,13 @@ class TaskScope:
         return len(self._tasks)
 
     def spawn(self, work: Coroutine[Any, Any, T], *, is_heard: bool = False) -> asyncio.Task[T]:
-        """After `close` the task is cancelled before it begins: bytes may still arrive while connections end.
+        """Start a task in this scope.
 
-        `is_heard`: the caller looks how it ended, so a failure is not logged here.
+        After `close` the task is cancelled before it starts, since data may still arrive during shutdown. Set
+        `is_heard` if the caller checks the result, so that a failure is not logged here.
         """
         if self._loop is None:
-            self._loop = asyncio.get_running_loop()  # asking for it each time costs a system call
+            self._loop = asyncio.get_running_loop()  # cached, because each lookup costs a system call
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard if is_heard else self._ended)
@@ -39,8 +42,9 @@ class TaskScope:
         return task
 
     async def close(self) -> None:
+        """Cancel all tasks and wait for them to finish."""
         self._closed = True
-        # Cancelling may make a task start its clean-up only; each is waited for, whatever it raises.
+        # A cancelled task may still run cleanup code, so wait for each one regardless of its exception.
         while self._tasks:
             for task in self._tasks:
                 task.cancel()

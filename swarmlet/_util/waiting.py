@@ -1,4 +1,4 @@
-"""What loops and requests wait for: a moment that moves, a change, a number that grows."""
+"""Asyncio wait primitives: a resettable timer, a change notification and a monotonic counter."""
 
 import asyncio
 import time
@@ -9,19 +9,18 @@ from itertools import count
 from math import inf
 
 EARLY_S_MAX = 0.02
-"""The alarm may ring too early by so much: under load the moment moves with each event, and the timer now and then."""
+"""How early the timer may fire. This avoids rescheduling it on every event under load."""
 TIMER_STEP_S = 0.001
-"""Timers of the event loop are rounded to it: without it they would ring too early, and again and again."""
+"""The event loop's timer resolution. It is added to delays so that timers do not repeatedly fire early."""
 STARTED_AT = time.monotonic()
-"""Multiples are counted from here, so that several agents on one machine do not wake together."""
+"""The origin for aligned intervals. It differs per process, so agents on one machine do not wake together."""
 
 
 class Alarm:
-    """Rings when a core next wants to be told the time: a moment that nearly every event moves.
+    """A resettable timer for a state machine's next deadline.
 
-    What a core waits for is mostly an answer, and the moment is when it would be missed: on a healthy cluster it
-    hardly ever comes. A loop that slept until the moment it knew first, or looked every few milliseconds, would cost an
-    agent at rest more than all that it does.
+    Nearly every event moves the deadline, and in a healthy cluster it is rarely reached. Waking at outdated deadlines
+    or polling would dominate an idle agent's CPU usage.
     """
 
     def __init__(self) -> None:
@@ -30,7 +29,7 @@ class Alarm:
         self._rung = asyncio.Event()
 
     def set(self, at: float) -> None:
-        """Ring at this moment, not at the one that was set before."""
+        """Schedule the timer for a monotonic time, replacing the previous deadline."""
         if self._at <= at <= self._at + EARLY_S_MAX:
             return
         if self._timer is not None:
@@ -40,32 +39,33 @@ class Alarm:
         self._timer = asyncio.get_running_loop().call_later(delay_s, self.ring)
 
     def ring(self) -> None:
-        """Now, whatever was set."""
+        """Fire the timer now and clear its deadline."""
         if self._timer is not None:
             self._timer.cancel()
         self._at, self._timer = inf, None
         self._rung.set()
 
     async def wait(self) -> None:
-        """Until it rings; at once if it has rung since the last time."""
+        """Wait until the timer fires. Return immediately if it has fired since the last call."""
         await self._rung.wait()
         self._rung.clear()
 
 
 class Signal:
-    """Wakes whoever waits for a change. What changed they read for themselves: loops here are level-triggered."""
+    """A change notification without a payload. Listeners are level-triggered and reread the state themselves."""
 
     def __init__(self) -> None:
         self.listeners: set[asyncio.Event] = set()
 
     def set(self) -> None:
+        """Wake all listeners."""
         for listener in self.listeners:
             listener.set()
 
 
 @contextmanager
 def listening(*signals: Signal) -> Iterator[asyncio.Event]:
-    """One event that any of the signals sets, while the block runs. The listener clears it before it looks."""
+    """Yield an event that is set by any of the signals. Clear it before reading the state."""
     event = asyncio.Event()
     for signal in signals:
         signal.listeners.add(event)
@@ -77,7 +77,7 @@ def listening(*signals: Signal) -> Iterator[asyncio.Event]:
 
 
 async def wait_at_most(event: asyncio.Event, timeout_s: float) -> bool:
-    """Whether the event was set within the time."""
+    """Wait for an event, and return whether it was set before the timeout."""
     try:
         async with asyncio.timeout(max(timeout_s, 0.0)):
             await event.wait()
@@ -87,15 +87,14 @@ async def wait_at_most(event: asyncio.Event, timeout_s: float) -> bool:
 
 
 async def next_multiple_of(interval_s: float) -> None:
-    """For loops that look at something now and then: all wake in one turn, as a wake-up costs more than their work."""
+    """Sleep until the next multiple of an interval, so that polling loops share one wakeup."""
     await asyncio.sleep(interval_s - (time.monotonic() - STARTED_AT + TIMER_STEP_S) % interval_s + TIMER_STEP_S)
 
 
 class Watermark:
-    """A number that grows, and those who wait until it has reached theirs.
+    """A monotonically increasing number that tasks can wait on.
 
-    Each is woken once, when its time has come: with a thousand writes under way, waking all of them at every step to
-    look for themselves would cost a million looks.
+    Each waiter is woken only once, when its target is reached. Waking all waiters at every step would be quadratic.
     """
 
     def __init__(self, value: int = 0) -> None:
@@ -103,9 +102,10 @@ class Watermark:
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
         self._order = count()
         self._given_up = 0
-        """Of those in the heap: their time is over."""
+        """Number of waiters in the heap that timed out or were cancelled."""
 
     def advance(self, value: int) -> None:
+        """Set the value and wake the waiters whose target it has reached."""
         self.value = value
         while self._waiting and self._waiting[0][0] <= value:
             _, _, reached = heappop(self._waiting)
@@ -115,7 +115,7 @@ class Watermark:
                 reached.set_result(None)
 
     async def reach(self, value: int, timeout_s: float) -> bool:
-        """Whether it was reached within the time."""
+        """Wait for the value to reach a target, and return whether it did before the timeout."""
         if self.value >= value:
             return True
         reached: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -131,9 +131,9 @@ class Watermark:
         return True
 
     def _forget_given_up(self) -> None:
-        """Now and then, so that nothing piles up while the number stands still."""
+        """Occasionally remove abandoned waiters, so that they do not accumulate while the value stands still."""
         self._given_up += 1
         if 2 * self._given_up > len(self._waiting):
-            self._waiting = [each for each in self._waiting if not each[2].done()]
+            self._waiting = [waiter for waiter in self._waiting if not waiter[2].done()]
             heapify(self._waiting)
             self._given_up = 0

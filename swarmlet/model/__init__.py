@@ -1,1 +1,1 @@
-"""What users declare and what the cluster stores. Pure values: no clock, no I/O, no imports from other packages."""
+"""Data model for user specs and cluster state. Pure values: no clock, no I/O, no imports from other packages."""

@@ -1,10 +1,10 @@
-"""Who may do what through the API: roles, their rights, and the credentials that the cluster has issued.
+"""Role-based access control (RBAC) for the API: roles, permissions and issued credentials.
 
-Rules (role-based access control, as in Kubernetes and Nomad):
-- Nothing is allowed unless a grant allows it. Grants only add up.
-- A grant holds for the whole cluster, or for the stacks whose names match its patterns. A grant for stacks, even for
-  `*`, allows nothing that belongs to no stack: nodes, keys, backups, credentials.
-- Each role has the rights of the one before it. Only admins have `exec` and `read-secrets` without being given them.
+The rules follow Kubernetes and Nomad:
+- Everything is denied unless a grant allows it. Grants are additive.
+- A grant applies to the whole cluster or to the stacks that match its patterns. A stack-scoped grant, even for `*`,
+  gives no access to cluster-level resources: nodes, keys, backups, credentials.
+- Each role includes the permissions of the previous one. Only admins have `exec` and `read-secrets` by default.
 """
 
 from collections.abc import Mapping
@@ -23,10 +23,12 @@ StackPattern = Annotated[str, Field(pattern=r"^[a-z0-9_*-]{1,63}$")]
 
 
 class Right(StrEnum):
+    """An API permission."""
+
     READ = "read"
-    """States, events and logs."""
+    """Read status, events and logs."""
     INSPECT = "inspect"
-    """Declared values, such as the environment."""
+    """Read declared values, such as environment variables."""
     DEPLOY = "deploy"
     OPERATE = "operate"
     ADMINISTER = "administer"
@@ -35,6 +37,8 @@ class Right(StrEnum):
 
 
 class AccessRole(StrEnum):
+    """A built-in RBAC role."""
+
     VIEWER = "viewer"
     DEPLOYER = "deployer"
     OPERATOR = "operator"
@@ -50,17 +54,21 @@ RIGHTS: Mapping[AccessRole, frozenset[Right]] = {
 
 
 class AccessGrant(Frozen):
+    """A role and optional extra permissions, scoped to the cluster or to some stacks."""
+
     role: AccessRole
     stacks: tuple[StackPattern, ...] = Field(default=(), max_length=STACK_PATTERNS_MAX)
-    """Names, in which `*` stands for any text. Empty: the whole cluster."""
+    """Stack names; `*` matches any text. Empty means the whole cluster."""
     rights: tuple[Right, ...] = Field(default=(), max_length=len(Right))
-    """Besides those of the role."""
+    """Permissions in addition to those of the role."""
 
     def has(self, right: Right) -> bool:
+        """Return whether the grant includes a permission, regardless of scope."""
         return right in RIGHTS[self.role] or right in self.rights
 
     def covers(self, stack: str | None) -> bool:
-        return not self.stacks or (stack is not None and any(fnmatchcase(stack, each) for each in self.stacks))
+        """Return whether the grant applies to a stack, or to the whole cluster if `stack` is None."""
+        return not self.stacks or (stack is not None and any(fnmatchcase(stack, pattern) for pattern in self.stacks))
 
     def __str__(self) -> str:
         more = f" with {', '.join(self.rights)}" if self.rights else ""
@@ -68,32 +76,35 @@ class AccessGrant(Frozen):
 
 
 class Principal(Struct, frozen=True):
-    """An authenticated person or program."""
+    """An authenticated user or program."""
 
     name: str
-    """With the way it authenticated: `unix:0`, `token-file`, `token:ci`, `certificate:ada`."""
+    """Prefixed with the authentication method: `unix:0`, `token-file`, `token:ci`, `certificate:ada`."""
     grants: tuple[AccessGrant, ...]
     expires_at: float | None = None
 
     def may(self, right: Right, stack: str | None = None) -> bool:
-        """Without a stack: in the whole cluster."""
-        return any(each.has(right) and each.covers(stack) for each in self.grants)
+        """Return whether the principal has a permission on a stack, or cluster-wide if `stack` is None."""
+        return any(grant.has(right) and grant.covers(stack) for grant in self.grants)
 
     def may_anywhere(self, right: Right) -> bool:
-        return any(each.has(right) for each in self.grants)
+        """Return whether the principal has a permission in at least one scope."""
+        return any(grant.has(right) for grant in self.grants)
 
     def sees(self, name: str) -> bool:
-        """A stack by its name, or a service by its id."""
+        """Return whether the principal may read the stack or service with this name or ID."""
         return self.may(Right.READ, name.partition(".")[0])
 
 
 class CredentialKind(StrEnum):
+    """The type of an API credential."""
+
     TOKEN = "token"
     CERTIFICATE = "certificate"
 
 
 class Credential(Stored, key=CREDENTIALS + "{name}"):
-    """It is valid only while this object exists: revoking deletes it."""
+    """An issued API token or client certificate. Deleting this object revokes it."""
 
     name: str
     kind: CredentialKind
@@ -104,8 +115,9 @@ class Credential(Stored, key=CREDENTIALS + "{name}"):
     created_at: float
     expires_at: float
     root: str = ""
-    """In PEM: the root that the token pins, or that signed the certificate. It is kept here beyond its rotation."""
+    """PEM of the root CA that the token pins or that signed the certificate. It is kept after a CA rotation."""
 
     @property
     def principal(self) -> Principal:
+        """The principal that this credential authenticates."""
         return Principal(f"{self.kind}:{self.name}", (self.grant,), self.expires_at)

@@ -1,6 +1,6 @@
-"""What the store holds of alerts: receivers, silences, and incidents with their deliveries.
+"""Stored alerting objects: receivers, silences, and incidents with their notification status.
 
-All moments are wall times. Decision records 0193 and 0194.
+All timestamps are Unix times.
 """
 
 from enum import StrEnum
@@ -17,6 +17,8 @@ MAILBOX = r"[A-Za-z0-9._%+=-]{1,64}@[A-Za-z0-9.-]{1,253}"
 
 
 class AlertRule(StrEnum):
+    """A built-in alerting rule."""
+
     SERVICE_DEGRADED = "service-degraded"
     ROLLOUT_FAILED = "rollout-failed"
     CRASH_LOOP = "crash-loop"
@@ -31,30 +33,37 @@ class AlertRule(StrEnum):
 
 
 class AlertSeverity(StrEnum):
+    """The severity of an alert."""
+
     WARNING = "warning"
     CRITICAL = "critical"
 
 
 class ReceiverKind(StrEnum):
+    """The channel through which a receiver is notified."""
+
     WEBHOOK = "webhook"
     NTFY = "ntfy"
     MAIL = "mail"
 
 
 class ReceiverAddress(Frozen):
-    """All of it is sealed: a webhook's path and an ntfy topic are passwords, too."""
+    """The URL and credentials of an alert receiver.
+
+    All of it is stored encrypted, because webhook paths and ntfy topics are secrets too.
+    """
 
     kind: ReceiverKind
     url: str = Field(pattern=r"^[!-~]+$", max_length=2048, repr=False)
     user: str = Field(default="", pattern=r"^[!-9;-~]*$", max_length=256)
     password: str = Field(default="", pattern=r"^[ -~]*$", max_length=4096, repr=False)
-    """Without a user it is a bearer token."""
+    """Sent as a bearer token if no user is set."""
     sender: str = Field(default="", pattern=f"^({MAILBOX})?$")
     to: tuple[Annotated[str, Field(pattern=f"^{MAILBOX}$")], ...] = Field(default=(), max_length=20)
     ca: str = Field(default="", max_length=65_536)
-    """PEM; empty for the host's authorities."""
+    """CA certificates in PEM. Empty uses the system trust store."""
     plaintext: bool = False
-    """Allows `http://`, and makes `smtp://` do without STARTTLS."""
+    """Allow `http://`, and `smtp://` without STARTTLS."""
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -63,7 +72,7 @@ class ReceiverAddress(Frozen):
         try:
             url = urlsplit(self.url)
             is_url = url.scheme in schemes and bool(url.hostname) and url.port != 0
-        except ValueError:  # its text would quote the URL
+        except ValueError:  # its message would leak the URL
             is_url = False
         if not is_url:
             raise ValueError(f"the URL is malformed: write {schemes[0]}://HOST[:PORT] or {schemes[1]}://HOST[:PORT]")
@@ -81,22 +90,27 @@ class ReceiverAddress(Frozen):
 
     @property
     def server(self) -> str:
-        """The part that is no secret."""
+        """The scheme, host and port of the URL, which are safe to display."""
         return "{}://{}".format(*urlsplit(self.url)[:2])
 
 
 class AlertReceiver(Stored, key=RECEIVERS + "{name}"):
+    """A destination for alert notifications."""
+
     name: str
     kind: ReceiverKind
     server: str
     address: Sealed
-    """A `ReceiverAddress`."""
+    """An encrypted `ReceiverAddress`."""
     only_critical: bool = False
     send_resolved: bool = False
 
 
 class AlertDelivery(Frozen):
-    """How far one notification to one receiver is. An attempt with no outcome is under way, or its sender has died."""
+    """The status of one notification to one receiver.
+
+    An attempt without an outcome is in progress, or its sender has crashed.
+    """
 
     is_resolution: bool = False
     attempts: int = 1
@@ -105,14 +119,16 @@ class AlertDelivery(Frozen):
 
 
 class Incident(Stored, key=INCIDENTS + "{id}"):
+    """One firing of an alert rule for a subject, from opening to resolution."""
+
     id: str
     rule: AlertRule
     subject: str
-    """A service's id, a node's name, a certificate's host, or `cluster`."""
+    """A service ID, a node name, a certificate's host name, or `cluster`."""
     stack: str = ""
     """Empty unless the subject is a service."""
     occasion: str = ""
-    """Tells incidents of one rule and subject apart: the revision that failed."""
+    """The revision that failed. Distinguishes incidents with the same rule and subject."""
     severity: AlertSeverity
     summary: str
     verdict: str = ""
@@ -120,20 +136,23 @@ class Incident(Stored, key=INCIDENTS + "{id}"):
     opened_at: float
     resolved_at: float | None = None
     flaps: int = 0
-    """How many incidents of the same came just before it."""
+    """Number of incidents with the same rule and subject shortly before this one."""
     deliveries: dict[str, AlertDelivery] = Field(default_factory=dict)
-    """By receiver."""
+    """Keyed by receiver name."""
 
 
 class AlertSilence(Stored, key=SILENCES + "{id}"):
+    """A temporary suppression of notifications for matching incidents."""
+
     id: str
     subject: str = ""
-    """A subject or a stack; empty: all."""
+    """An incident subject or a stack name. Empty matches all."""
     rule: AlertRule | None = None
     ends_at: float
     reason: str = ""
     created_by: str
 
     def covers(self, incident: Incident, now: float) -> bool:
-        is_meant = self.subject in ("", incident.subject, incident.stack) and self.rule in (None, incident.rule)
-        return is_meant and now < self.ends_at
+        """Return whether the silence matches an incident and has not expired."""
+        is_match = self.subject in ("", incident.subject, incident.stack) and self.rule in (None, incident.rule)
+        return is_match and now < self.ends_at

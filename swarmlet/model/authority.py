@@ -1,6 +1,6 @@
-"""What the log holds of the cluster's certificate authority: its roots, the certificates in use, and join tokens.
+"""Stored objects of the cluster CA: root certificates, node certificate records and join tokens.
 
-All moments are seconds since 1970.
+All timestamps are Unix times.
 """
 
 from pydantic import Field
@@ -14,24 +14,28 @@ ROOTS, NODE_CERTIFICATES, JOIN_TOKENS = "roots/", "node_certificates/", "join_to
 
 
 class RootCa(Stored, key=ROOTS + "{id}"):
-    """Nodes trust all roots. The one with the highest number signs."""
+    """A root certificate of the cluster CA. Nodes trust all roots; the one with the highest number signs."""
 
     id: str
     number: int
     certificate: str
     """PEM."""
     cross_signed: tuple[str, ...] = ()
-    """This root as its predecessor signed it, then that one likewise: they lead from an older root to this one."""
+    """This root cross-signed by its predecessor, then the predecessor likewise: a chain from older roots to this one.
+    """
     private_key: Sealed
     first_sealed_by: DataKeyId
-    """The vault replaces a data key when somebody has lost the right to it. That one may know this root's key."""
+    """The data key that first encrypted the private key.
+
+    A data key is replaced when a holder loses access; that holder may still know this root's key.
+    """
     made_at: float
     retires_at: float | None = None
-    """Set by a rotation: the end of the overlap."""
+    """End of the overlap period. Set by a CA rotation."""
 
 
 class CertificateInUse(Stored, key=NODE_CERTIFICATES + "{node}"):
-    """The certificate that a node last said it shows."""
+    """The certificate that a node last reported as its current one."""
 
     node: NodeId
     root: str
@@ -39,14 +43,16 @@ class CertificateInUse(Stored, key=NODE_CERTIFICATES + "{node}"):
 
 
 class JoinToken(Stored, key=JOIN_TOKENS + "{id}"):
+    """A token that authorizes nodes to join the cluster."""
+
     id: str
     secret_hash: str
-    """SHA-256, which is enough for a random secret."""
+    """SHA-256, which is sufficient for a random secret."""
     root: str
-    """The token carries this root's hash, and ends with it."""
+    """The root CA whose hash the token pins. The token becomes invalid when that root is retired."""
     role: NodeRole
     labels: dict[str, str] = Field(default_factory=dict)
-    """For the nodes that join with it."""
+    """Assigned to the nodes that join with this token."""
     ends_at: float
     uses: int
     used_by: tuple[NodeId, ...] = ()

@@ -1,13 +1,9 @@
-"""A stack as a deploy stores it: what its services mean to each other is written into them, for their revisions come
-of it.
+"""Links the revisions of dependent services, so that updating one service restarts or reruns another.
 
-Rules:
-- An init service runs once before each new revision of a service that waits for its end: its template is bound to the
-  revisions of its dependents, so that a new one of theirs is a new one of it. It is never rolled out beside itself.
-- A service with `restart: true` is bound to its dependency in the same way, in the other direction.
-- What is bound to is the revision of the declared template, without what it is bound to itself: no chain, no circle.
-
-Decision record 0058.
+- An init service runs once before each new revision of a service that waits for its completion. Its template therefore
+  includes the revisions of its dependents. It is always updated stop-first.
+- A service with `restart: true` includes the revision of its dependency in the same way.
+- Links use the revision of the declared template, without that template's own links, so they form no chains or cycles.
 """
 
 from collections.abc import Iterable, Mapping
@@ -19,17 +15,20 @@ from swarmlet.model.spec import DependencyCondition, ServiceSpec, StackSpec, Tas
 
 
 def as_stored(spec: StackSpec) -> StackSpec:
-    """Of a stack whose dependencies and pods are checked already."""
-    own = {name: own_revision(service.template) for name, service in spec.services.items()}
-    bonds: dict[str, dict[str, RevisionHash]] = {name: {} for name in spec.services}
+    """Return the stack with revision links and implied rollout policies added.
+
+    The stack's dependencies and pods must already be validated.
+    """
+    declared_revisions = {name: own_revision(service.template) for name, service in spec.services.items()}
+    links: dict[str, dict[str, RevisionHash]] = {name: {} for name in spec.services}
     awaited: set[str] = set()
     for name, service in spec.services.items():
         for dependency in awaited_by(service):
-            bonds[dependency][name] = own[name]
+            links[dependency][name] = declared_revisions[name]
             awaited.add(dependency)
         for dependency in service.restarts_with:
-            bonds[name][dependency] = own[dependency]
-    services = {name: _bound(each, bonds[name], name in awaited) for name, each in spec.services.items()}
+            links[name][dependency] = declared_revisions[dependency]
+    services = {name: _bound(service, links[name], name in awaited) for name, service in spec.services.items()}
     return spec.model_copy(update={"services": services})
 
 
@@ -39,24 +38,24 @@ def _bound(service: ServiceSpec, bonds: Mapping[str, RevisionHash], is_init: boo
         policy = UpdatePolicy(order=Order.STOP_FIRST, failure_action=FailureAction.CONTINUE, parallelism=0)
         rollout = RolloutPolicy(update=policy)
     if template.pod:
-        rollout = rollout.stop_first()  # no member can run beside itself in one network
+        rollout = rollout.stop_first()  # two instances of a member would share one network namespace
     if bonds:
         template = template.model_copy(update={"bound_to": dict(bonds)})
     return service.model_copy(update={"rollout": rollout, "template": template})
 
 
 def own_revision(template: TaskTemplate) -> RevisionHash:
-    """Of what was declared, whatever it is bound to."""
+    """Return the revision hash of the declared template, ignoring links to other services."""
     return template.model_copy(update={"bound_to": {}}).revision()
 
 
 def awaited_by(service: ServiceSpec) -> list[str]:
-    """The services whose end it waits for."""
+    """Return the names of the services that must complete before this service starts."""
     return [name for name, condition in service.depends_on.items() if condition is DependencyCondition.COMPLETED]
 
 
 def circle(depends_on: Mapping[str, Iterable[str]]) -> tuple[str, ...]:
-    """Services that wait for each other, if there are any: from the one that is listed first, round to it again."""
+    """Return a dependency cycle, or an empty tuple. The cycle starts and ends with its first-listed service."""
     try:
         TopologicalSorter(depends_on).prepare()
     except CycleError as error:

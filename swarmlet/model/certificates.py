@@ -1,7 +1,7 @@
-"""Certificates of host names, which all nodes share, and what is under way to get them by ACME (RFC 8555).
+"""TLS certificates for ingress host names, and the ACME (RFC 8555) orders and accounts that obtain them.
 
-Private keys are sealed (`secrets`). Whatever is to be done at a certificate authority is written here first, so that
-another leader can go on with it.
+Private keys are stored encrypted (`secrets`). Each step is stored before it is sent to the CA, so that a new leader can
+resume it.
 """
 
 from enum import StrEnum
@@ -17,34 +17,38 @@ ACCOUNTS = "acme_accounts/"
 
 
 class Source(StrEnum):
+    """The origin of a TLS certificate."""
+
     IMPORTED = "imported"
     ACME = "acme"
     AUTHORITY = "authority"
-    """The cluster's own authority: it signs for hosts that have no certificate of the others."""
+    """The cluster CA, which signs for hosts that have no imported or ACME certificate."""
 
 
 class Certificate(Stored, key=CERTIFICATES + "{source}/{name}"):
+    """A TLS certificate for ingress host names, shared by all nodes."""
+
     source: Source
     name: str
-    """The host that it was got for; one of several, where they share it."""
+    """The host name it was obtained for; one of several if they share the certificate."""
     names: tuple[str, ...] = ()
     """Host names in lower case, and patterns like `*.example.org`."""
     chain: str
-    """PEM, its own certificate first."""
+    """PEM, leaf certificate first."""
     private_key: Sealed
     issuer: str
-    """For people."""
+    """Human-readable issuer name."""
     begins_at: float
-    """Wall time, as below."""
+    """Start of validity. All timestamps are Unix times."""
     ends_at: float
     directory: str = ""
-    """Of the authority that gave it by ACME."""
+    """ACME directory URL of the issuing CA."""
     renew_at: float = 0.0
-    """When the next one is to be asked for, by ACME."""
+    """When to renew it through ACME."""
 
 
 class Method(StrEnum):
-    """How it is proved that a name is this cluster's."""
+    """An ACME challenge type, used to prove control of a host name."""
 
     HTTP = "http-01"
     TLS = "tls-alpn-01"
@@ -52,6 +56,8 @@ class Method(StrEnum):
 
 
 class Challenge(Frozen):
+    """An ACME challenge for one host name, with its response."""
+
     name: str
     method: Method
     token: str
@@ -60,40 +66,42 @@ class Challenge(Frozen):
 
 
 class CertificateOrder(Stored, key=ORDERS + "{name}"):
-    """An attempt to get a certificate, from the decision to its end; after a failure it waits for the next one.
+    """An ACME order for a certificate. After a failure it remains and holds the retry state.
 
-    A name is in one order at most.
+    A host name is in at most one order.
     """
 
     name: str
     """The first of `names`."""
     names: tuple[str, ...]
     directory: str
-    """Of the authority."""
+    """ACME directory URL of the CA."""
     private_key: Sealed
-    """Of the certificate."""
+    """The key of the requested certificate."""
     url: str = ""
-    """What the authority calls it. Empty until it has been asked."""
+    """The order's URL at the CA. Empty until it has been submitted."""
     asked_at: float = 0.0
-    """Wall time, as below."""
+    """When the order was submitted. All timestamps are Unix times."""
     challenges: tuple[Challenge, ...] = ()
-    """What all nodes answer the authority."""
+    """The challenges that every node responds to."""
     failures: int = Field(default=0, ge=0)
-    """In a row."""
+    """Number of consecutive failures."""
     problem: str = ""
-    """Of the last one."""
+    """Error message of the last failure."""
     wait_until: float = 0.0
 
 
 class AcmeAccount(Stored, key=ACCOUNTS + "{directory}"):
+    """The cluster's account at an ACME CA."""
+
     directory: str
-    """The authority's, a URL."""
+    """ACME directory URL of the CA."""
     private_key: Sealed
     thumbprint: str
-    """Of its public key (RFC 7638)."""
+    """JWK thumbprint of the public key (RFC 7638)."""
     url: str = ""
-    """What the authority calls it. Empty until it is registered."""
+    """The account's URL at the CA. Empty until it is registered."""
     problem: str = ""
-    """What keeps the leader from asking the authority for anything."""
+    """The error that currently blocks all requests to the CA."""
     problem_since: float = 0.0
-    """Wall time."""
+    """Unix time."""

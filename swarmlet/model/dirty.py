@@ -1,12 +1,9 @@
-"""Dirty sets: what changed in the cluster between two passes, so that what is derived from it costs what changed.
+"""Change detection between reconcile passes, so that the cost of a pass is proportional to what changed.
 
-Rules:
-- Objects and records are never changed, only replaced: another object is a change, the same one is none. So nobody has
-  to tell of changes, and none is missed, whatever became of the state in between.
-- Agreed state is compared only when its revision has moved, a node's record only when it is another one.
-- Each reader has its own `DirtySets`: what one of them has seen says nothing of the others.
-
-Decision record 0099.
+- Objects and records are immutable and only ever replaced, so changes are detected by object identity. Writers need not
+  report changes, and none is missed.
+- Committed state is compared only when its revision has advanced, and a node's record only when it was replaced.
+- Each consumer has its own `DirtySets`.
 """
 
 from collections.abc import Iterator, Mapping
@@ -25,25 +22,28 @@ from swarmlet.model.state import ClusterState, Versioned
 Key = TypeVar("Key")
 Value = TypeVar("Value")
 Objects = Mapping[str, Mapping[Any, Versioned[Any]]]
-"""By prefix and name."""
+"""Keyed by prefix, then by name."""
 
 DECIDE_NOTHING = (STACKS, PORTS, DATA_KEYS, RECIPIENTS, SECRETS, SECRET_VALUES, CERTIFICATES, ORDERS, ACCOUNTS)
-"""Stacks say what services there are, and ports taken guard others; what follows from either is in the services.
-No pass decides anything by certificates."""
+"""Kinds that no reconcile pass depends on. The effects of stacks and port claims show up in the services."""
 
 
 class Dirty(Struct, frozen=True):
+    """The services and nodes that changed since the previous reconcile pass."""
+
     services: frozenset[ServiceId]
-    """Those that came, went or changed: themselves, what they own, or what nodes say of their tasks."""
+    """Services that were added, removed or changed, including their owned objects and task statuses."""
     nodes: frozenset[NodeId]
-    """Those of which something else has changed than their tasks, images and volumes."""
+    """Nodes with changes other than to their tasks, images and volumes."""
     heard_of: frozenset[NodeId]
-    """Those of which anything has changed."""
+    """Nodes whose observed state changed in any way."""
     cluster: bool
-    """Whether agreed state changed that belongs to neither."""
+    """Whether committed state changed that belongs to no service or node."""
 
 
 class DirtySets(Struct):
+    """A tracker that compares cluster state with what it saw last."""
+
     _state: ClusterState | None = None
     _revision: int = 0
     _agreed: Objects = field(default_factory=dict)
@@ -51,63 +51,63 @@ class DirtySets(Struct):
     _observed: Mapping[NodeId, ObservedNode] = field(default_factory=dict)
 
     def take(self, state: ClusterState, observed: ObservedState) -> Dirty:
-        """What has changed since the last call; at the first one, everything."""
+        """Return the changes since the last call. The first call reports everything."""
         services, nodes, cluster = set[ServiceId](), set[NodeId](), False
         if state is not self._state or state.revision != self._revision:
             cluster = self._compare_agreed(state, services, nodes)
-        heard_of = frozenset(changed(self._observed, observed.nodes))
-        for id_ in heard_of:
-            known, now = self._observed.get(id_), observed.nodes.get(id_)
-            if known is None or now is None or _decisive(known) != _decisive(now):
+        updated_nodes = frozenset(changed(self._observed, observed.nodes))
+        for id_ in updated_nodes:
+            previous, current = self._observed.get(id_), observed.nodes.get(id_)
+            if previous is None or current is None or _decisive(previous) != _decisive(current):
                 nodes.add(id_)
-            said = _others(known.tasks if known else {}, now.tasks if now else {})
-            services |= {status.service for status in said}
-            services |= changed(known.canaries if known else {}, now.canaries if now else {})
+            statuses = _others(previous.tasks if previous else {}, current.tasks if current else {})
+            services |= {status.service for status in statuses}
+            services |= changed(previous.canaries if previous else {}, current.canaries if current else {})
         self._observed = observed.nodes
-        return Dirty(frozenset(services), frozenset(nodes), heard_of, cluster)
+        return Dirty(frozenset(services), frozenset(nodes), updated_nodes, cluster)
 
     def _compare_agreed(self, state: ClusterState, services: set[ServiceId], nodes: set[NodeId]) -> bool:
-        """Adds to the sets; whether anything changed that belongs to neither."""
+        """Add changed services and nodes to the sets, and return whether any other object changed."""
         before, unreadable = self._agreed, self._unreadable
         self._state, self._revision = state, state.revision
         self._agreed = {prefix: dict(table.objects) for prefix, table in state.tables.items()}
         self._unreadable = dict(state.unreadable)
-        is_other = unreadable != self._unreadable
+        has_other_changes = unreadable != self._unreadable
         for prefix, objects in self._agreed.items():
             if prefix in DECIDE_NOTHING:
                 continue
-            others = changed(before.get(prefix, {}), objects)
+            changed_names = changed(before.get(prefix, {}), objects)
             if prefix == SERVICES:
-                services |= others
+                services |= changed_names
             elif prefix == NODES:
-                nodes |= others
-            elif others and (owner := _SERVICE_OF.get(prefix)) is not None:
+                nodes |= changed_names
+            elif changed_names and (owner := _SERVICE_OF.get(prefix)) is not None:
                 owned = _others(before.get(prefix, {}), objects)
-                services |= {getattr(each.value, owner) for each in owned}
+                services |= {getattr(entry.value, owner) for entry in owned}
             else:
-                is_other |= bool(others)
-        return is_other
+                has_other_changes |= bool(changed_names)
+        return has_other_changes
 
 
 _SERVICE_OF = {kind.prefix: owner.field for kind in KINDS.values() for owner in kind.owners if owner.prefix == SERVICES}
-"""For each kind of which a service owns the objects, the field that says which."""
+"""For each kind owned by a service, the field that holds the service ID."""
 
 
 def changed(before: Mapping[Key, object], after: Mapping[Key, object]) -> set[Key]:
-    """The keys of what came, went or was replaced."""
-    found = {key for key, value in after.items() if before.get(key) is not value}
-    came = sum(key not in before for key in found)
-    if len(before) + came > len(after):
-        found |= before.keys() - after.keys()
-    return found
+    """Return the keys that were added, removed or replaced, comparing values by identity."""
+    keys = {key for key, value in after.items() if before.get(key) is not value}
+    added_count = sum(key not in before for key in keys)
+    if len(before) + added_count > len(after):
+        keys |= before.keys() - after.keys()
+    return keys
 
 
 def _others(before: Mapping[Key, Value], after: Mapping[Key, Value]) -> Iterator[Value]:
-    """What came and what went; both of what was replaced."""
-    return (each[key] for key in changed(before, after) for each in (before, after) if key in each)
+    """Yield added and removed values, and both versions of replaced values."""
+    return (mapping[key] for key in changed(before, after) for mapping in (before, after) if key in mapping)
 
 
 def _decisive(node: ObservedNode) -> tuple[object, ...]:
-    """Without its tasks and what it has in store. What it tells people, of itself or of services, decides nothing."""
+    """Return the fields of a node that affect reconciliation, except its tasks, images and volumes."""
     facts = node.facts.model_copy(update={"images": (), "volumes": ()}) if node.facts else None
     return node.name, node.address, node.liveness, node.ports, node.level, facts, node.own_problems.disk_failed

@@ -1,13 +1,12 @@
-"""What a node knows about one of its tasks: now, and at each of its last deaths.
+"""Diagnostic data that a node collects about a task, both live and at its recent crashes.
 
-A `TaskSnapshot` has the same shape for a task that lives, one that has died and one that never started. The node keeps
-snapshots and gives them to voters that ask; only a `LastDeath` (`model.observed`) is gossiped. Decision record 0185.
+A `TaskSnapshot` has the same shape for a running task, a crashed one and one that never started. The node keeps the
+snapshots and serves them to voters on request; only a `LastDeath` (`model.observed`) is gossiped.
 
-Rules:
-- None means that the node could not measure it. A limit of None means no limit.
-- Times are wall times of the task's node.
-- No value of a secret or of the environment is part of it, and no terminal escape: the types strip those, and bound
-  all sizes, also of what another node answers.
+- None means that the node could not measure the value. A limit of None means unlimited.
+- Timestamps are Unix times on the task's node.
+- Secret values and environment values are never included. The types strip terminal escapes and bound all sizes,
+  including in responses from other nodes.
 """
 
 import re
@@ -23,7 +22,7 @@ from swarmlet.model.ids import TaskId
 LINES_MAX = 100
 TEXT_CHARS_MAX = 1000
 ITEMS_MAX = 64
-"""Of every other list."""
+"""Maximum length of every other list."""
 DEATHS_OF_A_TASK_MAX = 5
 
 _ESCAPES = re.compile(
@@ -32,7 +31,7 @@ _ESCAPES = re.compile(
 
 
 def printable(text: str) -> str:
-    """Without what a terminal would obey (ECMA-48). Tabs and line ends stay."""
+    """Remove terminal escape sequences (ECMA-48) and control characters, except tabs and newlines."""
     return _ESCAPES.sub("", text)
 
 
@@ -43,11 +42,11 @@ _FEW = Field(default=(), max_length=ITEMS_MAX)
 
 
 class _Evidence(Frozen):
-    model_config = ConfigDict(extra="ignore", allow_inf_nan=False)  # a newer release may tell more
+    model_config = ConfigDict(extra="ignore", allow_inf_nan=False)  # a newer release may send more fields
 
 
 class EndedBy(StrEnum):
-    """Who ended a run."""
+    """The cause of a container's termination."""
 
     ITSELF = "itself"
     """The program exited, or crashed with a signal like SIGSEGV or SIGABRT."""
@@ -55,72 +54,79 @@ class EndedBy(StrEnum):
     HEALTH_CHECK = "health_check"
     """The agent stopped it because it was unhealthy."""
     STOP = "stop"
-    """The agent stopped it because the cluster no longer wants it."""
+    """The agent stopped it because the desired state no longer includes it."""
     LEASE = "lease"
-    """It is exclusive, and its lease ran out."""
+    """The task is exclusive and its lease expired."""
     SIGNAL = "signal"
-    """A signal that the agent did not send: a process in the container or somebody on the host did."""
+    """A process in the container or on the host, not the agent, sent it a signal."""
     NOT_STARTED = "not_started"
-    """The image could not be had, or the engine refused to create or start the container."""
+    """The image could not be pulled, or the engine refused to create or start the container."""
     UNKNOWN = "unknown"
-    """Nobody saw it end, or its container vanished."""
+    """The exit was not observed, or the container disappeared."""
 
 
 class SignalSender(_Evidence):
+    """The process that sent a signal to a task."""
+
     pid: Count
-    """As the host counts; of the sending thread, where a process has several."""
+    """PID in the host namespace; the thread ID if the process has several threads."""
     name: Text = ""
-    """The process chose it. Empty where it is not known."""
+    """The name that the process set for itself. Empty if unknown."""
 
     def __str__(self) -> str:
         return f"{repr(self.name) if self.name else 'a process'} (host pid {self.pid})"
 
 
 class TaskEnd(_Evidence):
+    """The cause and exit status of a container's termination."""
+
     by: EndedBy
     exit_code: Annotated[int, Field(ge=-255, le=255)] | None = None
     signal: Text = ""
-    """Like 'SIGKILL', where the exit code is 128 + its number."""
+    """Signal name such as 'SIGKILL', if the exit code is 128 plus a signal number."""
     reason: Text = ""
-    """In words; the engine's own where it refused."""
+    """Human-readable reason; the engine's error message if it refused to start the container."""
     ignored_stop_signal: bool = False
-    """It outlasted its grace period, so the agent killed it."""
+    """The task exceeded its grace period, so the agent killed it."""
     sender: SignalSender | None = None
-    """Of a signal that the agent did not send, where the node could trace it."""
+    """The sender of a signal that did not come from the agent, if the node could trace it."""
 
     @property
     def is_failure(self) -> bool:
+        """Whether the termination was neither a requested stop nor an exit with status 0."""
         return self.by is not EndedBy.STOP and (self.by is not EndedBy.ITSELF or self.exit_code != 0)
 
 
 class TaskGauges(_Evidence):
-    """What a run uses, against its limits. Counters count from the start of the run."""
+    """Resource usage and limits of a container. Counters start at zero with each restart."""
 
     memory_bytes: Count | None = None
-    """The working set. After a death, this, `pids` and `open_files` are those of the last sample before it."""
+    """The working set. After a crash, this, `pids` and `open_files` come from the last sample before it."""
     memory_peak_bytes: Count | None = None
-    """With the page cache."""
+    """Includes the page cache."""
     memory_limit_bytes: Count | None = None
     memory_events: dict[Text, Count] = Field(default_factory=dict, max_length=ITEMS_MAX)
-    """`memory.events`. Control groups v1 give `oom_kill`, and `max` (how often it met its limit)."""
+    """Contents of `memory.events`. With cgroup v1, only `oom_kill` and `max` (times the limit was hit)."""
     pids: Count | None = None
     pids_peak: Count | None = None
     pids_limit: Count | None = None
     forks_refused: Count | None = None
     open_files: Count | None = None
-    """Of the process that is closest to its limit."""
+    """Open files of the process that is closest to its limit."""
     open_files_limit: Count | None = None
     cpu_periods: Count | None = None
     cpu_periods_throttled: Count | None = None
 
 
 class MemorySample(_Evidence):
+    """A task's memory usage at one point in time."""
+
     at: WallTime
     memory_bytes: Count
 
 
 class NodePressure(_Evidence):
-    """Percent of the last 10 s in which some process of the node waited for it (PSI)."""
+    """Pressure stall information (PSI): percent of the last 10 s in which some process waited for each resource."""
 
     cpu: float | None = None
     memory: float | None = None
@@ -128,8 +134,10 @@ class NodePressure(_Evidence):
 
 
 class DiskSpace(_Evidence):
+    """Size and free space of a file system."""
+
     path: Text
-    """In the container: `/`, or the target of a mount. Empty for the disk of the agent's data."""
+    """Path in the container: `/` or a mount target. Empty for the agent's data disk."""
     size_bytes: Count
     free_bytes: Count
     free_inodes: Count | None = None
@@ -137,25 +145,29 @@ class DiskSpace(_Evidence):
 
 
 class OutputLine(_Evidence):
+    """A line of a container's log output."""
+
     at: WallTime
     stream: Literal["stdout", "stderr"]
     text: Text
 
 
 class ProbeResult(_Evidence):
-    """Equal answers in a row are one result."""
+    """The result of a health or readiness probe. Identical consecutive results are merged."""
 
     at: WallTime
-    """Of the last of them."""
+    """Time of the last merged result."""
     verdict: Literal["passed", "failed", "inconclusive"]
     count: Count = 1
     is_readiness: bool = False
     message: Text = ""
     output: Text = ""
-    """Word for word: what the command printed, or the status line and the beginning of the body."""
+    """The command's output, or the HTTP status line and the start of the body."""
 
 
 class DependencyState(_Evidence):
+    """Task counts of a service that this task depends on."""
+
     service: Text
     """STACK.SERVICE of an entry of `depends_on`."""
     ready: Count
@@ -165,11 +177,11 @@ class DependencyState(_Evidence):
 
 
 class NameLookup(_Evidence):
-    """The latest answer for a name. Questions that the name server answers from its cache do not renew `at`."""
+    """The latest DNS response to a task's query for a name. Cache hits do not update `at`."""
 
     at: WallTime
     name: Text
-    """In lower case, without the last dot."""
+    """In lower case, without the trailing dot."""
     type: Text = "A"
     outcome: Text
     """'NOERROR', 'NXDOMAIN', 'SERVFAIL' …"""
@@ -179,98 +191,109 @@ class NameLookup(_Evidence):
 
 
 class RefusalReason(StrEnum):
+    """The reason why the data plane refused a task's connection."""
+
     NO_TASKS = "no_tasks"
     """The service has no ready task."""
     UNREACHABLE = "unreachable"
-    """It has some, and none took the connection."""
+    """The service has ready tasks, but none accepted the connection."""
     NOT_ALLOWED = "not_allowed"
-    """By networks or `allow_from`."""
+    """Denied by network policy: networks or `allow_from`."""
     OVER_LIMIT = "over_limit"
     NO_SERVICE = "no_service"
-    """Nobody has that virtual address."""
+    """No service has that service IP."""
 
 
 class RefusedCall(_Evidence):
-    """Connections that the task tried to make."""
+    """A task's refused outgoing connections to one destination."""
 
     at: WallTime
-    """Of the last one."""
+    """Time of the last attempt."""
     to: Text
-    """STACK.SERVICE, or an address where no service has it."""
+    """STACK.SERVICE, or the IP address if it belongs to no service."""
     port: Count
     reason: RefusalReason
     count: Count = 1
 
 
 class TaskSnapshot(_Evidence):
+    """Diagnostic data about a task at one point in time."""
+
     at: WallTime
     end: TaskEnd | None = None
-    """None in a snapshot of the present."""
+    """None in a live snapshot."""
     started_at: WallTime | None = None
-    """Of this run; None where nothing ran."""
+    """Start of this run; None if the container never started."""
     was_ready: bool = False
-    """At some time in this run."""
+    """Whether the task was ever ready during this run."""
     restarts: Count = 0
     image: Text = ""
     image_id: Text = ""
     image_digest: Text = ""
     command: tuple[Text, ...] = _FEW
-    """With the entry point, as the engine ran it; as declared where nothing ran."""
+    """Entrypoint and command as the engine ran them, or as declared if the container never started."""
     gauges: TaskGauges = TaskGauges()
     memory_history: tuple[MemorySample, ...] = _FEW
-    """Over the whole run, oldest first; the longer the run, the further apart."""
+    """Samples over the whole run, oldest first. Longer runs are sampled more sparsely."""
     listening_ports: tuple[Text, ...] = _FEW
-    """TCP, like '127.0.0.1:80', of a container with a network of its own."""
+    """TCP listeners such as '127.0.0.1:80', if the container has its own network namespace."""
     pressure: NodePressure = NodePressure()
     disks: tuple[DiskSpace, ...] = _FEW
     lines: tuple[OutputLine, ...] = Field(default=(), max_length=LINES_MAX)
-    """Of this run, oldest first."""
+    """Log output of this run, oldest first."""
     probes: tuple[ProbeResult, ...] = _FEW
-    """Of this run, oldest first."""
+    """Probe results of this run, oldest first."""
     dependencies: tuple[DependencyState, ...] = _FEW
     lookups: tuple[NameLookup, ...] = _FEW
     refused: tuple[RefusedCall, ...] = _FEW
     missing: tuple[Text, ...] = _FEW
-    """What could not be found out, and why."""
+    """Data that could not be collected, with the reasons."""
 
     @property
     def is_failure(self) -> bool:
+        """Whether the snapshot records a failed run."""
         return self.end is not None and self.end.is_failure
 
 
 class TaskEvidence(_Evidence):
+    """The live snapshot and the crash snapshots of a task."""
+
     task: Annotated[TaskId, Field(pattern=r"^[A-Za-z0-9_.-]{1,128}$")]
     service: Text
     revision: Text = ""
     slot: Count = 0
     now: TaskSnapshot | None = None
-    """None when the task is no longer on its node. Where nothing runs, it holds only the facts around the task."""
+    """None if the task is no longer on its node. If no container is running, it describes only the task's surroundings.
+    """
     deaths: tuple[TaskSnapshot, ...] = Field(default=(), max_length=DEATHS_OF_A_TASK_MAX)
-    """Newest first: the latest ones, and last the very first."""
+    """The most recent terminations, newest first, followed by the very first one."""
 
 
 class EvidenceQuery(_Evidence):
+    """A request to a node for diagnostic data about its tasks."""
+
     tasks: tuple[TaskId, ...] = ()
     services: tuple[str, ...] = ()
-    """All tasks of these, also those that the cluster has forgotten. Patterns like `shop.*` count, too."""
+    """Service IDs or patterns such as `shop.*`. Selects all their tasks, including deleted ones."""
     deaths_max: int = Field(default=DEATHS_OF_A_TASK_MAX, ge=0)
-    """Of each task."""
+    """Maximum number of crash snapshots per task."""
     with_present: bool = True
     only_failures: bool = False
 
     def covers(self, service: str) -> bool:
-        return any(fnmatchcase(service, each) for each in self.services)
+        """Return whether a service ID matches one of the query's patterns."""
+        return any(fnmatchcase(service, pattern) for pattern in self.services)
 
 
 class NodeEvidence(_Evidence):
-    """A node's answer."""
+    """A node's response to an `EvidenceQuery`."""
 
     at: WallTime
-    """Its clock when it answered."""
+    """The node's clock at the time of the response."""
     pressure: NodePressure = NodePressure()
     disk: DiskSpace | None = None
-    """Of the agent's data."""
+    """The agent's data disk."""
     tasks: tuple[TaskEvidence, ...] = _FEW
-    """First those that were named, then those that the node still has; the latest death first."""
+    """Explicitly requested tasks first, then tasks still on the node; most recent crash first."""
     left_out: Count = 0
-    """Tasks that did not fit."""
+    """Number of tasks omitted because of the size limit."""

@@ -1,7 +1,7 @@
-"""The base of every stored or transmitted value: immutable, closed to unknown fields, encoded by msgpack.
+"""Base classes and msgpack encoding for all stored or transmitted values.
 
-`encode` writes only what differs from a field's default, so that objects stay small in the log and a newer
-agent can add fields with defaults.
+`encode` omits fields that have their default value. This keeps the Raft log small and lets newer releases add fields
+with defaults.
 """
 
 from typing import Any, ClassVar, Self, TypeVar
@@ -13,23 +13,25 @@ ModelT = TypeVar("ModelT", bound="Frozen")
 
 
 class Frozen(BaseModel):
+    """An immutable pydantic model that rejects unknown fields."""
+
     # Errors do not show their input: it may be a secret.
     model_config = ConfigDict(
         frozen=True, extra="forbid", ser_json_inf_nan="constants", hide_input_in_errors=True, defer_build=True
     )
 
     def __deepcopy__(self, memo: dict[int, Any] | None = None) -> Self:
-        """What nobody changes needs no copy. Pydantic would copy each default that holds a mapping at each decoding."""
+        """Return self. Otherwise pydantic copies every default that contains a mapping on each decode."""
         return self
 
     def canonical(self) -> Self:
-        """With its own mappings sorted: their order says nothing."""
+        """Return a copy with its top-level dicts sorted by key, for a deterministic encoding."""
         mappings = {name: value for name, value in self if isinstance(value, dict)}
         return self.model_copy(update={name: dict(sorted(value.items())) for name, value in mappings.items()})
 
 
 class Stored(Frozen):
-    """An object of the store; its fields are in the key that it has there."""
+    """An object in the replicated store, whose key is a template filled with its fields."""
 
     _key: ClassVar[str]
 
@@ -38,14 +40,16 @@ class Stored(Frozen):
 
     @property
     def key(self) -> str:
+        """The object's key in the store."""
         return self._key.format_map(self.__dict__)
 
 
 def encode(value: Frozen) -> bytes:
+    """Serialize a model to msgpack, omitting default values."""
     plain: Any = value.model_dump(mode="json", exclude_defaults=True)
     return msgpack.packb(plain, use_bin_type=True)
 
 
 def decode(kind: type[ModelT], data: bytes) -> ModelT:
-    """The inverse of `encode`. Raises `pydantic.ValidationError` or `msgpack` errors on foreign bytes."""
+    """Deserialize a model from msgpack. Raises `pydantic.ValidationError` or a `msgpack` error for invalid data."""
     return kind.model_validate(msgpack.unpackb(data))

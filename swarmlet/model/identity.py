@@ -1,4 +1,4 @@
-"""Who the nodes are: their public keys and roles."""
+"""Node identities: public keys and roles."""
 
 from enum import StrEnum
 from hashlib import sha256
@@ -12,39 +12,44 @@ IDENTITIES, REGISTRATION_LOCK = "identities/", "registration_lock/"
 
 
 class NodeRole(StrEnum):
+    """The level of trust that a node has in the cluster."""
+
     NODE = "node"
     """A worker: it runs tasks and carries traffic."""
     VOTER = "voter"
-    """It may also vote, lead, write desired state and open the cluster's secrets, whether or not it votes now."""
+    """May also vote in Raft, lead, write desired state and decrypt secrets, even while it is not an active voter."""
 
 
 class PublicKeys(Frozen):
-    """Of one node, in base64. Their private halves never leave it (`security.node_key`)."""
+    """A node's public keys, in base64. The private keys never leave the node."""
 
     signing: str
     """ECDSA P-256, as a compressed point. It is also the key of the node's certificate."""
     wrapping: str
     """X25519."""
     link: str = ""
-    """X25519, for WireGuard. A node without one has no links."""
+    """X25519, for WireGuard. A node without this key has no WireGuard links."""
 
 
 class NodeIdentity(Stored, key=IDENTITIES + "{node}"):
+    """The registered name, role and public keys of a node."""
+
     node: NodeId
     name: str
     role: NodeRole
     keys: PublicKeys
     labels: dict[str, str] = Field(default_factory=dict)
-    """Of the token that it joined with."""
+    """Labels from the node's join token."""
     is_removed: bool = False
-    """The record stays, so that everybody goes on refusing the node."""
+    """The record is kept as a tombstone, so that peers keep rejecting the node."""
     knows_roots: tuple[str, ...] = ()
-    """Of a former voter: the roots whose keys it could open, each by its `root_digest`."""
+    """For a former voter: the `root_digest` of each root CA whose private key it could decrypt."""
     relay_key: str = ""
-    """The key of its traffic process, written as `PublicKeys.signing` is."""
+    """Public key of the node's data plane, in the format of `PublicKeys.signing`."""
 
 
 def root_digest(certificate: str) -> str:
+    """Return a short fingerprint of a root CA certificate given as PEM."""
     return sha256(certificate.encode()).hexdigest()[:16]
 
 

@@ -1,8 +1,7 @@
-"""Names of things and where they answer, as types: an id of one kind cannot be handed over for another.
+"""Distinct types for IDs, names and network addresses.
 
-A node id is made at a node's first start and kept in its data directory; it is never an address and never
-the node's name. A service's id is its stack's name and its own, joined by the first dot in it, since a stack's name has
-none.
+A node ID is generated at first start and kept in the data directory; it is independent of the node's name and address.
+A service ID is `STACK.SERVICE`. Stack names contain no dots, so the first dot is the separator.
 """
 
 import re
@@ -20,32 +19,36 @@ RevisionHash = NewType("RevisionHash", str)
 """Names one immutable version of a service's task template (a prefix of its content's SHA-256)."""
 
 API_PORT, PEER_PORT = 8420, 8421
-"""Unless a node's configuration names others."""
+"""Default ports."""
 
 NAME_PATTERN = r"^[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?$"
-"""What a stack or a node may be called: a DNS label, with `_` allowed as Compose does."""
+"""Valid stack and node names: a DNS label, with `_` allowed as in Compose."""
 SERVICE_NAME_PATTERN = r"^[A-Za-z0-9_][A-Za-z0-9._-]{0,62}$"
-"""As Compose has it, but for names that begin with a dot or a dash, or are longer than a DNS label."""
+"""Compose service names, except those that start with a dot or dash or are longer than a DNS label."""
 
 
 def service_id(stack: StackName, service_name: str) -> ServiceId:
+    """Build the `STACK.SERVICE` ID of a service."""
     return ServiceId(f"{stack}.{service_name}")
 
 
 def new_node_id(rng: Random) -> NodeId:
-    """A fresh node id: 16 hexadecimal digits (64 bits). Shells pass `random.SystemRandom()`."""
+    """Generate a node ID of 16 hexadecimal digits. Production code passes `random.SystemRandom()`."""
     return NodeId(f"{rng.getrandbits(64):016x}")
 
 
 @lru_cache(maxsize=4096)
 def is_ip_address(host: str) -> bool:
-    """`ipaddress` alone takes any text as the zone of an IPv6 address; here it has to be an interface's name."""
+    """Return whether a string is an IP address.
+
+    Unlike `ipaddress`, this requires an IPv6 zone to be a valid interface name.
+    """
     try:
         ip_address(host)
     except ValueError:
         return False
     zone = host.partition("%")[2]
-    # For two dots in a row a connect raises `UnicodeError`, where everybody expects `OSError`.
+    # With two consecutive dots, connect() raises `UnicodeError` instead of the `OSError` that callers expect.
     return ".." not in zone and re.fullmatch(r"[A-Za-z0-9_.-]{0,15}", zone) is not None
 
 

@@ -1,6 +1,6 @@
-"""What a node has already: images and named volumes, as short keys, so that hundreds of them fit in its facts.
+"""Short hash keys for the images and named volumes on a node, so that hundreds fit in its gossip record.
 
-A key is the beginning of a hash: two names that share one cost a placement that is as good as another.
+A hash collision only affects placement preference.
 """
 
 import base64
@@ -8,21 +8,21 @@ import hashlib
 from collections.abc import Iterable
 
 KEYS_MAX = 200
-"""Of images and of volumes each. What a node has beyond that, it is not known to have."""
+"""Limit for images and for volumes each. Any further ones are not advertised."""
 KEY_BYTES = 6
 _PREFIXES = ("docker.io/library/", "docker.io/", "localhost/")
-"""Engines put them before names that have no registry."""
+"""Prefixes that container engines add to names without a registry."""
 
 
 def image_key(name: str) -> str:
-    """The same for all ways to write one image."""
+    """Return a short hash that is the same for all spellings of an image name."""
     for prefix in _PREFIXES:
         name = name.removeprefix(prefix)
     return _key(_with_tag(name))
 
 
 def pinned(name: str, digest: str) -> str:
-    """The image that a registry gives by this digest, whatever its tag says by now."""
+    """Append a digest to an image name, unless the digest is empty or the name already has one."""
     return f"{_with_tag(name)}@{digest}" if digest and "@" not in name else name
 
 
@@ -31,11 +31,12 @@ def _with_tag(name: str) -> str:
 
 
 def volume_key(name: str) -> str:
+    """Return a short hash of a volume name."""
     return _key(name)
 
 
 def bounded(keys: Iterable[str]) -> tuple[str, ...]:
-    """Sorted, so that the same things are always the same record."""
+    """Deduplicate, sort and truncate keys, so that the same set always gives the same record."""
     return tuple(sorted(set(keys))[:KEYS_MAX])
 
 

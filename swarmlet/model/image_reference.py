@@ -1,6 +1,6 @@
-"""The parts of an image's name, by the grammar of the OCI distribution specification.
+"""Parser for image references, following the OCI distribution specification.
 
-A name without a registry keeps none here: each host's own configuration decides what it stands for.
+No default registry is added to short names: each host's engine configuration resolves them.
 """
 
 import re
@@ -20,10 +20,12 @@ _TRANSPORTS = (
     "containers-storage:", "dir:", "docker-archive:", "docker-daemon:", "oci:", "oci-archive:", "ostree:", "sif:",
     "tarball:",
 )  # fmt: skip
-"""containers-transports(5): an engine reads these from its own host."""
+"""Prefixes from containers-transports(5) that make an engine read the image from its own host."""
 
 
 class ImageReference(Struct, frozen=True):
+    """An image name split into registry, path, tag and digest."""
+
     registry: str
     path: str
     tag: str
@@ -31,29 +33,33 @@ class ImageReference(Struct, frozen=True):
 
     @classmethod
     def parse(cls, name: str) -> "ImageReference | None":
-        """None for what is not the name of an image in a registry."""
-        found = re.fullmatch(_REFERENCE, name, re.ASCII) if len(name) <= REFERENCE_CHARS_MAX else None
-        if found is None or name.startswith(_TRANSPORTS):
+        """Parse an image name. Return None if it does not name an image in a registry."""
+        match = re.fullmatch(_REFERENCE, name, re.ASCII) if len(name) <= REFERENCE_CHARS_MAX else None
+        if match is None or name.startswith(_TRANSPORTS):
             return None
-        registry, path = (found["registry"] or "").lower(), found["path"]
+        registry, path = (match["registry"] or "").lower(), match["path"]
         if registry in (DOCKER_HUB, f"index.{DOCKER_HUB}"):
             registry, path = DOCKER_HUB, path if "/" in path else f"library/{path}"
-        return cls(registry, path, found["tag"] or "", found["digest"] or "")
+        return cls(registry, path, match["tag"] or "", match["digest"] or "")
 
     @property
     def repository(self) -> str:
+        """The registry and path, without tag or digest."""
         return f"{self.registry}/{self.path}" if self.registry else self.path
 
     @property
     def effective_tag(self) -> str:
-        """Empty where it has a digest alone."""
+        """The tag, defaulting to `latest`; empty if the reference has only a digest."""
         return self.tag or ("" if self.digest else "latest")
 
     def is_within(self, scope: str) -> bool:
-        """By whole components: `example.org/shop` has nothing of `example.org/shop2`."""
+        """Return whether the image is under a registry or path prefix.
+
+        Whole components are compared: `example.org/shop` does not contain `example.org/shop2`.
+        """
         return self.registry != "" and f"{self.repository}/".startswith(f"{scope}/")
 
     def pinned_to(self, digest: str) -> str:
-        """The tag stays, for people. An engine goes by the digest alone."""
+        """Return the image name pinned to a digest. The tag is kept for readability; engines ignore it."""
         tag = self.effective_tag
         return f"{self.repository}:{tag}@{digest}" if tag else f"{self.repository}@{digest}"

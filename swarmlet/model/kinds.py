@@ -1,13 +1,12 @@
-"""One table of all that the cluster stores of itself: a new kind of object is a model and a row in `KINDS`.
+"""Registry of all object kinds in the cluster store. To add a kind, define a model and add a row to `KINDS`.
 
-Who reads it, so that nobody has to be told of a new kind:
-- `ClusterState` keeps the objects, by name and by each index, and with it every peer is woken by their changes;
-- the garbage collector (`controllers.changes.garbage_collection`) deletes what has lost its owner;
-- `write_gate` writes nothing of a kind before all members understand it, and a leader takes from others only what
-  they may write;
-- `GET /v1/objects/KIND` lists it; a backup holds it, and a restored one leaves out what belongs to the old nodes.
+The registry drives:
+- `ClusterState`, which indexes the objects and notifies every peer of changes;
+- the garbage collector (`controllers.changes.garbage_collection`), which deletes objects whose owner is gone;
+- `write_gate`, which blocks a kind until all members support it, and the leader's check of what peers may write;
+- `GET /v1/objects/KIND`, backups, and the omission of node-bound objects on restore.
 
-The order of the rows is the order in which a whole state is read.
+A full state is loaded in row order.
 """
 
 from collections.abc import Callable, Mapping
@@ -46,64 +45,68 @@ from swarmlet.model.spec import TaskTemplate, autoscaled
 
 
 class Writer(Enum):
+    """The nodes that may write objects of a kind."""
+
     PEERS = "peers"
-    """Any of them, for people who ask it."""
+    """Any peer, on behalf of its API clients."""
     LEADER = "leader"
-    """Whoever leads takes it from no other peer."""
+    """Only the leader; it rejects such writes from other peers."""
 
 
 class Index(Struct, frozen=True):
-    """Objects by what a field of theirs says."""
+    """A secondary index of objects by the value of a field."""
 
     field: str
     by: str = ""
-    """The field that tells those with the same apart; empty: their names do."""
+    """The field that identifies objects with the same indexed value. Empty uses the object name."""
 
     def place_of(self, name: str, value: Any) -> tuple[Any, Any]:
-        """What the index has an object under, and then under what."""
+        """Return an object's (indexed value, secondary key) in this index."""
         return getattr(value, self.field), getattr(value, self.by) if self.by else name
 
 
 class Owner(Struct, frozen=True):
-    """An object goes when its owner does. Nothing goes before what it owns itself."""
+    """An owner reference: the object is garbage-collected with its owner, but only after its own dependents."""
 
     prefix: str
     field: str
-    """Of the object: the owner's name. It is an index, too."""
+    """The object's field that holds the owner's name. It is also indexed."""
     needs: Callable[[Any], bool] = lambda _: True
-    """Whether the owner, as it is now, has any use for it."""
+    """Whether the owner, in its current state, still needs the object."""
 
 
 class Part(Struct, frozen=True):
-    """What is stored once, as an object of its own, however many have it (`references`)."""
+    """A nested value that is stored once as its own object and shared by reference (`references`)."""
 
     path: tuple[str, ...]
-    """Where an object has it."""
+    """Field path to the value within the object."""
     prefix: str
-    """Of the kind that it is stored as, which goes when nothing refers to it."""
+    """Key prefix of the shared object, which is deleted when nothing refers to it."""
 
 
 class Kind(Struct, frozen=True):
+    """The description of one type of stored object: key prefix, model, indexes and owners."""
+
     prefix: str
-    """Of the objects' keys, with a slash at its end. What follows is the object's name."""
+    """Key prefix, ending in a slash. The rest of a key is the object's name."""
     model: type[Frozen]
     indexes: tuple[Index, ...] = ()
     owners: tuple[Owner, ...] = ()
     parts: tuple[Part, ...] = ()
     outlives_owners: bool = False
-    """Its controller deletes it, once that can be."""
+    """Its own controller deletes it when that is safe, instead of the garbage collector."""
     writer: Writer = Writer.PEERS
     since: int = FIRST_LEVEL
     """The feature level that introduced this kind (`model.releases.versions`)."""
     sealed: str = ""
-    """The field that has a secret (`model.secrets`): it is sealed anew when the cluster's keys change."""
+    """The encrypted field (`model.secrets`), which is re-encrypted when the data key is rotated."""
     of_nodes: bool = False
-    """It means nothing without the very nodes that the cluster has: restoring a backup leaves it out."""
+    """Only meaningful with the cluster's current nodes, so it is omitted when a backup is restored."""
 
     @property
     def all_indexes(self) -> Mapping[str, Index]:
-        """By field."""
-        return {each.field: each for each in (*(Index(owner.field) for owner in self.owners), *self.indexes)}
+        """Declared indexes and owner indexes, keyed by field name."""
+        return {index.field: index for index in (*(Index(owner.field) for owner in self.owners), *self.indexes)}
 
 
 OF_SERVICE = Owner(objects.SERVICES, "service")
@@ -165,11 +168,11 @@ KINDS: Mapping[str, Kind] = {
         Kind(ACCOUNTS, AcmeAccount, sealed="private_key", writer=Writer.LEADER),
     )
 }
-"""By prefix."""
+"""Keyed by prefix."""
 SHARED = frozenset(part.prefix for kind in KINDS.values() for part in kind.parts)
 
 
 def kind_of(key: str) -> Kind | None:
-    """What is stored under a key; None for users' own objects, and for kinds that are unknown here."""
+    """Return the kind stored under a key, or None for user keys and unknown kinds."""
     prefix, slash, _ = key.partition("/")
     return KINDS.get(prefix + slash)

@@ -1,9 +1,7 @@
-"""What the cluster agrees on: the objects in the replicated store (desired state).
+"""Core objects of the desired state in the replicated store: stacks, services, tasks and nodes.
 
-Only the leader writes them, through the log. Each lives under one key: `stacks/NAME`, `services/ID`,
-`tasks/ID`, `nodes/ID`; `voters/list` is there where people chose the voters, `ports/taken` once a port was taken;
-rollouts and history of services are in `revisions`, jobs and their runs in `job`; `kinds` has them all. What really
-runs is in `observed`, never here.
+Only the leader writes them, through the Raft log. Each has one key, such as `stacks/NAME` or `tasks/ID`. Rollouts and
+service history are in `revisions`, jobs in `job`, and `kinds` lists every kind. Observed state is in `observed`.
 """
 
 from enum import StrEnum
@@ -28,20 +26,24 @@ RELEASED = "released/"
 ASLEEP = "asleep/"
 DATA_LOCATIONS = "data/"
 TEMPLATES = "templates/"
-"""Of tasks, and in services and their revisions; and the files in them: see `references`."""
+"""Task templates, shared by tasks, services and revisions: see `references`."""
 SUBNET_ADDRESSES = 256
-"""Of one node's containers."""
+"""Size of each node's container subnet."""
 
 
 class Stack(Stored, key=STACKS + "{name}"):
+    """A deployed group of services."""
+
     name: StackName
     services: tuple[str, ...]
     """Names of its services, sorted."""
     deployed_at: float
-    """Wall time of the last deploy, seconds since the epoch."""
+    """Unix time of the last deploy."""
 
 
 class Service(Stored, key=SERVICES + "{id}"):
+    """A deployed service with its current spec and revision."""
+
     id: ServiceId
     stack: StackName
     spec: ServiceSpec
@@ -49,11 +51,13 @@ class Service(Stored, key=SERVICES + "{id}"):
 
     @property
     def networks(self) -> dict[str, tuple[str, ...]]:
-        """All that it is in, its stack's own where its file names none."""
+        """The service's networks and aliases, defaulting to the stack's own network."""
         return self.spec.networks or {own_network(self.stack): ()}
 
 
 class Desired(StrEnum):
+    """The desired state of a task."""
+
     RUN = "run"
     STOP = "stop"
 
@@ -64,83 +68,93 @@ class Task(Stored, key=TASKS + "{id}"):
     id: TaskId
     service: ServiceId
     slot: int
-    """Which of the service's replicas this is, from 1; a global service's tasks all have slot 0."""
+    """Replica index, starting at 1. All tasks of a global service have slot 0."""
     node: NodeId
     revision: RevisionHash
     template: TaskTemplate
     created_at: float
     desired: Desired = Desired.RUN
     stop_reason: str = ""
-    """Why it was told to stop: 'scaled down', 'replaced by revision …', 'node lost' …; empty while it is to run."""
+    """Why the task is being stopped, such as 'scaled down' or 'node lost'. Empty while it should run."""
     stopped_at: float = 0.0
-    """Wall time at which `desired` became STOP."""
+    """Unix time at which `desired` became STOP."""
     generation: int = 0
-    """How many tasks its slot has had before; 0 where nobody counted. Leaders' clocks may differ, this does not."""
+    """Number of earlier tasks in this slot, or 0 if not counted. Orders tasks independently of leaders' clocks."""
     relocate: str = ""
-    """Why it is to leave its node as soon as another one serves in its place; empty while it is to stay. Besides this
-    request, a drain of its node or a taint there makes it leave (see `controllers.services.eviction`)."""
+    """Why the task should leave its node once a replacement is ready; empty if it stays.
+
+    Drains and taints also evict tasks (see `controllers.services.eviction`).
+    """
     relocate_to: NodeId = NodeId("")
-    """Where the other one is to start; empty leaves it to the scheduler."""
+    """The node for the replacement. Empty lets the scheduler choose."""
     ended_with: int | None = None
-    """The exit status with which it ended for good, once others rest on it (see
-    `controllers.dependencies.init_services`): what its node says of it is lost with the node."""
+    """The final exit status.
+
+    It is committed once other services depend on it, because observed state is lost with the node (see
+    `controllers.dependencies.init_services`).
+    """
     run: RunId = RunId("")
-    """The run of a job that it belongs to; empty for a service's task. Its `slot` is the completion that it is for."""
+    """The job run that the task belongs to; empty for service tasks. In a job, `slot` is the completion index."""
     is_one_off: bool = False
-    """Its `run` is a `OneOffRun`. It has its service's identity and permissions, but is not one of the replicas."""
+    """Whether `run` is a `OneOffRun`. Such a task has its service's identity and permissions but is not a replica."""
     outcome: TaskOutcome = TaskOutcome.NONE
     devices: dict[str, tuple[str, ...]] = Field(default_factory=dict)
-    """Ids of those of its node's devices that are its own, by kind. A kind that it reserves and that is not here is
-    counted only, or was not named when the task was placed: then its node chooses."""
+    """IDs of the node's devices assigned to this task, by kind.
+
+    A reserved kind is absent if it is only counted or had no IDs at placement time; the node then chooses.
+    """
 
     image_digest: str = ""
-    """By which a registry gives the very image that its revision's first task fetched; empty where none has."""
+    """Registry digest of the image that the revision's first task pulled. Empty if none has."""
 
     @property
     def may_start(self) -> bool:
-        """It is to run, and has not ended for good."""
+        """Whether the task should run and has not finished permanently."""
         return self.desired is Desired.RUN and self.ended_with is None and self.outcome is TaskOutcome.NONE
 
 
 class NodeStatus(StrEnum):
+    """A node's status as committed by the leader."""
+
     UP = "up"
     DOWN = "down"
     """Confirmed dead: its tasks are replaced."""
     LEFT = "left"
-    """Its agent was stopped on purpose. Its tasks are replaced when it does not return within a grace period."""
+    """Its agent shut down gracefully. Its tasks are replaced unless it returns within a grace period."""
 
 
 class Drain(Frozen):
-    """Everything is to leave a node. It stays so, empty, until the node is uncordoned."""
+    """A request to move all tasks off a node. The node stays empty until it is uncordoned."""
 
     since: float
-    """Wall time."""
+    """Unix time."""
     deadline: float | None = None
-    """Wall time after which what is left there is stopped, whatever it costs; None never does that."""
+    """Unix time after which the remaining tasks are stopped by force. None waits indefinitely."""
 
     def is_overdue(self, now: float) -> bool:
+        """Return whether the drain deadline has passed."""
         return self.deadline is not None and now >= self.deadline
 
 
 class Node(Stored, key=NODES + "{id}"):
-    """A member of the cluster as the leader last confirmed it. Its addresses and facts are observed, not agreed."""
+    """The committed record of a cluster member. Its addresses and facts are part of the observed state."""
 
     id: NodeId
     name: str
     status: NodeStatus
     status_since: float
-    """Wall time of the last change of `status`."""
+    """Unix time of the last change of `status`."""
     labels: dict[str, str] = Field(default_factory=dict)
-    """Set at run time; they win over those of the same name in the node's own configuration (`NodeFacts.labels`)."""
+    """Labels set at run time. They override those in the node's configuration (`NodeFacts.labels`)."""
     taints: tuple[Taint, ...] = ()
     cordoned: bool = False
-    """No new tasks go there; those that run stay."""
+    """No new tasks are scheduled on the node; running tasks stay."""
     drain: Drain | None = None
-    """Set only while it is cordoned, too."""
+    """Only set while the node is also cordoned."""
     downs: tuple[float, ...] = ()
-    """Wall times at which it last went down, a few, the latest last. A node that does so often is avoided."""
+    """Unix times of the last few node failures, oldest first. The scheduler avoids flapping nodes."""
     is_worker: bool = False
-    """Its identity has the role `node`: the labels that it gives itself don't count."""
+    """Whether its identity has the role `node`, in which case its self-declared labels are ignored."""
 
 
 class DataLocation(Stored, key=DATA_LOCATIONS + "{id}"):
@@ -157,36 +171,36 @@ class DataLocation(Stored, key=DATA_LOCATIONS + "{id}"):
 
 
 class VoterList(Stored, key=VOTERS + "list"):
-    """The voters that people chose. While it is there, the leader keeps to it instead of choosing them itself."""
+    """The Raft voters chosen by an operator. While it exists, the leader does not select voters automatically."""
 
     nodes: tuple[NodeId, ...]
-    """Sorted, without repetition, at least one."""
+    """Sorted, unique and not empty."""
 
 
 class PortsTaken(Stored, key=PORTS + "taken"):
-    """Written and compared by each change that takes a port of the nodes: of two at once, one is made anew."""
+    """An optimistic lock for publishing ports: of two concurrent claims, one conflicts and is retried."""
 
     by: ServiceId
-    """The last to have taken one."""
+    """The service that last claimed a port."""
 
 
 class VirtualAddress(Stored, key=ADDRESSES + "{address}"):
-    """Where tasks reach a service, whatever becomes of its own tasks. Its key is what keeps it one service's."""
+    """The allocation of a stable service IP. The address is the key, which makes it unique."""
 
     address: str
     service: ServiceId
 
 
 class Subnet(Stored, key=SUBNETS + "{subnet}"):
-    """Where a node's containers have their own addresses from: no other node's have the same."""
+    """The allocation of a container subnet to one node."""
 
     subnet: str
-    """Its first address, as in 10.210.7.0; it has `SUBNET_ADDRESSES`."""
+    """Network address, such as 10.210.7.0. The size is `SUBNET_ADDRESSES`."""
     node: NodeId
 
 
 class ReleasedAddress(Stored, key=RELEASED + "{address}"):
-    """A virtual address or a subnet whose owner is gone. Somebody may remember it, so other owners get it last."""
+    """A freed service IP or subnet. Clients may have cached it, so it is reallocated to other owners last."""
 
     address: str
     kind: str
@@ -195,7 +209,10 @@ class ReleasedAddress(Stored, key=RELEASED + "{address}"):
 
 
 class Asleep(Stored, key=ASLEEP + "{service}"):
-    """A service that is to have no tasks since nobody uses it (`ServiceSpec.idle_s`), as long as it is what it was."""
+    """A marker that an idle service is scaled to zero (`ServiceSpec.idle_s`).
+
+    It applies while revision and replicas are unchanged.
+    """
 
     service: ServiceId
     revision: RevisionHash

@@ -1,11 +1,14 @@
-"""What is really going on: the records that each node writes about itself and gossips (observed state).
+"""Observed state: the records that each node gossips about itself.
 
-A node publishes one `NodeFacts` under the record key `facts`, and one `TaskStatus` per task under `task/ID`; the
-leader adds a `ServiceProblem` under `problem/SERVICE` for each service it can't bring about. What its tasks use is one
-`NodeUsage` under `usage`; which feature level it understands, a `FeatureLevel` under `level`; what keeps it from its
-work, a `NodeProblems` under `node_problems`; which of its ports are taken, a `HostPorts` under `host_ports`; how
-canaries answer its ingress, a `CanaryCounts` under `canary/SERVICE`. Only the owner writes its record; every peer holds
-a copy of all of them.
+Only the owner writes a record, and every peer holds a copy of all records. The keys are:
+- `facts`: `NodeFacts`
+- `task/ID`: `TaskStatus`
+- `problem/SERVICE`: `ServiceProblem`, published by the leader
+- `usage`: `NodeUsage`
+- `level`: the supported `FeatureLevel`
+- `node_problems`: `NodeProblems`
+- `host_ports`: `HostPorts`
+- `canary/SERVICE`: `CanaryCounts`
 """
 
 from collections.abc import Iterator, Mapping
@@ -39,7 +42,7 @@ VERDICT_CHARS_MAX = 120
 
 
 class Liveness(StrEnum):
-    """What the failure detector says of a node. Traffic goes to ALIVE nodes only."""
+    """A node's state according to the failure detector. Only ALIVE nodes receive traffic."""
 
     ALIVE = "alive"
     SUSPECT = "suspect"
@@ -48,25 +51,27 @@ class Liveness(StrEnum):
 
 
 class Phase(StrEnum):
-    """Where a task is in its life on its node."""
+    """The lifecycle phase of a task on its node."""
 
     PENDING = "pending"
-    """Known to its node, nothing done yet (or its image can't be had and is tried again)."""
+    """Assigned to the node but not started, or waiting to retry a failed image pull."""
     PULLING = "pulling"
     STARTING = "starting"
     """Its container is being created or started."""
     RUNNING = "running"
     BACKOFF = "backoff"
-    """Its container ended; it is started again after a delay."""
+    """Its container exited and will be restarted after a delay."""
     STOPPING = "stopping"
-    """Told to stop: out of the proxies, draining, then inside its grace period."""
+    """Being stopped: removed from load balancing, draining, then in its grace period."""
     EXITED = "exited"
-    """It ended and its restart policy leaves it so."""
+    """It exited, and its restart policy does not restart it."""
     STOPPED = "stopped"
-    """It was told to stop and no longer runs. Its container and logs are kept while its task object is."""
+    """Stopped on request. Its container and logs are kept as long as its task object exists."""
 
 
 class Health(StrEnum):
+    """The health check status of a task."""
+
     UNKNOWN = "unknown"
     """Not probed yet, or not running."""
     HEALTHY = "healthy"
@@ -74,7 +79,7 @@ class Health(StrEnum):
 
 
 class Endpoint(Frozen):
-    """Where a task's port answers, as seen from its own node."""
+    """The address at which a task's port is reachable from its own node."""
 
     target_port: int
     host: str
@@ -82,63 +87,66 @@ class Endpoint(Frozen):
 
 
 class LastDeath(Frozen):
-    """A task's last failure in short. Its node has the whole record (`model.evidence`)."""
+    """A summary of a task's last crash. Its node keeps the full record (`model.evidence`)."""
 
     at: float
     by: str
-    """A value of `evidence.EndedBy`, or one of a newer release."""
+    """A value of `evidence.EndedBy`, possibly one from a newer release."""
     exit_code: int | None = None
     ran_s: float = 0.0
     memory_peak_bytes: int | None = None
     verdict: str = ""
-    """Its cause, as far as its node can tell (`diagnosis.rules.verdict_of_death`)."""
+    """The cause as diagnosed by the node (`diagnosis.rules.verdict_of_death`)."""
 
 
 class TaskStatus(Frozen):
+    """The observed status of a task, as reported by its node."""
+
     task: TaskId
     service: ServiceId
     revision: RevisionHash
     phase: Phase
     health: Health = Health.UNKNOWN
-    """HEALTHY when it has run steadily for a moment, where there is nothing to probe it by."""
+    """A task without a health check is HEALTHY once it has run steadily for a short time."""
     early: bool = False
-    """It is healthy sooner than Docker would have asked it: it gets connections, but what depends on it still waits."""
+    """Healthy before Docker would have run the first check. It receives connections, but its dependents still wait."""
     unready: bool = False
-    """It has a readiness probe that does not succeed (yet): it gets no connections for that, and no restart."""
+    """Its readiness probe is not passing. It receives no connections but is not restarted."""
     endpoints: tuple[Endpoint, ...] = ()
-    """Not empty only while the task may get new connections: running, healthy, ready, not told to stop."""
+    """Empty unless the task may receive new connections: running, healthy, ready and not stopping."""
     address: str = ""
-    """Its own one on its node, as long as it runs; empty for one on the node's own network."""
+    """The container's IP address while it runs. Empty with host networking."""
     message: str = ""
-    """Why it is where it is, in words for people; the engine's own words where the engine refused."""
+    """Human-readable reason for the current phase; the engine's message if the engine failed."""
     restarts: int = 0
     crash_looping: bool = False
-    """It has ended several times in a row, and has not been healthy for a while since."""
+    """It has exited several times in a row and has not stayed healthy since."""
     parked: bool = False
-    """It has failed so often that it is tried again only seldom; `message` says why."""
+    """It has failed so often that it is only rarely retried; `message` gives the reason."""
     exit_code: int | None = None
-    """Of the last time it ended; None while it never did."""
+    """Status of the last exit; None if it never exited."""
     last_death: LastDeath | None = None
     image_id: str = ""
-    """Which image its name stood for; empty where that is not known."""
+    """The ID that the image name resolved to. Empty if unknown."""
     image_digest: str = ""
-    """By which its registry gives exactly this one; empty where it was on the node already, or was asked for so."""
+    """Registry digest of the image. Empty if the image was already on the node or was requested by digest."""
     lacks_image: str = ""
-    """The key of its image (`image_cache.image_key`), when its node could not get that at the last try."""
+    """The image's key (`image_cache.image_key`) if the last pull failed."""
     never_served: bool = False
-    """Its node has seen all of its life, and it has not been ready once."""
+    """The node has observed the task's whole life, and it was never ready."""
     out_of_sight: bool = False
-    """It may run, and serve: the engine has told its node nothing of it since the agent was started."""
+    """The engine has not reported on it since the agent started, so it may be running and serving."""
     changed_at: float = 0.0
-    """Wall time of the last change of phase, health or readiness."""
+    """Unix time of the last change of phase, health or readiness."""
 
     @property
     def ready(self) -> bool:
+        """Whether the task is running, healthy and passing its readiness probe."""
         return self.phase is Phase.RUNNING and self.health is Health.HEALTHY and not self.unready
 
     @property
     def verdict(self) -> str:
-        """Why it fails, in one line; empty where it does not, or its node does not know."""
+        """A one-line cause of the task's failure; empty if it is not failing or the cause is unknown."""
         has_failed = self.phase in (Phase.STARTING, Phase.RUNNING, Phase.BACKOFF) or self.never_served
         if self.phase is Phase.EXITED:
             has_failed = self.exit_code != 0
@@ -148,39 +156,39 @@ class TaskStatus(Frozen):
 
     @property
     def never_started(self) -> bool:
-        """Its node has seen all of its life, and it knows of no container of it."""
+        """Whether the task is known never to have had a container."""
         return self.never_served and not self.image_id and self.exit_code is None
 
     @property
     def waits(self) -> bool:
-        """Nothing of it runs: its node has yet to start it, and may not be able to."""
+        """Whether the task is still pending or pulling its image, with no container running."""
         return self.phase in (Phase.PENDING, Phase.PULLING) and not self.out_of_sight
 
 
 class UnplaceableTasks(Frozen):
-    """Equal tasks that no node can take: for alerts, and for whoever adds hosts."""
+    """A group of identical tasks that fit on no node. Used for alerts and capacity planning."""
 
     count: int
     reason: str
-    """Which of the scheduler's rules refuses the nodes that are closest to taking one (`scheduler.filters`)."""
+    """The scheduler filter that rejects the best-matching nodes (`scheduler.filters`)."""
     reservations: Resources
-    """Of each."""
+    """Per task."""
     constraints: tuple[Constraint, ...] = ()
     platform: str = ""
 
 
 class ServiceProblem(Frozen):
-    """Why a service is not (yet) as declared, in the leader's words."""
+    """The leader's explanation of why a service has not reached its desired state."""
 
     service: ServiceId
     message: str
     per_node: dict[str, str] = Field(default_factory=dict)
-    """By node name: why that node was refused; empty where the problem is not one of placement."""
+    """Why each node was rejected, by node name. Empty unless it is a placement problem."""
     unplaceable: tuple[UnplaceableTasks, ...] = ()
 
 
 class VipStatus(Frozen):
-    """What a node does about a floating address. It is for people: the lease decides who holds the address."""
+    """A node's status for a floating IP. Informational only: the lease decides which node holds the address."""
 
     is_held: bool = False
     problem: str = ""
@@ -188,14 +196,14 @@ class VipStatus(Frozen):
 
 
 class LinkOffer(Frozen):
-    """How a node lets its tasks' traffic travel between hosts: its settings of `proxy`."""
+    """A node's `proxy` settings for carrying task traffic between hosts."""
 
     is_direct: bool = False
     unencrypted_networks: tuple[str, ...] = ()
 
 
 class NodeFacts(Frozen):
-    """What a node says of itself; changes seldom."""
+    """A node's self-reported capacity, labels and configuration, which rarely change."""
 
     name: str
     version: str
@@ -205,130 +213,146 @@ class NodeFacts(Frozen):
     memory_bytes: int
     labels: dict[str, str] = Field(default_factory=dict)
     zone: str = ""
-    """The failure domain that it is in; empty where it does not say."""
+    """The node's failure domain. Empty if not configured."""
     devices: dict[str, int] = Field(default_factory=dict)
-    """GPUs and whatever else it has that is counted in pieces, by kind."""
+    """Number of GPUs and other countable devices, by kind."""
     device_ids: dict[str, tuple[str, ...]] = Field(default_factory=dict)
-    """Of those kinds that it names: one id for each."""
+    """Device IDs, for the kinds whose devices are listed individually."""
     images: tuple[str, ...] = ()
     volumes: tuple[str, ...] = ()
-    """Keys of what it has already (see `model.image_cache`)."""
+    """Keys of the images and volumes present on the node (see `model.image_cache`)."""
     is_new: bool = False
-    """Its agent has just started: of what it says nothing, that may run all the same."""
+    """The agent has just started, so tasks that it has not reported yet may still be running."""
     takes_ingress: bool = True
-    """It answers HTTP from outside (`ingress.nodes`)."""
+    """Whether the node serves external HTTP traffic (`ingress.nodes`)."""
     vips: dict[str, VipStatus] = Field(default_factory=dict)
-    """By floating address (`ingress.vip`)."""
+    """Keyed by floating IP (`ingress.vip`)."""
     link: LinkOffer | None = None
-    """None where it does not say."""
+    """None if not reported."""
 
     def own_labels(self, *, is_worker: bool) -> dict[str, str]:
-        """With the zone. A worker names its zone only: by labels it could draw any service's tasks and secrets."""
+        """Return the node's self-declared labels, including its zone.
+
+        A worker may declare only its zone. With arbitrary labels it could attract any service's tasks and secrets.
+        """
         return {**({ZONE_LABEL: self.zone} if self.zone else {}), **({} if is_worker else self.labels)}
 
 
 class DiskReading(Frozen):
+    """Free space of a disk and the estimated time until it is full."""
+
     path: str
     free_bytes: int = Field(ge=0, le=2**63)
     full_in_s: int = Field(ge=0, le=2**63)
-    """0: it is nearly full."""
+    """0 means that it is already nearly full."""
 
 
 class NodeReadings(Frozen):
-    """What a node has measured beyond the thresholds of alerts."""
+    """A node's measurements that exceed alert thresholds."""
 
     disk: DiskReading | None = None
     memory_percent: dict[TaskId, Annotated[int, Field(ge=0, le=100)]] = Field(default_factory=dict)
-    """Of tasks' limits."""
+    """Memory usage of tasks as a percentage of their limits."""
     clock_ahead_s: int = Field(default=0, ge=-(2**62), le=2**62)
 
 
 class NodeProblems(Frozen):
-    """What keeps a node from its work at this moment, in words for people. There is none while all is well."""
+    """Human-readable problems that currently impair a node. The record is absent on a healthy node."""
 
     messages: tuple[str, ...] = ()
     ports: dict[int, str] = Field(default_factory=dict)
-    """Published ports that don't listen there, and why."""
+    """Published ports that the node cannot listen on, with the reasons."""
     disk_failed: bool = False
-    """Its disk takes no writes, or did not a moment ago."""
+    """Whether disk writes are failing or failed recently."""
     readings: NodeReadings = Field(default_factory=NodeReadings)
 
 
 class HostPorts(Frozen):
-    """Ports of a host on which others than services listen."""
+    """Host ports in use by programs other than services."""
 
     agent: tuple[int, ...] = ()
     others: tuple[int, ...] = ()
-    """Programs that are none of the cluster's."""
+    """Ports of programs unrelated to the cluster."""
 
 
 class NodeUses(Frozen):
-    """How often clients of a node have used each of those services that sleep otherwise, counted now and then."""
+    """Periodically updated counts of how often a node's clients have used each scale-to-zero service."""
 
     counts: dict[ServiceId, int] = Field(default_factory=dict)
 
 
 class CanaryCounts(Frozen):
-    """The requests that a node's ingress has sent to the new tasks of a service."""
+    """Counts of the requests that a node's ingress has sent to a service's canary tasks."""
 
     window: str
-    """Names the canary step in which they were counted (`controllers.services.canary_analysis`)."""
+    """Identifies the canary step that the counts belong to (`controllers.services.canary_analysis`)."""
     requests: int = 0
     errors: int = 0
     slow: int = 0
 
     def plus(self, requests: int, errors: int, slow: int) -> "CanaryCounts":
+        """Return a copy with the given counts added."""
         return CanaryCounts(
             window=self.window, requests=self.requests + requests, errors=self.errors + errors, slow=self.slow + slow
         )
 
 
 class TaskUsage(Struct, frozen=True):
+    """CPU usage, memory usage and custom metrics of a task."""
+
     cpu_milli: int
-    """Thousandths of a processor, on average over the last seconds."""
+    """Millicores, averaged over the last few seconds."""
     memory_bytes: int
     metrics: dict[str, float] = field(default_factory=dict)
     """Values of the task's own metrics, by `PrometheusMetric.key`."""
     problem: str = ""
-    """Why a metric could not be had."""
+    """Why a metric could not be scraped."""
 
 
 class NodeUsage(Frozen):
-    """What running tasks use, as their node measures it: packed tightly, and published when it differs enough from what
-    was said last (`node.usage.news`), so figures are good for a decision and for people, not for a bill."""
+    """Resource usage of a node's running tasks, in a compact form.
+
+    It is published only after a significant change (`node.usage.news`), so values are approximate and unfit for
+    billing.
+    """
 
     tasks: dict[TaskId, tuple[int, int]] = Field(default_factory=dict)
-    """Thousandths of a processor, and KiB of memory."""
+    """(CPU in millicores, memory in KiB) per task."""
     metrics: dict[TaskId, dict[str, float]] = Field(default_factory=dict)
     problems: dict[TaskId, str] = Field(default_factory=dict)
 
     def of(self, task: TaskId) -> TaskUsage | None:
-        figures = self.tasks.get(task)
-        if figures is None:
+        """Return a task's resource usage, or None if it has not been measured."""
+        values = self.tasks.get(task)
+        if values is None:
             return None
-        return TaskUsage(figures[0], figures[1] * 1024, self.metrics.get(task, {}), self.problems.get(task, ""))
+        return TaskUsage(values[0], values[1] * 1024, self.metrics.get(task, {}), self.problems.get(task, ""))
 
 
 class StateHash(Frozen):
+    """A hash of the replicated state at a Raft log index."""
+
     index: int
     term: int
-    """Of the log entry at `index`."""
+    """Term of the log entry at `index`."""
     hash: str
 
 
 class StateHashes(Frozen):
-    """What a voter's state was at the last few log indices at which everybody's is compared."""
+    """A voter's state hashes at recent checkpoints, used to detect diverged replicas."""
 
     format: int
-    """Of the hashes: others can't be compared with."""
+    """Hash format version. Hashes of different formats are not comparable."""
     points: tuple[StateHash, ...]
 
 
 class ObservedNode(Struct, frozen=True):
+    """The liveness and gossiped records of one node."""
+
     id: NodeId
     name: str
     address: Address
-    """Where its agent's peer port is now; it may change without the node becoming another."""
+    """The current address of the agent's peer port. It can change while the node ID stays the same."""
     liveness: Liveness
     facts: NodeFacts | None = None
     """None until its record arrived."""
@@ -337,35 +361,39 @@ class ObservedNode(Struct, frozen=True):
     own_problems: NodeProblems = field(default_factory=NodeProblems)
     ports: HostPorts = field(default_factory=HostPorts)
     level: int = FIRST_LEVEL
-    """The feature level that it understands."""
+    """The highest feature level that the node supports."""
     canaries: Mapping[ServiceId, CanaryCounts] = field(default_factory=dict)
 
     @property
     def takes_ingress(self) -> bool:
+        """Whether the node serves external HTTP traffic; assumed true until its facts arrive."""
         return self.facts is None or self.facts.takes_ingress
 
 
 class ObservedState(Struct, frozen=True):
-    """All records at one moment, as one peer holds them."""
+    """A snapshot of all nodes' gossiped records, as seen by one peer."""
 
     nodes: Mapping[NodeId, ObservedNode] = field(default_factory=dict)
     usage: Mapping[NodeId, NodeUsage] = field(default_factory=dict)
     uses: Mapping[NodeId, NodeUses] = field(default_factory=dict)
 
     def liveness(self, node: NodeId) -> Liveness | None:
-        found = self.nodes.get(node)
-        return found.liveness if found else None
+        """Return a node's liveness, or None if the node is unknown."""
+        observed_node = self.nodes.get(node)
+        return observed_node.liveness if observed_node else None
 
     def status(self, node: NodeId, task: TaskId) -> TaskStatus | None:
-        found = self.nodes.get(node)
-        return found.tasks.get(task) if found else None
+        """Return the status that a node reports for a task, or None."""
+        observed_node = self.nodes.get(node)
+        return observed_node.tasks.get(task) if observed_node else None
 
     def usage_of(self, node: NodeId, task: TaskId) -> TaskUsage | None:
-        """None while its node has not measured it, and when that node is not alive: its word is old then."""
-        found = self.usage.get(node)
-        return found.of(task) if found and self.liveness(node) is Liveness.ALIVE else None
+        """Return a task's resource usage, or None if it is unmeasured or stale because its node is not alive."""
+        node_usage = self.usage.get(node)
+        return node_usage.of(task) if node_usage and self.liveness(node) is Liveness.ALIVE else None
 
     def statuses(self) -> Iterator[tuple[ObservedNode, TaskStatus]]:
+        """Yield (node, task status) for all tasks on all nodes."""
         for node in self.nodes.values():
             for status in node.tasks.values():
                 yield node, status

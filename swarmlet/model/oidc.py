@@ -1,6 +1,6 @@
-"""The OpenID provider by which people log in, and which of its claims give which roles (decision 175).
+"""The OpenID Connect provider for user login, and the mappings from its claims to roles.
 
-The mappings are part of the provider's object: they mean nothing for the people of another provider.
+The mappings are stored with the provider because they are meaningless for another provider's users.
 """
 
 from collections.abc import Mapping
@@ -17,41 +17,49 @@ Word = Annotated[str, Field(pattern=r"^[!-~]{1,200}$")]
 
 
 class OidcClient(Frozen):
-    """What a person needs to log in. None of it is secret."""
+    """The public OIDC client settings that a user needs to log in."""
 
     issuer: str = Field(pattern=r"^https://[A-Za-z0-9._~:/%\[\]-]{1,500}$")
     client_id: Word
     scopes: tuple[Word, ...] = Field(default=("openid", "email", "offline_access"), max_length=20)
     ca: str = Field(default="", max_length=16_384)
-    """The certificates (PEM) that the provider's own is checked by. Empty: those of the host."""
+    """CA certificates (PEM) for verifying the provider. Empty uses the system trust store."""
 
 
 class ClaimMapping(Frozen):
+    """A rule that grants a role to users whose token has a given claim value."""
+
     name: str = Field(pattern=r"^[a-z0-9][a-z0-9_.-]{0,62}$")
     claim: Word
-    """Its name; or, with dots, the path to it within other claims: `realm_access.roles`."""
+    """Claim name, or a dotted path to a nested claim: `realm_access.roles`."""
     value: str = Field(min_length=1, max_length=256)
-    """The claim is exactly this text, or a list that has it."""
+    """The claim must equal this text or be a list that contains it."""
     grant: AccessGrant
 
     def holds_for(self, claims: Mapping[str, Any]) -> bool:
-        found = claim_of(claims, self.claim)
-        return self.value in (found if isinstance(found, list) else [found])
+        """Return whether a token's claims match this mapping."""
+        claim = claim_of(claims, self.claim)
+        return self.value in (claim if isinstance(claim, list) else [claim])
 
 
 class OidcProvider(Stored, key=OIDC + PROVIDER):
+    """The cluster's OIDC login configuration."""
+
     client: OidcClient
     username_claim: Word = "email"
     mappings: tuple[ClaimMapping, ...] = Field(default=(), max_length=MAPPINGS_MAX)
 
 
 def claim_of(claims: Mapping[str, Any], name: str) -> object:
-    """None where there is none. An address that the provider has not verified is none: anybody may have typed it."""
+    """Return a claim by name or dotted path, or None.
+
+    An unverified `email` is treated as missing, since anyone could enter it.
+    """
     if name == "email" and claims.get("email_verified") is not True:
         return None
     if name in claims:
         return claims[name]
-    found: object = claims
+    value: object = claims
     for part in name.split("."):
-        found = found.get(part) if isinstance(found, Mapping) else None
-    return found
+        value = value.get(part) if isinstance(value, Mapping) else None
+    return value

@@ -1,7 +1,7 @@
-"""A snapshot's bytes in pieces: hundreds of megabytes that nobody has to copy, encode or write in one go.
+"""Chunked byte strings for Raft snapshots of hundreds of megabytes.
 
-Whatever holds the interpreter for the length of one call stalls the event loop for as long. So what is large is made,
-sent, written and read piece by piece, and never joined.
+A single call that copies or encodes that much data holds the GIL and stalls the event loop. Snapshots are therefore
+built, sent, written and read in chunks, and never joined.
 """
 
 from bisect import bisect_right
@@ -10,11 +10,11 @@ from itertools import accumulate
 from typing import Protocol
 
 PIECE_SIZE_BYTES = 256 * 1024
-"""Copying or packing so much takes a fraction of a millisecond."""
+"""Copying or packing one chunk takes a fraction of a millisecond."""
 
 
 class SnapshotData(Protocol):
-    """What `bytes` and `Pieces` have in common, and all that consensus and storage need of a snapshot."""
+    """The interface shared by `bytes` and `Pieces`, which is all that Raft and storage need from a snapshot."""
 
     def __len__(self) -> int: ...
 
@@ -22,7 +22,7 @@ class SnapshotData(Protocol):
 
 
 class Pieces:
-    """Immutable. A slice costs what it returns."""
+    """An immutable byte string stored as chunks. Slicing costs time proportional to the slice length."""
 
     __slots__ = ("_ends", "_pieces")
 
@@ -39,13 +39,13 @@ class Pieces:
         return b"".join(self._between(start, stop))
 
     def _between(self, start: int, stop: int) -> Iterator[bytes]:
-        which = bisect_right(self._ends, start)
+        index = bisect_right(self._ends, start)
         while start < stop:
-            piece = self._pieces[which]
-            begin = self._ends[which] - len(piece)
-            yield piece if start == begin and stop >= self._ends[which] else piece[start - begin : stop - begin]
-            start = self._ends[which]
-            which += 1
+            piece = self._pieces[index]
+            begin = self._ends[index] - len(piece)
+            yield piece if start == begin and stop >= self._ends[index] else piece[start - begin : stop - begin]
+            start = self._ends[index]
+            index += 1
 
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._pieces)
@@ -65,12 +65,12 @@ class Pieces:
 
 
 def joined(parts: Iterable[bytes]) -> SnapshotData:
-    """What arrived in parts, as one: plain bytes where it is small."""
+    """Combine chunks into snapshot data, using plain bytes if the total is small."""
     pieces = Pieces(parts)
     return pieces[:] if len(pieces) <= PIECE_SIZE_BYTES else pieces
 
 
 def pieces_of(data: SnapshotData, size_bytes: int = PIECE_SIZE_BYTES) -> Iterator[bytes]:
-    """It all, in pieces of one size but for the last."""
+    """Yield data in chunks of `size_bytes`; the last may be shorter."""
     for start in range(0, len(data), size_bytes):
         yield data[start : start + size_bytes]

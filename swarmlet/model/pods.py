@@ -1,8 +1,8 @@
-"""Pods as people declare them: what services that share one network have to agree on.
+"""Validation of pods: groups of services that share one network namespace.
 
-Rules: they have the same number of tasks, the same mode and one platform; no two of them listen on one port; none has
-a network, names or addresses of its own, is scaled by its load, or is rolled out beside itself. A member's task is
-replaced without the others, in the same pod and on the same node, so the old one stops first.
+Members must have the same replica count, mode and platform, and distinct ports. No member may have its own network
+mode, DNS settings, autoscaling or blue-green rollout. A member's task is replaced on its own, in the same pod and on
+the same node, so the old task stops first.
 """
 
 from collections import defaultdict
@@ -17,11 +17,11 @@ from swarmlet.model.spec import Mode, ServiceSpec
 
 
 class PodFault(Struct, frozen=True):
-    """Why services can't share one network as they are declared."""
+    """A reason why a pod's services cannot share a network namespace."""
 
     pod: str
     service: str
-    """The member that does not fit to those before it, or that fits nowhere."""
+    """The member that is invalid or conflicts with an earlier member."""
     message: str
 
     def __str__(self) -> str:
@@ -29,14 +29,14 @@ class PodFault(Struct, frozen=True):
 
 
 def pod_faults(services: Iterable[ServiceSpec]) -> Iterator[PodFault]:
-    """Of all pods of one stack."""
+    """Yield the validation errors of all pods in a stack."""
     members: dict[str, list[ServiceSpec]] = defaultdict(list)
-    for service in sorted(services, key=lambda each: each.name):
+    for service in sorted(services, key=lambda spec: spec.name):
         if service.template.pod:
             members[service.template.pod].append(service)
-    for pod, together in members.items():
+    for pod, pod_members in members.items():
         for faults in (_alone, _numbers, _platforms, _ports):
-            yield from (PodFault(pod, service.name, message) for service, message in faults(together))
+            yield from (PodFault(pod, service.name, message) for service, message in faults(pod_members))
 
 
 _Faults = Iterator[tuple[ServiceSpec, str]]

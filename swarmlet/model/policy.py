@@ -1,9 +1,7 @@
-"""Security policies: what services may ask for. Admins set them; a stack's own file has no say.
+"""Security policies that restrict what services may request. Admins set them; Compose files cannot.
 
-The cluster has one policy and each stack may have one. A stack's level, registries and requirements replace the
-cluster's where it sets them. Signers, CEL rules and exceptions of both count.
-
-Decision record 0179.
+The cluster has one policy, and each stack may have one. A stack's level, registries and requirements override the
+cluster's when set. Signers, CEL rules and exceptions from both apply.
 """
 
 from enum import StrEnum
@@ -18,7 +16,7 @@ POLICIES = "policies/"
 CLUSTER_SCOPE = "_cluster"
 """No stack can have this name."""
 ENTRIES_MAX = 200
-"""Of each list in one policy."""
+"""Maximum length of each list in a policy."""
 EXPRESSION_CHARS_MAX = 2_000
 
 EntryName = Annotated[str, Field(pattern=NAME_PATTERN)]
@@ -28,7 +26,7 @@ Remark = Annotated[str, Field(max_length=300, pattern=r"^[^\x00-\x1f\x7f]*$")]
 
 
 class SecurityLevel(StrEnum):
-    """Kubernetes' Pod Security Standards."""
+    """A level of the Kubernetes Pod Security Standards."""
 
     PRIVILEGED = "privileged"
     BASELINE = "baseline"
@@ -36,7 +34,7 @@ class SecurityLevel(StrEnum):
 
 
 class PolicyRequirement(StrEnum):
-    """Rules that no level has."""
+    """An optional admission rule that is not part of any security level."""
 
     DIGEST = "digest"
     NO_LATEST = "no-latest"
@@ -46,39 +44,45 @@ class PolicyRequirement(StrEnum):
 
 
 class CelRule(Frozen):
+    """A custom admission rule written in the Common Expression Language (CEL)."""
+
     name: EntryName
     expression: str = Field(min_length=1, max_length=EXPRESSION_CHARS_MAX)
-    """True for a service that is allowed."""
+    """Must evaluate to true for a service to be admitted."""
     message: Remark = ""
-    """What to write instead."""
+    """Tells the user how to fix a violation."""
 
 
 class ImageSigner(Frozen):
+    """A public key for verifying image signatures."""
+
     name: EntryName
     public_key: str = Field(max_length=1_000)
     """ECDSA, as PEM."""
     images: ImageScope | None = None
-    """The images that need a signature; None: all."""
+    """The images that require a signature. None means all."""
 
 
 class PolicyException(Frozen):
-    """One rule does not apply to a stack, or to one of its services, for a time."""
+    """A temporary exemption of a stack or service from one rule."""
 
     rule: EntryName
     service: Remark = ""
-    """Its name in the stack; empty: all."""
+    """Service name within the stack. Empty means all."""
     owner: Remark = Field(min_length=1)
     reason: Remark = ""
     ends_at: float
-    """Wall time."""
+    """Unix time."""
 
 
 class SecurityPolicy(Stored, key=POLICIES + "{scope}"):
+    """The admission policy of the cluster or of one stack."""
+
     scope: str
     """The name of a stack, which need not exist, or `CLUSTER_SCOPE`."""
     level: SecurityLevel | None = None
     registries: tuple[ImageScope, ...] | None = None
-    """Where images may come from; empty: anywhere."""
+    """Allowed image sources. Empty allows all."""
     required: tuple[PolicyRequirement, ...] | None = None
     signers: tuple[ImageSigner, ...] = ()
     rules: tuple[CelRule, ...] = ()

@@ -10,15 +10,15 @@ from decimal import Decimal
 from swarmlet.errors import SwarmletError, shown
 
 DURATION_S_MAX = 365 * 24 * 3600.0
-"""A year: anything longer is a slip of the pen."""
+"""One year. Anything longer is assumed to be a typo."""
 SIZE_BYTES_MAX = 2**60
-"""An exbibyte, well inside what engines hold in 63 bits."""
+"""One exbibyte, well within the 63 bits that engines use."""
 
 _NUMBER = r"[0-9]{1,20}(?:\.[0-9]{0,9})?|\.[0-9]{1,9}"
 _DURATION = re.compile(rf"(?:(?:{_NUMBER})(?:ns|us|µs|μs|ms|s|m|h))+")
 _DURATION_PART = re.compile(rf"({_NUMBER})(ns|us|µs|μs|ms|s|m|h)")
 _SIZE = re.compile(rf"({_NUMBER}) ?([kmgtp]?)(?:i?b)?", re.IGNORECASE)
-# Exact until the one rounding at the end: 0.1 s is 0.1 and not a sum of roundings.
+# Decimal avoids accumulating rounding errors; the sum is rounded once.
 _SECONDS_OF = {
     "ns": Decimal("1e-9"),
     "us": Decimal("1e-6"),
@@ -33,13 +33,14 @@ _POWER_OF = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
 
 
 class BadQuantity(SwarmletError):
-    """Not a duration or size; its message ends in a remedy."""
+    """An invalid duration or size. The message suggests a fix."""
 
 
 def duration_s(text: str) -> float:
+    """Parse a Compose duration such as `1m30s` into seconds. Raises `BadQuantity`."""
     if text == "0":
         return 0.0
-    # The length limit keeps the regular expression's work small whatever it is fed.
+    # The length limit bounds the regular expression's running time.
     if len(text) > 100 or not _DURATION.fullmatch(text):
         example = f"{text}s" if text.isascii() and text.isdigit() and len(text) < 10 else "1m30s"
         raise BadQuantity(f"{shown(text)} is no duration, write a number with ms, s, m or h, like {example}")
@@ -50,6 +51,7 @@ def duration_s(text: str) -> float:
 
 
 def size_bytes(text: str) -> int:
+    """Parse a Compose size such as `512m` into bytes. Raises `BadQuantity`."""
     matched = _SIZE.fullmatch(text) if len(text) <= 40 else None
     if matched is None:
         raise BadQuantity(f"{shown(text)} is no size, write a whole number with b, k, m or g, like 512m")

@@ -1,14 +1,12 @@
-"""What is large and the same in many objects is stored once, and these refer to it: task templates.
+"""Deduplication of task templates: each is stored once, and other objects refer to it.
 
-Rules:
-- Only the store knows of references. In memory every object is whole: `ClusterState` puts what is referred to in its
-  place, one and the same value for all. Whoever writes hands over whole objects, too; `referring` makes them smaller on
-  their way to the log.
-- A shared object's name is a digest of its content. Names are public; a template's content includes its random salt,
-  so the name reveals nothing about it.
-- A shared object to which nothing refers is garbage (`changes.garbage_collection`). So that it can't go while
-  somebody begins to refer to it, a transaction that does so either compares an object that refers to it already, or
-  writes it again, which the collector's own comparison sees. So nothing is referred to anew that may be gone.
+- References exist only in the store. `ClusterState` resolves them on load to one shared value. Writers pass complete
+  objects, and `referring` inserts the references before they enter the Raft log.
+- A shared object's name is a digest of its content. Names are public; a template includes a random salt, so the name
+  reveals nothing about it.
+- Unreferenced shared objects are garbage-collected (`changes.garbage_collection`). To avoid racing with the collector,
+  a transaction that adds a reference either compares an existing referrer or rewrites the shared object, which makes
+  the collector's own comparison fail.
 """
 
 from collections.abc import Iterator
@@ -27,7 +25,7 @@ DIGEST_CHARS = 32
 
 
 def referring(transaction: Transaction, state: ClusterState) -> Transaction:
-    """The same change, with references."""
+    """Rewrite a transaction so that embedded task templates become references to shared objects."""
     shared = _Shared(state, transaction)
     operations = tuple(map(shared.referring, transaction.operations))
     compares = (*transaction.compares, *shared.compares)
@@ -35,15 +33,16 @@ def referring(transaction: Transaction, state: ClusterState) -> Transaction:
 
 
 class _Shared:
-    """What one transaction refers to, and what it has to write or compare for that."""
+    """Collects the extra writes and comparisons that a transaction's references require."""
 
     def __init__(self, state: ClusterState, transaction: Transaction) -> None:
         self.puts: dict[str, Put] = {}
         self.compares: list[Compare] = []
         self._state = state
-        self._compared = {each.key for each in transaction.compares}
+        self._compared = {compare.key for compare in transaction.compares}
 
     def referring(self, operation: Operation) -> Operation:
+        """Return the operation with its shared parts replaced by references."""
         kind = kind_of(operation.key)
         if not isinstance(operation, Put) or kind is None or not kind.parts:
             return operation
@@ -52,20 +51,20 @@ class _Shared:
         return Put(operation.key, msgpack.packb(plain))
 
     def _take_out(self, kind: Kind, plain: Any) -> None:
-        """Leaves references in the places of an object's parts, which are written where they may not be there."""
-        for prefix, around, place in _places(kind, plain):
-            part = around[place]
+        """Replace an object's shared parts with references, and write the parts that may not exist."""
+        for prefix, parent, field_name in _places(kind, plain):
+            part = parent[field_name]
             if isinstance(part, msgpack.ExtType):
                 self._is_secured(part.data.decode())
                 continue
-            whole = msgpack.packb(part)
-            key = prefix + sha256(whole).hexdigest()[:DIGEST_CHARS]
-            around[place] = msgpack.ExtType(REFERENCE, key.encode())
+            encoded = msgpack.packb(part)
+            key = prefix + sha256(encoded).hexdigest()[:DIGEST_CHARS]
+            parent[field_name] = msgpack.ExtType(REFERENCE, key.encode())
             if not self._is_secured(key):
-                self.puts[key] = Put(key, whole)
+                self.puts[key] = Put(key, encoded)
 
     def _is_secured(self, key: str) -> bool:
-        """Whether it is there when the transaction is applied, and stays."""
+        """Return whether a shared object is guaranteed to exist at commit, adding a comparison if that ensures it."""
         referrers = self._state.references.to(key)
         if key in self.puts or not self._compared.isdisjoint(referrers):
             return True
@@ -77,11 +76,11 @@ class _Shared:
 
 
 def _places(kind: Kind, plain: Any) -> Iterator[tuple[str, Any, Any]]:
-    """Where an object as plain data has its parts: (their prefix, what is around one, its place in that)."""
+    """Yield (key prefix, parent dict, field name) for each shared part of a decoded object."""
     for part in kind.parts:
         *outer, last = part.path
-        around = plain
+        parent = plain
         for step in outer:
-            around = around.get(step, {})
-        if around.get(last) is not None:
-            yield part.prefix, around, last
+            parent = parent.get(step, {})
+        if parent.get(last) is not None:
+            yield part.prefix, parent, last

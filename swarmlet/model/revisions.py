@@ -1,7 +1,7 @@
-"""What the store knows of a service's rollouts: the present (or last) one, and the revisions it has had.
+"""Stored rollout state and revision history of a service.
 
-Keys: `rollouts/SERVICE` and `history/SERVICE/NUMBER`. Both are written by the leader's controller, and by the few
-commands that steer a rollout; deploys write the service alone. Both go with their service.
+The keys are `rollouts/SERVICE` and `history/SERVICE/NUMBER`. The leader's controller and the rollout commands write
+them; a deploy writes only the service. Both are deleted with the service.
 """
 
 from enum import StrEnum
@@ -20,69 +20,77 @@ NOBODY = RevisionHash("")
 
 
 class RolloutState(StrEnum):
+    """The progress state of a rollout."""
+
     RUNNING = "running"
     PAUSED = "paused"
-    """Nothing new is begun until somebody resumes it; what is in transition is brought to its end."""
+    """No new replacements start until it is resumed. Those in progress are completed."""
     DONE = "done"
 
 
 class Rollout(Stored, key=ROLLOUTS + "{service}"):
+    """The current or most recent rollout of a service."""
+
     service: ServiceId
     number: int
-    """Of the revision that it brings."""
+    """Number of the target revision."""
     revision: RevisionHash
     begun_at: float
-    """Wall time; like all times here."""
+    """Unix time, like all timestamps here."""
     state: RolloutState = RolloutState.RUNNING
     replicas: int = 0
-    """How many tasks the service was to have when it was begun."""
+    """The desired replica count when the rollout began."""
     one_by_one: bool = False
-    """It replaces one task at a time, whatever the policy's parallelism."""
+    """Replace one task at a time, regardless of the policy's parallelism."""
     rollback: bool = False
     undoes: RevisionHash = NOBODY
-    """A rollback's: the revision that it takes back."""
+    """For a rollback, the revision being reverted."""
     reason: str = ""
-    """Why it was begun (a rollback), or why it is paused."""
+    """Why a rollback was started, or why the rollout is paused."""
     judged_from: float = 0.0
-    """It was resumed then, or the time has leapt: what failed before gets another chance."""
+    """Failures before this time are ignored. Set on resume and after a clock jump."""
     step: int = 0
-    """Canary: how many of the steps are behind it."""
+    """Canary: number of completed steps."""
     step_reached_at: float = 0.0
-    """Canary: when all tasks of the present step were ready; 0 while they are not."""
+    """Canary: when all tasks of the current step became ready, or 0."""
     serving: RevisionHash = NOBODY
-    """Blue-green: only tasks of this revision get connections. Empty: all that are ready."""
+    """Blue-green: the only revision that receives connections. Empty means all ready tasks."""
 
 
 class RevisionOutcome(StrEnum):
+    """The result of rolling out a revision."""
+
     ROLLING = "rolling"
     HEALTHY = "healthy"
-    """It was rolled out to its end once."""
+    """Its rollout completed at least once."""
     FAILED = "failed"
     ABORTED = "aborted"
     SUPERSEDED = "superseded"
-    """Another one was deployed before it was rolled out."""
+    """Another revision was deployed before its rollout completed."""
 
 
 class RevisionBaseline(Frozen):
-    """What surrounded a revision when it became healthy. A diagnosis compares the present with it."""
+    """The policy and nodes of a revision when it became healthy, for comparison during diagnosis."""
 
     policy: dict[str, str]
     """See `admission.policies.summary`."""
     nodes: tuple[str, ...] = ()
-    """The names of its tasks' nodes; empty where they are too many."""
+    """Names of the nodes that ran its tasks. Empty if there are too many."""
 
 
 class Revision(Stored, key=HISTORY + "{service}/{number}"):
+    """An entry in a service's revision history."""
+
     service: ServiceId
     number: int = Field(ge=1)
     revision: RevisionHash
     spec: ServiceSpec
-    """As it was when this revision was last the service's."""
+    """The spec as of the last time this revision was current."""
     begun_at: float
     outcome: RevisionOutcome = RevisionOutcome.ROLLING
     reason: str = ""
-    """Why it failed; or, of a rollback, why it was begun."""
+    """Why it failed or, for a rollback, why it was started."""
     image_digests: dict[str, str] = Field(default_factory=dict)
-    """By architecture: what the image's name stood for when the first node fetched it."""
+    """The digest that the image name resolved to at the first pull, by architecture."""
     baseline: RevisionBaseline | None = None
     """Written once, with the outcome `HEALTHY`."""

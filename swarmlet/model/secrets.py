@@ -1,8 +1,8 @@
-"""What the store holds sealed: on every node's disk and in every backup, and readable with a data key alone.
+"""Encrypted objects in the store. They are on every node's disk and in every backup, and need a data key to read.
 
-Three layers (envelope encryption): the value of a secret or a config is encrypted under a key of its own
-(`security.envelope`), that key is sealed under a data key, and the data key is wrapped for each of its holders
-(`security.vault`). Private keys of certificates are sealed under the data key directly.
+Envelope encryption has three layers: a secret or config value is encrypted with its own key, that key is encrypted with
+a data key, and the data key is wrapped for each of its holders. Certificate private keys are encrypted directly with
+the data key.
 """
 
 from enum import StrEnum
@@ -17,89 +17,100 @@ DATA_KEYS, RECIPIENTS = "data_keys/", "recipients/"
 SECRETS, SECRET_VALUES = "secrets/", "secret_values/"
 STATE_KEYS = "state_keys/"
 OWNER_MARK = ":"
-"""What a Compose file brings is called `STACK:NAME`. Names of external secrets have no colon."""
+"""Secrets from a Compose file are named `STACK:NAME`. External secret names have no colon."""
 EXTERNAL_NAME = r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,199}"
 VALUE_BYTES_MAX = 128 * 1024
-"""Of one config or secret: a certificate chain has a tenth of it."""
+"""Maximum size of a config or secret; about ten times a certificate chain."""
 DataKeyId = NewType("DataKeyId", str)
 
 
 class DataKey(Stored, key=DATA_KEYS + "{id}"):
+    """A cluster data encryption key, wrapped separately for each voter and backup recipient."""
+
     id: DataKeyId
     for_nodes: dict[str, str] = Field(default_factory=dict)
-    """By the public key of the voter for which it is encrypted (`PublicKeys.wrapping`); in base64."""
+    """Wrapped keys in base64, by the voter's public key (`PublicKeys.wrapping`)."""
     for_people: dict[str, str] = Field(default_factory=dict)
     """By age recipient: an age file, in base64."""
 
     @property
     def holders(self) -> set[str]:
+        """The public keys of all voters and backup recipients that can unwrap the key."""
         return {*self.for_nodes, *self.for_people}
 
 
 class BackupRecipients(Stored, key=RECIPIENTS + "backup"):
-    """The people who can open what is sealed in a backup, without the cluster."""
+    """The age recipients who can decrypt a backup's secrets without the cluster."""
 
     recipients: tuple[str, ...]
     """Public keys of age (`age1…`)."""
 
 
 class Sealed(Frozen):
+    """A ciphertext and the ID of the data key that encrypted it."""
+
     by: DataKeyId
     text: str
     """In base64."""
 
 
 class StateKey(Stored, key=STATE_KEYS + "{id}"):
-    """For templates and the key-value store (`security.state_keys`). It is never deleted."""
+    """An encryption key for task templates and the key-value store. It is never deleted."""
 
     id: str
     secret: Sealed
     first_sealed_by: DataKeyId
-    """Once another data key seals it, a former voter may know it."""
+    """The data key that first encrypted it. If that has been replaced, a former voter may know this key."""
 
 
 class SecretKind(StrEnum):
-    """Both are kept and delivered alike; each has names of its own."""
+    """Secret or config. Both are stored and delivered the same way, in separate namespaces."""
 
     SECRET = "secret"
     CONFIG = "config"
 
 
 def secret_id(kind: SecretKind, name: str) -> str:
+    """Build the `KIND/NAME` ID of a secret or config."""
     return f"{kind}/{name}"
 
 
 def owner_of(name: str) -> str | None:
-    """The stack whose Compose file brought it; None for an external one."""
+    """Return the stack whose Compose file defines a secret, or None for an external secret."""
     stack, mark, _ = name.partition(OWNER_MARK)
     return stack if mark else None
 
 
 class Secret(Stored, key=SECRETS + "{kind}/{name}"):
-    """Whoever begins to use it or changes its values writes it again, so that a removal at the same time fails."""
+    """Metadata of a secret or config.
+
+    Every transaction that starts using it or changes its values rewrites it, so that a concurrent removal conflicts.
+    """
 
     kind: SecretKind
     name: str
     stacks: tuple[str, ...] = ()
-    """Which may mount an external one: names, in which `*` stands for any text."""
+    """Stacks that may mount an external secret; `*` matches any text."""
     current: str = ""
     """The id of the value that a deploy mounts."""
     versions: int = 0
-    """How many it has had."""
+    """Number of versions created so far."""
 
     @property
     def id(self) -> str:
+        """The secret's ID, `KIND/NAME`."""
         return secret_id(self.kind, self.name)
 
     def is_for(self, stack: str) -> bool:
-        return stack == owner_of(self.name) or any(fnmatchcase(stack, each) for each in self.stacks)
+        """Return whether a stack may mount this secret."""
+        return stack == owner_of(self.name) or any(fnmatchcase(stack, pattern) for pattern in self.stacks)
 
 
 class SecretValue(Stored, key=SECRET_VALUES + "{id}"):
-    """A rotation by rollout makes a new one; a rotation by signal overwrites this one."""
+    """An encrypted value of a secret. Rotation by rollout creates a new object; rotation by signal overwrites it."""
 
     id: str
-    """Random. Templates name it, so their digests say nothing of the value."""
+    """Random, so that the digests of templates that refer to it reveal nothing about the value."""
     secret: str
     version: int
     created_at: float
@@ -107,4 +118,4 @@ class SecretValue(Stored, key=SECRET_VALUES + "{id}"):
     """Encrypted, in base64."""
     value_key: Sealed
     signal: int = 0
-    """What tasks are sent that run with an earlier version of it."""
+    """The signal sent to tasks that are running with an earlier version."""

@@ -1,7 +1,7 @@
-"""Signals by name and by number, as people write them, as engines answer them, and as exit codes carry them.
+"""Conversion between Unix signal names and numbers.
 
-Names are those of signal(7), with `SIG` or without; a real-time signal is `SIGRTMIN+3` or `SIGRTMAX-2`. The numbers of
-real-time signals are those that a container's C library counts with (34 to 64), not the ones that Python sees.
+Names follow signal(7), with or without `SIG`; real-time signals are written `SIGRTMIN+3` or `SIGRTMAX-2`. Their numbers
+are those of a container's C library (34 to 64), not those that Python sees.
 """
 
 import re
@@ -13,7 +13,7 @@ _REAL_TIME = re.compile(r"SIGRT(?:MIN\+|(MAX)-)([0-9]{1,2})")
 
 
 def signal_number(written: str) -> int | None:
-    """None for what is no signal."""
+    """Parse a signal name or number. Return None if it is invalid."""
     name = f"SIG{written.upper().removeprefix('SIG')}"
     if re.fullmatch("[0-9]{1,9}", written):
         number = int(written)
@@ -26,7 +26,7 @@ def signal_number(written: str) -> int | None:
 
 
 def signal_name(number: int) -> str:
-    """`SIGKILL` for 9; a number without a name as `signal 60`."""
+    """Return a signal's name, such as `SIGKILL` for 9, or `signal N` if it has none."""
     try:
         return signal.Signals(number).name
     except ValueError:

@@ -1,8 +1,7 @@
-"""What users declare: a stack of services, as read from a Compose file.
+"""Stack and service specs, as read from a Compose file.
 
-Everything that decides how one task runs is in `TaskTemplate`; how many of them and where is in
-`ServiceSpec`. So a change of `replicas` starts or stops tasks, and only a change of the template replaces
-them. Times are seconds, sizes are bytes.
+`TaskTemplate` defines how one task runs; `ServiceSpec` defines how many run and where. Changing `replicas` therefore
+only starts or stops tasks, while changing the template replaces them. Times are in seconds and sizes in bytes.
 """
 
 import hashlib
@@ -31,40 +30,46 @@ ServiceName = Annotated[str, Field(pattern=SERVICE_NAME_PATTERN)]
 
 IPV4_PATTERN = r"^([0-9]{1,3}\.){3}[0-9]{1,3}$"
 REPLICAS_MAX = 10_000
-"""More than the largest cluster we aim at can run; a typing error above it is refused, not scheduled."""
+"""Larger than any supported cluster can run. Higher values are rejected as typos."""
 
 
 class Mode(StrEnum):
+    """The scheduling mode of a service: a fixed number of replicas, or one task per node."""
+
     REPLICATED = "replicated"
     GLOBAL = "global"
 
 
 WILDCARDS = frozenset({"0.0.0.0", "::"})
-"""All addresses of a node, of one family."""
+"""The wildcard addresses of IPv4 and IPv6."""
 
 
 class PublishedPort(Frozen):
-    """`published` listens on every node and leads to `target` in a healthy task."""
+    """A port that listens on every node and forwards to the `target` port of a healthy task."""
 
     target: Port
     published: Port | None
-    """None: any free one. Admission picks it, and keeps it for the service's life, so that no stored service has one
-    without a number."""
+    """None requests any free port.
+
+    Admission assigns one for the life of the service, so stored services always have a number.
+    """
     host_address: str = ""
     """The local address to listen on; empty means the node's proxy address."""
     protocol: Literal["tcp", "udp"] = "tcp"
     choice: tuple[Port, Port] | None = None
-    """First and last of the ports that a free one may be picked from; None: the cluster's own range. It goes when
-    `published` is picked."""
+    """Inclusive range from which to assign a free port; None uses the cluster's range.
+
+    Cleared once `published` is assigned.
+    """
 
     def clashes_with(self, other: "PublishedPort") -> bool:
-        """Whether the two can't both listen on one node."""
+        """Return whether two published ports would conflict on the same node."""
         if self.published is None or (self.published, self.protocol) != (other.published, other.protocol):
             return False
-        one, two = self.host_address, other.host_address
-        if one == two or not one or not two:
+        address, other_address = self.host_address, other.host_address
+        if address == other_address or not address or not other_address:
             return True
-        return (":" in one) == (":" in two) and not WILDCARDS.isdisjoint((one, two))
+        return (":" in address) == (":" in other_address) and not WILDCARDS.isdisjoint((address, other_address))
 
 
 class ExposedPort(Frozen):
@@ -75,28 +80,32 @@ class ExposedPort(Frozen):
 
 
 class MountKind(StrEnum):
+    """The type of a container mount."""
+
     BIND = "bind"
     VOLUME = "volume"
     TMPFS = "tmpfs"
 
 
 NETWORK_FILE_SYSTEMS = frozenset({"nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs", "9p"})
-"""What is on one of these is the same on every node."""
+"""File systems whose content is the same on every node."""
 
 
 OF_SYSTEM = re.compile(
     r"/(dev|proc|sys)(/|$)|/(var/)?run(/(?!media/)|$)|/usr(/(?!local/)|$)|.*\.sock$"
     r"|/etc/(group|hostname|hosts|localtime|machine-id|os-release|passwd|resolv\.conf|ssl|timezone)(/|$)"
 )
-"""Paths of a host by which programs know it, or speak to others there; they keep no data."""
+"""Host paths that hold system information, devices or sockets rather than application data."""
 OF_FILE = re.compile(
     r"\.(cer|cfg|cnf|conf|crt|css|csv|db|env|gz|hcl|html?|htpasswd|ini|jar|js(on)?|key|log|lua|md|pem|php|properties"
     r"|py|rules|sh|sql(ite)?|te?mpl(ate)?|toml|txt|vcl|war|xml|ya?ml|zip)$|(^|/)[A-Z][a-z]*file$"
 )
-"""What files are called that people mount alone. Directories have dots in their names, too (`example.com`)."""
+"""Names that indicate a single-file mount. A dot alone is not enough: directories have them too (`example.com`)."""
 
 
 class Mount(Frozen):
+    """A bind mount, volume or tmpfs in a container."""
+
     kind: MountKind
     target: str
     source: str = ""
@@ -109,7 +118,7 @@ class Mount(Frozen):
     options: tuple[str, ...] = ()
     """tmpfs only, as mount(8) has them: `noexec`, `uid=1000` …"""
     driver_options: dict[str, str] = Field(default_factory=dict)
-    """volume only: what its node mounts there (`type`, `device`, `o` of mount(8)); empty: a folder of the engine's."""
+    """volume only: `type`, `device` and `o` as in mount(8). Empty uses a directory managed by the engine."""
 
     @property
     def keeps_data(self) -> bool:
@@ -124,23 +133,23 @@ class Mount(Frozen):
 
     @property
     def is_shared(self) -> bool:
-        """All nodes have the same files there."""
+        """Whether the mount is on a network file system, so that all nodes see the same files."""
         return self.driver_options.get("type") in NETWORK_FILE_SYSTEMS
 
     def keeps_writes_of(self, replicas: int) -> bool:
-        """Whether an old task and its successor would write to the same files, as no others of the service do."""
+        """Return whether a task and its replacement would write to the same files that other replicas do not share."""
         if self.read_only or self.kind is MountKind.TMPFS or (self.is_shared and replicas > 1):
             return False
         return not self._is_of_system
 
     @property
     def is_written_path(self) -> bool:
-        """Of its node, where tasks may leave something for those that come after."""
+        """Whether this is a writable bind mount of a non-system host path."""
         return self.kind is MountKind.BIND and self.keeps_writes_of(1)
 
     @property
     def may_be_made(self) -> bool:
-        """Whether its source can be an empty directory: not where a program looks for a file, or for its host."""
+        """Whether a missing bind source may be created as a directory. False for files and system paths."""
         is_file = OF_FILE.search(self.source) or OF_FILE.search(self.target)
         return self.kind is MountKind.BIND and self.create_source and not (is_file or self._is_of_system)
 
@@ -149,13 +158,13 @@ class Mount(Frozen):
         return self.kind is MountKind.BIND and OF_SYSTEM.match(self.source) is not None
 
     propagation: str = ""
-    """bind only: `rprivate`, `shared` …; empty is the engine's own."""
+    """bind only: `rprivate`, `shared` and so on. Empty uses the engine's default."""
     create_source: bool = True
-    """bind only: where its source is missing, it is made (`may_be_made`)."""
+    """bind only: create the source directory if it is missing (`may_be_made`)."""
 
 
 class _TaggedProbe(Frozen):
-    """Written with its kind, always: it is a default, but what tells one probe from another."""
+    """A probe that always serializes `kind`, which is a default value but is needed as the discriminator."""
 
     kind: str
 
@@ -165,12 +174,14 @@ class _TaggedProbe(Frozen):
 
 
 class CommandProbe(_TaggedProbe):
+    """A probe that runs a command in the container."""
+
     kind: Literal["command"] = "command"
     argv: tuple[str, ...]
 
 
 class HttpProbe(_TaggedProbe):
-    """Healthy on any status from 200 to 399."""
+    """An HTTP probe that passes on any status from 200 to 399."""
 
     kind: Literal["http"] = "http"
     port: Port
@@ -178,7 +189,7 @@ class HttpProbe(_TaggedProbe):
 
 
 class TcpProbe(_TaggedProbe):
-    """Healthy when the port accepts a connection."""
+    """A probe that passes if the port accepts a connection."""
 
     kind: Literal["tcp"] = "tcp"
     port: Port
@@ -191,7 +202,7 @@ START_INTERVAL_S = 0.5
 
 
 class HealthCheck(Frozen):
-    """Defaults are Compose's (30 s, 30 s, 3, 0 s); before the first success probes run each `start_interval_s`."""
+    """A probe and its timing, with Compose's defaults. Until the first success it runs every `start_interval_s`."""
 
     probe: Probe
     interval_s: float = Field(default=30.0, gt=0)
@@ -205,8 +216,10 @@ SHELL = ("/bin/sh", "-c")
 
 
 def health_command(test: Sequence[str]) -> tuple[str, ...] | None:
-    """What runs for the `test` of a HEALTHCHECK, of an image's or of a Compose file's: `CMD program argument …`,
-    `CMD-SHELL command …`. None for `NONE`. Raises `ValueError` for any other."""
+    """Convert a HEALTHCHECK `test` (`CMD …` or `CMD-SHELL …`) to an argument list, or None for `NONE`.
+
+    Raises `ValueError` for any other form.
+    """
     match tuple(test):
         case ("NONE",):
             return None
@@ -218,7 +231,7 @@ def health_command(test: Sequence[str]) -> tuple[str, ...] | None:
 
 
 class ImageHealthCheck(Frozen):
-    """Whether an image's own HEALTHCHECK counts, and what a service changes of it (None: nothing)."""
+    """Whether to use the image's HEALTHCHECK, and overrides for its timing. None keeps the image's value."""
 
     enabled: bool = False
     interval_s: float | None = Field(default=None, gt=0)
@@ -227,67 +240,73 @@ class ImageHealthCheck(Frozen):
     start_period_s: float | None = Field(default=None, ge=0)
     start_interval_s: float | None = Field(default=None, gt=0)
 
-    def applied_to(self, own: HealthCheck | None) -> HealthCheck | None:
-        """The check of a task whose image has the check `own`."""
-        if own is None or not self.enabled:
+    def applied_to(self, image_check: HealthCheck | None) -> HealthCheck | None:
+        """Return the image's health check with the overrides applied, or None if it is absent or disabled."""
+        if image_check is None or not self.enabled:
             return None
-        return own.model_copy(update=self.model_dump(exclude={"enabled"}, exclude_none=True))
+        return image_check.model_copy(update=self.model_dump(exclude={"enabled"}, exclude_none=True))
 
 
 class RestartCondition(StrEnum):
+    """The condition under which an exited container is restarted."""
+
     NEVER = "no"
     ON_FAILURE = "on-failure"
     ALWAYS = "always"
 
 
 class CrashLoopAction(StrEnum):
+    """The action taken when a task is in a crash loop."""
+
     PARK = "park"
     PAGE = "page"
-    """It is never parked, and its alert is critical."""
+    """Keep restarting the task without parking it, and raise a critical alert."""
     ROLLBACK = "rollback"
-    """A young revision is rolled back, also after its rollout is done. Tasks of any other are parked."""
+    """Roll back a recent revision, even after its rollout has completed. Tasks of older revisions are parked."""
 
 
 class RestartPolicy(Frozen):
+    """Settings for restarting a task's container after it exits."""
+
     condition: RestartCondition = RestartCondition.ALWAYS
     attempts_max: int = Field(default=0, ge=0)
-    """0 means without end. Counted since the task was last healthy for long enough."""
+    """0 means unlimited. The count resets when the task has been healthy for long enough."""
     on_crash_loop: CrashLoopAction = CrashLoopAction.PARK
 
 
 ALL_DEVICES = -1
-"""Of a kind, instead of a number: all that a node has, at least one, and nobody else any."""
+"""A device count that reserves all of a node's devices of a kind exclusively. The node must have at least one."""
 
 
 class Resources(Frozen):
-    """0 means unset: no limit, or nothing reserved."""
+    """Amounts of CPU, memory, processes and devices. 0 means no limit or no reservation."""
 
     cpus: float = Field(default=0.0, ge=0)
     memory_bytes: int = Field(default=0, ge=0)
     pids: int = Field(default=0, ge=0)
     devices: dict[str, int] = Field(default_factory=dict)
-    """Of reservations and of what nodes have: GPUs and whatever else is counted in pieces, by kind. A reservation may
-    be `ALL_DEVICES`."""
+    """Number of GPUs or other devices by kind, for reservations and node capacity. A reservation may be `ALL_DEVICES`.
+    """
     device_ids: dict[str, tuple[str, ...]] = Field(default_factory=dict)
-    """Of reservations: which ones it has to be, by kind; they are part of the number in `devices`."""
+    """Specific devices to reserve, by kind. They are included in the count in `devices`."""
 
 
 def total(reservations: Sequence[Resources]) -> Resources:
-    """All of them together. Who wants all devices of a kind leaves none for others."""
+    """Sum resource reservations. `ALL_DEVICES` absorbs any other count of the same device kind."""
     devices, ids = dict[str, int](), defaultdict[str, tuple[str, ...]](tuple)
-    for each in reservations:
-        for kind, count in each.devices.items():
+    for reservation in reservations:
+        for kind, count in reservation.devices.items():
             before = devices.get(kind, 0)
             devices[kind] = ALL_DEVICES if ALL_DEVICES in (before, count) else before + count
-        for kind, some in each.device_ids.items():
-            ids[kind] += some
-    cpus = sum(each.cpus for each in reservations)
-    memory_bytes = sum(each.memory_bytes for each in reservations)
+        for kind, reserved_ids in reservation.device_ids.items():
+            ids[kind] += reserved_ids
+    cpus = sum(reservation.cpus for reservation in reservations)
+    memory_bytes = sum(reservation.memory_bytes for reservation in reservations)
     return Resources(cpus=cpus, memory_bytes=memory_bytes, devices=devices, device_ids=ids).canonical()
 
 
 class TaskTemplate(Frozen):
-    """All that a node needs to run one task."""
+    """The complete configuration that a node needs to run one task."""
 
     image: str = Field(min_length=1)
     signed_by: str = ""
@@ -297,7 +316,7 @@ class TaskTemplate(Frozen):
     command: tuple[str, ...] | None = None
     environment: dict[str, str] = Field(default_factory=dict)
     sealed_environment: str = Field(default="", repr=False)
-    """The value, encrypted, in base64; so are the next three (`model.sealed_fields`)."""
+    """The encrypted value in base64, as are the next three fields (`model.sealed_fields`)."""
     sealed_entrypoint: str = Field(default="", repr=False)
     sealed_command: str = Field(default="", repr=False)
     sealed_labels: str = Field(default="", repr=False)
@@ -305,15 +324,15 @@ class TaskTemplate(Frozen):
     exposed_ports: tuple[ExposedPort, ...] = ()
     mounts: tuple[Mount, ...] = ()
     health_check: HealthCheck | None = None
-    """None: the image's own counts, if it has one and `image_health_check` is enabled."""
+    """None uses the image's health check, if it has one and `image_health_check` is enabled."""
     image_health_check: ImageHealthCheck = ImageHealthCheck()
     readiness: HealthCheck | None = None
-    """Whether it gets connections; apart from `health_check`, failing it never restarts anything."""
+    """Decides whether the task receives connections. Unlike `health_check`, it never causes a restart."""
     labels: dict[str, str] = Field(default_factory=dict)
     restart: RestartPolicy = RestartPolicy()
     stop_grace_period_s: float = Field(default=10.0, ge=0)
     drain_s: float = Field(default=0.0, ge=0)
-    """Between its last new connection and its stop signal; 0: as its node says (`proxy.drain_s`)."""
+    """Time between the last new connection and the stop signal. 0 uses the node's `proxy.drain_s`."""
     user: str = ""
     working_dir: str = ""
     read_only: bool = False
@@ -325,74 +344,81 @@ class TaskTemplate(Frozen):
     options: ContainerOptions = ContainerOptions()
     files: tuple[FileMount, ...] = ()
     proxy_protocol: tuple[Port, ...] = ()
-    """Where it expects connections to begin with who the client is, by version 2 of HAProxy's PROXY protocol."""
+    """Ports whose connections must start with a PROXY protocol v2 header."""
     scraped_ports: tuple[Port, ...] = ()
-    """Where its node asks for its own metrics (`Autoscale.metrics`)."""
+    """Ports from which the node scrapes autoscaling metrics (`Autoscale.metrics`)."""
     ingress_ports: tuple[Port, ...] = ()
-    """Where the ingress asks it."""
+    """Ports to which the ingress forwards requests."""
     pod: Name | Literal[""] = ""
-    """Tasks of one slot of all services of the stack that name the same pod share one network, on one node."""
+    """Tasks with the same stack, pod name and replica index share a network namespace on one node."""
     bound_to: dict[str, RevisionHash] = Field(default_factory=dict)
-    """Services of the stack and their own revisions, each of which makes a new one of this. Set by a deploy (see
-    `model.bonds`)."""
+    """Revisions of linked services in the stack; a change in any of them creates a new revision of this one.
+
+    Set on deploy (see `model.bonds`).
+    """
     exclusive: bool = False
-    """It runs only while its node holds a lease of it, and no other task of its service meanwhile (see `exclusive`)."""
+    """Run only while the node holds a lease, so that no two tasks of the service overlap (see `exclusive`)."""
     salt: str = ""
-    """Random, so that its revision, which everybody may see, tells nothing of its secrets (see `stacks.deploy`)."""
+    """Random, so that the public revision hash reveals nothing about secrets in the template (see `stacks.deploy`)."""
 
     @property
     def stops_within_s(self) -> float:
-        """As far as it says itself."""
+        """The declared time to stop a task: drain time plus grace period."""
         return self.drain_s + self.stop_grace_period_s
 
     @property
     def published_ports(self) -> tuple[PublishedPort, ...]:
-        """Those that proxies listen on: none where the task is on its node's own network."""
+        """The ports that the proxies listen on. Empty with host networking."""
         return () if self.options.network is NetworkMode.HOST else self.ports
 
     @property
     def ports_on_host(self) -> tuple[PublishedPort, ...]:
-        """Those that the task itself takes of its node, as far as it says."""
+        """The declared ports that the task binds directly on its node with host networking."""
         if self.options.network is not NetworkMode.HOST:
             return ()
-        asked = (PublishedPort(target=port, published=port) for port in self.ingress_ports)
-        return tuple(dict.fromkeys((*self.ports, *asked)))
+        ingress_ports = (PublishedPort(target=port, published=port) for port in self.ingress_ports)
+        return tuple(dict.fromkeys((*self.ports, *ingress_ports)))
 
     @property
     def host_ports(self) -> tuple[Port, ...]:
-        """Their numbers."""
+        """The sorted port numbers that the task binds directly on its node."""
         return tuple(sorted({port.target for port in self.ports_on_host}))
 
     def revision(self) -> RevisionHash:
-        """Equal templates have equal revisions, whatever the order of their mappings."""
+        """Compute the template's revision hash, which does not depend on the order of its mappings."""
         canonical = self.model_copy(update={"options": self.options.canonical()}).canonical()
         return RevisionHash(hashlib.sha256(encode(canonical)).hexdigest()[:12])
 
 
 class DependencyCondition(StrEnum):
+    """The state that a `depends_on` service must reach before its dependents start."""
+
     STARTED = "service_started"
     HEALTHY = "service_healthy"
     COMPLETED = "service_completed_successfully"
-    """All its tasks have ended with status 0."""
+    """All its tasks have exited with status 0."""
 
 
 class MaxUnavailable(Frozen):
-    """A disruption budget: how many of a service's tasks the cluster may keep from serving by its own doing."""
+    """A disruption budget: how many of a service's tasks the cluster may voluntarily make unavailable."""
 
     count: int = Field(default=1, ge=0, le=REPLICAS_MAX)
     percent: int = Field(default=0, ge=0, le=100)
-    """Of the replicas, rounded up. Where it is not 0, `count` does not matter."""
+    """Percentage of the replicas, rounded up. If it is not 0, `count` is ignored."""
 
     def of(self, wanted: int) -> int:
+        """Return the number of tasks that may be unavailable out of `wanted` replicas."""
         return -(-wanted * self.percent // 100) if self.percent else self.count
 
 
 def own_network(stack: str) -> str:
-    """Of a stack, as Compose calls it."""
+    """Return the name of a stack's default network, following Compose."""
     return f"{stack}_default"
 
 
 class ServiceSpec(Frozen):
+    """The declared configuration of a service: task template, replicas, networking, placement and rollout."""
+
     name: ServiceName
     template: TaskTemplate
     mode: Mode = Mode.REPLICATED
@@ -401,49 +427,50 @@ class ServiceSpec(Frozen):
     depends_on: dict[str, DependencyCondition] = Field(default_factory=dict)
     """Names of services of the same stack that start first."""
     optional_dependencies: tuple[ServiceName, ...] = ()
-    """Those of them without which it starts, too, when they fail."""
+    """Dependencies whose failure does not prevent this service from starting."""
     restarts_with: tuple[ServiceName, ...] = ()
-    """Those of them each new revision of which replaces its tasks."""
+    """Dependencies whose new revisions also replace this service's tasks."""
     networks: dict[str, tuple[str, ...]] = Field(default_factory=dict)
-    """By their full names, and what else it is called there. Empty: its stack's own (`own_network`) alone."""
+    """Aliases by full network name. Empty means only the stack's default network (`own_network`)."""
     links: dict[str, str] = Field(default_factory=dict)
-    """What its tasks call other services of the stack."""
+    """Aliases that its tasks use for other services of the stack."""
     isolated: bool = False
-    """All of its networks are internal: its tasks can connect to nobody outside of them."""
+    """All its networks are internal, so its tasks cannot connect to anything outside them."""
     has_dns_round_robin: bool = False
-    """Its name stands for its tasks' own addresses instead of one of its own, and clients choose."""
+    """Its name resolves to the task addresses instead of a service IP."""
     allow_from: tuple[Caller, ...] | None = None
-    """Who may call it; None: whoever shares a network with it, and at its published ports everybody."""
+    """Allowed clients. None allows every task on a shared network, and anyone on published ports."""
     allow_to_nodes: tuple[Port, ...] = ()
-    """Ports of nodes that its tasks may call, though no service publishes them."""
+    """Node ports that its tasks may connect to although no service publishes them."""
     fixed_addresses: dict[str, Annotated[str, Field(pattern=IPV4_PATTERN)]] = Field(default_factory=dict)
-    """By network: a further address at which the tasks of that network reach it."""
+    """An additional static IP address for the service, by network."""
     idle_s: float = Field(default=0.0, ge=0)
-    """It sleeps, without tasks, when nobody has used it for so long, until somebody does; 0: never."""
+    """Scale to zero after this much idle time, until the service is next used. 0 disables this."""
     balancing: Balancing = Balancing()
     connections: ConnectionLimits = ConnectionLimits()
     port_names: dict[str, Port] = Field(default_factory=dict)
-    """Ports of its tasks by the labels of their SRV records, like `_http._tcp`."""
+    """Container ports by SRV record label, such as `_http._tcp`."""
     rollout: RolloutPolicy = RolloutPolicy()
     max_unavailable: MaxUnavailable = MaxUnavailable()
     placement: Placement = Placement()
     pin_to_data: bool = True
     """False lets tasks start away from their data, because it is disposable or the same on every node."""
     priority: int = Field(default=0, ge=-PRIORITY_MAX, le=PRIORITY_MAX)
-    """A task that finds no room may displace tasks of services with a lower one."""
+    """A task that fits on no node may preempt tasks of services with a lower priority."""
     autoscale: Autoscale | None = None
-    """`replicas` is the number that was chosen last, then."""
+    """If set, `replicas` is the count that the autoscaler chose last."""
     ingress: tuple[HttpRoute, ...] = ()
-    """Where nodes answer HTTP for it."""
+    """HTTP routes to the service."""
     job: JobPolicy | None = None
-    """Set for work that ends: a job, which has runs instead of replicas."""
+    """Set if the service is a job, which has runs instead of replicas."""
 
     def with_files(self, files: Iterable[FileMount]) -> "ServiceSpec":
+        """Return a copy with the template's mounted configs and secrets replaced."""
         return self.model_copy(update={"template": self.template.model_copy(update={"files": tuple(files)})})
 
     @property
     def answered(self) -> tuple[tuple[HttpRoute, HttpPolicy], ...]:
-        """The routes at which nodes answer."""
+        """The ingress routes that nodes serve, each with its policy."""
         return tuple((route, route.policy) for route in self.ingress if route.policy is not None)
 
     @property
@@ -460,14 +487,17 @@ class ServiceSpec(Frozen):
 
     @property
     def keeps_writes(self) -> bool:
-        """A task and its successor would write to the same files."""
+        """Whether a task and its replacement would write to the same files."""
         return any(mount.keeps_writes_of(self.replicas) for mount in self.template.mounts)
 
 
 def autoscaled(spec: ServiceSpec) -> Autoscale | None:
+    """Return a service's autoscaling settings, or None if it has none or is not replicated."""
     return spec.autoscale if spec.mode is Mode.REPLICATED else None
 
 
 class StackSpec(Frozen):
+    """A named set of service specs, as declared in a Compose file."""
+
     name: Name
     services: dict[str, ServiceSpec]

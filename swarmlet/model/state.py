@@ -1,8 +1,7 @@
-"""The store's objects, typed: what controllers, nodes and the API read instead of keys and bytes.
+"""A typed view of the replicated store, which controllers, nodes and the API read instead of raw keys and bytes.
 
-`ClusterState` is derived from the store and nothing else; a peer keeps one up to date by feeding it every
-change. It is mutable for that reason and handed out for reading only. What kinds there are, and how their objects are
-found, is in `kinds`.
+`ClusterState` is derived only from the store. Each peer keeps one up to date by applying every change; all other code
+treats it as read-only. `kinds` defines the object kinds and their indexes.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -29,31 +28,36 @@ from swarmlet.model.transaction import Versioned
 __all__ = ["ClusterState", "Unreadable", "Unseal", "Versioned"]
 
 Unseal = Callable[["ClusterState", ServiceId, TaskTemplate], Mapping[str, object]]
-"""Gives an update of the template that opens those of its sealed fields to which this peer has the key."""
+"""Returns a template update that decrypts the encrypted fields for which this peer has the key."""
 
 
 class Unreadable(Struct, frozen=True):
-    """An object that has something which this version doesn't know: not to be decided about, nor taken for absent."""
+    """A marker for an object that this release cannot fully decode.
+
+    Such an object must be neither acted on nor treated as absent.
+    """
 
     problem: str
     service: ServiceId | None
-    """Whom it belongs to, if anyone."""
+    """The service that owns the object, if any."""
 
 
 @dataclass(init=False, repr=False)
 class ClusterState:
+    """The committed cluster state as typed, indexed objects."""
+
     revision: int
     tables: Mapping[str, Table]
-    """By the kind's prefix. Those that are read everywhere have names of their own, too."""
+    """Keyed by prefix. Frequently used tables also have their own attributes."""
     references: References
     unreadable: dict[str, Unreadable]
-    """Objects that a newer agent has written, by key. What could be read of them is in its table, like any other."""
+    """Objects written by a newer release, by key. Their decodable parts are in the tables as usual."""
 
     def __init__(self, unseal: Unseal | None = None, local_node_name: str = "") -> None:
         self.local_node_name = local_node_name
         """The node that holds this copy, for errors about what that node lacks. It is not replicated."""
         self.unseal = unseal
-        """For policies, which judge commands and labels wherever a change is made of this state."""
+        """Lets admission policies check encrypted commands and labels."""
         self.revision, self.unreadable, self.references = 0, {}, References()
         self.tables = {prefix: Table(kind) for prefix, kind in KINDS.items()}
         self.stacks: Mapping[StackName, Versioned[objects.Stack]] = self.tables[objects.STACKS].objects
@@ -63,7 +67,7 @@ class ClusterState:
         self.data_locations: Mapping[str, Versioned[objects.DataLocation]] = self.tables[objects.DATA_LOCATIONS].objects
         self.rollouts: Mapping[ServiceId, Versioned[Rollout]] = self.tables[ROLLOUTS].objects
         self.history: Mapping[ServiceId, Mapping[int, Versioned[Revision]]] = self.tables[HISTORY].by["service"]
-        """By number; of services that have none there is no entry."""
+        """Keyed by service, then by revision number. Services without history have no entry."""
         self.autoscaling: Mapping[ServiceId, Versioned[Autoscaling]] = self.tables[AUTOSCALING].objects
         self.asleep: Mapping[ServiceId, Versioned[objects.Asleep]] = self.tables[objects.ASLEEP].objects
         self.jobs: Mapping[ServiceId, Versioned[Job]] = self.tables[JOBS].objects
@@ -73,28 +77,28 @@ class ClusterState:
 
     def role_of(self, node: NodeId) -> NodeRole | None:
         """Return the node's role, or None if it is unknown or removed."""
-        found = self.identities.get(node)
-        return None if found is None or found.value.is_removed else found.value.role
+        identity = self.identities.get(node)
+        return None if identity is None or identity.value.is_removed else identity.value.role
 
     def put(self, key: str, value: bytes, revision: int, created: int = 0) -> bool:
-        """Take over one written object. Keys of unknown kinds are left alone: a newer agent may have written them.
+        """Apply a write, and return whether the key is of a known kind.
 
-        What a newer agent wrote in a way that can't be read whole is taken as far as it can be, or stays as it was; it
-        is in `unreadable` then. `created`: the revision at which it was made, where that is told; else it is as known,
-        or new now. Returns whether it is of a known kind, so that this state is another one now.
+        Unknown kinds are ignored, since a newer release may have written them. An object that cannot be fully decoded
+        is recorded in `unreadable`; its decodable part is stored, or else the old value stays. `created` is the
+        creation revision; 0 keeps the known one or uses `revision`.
         """
         self.revision = max(self.revision, revision)
         prefix, name = _parts(key)
         table = self.tables.get(prefix)
         if table is None:
             return False
-        refers: list[str] = []
-        found = read(table.kind.model, value, partial(self._referred, refers))
-        self.references.note(key, refers)
-        if found.value is not None:
-            known = table.objects.get(name)
-            table.put(name, Versioned(found.value, revision, created or (known.created if known else revision)))
-        problem = next(filter(None, map(self._fault_of_part, refers)), found.problem)
+        referenced_keys: list[str] = []
+        decoded = read(table.kind.model, value, partial(self._referred, referenced_keys))
+        self.references.note(key, referenced_keys)
+        if decoded.value is not None:
+            existing = table.objects.get(name)
+            table.put(name, Versioned(decoded.value, revision, created or (existing.created if existing else revision)))
+        problem = next(filter(None, map(self._fault_of_part, referenced_keys)), decoded.problem)
         if problem:
             self.unreadable[key] = Unreadable(problem, _service_of(table.kind, name, value))
         else:
@@ -102,7 +106,7 @@ class ClusterState:
         return True
 
     def delete(self, key: str, revision: int) -> bool:
-        """Returns whether it is of a known kind."""
+        """Apply a deletion, and return whether the key is of a known kind."""
         self.revision = max(self.revision, revision)
         prefix, name = _parts(key)
         table = self.tables.get(prefix)
@@ -114,17 +118,17 @@ class ClusterState:
         return True
 
     def referred(self, code: int, key: bytes) -> object:
-        """What a reference in an object's bytes stands for (`reading.Refer`); None where that is not there."""
-        found = self._find(key.decode()) if code == REFERENCE else None
-        return found.value if found else None
+        """Resolve a msgpack reference (`Refer`) to its shared object, or None if that is missing."""
+        shared = self._find(key.decode()) if code == REFERENCE else None
+        return shared.value if shared else None
 
-    def _referred(self, refers: list[str], code: int, key: bytes) -> object:
+    def _referred(self, referenced_keys: list[str], code: int, key: bytes) -> object:
         if code == REFERENCE:
-            refers.append(key.decode())
+            referenced_keys.append(key.decode())
         return self.referred(code, key)
 
     def _fault_of_part(self, key: str) -> str:
-        """Whoever refers to what can't be read can't be read whole itself."""
+        """Return why a shared object is unreadable, which makes its referrers unreadable too."""
         if key in self.unreadable:
             return self.unreadable[key].problem
         return "" if self._find(key) else f"{key} is not there"
@@ -135,22 +139,22 @@ class ClusterState:
         return table.objects.get(name) if table else None
 
     def revision_of(self, key: str) -> int:
-        """What a `Compare` for an object of a known kind must say."""
-        found = self._find(key)
-        return found.revision if found else 0
+        """Return a key's last modification revision for use in a `Compare`, or 0 if it does not exist."""
+        stored = self._find(key)
+        return stored.revision if stored else 0
 
     @classmethod
     def of(cls, objects: Iterable[tuple[str, bytes, int]], revision: int) -> "ClusterState":
-        """A state from all of a store's (key, value, modification revision)."""
+        """Build a state from all (key, value, modification revision) entries of a store."""
         state = cls()
         order = {prefix: place for place, prefix in enumerate(KINDS)}
-        for key, value, modified in sorted(objects, key=lambda each: order.get(_parts(each[0])[0], len(order))):
+        for key, value, modified in sorted(objects, key=lambda entry: order.get(_parts(entry[0])[0], len(order))):
             state.put(key, value, modified)
         state.revision = revision
         return state
 
     def copy(self) -> "ClusterState":
-        """One that may be changed."""
+        """Return a copy that can be modified independently."""
         other = ClusterState(self.unseal, self.local_node_name)
         other.revision = self.revision
         other.unreadable.update(self.unreadable)
@@ -161,36 +165,41 @@ class ClusterState:
 
     @property
     def voter_list(self) -> Versioned[objects.VoterList] | None:
+        """The voters chosen by an operator, if any."""
         return self._only(objects.VOTERS)
 
     @property
     def ports_taken(self) -> Versioned[objects.PortsTaken] | None:
+        """The optimistic lock for publishing ports, if it exists."""
         return self._only(objects.PORTS)
 
     @property
     def feature_level(self) -> Versioned[FeatureLevel] | None:
+        """The stored feature level object, if it exists."""
         return self._only(FEATURES)
 
     def _only(self, prefix: str) -> Versioned[Any] | None:
-        """Of a kind with one object in all."""
+        """Return the object of a singleton kind."""
         return next(iter(self.tables[prefix].objects.values()), None)
 
     @property
     def level(self) -> int:
-        """What is newer than that is not to be written: some member could not read it."""
+        """The cluster's feature level. Newer features must not be written, since some member could not read them."""
         return self.feature_level.value.level if self.feature_level else FIRST_LEVEL
 
     def tasks_on(self, node: NodeId) -> list[objects.Task]:
-        return [each.value for each in self.tables[objects.TASKS].by["node"].get(node, {}).values()]
+        """Return the tasks assigned to a node."""
+        return [task.value for task in self.tables[objects.TASKS].by["node"].get(node, {}).values()]
 
     def data_on(self, node: NodeId) -> list[objects.DataLocation]:
-        return [each.value for each in self.tables[objects.DATA_LOCATIONS].by["node"].get(node, {}).values()]
+        """Return the volume and host path locations recorded for a node."""
+        return [location.value for location in self.tables[objects.DATA_LOCATIONS].by["node"].get(node, {}).values()]
 
     def unreadable_tasks(self) -> dict[TaskId, str]:
-        """And what of each is not understood."""
+        """Return the decoding error of each task that this release cannot fully read."""
         return {
-            TaskId(key.removeprefix(objects.TASKS)): found.problem
-            for key, found in self.unreadable.items()
+            TaskId(key.removeprefix(objects.TASKS)): unreadable.problem
+            for key, unreadable in self.unreadable.items()
             if key.startswith(objects.TASKS)
         }
 
@@ -199,54 +208,56 @@ class ClusterState:
         return [task for task in self.all_tasks_of(service) if not task.value.is_one_off]
 
     def one_off_runs_of(self, service: ServiceId) -> list[Versioned[OneOffRun]]:
+        """Return a service's one-off command runs, sorted by ID."""
         return [run for _, run in sorted(self.tables[ONE_OFF_RUNS].by["service"].get(service, {}).items())]
 
     def all_tasks_of(self, service: ServiceId) -> list[Versioned[objects.Task]]:
+        """Return a service's tasks, including those of one-off commands."""
         return list(self.tables[objects.TASKS].by["service"].get(service, {}).values())
 
     def address_of(self, service: ServiceId) -> str | None:
-        """Its virtual one; None while it has none (yet)."""
+        """Return a service's IP address, or None if none is allocated yet."""
         return next(iter(self.tables[objects.ADDRESSES].by["service"].get(service, ())), None)
 
     def subnet_of(self, node: NodeId) -> str | None:
-        """Of its containers; None while it has none (yet)."""
+        """Return a node's container subnet, or None if none is allocated yet."""
         return next(iter(self.tables[objects.SUBNETS].by["node"].get(node, ())), None)
 
     def is_asleep(self, service: ServiceId) -> bool:
-        """Whoever deploys or scales it has woken it."""
+        """Return whether a service is scaled to zero for being idle. Deploying or scaling it wakes it."""
         asleep, stored = self.asleep.get(service), self.services.get(service)
         if asleep is None or stored is None:
             return False
-        as_it_was = asleep.value.revision, asleep.value.replicas
-        return stored.value.spec.idle_s > 0 and as_it_was == (stored.value.revision, stored.value.spec.replicas)
+        when_idled = asleep.value.revision, asleep.value.replicas
+        return stored.value.spec.idle_s > 0 and when_idled == (stored.value.revision, stored.value.spec.replicas)
 
     def replicas_of(self, service: objects.Service) -> int:
-        """How many tasks a replicated service is to have now."""
+        """Return the current desired task count of a replicated service, which is 0 while it is idle."""
         return 0 if self.is_asleep(service.id) else service.spec.replicas
 
     def last_healthy(self, service: ServiceId, but: RevisionHash) -> Revision | None:
-        """Its youngest revision that was rolled out to its end and is another than this one."""
+        """Return a service's newest fully rolled-out revision other than `but`."""
         healthy = (
-            each.value
-            for each in self.history.get(service, {}).values()
-            if each.value.outcome is RevisionOutcome.HEALTHY and each.value.revision != but
+            entry.value
+            for entry in self.history.get(service, {}).values()
+            if entry.value.outcome is RevisionOutcome.HEALTHY and entry.value.revision != but
         )
-        return max(healthy, key=lambda each: each.number, default=None)
+        return max(healthy, key=lambda entry: entry.number, default=None)
 
     def runs_of(self, service: ServiceId) -> list[Versioned[JobRun]]:
-        """The oldest first."""
-        found = self.tables[JOB_RUNS].by["service"].get(service, {})
-        return sorted(found.values(), key=lambda run: (run.value.number, run.value.id))
+        """Return a job's runs, oldest first."""
+        runs = self.tables[JOB_RUNS].by["service"].get(service, {})
+        return sorted(runs.values(), key=lambda run: (run.value.number, run.value.id))
 
 
 def _parts(key: str) -> tuple[str, str]:
-    """The prefix with its slash, and what follows it."""
+    """Split a key into its prefix, including the slash, and its name."""
     prefix, slash, name = key.partition("/")
     return prefix + slash, name
 
 
 def _service_of(kind: Kind, name: str, value: bytes) -> ServiceId | None:
-    """The service that an object is or belongs to, also where it can't be read; None for stacks, nodes and the like."""
+    """Return the service that a possibly undecodable object is or belongs to, or None."""
     if kind.prefix == objects.SERVICES:
         return ServiceId(name)
     fields = (owner.field for owner in kind.owners if owner.prefix == objects.SERVICES)

@@ -1,4 +1,4 @@
-"""The objects of one kind with their indexes, and who refers to what: what a typed state is made of."""
+"""Indexed object tables and reference tracking, the building blocks of `ClusterState`."""
 
 from collections.abc import Collection, Set
 from dataclasses import dataclass
@@ -10,18 +10,21 @@ from swarmlet.model.kinds import Index, Kind
 from swarmlet.model.transaction import Versioned
 
 REFERENCE: Final = 1
-"""The extension type of msgpack that has the key of a shared object in the place of its value (`references`)."""
+"""The msgpack extension type that holds the key of a shared object in place of its value (`references`)."""
 
 
 @dataclass(init=False, repr=False)
 class Table:
-    """The objects of one kind."""
+    """The objects of one kind, with their secondary indexes."""
 
     kind: Kind
     objects: dict[Any, Versioned[Any]]
-    """By name. For reading only, like what is next."""
+    """Keyed by name. Read-only for callers, as is `by`."""
     by: dict[str, dict[Any, dict[Any, Versioned[Any]]]]
-    """By the field of an index, then by its value, then by name or as the index says. No mapping in it is empty."""
+    """Keyed by indexed field, then field value, then object name or the index's secondary key.
+
+    No inner mapping is empty.
+    """
 
     def __init__(self, kind: Kind) -> None:
         self.kind, self.objects = kind, {}
@@ -29,6 +32,7 @@ class Table:
         self._indexes = tuple(kind.all_indexes.values())
 
     def put(self, name: str, after: Versioned[Any]) -> None:
+        """Insert or replace an object and update the indexes."""
         before = self.objects.get(name)
         self.objects[name] = after
         for index in self._indexes:
@@ -38,36 +42,38 @@ class Table:
             self.by[index.field].setdefault(place[0], {})[place[1]] = after
 
     def delete(self, name: str) -> None:
+        """Remove an object from the table and its indexes, if it exists."""
         before = self.objects.pop(name, None)
         if before is not None:
             for index in self._indexes:
                 self._take_out(index, *index.place_of(name, before.value))
 
     def _take_out(self, index: Index, value: object, key: object) -> None:
-        same = self.by[index.field][value]
-        del same[key]
-        if not same:
+        bucket = self.by[index.field][value]
+        del bucket[key]
+        if not bucket:
             del self.by[index.field][value]
 
     def take_over(self, other: "Table") -> None:
-        """All that the other one has. The objects are shared, since nobody changes them."""
+        """Copy all entries from another table. The objects are immutable and therefore shared."""
         self.objects.update(other.objects)
         for indexed, index in other.by.items():
-            self.by[indexed].update({value: dict(same) for value, same in index.items()})
+            self.by[indexed].update({value: dict(bucket) for value, bucket in index.items()})
 
 
 class References(Struct):
-    """Which objects refer to which shared ones, by their keys."""
+    """A two-way index of which objects refer to which shared objects, by key."""
 
     _referrers: dict[str, set[str]] = field(default_factory=dict)
     """No set is empty."""
     _refers: dict[str, frozenset[str]] = field(default_factory=dict)
 
     def to(self, key: str) -> Set[str]:
+        """Return the keys of the objects that refer to a shared object."""
         return self._referrers.get(key, frozenset())
 
     def note(self, key: str, refers: Collection[str]) -> None:
-        """All that an object refers to now."""
+        """Replace the set of shared objects that an object refers to."""
         for former in self._refers.pop(key, ()):
             self._referrers[former].discard(key)
             if not self._referrers[former]:
@@ -78,5 +84,6 @@ class References(Struct):
             self._referrers.setdefault(part, set()).add(key)
 
     def take_over(self, other: "References") -> None:
+        """Copy all entries from another index."""
         self._refers.update(other._refers)
-        self._referrers.update({key: set(same) for key, same in other._referrers.items()})
+        self._referrers.update({key: set(referrers) for key, referrers in other._referrers.items()})

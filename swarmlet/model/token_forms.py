@@ -1,15 +1,21 @@
-"""What tokens look like. Every command loads this, so it imports none of the modules that make and check them."""
+"""Token formats. Every CLI command imports this module, so it avoids the modules that create and verify tokens."""
 
 import re
 
 API_TOKEN_PREFIX, JOIN_TOKEN_PREFIX = "swapi_", "swjoin"
 WHOLE_API_TOKEN = API_TOKEN_PREFIX + "[0-9a-f]{64}(_[0-9a-f]{64})?"
 ISSUED_TOKEN = re.compile(API_TOKEN_PREFIX + r"(?:[^_]+_(?P<pin>[0-9a-f]+)|.*)|[\w-]+\.[\w-]+\.[\w-]+")
-"""By the cluster (`api.schema.access`), or by an identity provider. A cut one matches, too: it is still a secret."""
+"""Matches tokens from the cluster (`api.schema.access`) or an identity provider.
+
+Truncated tokens match too, because they are still secret.
+"""
 
 
 def mistaken_for_api_token(text: str) -> str:
-    """What the text is instead; empty if it may be a token. That of `api.token_file` may be any word."""
+    """Describe why a string cannot be an API token, or return an empty string if it may be one.
+
+    The token in `api.token_file` may be any printable word.
+    """
     if text.startswith(JOIN_TOKEN_PREFIX):
         return "a join token, which is for hosts"
     if text.startswith(API_TOKEN_PREFIX) and not re.fullmatch(WHOLE_API_TOKEN, text):

@@ -1,4 +1,4 @@
-"""A change of the store: comparisons, and what to write if all of them hold. The shape is etcd's transaction."""
+"""Store transactions, modeled on etcd's: a list of comparisons, and the writes to apply if all of them hold."""
 
 from typing import Any, Generic
 
@@ -9,19 +9,21 @@ from swarmlet.model.frozen import Frozen, ModelT, encode
 
 
 class Compare(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Holds when the object's last modification has this store revision; 0: the key must not exist."""
+    """A precondition that a key was last modified at this store revision. 0 means that the key must not exist."""
 
     key: str
     revision: int
 
 
 class Put(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """An operation that writes a value to a key."""
+
     key: str
     value: bytes
 
 
 class Delete(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Deleting what does not exist is no error and no change."""
+    """An operation that deletes a key. Deleting a missing key does nothing."""
 
     key: str
 
@@ -30,65 +32,73 @@ Operation = Put | Delete
 
 
 class RequestId(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Makes a retry harmless: a client's sequence number is applied at most once, whatever leader it reaches."""
+    """An idempotency key: each client sequence number is applied at most once, even across leader changes."""
 
     client: str
     sequence: int
 
 
 class Transaction(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """A set of operations that are applied atomically if all comparisons hold."""
+
     compares: tuple[Compare, ...]
     operations: tuple[Operation, ...]
     request: RequestId | None = None
     reason: str = ""
-    """For people who read the event stream: what this change is for."""
+    """Human-readable purpose, shown in the event stream."""
 
     def written(self) -> dict[str, bytes | None]:
-        """What each key holds afterwards; None where it is deleted. Of several operations on one the last counts."""
+        """Return the final value of each key that the transaction touches, with None for deleted keys."""
         written = {}
         for operation in self.operations:
             written[operation.key] = operation.value if isinstance(operation, Put) else None
         return written
 
     def plus(self, other: "Transaction") -> "Transaction":
-        """Both or neither."""
+        """Combine two transactions into one atomic transaction."""
         return replace(self, compares=self.compares + other.compares, operations=self.operations + other.operations)
 
     def given(self, *compares: Compare) -> "Transaction":
-        """The same, where these hold too."""
+        """Return a copy with additional preconditions."""
         return replace(self, compares=(*self.compares, *compares))
 
 
 def put(key: str, value: Frozen) -> Put:
+    """Build an operation that writes an encoded model to a key."""
     return Put(key, encode(value))
 
 
 class Versioned(Struct, Generic[ModelT], frozen=True):
+    """A stored object with its modification and creation revisions."""
+
     value: ModelT
     revision: int
-    """Store revision of the last modification: what a `Compare` for it must say."""
+    """Store revision of the last modification, for use in a `Compare`."""
     created: int = 0
-    """Store revision at which it was made."""
+    """Store revision at which it was created."""
 
     @property
     def key(self) -> str:
+        """The object's key in the store."""
         stored: Any = self.value
         key: str = stored.key
         return key
 
     @property
     def compare(self) -> Compare:
-        """Holds while nobody has written it again."""
+        """A precondition that the object has not been modified since it was read."""
         return Compare(self.key, self.revision)
 
     def changed(self, reason: str = "", /, **fields: object) -> Transaction:
+        """Build a transaction that updates fields of the object unless it was modified concurrently."""
         return write(self.value.model_copy(update=fields), self, reason)
 
     def deleted(self, reason: str = "") -> Transaction:
+        """Build a transaction that deletes the object unless it was modified concurrently."""
         return Transaction((self.compare,), (Delete(self.key),), reason=reason)
 
 
 def write(after: Frozen, before: Versioned[Any] | None, reason: str = "") -> Transaction:
-    """Write an object in the place of what was read there; None: of nothing."""
+    """Build a compare-and-swap transaction that replaces `before`, or creates the object if `before` is None."""
     written = Versioned(after, before.revision if before else 0)
     return Transaction((written.compare,), (put(written.key, after),), reason=reason)

@@ -1,4 +1,4 @@
-"""Who votes: what a majority is, what a large cluster is, and how a cluster's voters and learners are changed."""
+"""Quorum size, timeout scaling for large clusters, and Raft membership changes."""
 
 from math import log2
 
@@ -7,37 +7,39 @@ from msgspec import Struct
 from swarmlet.model.ids import NodeId
 
 SMALL_CLUSTER = 32
-"""Nodes. Beyond it what costs each node work for every other one is done less often (decision 153)."""
+"""Node count above which all-to-all work is done less often."""
 
 
 def majority(voters: int) -> int:
-    """How many of so many voters have to agree: any two such groups share one of them."""
+    """Return the quorum size for a number of voters."""
     return voters // 2 + 1
 
 
 def scale_of(nodes: int) -> float:
-    """What pauses and timeouts are multiplied by: 1 in a small cluster, and one more each time that it doubles."""
+    """Return the multiplier for intervals and timeouts: 1 in a small cluster, plus 1 for each doubling in size."""
     return 1.0 + log2(nodes / SMALL_CLUSTER) if nodes > SMALL_CLUSTER else 1.0
 
 
 class AddLearners(Struct, frozen=True):
-    """Any number at once: learners touch no quorum."""
+    """A Raft membership change that adds learners. Any number is safe, because they do not affect the quorum."""
 
     nodes: frozenset[NodeId]
 
 
 class ChangeVoters(Struct, frozen=True):
-    """From the present voters to these at once."""
+    """A Raft membership change that replaces the set of voters in one step."""
 
     voters: frozenset[NodeId]
     removed: frozenset[NodeId] = frozenset()
-    """Those who leave for good. Any other who votes no more stays as a learner."""
+    """Nodes that leave the cluster. Other former voters become learners."""
 
     def __post_init__(self) -> None:
         assert not self.voters & self.removed, "nobody votes and leaves"
 
 
 class Remove(Struct, frozen=True):
+    """A Raft membership change that removes a node."""
+
     node: NodeId
 
 

@@ -1,1 +1,1 @@
-"""The audit log: each node keeps what it has done and refused, and a voter gathers it from all (decision 174)."""
+"""The audit log: each node records the actions it performed or refused, and a voter aggregates the records."""

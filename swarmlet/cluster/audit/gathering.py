@@ -1,6 +1,6 @@
-"""The audit logs of all nodes as one. A node that does not answer is named, never passed over.
+"""Aggregation of the audit logs of all nodes. Nodes that do not respond are reported, never silently skipped.
 
-A node answers for itself only: whatever name it writes into its records, they are shown under its own.
+Records are attributed to the node that returned them, regardless of the node name they contain.
 """
 
 import asyncio
@@ -18,19 +18,23 @@ from swarmlet.model.ids import NodeId
 
 FIND = "audit.find"
 GATHER_WITHIN_S = 8.0
-"""A search through a full log takes seconds."""
+"""Searching a full log takes seconds."""
 CALLS_AT_ONCE = 32
 
 
 class GatheredRecords(Struct):
+    """Merged audit records from several nodes, with per-node cursors and errors."""
+
     records: list[AuditRecord] = []
-    """By their nodes' clocks, the oldest first."""
+    """Oldest first, by each node's own clock."""
     cursors: dict[NodeId, int] = {}
     missing: dict[NodeId, str] = {}
     """Why records of a node are missing."""
 
 
 class AuditCalls:
+    """Queries the audit logs of other nodes and serves their queries."""
+
     def __init__(self, audit: AuditLog, network: PeerNetwork) -> None:
         self._audit, self._network = audit, network
         network.on_call(FIND, self._on_find)
@@ -38,22 +42,22 @@ class AuditCalls:
     async def gather(
         self, names: Mapping[NodeId, str], query: AuditQuery, cursors: Mapping[NodeId, int] | None = None
     ) -> GatheredRecords:
-        """The last records of these nodes together. With `cursors`: the next records of each."""
-        gathered, turns = GatheredRecords(), asyncio.Semaphore(CALLS_AT_ONCE)
+        """Return the latest records across the given nodes, or with `cursors`, each node's next records."""
+        gathered, semaphore = GatheredRecords(), asyncio.Semaphore(CALLS_AT_ONCE)
 
         async def ask(node: NodeId) -> None:
-            own = query if cursors is None else replace(query, after=cursors.get(node, 0))
+            node_query = query if cursors is None else replace(query, after=cursors.get(node, 0))
             try:
-                async with asyncio.timeout(GATHER_WITHIN_S), turns:
-                    page = await self._find(node, own)
+                async with asyncio.timeout(GATHER_WITHIN_S), semaphore:
+                    page = await self._find(node, node_query)
             except (SwarmletError, msgspec.DecodeError, UnicodeError, RecursionError, OSError) as error:
                 gathered.missing[node] = str(error)[:TEXT_LENGTH_MAX] or "it did not answer in time"
                 return
             gathered.cursors[node] = page.cursor
             if page.has_gap:
                 gathered.missing[node] = "it has deleted old records before they were read"
-            gathered.records += [replace(each, node=names[node]) for each in page.records[: query.limit]]
-            gathered.records.sort(key=lambda each: each.at)
+            gathered.records += [replace(record, node=names[node]) for record in page.records[: query.limit]]
+            gathered.records.sort(key=lambda record: record.at)
             if cursors is None:
                 del gathered.records[: -query.limit]
 
@@ -65,8 +69,8 @@ class AuditCalls:
     async def _find(self, node: NodeId, query: AuditQuery) -> AuditPage:
         if node == self._network.node_id:
             return await self._audit.find(query)
-        answer = await self._network.call(node, FIND, msgspec.msgpack.encode(query), GATHER_WITHIN_S)
-        return msgspec.msgpack.decode(answer, type=AuditPage)
+        response = await self._network.call(node, FIND, msgspec.msgpack.encode(query), GATHER_WITHIN_S)
+        return msgspec.msgpack.decode(response, type=AuditPage)
 
     async def _on_find(self, _sender: NodeId, body: bytes) -> bytes:
         return msgspec.msgpack.encode(await self._audit.find(msgspec.msgpack.decode(body, type=AuditQuery)))

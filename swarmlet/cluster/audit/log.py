@@ -1,10 +1,9 @@
-"""This node's audit log: `record` notes something at once, a thread writes in batches, `find` reads.
+"""This node's audit log, buffered in memory and written to disk in batches.
 
-Rules:
-- `record` never waits and never fails. A record is on disk `BATCH_S` later, or when `flush` returns.
-- A disk that takes no writes stops no change, since a change may be what frees it. Records then wait in memory and
-  can be found there; those beyond `WAITING_MAX` are counted, and a record `audit.lost` says how many they were.
-- Sequence numbers start at the clock's microseconds, so a crash that loses records reuses none that a reader has seen.
+- `record` never blocks or fails. A record is on disk after `BATCH_S`, or when `flush` returns.
+- A failing disk blocks no changes, since a change may be needed to free space. Records then stay in memory and remain
+  searchable. Those beyond `WAITING_MAX` are dropped and counted in an `audit.lost` record.
+- Sequence numbers start at the current time in microseconds, so none is reused after a crash that loses records.
 """
 
 import asyncio
@@ -36,15 +35,17 @@ BATCH_S = 0.2
 RETRY_S = 1.0
 FLUSH_WITHIN_S = 1.0
 WAITING_MAX = 20_000
-"""Records of one trail in memory: a second of the fastest writes."""
+"""Maximum buffered records per trail: about one second at the peak write rate."""
 log = structlog.get_logger()
 
 
 class AuditLog:
+    """The local audit log of one node."""
+
     def __init__(self, data_dir: Path, node: str, size_bytes_max: int = SIZE_BYTES_MAX) -> None:
         self.directory, self.node = data_dir / "audit", node
         self.written = Signal()
-        """After each attempt to write a batch."""
+        """Set after each attempt to write a batch."""
         self._files = {trail: TrailFiles(self.directory, trail, size_bytes_max // len(TRAILS)) for trail in TRAILS}
         self._sequence = max(time.time_ns() // 1_000, *(files.last for files in self._files.values()))
         self._waiting: dict[Trail, list[AuditRecord]] = {trail: [] for trail in TRAILS}
@@ -64,36 +65,38 @@ class AuditLog:
         revision: int = 0,
         reason: str = "",
     ) -> None:
-        """`who` is empty for a stranger. No text may hold a secret."""
+        """Buffer an audit record. `who` is empty for an unauthenticated client. No field may contain a secret."""
         texts = f"{who}{action}{target}{source}{reason}"
         if len(texts) > TEXT_LENGTH_MAX or not texts.isprintable():
             who, action, target, source, reason = map(_tamed, (who, action, target, source, reason))
         self._sequence += 1
-        made = AuditRecord(
+        entry = AuditRecord(
             self._sequence, time.time(), self.node, who, action, target, outcome, source, revision, reason
         )
-        waiting = self._waiting[made.trail]
+        waiting = self._waiting[entry.trail]
         if len(waiting) < WAITING_MAX:
-            waiting.append(made)
+            waiting.append(entry)
         else:
-            self._lost[made.trail] += 1
+            self._lost[entry.trail] += 1
         self._has_news.set()
 
     async def flush(self) -> None:
-        """Until all that is recorded is on disk, unless the disk fails or stalls."""
+        """Wait until all records are on disk, unless the disk fails or stalls."""
         if not self._failure:
             self._is_urgent.set()
             await self._tried.reach(self._sequence, FLUSH_WITHIN_S)
 
     async def find(self, query: AuditQuery) -> AuditPage:
+        """Return a page of the records that match a query, from disk and memory."""
         await self._one_reader.acquire()
         waiting = {trail: list(records) for trail, records in self._waiting.items()}
         reading = asyncio.get_running_loop().run_in_executor(None, self._find, query, waiting, self._sequence)
-        # A thread can't be ended: the next reader waits for it also where this one has gone.
+        # A thread cannot be cancelled, so the next reader waits for it even if this caller is gone.
         reading.add_done_callback(lambda _: self._one_reader.release())
         return await asyncio.shield(reading)
 
     def problems(self) -> list[str]:
+        """Return a status message if the log cannot be written."""
         if not self._failure:
             return []
         waiting, lost = sum(map(len, self._waiting.values())), self._lost.total()
@@ -103,7 +106,7 @@ class AuditLog:
         ]
 
     async def run(self) -> None:
-        """When it is cancelled, it writes what is left."""
+        """Write batches until cancelled, then write the remaining records."""
         writing: asyncio.Task[None] | None = None
         try:
             while True:
@@ -138,21 +141,21 @@ class AuditLog:
         self.written.set()
 
     def _find(self, query: AuditQuery, waiting: Mapping[Trail, list[AuditRecord]], last: int) -> AuditPage:
-        """As of the moment at which `last` was the last record, whatever is written meanwhile."""
+        """Search the records up to sequence number `last`, ignoring concurrent writes."""
 
         def of(trail: Trail) -> Iterator[AuditRecord]:
             files, in_memory = self._files[trail], waiting[trail]
             end = in_memory[0].sequence if in_memory else last + 1
             if query.after is None:
-                return chain(reversed(in_memory), (each for each in files.backward() if each.sequence < end))
-            return chain((each for each in files.forward(query.after) if each.sequence < end), in_memory)
+                return chain(reversed(in_memory), (record for record in files.backward() if record.sequence < end))
+            return chain((record for record in files.forward(query.after) if record.sequence < end), in_memory)
 
         merged = heapq.merge(*map(of, TRAILS), key=attrgetter("sequence"), reverse=query.after is None)
-        found = list(islice(filter(query.matches, merged), query.limit))
+        matches = list(islice(filter(query.matches, merged), query.limit))
         if query.after is None:
-            return AuditPage(found[::-1], last)
+            return AuditPage(matches[::-1], last)
         has_gap = 0 < query.after < max(files.dropped_through for files in self._files.values())
-        return AuditPage(found, found[-1].sequence if found and len(found) == query.limit else last, has_gap)
+        return AuditPage(matches, matches[-1].sequence if matches and len(matches) == query.limit else last, has_gap)
 
 
 def _tamed(text: str) -> str:

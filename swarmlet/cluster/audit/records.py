@@ -1,9 +1,9 @@
-"""What the audit log holds, in which trail, and what may be asked of it.
+"""Audit records, the trails that they are sorted into, and queries.
 
-Rules:
-- A record names who did what to which object. It has no field for a body, a header or a query, so it holds no secret.
-- Each trail has a size of its own. A flood of one kind pushes out older records of that kind only.
-- A node's sequence numbers grow across all its trails and across restarts. They have gaps.
+- A record states who did what to which object. It has no field for bodies, headers or query strings, so it holds no
+  secrets.
+- Each trail has its own size limit, so a flood of one kind evicts only records of that kind.
+- A node's sequence numbers increase across all trails and restarts, with gaps.
 """
 
 from fnmatch import fnmatchcase
@@ -12,18 +12,23 @@ from typing import Annotated, Literal, get_args
 from msgspec import Meta, Struct
 
 AuditOutcome = Literal["done", "read", "denied", "refused", "unknown"]
-"""`read`: a secret was handed out. `denied`: the caller lacks a credential or a right. `refused`: for any other cause.
-`unknown`: the change was begun, and the caller got no answer that says whether it was made."""
+"""The result of an audited request.
+
+`read`: a secret was disclosed. `denied`: the caller lacks a credential or permission. `refused`: rejected for another
+reason. `unknown`: the change was started, but the caller was not told whether it took effect.
+"""
 Trail = Literal["changes", "kv", "reads", "refusals", "strangers"]
 TRAILS: tuple[Trail, ...] = get_args(Trail)
 KV_TARGETS = "/v1/kv/"
 TEXT_LENGTH_MAX = 300
-"""Of each field: callers choose much of it."""
+"""Limit per field, since much of the text is caller-controlled."""
 PAGE_MAX = 1_000
 Text = Annotated[str, Meta(max_length=TEXT_LENGTH_MAX)]
 
 
 class AuditRecord(Struct, frozen=True, omit_defaults=True, gc=False):
+    """One audited action: actor, target and outcome."""
+
     sequence: Annotated[int, Meta(ge=0, le=2**63 - 1)]
     at: Annotated[float, Meta(ge=0, le=1e11)]
     node: Text
@@ -38,6 +43,7 @@ class AuditRecord(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def trail(self) -> Trail:
+        """The trail (storage category) that the record belongs to."""
         if self.outcome in ("denied", "refused"):
             return "refusals" if self.who else "strangers"
         if self.outcome == "read":
@@ -46,7 +52,7 @@ class AuditRecord(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class AuditQuery(Struct, frozen=True):
-    """Texts are patterns as in a shell; an empty one matches everything."""
+    """A filter for audit records. Text fields are glob patterns; an empty one matches everything."""
 
     who: Text = ""
     action: Text = ""
@@ -56,10 +62,11 @@ class AuditQuery(Struct, frozen=True):
     since: float = 0.0
     until: float | None = None
     after: int | None = None
-    """The first records after this sequence number. None: the last ones."""
+    """Return the first records after this sequence number. None returns the latest records."""
     limit: Annotated[int, Meta(ge=0, le=PAGE_MAX)] = 100
 
     def matches(self, record: AuditRecord) -> bool:
+        """Return whether a record passes all filters."""
         return (
             self.since <= record.at
             and (self.until is None or record.at < self.until)
@@ -73,9 +80,11 @@ class AuditQuery(Struct, frozen=True):
 
 
 class AuditPage(Struct, frozen=True):
+    """One page of audit query results, with a cursor for the next."""
+
     records: Annotated[list[AuditRecord], Meta(max_length=PAGE_MAX)]
-    """The oldest comes first."""
+    """Oldest first."""
     cursor: Annotated[int, Meta(ge=0, le=2**63 - 1)]
     """The `after` of the next query."""
     has_gap: bool = False
-    """Records after the query's `after` were pushed out before it came."""
+    """Whether some records after the query's `after` had already been deleted."""

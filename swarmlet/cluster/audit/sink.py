@@ -1,7 +1,7 @@
-"""Ships this node's audit records to an HTTPS endpoint, as JSON lines, in order and at least once.
+"""Delivery of this node's audit records to an HTTPS endpoint as JSON lines, in order and at least once.
 
-The cursor moves when the sink has answered with 2xx, and is kept on disk. A sink that is away holds up nothing: the
-records wait in the log for as long as it has room. `node` and `sequence` tell the sink what it has got twice.
+The cursor advances on a 2xx response and is saved to disk. An unavailable sink blocks nothing: records wait in the log
+until they are rotated out. The sink can deduplicate by `node` and `sequence`.
 """
 
 import asyncio
@@ -22,16 +22,20 @@ log = structlog.get_logger()
 
 
 class AuditSink:
+    """Forwards the local audit log to an external HTTPS endpoint."""
+
     def __init__(self, audit: AuditLog, url: str, token_file: Path | None, ca_file: Path | None) -> None:
-        """The files are read for each batch, so that they can be replaced."""
+        """Create a forwarder. The token and CA files are reread for each batch, so they can be rotated."""
         self._audit, self._url, self._token_file, self._ca_file = audit, url, token_file, ca_file
         self._cursor_file = audit.directory / "shipped"
         self._failure = ""
 
     def problems(self) -> list[str]:
+        """Return a status message if deliveries are failing."""
         return [f"audit records do not reach audit.sink ({self._failure}); they wait here"] if self._failure else []
 
     async def run(self) -> None:
+        """Send new records, retrying with backoff, until cancelled."""
         cursor, failures, had_gap = await asyncio.to_thread(self._saved_cursor), 0, False
         with listening(self._audit.written) as written:
             while True:
@@ -62,11 +66,11 @@ class AuditSink:
             raise HttpsFailed(self._url, f"it answers with status {status}")
         try:
             await asyncio.to_thread(write_atomically, self._cursor_file, b"%d" % page.cursor)
-        except OSError as error:  # with a full disk the sink is the only place for records, so shipping goes on
+        except OSError as error:  # with a full disk the sink is the only place for records, so keep sending
             log.warning("audit_cursor_not_saved", error=str(error))
 
     def _saved_cursor(self) -> int:
-        """Without one, all records are sent."""
+        """Return the saved cursor, or 0 to send all records."""
         try:
             return int(self._cursor_file.read_bytes())
         except (OSError, ValueError):

@@ -1,1 +1,1 @@
-"""How a node gets its certificate, renews it, and learns whom to trust."""
+"""Node identity: cluster bootstrap, joining, certificate renewal and trust distribution."""

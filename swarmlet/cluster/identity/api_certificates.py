@@ -1,8 +1,8 @@
-"""Server certificates for the API, from the cluster's authority.
+"""TLS server certificates for the API, issued by the cluster CA.
 
-A voter signs its own, for all its names. A worker asks a voter and chooses no name: its certificate is for the address
-that its peer connection comes from, unless another node has that address. So a stolen worker gets no certificate with
-which it could collect the tokens that clients mean for another host.
+A voter signs its own certificate for all its names. A worker requests one from a voter and cannot choose the names: it
+gets the source address of its peer connection, unless another node has that address. A compromised worker therefore
+cannot impersonate another host to collect client tokens.
 """
 
 import time
@@ -27,6 +27,8 @@ CALL_TIMEOUT_S = 2.0
 
 
 class ApiCertificates:
+    """Obtains this node's API server certificate and issues certificates to workers."""
+
     def __init__(
         self,
         consensus: Consensus,
@@ -42,36 +44,40 @@ class ApiCertificates:
 
     @property
     def root(self) -> str:
-        """The one that signs; empty in a cluster without an authority."""
+        """The signing root certificate in PEM, or an empty string if the cluster has no CA."""
         return "".join(self._trust.roots[:1])
 
     def authority(self) -> ClusterCa:
-        """Raises `AuthorityRefused`, and on a worker `SecretLost`."""
+        """Return the signing CA. Raises `AuthorityRefused`, or `SecretLost` on a worker."""
         return signer_of(self._consensus.replica.state, self._vault)
 
     async def obtain(self, key: ec.EllipticCurvePublicKey) -> tuple[str, str]:
-        """The root that has signed, and the chain. Raises `SwarmletError`."""
+        """Get an API certificate for a public key, and return (root, chain). Raises `SwarmletError`."""
         consensus = self._consensus
         if self._trust.current.role_of(consensus.node_id) is NodeRole.VOTER:
             await consensus.recall()
             return self._sign(key, self._own_names())
-        point, why = key.public_bytes(Encoding.X962, PublicFormat.CompressedPoint), "no voter is known"
-        for voter in sorted(consensus.raft.membership.voters, key=lambda each: each != consensus.leader_id):
+        point, problem = key.public_bytes(Encoding.X962, PublicFormat.CompressedPoint), "no voter is known"
+        for voter in sorted(consensus.raft.membership.voters, key=lambda node: node != consensus.leader_id):
             try:
-                answer = await self._network.call(voter, API_CERTIFICATE, point, CALL_TIMEOUT_S)
-                return msgspec.msgpack.decode(answer, type=tuple[str, str])
+                response = await self._network.call(voter, API_CERTIFICATE, point, CALL_TIMEOUT_S)
+                return msgspec.msgpack.decode(response, type=tuple[str, str])
             except CallFailed as error:
-                why = str(error)
-        raise AuthorityRefused(why)
+                problem = str(error)
+        raise AuthorityRefused(problem)
 
     async def _on_asked(self, worker: NodeId, point: bytes) -> bytes:
         try:
             key = ec.EllipticCurvePublicKey.from_encoded_point(CURVE, point)
         except ValueError as error:
             raise AuthorityRefused("that is no key of P-256") from error
-        others = (id_ for id_, each in self._trust.current.identities.items() if id_ != worker and not each.is_removed)
+        others = (
+            id_ for id_, identity in self._trust.current.identities.items() if id_ != worker and not identity.is_removed
+        )
         taken = {*self._own_names(), *(address.host for address in map(self._address_of, others) if address)}
-        seen = {each.handshake.host for each in self._network.inbound.connections if each.peer == worker}
+        seen = {
+            connection.handshake.host for connection in self._network.inbound.connections if connection.peer == worker
+        }
         if not seen - taken:
             raise AuthorityRefused(
                 f"this worker connects from {', '.join(sorted(seen))}, which is another node's address, too: remove "

@@ -1,7 +1,7 @@
-"""A voter's work for the certificate authority: it admits nodes, renews certificates, and does what admins ask.
+"""The CA controller on voters: it admits nodes, renews certificates and handles admin requests.
 
-The leader also replaces an exposed root and retires old ones (`security.identity.lifecycle`).
-It goes by the time of most voters, so one wrong clock neither ends a token nor dates a certificate.
+The leader also replaces an exposed root and retires old ones (`cluster.pki.lifecycle`). Time is taken from the majority
+of voters, so one wrong clock can neither expire a token nor misdate a certificate.
 """
 
 import asyncio
@@ -33,19 +33,24 @@ RENEW = "identity.renew"
 LOOK_EVERY_S = 1.0
 ATTEMPTS_MAX = 20
 LAGGARDS_S = 30.0
-"""How long live nodes can hold up a retirement: a stolen one would do so for ever."""
+"""How long live nodes can delay a root's retirement. A compromised node would otherwise delay it forever."""
 
 log = structlog.get_logger()
 
 
 class RenewalRequest(Frozen):
-    """The answer is a new certificate; or nothing, where the one in use is good and now on record."""
+    """A node's request to renew its certificate or record the current one.
+
+    The response is a new certificate, or empty if the current one is still good and has been recorded.
+    """
 
     keys: PublicKeys
     certificate: str
 
 
 class AuthorityKeeper:
+    """The controller for the cluster CA, node admission and join tokens."""
+
     def __init__(self, consensus: Consensus, vault: Vault, trust: TrustStore, clocks: VoterClocks) -> None:
         self._consensus, self._vault, self._trust, self._clocks = consensus, vault, trust, clocks
         self._writing = asyncio.Lock()
@@ -56,6 +61,7 @@ class AuthorityKeeper:
         return self._consensus.replica.state
 
     async def run(self, observed: Callable[[], ObservedState]) -> None:
+        """Perform CA maintenance whenever this node is the leader, until cancelled."""
         idle_at = time.monotonic()
         while True:
             await next_multiple_of(LOOK_EVERY_S)
@@ -69,6 +75,7 @@ class AuthorityKeeper:
                 log.info("authority_interrupted", problem=str(error))
 
     def problems(self) -> list[str]:
+        """Return the last CA maintenance error, if any, for status output."""
         return [self._failure] if self._failure else []
 
     async def _step(self, observed: ObservedState, *, is_patient: bool) -> bool:
@@ -76,40 +83,42 @@ class AuthorityKeeper:
         awaited = {node for node in live if is_patient and self._trust.current.role_of(node)}
         return await self._change(lambda state, now: next_change(state, self._vault, awaited, now))
 
-    # What admins ask. Each raises `AuthorityRefused` and what `Consensus.submit` does. A dry run stores nothing.
+    # Admin requests. Each raises `AuthorityRefused` or the errors of `Consensus.submit`. Dry runs store nothing.
 
     async def create_token(self, terms: TokenTerms, *, dry_run: bool = False) -> tuple[str, JoinToken]:
+        """Create and store a join token, and return its text and stored object."""
         await self._catch_up()
         text, stored = new_token(self._state, terms, await self._now())
         await self._change(lambda _state, _now: write(stored, None, f"make join token {stored.id}"), dry_run=dry_run)
         return text, stored
 
     async def revoke_token(self, id_: str) -> bool:
-        """Whether there is such a token."""
+        """Revoke a join token, and return whether it exists."""
 
         def revoked(state: ClusterState, _now: float) -> Transaction | None:
-            found = state.tables[JOIN_TOKENS].objects.get(id_)
-            return found.changed(f"revoke join token {id_}", is_revoked=True) if found else None
+            token = state.tables[JOIN_TOKENS].objects.get(id_)
+            return token.changed(f"revoke join token {id_}", is_revoked=True) if token else None
 
         return await self._change(revoked)
 
     async def rotate(self, overlap_s: float, *, dry_run: bool = False) -> None:
+        """Create a new root CA, keeping older roots trusted for `overlap_s`."""
         await self._catch_up()
         if len(roots_of(self._state)) >= (CROSS_SIGNED_MAX if overlap_s else CROSS_SIGNED_MAX + 1):
             raise AuthorityRefused("too many roots overlap: wait until one has retired (`swarmlet cluster ca status`)")
         await self._change(lambda state, now: new_root(state, self._vault, now, overlap_s), dry_run=dry_run)
 
-    # What nodes ask
+    # Node requests
 
     async def admit(self, request: joining.JoinRequest) -> str:
-        """Its certificate. Raises `JoinRefused` where that is final."""
+        """Admit a joining node and return its certificate chain. Raises `JoinRefused` for a final refusal."""
 
         def admitted(state: ClusterState, now: float) -> Transaction | None:
             return None if self._is_member(request, now) else joining.admission(state, self._vault, request, now)
 
         if not self._is_member(request, self._clocks.now()):
             if find_token(self._state, request.secret) is None:
-                # Outside the lock, so that strangers hold nobody up.
+                # Validate outside the lock, so that unauthenticated clients cannot block other writes.
                 await self._catch_up()
                 admitted(self._state, self._clocks.now())
             await self._change(admitted)
@@ -117,6 +126,7 @@ class AuthorityKeeper:
         return signer_of(self._state, self._vault).sign_node(identity, self._clocks.now())
 
     async def on_renewal(self, sender: NodeId, body: bytes) -> bytes:
+        """Handle a `RenewalRequest` by issuing a new certificate or recording the current one."""
         try:
             request = decode(RenewalRequest, body)
         except ValueError as error:
@@ -127,13 +137,13 @@ class AuthorityKeeper:
         root = signing_root(self._state)
         if not request.certificate or is_due(read_node(request.certificate), self._trust.current, root.id, now):
             return signer_of(self._state, self._vault).sign_node(identity, now).encode()
-        shown = verify_node(request.certificate, [root.certificate])
-        if shown.node != sender:
+        certificate = verify_node(request.certificate, [root.certificate])
+        if certificate.node != sender:
             raise AuthorityRefused("that is the certificate of another node")
-        in_use = CertificateInUse(node=sender, root=shown.root, ends_at=shown.ends_at)
+        in_use = CertificateInUse(node=sender, root=certificate.root, ends_at=certificate.ends_at)
         before = self._state.tables[NODE_CERTIFICATES].objects.get(sender)
-        if before is not None and shown.ends_at < before.value.ends_at <= now + LIFE_S:
-            # The record never goes back, or a node could fill the log by showing two certificates in turn.
+        if before is not None and certificate.ends_at < before.value.ends_at <= now + LIFE_S:
+            # The recorded expiry never decreases, or a node could flood the log by alternating two certificates.
             return signer_of(self._state, self._vault).sign_node(identity, now).encode()
         if before is None or before.value != in_use:
             await self._consensus.submit(write(in_use, before, f"node {identity.name} uses a new certificate"))
@@ -141,15 +151,15 @@ class AuthorityKeeper:
 
     def _is_member(self, request: joining.JoinRequest, now: float) -> bool:
         is_current = self._state.revision >= self._trust.bundle.revision
-        known = joining.member_asking(request, self._trust.current)
-        return is_current and known is not None and joining.has_certificate(self._state, request.node, now)
+        member = joining.member_asking(request, self._trust.current)
+        return is_current and member is not None and joining.has_certificate(self._state, request.node, now)
 
     # Writing
 
     async def _change(
         self, plan: Callable[[ClusterState, float], Transaction | None], *, dry_run: bool = False
     ) -> bool:
-        """Whether there was something to write. It plans anew where another write came between."""
+        """Plan and submit a transaction, retrying on conflict. Return whether there was anything to write."""
         await self._catch_up()
         now = await self._now()
         async with self._writing:

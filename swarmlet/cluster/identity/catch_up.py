@@ -1,7 +1,7 @@
-"""A node that hears no leader asks the voters that it knows whom to trust.
+"""Fetching of the trust bundle from known voters while this node has no leader.
 
-It may have been away while the present leader joined or was promoted, and it takes no log from a node that it holds for
-a worker. Or it was removed, and the others cut it off before the log told it so.
+The node may have been offline when the current leader joined or was promoted, and it rejects log entries from nodes
+that it believes are workers. Or it may have been removed and disconnected before it received that entry.
 """
 
 import asyncio
@@ -28,6 +28,8 @@ log = structlog.get_logger()
 
 
 class TrustCatchUp:
+    """Updates a leaderless node's trust bundle from voters, and serves the same request to peers."""
+
     def __init__(
         self, trust: TrustStore, consensus: Consensus, network: PeerNetwork, lineage: Callable[[], Lineage]
     ) -> None:
@@ -36,7 +38,8 @@ class TrustCatchUp:
         network.on_call(TRUSTED, self._tell)
 
     async def run(self) -> None:
-        for turn in count():
+        """Query the voters in turn while no leader is reachable, until cancelled."""
+        for attempt in count():
             await asyncio.sleep(ASK_EVERY_S)
             trusted = self._trust.current
             if self._consensus.hears_leader:
@@ -44,9 +47,10 @@ class TrustCatchUp:
             elif not self._is_removed:
                 others = sorted(trusted.identities.keys() - {self._network.node_id})
                 if voters := [node for node in others if trusted.role_of(node) is NodeRole.VOTER]:
-                    await self._ask(voters[turn % len(voters)])
+                    await self._ask(voters[attempt % len(voters)])
 
     def problems(self) -> list[str]:
+        """Return a status message if this node was removed from the cluster."""
         if not self._is_removed:
             return []
         return [
@@ -60,11 +64,11 @@ class TrustCatchUp:
         return self._is_refused or (own is not None and own.is_removed)
 
     async def _ask(self, voter: NodeId) -> None:
-        asked = msgpack.encode((self._lineage(), max(self._trust.bundle.revision, self._consensus.store.revision)))
+        request = msgpack.encode((self._lineage(), max(self._trust.bundle.revision, self._consensus.store.revision)))
         try:
-            answer = await self._network.call(voter, TRUSTED, asked, ANSWER_WITHIN_S)
-            if answer and self._trust.current.role_of(voter) is NodeRole.VOTER:
-                self._trust.learn(TrustBundle.model_validate_json(answer))
+            response = await self._network.call(voter, TRUSTED, request, ANSWER_WITHIN_S)
+            if response and self._trust.current.role_of(voter) is NodeRole.VOTER:
+                self._trust.learn(TrustBundle.model_validate_json(response))
         except (CallFailed, ValueError) as error:
             if isinstance(error, RemoteError) and error.code == REMOVED:
                 self._is_refused = True
@@ -73,7 +77,7 @@ class TrustCatchUp:
                 log.debug("trust_not_fetched", voter=voter, problem=str(error))
 
     async def _tell(self, _sender: NodeId, body: bytes) -> bytes:
-        """Nothing where this node knows no more. Revisions of two logs can't be compared."""
+        """Return the trust bundle if it is newer. Revisions from different log lineages are not comparable."""
         lineage, revision = msgpack.decode(body, type=tuple[Lineage, int])
         if lineage not in (NO_LINEAGE, self._lineage()) or revision >= self._trust.bundle.revision:
             return b""

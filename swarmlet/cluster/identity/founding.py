@@ -1,7 +1,7 @@
-"""Writes a new cluster's first state before its first agent runs: for `swarmlet init` and for `bootstrap = true`.
+"""Cluster bootstrap: writes the initial state for `swarmlet init` and `bootstrap = true`.
 
-The state has the first node's identity, a data key for it, the root, and the first join tokens. The Raft log is written
-last, in one transaction: after a crash before that, the directory still counts as blank and founding starts again.
+The state contains the first node's identity, a data key, the root CA and the first join tokens. The Raft log is written
+last, in one transaction, so after an earlier crash the directory still counts as empty and bootstrap starts again.
 """
 
 import time
@@ -36,6 +36,8 @@ JOIN_TOKEN_FILE = "join-token"  # nosec B105 # a file name
 
 
 class AlreadyMember(SwarmletError):
+    """The data directory already belongs to a cluster member."""
+
     def __init__(self, data_dir: Path) -> None:
         super().__init__(
             f"this host belongs to a cluster already ({data_dir}): "
@@ -44,30 +46,32 @@ class AlreadyMember(SwarmletError):
 
 
 class Founding:
-    """Changes a store that no agent holds yet: an empty one, or that of a backup without its nodes and roots."""
+    """Writes a new cluster's CA and tokens to an offline store, either empty or restored from a backup."""
 
     def __init__(self, store: Store, index: int) -> None:
         self._store, self._replica = store, Replica(store)
         self.index = index
-        """Of the last change."""
+        """Log index of the last change."""
 
     def make_authority(self, directory: DataDirectory, name: str, now: float) -> None:
+        """Create the first voter's identity, the data key, the root CA and the node's trust file."""
         key, state = NodeKey.load_or_make(directory.path), self._replica.state
         vault = Vault(key)
         identity = NodeIdentity(
             node=directory.node_id, name=name, role=NodeRole.VOTER, keys=key.public, relay_key=key.public_relay
         )
         first = FeatureLevel(level=LEVEL), identity
-        self._apply(Transaction((), tuple(put(each.key, each) for each in first)))
+        self._apply(Transaction((), tuple(put(stored.key, stored) for stored in first)))
         while change := vault.needs(state) or vault.tended(state):
             self._apply(change)
         self._apply(new_root(state, vault, now))
         certificate = signer_of(state, vault).sign_node(identity, now)
-        shown = read_node(certificate)
-        self._apply(write(CertificateInUse(node=shown.node, root=shown.root, ends_at=shown.ends_at), None))
+        parsed = read_node(certificate)
+        self._apply(write(CertificateInUse(node=parsed.node, root=parsed.root, ends_at=parsed.ends_at), None))
         save_trust(directory.path, TrustBundle(certificate=certificate).following(state))
 
     def make_token(self, terms: TokenTerms, now: float) -> str:
+        """Store a new join token and return its text."""
         text, stored = new_token(self._replica.state, terms, now)
         self._apply(write(stored, None))
         return text
@@ -92,15 +96,15 @@ def found_cluster(
     """
     with DataDirectory.open(data_dir, cluster, name) as directory, _blank_log(directory) as log:
         store, now = Store(), time.time()
-        founding = Founding(store, 0)
-        founding.make_authority(directory, name, now)
-        made = [founding.make_token(terms, now) for terms in tokens]
+        bootstrapper = Founding(store, 0)
+        bootstrapper.make_authority(directory, name, now)
+        token_texts = [bootstrapper.make_token(terms, now) for terms in tokens]
         if token_file is not None:
-            _save_tokens(token_file, made)
+            _save_tokens(token_file, token_texts)
         alone = Membership(voters=frozenset({directory.node_id}))
-        snapshot = Snapshot(founding.index, FIRST_TERM, alone, joined(store.view().pieces()))
+        snapshot = Snapshot(bootstrapper.index, FIRST_TERM, alone, joined(store.view().pieces()))
         log.initialize(RestoredState(HardState(FIRST_TERM, None), snapshot, ()), new_lineage())
-    return made
+    return token_texts
 
 
 @contextmanager

@@ -1,6 +1,6 @@
-"""The side of a join that asks: a new host with its token, or a member that lost touch (`security.identity.joining`).
+"""The client side of the join protocol (`cluster.pki.joining`), for new hosts and for members that lost contact.
 
-It sends the token's secret to a voter of the token's cluster only. A worker names the voters instead.
+The token's secret is sent only to a voter of the token's cluster. A worker refers the client to the voters.
 """
 
 import asyncio
@@ -31,28 +31,30 @@ T = TypeVar("T")
 
 
 class JoinUnanswered(SwarmletError):
-    """No voter has decided. Asking again may help."""
+    """No voter accepted or refused the join. Retrying may help."""
 
 
 class JoinClient:
+    """A client that tries a list of addresses until a voter answers its join request."""
+
     def __init__(self, addresses: Sequence[Address], anchor: TokenText | TrustBundle) -> None:
-        """`anchor`: by what it recognises the cluster."""
+        """Create a client that authenticates the cluster with `anchor`, a join token or a trust bundle."""
         self._addresses, self._anchor = list(dict.fromkeys(addresses)), anchor
         self._addresses_max = len(self._addresses) + REFERRALS_MAX
         self.voters: dict[NodeId, Address] = {}
-        """Those that have greeted."""
+        """The voters that sent a valid greeting."""
 
     async def cluster_name(self) -> str:
-        """Raises `JoinRefused` and `JoinUnanswered`."""
+        """Fetch the cluster's name from a voter. Raises `JoinRefused` or `JoinUnanswered`."""
         return await self._first(self._name_at)
 
     async def join(self, cluster: str, request: JoinRequest, key: NodeKey) -> TrustBundle:
-        """Raises `JoinRefused` and `JoinUnanswered`."""
+        """Send a join request and return the trust bundle. Raises `JoinRefused` or `JoinUnanswered`."""
         return await self._first(partial(self._join_at, cluster, request, key))
 
     async def _first(self, ask: Callable[[Address], Awaitable[T]]) -> T:
         refusals, failures = [], []
-        for address in self._addresses:  # referrals add to it
+        for address in self._addresses:  # referrals extend the list during iteration
             try:
                 return await ask(address)
             except JoinRefused as error:
@@ -78,10 +80,10 @@ class JoinClient:
             if greeting.cluster != cluster:
                 raise JoinRefused(f'its cluster has another name: set cluster = "{greeting.cluster}"')
             stream.send(encode(request.signed(key, greeting.nonce)))
-            answer = decode(JoinAnswer, await stream.receive(ANSWER_BYTES_MAX))
-        if answer.bundle is None:
-            raise (JoinRefused if answer.is_final else JoinUnanswered)(answer.problem)
-        return answer.bundle
+            response = decode(JoinAnswer, await stream.receive(ANSWER_BYTES_MAX))
+        if response.bundle is None:
+            raise (JoinRefused if response.is_final else JoinUnanswered)(response.problem)
+        return response.bundle
 
     @asynccontextmanager
     async def _voter_at(self, address: Address) -> AsyncIterator[tuple[JoinStream, JoinGreeting]]:
@@ -90,32 +92,37 @@ class JoinClient:
                 raise JoinUnanswered(f"it takes no joins{_port_advice(address, speaks_tls=True)}")
             tls_key = stream.server_key
             greeting = decode(JoinGreeting, await stream.receive(GREETING_BYTES_MAX))
-            shown = self._checked(greeting, tls_key)
-            if shown.role is not NodeRole.VOTER:
-                referred = [each for each in greeting.voters if each not in self._addresses]
+            certificate = self._checked(greeting, tls_key)
+            if certificate.role is not NodeRole.VOTER:
+                referred = [voter for voter in greeting.voters if voter not in self._addresses]
                 self._addresses += referred[: self._addresses_max - len(self._addresses)]
-                raise JoinUnanswered(f"{shown.name} is no voter")
-            self.voters[shown.node] = address
+                raise JoinUnanswered(f"{certificate.name} is no voter")
+            self.voters[certificate.node] = address
             deadline.reschedule(asyncio.get_running_loop().time() + ANSWER_WITHIN_S)
             yield stream, greeting
 
     def _checked(self, greeting: JoinGreeting, tls_key: str) -> NodeCertificate:
         anchor = self._anchor
         if isinstance(anchor, TokenText):
-            roots = [each for each in greeting.roots if fingerprint(each) == anchor.root_hash]
+            roots = [root for root in greeting.roots if fingerprint(root) == anchor.root_hash]
             return check_greeting(greeting, tls_key, roots, time.time())
-        shown = check_greeting(greeting, tls_key, anchor.roots, time.time())
-        known = anchor.trusted.identities.get(shown.node)
-        if known is not None and (known.is_removed or known.keys.signing != tls_key):
-            raise JoinRefused(f"{shown.name} was removed from the cluster, or has another key")
-        if anchor.trusted.role_of(shown.node) is not NodeRole.VOTER and anchor.trusted.may_be_forged(anchor.roots):
-            # Its answer would replace all that this node knows about whom to trust.
-            return replace(shown, role=NodeRole.NODE)
-        return shown
+        certificate = check_greeting(greeting, tls_key, anchor.roots, time.time())
+        identity = anchor.trusted.identities.get(certificate.node)
+        if identity is not None and (identity.is_removed or identity.keys.signing != tls_key):
+            raise JoinRefused(f"{certificate.name} was removed from the cluster, or has another key")
+        if anchor.trusted.role_of(certificate.node) is not NodeRole.VOTER and anchor.trusted.may_be_forged(
+            anchor.roots
+        ):
+            # Treat it as a worker, because its response would replace this node's whole trust bundle.
+            return replace(certificate, role=NodeRole.NODE)
+        return certificate
 
 
 def _port_advice(address: Address, *, speaks_tls: bool = False) -> str:
-    """The number alone counts, too: an API that listens on loopback shows another host nothing."""
+    """Return a hint if the address looks like the API port.
+
+    The port number alone is enough, because an API that listens on loopback never responds to other hosts.
+    """
     if address.port == API_PORT or (speaks_tls and address.port != PEER_PORT):
         meant = f"{Address(address.host, PEER_PORT)}, or the address that `swarmlet cluster join-token create` prints"
         return f"; that looks like the API's port, and a join uses the peers' port: write {meant}"

@@ -1,8 +1,7 @@
-"""The side of a join that answers, on the peers' port (`security.identity.joining`).
+"""The server side of the join protocol (`cluster.pki.joining`), on the peer port.
 
-Rules:
-- Whoever asks is a stranger to the listener throughout, with its limits of number and rate.
-- A token is spent in the log before its certificate is signed. A member's renewal needs no quorum.
+- The listener treats the client as unauthenticated throughout, with the corresponding connection and rate limits.
+- A token use is committed before the certificate is signed. Renewing a member's certificate needs no quorum.
 """
 
 import asyncio
@@ -33,6 +32,8 @@ NONCE_BYTES = 16
 
 
 class JoinServer:
+    """Handles join requests from new hosts and returning members."""
+
     def __init__(
         self,
         cluster: str,
@@ -47,7 +48,7 @@ class JoinServer:
         self._context = lru_cache(maxsize=1)(join_context)
 
     async def serve(self, accepted: socket.socket, source: str) -> None:
-        """Raises `OSError`."""
+        """Run the join protocol on an accepted connection. Raises `OSError`."""
         context = self._context(self._trust.certificate.encode() + key_pem(self._key.signing))
         async with asyncio.timeout(GREETING_WITHIN_S) as deadline, join_stream(accepted, context) as stream:
             greeting = self._greeting()
@@ -55,7 +56,7 @@ class JoinServer:
             try:
                 request = decode(JoinRequest, await stream.receive(REQUEST_BYTES_MAX))
             except ConnectionResetError:
-                return  # the greeting was all that it wanted
+                return  # the client only wanted the greeting
             except ValueError as error:
                 raise ConnectionError("its request to join is malformed") from error
             deadline.reschedule(asyncio.get_running_loop().time() + ANSWER_WITHIN_S)
@@ -84,15 +85,15 @@ class JoinServer:
             return JoinAnswer(problem=str(error), is_final=True)
         except (SwarmletError, TimeoutError) as error:
             return JoinAnswer(problem=str(error))
-        its_own = {"certificate": certificate, "former_certificate": "", "recovery": None}
-        bundle = self._trust.bundle.model_copy(update=its_own)
+        node_fields = {"certificate": certificate, "former_certificate": "", "recovery": None}
+        bundle = self._trust.bundle.model_copy(update=node_fields)
         if request.secret:
-            who = f"node:{request.name}"
-            self._audit.record(who, "node.join", request.name, "done", source=source, revision=bundle.revision)
+            actor = f"node:{request.name}"
+            self._audit.record(actor, "node.join", request.name, "done", source=source, revision=bundle.revision)
         return JoinAnswer(bundle=bundle)
 
     def _recovered(self, request: JoinRequest) -> str:
-        """After `cluster ca recover` a member gets a certificate, however long ago its own ended."""
+        """Issue a member's certificate after `cluster ca recover`, however long ago its old one expired."""
         recovery, member = self._trust.bundle.recovery, member_asking(request, self._trust.current)
         if member is None or recovery is None or time.time() > recovery.until or recovery.root not in self._trust.roots:
             return ""

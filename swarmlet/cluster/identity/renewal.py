@@ -1,10 +1,9 @@
-"""Keeps this node's certificate fresh.
+"""Automatic renewal of this node's certificate.
 
-Rules:
-- It looks at the wall clock every second, since a timer knows nothing of a suspended host or a clock that was set.
-- It asks the leader for a certificate when one is due, uses it at once, and then has it put on record.
-- Without a leader it may be this node that nobody accepts. It then asks as a joining host does, with its key instead of
-  a token. The answer brings it up to date, or says what is wrong: a removal, a clock, an ended certificate.
+- The wall clock is polled every second, because timers miss host suspends and clock changes.
+- When renewal is due, the node requests a certificate from the leader, uses it immediately and then has it recorded.
+- If there is no leader, peers may be rejecting this node. It then uses the join protocol with its key instead of a
+  token. The response updates it or names the problem: removal, clock skew or an expired certificate.
 """
 
 import time
@@ -32,13 +31,15 @@ from swarmlet.model.ids import Address, NodeId
 
 CALL_TIMEOUT_S = 5.0
 PAUSE_FIRST_S, PAUSE_MAX_S = 2.0, 15.0
-"""Without a leader: before it first asks others, and between two attempts at most."""
+"""Initial and maximum delay between rejoin attempts while there is no leader."""
 ASKED_MAX = 3
 
 log = structlog.get_logger()
 
 
 class NodeRenewal:
+    """The background task that renews this node's certificate."""
+
     def __init__(
         self,
         cluster: str,
@@ -56,21 +57,24 @@ class NodeRenewal:
 
     @property
     def shown(self) -> NodeCertificate:
+        """The certificate that this node currently presents."""
         return self._read(self._trust.certificate)
 
     async def run(self) -> None:
+        """Renew the certificate when due, and rejoin when out of contact, until cancelled."""
         asked_at, pause_s = time.monotonic(), PAUSE_FIRST_S
         while True:
             await next_multiple_of(LOOK_EVERY_S)
             is_in_touch = await self._renew()
-            shown = self.shown
-            if is_in_touch and shown.is_valid_at(time.time()):
+            certificate = self.shown
+            if is_in_touch and certificate.is_valid_at(time.time()):
                 asked_at, pause_s, self._refusal = time.monotonic(), PAUSE_FIRST_S, ""
             elif time.monotonic() >= asked_at + pause_s:
-                await self._rejoin(shown)
+                await self._rejoin(certificate)
                 asked_at, pause_s = time.monotonic(), min(2 * pause_s, PAUSE_MAX_S)
 
     def problems(self) -> list[str]:
+        """Return status messages about a refused or overdue renewal."""
         if self._refusal:
             return [self._refusal]
         alarm = own_alarm(self.shown, time.time())
@@ -79,7 +83,7 @@ class NodeRenewal:
         return [alarm] if alarm else []
 
     async def _renew(self) -> bool:
-        """Whether this node is in touch with a leader."""
+        """Renew the certificate if due, and return whether a leader is reachable."""
         try:
             if (leader := self._consensus.leader_id) is None:
                 self._fall_back()
@@ -87,7 +91,7 @@ class NodeRenewal:
             if not self._is_certain:
                 before = self._trust.bundle
                 await self._consensus.barrier()
-                self._is_certain = self._trust.bundle is before  # else it may be newer than the barrier
+                self._is_certain = self._trust.bundle is before  # otherwise the bundle may be newer than the barrier
                 self._trust.follow(self._consensus.replica.state, is_certain=self._is_certain)
             if self._has_to_ask():
                 await self._ask(leader)
@@ -99,34 +103,37 @@ class NodeRenewal:
         return True
 
     def _fall_back(self) -> None:
-        """If most clocks were far ahead for a while, all certificates are from the future, and nobody can connect."""
+        """Revert to the previous certificate if only that one is valid now.
+
+        After most clocks were far ahead for a while, all new certificates are not yet valid and no node can connect.
+        """
         former, now = self._trust.bundle.former_certificate, time.time()
         if former and not self.shown.is_valid_at(now) and read_node(former).is_valid_at(now):
             self._use(former)
 
     def _has_to_ask(self) -> bool:
-        state, shown = self._consensus.replica.state, self.shown
-        if is_due(shown, self._trust.current, signing_root(state).id, time.time()):
+        state, certificate = self._consensus.replica.state, self.shown
+        if is_due(certificate, self._trust.current, signing_root(state).id, time.time()):
             return True
-        recorded = state.tables[NODE_CERTIFICATES].objects.get(shown.node)
-        in_use = CertificateInUse(node=shown.node, root=shown.root, ends_at=shown.ends_at)
+        recorded = state.tables[NODE_CERTIFICATES].objects.get(certificate.node)
+        in_use = CertificateInUse(node=certificate.node, root=certificate.root, ends_at=certificate.ends_at)
         return recorded is None or recorded.value != in_use
 
     async def _ask(self, leader: NodeId) -> None:
         request = RenewalRequest(keys=self._key.public, certificate=self._trust.certificate)
-        if answer := await self._network.call(leader, RENEW, encode(request), CALL_TIMEOUT_S):
-            self._use(answer.decode())
+        if response := await self._network.call(leader, RENEW, encode(request), CALL_TIMEOUT_S):
+            self._use(response.decode())
 
-    async def _rejoin(self, shown: NodeCertificate) -> None:
+    async def _rejoin(self, certificate: NodeCertificate) -> None:
         peers = list(set(self._peers()))
         client = JoinClient(SystemRandom().sample(peers, min(len(peers), ASKED_MAX)), self._trust.bundle)
-        request = JoinRequest(node=shown.node, name=shown.name, keys=self._key.public, has_log=True)
+        request = JoinRequest(node=certificate.node, name=certificate.name, keys=self._key.public, has_log=True)
         try:
-            told = await client.join(self._cluster, request, self._key)
+            bundle = await client.join(self._cluster, request, self._key)
             self._refusal, self._is_certain = "", False
-            self._trust.learn(told)
-            if is_due(shown, told.trusted, read_node(told.certificate).root, time.time()):
-                self._use(told.certificate)
+            self._trust.learn(bundle)
+            if is_due(certificate, bundle.trusted, read_node(bundle.certificate).root, time.time()):
+                self._use(bundle.certificate)
         except JoinUnanswered as error:
             self._failure, self._refusal = str(error), ""
         except SwarmletError as error:

@@ -1,8 +1,7 @@
-"""Holds whom this node trusts, the roots, and its own certificate: from the disk at first, then from the log.
+"""This node's current trust bundle, loaded from disk and then updated from the Raft log.
 
-Rules:
-- A log that is behind changes nothing: a node that replays it must not forget what it already knew.
-- News counts at once, and goes to the disk afterwards: a full disk delays no removal and no renewal.
+- Older states are ignored, so a node that replays its log does not forget what it knew.
+- Updates take effect before they are saved, so a full disk delays neither removals nor renewals.
 """
 
 import asyncio
@@ -17,8 +16,10 @@ SAVE_RETRY_S = 2.0
 
 
 class TrustStore:
+    """Holds and persists this node's certificate, trusted roots and trusted peers."""
+
     def __init__(self, data_dir: Path) -> None:
-        """Raises `BadTrustFile`."""
+        """Load the trust file. Raises `BadTrustFile`."""
         self._data_dir = data_dir
         self.bundle = self._saved = load_trust(data_dir)
         self.current = self.bundle.trusted
@@ -28,7 +29,7 @@ class TrustStore:
 
     @property
     def roots(self) -> tuple[str, ...]:
-        """As PEM."""
+        """The trusted root certificates in PEM."""
         return self.bundle.roots
 
     @property
@@ -37,17 +38,23 @@ class TrustStore:
         return self.bundle.certificate
 
     def take(self, bundle: TrustBundle) -> None:
+        """Replace the trust bundle and notify listeners."""
         self.bundle, self.current = bundle, bundle.trusted
         self.changed.set()
 
-    def learn(self, told: TrustBundle) -> None:
-        """A voter's bundle counts where it is newer than this node's."""
-        if told.revision > self.bundle.revision and told.roots:
-            own = {field: getattr(self.bundle, field) for field in ("certificate", "former_certificate", "recovery")}
-            self.take(told.model_copy(update=own))
+    def learn(self, remote: TrustBundle) -> None:
+        """Adopt the roots and identities of a voter's bundle if it is newer than this node's."""
+        if remote.revision > self.bundle.revision and remote.roots:
+            local_fields = {
+                field: getattr(self.bundle, field) for field in ("certificate", "former_certificate", "recovery")
+            }
+            self.take(remote.model_copy(update=local_fields))
 
     def follow(self, state: ClusterState, *, is_certain: bool = False) -> None:
-        """`is_certain`: a leader has confirmed the state. After a recovery its revision may be lower than before."""
+        """Update the bundle from the cluster state, unless that state is older.
+
+        Set `is_certain` if a leader has confirmed the state; after a recovery its revision may be lower than before.
+        """
         old = self.bundle
         is_behind = state.revision < old.revision
         if is_behind and not is_certain:
@@ -59,6 +66,7 @@ class TrustStore:
             self.take(new)
 
     async def run(self, replica: Replica) -> None:
+        """Track the replica and save changes to disk, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_saved())
             with listening(replica.changed) as changed:
@@ -68,6 +76,7 @@ class TrustStore:
                     await changed.wait()
 
     def problems(self) -> list[str]:
+        """Return the last error from saving the trust file, if any."""
         return [self._failure] if self._failure else []
 
     async def _keep_saved(self) -> None:

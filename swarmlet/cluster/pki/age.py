@@ -1,4 +1,7 @@
-"""A data key for a person, in the format of age (age-encryption.org/v1) with X25519 keys. Few agents load this."""
+"""Wrapping of data keys for backup recipients, using age (age-encryption.org/v1) with X25519 keys.
+
+Most agents never import this module.
+"""
 
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
@@ -11,11 +14,11 @@ IDENTITY_PREFIX = "AGE-SECRET-KEY-"
 
 
 class BadAgeKey(SwarmletError):
-    """It never quotes what it was given, which may be a private key."""
+    """An invalid age key. The message never quotes the input, which may be a private key."""
 
 
 def checked_recipient(text: str) -> str:
-    """As age writes it. Raises `BadAgeKey`."""
+    """Validate an age recipient and return its canonical form. Raises `BadAgeKey`."""
     try:
         recipient = str(pyrage.x25519.Recipient.from_str(text))
         wrap_for_person(recipient, b"")
@@ -25,11 +28,15 @@ def checked_recipient(text: str) -> str:
 
 
 def wrap_for_person(recipient: str, key: bytes) -> str:
+    """Encrypt a key for an age recipient, and return it in base64."""
     return b64encode(pyrage.encrypt(key, [pyrage.x25519.Recipient.from_str(recipient)])).decode()
 
 
 def unwrap_by_person(key_file: str, wrapped: Mapping[str, str]) -> bytes | None:
-    """`key_file`: what age-keygen wrote. None where it has none of the recipients' keys. Raises `BadAgeKey`."""
+    """Decrypt a wrapped key with the content of an age identity file.
+
+    Return None if the file has no identity for any of the recipients. Raises `BadAgeKey`.
+    """
     try:
         lines = (line.strip() for line in key_file.splitlines() if line.startswith(IDENTITY_PREFIX))
         for identity in map(pyrage.x25519.Identity.from_str, lines):

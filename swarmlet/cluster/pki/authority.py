@@ -1,13 +1,11 @@
-"""The cluster's certificate authority: it signs certificates, and reads those of nodes (X.509, RFC 5280; ECDSA P-256).
+"""The cluster CA: signing and verification of X.509 certificates (RFC 5280, ECDSA P-256).
 
-Rules:
-- A node's certificate has its id in a URI, its name as the common name, and its role as the organisational unit.
-- Its traffic process gets a second one, with the unit `relay` and another key. It is the last of the node's chain.
-- No other certificate has such a URI, so none passes as a node's. A node's names no real host and no client.
-- A new root is also signed by the one before it. Whoever trusts only the older root accepts the newer one's
-  certificates, so nodes need not change at the same moment.
-
-Decision record 0165.
+- A node certificate has the node ID in a URI, the node name as common name, and the role as organizational unit.
+- The node's data plane gets a second certificate with the unit `relay` and a different key. It comes last in the node's
+  chain.
+- Only node certificates have such a URI, and they are valid for no real host name or API client.
+- Each new root is cross-signed by its predecessor. Nodes that trust only the old root accept certificates from the new
+  one, so they need not switch at the same time.
 """
 
 import datetime
@@ -31,47 +29,49 @@ from swarmlet.model.ids import NodeId
 
 ROOT_NAME_PREFIX = "swarmlet root "
 VALID_FROM = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-"""Of roots. A host without a hardware clock boots with this date."""
+"""Start of validity for roots. A host without a hardware clock boots with this date."""
 VALID_UNTIL = datetime.datetime(2120, 1, 1, tzinfo=datetime.UTC)
 DAY_S = 86_400.0
 LIFE_S = 30 * DAY_S
 RENEW_AFTER_S, ALARM_AFTER_S = LIFE_S / 3, 2 * LIFE_S / 3
 CLOCK_SKEW_S = 2 * DAY_S
-"""A certificate is valid from so long before it was signed: clocks differ."""
+"""Certificates are backdated by this much to tolerate clock skew."""
 CLIENT_URI_PREFIX = "swarmlet:client:"
 NO_HOST = "invalid"
-"""Clients take the common name for the host's where a certificate has no host name (RFC 6125, 6.4.4)."""
+"""A dummy host name. Without one, clients would treat the common name as a host name (RFC 6125, 6.4.4)."""
 ROOT_ID_DIGITS = 12
 CROSS_SIGNED_MAX = 4
-"""A node can catch up with so many rotations."""
+"""Number of CA rotations that a node can miss and still catch up."""
 SERVER, CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 
 
 class UntrustedCertificate(SwarmletError):
-    """It is not a certificate that this cluster gave to a node."""
+    """The certificate is not a node certificate issued by this cluster."""
 
 
 class NodeCertificate(Struct, frozen=True):
-    """What a node's certificate says."""
+    """The parsed fields of a node certificate."""
 
     node: NodeId
     name: str
     role: NodeRole
     signing_key: str
-    """As `PublicKeys.signing`."""
+    """In the format of `PublicKeys.signing`."""
     root: str
     ends_at: float
 
     @property
     def signed_at(self) -> float:
+        """The Unix time at which the certificate was issued."""
         return self.ends_at - LIFE_S
 
     def is_valid_at(self, now: float) -> bool:
+        """Return whether a Unix time is within the certificate's validity period."""
         return self.signed_at - CLOCK_SKEW_S <= now <= self.ends_at
 
 
 class ClusterCa:
-    """One root with its key. It returns chains as PEM: the new certificate, then the cross-signed roots."""
+    """A root CA with its private key. It issues PEM chains: the new certificate, then the cross-signed roots."""
 
     def __init__(self, certificate: str, private_key: bytes, cross_signed: Sequence[str] = ()) -> None:
         self.certificate, self.private_key, self.cross_signed = certificate, private_key, tuple(cross_signed)
@@ -80,6 +80,7 @@ class ClusterCa:
 
     @classmethod
     def generate(cls, predecessor: "ClusterCa | None" = None) -> Self:
+        """Create a new root CA, cross-signed by its predecessor if there is one."""
         key = ec.generate_private_key(CURVE)
         key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
         name = _name(ROOT_NAME_PREFIX + key_id.digest.hex()[:ROOT_ID_DIGITS])
@@ -93,6 +94,7 @@ class ClusterCa:
         return cls(_pem(root.issuer_name(name).sign(key, SHA256())), key_pem(key), crossed[:CROSS_SIGNED_MAX])
 
     def sign_node(self, identity: NodeIdentity, now: float) -> str:
+        """Issue a node's certificate chain, followed by its data plane certificate if it has a relay key."""
         chain = self._node_leaf(identity, identity.role.value, identity.keys.signing, now)
         if identity.relay_key:
             chain += self._node_leaf(identity, RELAY_ROLE, identity.relay_key, now).removesuffix(
@@ -106,11 +108,11 @@ class ClusterCa:
         return self._leaf(name, curve_key(key), names, (SERVER, CLIENT), now, LIFE_S)
 
     def sign_server(self, key: ec.EllipticCurvePublicKey, hosts: Sequence[str], now: float) -> str:
-        """For the API under these host names and addresses."""
+        """Issue an API server certificate for the given host names and IP addresses."""
         return self._leaf(_name("swarmlet API"), key, named(hosts), (SERVER,), now, LIFE_S)
 
     def sign_client(self, key: ec.EllipticCurvePublicKey, name: str, now: float, life_s: float) -> str:
-        """For a client of the API. Its name is the common name, and follows `CLIENT_URI_PREFIX` in its URI."""
+        """Issue an API client certificate, with the name as common name and in a `CLIENT_URI_PREFIX` URI."""
         return self._leaf(_name(name), key, _uri(CLIENT_URI_PREFIX + name), (CLIENT,), now, life_s)
 
     def _leaf(
@@ -138,15 +140,18 @@ class ClusterCa:
 
 
 def fingerprint(certificate: str) -> bytes:
-    """SHA-256, as `openssl x509 -fingerprint -sha256` gives it. Raises `ValueError`."""
+    """Return the SHA-256 fingerprint of a PEM certificate, as OpenSSL computes it. Raises `ValueError`."""
     return x509.load_pem_x509_certificate(certificate.encode()).fingerprint(SHA256())
 
 
 def verify_node(chain: str, roots: Sequence[str]) -> NodeCertificate:
-    """Raises `UntrustedCertificate`. The caller checks the time (`is_valid_at`), so that it can tell a wrong clock."""
+    """Verify a node's certificate chain against trusted roots. Raises `UntrustedCertificate`.
+
+    The caller checks the validity period (`is_valid_at`), so that it can report a wrong clock.
+    """
     try:
         certificates = x509.load_pem_x509_certificates(chain.encode())[: 1 + CROSS_SIGNED_MAX]
-        trusted = {root.subject: root for root in (x509.load_pem_x509_certificate(each.encode()) for each in roots)}
+        trusted = {root.subject: root for root in (x509.load_pem_x509_certificate(pem.encode()) for pem in roots)}
         for certificate, following in zip(certificates, [*certificates[1:], None], strict=True):
             issuer = trusted.get(certificate.issuer, following)
             if issuer is None or not issuer.extensions.get_extension_for_class(x509.BasicConstraints).value.ca:
@@ -160,12 +165,12 @@ def verify_node(chain: str, roots: Sequence[str]) -> NodeCertificate:
 
 
 def read_node(chain: str) -> NodeCertificate:
-    """Checks no signature. Raises `UntrustedCertificate`."""
+    """Parse a node certificate without verifying its signature. Raises `UntrustedCertificate`."""
     try:
         leaf = x509.load_pem_x509_certificate(chain.encode())
         names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         uris = names.get_values_for_type(x509.UniformResourceIdentifier)
-        (node,) = (each.removeprefix(NODE_URI_PREFIX) for each in uris if each.startswith(NODE_URI_PREFIX))
+        (node,) = (uri.removeprefix(NODE_URI_PREFIX) for uri in uris if uri.startswith(NODE_URI_PREFIX))
         return NodeCertificate(
             NodeId(node),
             _attribute(leaf.subject, NameOID.COMMON_NAME),
@@ -179,7 +184,7 @@ def read_node(chain: str) -> NodeCertificate:
 
 
 def split_chain(chain: str) -> tuple[str, str]:
-    """The agent's chain, and that of its traffic process, which may be empty. Raises `ValueError`."""
+    """Split a node's chain into the agent's and the data plane's, which may be empty. Raises `ValueError`."""
     own, *others = x509.load_pem_x509_certificates(chain.encode())
     if not others or x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, RELAY_ROLE) not in others[-1].subject:
         return chain, ""
@@ -213,8 +218,8 @@ def _uri(text: str) -> x509.SubjectAlternativeName:
 
 
 def _attribute(name: x509.Name, oid: x509.ObjectIdentifier) -> str:
-    (found,) = name.get_attributes_for_oid(oid)
-    return str(found.value)
+    (attribute,) = name.get_attributes_for_oid(oid)
+    return str(attribute.value)
 
 
 def _root_id(name: x509.Name) -> str:
@@ -226,6 +231,6 @@ def _pem(certificate: x509.Certificate) -> str:
 
 
 def roots_out_of_reach(roots: Iterable[str], cross_signed: Sequence[str]) -> list[str]:
-    """The earlier roots by which a client can't verify a chain that ends with `cross_signed`."""
-    issuers = {x509.load_pem_x509_certificate(each.encode()).issuer for each in cross_signed}
-    return [each for each in roots if x509.load_pem_x509_certificate(each.encode()).subject not in issuers]
+    """Return the old roots from which a chain that ends with `cross_signed` cannot be verified."""
+    issuers = {x509.load_pem_x509_certificate(pem.encode()).issuer for pem in cross_signed}
+    return [pem for pem in roots if x509.load_pem_x509_certificate(pem.encode()).subject not in issuers]

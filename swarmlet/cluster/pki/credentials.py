@@ -1,6 +1,6 @@
-"""The certificates that an agent presents and accepts in mutual TLS. They follow the node's trust bundle.
+"""An agent's mTLS certificates and trusted roots, kept in sync with the node's trust bundle.
 
-The traffic process presents a second certificate, which is valid for relays only.
+The data plane presents a second certificate, which is valid for relays only.
 """
 
 from swarmlet.cluster.pki.authority import split_chain
@@ -11,6 +11,8 @@ from swarmlet.cluster.pki.trust_file import TrustBundle
 
 
 class NodeCredentials(PeerContexts):
+    """The mTLS contexts built from a node's key and trust bundle."""
+
     def __init__(self, key: NodeKey, bundle: TrustBundle) -> None:
         self._key, self._bundle = key, bundle
         super().__init__(*self._pem())
@@ -25,9 +27,10 @@ class NodeCredentials(PeerContexts):
 
     @property
     def relay_pem(self) -> tuple[bytes, bytes]:
+        """The data plane's (certificate chain with key, trusted roots) in PEM."""
         return self._pem(for_relays=True)
 
     def _pem(self, *, for_relays: bool = False) -> tuple[bytes, bytes]:
-        of_agent, of_relays = split_chain(self._bundle.certificate)
-        chain, key = (of_relays, self._key.relay) if for_relays else (of_agent, self._key.signing)
+        agent_chain, relay_chain = split_chain(self._bundle.certificate)
+        chain, key = (relay_chain, self._key.relay) if for_relays else (agent_chain, self._key.signing)
         return chain.encode() + key_pem(key), "".join(self._bundle.roots).encode()

@@ -1,10 +1,10 @@
-"""The value of a secret, encrypted under a key of its own, so that voters store and deliver it without seeing it.
+"""Envelope encryption of secret values, so that voters can store and deliver them without seeing the plaintext.
 
-The command line encrypts a value and wraps its key for the voters (HPKE, RFC 9180). A voter seals that key under the
-data key, and gives it to nodes whose tasks mount the value. Only those nodes decrypt.
+The CLI encrypts a value with a fresh key and wraps that key for the voters (HPKE, RFC 9180). A voter encrypts the key
+with the data key and delivers it to the nodes whose tasks mount the value. Only those nodes decrypt it.
 
-A deploy has to know whether a value is the stored one. For that a fingerprint travels with the key and is sealed with
-it: nobody sees the fingerprint who could not read the value. Decision record 0178.
+A deploy must detect whether a value has changed. A fingerprint is therefore encrypted together with the key, so it is
+visible only to parties that could read the value.
 """
 
 import hmac
@@ -24,24 +24,27 @@ KEY_BYTES, NONCE_BYTES, TAG_BYTES, FINGERPRINT_BYTES = 32, 12, 16, 32
 
 
 class BadEnvelope(SwarmletError):
-    """It is damaged, or meant for another key or another secret."""
+    """An encrypted secret is corrupt or was encrypted for another key or secret."""
 
 
 @dataclass(frozen=True, slots=True)
 class Envelope:
+    """An encrypted secret value together with its key and fingerprint."""
+
     text: str = field(repr=False)
     """The encrypted value, in base64."""
     value_key: bytes = field(repr=False)
-    """The key of the text, and after it the fingerprint."""
+    """The encryption key, followed by the fingerprint."""
 
     @classmethod
     def of(cls, value: bytes) -> Self:
+        """Encrypt a value with a new random key."""
         key = secrets.token_bytes(KEY_BYTES)
         return cls(encrypted(key, value), key + hmac.digest(b"swarmlet fingerprint", value, "sha256"))
 
     @classmethod
     def unwrapped(cls, text: str, wrapped: str, private: X25519PrivateKey, secret: str) -> Self:
-        """The inverse of `key_for`. Raises `BadEnvelope`."""
+        """Build an envelope from a ciphertext and a key wrapped by `key_for`. Raises `BadEnvelope`."""
         try:
             value_key = WRAPPING.decrypt(b64decode(wrapped), private, _label(secret))
             size_bytes = len(b64decode(text, validate=True))
@@ -53,13 +56,15 @@ class Envelope:
 
     @property
     def size_bytes(self) -> int:
+        """The size of the plaintext."""
         return len(b64decode(self.text)) - NONCE_BYTES - TAG_BYTES
 
     def has_value_of(self, other: "Envelope") -> bool:
+        """Return whether two envelopes contain the same plaintext, by comparing fingerprints."""
         return hmac.compare_digest(self.value_key[KEY_BYTES:], other.value_key[KEY_BYTES:])
 
     def key_for(self, public: str, secret: str) -> str:
-        """For the owner of an X25519 key, and for the secret with this id alone. Raises `BadEnvelope`."""
+        """Wrap the value key for an X25519 public key, bound to a secret ID. Raises `BadEnvelope`."""
         try:
             recipient = X25519PublicKey.from_public_bytes(b64decode(public))
             return b64encode(WRAPPING.encrypt(self.value_key, recipient, _label(secret))).decode()
@@ -67,7 +72,7 @@ class Envelope:
             raise BadEnvelope("that is no public key: write the 32 bytes of an X25519 key in base64") from None
 
     def opened(self) -> bytes:
-        """Raises `BadEnvelope`."""
+        """Decrypt the value. Raises `BadEnvelope`."""
         try:
             return decrypted(self.value_key[:KEY_BYTES], self.text)
         except (InvalidTag, ValueError):
@@ -75,17 +80,20 @@ class Envelope:
 
 
 def public_of(private: X25519PrivateKey) -> str:
+    """Return the public key of an X25519 private key, in base64."""
     return b64encode(private.public_key().public_bytes_raw()).decode()
 
 
 def encrypted(key: bytes, text: bytes) -> str:
+    """Encrypt with AES-GCM and a random nonce, and return nonce and ciphertext in base64."""
     nonce = secrets.token_bytes(NONCE_BYTES)
     return b64encode(nonce + AESGCM(key).encrypt(nonce, text, None)).decode()
 
 
 def decrypted(key: bytes, text: str) -> bytes:
-    sealed = b64decode(text)
-    return AESGCM(key).decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], None)
+    """Decrypt the output of `encrypted`."""
+    ciphertext = b64decode(text)
+    return AESGCM(key).decrypt(ciphertext[:NONCE_BYTES], ciphertext[NONCE_BYTES:], None)
 
 
 def _label(secret: str) -> bytes:

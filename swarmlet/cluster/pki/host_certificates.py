@@ -1,4 +1,4 @@
-"""Certificates of host names, as they come from people and from authorities; and what an authority is asked with."""
+"""Parsing of TLS server certificates and keys, and creation of certificate signing requests."""
 
 import ssl
 from base64 import urlsafe_b64encode
@@ -18,37 +18,38 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import is_ip_address
 
 ServerKey = RSAPrivateKey | EllipticCurvePrivateKey
-"""Browsers take certificates for no others."""
+"""The only key types that browsers accept."""
 
 
 class CertificateRefused(SwarmletError):
-    """A certificate or its key is of no use."""
+    """A certificate or private key is invalid or unusable for TLS."""
 
 
 class Chain(Struct, frozen=True):
-    """A certificate that can be served."""
+    """A validated TLS server certificate chain."""
 
     pem: str
-    """Its own first, then its issuer's, and so on."""
+    """Leaf certificate first, each followed by its issuer."""
     names: tuple[str, ...]
     issuer: str
-    """For people."""
+    """Human-readable issuer name."""
     begins_at: float
-    """Wall time."""
+    """Unix time."""
     ends_at: float
 
 
 def new_key() -> EllipticCurvePrivateKey:
-    """On P-256: a handshake costs a tenth of RSA's."""
+    """Generate a P-256 key, whose handshakes cost a tenth as much as RSA's."""
     return generate_private_key(SECP256R1())
 
 
 def key_pem(key: ServerKey) -> bytes:
+    """Serialize a private key as unencrypted PKCS #8 PEM."""
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
 def read_key(pem: bytes) -> ServerKey:
-    """Raises `CertificateRefused`."""
+    """Parse an unencrypted RSA or ECDSA private key from PEM. Raises `CertificateRefused`."""
     try:
         key = load_pem_private_key(pem, None)
     except TypeError as error:
@@ -61,75 +62,77 @@ def read_key(pem: bytes) -> ServerKey:
 
 
 def read_chain(certificates_pem: bytes, key: ServerKey) -> Chain:
-    """The certificates may be in any order. Raises `CertificateRefused`."""
+    """Validate PEM certificates against a private key and sort them into a chain. Raises `CertificateRefused`."""
     try:
-        found = x509.load_pem_x509_certificates(certificates_pem)
+        certificates = x509.load_pem_x509_certificates(certificates_pem)
     except ValueError as error:
         raise CertificateRefused("there is no certificate: it begins with -----BEGIN CERTIFICATE-----") from error
-    own = next((each for each in found if each.public_key() == key.public_key()), None)
-    if own is None:
+    leaf = next((certificate for certificate in certificates if certificate.public_key() == key.public_key()), None)
+    if leaf is None:
         raise CertificateRefused("the private key is not the certificate's")
-    names = _host_names(own)
+    names = _host_names(leaf)
     if not names:
         raise CertificateRefused("the certificate names no host (subjectAltName)")
-    pem = b"".join(each.public_bytes(Encoding.PEM) for each in _ordered(own, found))
+    pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in _ordered(leaf, certificates))
     try:
         load_chain(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pem + key_pem(key))
     except ssl.SSLError as error:
         raise CertificateRefused(f"the certificate can't be served: {error.reason or error}") from error
-    begins_at, ends_at = own.not_valid_before_utc.timestamp(), own.not_valid_after_utc.timestamp()
-    return Chain(pem.decode(), names, _issuer(own), begins_at, ends_at)
+    begins_at, ends_at = leaf.not_valid_before_utc.timestamp(), leaf.not_valid_after_utc.timestamp()
+    return Chain(pem.decode(), names, _issuer(leaf), begins_at, ends_at)
 
 
 def _host_names(certificate: x509.Certificate) -> tuple[str, ...]:
     try:
-        named = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        alt_names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
         return ()
-    return tuple(dict.fromkeys(each.lower() for each in named.get_values_for_type(x509.DNSName)))
+    return tuple(dict.fromkeys(name.lower() for name in alt_names.get_values_for_type(x509.DNSName)))
 
 
-def _ordered(own: x509.Certificate, found: list[x509.Certificate]) -> list[x509.Certificate]:
-    """Without the root, which whoever trusts it has."""
-    others = {each.subject: each for each in found if each.subject != each.issuer}
-    chain = [own]
+def _ordered(leaf: x509.Certificate, certificates: list[x509.Certificate]) -> list[x509.Certificate]:
+    """Sort certificates from leaf to issuer, omitting the root, which clients already have."""
+    others = {
+        certificate.subject: certificate for certificate in certificates if certificate.subject != certificate.issuer
+    }
+    chain = [leaf]
     while (issuer := others.pop(chain[-1].issuer, None)) is not None:
         chain.append(issuer)
     return chain
 
 
 def _issuer(certificate: x509.Certificate) -> str:
-    """`Let's Encrypt R11`, say."""
+    """Return a display name for the issuer, such as `Let's Encrypt R11`."""
     names = certificate.issuer
-    parts = (names.get_attributes_for_oid(each) for each in (NameOID.ORGANIZATION_NAME, NameOID.COMMON_NAME))
-    return " ".join(str(each[0].value) for each in parts if each)
+    parts = (names.get_attributes_for_oid(oid) for oid in (NameOID.ORGANIZATION_NAME, NameOID.COMMON_NAME))
+    return " ".join(str(attributes[0].value) for attributes in parts if attributes)
 
 
 def named(hosts: Iterable[str]) -> x509.SubjectAlternativeName:
-    """Host names and addresses, as a certificate has them."""
+    """Build a subjectAltName extension from host names and IP addresses."""
     return x509.SubjectAlternativeName(
-        [x509.IPAddress(ip_address(each)) if is_ip_address(each) else x509.DNSName(each) for each in hosts]
+        [x509.IPAddress(ip_address(host)) if is_ip_address(host) else x509.DNSName(host) for host in hosts]
     )
 
 
 def signing_request(hosts: Iterable[str], key: ServerKey) -> bytes:
-    """PKCS #10, in DER."""
+    """Create a PKCS #10 certificate signing request in DER."""
     request = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).add_extension(named(hosts), False)
     return request.sign(key, SHA256()).public_bytes(Encoding.DER)
 
 
 def renewal_id(chain_pem: str) -> str:
-    """By which an authority is asked when to renew a certificate (RFC 9773, 4.1). Empty: it can't be."""
+    """Return a certificate's ID for ACME renewal information (RFC 9773, 4.1), or an empty string if it has none."""
     certificate = x509.load_pem_x509_certificate(chain_pem.encode())
     try:
         issuer = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier
     except x509.ExtensionNotFound:
         issuer = None
     number = certificate.serial_number
-    serial = number.to_bytes(number.bit_length() // 8 + 1)  # DER has room for a sign
+    serial = number.to_bytes(number.bit_length() // 8 + 1)  # DER integers need a sign bit
     return f"{base64_url(issuer)}.{base64_url(serial)}" if issuer else ""
 
 
 def base64_url(data: bytes) -> str:
-    """Without its padding, as JOSE has it (RFC 7515, 2)."""
+    """Encode as base64url without padding, as in JOSE (RFC 7515, 2)."""
     return urlsafe_b64encode(data).decode().rstrip("=")

@@ -1,7 +1,9 @@
-"""Join tokens: `swjoin1-HASH-SECRET`. The hash is of the cluster's root, so a host knows the cluster before it speaks.
+"""Join tokens of the form `swjoin1-HASH-SECRET`.
 
-The log holds the secret's hash only. A token ends with its time, with its uses, with its root, when somebody revokes
-it, and when a node that joined with it is removed: that node may have kept it.
+The hash pins the root CA, so a host can authenticate the cluster first.
+
+Only a hash of the secret is stored. A token becomes invalid when it expires, is used up or revoked, when its root is
+retired, and when a node that joined with it is removed, since that node may have kept it.
 """
 
 import hashlib
@@ -27,6 +29,8 @@ TOKENS_MAX = 1_000
 
 
 class BadJoinToken(SwarmletError):
+    """The text is not a well-formed join token."""
+
     def __init__(self) -> None:
         super().__init__(
             f"that is no join token: copy all of the word {PREFIX}-… that `swarmlet cluster join-token create` prints"
@@ -34,18 +38,22 @@ class BadJoinToken(SwarmletError):
 
 
 class TokenText(NamedTuple):
+    """The parts of a join token: root CA hash and secret."""
+
     root_hash: bytes
     secret: str
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Raises `BadJoinToken`."""
-        if (found := re.fullmatch(PREFIX + "-([0-9a-f]{64})-([0-9a-f]{32})", text.strip())) is None:
+        """Parse a join token string. Raises `BadJoinToken`."""
+        if (match := re.fullmatch(PREFIX + "-([0-9a-f]{64})-([0-9a-f]{32})", text.strip())) is None:
             raise BadJoinToken
-        return cls(bytes.fromhex(found[1]), found[2])
+        return cls(bytes.fromhex(match[1]), match[2])
 
 
 class TokenTerms(NamedTuple):
+    """The role, lifetime, use limit and node labels for a new join token."""
+
     role: NodeRole
     ttl_s: float
     uses: int
@@ -53,7 +61,7 @@ class TokenTerms(NamedTuple):
 
 
 def new_token(state: ClusterState, terms: TokenTerms, now: float) -> tuple[str, JoinToken]:
-    """What people get, and what is stored. Raises `AuthorityRefused`."""
+    """Create a join token, and return its text and the object to store. Raises `AuthorityRefused`."""
     if len(state.tables[JOIN_TOKENS].objects) >= TOKENS_MAX:
         raise AuthorityRefused(f"the cluster has {TOKENS_MAX} join tokens: make fewer, with more --uses each")
     root, secret = signing_root(state), secrets.token_hex(SECRET_BYTES)
@@ -70,12 +78,13 @@ def new_token(state: ClusterState, terms: TokenTerms, now: float) -> tuple[str, 
 
 
 def find_token(state: ClusterState, secret: str) -> Versioned[JoinToken] | None:
-    found = state.tables[JOIN_TOKENS].objects.get(_hashed(secret)[:ID_DIGITS])
-    return found if found and hmac.compare_digest(found.value.secret_hash, _hashed(secret)) else None
+    """Return the stored join token that matches a secret, or None."""
+    token = state.tables[JOIN_TOKENS].objects.get(_hashed(secret)[:ID_DIGITS])
+    return token if token and hmac.compare_digest(token.value.secret_hash, _hashed(secret)) else None
 
 
 def why_invalid(token: JoinToken, state: ClusterState, trusted: TrustedNodes, now: float) -> str:
-    """Completes "the token is …"; empty for one that works."""
+    """Return why a token is invalid, worded to follow "the token is", or an empty string if it is valid."""
     reasons = {
         "revoked": token.is_revoked,
         "known to a removed node": any(trusted.role_of(node) is None for node in token.used_by),

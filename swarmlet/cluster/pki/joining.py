@@ -1,11 +1,11 @@
-"""The three messages of a join, and how each side judges the other.
+"""The messages of the join protocol, and their validation on both sides.
 
-1. The voter greets with its certificate, the roots, its time and a nonce. The host checks them against its token.
-2. The host sends its id, name, keys and the token's secret, and signs them together with the nonce.
-3. The voter answers with a certificate and whom to trust, or with a refusal.
+1. The voter sends its certificate, the roots, its time and a nonce. The host checks them against its token.
+2. The host sends its ID, name, keys and the token's secret, signed together with the nonce.
+3. The voter responds with a trust bundle or a refusal.
 
-A member needs no token until its certificate ends. So a join can be repeated, and a node that was away during a
-rotation catches up the same way. Decision record 0166.
+A member needs no token until its certificate expires. A join can therefore be repeated, which is also how a node
+catches up after missing a CA rotation.
 """
 
 import time
@@ -45,26 +45,30 @@ RECOVER = "if all nodes' certificates have ended, run `swarmlet cluster ca recov
 
 
 class JoinRefused(SwarmletError):
-    """One side does not accept the other. Asking again changes nothing."""
+    """One side of a join rejected the other. Retrying will not help."""
 
 
 class JoinGreeting(Frozen):
+    """The server's first message in a join, which proves the cluster's identity."""
+
     cluster: str = Field(pattern=NAME_PATTERN)
     certificate: str
     roots: tuple[str, ...]
     now: float = Field(ge=0, lt=2**36)
     nonce: str
     voters: tuple[Address, ...] = ()
-    """From a worker: whom to ask instead."""
+    """Set by a worker: the voters to contact instead."""
 
 
 class JoinRequest(Frozen):
+    """A host's signed request to join the cluster."""
+
     node: NodeId = Field(pattern="^[0-9a-f]{16}$")
     name: str = Field(pattern=NAME_PATTERN)
     keys: PublicKeys
     secret: str = Field(default="", repr=False)
     has_log: bool = False
-    """Such a node must not bring its log into another cluster."""
+    """Whether the node has a Raft log, which it must not bring into another cluster."""
     relay_key: str = ""
     signature: str = ""
 
@@ -74,7 +78,7 @@ class JoinRequest(Frozen):
         return request.model_copy(update={"signature": key.sign(PURPOSE, request._text(nonce)).hex()})
 
     def check(self, nonce: str) -> None:
-        """Raises `JoinRefused`."""
+        """Validate the request's keys and signature. Raises `JoinRefused`."""
         check_keys(self.keys, self.relay_key)
         try:
             is_signed = is_signed_by(self.keys, PURPOSE, self._text(nonce), bytes.fromhex(self.signature))
@@ -88,74 +92,90 @@ class JoinRequest(Frozen):
 
 
 class JoinAnswer(Frozen):
+    """The response to a join request: a trust bundle or an error."""
+
     bundle: TrustBundle | None = None
     problem: str = ""
     is_final: bool = False
 
 
 def check_greeting(greeting: JoinGreeting, tls_key: str, roots: Sequence[str], now: float) -> NodeCertificate:
-    """Who has greeted. `tls_key` is the key that it proved in the handshake. Raises `JoinRefused`."""
+    """Verify the server's greeting and return its certificate. Raises `JoinRefused`.
+
+    `tls_key` is the key that the server proved possession of in the TLS handshake.
+    """
     try:
-        shown = verify_node(greeting.certificate, roots)
+        certificate = verify_node(greeting.certificate, roots)
     except UntrustedCertificate as error:
-        told = f"it is of another cluster, or the token is older than a rotation of the CA ({error})"
-        raise JoinRefused(told) from error
-    if shown.signing_key != tls_key:
+        message = f"it is of another cluster, or the token is older than a rotation of the CA ({error})"
+        raise JoinRefused(message) from error
+    if certificate.signing_key != tls_key:
         raise JoinRefused("it shows the certificate of another node")
     if abs(ahead_s := now - greeting.now) > CLOCK_SKEW_S:
         raise JoinRefused(
             f"this host's clock is {abs(ahead_s) / DAY_S:.0f} days {'ahead of' if ahead_s > 0 else 'behind'} "
-            f"{shown.name}'s ({day(now)} here, {day(greeting.now)} there): set the wrong one (timedatectl, or chrony)"
+            f"{certificate.name}'s ({day(now)} here, {day(greeting.now)} there): "
+            "set the wrong one (timedatectl, or chrony)"
         )
-    if not shown.is_valid_at(now):
-        raise JoinRefused(f"the certificate of {shown.name} is not valid on {day(now)}: {RECOVER}")
-    return shown
+    if not certificate.is_valid_at(now):
+        raise JoinRefused(f"the certificate of {certificate.name} is not valid on {day(now)}: {RECOVER}")
+    return certificate
 
 
 def check_keys(keys: PublicKeys, relay_key: str) -> None:
-    """A bad key in the log would break every later use of it. Raises `JoinRefused`."""
+    """Validate a node's public keys, since a malformed stored key would break every later use.
+
+    Raises `JoinRefused`.
+    """
     try:
         curve_key(keys.signing)
         curve_key(relay_key)
-        for each in (keys.wrapping, keys.link):
-            wrap_for(keys.model_copy(update={"wrapping": each}), PURPOSE, b"")
-        if any(b64encode(b64decode(each)[:POINT_BYTES]).decode() != each for each in (*dict(keys).values(), relay_key)):
+        for key in (keys.wrapping, keys.link):
+            wrap_for(keys.model_copy(update={"wrapping": key}), PURPOSE, b"")
+        if any(
+            b64encode(b64decode(encoded)[:POINT_BYTES]).decode() != encoded
+            for encoded in (*dict(keys).values(), relay_key)
+        ):
             raise ValueError("a key has one spelling, or a copy of it would pass for another key")
     except ValueError as error:
         raise JoinRefused("the node's keys are malformed") from error
 
 
 def member_asking(request: JoinRequest, trusted: TrustedNodes) -> NodeIdentity | None:
-    """None for a new node. Raises `JoinRefused`."""
-    known = trusted.identities.get(request.node)
-    if known is not None and (known.keys, known.name) != (request.keys, request.name):
+    """Return the existing identity of the joining node, or None if it is new. Raises `JoinRefused`."""
+    identity = trusted.identities.get(request.node)
+    if identity is not None and (identity.keys, identity.name) != (request.keys, request.name):
         raise JoinRefused(f"the id {request.node} belongs to a node with other keys or another name: {AS_NEW}")
-    if known is not None and known.is_removed:
+    if identity is not None and identity.is_removed:
         raise JoinRefused(f"node {request.name} was removed from the cluster: {AS_NEW}")
-    return known
+    return identity
 
 
 def has_certificate(state: ClusterState, node: NodeId, now: float) -> bool:
+    """Return whether a node has an unexpired certificate on record."""
     in_use = state.tables[NODE_CERTIFICATES].objects.get(node)
     return in_use is not None and now < in_use.value.ends_at
 
 
 def admission(state: ClusterState, vault: Vault, request: JoinRequest, now: float) -> Transaction:
-    """Spends a use of the token on a new node, or on a member whose certificate has ended. Raises `JoinRefused`."""
+    """Build the transaction that spends one token use on a new node or a member with an expired certificate.
+
+    Raises `JoinRefused`.
+    """
     trusted = TrustedNodes.of(state)
-    known, token = member_asking(request, trusted), find_token(state, request.secret)
-    if known is None and request.has_log:
+    member, token = member_asking(request, trusted), find_token(state, request.secret)
+    if member is None and request.has_log:
         raise JoinRefused(f"node {request.name} holds a log and is no member of this cluster: {AS_NEW}")
-    if known is not None and not request.secret:
+    if member is not None and not request.secret:
         raise JoinRefused("this node's certificate has ended: stop its agent and run `swarmlet join` with a new token")
     if token is None:
         raise JoinRefused(f"the token is unknown: {NEW_TOKEN}")
     if reason := why_invalid(token.value, state, trusted, now):
         raise JoinRefused(f"the token is {reason}: {NEW_TOKEN}")
     in_use = CertificateInUse(node=request.node, root=signing_root(state).id, ends_at=int(now + LIFE_S))
-    spent = token.changed(f"node {request.name} joins", used_by=(*token.value.used_by, request.node))
-    spent = spent.plus(write(in_use, state.tables[NODE_CERTIFICATES].objects.get(request.node)))
-    if known is None:
+    transaction = token.changed(f"node {request.name} joins", used_by=(*token.value.used_by, request.node))
+    transaction = transaction.plus(write(in_use, state.tables[NODE_CERTIFICATES].objects.get(request.node)))
+    if member is None:
         role, labels = token.value.role, token.value.labels
         new = NodeIdentity(
             node=request.node,
@@ -165,14 +185,14 @@ def admission(state: ClusterState, vault: Vault, request: JoinRequest, now: floa
             labels=labels,
             relay_key=request.relay_key,
         )
-        return spent.plus(registration(state, vault, new))
-    if known.role is NodeRole.VOTER and token.value.role is not NodeRole.VOTER:
+        return transaction.plus(registration(state, vault, new))
+    if member.role is NodeRole.VOTER and token.value.role is not NodeRole.VOTER:
         raise JoinRefused(f"node {request.name} is a voter: it needs a token made with --role voter")
-    return spent
+    return transaction
 
 
 def registration(state: ClusterState, vault: Vault, new: NodeIdentity) -> Transaction:
-    """Raises `JoinRefused`."""
+    """Build the transaction that registers a new node's identity. Raises `JoinRefused`."""
     for other in TrustedNodes.of(state).identities.values():
         if other.name == new.name and not other.is_removed:
             raise JoinRefused(
@@ -186,5 +206,6 @@ def registration(state: ClusterState, vault: Vault, new: NodeIdentity) -> Transa
     return reduce(Transaction.plus, [*steps, shared] if shared else steps)
 
 
-def day(moment: float) -> str:
-    return time.strftime("%Y-%m-%d", time.gmtime(moment))
+def day(timestamp: float) -> str:
+    """Format a Unix time as YYYY-MM-DD in UTC."""
+    return time.strftime("%Y-%m-%d", time.gmtime(timestamp))

@@ -1,4 +1,4 @@
-"""What is due: a node's renewal, an alarm, and the leader's next change of the authority."""
+"""Decisions about certificate renewal, expiry warnings and CA maintenance."""
 
 from collections.abc import Collection
 
@@ -13,44 +13,57 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 
 TOKENS_KEPT_S = DAY_S
-"""After its end, so that whoever comes late hears why."""
+"""How long an expired token is kept, so that late users get a specific error."""
 
 
-def is_due(shown: NodeCertificate, trusted: TrustedNodes, signing_root: str, now: float) -> bool:
-    is_old = now >= shown.signed_at + RENEW_AFTER_S or not shown.is_valid_at(now)
-    return is_old or shown.root != signing_root or shown.role is not trusted.role_of(shown.node)
+def is_due(certificate: NodeCertificate, trusted: TrustedNodes, signing_root: str, now: float) -> bool:
+    """Return whether a node certificate needs renewal because of its age, its root or a changed role."""
+    is_old = now >= certificate.signed_at + RENEW_AFTER_S or not certificate.is_valid_at(now)
+    return is_old or certificate.root != signing_root or certificate.role is not trusted.role_of(certificate.node)
 
 
-def own_alarm(shown: NodeCertificate, now: float) -> str:
-    if now > shown.ends_at:
+def own_alarm(certificate: NodeCertificate, now: float) -> str:
+    """Return a warning about this node's certificate validity, or an empty string."""
+    if now > certificate.ends_at:
         return (
-            f"this node's certificate ended on {day(shown.ends_at)} and its clock says {day(now)}: "
+            f"this node's certificate ended on {day(certificate.ends_at)} and its clock says {day(now)}: "
             f"if the clock is wrong, set it; {RECOVER}"
         )
-    if not shown.is_valid_at(now):
-        return f"this node's clock says {day(now)}, before its certificate of {day(shown.signed_at)}: set the clock"
-    if now > shown.signed_at + ALARM_AFTER_S:
-        return f"this node's certificate was not renewed and ends on {day(shown.ends_at)}"
+    if not certificate.is_valid_at(now):
+        return (
+            f"this node's clock says {day(now)}, before its certificate of {day(certificate.signed_at)}: set the clock"
+        )
+    if now > certificate.signed_at + ALARM_AFTER_S:
+        return f"this node's certificate was not renewed and ends on {day(certificate.ends_at)}"
     return ""
 
 
-def alarms(state: ClusterState, trusted: TrustedNodes, own: NodeId, now: float) -> list[str]:
-    """Of the other nodes, also of those that are away."""
+def alarms(state: ClusterState, trusted: TrustedNodes, local_node: NodeId, now: float) -> list[str]:
+    """Return warnings about other nodes, including offline ones, whose certificates are overdue for renewal."""
     in_use = state.tables[NODE_CERTIFICATES].objects
-    others = (each for each in trusted.identities.values() if each.node != own and not each.is_removed)
+    others = (
+        identity for identity in trusted.identities.values() if identity.node != local_node and not identity.is_removed
+    )
     return [
-        f"the certificate of {each.name} was not renewed and is valid until {day(ends_at)}: "
-        f"start its agent, or run `swarmlet node rm {each.name}`"
-        for each in others
-        if each.node in in_use and now > (ends_at := in_use[each.node].value.ends_at) - LIFE_S + ALARM_AFTER_S
+        f"the certificate of {identity.name} was not renewed and is valid until {day(ends_at)}: "
+        f"start its agent, or run `swarmlet node rm {identity.name}`"
+        for identity in others
+        if identity.node in in_use and now > (ends_at := in_use[identity.node].value.ends_at) - LIFE_S + ALARM_AFTER_S
     ]
 
 
 def next_change(state: ClusterState, vault: Vault, awaited: Collection[NodeId], now: float) -> Transaction | None:
-    """`awaited`: the nodes that must have renewed before a root retires."""
+    """Return the next CA maintenance transaction: rotate an exposed root, retire an old one, or delete a token.
+
+    `awaited` holds the nodes that must renew before a root is retired.
+    """
     if not (roots := roots_of(state)):
         return None
     if is_exposed(roots[0].value):
         return new_root(state, vault, now)
-    ended = (each for each in state.tables[JOIN_TOKENS].objects.values() if now > each.value.ends_at + TOKENS_KEPT_S)
-    return retirement(state, awaited, now) or next((each.deleted("forget an old join token") for each in ended), None)
+    expired = (
+        token for token in state.tables[JOIN_TOKENS].objects.values() if now > token.value.ends_at + TOKENS_KEPT_S
+    )
+    return retirement(state, awaited, now) or next(
+        (token.deleted("forget an old join token") for token in expired), None
+    )

@@ -1,7 +1,7 @@
-"""A node's own private keys, which never leave its data directory: one signs, the other opens what is wrapped for it.
+"""A node's private keys for signing and key unwrapping. They never leave its data directory.
 
-Each use names its purpose, so that what was signed or wrapped for one is worthless for another.
-Signatures are ECDSA P-256 with SHA-256; wrapping is HPKE (RFC 9180, base mode) with X25519 and AES-256-GCM.
+Every use is labeled with a purpose for domain separation. Signatures are ECDSA P-256 with SHA-256; wrapping is HPKE
+(RFC 9180, base mode) with X25519 and AES-256-GCM.
 """
 
 import hmac
@@ -27,23 +27,25 @@ WRAPPING = hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_G
 
 
 class BadNodeKey(SwarmletError):
-    """The key's file can't be used."""
+    """The node key file is unreadable, corrupt or accessible to other users."""
 
 
 class NotForThisNode(SwarmletError):
-    """Something was wrapped for another key or purpose, or was changed since."""
+    """Wrapped data was encrypted for another key or purpose, or was modified."""
 
 
 class NodeKey:
+    """A node's signing and wrapping keys, and the keys derived from them."""
+
     def __init__(self, signing: ec.EllipticCurvePrivateKey, wrapping: X25519PrivateKey) -> None:
         self.signing, self.wrapping = signing, wrapping
         self.link = X25519PrivateKey.from_private_bytes(
             hmac.digest(wrapping.private_bytes_raw(), _label("links"), "sha256")
         )
-        """For the traffic process and the kernel. It tells nothing of the key that it is derived from."""
+        """The WireGuard key, for the data plane and the kernel. It reveals nothing about the key it is derived from."""
         seed = hmac.digest(wrapping.private_bytes_raw(), _label("relays"), "sha512")
         self.relay = ec.derive_private_key(int.from_bytes(seed) % (CURVE.group_order - 1) + 1, CURVE)
-        """Likewise, for the TLS of relays (FIPS 186-5, A.2.1)."""
+        """The derived TLS key for relays (FIPS 186-5, A.2.1)."""
         self.public_relay = _point_of(self.relay)
         self.public = PublicKeys(
             signing=_point_of(signing),
@@ -53,11 +55,12 @@ class NodeKey:
 
     @classmethod
     def generate(cls) -> Self:
+        """Generate new random keys."""
         return cls(ec.generate_private_key(CURVE), X25519PrivateKey.generate())
 
     @classmethod
     def load_or_make(cls, data_dir: Path) -> Self:
-        """Raises `BadNodeKey`."""
+        """Load the keys from a data directory, generating them if they are missing. Raises `BadNodeKey`."""
         path = data_dir / NODE_KEY_FILE
         try:
             if not path.exists():
@@ -73,10 +76,11 @@ class NodeKey:
             raise BadNodeKey(f"{path} is damaged: remove this node from the cluster and join it again") from error
 
     def sign(self, purpose: str, message: bytes) -> bytes:
+        """Sign a message for the given purpose."""
         return self.signing.sign(_label(purpose) + message, SIGNATURE)
 
     def unwrap(self, purpose: str, wrapped: bytes) -> bytes:
-        """Raises `NotForThisNode`."""
+        """Decrypt data that was wrapped for this node and purpose. Raises `NotForThisNode`."""
         try:
             return WRAPPING.decrypt(wrapped, self.wrapping, _label(purpose))
         except (InvalidTag, ValueError) as error:
@@ -88,11 +92,12 @@ class NodeKey:
 
 
 def curve_key(point: str) -> ec.EllipticCurvePublicKey:
-    """Raises `ValueError` for what is no key."""
+    """Parse a base64 P-256 point into a public key. Raises `ValueError`."""
     return ec.EllipticCurvePublicKey.from_encoded_point(CURVE, b64decode(point))
 
 
 def is_signed_by(keys: PublicKeys, purpose: str, message: bytes, signature: bytes) -> bool:
+    """Return whether a signature is valid for a node's keys, a purpose and a message."""
     try:
         curve_key(keys.signing).verify(signature, _label(purpose) + message, SIGNATURE)
     except InvalidSignature:
@@ -101,7 +106,7 @@ def is_signed_by(keys: PublicKeys, purpose: str, message: bytes, signature: byte
 
 
 def wrap_for(keys: PublicKeys, purpose: str, secret: bytes) -> bytes:
-    """Raises `ValueError` for what is no key."""
+    """Encrypt a secret for a node's wrapping key. Raises `ValueError` if the key is malformed."""
     return WRAPPING.encrypt(secret, X25519PublicKey.from_public_bytes(b64decode(keys.wrapping)), _label(purpose))
 
 

@@ -1,12 +1,9 @@
-"""Which of the peers with a valid certificate may have a connection. Pure; the traffic process has it too.
+"""Authorization of peers that present a valid certificate. Pure, and also used by the data plane.
 
-Rules:
-- A removed node may not.
-- A known node has to show the key of its identity. A former voter can sign any certificate, but has no other's key.
-- An unknown node may, since this node's log may be behind: unless a former voter can still sign certificates.
-- The same holds for a traffic process and the node's relay key.
-
-Decision record 0168.
+- Removed nodes are rejected.
+- A known node must present its registered key. A former voter can sign any certificate, but has no other node's key.
+- Unknown nodes are accepted, because the local log may lag, unless a former voter can still sign certificates.
+- The same rules apply to a data plane and its node's relay key.
 """
 
 from collections.abc import Mapping
@@ -19,6 +16,8 @@ RELAY_SUFFIX = "/relay"
 
 
 class Barred(StrEnum):
+    """The reason why a peer with a valid certificate is rejected."""
+
     REMOVED = "was removed from the cluster"
     OTHER_KEY = "shows another key than the one it joined with"
     UNKNOWN = "is not known here"
@@ -31,18 +30,21 @@ def relay_id(node: NodeId) -> NodeId:
 
 
 class PeerGate(NamedTuple):
+    """The member keys and removed nodes that decide which peers may connect."""
+
     removed: tuple[NodeId, ...] = ()
     keys: Mapping[NodeId, str] = {}
     """`PublicKeys.signing` of all members, and their relay keys."""
     takes_unknown: bool = True
 
     def bars(self, node: NodeId, signing_key: str) -> Barred | None:
-        """`signing_key`: of its certificate."""
+        """Return why an agent with this certificate key is rejected, or None if it is allowed."""
         if node in self.removed:
             return Barred.REMOVED
         return Barred.UNKNOWN if node.endswith(RELAY_SUFFIX) else self._bars_key(node, signing_key)
 
     def bars_relays(self, node: NodeId, relay_key: str) -> Barred | None:
+        """Return why a data plane with this relay key is rejected, or None if it is allowed."""
         return Barred.REMOVED if node in self.removed else self._bars_key(relay_id(node), relay_key)
 
     def _bars_key(self, node: NodeId, signing_key: str) -> Barred | None:

@@ -1,10 +1,9 @@
-"""What a TLS connection between agents shows and demands. `identity.credentials` says by which certificates.
+"""TLS contexts and peer identification for mTLS between nodes.
 
-Rules:
-- TLS 1.3 only; both sides must show a certificate of the cluster's authorities, and no other authority is trusted.
-- A certificate names its node in a URI (`swarmlet:node:ID`). What a peer is, is what it says; never its address.
+- Only TLS 1.3 is allowed. Both sides must present a certificate from the cluster CA; no other CA is trusted.
+- A peer is identified by the URI in its certificate (`swarmlet:node:ID`), never by its address.
 
-Nothing here signs or reads certificates: the traffic process gets them made, and does without the library.
+This module avoids the `cryptography` library, so that the data plane need not load it.
 """
 
 import os
@@ -17,59 +16,63 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 
 CALLS, RELAYS = "swarmlet-calls", "swarmlet-relays"
-"""What a connection is for. Whoever speaks `mux` says it by ALPN (RFC 7301); its own hello then agrees on a version."""
+"""ALPN protocol names (RFC 7301). The `mux` handshake then negotiates a version."""
 JOIN = "swarmlet-join"
-"""A host without a certificate asks for one (`transport.join_stream`)."""
+"""ALPN name used by a host that has no certificate yet (`transport.join_stream`)."""
 RELAY_ROLE = "relay"
-"""In the certificate of a traffic process, which is good for relays only. Decision record 0203."""
+"""The role in a data plane certificate, which is valid for relays only."""
 NODE_URI_PREFIX = "swarmlet:node:"
 P256_KEY_INFO = bytes.fromhex("301306072a8648ce3d020106082a8648ce3d03010703420004")
-"""How a certificate's key begins where it is an uncompressed point of P-256 (RFC 5480, 2)."""
+"""DER prefix of a public key that is an uncompressed P-256 point (RFC 5480, 2)."""
 FIELDS_BEFORE_KEY = 6
 """Version, serial number, algorithm, issuer, validity, subject (RFC 5280, 4.1)."""
 
 
 class UnknownPeer(SwarmletError):
-    """The other side of a connection shows no certificate that names a node, or speaks nothing that is known here."""
+    """The peer presented no node certificate or negotiated no supported protocol."""
 
 
 class Proof(NamedTuple):
-    """What the other end of a connection has shown."""
+    """The identity and protocol that a peer established in the TLS handshake."""
 
     node: NodeId
     protocol: str
-    """What the connection is for."""
+    """The negotiated ALPN protocol."""
     role: str = ""
-    """A `NodeRole` or `RELAY_ROLE`, as its certificate says."""
+    """A `NodeRole` or `RELAY_ROLE`, from the certificate."""
     signing_key: str = ""
-    """Its certificate's key, as `PublicKeys.signing`."""
+    """The certificate's public key, in the format of `PublicKeys.signing`."""
 
 
 class PeerContexts:
-    """Read them for each connection: they are renewed."""
+    """The SSL contexts for peer connections. Read them for each connection, because renewal replaces them."""
 
     gate = PeerGate()
 
     def __init__(self, chain_pem: bytes, trusted_pem: bytes) -> None:
-        """A certificate with its key, and the authorities that others' must be of."""
+        """Build contexts from a certificate chain with its key, and the trusted CA certificates."""
         self.use(chain_pem, trusted_pem)
 
     def bars(self, proof: Proof) -> Barred | None:
+        """Return why a peer is rejected for its negotiated protocol, or None if it is allowed."""
         if proof.role != RELAY_ROLE:
             return self.gate.bars(proof.node, proof.signing_key)
         return Barred.RELAYS_ONLY if proof.protocol == CALLS else self.gate.bars_relays(proof.node, proof.signing_key)
 
     def bars_calls(self, proof: Proof) -> Barred | None:
-        """Whatever protocol a server has chosen: older releases of OpenSSL take one that the client did not offer."""
+        """Return why a peer is rejected for RPC, or None if it is allowed.
+
+        The negotiated protocol is ignored, because older OpenSSL versions accept one that the client did not offer.
+        """
         return self.bars(proof._replace(protocol=CALLS))
 
     @property
     def relay_pem(self) -> tuple[bytes, bytes]:
-        """As `pem`, for a traffic process."""
+        """The data plane's (certificate chain with key, trusted roots) in PEM."""
         return self.pem
 
     def use(self, chain_pem: bytes, trusted_pem: bytes) -> None:
-        """From the next connection on."""
+        """Replace the certificate and trusted roots for future connections."""
         self.pem = chain_pem, trusted_pem
         self.server_context = _context(ssl.PROTOCOL_TLS_SERVER, chain_pem, trusted_pem)
         self.client_context = _context(ssl.PROTOCOL_TLS_CLIENT, chain_pem, trusted_pem)
@@ -80,7 +83,7 @@ class PeerContexts:
 
 
 def proof_of(connection: ssl.SSLObject | ssl.SSLSocket) -> Proof:
-    """Raises `UnknownPeer`."""
+    """Extract the peer's identity and protocol from a TLS connection. Raises `UnknownPeer`."""
     node = peer_node_id(connection)
     role = _subject_attribute(connection, "organizationalUnitName")
     signing_key = signing_key_in(connection.getpeercert(binary_form=True) or b"")
@@ -88,7 +91,7 @@ def proof_of(connection: ssl.SSLObject | ssl.SSLSocket) -> Proof:
 
 
 def peer_node_id(connection: ssl.SSLObject | ssl.SSLSocket) -> NodeId:
-    """Which node is at the other end, by its verified certificate. Raises `UnknownPeer`."""
+    """Return the node ID in the peer's verified certificate. Raises `UnknownPeer`."""
     certificate = connection.getpeercert() or {}
     names = certificate.get("subjectAltName", ())
     for kind, value in names if isinstance(names, tuple) else ():
@@ -98,7 +101,7 @@ def peer_node_id(connection: ssl.SSLObject | ssl.SSLSocket) -> NodeId:
 
 
 def spoken_protocol(connection: ssl.SSLObject | ssl.SSLSocket) -> str:
-    """`CALLS` or `RELAYS`. Raises `UnknownPeer`."""
+    """Return the negotiated ALPN protocol, `CALLS` or `RELAYS`. Raises `UnknownPeer`."""
     protocol = connection.selected_alpn_protocol()
     if protocol is None:
         raise UnknownPeer("the peer speaks no protocol of this release")
@@ -106,7 +109,7 @@ def spoken_protocol(connection: ssl.SSLObject | ssl.SSLSocket) -> str:
 
 
 def signing_key_in(certificate_der: bytes) -> str:
-    """The key of a well-formed certificate as a compressed point in base64; empty where it is not of P-256."""
+    """Extract a well-formed certificate's key as a compressed point in base64; empty if it is not P-256."""
     fields, _ = _der_value(_der_value(certificate_der)[0])
     for _field in range(FIELDS_BEFORE_KEY):
         _, fields = _der_value(fields)
@@ -117,7 +120,7 @@ def signing_key_in(certificate_der: bytes) -> str:
 
 
 def _der_value(der: bytes) -> tuple[bytes, bytes]:
-    """The content of the first value, and what follows it."""
+    """Split DER data into the content of its first value and the remaining bytes."""
     length, start = int.from_bytes(der[1:2]), 2
     if length & 0x80:
         start += length & 0x7F
@@ -133,7 +136,7 @@ def _subject_attribute(connection: ssl.SSLObject | ssl.SSLSocket, attribute: str
 def _context(protocol: int, chain_pem: bytes, trusted_pem: bytes) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # Node ids are compared by whoever dials; host names and addresses play no part.
+    # The dialer compares node IDs; host names and addresses are irrelevant.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(cadata=trusted_pem.decode())
@@ -145,7 +148,7 @@ def _context(protocol: int, chain_pem: bytes, trusted_pem: bytes) -> ssl.SSLCont
 
 
 def load_chain(context: ssl.SSLContext, chain_pem: bytes) -> None:
-    """OpenSSL's binding reads chains from files only; an anonymous one in memory keeps the key off the disk."""
+    """Load a PEM chain and key into an SSL context. `ssl` only reads files, so a memfd keeps the key off the disk."""
     descriptor = os.memfd_create("leaf")
     try:
         os.write(descriptor, chain_pem)

@@ -1,9 +1,8 @@
-"""The roots in the log, and their rotation.
+"""Root CA lookup and rotation.
 
-Rules:
 - A rotation adds a root, which signs from then on. Every node then renews its certificate.
-- An older root retires when its overlap is over and no live node shows a certificate of it.
-- A root whose key a former holder of the data key may know is replaced without overlap.
+- An old root is retired when its overlap period has ended and no live node uses a certificate from it.
+- A root whose key may be known to a former holder of the data key is replaced without overlap.
 """
 
 from collections.abc import Collection
@@ -19,53 +18,63 @@ from swarmlet.model.transaction import Transaction, Versioned, write
 
 
 class AuthorityRefused(SwarmletError):
-    """The cluster's authority can't do that in its present state."""
+    """The cluster CA cannot perform the operation in its current state."""
 
 
 def roots_of(state: ClusterState) -> list[Versioned[RootCa]]:
-    """The one that signs comes first."""
-    return sorted(state.tables[ROOTS].objects.values(), key=lambda each: -each.value.number)
+    """Return the cluster's root CAs, newest first. The first one signs."""
+    return sorted(state.tables[ROOTS].objects.values(), key=lambda root: -root.value.number)
 
 
 def signing_root(state: ClusterState) -> RootCa:
-    """Raises `AuthorityRefused`."""
+    """Return the root CA that signs new certificates. Raises `AuthorityRefused`."""
     if not (roots := roots_of(state)):
         raise AuthorityRefused("this node has not received the cluster's CA yet: try again")
     return roots[0].value
 
 
 def signer_of(state: ClusterState, vault: Vault) -> ClusterCa:
-    """Raises `AuthorityRefused`; and `SecretLost` on a node without the data key."""
+    """Decrypt the signing root's key and return the CA.
+
+    Raises `AuthorityRefused`, or `SecretLost` on a node without the data key.
+    """
     root = signing_root(state)
     return ClusterCa(root.certificate, vault.open(state, root.private_key), root.cross_signed)
 
 
 def new_root(state: ClusterState, vault: Vault, now: float, overlap_s: float = 0.0) -> Transaction:
-    """The first root, or the next. The vault must be ready to seal (`Vault.needs`)."""
+    """Build the transaction that creates a root CA and schedules the retirement of older ones.
+
+    The vault must have a usable data key (`Vault.needs`).
+    """
     older = roots_of(state)
-    made = ClusterCa.generate(signer_of(state, vault) if older else None)
-    sealed = vault.seal(state, made.private_key)
+    authority = ClusterCa.generate(signer_of(state, vault) if older else None)
+    encrypted_key = vault.seal(state, authority.private_key)
     root = RootCa(
-        id=made.id,
+        id=authority.id,
         number=older[0].value.number + 1 if older else 1,
-        certificate=made.certificate,
-        cross_signed=made.cross_signed,
-        private_key=sealed,
-        first_sealed_by=sealed.by,
+        certificate=authority.certificate,
+        cross_signed=authority.cross_signed,
+        private_key=encrypted_key,
+        first_sealed_by=encrypted_key.by,
         made_at=now,
     )
     end = now + overlap_s
-    retiring = (each.changed(retires_at=min(each.value.retires_at or end, end)) for each in older)
+    retiring = (old_root.changed(retires_at=min(old_root.value.retires_at or end, end)) for old_root in older)
     return reduce(Transaction.plus, retiring, write(root, None, f"make root {root.id} of the certificate authority"))
 
 
 def is_exposed(root: RootCa) -> bool:
+    """Return whether a former holder of the data key may know this root's private key."""
     return root.private_key.by != root.first_sealed_by
 
 
 def retirement(state: ClusterState, live: Collection[NodeId], now: float) -> Transaction | None:
-    shown = {each.value.root for node, each in state.tables[NODE_CERTIFICATES].objects.items() if node in live}
+    """Build the transaction that deletes an old root that is due and unused, or return None."""
+    roots_in_use = {
+        record.value.root for node, record in state.tables[NODE_CERTIFICATES].objects.items() if node in live
+    }
     for root in roots_of(state)[1:]:
-        if (root.value.retires_at or now) <= now and root.value.id not in shown:
+        if (root.value.retires_at or now) <= now and root.value.id not in roots_in_use:
             return root.deleted(f"retire root {root.value.id} of the certificate authority")
     return None

@@ -1,4 +1,4 @@
-"""Limits, results and the replay window of encrypted datagrams (`gossip.pair_seal`)."""
+"""Limits, result types and replay protection for encrypted gossip datagrams (`gossip.pair_seal`)."""
 
 from enum import StrEnum
 
@@ -10,38 +10,38 @@ NONCE_SIZE_BYTES = 12
 TAG_SIZE_BYTES = 16
 COUNTER_MAX = (1 << 32) - 1
 SESSION_S = 86_400.0
-"""A session's milliseconds fit four bytes with much to spare."""
+"""Session lifetime. In milliseconds it fits easily in four bytes."""
 LATE_S = 10.0
-"""A lost datagram that somebody recorded may still be brought for so long, and no longer."""
+"""Maximum datagram age, which limits the replay of a recorded datagram that never arrived."""
 REPEATED_MAX = 4
-"""Payloads to one address: a probe and the news that followed it at once."""
+"""Maximum payloads kept for resending to one address: a probe and the updates right after it."""
 REPEATABLE_S = 1.0
-"""A payload is repeated only for so long: whoever waited for an answer has done something else by then."""
+"""Payloads older than this are not resent, because the sender has stopped waiting for a response."""
 WINDOW_SIZE = 1024
-"""How far datagrams may overtake each other."""
+"""Maximum reordering distance, in datagrams."""
 FULL = (1 << WINDOW_SIZE) - 1
 
 
 class DropReason(StrEnum):
-    """Why a datagram was not taken."""
+    """The reason why an incoming gossip datagram was dropped."""
 
     MALFORMED = "malformed"
-    """Shorter than any, of an unknown kind, or with a body that its kind doesn't have."""
+    """Too short, of an unknown kind, or with a body that is invalid for its kind."""
     FOREIGN_VERSION = "foreign_version"
     FOREIGN = "foreign"
-    """It fails authentication: it is from another cluster, or damaged."""
+    """Authentication failed: it is from another cluster or corrupt."""
     REPLAYED = "replayed"
     UNPROVEN = "unproven"
-    """Its sender has not yet shown that it lives; it was asked to."""
+    """The sender has not yet passed a liveness challenge; one was sent."""
     REMOVED = "removed"
     THROTTLED = "throttled"
 
 
 class ReplayWindow:
-    """Which datagrams of one session were taken already, and which are too old to be told from those.
+    """A sliding anti-replay window for one session, as in IPsec (RFC 4303, section 3.4.3).
 
-    One above the highest counter is new; one among the `WINDOW_SIZE` below it is taken once; anything older is refused,
-    seen or not. It begins full: what was sent before it is not taken. Source: IPsec (RFC 4303, section 3.4.3).
+    A counter above the highest is accepted, one within `WINDOW_SIZE` below it is accepted once, and older ones are
+    rejected. The window starts full, so datagrams sent before it was created are rejected.
     """
 
     __slots__ = ("_highest", "_seen")
@@ -49,10 +49,10 @@ class ReplayWindow:
     def __init__(self, highest: int) -> None:
         self._highest = highest
         self._seen = FULL
-        """Bit i: whether `highest - i` was taken."""
+        """Bit i is set if `highest - i` was accepted."""
 
     def admits(self, counter: int) -> bool:
-        """Whether it is new; from then on it is not."""
+        """Return whether a counter is new, and mark it as seen."""
         ahead = counter - self._highest
         if ahead > 0:
             self._seen = ((self._seen << ahead) | 1) & FULL if ahead < WINDOW_SIZE else 1
@@ -65,12 +65,12 @@ class ReplayWindow:
 
 
 class Opened(Struct, frozen=True):
-    """`payload` is what to act on; `answers` go back to where the datagram came from, each a sealed datagram."""
+    """The result of decrypting a datagram: a payload or a drop reason, plus encrypted replies to send."""
 
     payload: bytes | None = None
     refusal: DropReason | None = None
     answers: tuple[bytes, ...] = ()
     answers_to: Address | None = None
-    """Where they go instead."""
+    """Destination of the replies, if it is not the datagram's source."""
     sender: NodeId | None = None
-    """Of the payload."""
+    """The node that sent the payload."""

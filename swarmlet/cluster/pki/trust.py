@@ -1,6 +1,6 @@
-"""Whom this node trusts at the moment. Whatever decides about a peer asks here.
+"""The set of node identities that this node currently trusts, used for all decisions about peers.
 
-It is not read from the log alone: a node has to judge peers before it has the log.
+It cannot come from the Raft log alone, because a node must authorize peers before it has the log.
 """
 
 from collections.abc import Iterable, Mapping
@@ -14,26 +14,32 @@ from swarmlet.model.state import ClusterState
 
 
 class TrustedNodes(Struct, frozen=True):
+    """The registered node identities, including removed nodes."""
+
     identities: Mapping[NodeId, NodeIdentity] = {}
 
     @classmethod
     def of(cls, state: ClusterState) -> "TrustedNodes":
-        identities = {each.value.node: each.value for each in state.tables[IDENTITIES].objects.values()}
+        """Collect the node identities from the cluster state."""
+        identities = {stored.value.node: stored.value for stored in state.tables[IDENTITIES].objects.values()}
         return cls(identities)
 
     def gate(self, roots: Iterable[str]) -> PeerGate:
-        """`roots`: those that this node trusts."""
-        removed = tuple(node for node, each in self.identities.items() if each.is_removed)
-        keys = {node: each.keys.signing for node, each in self.identities.items() if not each.is_removed}
+        """Build the peer authorizer for these identities and the roots that this node trusts."""
+        removed = tuple(node for node, identity in self.identities.items() if identity.is_removed)
+        keys = {node: identity.keys.signing for node, identity in self.identities.items() if not identity.is_removed}
         keys |= {relay_id(node): key for node in keys if (key := self.identities[node].relay_key)}
         return PeerGate(removed, keys, takes_unknown=not self.may_be_forged(roots))
 
     def may_be_forged(self, roots: Iterable[str]) -> bool:
-        """Whether a former voter can sign under one of these roots. Then only the record says who a node is."""
-        exposed = {root for each in self.identities.values() for root in each.knows_roots}
+        """Return whether a former voter can sign certificates with one of these roots.
+
+        If so, only the registered keys prove a node's identity.
+        """
+        exposed = {root for identity in self.identities.values() for root in identity.knows_roots}
         return not exposed.isdisjoint(map(root_digest, roots))
 
     def role_of(self, node: NodeId) -> NodeRole | None:
-        """None for a node that is removed or unknown."""
+        """Return a node's role, or None if it is removed or unknown."""
         identity = self.identities.get(node)
         return None if identity is None or identity.is_removed else identity.role

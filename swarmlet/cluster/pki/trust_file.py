@@ -1,6 +1,6 @@
-"""`trust.json` in the data directory: this node's certificate, and whom it trusts.
+"""The `trust.json` file in the data directory, which holds this node's certificate and its trusted roots and peers.
 
-A node has to judge peers before it has the log. The answer to its join seeds the file; later it follows the log.
+A node must authorize peers before it has the Raft log. The join response seeds the file, and later it tracks the log.
 """
 
 from pathlib import Path
@@ -19,44 +19,50 @@ RECOVERY_PURPOSE = "key of the root"
 
 
 class BadTrustFile(SwarmletError):
-    """The file can't be read or written."""
+    """The trust file cannot be read or written."""
 
 
 class CaRecovery(Frozen):
-    """Left by `swarmlet cluster ca recover`. Without a leader a voter can't apply its log, so it needs the root
-    at hand."""
+    """A temporary copy of the root CA, written by `swarmlet cluster ca recover`.
+
+    Without a leader, a voter cannot apply its log to get the root.
+    """
 
     until: float
     root: str
     cross_signed: tuple[str, ...]
     wrapped_key: str
-    """For this node's key, in base64."""
+    """The root's private key, wrapped for this node, in base64."""
 
 
 class TrustBundle(Frozen):
+    """A node's certificate, with the root CAs and node identities that it trusts."""
+
     revision: int = 0
-    """Of the store, when it said all this. An older state changes nothing here."""
+    """The store revision that the bundle reflects. Older states are ignored."""
     identities: tuple[NodeIdentity, ...] = ()
     roots: tuple[str, ...] = ()
-    """As PEM; the one that signs comes first."""
+    """PEM, signing root first."""
     certificate: str = ""
     """This node's chain, as PEM."""
     former_certificate: str = ""
     recovery: CaRecovery | None = None
 
     def following(self, state: ClusterState) -> Self:
+        """Return a copy with the revision, identities and roots of a cluster state."""
         trusted = TrustedNodes.of(state)
         return self.model_copy(
             update={
                 "revision": state.revision,
                 "identities": tuple(trusted.identities.values()),
-                "roots": tuple(each.value.certificate for each in roots_of(state)),
+                "roots": tuple(root.value.certificate for root in roots_of(state)),
             }
         )
 
     @property
     def trusted(self) -> TrustedNodes:
-        return TrustedNodes({each.node: each for each in self.identities})
+        """The bundle's node identities, indexed by node ID."""
+        return TrustedNodes({identity.node: identity for identity in self.identities})
 
 
 def load_trust(data_dir: Path) -> TrustBundle:
@@ -73,7 +79,7 @@ def load_trust(data_dir: Path) -> TrustBundle:
 
 
 def save_trust(data_dir: Path, bundle: TrustBundle) -> None:
-    """Raises `BadTrustFile`."""
+    """Write the trust bundle atomically. Raises `BadTrustFile`."""
     try:
         write_atomically(data_dir / TRUST_FILE, bundle.model_dump_json(exclude_defaults=True).encode())
     except OSError as error:

@@ -1,14 +1,11 @@
-"""Secrets in the log: encrypted under a data key, which is wrapped for each of its holders.
+"""Encryption of secrets at rest, with a data key that is wrapped for each of its holders.
 
-Rules:
-- AES-256-GCM, with a random nonce before each text. Sealed texts name their data key, and say nothing else.
-- The holders are the nodes with the role `voter`, and the recipients of backups. A worker holds no data key.
-- When a holder has gone, a new data key is made and all secrets are sealed anew (`tended`). Whoever has that holder's
-  key reads nothing that is written from then on.
-- A new voter waits until any holder has wrapped the data key for it (`shared`). Where no holder is left, since the log
-  was restored elsewhere, what is sealed is lost.
-
-Decision records 0133 and 0177.
+- Ciphertexts use AES-256-GCM with a random nonce. They reveal only the ID of their data key.
+- The holders are the nodes with the role `voter` and the backup recipients. Workers hold no data key.
+- When a holder is removed, a new data key is created and all secrets are re-encrypted (`tended`), so the former holder
+  cannot read later writes.
+- A new voter waits until a holder has wrapped the data key for it (`shared`). If no holder remains, as after a restore
+  on other hosts, the encrypted data is lost.
 """
 
 import secrets
@@ -31,13 +28,13 @@ from swarmlet.model.transaction import Transaction, Versioned, write
 
 ID_BYTES = 8
 SEALED_AT_ONCE = 16
-"""Objects in one transaction, which has 4 MiB at most; a secret's value may have 175 KB."""
+"""Objects re-encrypted per transaction. A transaction is limited to 4 MiB, and a secret can take 175 KB."""
 PURPOSE = "data key"
 DataKeys = Mapping[DataKeyId, Versioned[DataKey]]
 
 
 class SecretLost(SwarmletError):
-    """It was sealed when the cluster had other keys."""
+    """A secret cannot be decrypted because its data key is not available."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -46,6 +43,8 @@ class SecretLost(SwarmletError):
 
 
 class NoDataKey(SwarmletError):
+    """This node holds no data key, so it cannot encrypt or decrypt secrets."""
+
     def __init__(self) -> None:
         super().__init__("this node has no data key, so it seals and opens no secrets: ask a voter that has")
 
@@ -56,17 +55,17 @@ class _Holders(NamedTuple):
 
     @property
     def names(self) -> set[str]:
-        return {*(each.wrapping for each in self.nodes), *self.people}
+        return {*(node.wrapping for node in self.nodes), *self.people}
 
     def given(self, stored: DataKey, key: bytes) -> DataKey:
-        """The data key, wrapped for these holders too."""
-        lacking = (each for each in self.nodes if each.wrapping not in stored.for_nodes)
-        for_nodes = {each.wrapping: b64encode(wrap_for(each, PURPOSE, key)).decode() for each in lacking}
+        """Return the data key object with the key also wrapped for these holders."""
+        lacking = (node for node in self.nodes if node.wrapping not in stored.for_nodes)
+        for_nodes = {node.wrapping: b64encode(wrap_for(node, PURPOSE, key)).decode() for node in lacking}
         for_people = dict(stored.for_people)
-        for each in set(self.people) - for_people.keys():
+        for recipient in set(self.people) - for_people.keys():
             from swarmlet.cluster.pki.age import wrap_for_person
 
-            for_people[each] = wrap_for_person(each, key)
+            for_people[recipient] = wrap_for_person(recipient, key)
         return DataKey(
             id=stored.id,
             for_nodes=for_nodes | stored.for_nodes,
@@ -75,42 +74,46 @@ class _Holders(NamedTuple):
 
 
 class Vault:
+    """Encrypts and decrypts stored secrets, and manages the cluster's data keys."""
+
     def __init__(self, own: NodeKey | None = None) -> None:
-        """`own`: this node's key. Without it the vault opens only data keys passed to `learn`."""
+        """Create a vault with this node's key. Without one, it can use only data keys passed to `learn`."""
         self._own = own
         self._opened: dict[DataKeyId, bytes] = {}
 
     def open(self, state: ClusterState, sealed: Sealed) -> bytes:
-        """Raises `SecretLost`."""
+        """Decrypt a stored ciphertext. Raises `SecretLost`."""
         key = self._open_key(state, sealed.by)
         if key is None:
             raise SecretLost
         return decrypted(key, sealed.text)
 
     def is_lost(self, state: ClusterState, sealed: Sealed) -> bool:
+        """Return whether this vault lacks the data key for a ciphertext."""
         return self._open_key(state, sealed.by) is None
 
     def lost_keys(self, state: ClusterState) -> set[DataKeyId]:
-        """The data keys that no node opens. A worker can tell that, too."""
+        """Return the IDs of the data keys that no node can unwrap. This also works on a worker."""
         names = self._holders(state)._replace(people=()).names
-        unheld = (id_ for id_, each in _keys(state).items() if names.isdisjoint(each.value.holders))
+        unheld = (id_ for id_, stored in _keys(state).items() if names.isdisjoint(stored.value.holders))
         return {id_ for id_ in unheld if self._open_key(state, id_) is None}
 
     def needs(self, state: ClusterState) -> Transaction | None:
-        """What is to be committed before anything can be sealed; mostly nothing."""
+        """Return a transaction that creates a data key if none is usable, otherwise None."""
         return None if self._usable(state) else self._new_key(state)
 
     def seal(self, state: ClusterState, secret: bytes) -> Sealed:
+        """Encrypt a secret with the current data key."""
         id_ = self._usable(state)[0].id
         key = self._open_key(state, id_)
         assert key is not None
         return Sealed(by=id_, text=encrypted(key, secret))
 
     def sealing(self, state: ClusterState) -> tuple[Transaction, Callable[[bytes], Sealed]]:
-        """How to seal, and what to commit together with what is sealed so. Raises `NoDataKey`.
+        """Return a transaction to commit with new ciphertexts, and a function that encrypts them.
 
-        That is a new data key where a former holder knows the present one. Else the present one is written again, so
-        that a leader which is deleting it fails.
+        The transaction creates a new data key if a former holder knows the current one. Otherwise it rewrites the
+        current key, so that a concurrent deletion fails. Raises `NoDataKey`.
         """
         if not self.is_ready(state):
             raise NoDataKey
@@ -123,55 +126,58 @@ class Vault:
         return step, lambda secret: Sealed(by=stored.id, text=encrypted(key, secret))
 
     def envelope(self, state: ClusterState, value: SecretValue) -> Envelope:
-        """Raises `SecretLost`."""
+        """Decrypt a stored secret's value key and return its envelope. Raises `SecretLost`."""
         return Envelope(value.text, self.open(state, value.value_key))
 
     def public_keys(self, state: ClusterState) -> list[str]:
-        """A client wraps a value's key for each of them: any holder may be the one that stores it."""
-        return [each.wrapping for each in self._holders(state).nodes]
+        """Return the voters' wrapping keys. Clients wrap for all of them, since any voter may store the value."""
+        return [node.wrapping for node in self._holders(state).nodes]
 
     def received(self, secret: str, text: str, keys: Mapping[str, str]) -> Envelope:
-        """What a client sealed for `public_keys`. Raises `BadEnvelope`."""
+        """Unwrap a secret that a client encrypted for `public_keys`. Raises `BadEnvelope`."""
         if self._own is not None and (wrapped := keys.get(self._own.public.wrapping)) is not None:
             return Envelope.unwrapped(text, wrapped, self._own.wrapping, secret)
         raise BadEnvelope(f"the value of {secret} is not sealed for this node: try again")
 
     def learn(self, id_: DataKeyId, key: bytes) -> None:
-        """A data key that a person has unwrapped."""
+        """Add a data key that was unwrapped elsewhere, such as with an age identity."""
         self._opened[id_] = key
 
     def handed_to(
         self, state: ClusterState, nodes: tuple[PublicKeys, ...] = (), people: tuple[str, ...] = ()
     ) -> Transaction | None:
-        """Wraps the data keys for these, whoever the holders are."""
+        """Build a transaction that wraps the data keys for the given nodes and age recipients, if needed."""
         return self._given_to(state, _Holders(nodes=nodes, people=people))
 
     def first(self, secret: bytes) -> tuple[DataKey, Sealed]:
-        """For a cluster that this node founds: its data key, to be stored, and a secret that is sealed with it."""
+        """Create a data key held only by this node, and return it with a secret encrypted under it."""
         assert self._own is not None
-        made = self._made(_Holders(nodes=(self._own.public,)))
-        return made, Sealed(by=made.id, text=encrypted(self._opened[made.id], secret))
+        data_key = self._made(_Holders(nodes=(self._own.public,)))
+        return data_key, Sealed(by=data_key.id, text=encrypted(self._opened[data_key.id], secret))
 
     def is_holder(self, state: ClusterState) -> bool:
-        """Whether this node is meant to open secrets; a worker is not."""
+        """Return whether this node is entitled to the data keys. Workers are not."""
         return self._own is not None and self._own.public in self._holders(state).nodes
 
     def is_waiting(self, state: ClusterState) -> bool:
-        """Whether another voter opens a data key that this node does not: what that key seals is not lost."""
-        voters = {each.wrapping for each in self._holders(state).nodes}
-        closed = (each.value for id_, each in _keys(state).items() if self._open_key(state, id_) is None)
-        return any(not voters.isdisjoint(each.for_nodes) for each in closed)
+        """Return whether another voter holds a data key that this node has not yet received."""
+        voters = {node.wrapping for node in self._holders(state).nodes}
+        unavailable = (stored.value for id_, stored in _keys(state).items() if self._open_key(state, id_) is None)
+        return any(not voters.isdisjoint(data_key.for_nodes) for data_key in unavailable)
 
     def is_ready(self, state: ClusterState) -> bool:
-        """Whether this node opens all that anybody in the cluster does."""
+        """Return whether this node can decrypt everything that any voter can."""
         return self.is_holder(state) and not self.is_waiting(state)
 
     def shared(self, state: ClusterState, *joining: PublicKeys) -> Transaction | None:
-        """Wraps the data keys for voters that lack them; `joining` become voters in the same transaction."""
+        """Build a transaction that wraps the data keys for voters that lack them, if any.
+
+        `joining` nodes become voters in the same transaction.
+        """
         return self.handed_to(state, (*self._holders(state).nodes, *joining))
 
     def tended(self, state: ClusterState) -> Transaction | None:
-        """For the leader: the next change that follows from who the holders are; None where all is as it should be."""
+        """Return the leader's next data key maintenance step (rotate, wrap, re-encrypt or delete), or None."""
         keys, usable, holders = _keys(state), self._usable(state), self._holders(state)
         if not keys or not self.is_holder(state) or (not usable and self.is_waiting(state)):
             return None
@@ -182,30 +188,32 @@ class Vault:
         return self._without_others(state, usable[0].id) if len(keys) > 1 else None
 
     def _without_others(self, state: ClusterState, current: DataKeyId) -> Transaction | None:
-        """Seal anew what another data key seals, and then delete those that seal nothing."""
-        others = [each for each in all_sealed(state) if each.sealed.by != current]
-        readable = (each for each in others if not self.is_lost(state, each.sealed))
+        """Re-encrypt a batch of secrets with the current key, or delete old keys that are no longer used."""
+        others = [entry for entry in all_sealed(state) if entry.sealed.by != current]
+        readable = (entry for entry in others if not self.is_lost(state, entry.sealed))
         steps = [
-            each.stored.changed(**{each.field: self.seal(state, self.open(state, each.sealed))})
-            for each in islice(readable, SEALED_AT_ONCE)
+            entry.stored.changed(**{entry.field: self.seal(state, self.open(state, entry.sealed))})
+            for entry in islice(readable, SEALED_AT_ONCE)
         ]
         if not steps:
-            used = {current, *(each.sealed.by for each in others)}
-            steps = [each.deleted() for id_, each in _keys(state).items() if id_ not in used]
+            used = {current, *(entry.sealed.by for entry in others)}
+            steps = [entry.deleted() for id_, entry in _keys(state).items() if id_ not in used]
         return replace(reduce(Transaction.plus, steps), reason="seal secrets anew") if steps else None
 
     # Data keys
 
     def _holders(self, state: ClusterState) -> _Holders:
-        known = (each.value for each in state.identities.values())
-        voters = tuple(each.keys for each in known if each.role is NodeRole.VOTER and not each.is_removed)
+        identities = (stored.value for stored in state.identities.values())
+        voters = tuple(
+            identity.keys for identity in identities if identity.role is NodeRole.VOTER and not identity.is_removed
+        )
         return _Holders(voters, recipients_of(state))
 
     def _usable(self, state: ClusterState) -> list[DataKey]:
-        """The one to seal with first: none but today's holders open it."""
-        found = [each.value for id_, each in _keys(state).items() if self._open_key(state, id_) is not None]
+        """Return the data keys that this vault can unwrap, with those unknown to former holders first."""
+        available = [stored.value for id_, stored in _keys(state).items() if self._open_key(state, id_) is not None]
         names = self._holders(state).names
-        return sorted(found, key=lambda each: (not each.holders <= names, each.id))
+        return sorted(available, key=lambda data_key: (not data_key.holders <= names, data_key.id))
 
     def _new_key(self, state: ClusterState) -> Transaction:
         if not self.is_holder(state):
@@ -220,16 +228,18 @@ class Vault:
     def _given_to(self, state: ClusterState, holders: _Holders) -> Transaction | None:
         steps = [
             write(
-                holders.given(each, self._opened[each.id]), _keys(state)[each.id], "wrap the data key for all holders"
+                holders.given(data_key, self._opened[data_key.id]),
+                _keys(state)[data_key.id],
+                "wrap the data key for all holders",
             )
-            for each in self._usable(state)
-            if not holders.names <= each.holders
+            for data_key in self._usable(state)
+            if not holders.names <= data_key.holders
         ]
         return reduce(Transaction.plus, steps) if steps else None
 
     def _open_key(self, state: ClusterState, id_: DataKeyId) -> bytes | None:
-        found = _keys(state).get(id_)
-        if found is not None and id_ not in self._opened and (key := self._unwrapped(found.value)) is not None:
+        stored = _keys(state).get(id_)
+        if stored is not None and id_ not in self._opened and (key := self._unwrapped(stored.value)) is not None:
             self._opened[id_] = key
         return self._opened.get(id_)
 
@@ -240,7 +250,8 @@ class Vault:
 
 
 def recipients_of(state: ClusterState) -> tuple[str, ...]:
-    return tuple(name for each in state.tables[RECIPIENTS].objects.values() for name in each.value.recipients)
+    """Return the age recipients that can decrypt backups."""
+    return tuple(name for stored in state.tables[RECIPIENTS].objects.values() for name in stored.value.recipients)
 
 
 def _fresh() -> tuple[DataKey, bytes]:
@@ -252,12 +263,15 @@ def _keys(state: ClusterState) -> DataKeys:
 
 
 class SealedField(NamedTuple):
+    """An encrypted field of a stored object."""
+
     stored: Versioned[Any]
     field: str
     sealed: Sealed
 
 
 def all_sealed(state: ClusterState) -> Iterator[SealedField]:
+    """Yield every field in the cluster state that is encrypted with a data key."""
     for kind in KINDS.values():
         for stored in state.tables[kind.prefix].objects.values() if kind.sealed else ():
             yield SealedField(stored, kind.sealed, getattr(stored.value, kind.sealed))

@@ -1,5 +1,4 @@
-"""Recovery by people: backups, restoring them, going on with one survivor, giving up a damaged log.
+"""Manual disaster recovery: backup, restore, recovery from one surviving node, and discarding a corrupt log.
 
-`backup_file` is the format and knows nothing else of swarmlet; `recover` works on the data directory of an agent that
-does not run.
+`backup_file` defines the file format. `recover` works on the data directory of a stopped agent.
 """

@@ -1,9 +1,8 @@
-"""A backup as a file: what the cluster has agreed on at one moment, checked from its first byte to its last.
+"""The backup file format: a checksummed snapshot of the committed cluster state.
 
-Layout, all numbers big-endian: the 8 bytes `SWLTBKUP`; then frames, each its kind (1 byte), length (4 bytes), CRC-32
-of kind and content (4 bytes) and content; at the end the SHA-256 of all before it. Kinds, in this order: one head (a
-JSON object), any number of pieces of the state (as in a snapshot, `store.codec`), one end (JSON with the number of
-bytes).
+Layout (big-endian): the 8 bytes `SWLTBKUP`, a series of frames, and the SHA-256 of everything before it. A frame has a
+kind (1 byte), a length (4 bytes), a CRC-32 of kind and content (4 bytes), and the content. The frames are one header
+(JSON), any number of state chunks (as in a snapshot, `store.codec`), and one trailer (JSON with the byte count).
 """
 
 import hashlib
@@ -32,30 +31,35 @@ DIGEST_BYTES = 32
 
 
 class BadBackup(SwarmletError):
+    """A backup file is unreadable, corrupt, of another format, or cannot be decrypted."""
+
     def __init__(self, problem: str) -> None:
         super().__init__(f"this backup can't be used: {problem}")
 
 
 class BackupHead(Struct, frozen=True):
+    """The metadata at the start of a backup file."""
+
     cluster: str
     node: str
-    """The name of the peer that gave it."""
+    """Name of the node that produced the backup."""
     revision: int
     index: int
     term: int
     taken_at: float
-    """Wall time, seconds since the epoch."""
+    """Unix time."""
     version: str
-    """Of the agent that made it."""
+    """Version of the agent that produced the backup."""
     state_keys: dict[str, str] = {}
-    """By their ids, in hex (`security.state_keys.keys_for_backup`)."""
+    """Plaintext state keys in hex, by ID (`keys_for_backup`)."""
 
     def shown(self) -> dict[str, object]:
+        """Return the header fields that are safe to display, without the state keys."""
         return {name: value for name, value in asdict(self).items() if name != "state_keys"}
 
 
 def backup_parts(head: BackupHead, pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """The file in its order, each piece when it is asked for."""
+    """Lazily yield the bytes of a backup file, given its header and state chunks."""
     digest, size_bytes = hashlib.sha256(), 0
     begin = MAGIC + _frame(HEAD, json.dumps({"format": BACKUP_FORMAT, **asdict(head)}).encode())
     digest.update(begin)
@@ -71,7 +75,7 @@ def backup_parts(head: BackupHead, pieces: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def read_backup(path: Path) -> tuple[BackupHead, list[bytes]]:
-    """And the pieces of the state, as in a snapshot. Raises `BadBackup`, also where the file can't be read."""
+    """Read and verify a backup, and return its header and state chunks. Raises `BadBackup`, also for I/O errors."""
     pieces: list[bytes] = []
     try:
         with path.open("rb") as file:
@@ -81,7 +85,7 @@ def read_backup(path: Path) -> tuple[BackupHead, list[bytes]]:
 
 
 def save(path: Path, parts: Iterable[bytes]) -> BackupHead:
-    """Write a backup, checked, whole or not at all, for its owner only. Raises `BadBackup`, `OSError`."""
+    """Write and verify a backup atomically, with mode 0600. Raises `BadBackup` or `OSError`."""
     beside = path.with_name(f".{path.name}.{os.getpid()}.new")
     with replacing(path, beside) as file:
         file.writelines(parts)
@@ -91,7 +95,7 @@ def save(path: Path, parts: Iterable[bytes]) -> BackupHead:
 
 
 def _checked(file: BinaryIO, take: Callable[[bytes], object]) -> BackupHead:
-    """All of it is read; `take` gets each piece. Raises `BadBackup`."""
+    """Read and verify a whole backup, passing each state chunk to `take`. Raises `BadBackup`."""
     if file.read(len(MAGIC)) != MAGIC:
         raise BadBackup("it is no backup of swarmlet")
     digest = hashlib.sha256(MAGIC)
@@ -135,11 +139,11 @@ def _exactly(file: BinaryIO, length: int) -> bytes:
 def _head(content: bytes) -> BackupHead:
     try:
         fields = json.loads(content)
-        found = fields.pop("format")
-        if found != BACKUP_FORMAT:
+        file_format = fields.pop("format")
+        if file_format != BACKUP_FORMAT:
             raise BadBackup(
-                f"it was written by {'a newer' if found > BACKUP_FORMAT else 'an older'} version of swarmlet "
-                f"(format {found}; this version reads format {BACKUP_FORMAT}): use the version that wrote it"
+                f"it was written by {'a newer' if file_format > BACKUP_FORMAT else 'an older'} version of swarmlet "
+                f"(format {file_format}; this version reads format {BACKUP_FORMAT}): use the version that wrote it"
             )
         return BackupHead(**fields)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:

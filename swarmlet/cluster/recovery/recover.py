@@ -1,15 +1,14 @@
-"""Restores a backup, goes on from one node when no quorum is left, or gives up a node's damaged log.
+"""Offline recovery: restore a backup, continue from one node after quorum loss, or discard a corrupt log.
 
-The node's agent must not run.
+The node's agent must be stopped.
 
-Rules:
-- Nothing is changed before `confirmed` has been asked with what was found, and has said yes.
-- A survivor keeps all of its log: whatever was committed and is in it, is kept; what is in it and was never
-  committed may be kept too, which is a right outcome of a write whose answer nobody got.
-- It becomes the only voter in a new epoch of the log (`storage.lineage`), so no log of an older one can win over it.
-  A list of voters that people chose is taken back.
-- A node that gives up its log keeps its id, its term and its vote, and has no say in elections until it has caught up
-  beyond what it may have acknowledged (`LostTail`). Where that is not known, it can't keep its id.
+- Nothing is changed until the `confirmed` callback has been shown the findings and has agreed.
+- A survivor keeps its whole log. Uncommitted entries may survive too, which is a valid outcome for writes that were
+  never acknowledged.
+- The survivor becomes the only voter in a new log epoch (`storage.lineage`), so no log from an older epoch can override
+  it. A manually chosen voter list is cleared.
+- A node that discards its log keeps its ID, term and vote. It does not take part in elections until it has caught up
+  with everything it may have acknowledged (`LostTail`). If that point is unknown, it cannot keep its ID.
 """
 
 import time
@@ -56,11 +55,11 @@ from swarmlet.model.transaction import Delete, Transaction
 
 RENEWS_OTHERS_S = 86_400.0
 Confirmed = Callable[[Sequence[str]], bool]
-"""Shows people these lines, and says whether to go on."""
+"""Shows lines to the operator and returns whether to proceed."""
 
 
 class RecoveryRefused(SwarmletError):
-    """Nothing was changed."""
+    """A recovery precondition failed. Nothing was changed."""
 
 
 class NodeLocation(Protocol):
@@ -80,7 +79,10 @@ class NodeLocation(Protocol):
 
 
 def recover_survivor(config: NodeLocation, confirmed: Confirmed) -> None:
-    """Raises `RecoveryRefused`, `DamagedLog` and what opening a data directory raises."""
+    """Make this node the only voter, so that the cluster can continue after losing its quorum.
+
+    Raises `RecoveryRefused`, `DamagedLog` or an error from opening the data directory.
+    """
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
         finish_setting_aside(directory.raft_log)
         with closing(LogDatabase.open(directory.raft_log)) as database:
@@ -97,8 +99,8 @@ def recover_survivor(config: NodeLocation, confirmed: Confirmed) -> None:
                 (last_index, _), term = _end(restored), restored.hard_state.term + 1
                 membership = encode_membership(Membership(voters=frozenset({node})))
                 entries = [Entry(last_index + 1, term, EntryKind.MEMBERSHIP, membership)]
-                if listed := tuple(Delete(found.key) for found in store.scan(VOTERS)):
-                    # Who is on it may never come back, and till then nobody else would vote.
+                if listed := tuple(Delete(entry.key) for entry in store.scan(VOTERS)):
+                    # The listed voters may never return, and no other node could become a voter until they did.
                     data = encode_transaction(Transaction((), listed, reason="voters: chosen by the leader again"))
                     entries.append(Entry(last_index + 2, term, EntryKind.NORMAL, data))
                 change = Persist(0, HardState(term, None), None, tuple(entries), None, None)
@@ -113,14 +115,14 @@ def _no_state(config: NodeLocation) -> RecoveryRefused:
 
 
 def _end(restored: RestoredState) -> tuple[int, int]:
-    """Index and term of the last entry, which may be in the snapshot only."""
+    """Return the index and term of the last entry, which may exist only in the snapshot."""
     if restored.entries:
         return restored.entries[-1].index, restored.entries[-1].term
     return (restored.snapshot.last_index, restored.snapshot.last_term) if restored.snapshot else (0, 0)
 
 
 def _replayed(restored: RestoredState) -> tuple[Store, Membership]:
-    """What the log comes to."""
+    """Replay the snapshot and log, and return the resulting store and membership."""
     snapshot = restored.snapshot or Snapshot(0, 0, Membership(), b"")
     store = Store.restore(snapshot.data) if restored.snapshot else Store()
     membership = snapshot.membership
@@ -165,27 +167,30 @@ def _findings(
 
 
 def recover_discard(config: NodeLocation, confirmed: Confirmed) -> Path | None:
-    """Where the old log is kept; None where it was not confirmed. Raises `RecoveryRefused`."""
+    """Move this node's corrupt Raft log aside, so that it is fetched again from peers.
+
+    Return the old log's new path, or None if the operator declined. Raises `RecoveryRefused`.
+    """
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
         finish_setting_aside(directory.raft_log)
         if not directory.raft_log.exists():
             raise _no_state(config)
-        known = last_known_progress(directory.raft_log)
-        if known is None:
+        progress = last_known_progress(directory.raft_log)
+        if progress is None:
             raise RecoveryRefused(
                 f"{directory.raft_log} and its mark are both unreadable, so nobody knows what this node has promised, "
                 f"and it can't come back under its id: {REJOIN}"
             )
-        last_index, term = max(known.last_index, known.lost_index), max(known.term, known.lost_term)
-        found = [
+        last_index, term = max(progress.last_index, progress.lost_index), max(progress.term, progress.lost_term)
+        findings = [
             f"this node had acknowledged the log up to entry {last_index}, and was in term {term}",
             "its log is moved to `aside/` in the data directory; it gets it anew from its peers and votes for nobody "
             f"before it has entry {last_index} again",
             "if it is the only voter, there is nobody to get it from: restore a backup instead",
         ]
-        if not confirmed(found):
+        if not confirmed(findings):
             return None
-        return set_log_aside(directory.raft_log, "damaged", known._replace(lost_index=last_index, lost_term=term))
+        return set_log_aside(directory.raft_log, "damaged", progress._replace(lost_index=last_index, lost_term=term))
 
 
 def restore(
@@ -197,11 +202,11 @@ def restore(
     *,
     dry_run: bool = False,
 ) -> BackupHead:
-    """Make an empty data directory the first node of a new cluster that holds a backup's state.
+    """Restore a backup into an empty data directory, as the first node of a new cluster.
 
-    What people declared comes back: stacks, services, and objects of their own. Nodes and the tasks bound to them are
-    left out: the new leader would first wait for them, as for hosts that were lost. Without them it places every task
-    anew, at once. Raises `BadBackup`, `RecoveryRefused` and what opening a data directory raises.
+    Stacks, services and user objects are restored. Nodes and their tasks are omitted, so the new leader schedules all
+    tasks immediately instead of waiting for the old hosts. Raises `BadBackup`, `RecoveryRefused` or an error from
+    opening the data directory.
     """
     head, store = loaded(file)
     if head.cluster != config.cluster and not other_cluster:
@@ -221,8 +226,8 @@ def restore(
         _check_restorable(config)
         return head
     index = head.index + 1
-    of_old_nodes = (found.key for kind in KINDS.values() if kind.of_nodes for found in store.scan(kind.prefix))
-    store.apply(index, Transaction((), tuple(map(Delete, of_old_nodes)), reason="restored from a backup"))
+    node_bound_keys = (entry.key for kind in KINDS.values() if kind.of_nodes for entry in store.scan(kind.prefix))
+    store.apply(index, Transaction((), tuple(map(Delete, node_bound_keys)), reason="restored from a backup"))
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
         finish_setting_aside(directory.raft_log)
         with closing(LogDatabase.open(directory.raft_log)) as database:
@@ -233,10 +238,10 @@ def restore(
             if vault is None and head.state_keys:
                 index += 1
                 store.apply(index, resealed(state, head, NodeKey.load_or_make(directory.path)))
-            # A new authority, so that no node of the old cluster gets in.
-            founding = Founding(store, index)
-            founding.make_authority(directory, config.name, time.time())
-            index = founding.index
+            # Create a new CA, so that nodes of the old cluster cannot connect.
+            bootstrapper = Founding(store, index)
+            bootstrapper.make_authority(directory, config.name, time.time())
+            index = bootstrapper.index
             membership = Membership(voters=frozenset({directory.node_id}))
             snapshot = Snapshot(index, head.term, membership, joined(store.view().pieces()))
             database.initialize(RestoredState(HardState(head.term, None), snapshot, ()), new_lineage())
@@ -244,7 +249,7 @@ def restore(
 
 
 def _check_restorable(config: NodeLocation) -> None:
-    """It makes neither a directory, nor an identity, nor a log."""
+    """Check that a restore is possible, without creating a directory, identity or log."""
     if check_owner(config.data_dir, config.cluster, config.name) is None:
         return
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
@@ -263,9 +268,10 @@ def _check_empty(config: NodeLocation, database: LogDatabase) -> None:
 
 
 def recover_certificates(config: NodeLocation, now: float) -> float:
-    """Sign this voter's certificate with the root in its log; until when it will do so for the other members.
+    """Reissue this voter's certificate offline with the root CA from its log.
 
-    The log does not change. Raises `RecoveryRefused`, `AuthorityRefused` and what opening a data directory raises.
+    Return the Unix time until which it will also reissue other members' certificates. The log is not changed. Raises
+    `RecoveryRefused`, `AuthorityRefused` or an error from opening the data directory.
     """
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
         if not directory.raft_log.exists():

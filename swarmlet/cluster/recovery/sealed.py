@@ -1,6 +1,6 @@
-"""Opens what is sealed in a backup, without the cluster: to check it, and to hand it to the node that restores it.
+"""Offline decryption of a backup's secrets, for verification and restore.
 
-Two kinds of key file do: a recipient's age key, and the `node.key` of a node that was a voter.
+The key file is either a recipient's age key or the `node.key` of a former voter.
 """
 
 from collections import Counter
@@ -24,46 +24,54 @@ from swarmlet.model.transaction import Transaction, write
 
 
 class BackupFindings(NamedTuple):
+    """A summary of a verified backup's contents."""
+
     head: BackupHead
     stacks: int
     values: int
-    """Of secrets and configs."""
+    """Number of secret and config values."""
     private_keys: int
     recipients: tuple[str, ...]
 
 
 def verified(file: Path, key_file: Path | None) -> BackupFindings:
-    """With a key, everything that is sealed is decrypted. Raises `BadBackup`, and what reading the key does."""
+    """Verify a backup and summarize it. With a key file, also test decryption of all encrypted data.
+
+    Raises `BadBackup` or an error from reading the key.
+    """
     head, store = loaded(file)
     state = state_of(store)
-    sealed = list(all_sealed(state))
+    encrypted_fields = list(all_sealed(state))
     if key_file is not None:
         vault = vault_of(state, key_file)
-        sealed = [
-            each
-            for each in sealed
-            if not (_is_replaced(state, each.stored.value) and vault.is_lost(state, each.sealed))
+        encrypted_fields = [
+            entry
+            for entry in encrypted_fields
+            if not (_is_replaced(state, entry.stored.value) and vault.is_lost(state, entry.sealed))
         ]
-        for each in sealed:
+        for entry in encrypted_fields:
             try:
-                vault.open(state, each.sealed)
-                if isinstance(each.stored.value, SecretValue):
-                    vault.envelope(state, each.stored.value).opened()
+                vault.open(state, entry.sealed)
+                if isinstance(entry.stored.value, SecretValue):
+                    vault.envelope(state, entry.stored.value).opened()
             except (SecretLost, BadEnvelope, InvalidTag):
-                raise BadBackup(f"{key_file} does not open {each.stored.key}") from None
-    are_values = Counter(isinstance(each.stored.value, SecretValue) for each in sealed)
+                raise BadBackup(f"{key_file} does not open {entry.stored.key}") from None
+    are_values = Counter(isinstance(entry.stored.value, SecretValue) for entry in encrypted_fields)
     return BackupFindings(head, len(state.stacks), are_values[True], are_values[False], recipients_of(state))
 
 
 def _is_replaced(state: ClusterState, value: object) -> bool:
-    """A value that a restore without secrets has lost stays in its service's history, and spoils no later backup."""
+    """Return whether a value may be undecryptable without invalidating the backup.
+
+    Values lost in a restore without secrets stay in their service's history.
+    """
     if isinstance(value, StateKey):
         return True
     return isinstance(value, SecretValue) and state.tables[SECRETS].objects[value.secret].value.current != value.id
 
 
 def resealed(state: ClusterState, head: BackupHead, own: NodeKey) -> Transaction:
-    """Seals the state keys that a backup brings in clear for the node that restores it."""
+    """Build a transaction that encrypts a backup's plaintext state keys for the restoring node."""
     vault, change = Vault(own), Transaction((), (), reason="take over the state keys of a backup")
     for id_, stored in state.tables[STATE_KEYS].objects.items():
         if id_ in head.state_keys:
@@ -73,7 +81,7 @@ def resealed(state: ClusterState, head: BackupHead, own: NodeKey) -> Transaction
 
 
 def loaded(file: Path) -> tuple[BackupHead, Store]:
-    """Raises `BadBackup`."""
+    """Read a backup into a store, and return it with the header. Raises `BadBackup`."""
     head, pieces = read_backup(file)
     try:
         store = Store.restore(joined(pieces))
@@ -85,12 +93,16 @@ def loaded(file: Path) -> tuple[BackupHead, Store]:
 
 
 def state_of(store: Store) -> ClusterState:
-    found = (each for prefix in KINDS for each in store.scan(prefix))
-    return ClusterState.of(((each.key, each.value, each.modified_revision) for each in found), store.revision)
+    """Build a typed cluster state from a store."""
+    entries = (entry for prefix in KINDS for entry in store.scan(prefix))
+    return ClusterState.of(((entry.key, entry.value, entry.modified_revision) for entry in entries), store.revision)
 
 
 def vault_of(state: ClusterState, key_file: Path) -> Vault:
-    """Raises `BadBackup` where the key opens nothing, and what reading it does."""
+    """Create a vault from an age key file or a node key file.
+
+    Raises `BadBackup` if the key decrypts nothing, or an error from reading the key.
+    """
     text = key_file.read_text(errors="replace")
     if IDENTITY_PREFIX in text:
         vault = Vault()
@@ -103,7 +115,7 @@ def vault_of(state: ClusterState, key_file: Path) -> Vault:
         vault = Vault(NodeKey.load_or_make(key_file.parent))
     else:
         raise Failed("UnknownKey", f"{key_file} is neither an age key nor a file named {NODE_KEY_FILE}")
-    if {vault.is_lost(state, each.sealed) for each in all_sealed(state)} == {True}:
+    if {vault.is_lost(state, entry.sealed) for entry in all_sealed(state)} == {True}:
         recipients = ", ".join(recipients_of(state)) or "none"
         remedy = f"give a voter's {NODE_KEY_FILE} or a recipient's age key"
         raise BadBackup(f"{key_file} opens nothing of what is sealed in it (its recipients: {recipients}); {remedy}")

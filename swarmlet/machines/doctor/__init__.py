@@ -1,1 +1,1 @@
-"""`swarmlet doctor`: shells gather facts of a host and of the cluster, and pure checks judge them."""
+"""`swarmlet doctor`: collects facts about a host and the cluster, and evaluates them with pure checks."""

@@ -1,13 +1,15 @@
-"""What a check says. Whatever is wrong comes with its fix, and a check that could not be made never passes."""
+"""Result types for `swarmlet doctor`. Every problem includes a fix, and a check that could not run never passes."""
 
 from collections.abc import Iterable
 from typing import Literal, NamedTuple
 
 Grade = Literal["ok", "skipped", "note", "warning", "failure"]
-"""`note`: few hosts are affected. `warning`: a feature is missing, or trouble is near. `failure`: the work suffers."""
+"""`note`: affects few hosts. `warning`: a feature is missing or a failure is near. `failure`: the node is impaired."""
 
 
 class CheckResult(NamedTuple):
+    """The outcome of a doctor check, with a suggested fix."""
+
     check: str
     grade: Grade
     message: str
@@ -15,15 +17,18 @@ class CheckResult(NamedTuple):
 
     @property
     def needs_attention(self) -> bool:
+        """Whether the result is a warning or a failure."""
         return self.grade in ("warning", "failure")
 
 
 class Flaw(NamedTuple):
+    """A problem found by a doctor check, with its severity and fix."""
+
     grade: Literal["skipped", "note", "warning", "failure"]
     message: str
     fix: str
 
 
-def judged(check: str, flaws: Iterable[Flaw], otherwise: str) -> list[CheckResult]:
-    """A result for each flaw; without any, one that says what was found in order."""
-    return [CheckResult(check, *each) for each in flaws] or [CheckResult(check, "ok", otherwise)]
+def judged(check: str, problems: Iterable[Flaw], otherwise: str) -> list[CheckResult]:
+    """Return one result per problem, or a single "ok" result with the message `otherwise`."""
+    return [CheckResult(check, *problem) for problem in problems] or [CheckResult(check, "ok", otherwise)]

@@ -1,1 +1,1 @@
-"""What `swarmlet init` and `swarmlet join` do to a host: its configuration, its data directory, its service."""
+"""Host setup for `swarmlet init` and `swarmlet join`: config file, data directory and system service."""

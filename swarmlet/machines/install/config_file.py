@@ -1,4 +1,4 @@
-"""The configuration file that `swarmlet init` and `swarmlet join` write. One that is there already is used as it is."""
+"""The config file that `swarmlet init` and `swarmlet join` write. An existing file is used unchanged."""
 
 import os
 import re
@@ -19,18 +19,22 @@ NAME_LENGTH_MAX = 63
 
 
 def usual_path() -> Path:
+    """Return the default config file path: under /etc for root, otherwise under ~/.config."""
     return (Path("/etc") if os.geteuid() == 0 else Path.home() / ".config") / "swarmlet/node.toml"
 
 
 class PlannedConfig:
+    """A validated agent configuration that may not have been written to disk yet."""
+
     def __init__(self, path: Path, settings: Sequence[str], cluster: str = "", join: Sequence[Address] = ()) -> None:
-        """`settings`: `KEY=VALUE`, as people gave them. Writes nothing. Raises `ConfigError`."""
+        """Build the configuration from `KEY=VALUE` settings without writing it. Raises `ConfigError`."""
         self._text = "" if path.exists() else _text(path, settings, cluster, join)
         self.config = Config.parse(ConfigFile(path, self._text)) if self._text else Config.load(path)
         if not self._text and dict(Config.load(path, settings)) != dict(self.config):
             raise ConfigError(path, "", "", "is there already and differs from the options: edit it, or delete it")
 
     def write(self) -> None:
+        """Write the config file unless it already existed."""
         if self._text:
             self.config.file.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(self.config.file, self._text.encode())
@@ -54,11 +58,11 @@ def _host_name() -> str:
 
 
 def _own_address(path: Path, toward: Address) -> str:
-    """The one from which this host would send there. Nothing is sent."""
+    """Return the local IP address that routes to `toward`. No packet is sent."""
     with socket.socket(socket.AF_INET6 if ":" in toward.host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
             probe.connect(tuple(toward))
         except OSError as error:
-            told = f"can't be found out ({error.strerror}): give this host's own with --address"
-            raise ConfigError(path, "address", "", told) from error
+            message = f"can't be found out ({error.strerror}): give this host's own with --address"
+            raise ConfigError(path, "address", "", message) from error
         return str(probe.getsockname()[0])

@@ -1,4 +1,4 @@
-"""Makes a data directory a member's: for `swarmlet join`, and for an agent with `join_token` before its parts run."""
+"""Enrollment of a data directory in a cluster, for `swarmlet join` and for agents started with `join_token`."""
 
 import asyncio
 from collections.abc import Sequence
@@ -15,12 +15,15 @@ from swarmlet.node.config import Config
 
 
 async def cluster_name(token: TokenText, addresses: Sequence[Address]) -> str:
-    """Raises `JoinRefused` and `JoinUnanswered`."""
+    """Fetch the name of the token's cluster from a voter. Raises `JoinRefused` or `JoinUnanswered`."""
     return await JoinClient(addresses, token).cluster_name()
 
 
 async def join_cluster(config: Config, token: TokenText, addresses: Sequence[Address]) -> NodeCertificate:
-    """Raises `JoinRefused`, `JoinUnanswered` and what opening a data directory raises."""
+    """Join a cluster with a token, save the trust bundle and peers, and return the node's certificate.
+
+    Raises `JoinRefused`, `JoinUnanswered` or an error from opening the data directory.
+    """
     is_new = read_identity(config.data_dir) is None
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as data:
         key, client, has_log = NodeKey.load_or_make(data.path), JoinClient(addresses, token), data.raft_log.exists()
@@ -30,7 +33,7 @@ async def join_cluster(config: Config, token: TokenText, addresses: Sequence[Add
         try:
             bundle = await client.join(config.cluster, request, key)
         except JoinRefused:
-            if is_new and not has_log:  # so that it may try under another name
+            if is_new and not has_log:  # allow a retry under another name
                 (data.path / IDENTITY_FILE).unlink()
                 (data.path / NODE_KEY_FILE).unlink()
             raise

@@ -1,6 +1,6 @@
-"""Starts a host's agent and leaves it running: as a service where systemd runs, else as a detached process.
+"""Starting the agent in the background: as a systemd service if possible, otherwise as a detached process.
 
-Only the agent of the usual configuration file becomes the host's service; a host has one unit of that name.
+Only an agent with the default config file becomes the service, because a host has just one unit of that name.
 """
 
 import json
@@ -21,21 +21,24 @@ LOG_FILE = "agent.log"
 
 
 class NotStarted(SwarmletError):
-    """The host is a member, but its agent does not run."""
+    """The host joined the cluster, but its agent could not be started."""
 
 
 class StartedAgent(NamedTuple):
+    """A handle to an agent that was started in the background."""
+
     log: str
-    """Where people read it."""
+    """The log file path, or the command that shows the log."""
     pid: int | None = None
-    """Of a detached process."""
+    """Set only for a detached process."""
 
     def has_ended(self) -> bool:
+        """Return whether the detached agent process has exited."""
         return self.pid is not None and os.waitpid(self.pid, os.WNOHANG)[0] != 0
 
 
 def start_agent(config: Config) -> StartedAgent:
-    """Raises `NotStarted` and `OSError`."""
+    """Start the agent as a systemd service or detached process. Raises `NotStarted` or `OSError`."""
     argv = [str(Path(sys.argv[0]).absolute()), "agent", "--config", str(config.file.absolute())]
     is_root = os.geteuid() == 0
     sign_of_systemd = Path("/run/systemd/system" if is_root else f"/run/user/{os.geteuid()}/systemd")
@@ -53,7 +56,7 @@ def _as_service(argv: list[str], template: str, units: Path, *scope: str) -> Sta
         command = " ".join(json.dumps(word, ensure_ascii=False) if " " in word else word for word in argv)
         units.mkdir(parents=True, exist_ok=True)
         unit.write_text(re.sub(r"(?m)^ExecStart=.*$", lambda _: f"ExecStart={command.replace('%', '%%')}", text))
-    enable = ["systemctl", *scope, "enable", "--now", "swarmlet"]  # it reads the units anew by itself
+    enable = ["systemctl", *scope, "enable", "--now", "swarmlet"]  # this also reloads the unit files
     try:
         subprocess.run(enable, check=True, capture_output=True, text=True, timeout=SYSTEMCTL_TIMEOUT_S)
     except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:

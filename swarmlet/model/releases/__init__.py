@@ -1,1 +1,1 @@
-"""What agents of different releases can read of each other: versions, the feature level, objects of newer ones."""
+"""Compatibility between releases: format versions, feature levels and tolerant decoding."""

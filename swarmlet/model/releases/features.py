@@ -1,9 +1,8 @@
-"""The cluster's feature level: what all members understand, and values as members of a lower level can read them.
+"""The cluster feature level, and the downgrading of values so that older members can read them.
 
-The level is an object in the store, `features/level`, written when the cluster is founded.
-The leader raises it (`controllers.nodes.feature_level`). Whoever writes an object or a gossip record
-passes it through `at_level` first; that costs nothing once the level is this release's own. What came when is in
-`model.releases.versions`.
+The level is stored under `features/level` when the cluster is bootstrapped, and the leader raises it
+(`controllers.nodes.feature_level`). Every object and gossip record passes through `at_level` before it is written,
+which is free once the cluster is at this release's level. `model.releases.versions` lists what each level added.
 """
 
 from collections.abc import Mapping, Sequence
@@ -23,13 +22,13 @@ ModelT = TypeVar("ModelT", bound=Frozen)
 
 
 class FeatureLevel(Stored, key=FEATURE_LEVEL):
-    """In the store: what is written at most. In a node's gossip record: what it understands."""
+    """A feature level: in the store, the highest that may be written; in gossip, the highest that a node supports."""
 
     level: int = Field(ge=1)
 
 
 class NeedsUpgrade(SwarmletError):
-    """A write has something that a member could not read."""
+    """A write uses a feature that some member's release does not support."""
 
     def __init__(self, what: str, level: int, behind: Sequence[str] = ()) -> None:
         who = f" ({', '.join(behind)})" if behind else ""
@@ -41,19 +40,19 @@ class NeedsUpgrade(SwarmletError):
         self.level = level
 
     def naming(self, behind: Sequence[str]) -> "NeedsUpgrade":
-        """The same, with the names of the nodes that are still to be upgraded."""
+        """Return a copy of the error that lists the nodes still to be upgraded."""
         return NeedsUpgrade(self.what, self.level, behind)
 
 
 def at_level(value: ModelT, level: int, added: Mapping[str, Added] = ADDED) -> ModelT:
-    """The value as all members of a level can read it: itself, where it has nothing newer. Raises `NeedsUpgrade`."""
+    """Downgrade a value so that members at `level` can read it. Raises `NeedsUpgrade` if that is impossible."""
     newer = {name: row for name, row in added.items() if row.level > level}
     lowered: ModelT = _lowered(value, newer) if newer else value
     return lowered
 
 
 def _lowered(value: Any, newer: Mapping[str, Added]) -> Any:
-    """The very same value where nothing in it is newer."""
+    """Downgrade a value recursively. Return the same object if nothing changes."""
     match value:
         case Frozen():
             changes = {name: after for name, before, after in _fields(value, newer) if after is not before}
@@ -61,18 +60,18 @@ def _lowered(value: Any, newer: Mapping[str, Added]) -> Any:
         case Enum() if (row := newer.get(f"{type(value).__name__}.{value.value}")) is not None:
             return type(value)(_instead(row, None))
         case tuple():
-            items = [_lowered(each, newer) for each in value]
+            items = [_lowered(item, newer) for item in value]
             return value if all(a is b for a, b in zip(items, value, strict=True)) else tuple(items)
         case dict():
-            below = {key: _lowered(each, newer) for key, each in value.items()}
-            return value if all(below[key] is each for key, each in value.items()) else below
+            below = {key: _lowered(item, newer) for key, item in value.items()}
+            return value if all(below[key] is item for key, item in value.items()) else below
         case _:
             return value
 
 
 def _fields(value: Frozen, newer: Mapping[str, Added]) -> list[tuple[str, Any, Any]]:
-    """(name, as it is, as it is to be)"""
-    found = []
+    """Return (name, current value, downgraded value) for each field."""
+    fields = []
     for name, declared in type(value).model_fields.items():
         before, row = getattr(value, name), newer.get(f"{type(value).__name__}.{name}")
         default = declared.get_default(call_default_factory=True)
@@ -80,8 +79,8 @@ def _fields(value: Frozen, newer: Mapping[str, Added]) -> list[tuple[str, Any, A
             after = _instead(row, default)
         else:
             after = _lowered(before, newer)
-        found.append((name, before, after))
-    return found
+        fields.append((name, before, after))
+    return fields
 
 
 def _instead(row: Added, default: Any) -> Any:

@@ -1,8 +1,8 @@
-"""Reads objects that a newer release may have written: as much of them as is understood, never nothing.
+"""Tolerant decoding of objects that a newer release may have written.
 
-An object with a field, a value or a kind of value that is unknown here is not absent. Whoever reads it gets what is
-left when the unknown parts are taken out, and is told that there were some. What rests on such an object is decided by
-those who use it (`ClusterState.unreadable`); who writes it anew gives back what was not understood (`carried_over`).
+An object with unknown fields or values must not look absent. The decoder drops the unknown parts and reports that it
+did. Callers decide what to do about such objects (`ClusterState.unreadable`), and writers preserve the unknown parts
+(`carried_over`).
 """
 
 from collections.abc import Callable
@@ -16,22 +16,27 @@ from pydantic import ValidationError
 from swarmlet.model.frozen import ModelT, encode
 
 PARTS_MAX = 100
-"""So many parts are taken out at most: with more of them it is something else altogether."""
+"""Maximum number of parts to drop before an object counts as undecodable."""
 
 
 class Reading(Struct, Generic[ModelT], frozen=True):
+    """The result of tolerant decoding: the usable part of an object and the first error."""
+
     value: ModelT | None
-    """None: nothing of it makes sense here."""
+    """None if nothing could be decoded."""
     problem: str = ""
-    """The first thing that was not understood; empty where all was."""
+    """The first validation error. Empty if the object was decoded completely."""
 
 
 Refer = Callable[[int, bytes], Any]
-"""What a reference in an object stands for (`references`), by msgpack's code for it and the key."""
+"""Resolves a reference (`references`), given its msgpack extension code and key."""
 
 
 def read(kind: type[ModelT], data: bytes, refer: Refer = msgpack.ExtType, faults_max: float = inf) -> Reading[ModelT]:
-    """`faults_max`: for data that a peer may have crafted, since each fault costs another pass over all of it."""
+    """Decode a msgpack object, dropping the parts that this release does not understand.
+
+    Set `faults_max` for untrusted data, because each validation error costs another pass over the object.
+    """
     try:
         plain = msgpack.unpackb(data, ext_hook=refer)
     except (msgpack.UnpackException, ValueError) as error:
@@ -40,7 +45,7 @@ def read(kind: type[ModelT], data: bytes, refer: Refer = msgpack.ExtType, faults
 
 
 def understood(kind: type[ModelT], plain: Any, faults_max: float = inf) -> Reading[ModelT]:
-    """Of an object as plain data, which loses what is not understood."""
+    """Validate unpacked data, removing invalid parts from it in place."""
     problem = ""
     for _ in range(PARTS_MAX):
         try:
@@ -56,17 +61,17 @@ def understood(kind: type[ModelT], plain: Any, faults_max: float = inf) -> Readi
 
 
 def _take_out(plain: Any, place: tuple[int | str, ...], *, is_missing: bool) -> bool:
-    """Take out what is at fault; or, where something is missing, what it is missing in. False where that is all."""
+    """Remove the invalid part, or the parent of a missing field. Return False if that would be the whole object."""
     steps: list[tuple[Any, int | str]] = []
-    below = plain
+    current = plain
     for part in place[:-1] if is_missing else place:
-        if _has(below, part):  # else it says which kind of value was tried
-            steps.append((below, part))
-            below = below[part]
+        if _has(current, part):  # otherwise it names the union member that pydantic tried
+            steps.append((current, part))
+            current = current[part]
     if not steps:
         return False
-    around, part = steps[-1]
-    del around[part]
+    parent, part = steps[-1]
+    del parent[part]
     return True
 
 
@@ -77,27 +82,27 @@ def _has(plain: Any, part: int | str) -> bool:
 
 
 def text_field(data: bytes, name: str) -> str:
-    """One field of an object that may be unreadable otherwise; empty where it isn't there."""
+    """Extract one string field from an otherwise undecodable object. Return an empty string if it is missing."""
     try:
         plain = msgpack.unpackb(data)
     except (msgpack.UnpackException, ValueError):
         return ""
-    found = plain.get(name) if isinstance(plain, dict) else None
-    return found if isinstance(found, str) else ""
+    value = plain.get(name) if isinstance(plain, dict) else None
+    return value if isinstance(value, str) else ""
 
 
 def carried_over(kind: type[ModelT], before: bytes, after: bytes, refer: Refer = msgpack.ExtType) -> bytes:
-    """`after`, and with it those fields of `before` that are not understood here."""
-    found = read(kind, before, refer).value
-    if found is None:
+    """Return `after` with the fields of `before` that this release does not understand copied into it."""
+    decoded = read(kind, before, refer).value
+    if decoded is None:
         return after
     plain = msgpack.unpackb(after)
-    _carry(msgpack.unpackb(before), msgpack.unpackb(encode(found)), plain)
+    _carry(msgpack.unpackb(before), msgpack.unpackb(encode(decoded)), plain)
     return msgpack.packb(plain, use_bin_type=True)
 
 
 def _carry(before: dict[str, Any], understood: dict[str, Any], after: dict[str, Any]) -> None:
-    """What the writer left as it had read it stays as it was."""
+    """Restore the original value of each field that the writer did not change."""
     for name, value in before.items():
         read_as, wanted = understood.get(name), after.get(name)
         if wanted == read_as:

@@ -20,55 +20,62 @@ from msgspec import Struct
 # Formats. A number is never reused, so that data in a discontinued format is recognised and refused.
 
 LOG_FORMAT: Final = 3
-"""Of the tables that hold the log on disk (`storage.records`)."""
+"""Format of the on-disk Raft log tables (`storage.records`)."""
 TRANSACTION_FORMAT: Final = 1
-"""Of entries of the log (`store.codec`)."""
+"""Format of Raft log entries (`store.codec`)."""
 SNAPSHOT_FORMAT: Final = 2
-"""Of the store as a whole (`store.codec`)."""
+"""Format of store snapshots (`store.codec`)."""
 STATE_HASH_FORMAT: Final = 1
-"""Of what replicas compare (`store.agreement`); others are not compared with."""
+"""Format of the state hashes that replicas compare (`store.agreement`). Other formats are ignored."""
 RAFT_MESSAGE_VERSION: Final = 1
-"""The newest; peers say which they understand, and are spoken to in that (`raft.codec`)."""
+"""Newest Raft message version. Each peer is sent the version it advertises (`raft.codec`)."""
 GOSSIP_VERSIONS: Final = (1, 1)
-"""The lowest and the highest; all members are spoken to in one that all read (`gossip.messages`)."""
+"""Lowest and highest supported gossip version. Nodes send one that all members support (`gossip.messages`)."""
 PEER_STREAM_VERSIONS: Final = (3, 3)
-"""The lowest and the highest that peers speak over connections (`mux.frames`)."""
+"""Lowest and highest supported version of the peer stream protocol (`mux.frames`)."""
 PAIR_SEAL_VERSION: Final = 3
-"""Of the envelope around gossip (`security.gossip.pair_seal`)."""
+"""Version of the gossip encryption envelope (`security.gossip.pair_seal`)."""
 DATA_DIRECTORY_FORMAT: Final = 2
-"""Of a data directory as a whole, recorded in its identity file (`storage.identity`)."""
+"""Layout version of the data directory, recorded in its identity file (`storage.identity`)."""
 BACKUP_FORMAT: Final = 3
-"""Of backup files (`recovery.backup_file`)."""
+"""Format of backup files (`recovery.backup_file`)."""
 API_VERSION: Final = "v1"
-"""What the paths of the HTTP API begin with (`api`); within it answers get new fields, and lose none."""
+"""Path prefix of the HTTP API. Within a version, responses may gain fields but never lose them."""
 
 # The feature level
 
 FIRST_LEVEL: Final = 1
 """Assumed for a member that has not announced its level yet."""
 LEVEL: Final = 1
-"""What this release understands."""
+"""The feature level that this release supports."""
 
 
 class Instead(Enum):
+    """The handling of a new field or value while the cluster's feature level is too low for it."""
+
     REFUSED = "refused"
     """The write is refused, with a message that names the nodes to be upgraded."""
     DEFAULT = "default"
-    """The field's default is written, which is: nothing."""
+    """The field is reset to its default, so it is omitted from the encoding."""
 
 
 class Added(Struct, frozen=True):
-    """Something in a stored or gossiped model that members below `level` can't read."""
+    """A field or enum value in a stored or gossiped model that members below `level` cannot read."""
 
     level: int
     what: str
-    """For people: the subject of 'X needs all nodes to …'."""
+    """Human-readable feature name for error messages."""
     instead: Any = Instead.REFUSED
-    """What is written while the level is not reached: one of `Instead`, or another value. Gossip can't be refused."""
+    """What to write until the level is reached: an `Instead` member or a substitute value.
+
+    Gossip writes cannot be refused.
+    """
     is_new: Callable[[Any], bool] | None = None
-    """Of a field that older releases have, too: which values they refuse. None: the field itself is new."""
+    """For an existing field, a test for the values that older releases reject. None if the field itself is new."""
 
 
 ADDED: Mapping[str, Added] = {}
-"""By 'Model.field', or 'Enum.value' for a new member of an enumeration. Models that only new fields lead to, and new
-kinds of objects, need no rows: older releases never look into them."""
+"""Keyed by 'Model.field' or 'Enum.value'.
+
+New kinds, and models reachable only through new fields, need no entry, because older releases never decode them.
+"""

@@ -1,1 +1,1 @@
-"""What a service declares, and what a stack's services mean to each other."""
+"""Sections of a service spec: container options, placement, rollout, ingress, jobs and autoscaling."""

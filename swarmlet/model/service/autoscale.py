@@ -1,4 +1,4 @@
-"""Horizontal autoscaling as declared, and what the cluster agrees on of it. The terms are those of Kubernetes' HPA.
+"""Horizontal autoscaling settings and stored state, using the terms of the Kubernetes HPA.
 
 Source: https://kubernetes.io/docs/tasks/run-application/horizontal-pod-autoscale/ (algorithm, behavior).
 """
@@ -12,7 +12,7 @@ from swarmlet.model.frozen import Frozen, Stored, encode
 from swarmlet.model.ids import ServiceId
 
 METRICS_MAX = 8
-"""Of one service: each is scraped from every task."""
+"""Per service. Each metric is scraped from every task."""
 POLICIES_MAX = 8
 STABILIZATION_S_MAX = 3_600.0
 PERIOD_S_MAX = 1_800.0
@@ -22,17 +22,17 @@ AUTOSCALING = "autoscaling/"
 
 
 class Select(StrEnum):
-    """Which of several policies counts."""
+    """The choice among several scaling policies, like the HPA's `selectPolicy`."""
 
     MAX = "max"
-    """The one that allows the largest change."""
+    """Use the policy that allows the largest change."""
     MIN = "min"
     DISABLED = "disabled"
     """No change in this direction at all."""
 
 
 class ScalePolicy(Frozen):
-    """How large a change is allowed within a period: so many percent of the tasks, or so many tasks."""
+    """The maximum change in replicas per period, as a percentage or a number of tasks."""
 
     percent: int = Field(default=0, ge=0)
     tasks: int = Field(default=0, ge=0)
@@ -40,10 +40,10 @@ class ScalePolicy(Frozen):
 
 
 class ScalingRules(Frozen):
-    """Of one direction."""
+    """Rate limits and stabilization window for scaling in one direction."""
 
     stabilization_s: float = Field(default=0.0, ge=0)
-    """A change must have been wanted for so long."""
+    """How long a change must be recommended before it is applied."""
     policies: tuple[ScalePolicy, ...]
     select: Select = Select.MAX
 
@@ -53,52 +53,55 @@ SCALE_DOWN = ScalingRules(stabilization_s=300.0, policies=(ScalePolicy(percent=1
 
 
 class PrometheusMetric(Frozen):
-    """What each task says of itself at `http://TASK:port/path`: the sum of all series of the name with these labels."""
+    """An autoscaling metric scraped from each task at `http://TASK:port/path`, summed over all matching series."""
 
     port: int = Field(ge=1, le=65535)
     path: str = "/metrics"
     name: str
     labels: dict[str, str] = Field(default_factory=dict)
     target_average: float = Field(gt=0)
-    """Of a counter: its rate each second."""
+    """Target value per task. For a counter, the rate per second."""
 
     @property
     def key(self) -> str:
-        """Short, since each task's value is gossiped under it."""
-        what = PrometheusMetric(
+        """A short hash that identifies the metric in gossip."""
+        normalized = PrometheusMetric(
             port=self.port, path=self.path, name=self.name, labels=dict(sorted(self.labels.items())), target_average=1.0
         )
-        return hashlib.sha256(encode(what)).hexdigest()[:6]
+        return hashlib.sha256(encode(normalized)).hexdigest()[:6]
 
 
 class Autoscale(Frozen):
-    """The number of replicas follows what tasks use. 0 percent: not scaled by that."""
+    """A service's autoscaling settings. A target of 0 percent disables that metric."""
 
     replicas_min: int = Field(default=1, ge=1)
     replicas_max: int = Field(ge=1)
     cpu_percent: int = Field(default=0, ge=0)
-    """Of what a task reserves, or of its limit where it reserves nothing; the average over all tasks."""
+    """Target average over all tasks, relative to the reservation, or to the limit if there is no reservation."""
     memory_percent: int = Field(default=0, ge=0)
     metrics: tuple[PrometheusMetric, ...] = ()
     tolerance: float = Field(default=0.1, ge=0, le=1)
-    """An average this close to its target changes nothing."""
+    """Relative deviation from the target that triggers no scaling."""
     scale_up: ScalingRules = SCALE_UP
     scale_down: ScalingRules = SCALE_DOWN
 
     def bounded(self, replicas: int) -> int:
+        """Clamp a replica count to the configured minimum and maximum."""
         return max(self.replicas_min, min(replicas, self.replicas_max))
 
 
 class Level(Frozen):
-    """How many replicas were recommended from a moment on, until the next level's."""
+    """The recommended replica count from a point in time until the next recommendation."""
 
     since: float
     low: int
     high: int
-    """Not `low` only where several levels were put together."""
+    """Differs from `low` only if several recommendations were merged."""
 
 
 class ScaleChange(Frozen):
+    """A past scaling event and its reason."""
+
     at: float
     before: int
     after: int
@@ -106,17 +109,17 @@ class ScaleChange(Frozen):
 
 
 class Autoscaling(Stored, key=AUTOSCALING + "{service}"):
-    """What a leader has to know of earlier ones: an object `autoscaling/SERVICE` for each autoscaled service.
+    """The autoscaler's state for one service, stored so that it survives a leader change.
 
-    The chosen number itself is the service's `replicas`.
+    The chosen replica count itself is in the service's `replicas`.
     """
 
     service: ServiceId
     levels: tuple[Level, ...]
-    """The oldest first; they reach back as far as the longest stabilization."""
+    """Oldest first, covering the longest stabilization window."""
     seen_at: float = 0.0
-    """When a leader last looked, as far as that is written: at each change, and now and then while fewer are wanted."""
+    """Time of the last recorded evaluation. Written on each change, and periodically while a scale-down is pending."""
     moves: tuple[tuple[float, int], ...] = ()
-    """Moment and change of each scaling within the longest period of a policy."""
+    """(timestamp, replica delta) of each scaling event within the longest policy period."""
     changes: tuple[ScaleChange, ...] = ()
-    """The last ones, for people."""
+    """Recent scaling events, for display."""

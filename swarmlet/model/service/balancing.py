@@ -1,4 +1,4 @@
-"""Which task of a service a client gets (`ServiceSpec.balancing`), and the limits of its connections."""
+"""Load balancing settings (`ServiceSpec.balancing`) and connection limits of a service."""
 
 from enum import StrEnum
 
@@ -8,35 +8,39 @@ from swarmlet.model.frozen import Frozen
 
 
 class Nearness(StrEnum):
+    """The locality that the load balancer prefers: same node or same zone."""
+
     NODE = "node"
     ZONE = "zone"
 
 
 class BalancingMethod(StrEnum):
+    """A load balancing algorithm."""
+
     LEAST_CONNECTIONS = "least-connections"
     ROUND_ROBIN = "round-robin"
 
 
 class Balancing(Frozen):
-    """By default the task with the fewest connections."""
+    """A service's load balancing settings. The default is least connections."""
 
     prefer: Nearness | None = None
-    """Tasks on the client's own node, or in its zone, as long as one of them answers."""
+    """Prefer tasks on the client's node or in its zone while any of them responds."""
     sticky: bool = False
-    """The address of a client decides on the task, as long as that one answers."""
+    """Choose the task by client IP address, as long as that task responds."""
     slow_start_s: float = Field(default=0.0, ge=0)
-    """For so long a new task's share grows from next to nothing to its whole."""
+    """Time over which a new task's share of traffic ramps up to its full weight."""
     method: BalancingMethod = BalancingMethod.LEAST_CONNECTIONS
     weight_label: str = ""
-    """The label of nodes whose number is the weight of each task there; empty: all tasks weigh the same."""
+    """Node label whose numeric value is the weight of tasks on that node. Empty means equal weights."""
 
 
 class ConnectionLimits(Frozen):
-    """0 means unset."""
+    """Connection count limit and idle timeouts of a service. 0 means unset."""
 
     count_max: int = Field(default=0, ge=0)
-    """TCP connections or UDP flows that one node carries for one port."""
+    """Maximum TCP connections or UDP flows per node and port."""
     idle_s: float = Field(default=0.0, ge=0)
-    """A TCP connection without a byte in either direction for so long is reset."""
+    """A TCP connection that is idle in both directions for this long is reset."""
     udp_idle_s: float = Field(default=0.0, ge=0)
-    """A UDP flow without a datagram for so long is forgotten."""
+    """A UDP flow that is idle for this long is dropped."""

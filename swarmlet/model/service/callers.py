@@ -1,4 +1,4 @@
-"""Who may call a service, where that is narrowed (`ServiceSpec.allow_from`)."""
+"""Network policy rules that restrict the clients of a service (`ServiceSpec.allow_from`)."""
 
 from typing import Annotated
 
@@ -8,13 +8,13 @@ from swarmlet.model.frozen import Frozen
 
 
 class Caller(Frozen):
-    """The tasks of a service, those of a network, or whoever has one of some addresses: one of the three is said."""
+    """A source allowed by network policy. Exactly one of service, network and address range is set."""
 
     service: str = ""
-    """Its id."""
+    """A service ID."""
     network: str = ""
-    """Its full name."""
+    """A full network name."""
     addresses: str = ""
-    """A range, as in 10.0.0.0/8."""
+    """A CIDR range such as 10.0.0.0/8."""
     ports: tuple[Annotated[int, Field(ge=1, le=65535)], ...] = ()
-    """Of the service's tasks; empty: all."""
+    """Allowed container ports. Empty means all."""

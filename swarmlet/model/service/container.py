@@ -1,7 +1,7 @@
-"""What a container is given beside its program: name resolution, limits, devices, rights, files.
+"""Container options: DNS, limits, devices, privileges and mounted files.
 
-Most of it Compose took over from the engines' own options. Everything has a default that means 'as the engine does', so
-that a template which asks for none of it stays as small as it was, and keeps its revision.
+Most mirror the engine options that Compose exposes. Every default means "use the engine's default", so unused options
+affect neither a template's size nor its revision.
 """
 
 import base64
@@ -14,26 +14,30 @@ from swarmlet.model.frozen import Frozen
 from swarmlet.model.secrets import SecretKind, owner_of, secret_id
 
 HOST_GATEWAY = "host-gateway"
-"""Compose's word for the node itself, as an address in `extra_hosts`."""
+"""Compose's placeholder for the node's own address in `extra_hosts`."""
 UNLIMITED = -1
 Mode = Annotated[int, Field(ge=0, le=0o7777)]
 
 
 class PullPolicy(StrEnum):
+    """The condition under which an image is pulled."""
+
     MISSING = "missing"
     ALWAYS = "always"
     NEVER = "never"
 
 
 class NetworkMode(StrEnum):
+    """The network mode of a container."""
+
     BRIDGE = "bridge"
     HOST = "host"
-    """The node's own network: a task's ports are the node's."""
+    """Share the node's network namespace and ports."""
     NONE = "none"
 
 
 class Namespace(StrEnum):
-    """What a container may share with its node instead of having one of its own."""
+    """A Linux namespace that a container may share with its host."""
 
     PID = "pid"
     IPC = "ipc"
@@ -43,6 +47,8 @@ class Namespace(StrEnum):
 
 
 class Ulimit(Frozen):
+    """A soft and hard resource limit for a container's processes."""
+
     name: str
     """As in setrlimit(2), in lower case: `nofile`."""
     soft: int = Field(ge=UNLIMITED)
@@ -50,25 +56,27 @@ class Ulimit(Frozen):
 
 
 CDI_NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_.-]*/[A-Za-z0-9][A-Za-z0-9_.-]*=[A-Za-z0-9][A-Za-z0-9_.:-]*"
-"""`VENDOR/CLASS=NAME`, as the Container Device Interface has it."""
+"""`VENDOR/CLASS=NAME`, as defined by the Container Device Interface."""
 DEVICE_ID_PATTERN = r"[^,\s]{1,200}"
-"""By which a node's configuration tells its devices of one kind apart: a path and a CDI name are ids, too."""
+"""Identifies a device in a node's configuration. Paths and CDI names are valid IDs."""
 
 
 class Device(Frozen):
+    """A host device exposed to a container."""
+
     source: str
-    """Path on the node, or the name that its CDI specification has for it."""
+    """Path on the node, or a CDI device name."""
     target: str
     permissions: str = "rwm"
 
     @property
     def is_cdi(self) -> bool:
-        """A name says all, then: nothing of the rest counts."""
+        """Whether the source is a CDI name, in which case the target and permissions are ignored."""
         return not self.source.startswith("/")
 
 
 class FileMount(Frozen):
-    """A config or a secret: a file in the container that nobody there can write to."""
+    """A config or secret mounted as a read-only file in the container."""
 
     target: str
     """Absolute path in the container."""
@@ -81,43 +89,52 @@ class FileMount(Frozen):
     source: str = ""
     """The name of the secret or config (`model.secrets`)."""
     value: str = ""
-    """The id of its sealed value."""
+    """The ID of its encrypted `SecretValue`."""
 
     @property
     def kind(self) -> SecretKind:
+        """Whether the file is a secret or a config."""
         return SecretKind.SECRET if self.secret else SecretKind.CONFIG
 
     @property
     def secret_id(self) -> str:
+        """The `KIND/NAME` ID of the mounted secret or config."""
         return secret_id(self.kind, self.source)
 
     @property
     def is_external(self) -> bool:
+        """Whether the secret or config is managed outside any Compose file."""
         return self.source != "" and owner_of(self.source) is None
 
     def referring(self, source: str, value: str) -> "FileMount":
+        """Return a copy that refers to a stored secret value instead of holding the content inline."""
         return self.model_copy(update={"content_base64": "", "source": source, "value": value})
 
     @property
     def content(self) -> bytes:
+        """The decoded inline file content."""
         return base64.b64decode(self.content_base64)
 
 
 class Logging(Frozen):
+    """A container's log driver and size limit."""
+
     driver: Literal["file", "none"] = "file"
     size_bytes_max: int = Field(default=0, ge=0)
-    """Then the oldest part is dropped; 0: the runtime's own limit."""
+    """Size above which the oldest output is dropped. 0 uses the runtime's limit."""
 
 
 class Security(Frozen):
+    """A container's security options: privilege escalation, user namespace, seccomp, AppArmor and SELinux."""
+
     no_new_privileges: bool = False
-    """The service says so. A node does it unasked, except for privileged containers."""
+    """Explicitly requested by the service. Nodes also apply it by default, except to privileged containers."""
     may_gain_privileges: bool = False
-    """The service says the opposite: set-user-ID programs such as sudo work."""
+    """Opt out of no-new-privileges, so that setuid programs such as sudo work."""
     own_users: bool = False
-    """A user namespace with ids that no other container has, nor the node (`userns_mode: auto`)."""
+    """Use a user namespace whose IDs are shared with no other container or the host (`userns_mode: auto`)."""
     seccomp: str = ""
-    """Path of a profile on the node, or `unconfined`; empty: the engine's own."""
+    """Path of a profile on the node, or `unconfined`. Empty uses the engine's default."""
     apparmor: str = ""
     selinux: tuple[str, ...] = ()
     """Options of the container's label, like `disable` or `type:container_t`."""
@@ -126,8 +143,10 @@ class Security(Frozen):
 
 
 class ContainerOptions(Frozen):
+    """Engine-level options of a task's container."""
+
     init: bool = False
-    """A small init process reaps what the program leaves behind."""
+    """Run a small init process that reaps zombie processes."""
     hostname: str = ""
     domainname: str = ""
     extra_hosts: tuple[str, ...] = ()
@@ -144,12 +163,12 @@ class ContainerOptions(Frozen):
     privileged: bool = False
     security: Security = Security()
     shm_size_bytes: int = Field(default=0, ge=0)
-    """Of /dev/shm; 0: the engine's own."""
+    """Size of /dev/shm. 0 uses the engine's default."""
     cpu_shares: int = Field(default=0, ge=0)
     cpuset: str = ""
     oom_score_adj: int = Field(default=0, ge=-1000, le=1000)
     stop_signal: int = Field(default=0, ge=0, le=64)
-    """0: the image's own, or SIGTERM."""
+    """0 uses the image's stop signal, or SIGTERM."""
     tty: bool = False
     stdin_open: bool = False
     annotations: dict[str, str] = Field(default_factory=dict)

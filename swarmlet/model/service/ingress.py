@@ -1,4 +1,4 @@
-"""How a service answers HTTP from outside (`ServiceSpec.ingress`): at which hosts and paths, and on what conditions."""
+"""HTTP ingress settings of a service (`ServiceSpec.ingress`): hosts, paths and request policies."""
 
 from enum import StrEnum
 from typing import Annotated
@@ -11,65 +11,67 @@ Port = Annotated[int, Field(ge=1, le=65535)]
 
 
 class PlainHttp(StrEnum):
-    """What becomes of requests without TLS."""
+    """The handling of requests that arrive without TLS."""
 
     AUTO = "auto"
-    """They are sent to HTTPS where clients trust the host's certificate, and else answered."""
+    """Redirect to HTTPS if clients trust the host's certificate; otherwise serve the request."""
     SERVE = "serve"
     REDIRECT = "redirect"
 
 
 class RequestRate(Frozen):
-    """What each client may ask."""
+    """A per-client request rate limit."""
 
     requests_per_s: float = Field(gt=0)
     burst: int = Field(ge=1)
-    """So many at once, when it has been quiet before."""
+    """Number of requests allowed at once after an idle period."""
 
 
 class IngressCanary(Frozen):
-    """Another service that answers some of the clients."""
+    """A second service that receives a percentage of a route's clients."""
 
     service: str
-    """Its id."""
+    """A service ID."""
     percent: int = Field(ge=1, le=100)
 
 
 class HttpPolicy(Frozen):
-    """What a route asks of requests, and does with them. The defaults let everybody in and change nothing."""
+    """Access control, limits and rewriting for a route. The defaults allow all clients and change nothing."""
 
     is_exact: bool = False
-    """Its path is meant alone, without those below it."""
+    """Match the path exactly instead of as a prefix."""
     strips_path: bool = False
     redirect: str = ""
-    """Where clients are sent instead of to the service, with the rest of their path."""
+    """Redirect clients to this URL, with the rest of their path appended, instead of proxying."""
     plain: PlainHttp = PlainHttp.AUTO
     request_headers: dict[str, str] = Field(default_factory=dict)
-    """That the service gets in place of the client's; an empty one: none."""
+    """Headers to override in requests. An empty value removes the header."""
     response_headers: dict[str, str] = Field(default_factory=dict)
-    """Likewise, for clients."""
+    """Headers to override in responses. An empty value removes the header."""
     users: dict[str, str] = Field(default_factory=dict)
-    """Who may come in, and the hashes of their passwords (bcrypt); empty: everybody."""
+    """Allowed users and their bcrypt password hashes. Empty disables authentication."""
     allow_from: tuple[str, ...] = ()
-    """Ranges of clients' addresses; empty: all."""
+    """Allowed client CIDR ranges. Empty allows all."""
     body_bytes_max: int = Field(default=0, ge=0)
     """0: no limit."""
     answer_within_s: float = Field(default=60.0, gt=0)
-    """Until the answer begins."""
+    """Timeout until the response begins."""
     rate: RequestRate | None = None
     is_sticky: bool = False
-    """A client stays with the task that answered it first."""
+    """Keep sending a client to the task that served it first."""
     is_http2: bool = False
-    """Tasks are asked by HTTP/2 without TLS, which gRPC needs."""
+    """Use cleartext HTTP/2 (h2c) to reach tasks, as gRPC requires."""
     canary: IngressCanary | None = None
 
 
 class HttpRoute(Frozen):
+    """An ingress rule that maps a host and path to a container port."""
+
     host: str = ""
-    """`*.example.org` is any with one label more. Empty: any at all."""
+    """`*.example.org` matches exactly one more label. Empty matches any host."""
     path: str = "/"
-    """It, and all below it."""
+    """Path prefix."""
     port: Port
-    """Of the container."""
+    """Container port."""
     policy: HttpPolicy | None = None
-    """None: no node answers there. So it was deployed before nodes could, for exports alone."""
+    """None if nodes do not serve the route; it is then used only for exports."""

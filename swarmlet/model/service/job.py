@@ -1,9 +1,8 @@
-"""Jobs: work that ends. What people declare (`JobPolicy`), and what the cluster remembers of it (`Job`, `JobRun`).
+"""Jobs that run to completion: their settings (`JobPolicy`) and stored state (`Job`, `JobRun`).
 
-A job is declared as a service whose specification has a `JobPolicy`. Each execution is a run. A run has completions,
-numbered slots each of which has to end with exit status 0 once; its tasks carry its id (`Task.run`) and how they ended
-(`Task.outcome`). All tasks of a run are on record while it is active, so what it still has to do follows from the store
-alone. Keys: `jobs/SERVICE`, `job_runs/RUN`. Decision records 0050 to 0052.
+A job is a service whose spec has a `JobPolicy`. Each execution is a run. A run has numbered completions, each of which
+must exit with status 0 once. Its tasks record the run ID (`Task.run`) and their outcome (`Task.outcome`). All tasks of
+an active run are kept, so the remaining work can be derived from the store alone. Keys: `jobs/SERVICE`, `job_runs/RUN`.
 """
 
 from enum import StrEnum
@@ -25,69 +24,72 @@ COMPLETIONS_MAX = 10_000
 RETRIES_MAX = 1_000
 HISTORY_MAX = 1_000
 BACKOFF_LONGEST_S = 360.0
-"""Kubernetes' own: a completion is tried again at least so often, until it has used up its retries."""
+"""Maximum delay between retries, as in Kubernetes."""
 
 
 class Concurrency(StrEnum):
-    """What becomes of a scheduled moment that comes while an earlier run is not over."""
+    """The action taken when a scheduled run is due while an earlier run is still active."""
 
     ALLOW = "allow"
     FORBID = "forbid"
-    """It is skipped."""
+    """Skip the new run."""
     REPLACE = "replace"
-    """The earlier run is cancelled, and the new one begins when nothing of it runs any more."""
+    """Cancel the earlier run, and start the new one once its tasks have stopped."""
 
 
 class JobPolicy(Frozen):
+    """A job's completions, retries, schedule and history limits."""
+
     completions: int = Field(default=1, ge=1, le=COMPLETIONS_MAX)
-    """How often the work has to succeed in a run. Ignored where the service's mode is global: once on every node."""
+    """Number of successful tasks that a run needs. Ignored in global mode, which runs once on every node."""
     parallelism: int = Field(default=0, ge=0, le=COMPLETIONS_MAX)
-    """How many tasks of a run may be at once; 0: as many as there are completions."""
+    """Maximum number of concurrent tasks per run. 0 means one per completion."""
     retries: int = Field(default=3, ge=0, le=RETRIES_MAX)
-    """How often one completion is tried again after a failure before its run fails."""
+    """Number of retries per completion before the run fails."""
     backoff_s: float = Field(default=10.0, ge=0)
-    """Before the first retry of a completion; doubled with each further one, up to `BACKOFF_LONGEST_S`."""
+    """Delay before the first retry. It doubles with each further retry, up to `BACKOFF_LONGEST_S`."""
     deadline_s: float = Field(default=0.0, ge=0)
-    """A run that is not over after so long has failed and its tasks are stopped; 0: never."""
+    """A run that takes longer fails, and its tasks are stopped. 0 means no deadline."""
     schedule: str = ""
-    """Cron's five fields, or six with seconds in front; empty: run once for each revision that is deployed."""
+    """A cron expression with five fields, or six with seconds first. Empty runs once per deployed revision."""
     time_zone: str = "UTC"
     concurrency: Concurrency = Concurrency.FORBID
     history_succeeded: int = Field(default=10, ge=0, le=HISTORY_MAX)
-    """Of the runs that succeeded so many are kept, the youngest."""
+    """Number of most recent successful runs to keep."""
     history_failed: int = Field(default=10, ge=0, le=HISTORY_MAX)
-    """Likewise of those that failed or were cancelled."""
+    """Number of most recent failed or cancelled runs to keep."""
 
     def at_once(self, completions: int) -> int:
+        """Return how many tasks of a run may be active at the same time."""
         return min(self.parallelism or completions, completions)
 
     def delay_s(self, failures: int) -> float:
-        """Between the given number of failures of one completion (from 1) and its next try."""
+        """Return the retry delay after a completion has failed `failures` times (at least 1)."""
         return Backoff(self.backoff_s, max(BACKOFF_LONGEST_S, self.backoff_s)).delay_s(failures)
 
 
 class Job(Stored, key=JOBS + "{service}"):
-    """What is remembered of a job besides its runs."""
+    """The stored scheduling state of a job."""
 
     service: ServiceId
     deployed: RevisionHash = RevisionHash("")
-    """The last revision that was run because it was deployed (a job without a schedule)."""
+    """For an unscheduled job, the last revision that ran because it was deployed."""
     timetable: str = ""
-    """Schedule and time zone that `decided_until` is about."""
+    """The schedule and time zone that `decided_until` refers to."""
     decided_until: float = 0.0
-    """Wall time: what becomes of all scheduled moments up to here is decided. It never comes again."""
+    """Unix time up to which all scheduled runs have been handled. They are never triggered again."""
     last_number: int = 0
-    """Of its runs."""
+    """Number of the most recent run."""
     missed: int = 0
-    """Scheduled moments at which nobody was there to begin a run."""
+    """Number of scheduled runs missed because no leader was available to start them."""
     missed_last: float = 0.0
     skipped: int = 0
-    """Scheduled moments at which an earlier run was in the way."""
+    """Number of scheduled runs skipped because an earlier run was still active."""
     skipped_last: float = 0.0
 
 
 class Cause(StrEnum):
-    """Why a run was begun."""
+    """The event that triggered a job run."""
 
     DEPLOY = "deploy"
     SCHEDULE = "schedule"
@@ -96,8 +98,10 @@ class Cause(StrEnum):
 
 
 class RunState(StrEnum):
+    """The lifecycle state of a job run."""
+
     PENDING = "pending"
-    """No task of it was started yet."""
+    """None of its tasks has started yet."""
     RUNNING = "running"
     SUCCEEDED = "succeeded"
     FAILED = "failed"
@@ -105,46 +109,48 @@ class RunState(StrEnum):
 
     @property
     def is_active(self) -> bool:
+        """Whether the run is pending or running."""
         return self in (RunState.PENDING, RunState.RUNNING)
 
 
 class JobRun(Stored, key=JOB_RUNS + "{id}"):
-    """One execution of a job, with the rules and the revision that it began with."""
+    """One execution of a job, with the policy and revision that it started with."""
 
     id: RunId
     service: ServiceId
     number: int
-    """Counted from 1, for people."""
+    """Sequence number for display, starting at 1."""
     revision: RevisionHash
     policy: JobPolicy
     cause: Cause
     moment: float = 0.0
-    """The scheduled wall time; 0 where the cause is another."""
+    """The scheduled Unix time, or 0 if the run was not triggered by the schedule."""
     nodes: tuple[NodeId, ...] = ()
-    """Of a global job: the nodes that are to do it, one slot each in this order."""
+    """For a global job, the target nodes in slot order."""
     state: RunState = RunState.PENDING
     created_at: float
     started_at: float = 0.0
-    """When its first task was assigned; 0 while none was."""
+    """When its first task was assigned, or 0."""
     ended_at: float = 0.0
     reason: str = ""
     """Why it failed or was cancelled."""
     started: int = 0
-    """Tasks in all: each of them changes the run, so that two leaders can't both start some."""
+    """Total number of tasks started. Each start updates the run, so two leaders cannot both start tasks."""
     succeeded: int = 0
     """Completions reached."""
     failed: int = 0
     """Tasks that failed."""
     lost: int = 0
-    """Tasks that ended because their node was lost or had to be left, or that gave way: no failure of theirs."""
+    """Tasks that ended through node failure, eviction or preemption. They do not count as failures."""
 
     @property
     def completions(self) -> int:
+        """The number of successful tasks that this run needs."""
         return len(self.nodes) or self.policy.completions
 
 
 class OneOffRun(JobRun, key=ONE_OFF_RUNS + "{id}"):
-    """A single command in a new task of any service (`swarmlet run`). While it is pending, `reason` says why."""
+    """A single command in a new task of any service (`swarmlet run`). While it is pending, `reason` explains why."""
 
     command: tuple[str, ...]
     sealed_command: str = Field(default="", repr=False)
@@ -153,14 +159,13 @@ class OneOffRun(JobRun, key=ONE_OFF_RUNS + "{id}"):
 
 
 class TaskOutcome(StrEnum):
-    """How a task of a run ended, as the leader wrote it down."""
+    """The result of a job task, as committed by the leader."""
 
     NONE = ""
-    """It has not ended, or is no task of a run."""
+    """The task has not ended or does not belong to a run."""
     SUCCEEDED = "succeeded"
     FAILED = "failed"
     LOST = "lost"
-    """Its node was lost or had to be left, or it gave way to a more important task; it is tried again, which counts as
-    no failure."""
+    """Ended through node failure, eviction or preemption. It is retried without counting as a failure."""
     STOPPED = "stopped"
     """Its run ended before it did, or its job was removed."""

@@ -1,7 +1,7 @@
-"""Where tasks may run: what people say of their nodes, and what services ask of them.
+"""Task placement rules: constraints, taints, tolerations, affinities and spreading.
 
-A node's attributes are named as in Docker Swarm: `node.id`, `node.hostname`, `node.role`, `node.platform.os`,
-`node.platform.arch`, `node.labels.NAME`. Values are compared without regard to case, as Swarm does.
+Node attributes are named as in Docker Swarm: `node.id`, `node.hostname`, `node.role`, `node.platform.os`,
+`node.platform.arch`, `node.labels.NAME`. As in Swarm, values are compared case-insensitively.
 """
 
 from enum import StrEnum
@@ -17,7 +17,7 @@ OS = "node.platform.os"
 ARCHITECTURE = "node.platform.arch"
 LABEL_PREFIX = "node.labels."
 ZONE = LABEL_PREFIX + "zone"
-"""A node without a label of this name has the zone of its configuration there."""
+"""Defaults to the zone in the node's configuration if the node has no such label."""
 
 PRIORITY_MAX = 1_000
 WEIGHT_MAX = 100
@@ -26,19 +26,21 @@ _MACHINES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i686": "38
 
 
 def architecture(machine: str) -> str:
-    """One name for each: kernels say `x86_64` and `aarch64`, images `amd64` and `arm64`."""
+    """Convert a kernel machine name (`x86_64`, `aarch64`) to the name that images use (`amd64`, `arm64`)."""
     return _MACHINES.get(machine.lower(), machine.lower())
 
 
 class TaintEffect(StrEnum):
+    """The effect of a taint on tasks that do not tolerate it."""
+
     NO_SCHEDULE = "no-schedule"
     """No new task without a toleration is placed there."""
     NO_EXECUTE = "no-execute"
-    """Those that run there without one are replaced elsewhere, too."""
+    """Running tasks without a toleration are also evicted."""
 
 
 class Taint(Frozen):
-    """A node repels every task that does not tolerate it. As in Kubernetes."""
+    """A mark on a node that repels tasks without a matching toleration, as in Kubernetes."""
 
     key: str
     value: str = ""
@@ -49,18 +51,21 @@ class Taint(Frozen):
 
 
 class Toleration(Frozen):
+    """A rule that allows a service's tasks on nodes with matching taints."""
+
     key: str = ""
     """Empty: any taint."""
     value: str | None = None
     """None: any value."""
     effect: TaintEffect | None = None
-    """None: both."""
+    """None: any effect."""
 
     def tolerates(self, taint: Taint) -> bool:
+        """Return whether this toleration matches a taint."""
         return self.key in ("", taint.key) and self.value in (None, taint.value) and self.effect in (None, taint.effect)
 
     def shared(self, other: "Toleration") -> "Toleration | None":
-        """What both of them tolerate; None where that is nothing."""
+        """Return the intersection of two tolerations, or None if no taint matches both."""
         keys = {self.key, other.key} - {""}
         values = {self.value, other.value} - {None}
         effects = {self.effect, other.effect} - {None}
@@ -69,27 +74,27 @@ class Toleration(Frozen):
         return Toleration(key=next(iter(keys), ""), value=next(iter(values), None), effect=next(iter(effects), None))
 
 
-def platforms_agree(one: str, other: str) -> bool:
-    """Whether a node can be both; `OS` alone goes with `OS/ARCHITECTURE`. Empty is any platform."""
-    first, second = (platform_parts(platform) for platform in (one, other))
+def platforms_agree(first_platform: str, second_platform: str) -> bool:
+    """Return whether one node can satisfy both platforms. An omitted OS or architecture matches any."""
+    first, second = (platform_parts(platform) for platform in (first_platform, second_platform))
     return all(not a or not b or a == b for a, b in zip(first, second, strict=True))
 
 
 def platform_parts(platform: str) -> tuple[str, str]:
-    """Operating system and architecture; that is empty where none is named."""
+    """Split a platform into (OS, architecture). The architecture is empty if it is not given."""
     os, _, rest = platform.partition("/")
     return os, architecture(rest.partition("/")[0])
 
 
 class Constraint(Frozen):
-    """`ATTRIBUTE==VALUE` or `ATTRIBUTE!=VALUE`."""
+    """A placement constraint: `ATTRIBUTE==VALUE` or `ATTRIBUTE!=VALUE`."""
 
     attribute: str
     value: str
     equal: bool = True
 
     def holds(self, found: str) -> bool:
-        """Of architectures, nodes are known by the names that images use."""
+        """Return whether a node's attribute value satisfies the constraint. Architectures use image naming."""
         wanted = architecture(self.value) if self.attribute == ARCHITECTURE else self.value
         return (found.casefold() == wanted.casefold()) is self.equal
 
@@ -98,20 +103,20 @@ class Constraint(Frozen):
 
 
 class ServiceAffinity(Frozen):
-    """Beside the tasks of a service, or away from them."""
+    """An affinity or anti-affinity to the tasks of a service."""
 
     service: str
-    """Its id, STACK.NAME."""
+    """A service ID, STACK.NAME."""
     away: bool = False
     per: str = NODE_ID
-    """What counts as one place: nodes with the same value of this attribute."""
+    """Topology key: nodes with the same value of this attribute count as one location."""
     required: bool = True
     weight: int = Field(default=1, ge=1, le=WEIGHT_MAX)
-    """Of a wish that is not required."""
+    """Weight of the preference if it is not required."""
 
 
 class NodePreference(Frozen):
-    """Nodes that are liked better, or less; required ones are constraints."""
+    """A soft constraint that favors or avoids matching nodes."""
 
     constraint: Constraint
     away: bool = False
@@ -119,20 +124,22 @@ class NodePreference(Frozen):
 
 
 class Strategy(StrEnum):
+    """The scheduler's strategy for distributing tasks over nodes."""
+
     SPREAD = "spread"
-    """Over as many nodes as there are."""
+    """Use as many nodes as possible."""
     BINPACK = "binpack"
-    """On as few nodes as will do."""
+    """Use as few nodes as possible."""
 
 
 class Placement(Frozen):
-    """What a service asks of the nodes for its tasks. Not part of a task's template: changing it replaces none."""
+    """A service's placement rules. They are not part of the task template, so changing them causes no rollout."""
 
     constraints: tuple[Constraint, ...] = ()
     platform: str = ""
-    """`OS/ARCHITECTURE`, or `OS` alone; empty takes any."""
+    """`OS/ARCHITECTURE` or just `OS`. Empty allows any."""
     spread: tuple[str, ...] = ()
-    """Attributes whose values are failure domains: as evenly as can be over the first, within it over the second …"""
+    """Attributes that define failure domains. Tasks are spread evenly over the first, then within it over the next."""
     per_node_max: int = Field(default=0, ge=0)
     """0 is no limit."""
     tolerations: tuple[Toleration, ...] = ()
@@ -141,4 +148,5 @@ class Placement(Frozen):
     strategy: Strategy = Strategy.SPREAD
 
     def tolerates(self, taint: Taint) -> bool:
+        """Return whether any of the tolerations matches a taint."""
         return any(toleration.tolerates(taint) for toleration in self.tolerations)

@@ -1,8 +1,8 @@
-"""How a service passes from one revision to the next: what users declare.
+"""Rollout settings: how a service is updated from one revision to the next.
 
-A *revision* is one version of a service, numbered from 1 in the order in which they were rolled out. A *rollout* brings
-one; there is one a service at most, and the last one stays on record. Everything of it that a new leader needs is in
-`revisions.Rollout`; what can be seen of the tasks (which are ready, which fail) is not. Decision records 0047 to 0049.
+A *revision* is one version of a service, numbered from 1 in rollout order. A *rollout* deploys a revision. A service
+has at most one, and the last one is kept. `revisions.Rollout` stores all that a new leader needs to continue it; task
+readiness and failures come from observed state.
 """
 
 import math
@@ -20,33 +20,39 @@ CANARY_STEPS_MAX = 20
 
 
 class Order(StrEnum):
+    """The order in which old and new tasks are stopped and started during an update."""
+
     START_FIRST = "start-first"
     """A new task starts beside the old one, which stops when the new one is ready."""
     STOP_FIRST = "stop-first"
-    """The old task is gone before its successor starts."""
+    """The old task stops before its replacement starts."""
 
 
 class FailureAction(StrEnum):
+    """The action taken when a rollout fails."""
+
     ROLLBACK = "rollback"
     PAUSE = "pause"
     CONTINUE = "continue"
-    """Wait for as long as it takes: nothing is given up, and nothing that is healthy stops."""
+    """Keep waiting indefinitely. The rollout is not abandoned and no healthy task is stopped."""
 
 
 class UpdatePolicy(Frozen):
+    """The pace and failure handling of a rolling update."""
+
     order: Order = Order.START_FIRST
     parallelism: int | None = Field(default=None, ge=0)
-    """How many slots at a time; None: a third, at least one; 0: all."""
+    """Number of replicas updated at a time. None means a third (at least one); 0 means all."""
     delay_s: Seconds = 0.0
-    """After a slot was taken over, before the next one's turn."""
+    """Pause after one replica is updated before the next one starts."""
     monitor_s: Seconds = 0.0
-    """A new task takes over when it has been ready for so long without a break."""
+    """How long a new task must be continuously ready before it replaces the old one."""
     failure_ratio_max: float = Field(default=0.0, ge=0, le=1)
-    """The share of all tasks that may be failing without the rollout having failed."""
+    """Fraction of tasks that may fail without failing the rollout."""
     failure_action: FailureAction = FailureAction.ROLLBACK
 
     def at_once(self, wanted: int) -> int:
-        """How many slots may be in transition at a time."""
+        """Return how many of `wanted` replicas may be updated at the same time."""
         if self.parallelism is None:
             return max(1, math.ceil(wanted / 3))
         return self.parallelism or max(1, wanted)
@@ -57,37 +63,39 @@ class CanaryAnalysis(Frozen):
 
     error_percent_max: float = Field(default=1.0, ge=0, le=100)
     latency_s_max: Seconds = 0.0
-    """Until the response begins; 0: no limit."""
+    """Maximum time until the response begins. 0 means no limit."""
     percentile: float = Field(default=99.0, ge=0, le=100)
-    """So many of a hundred requests must keep to `latency_s_max`."""
+    """The latency percentile that `latency_s_max` applies to."""
     requests_min: int = Field(default=100, ge=1)
     """With fewer requests a step neither passes nor fails."""
 
 
 class Canary(Frozen):
-    """First a part of the tasks, in steps, then the rest."""
+    """Settings for a canary rollout, which updates increasing percentages of the tasks before the rest."""
 
     steps: tuple[Percent, ...] = Field(max_length=CANARY_STEPS_MAX)
-    """Rising."""
+    """Percentages in ascending order."""
     hold_s: Seconds | None = None
-    """How long each step is watched; None: until somebody resumes."""
+    """How long each step is monitored. None waits for a manual resume."""
     analysis: CanaryAnalysis | None = None
 
 
 class RolloutPolicy(Frozen):
+    """A service's update, rollback, canary and blue-green settings."""
+
     update: UpdatePolicy = UpdatePolicy()
     rollback: UpdatePolicy | None = None
-    """None: as the update."""
+    """None uses the update policy."""
     canary: Canary | None = None
     blue_green: bool = False
     """All new tasks start beside all old ones; traffic switches when all of them are ready, then the old ones stop."""
     patience_s: Seconds = 10.0
-    """A new task's failures count when it is so old, its start period not counted: some only need a second try."""
+    """Grace period, after the start period, during which a new task's failures do not fail the rollout."""
     deadline_s: float = Field(default=600.0, gt=0)
-    """A new task that reports no failure has failed when it is not ready after so long."""
+    """A new task that is not ready after this time counts as failed."""
 
     def paced(self, is_rollback: bool) -> UpdatePolicy:
-        """What a rollout keeps to. A rollback is not rolled back."""
+        """Return the effective policy for an update or rollback. A failed rollback pauses instead of rolling back."""
         chosen = (self.rollback if is_rollback else None) or self.update
         changes: dict[str, object] = {}
         if is_rollback and chosen.failure_action is FailureAction.ROLLBACK:
@@ -97,14 +105,14 @@ class RolloutPolicy(Frozen):
         return chosen.model_copy(update=changes)
 
     def stop_first(self) -> "RolloutPolicy":
-        """For a service of which no two tasks may run beside each other, forward or back."""
+        """Return a copy that uses stop-first order for both updates and rollbacks."""
         wanted = {"order": Order.STOP_FIRST}
         rollback = self.rollback.model_copy(update=wanted) if self.rollback else None
         return self.model_copy(update={"update": self.update.model_copy(update=wanted), "rollback": rollback})
 
 
 def surge(policy: RolloutPolicy, wanted: int, *, is_rollback: bool = False) -> int:
-    """How many tasks more than wanted a rollout may run at a time."""
+    """Return the maximum number of tasks above the desired count during a rollout."""
     paced = policy.paced(is_rollback)
     if policy.blue_green:
         return max(1, wanted)

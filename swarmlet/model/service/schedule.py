@@ -1,9 +1,9 @@
-"""When a job is to run: cron expressions in a time zone. Pure: every question names the time it is about.
+"""Cron schedules for jobs, with time zones. Pure: callers pass in the time.
 
-Rules: five fields as in cron, or six with seconds in front, or @hourly, @daily … An hour that the clocks skip in spring
-is made up for at once after it; one that comes twice in autumn has fixed times run once, as Debian's cron does it. A
-schedule whose minute or hour begins with `*` goes by elapsed time. Seconds are those of the minutes that the other five
-fields name, so they change none of this. Why cronsim: docs/reference/dependencies.md, decision record 0051.
+An expression has five fields, six with seconds first, or is a macro such as @daily. Daylight saving time follows
+Debian's cron: runs in a skipped hour happen right after it, and fixed times in a repeated hour run once. A schedule
+whose minute or hour starts with `*` follows elapsed time. Seconds only subdivide the selected minutes and do not affect
+these rules. docs/reference/dependencies.md explains the choice of cronsim.
 """
 
 from datetime import UTC, datetime
@@ -17,12 +17,12 @@ from msgspec import Struct
 from swarmlet.errors import SwarmletError
 
 SHORTEST_S = 5
-"""Between two moments: each run is several changes of the cluster's log."""
+"""Minimum interval between runs, because each run costs several Raft writes."""
 COUNTED_MAX = 1_000
-"""Moments that passed unseen are counted up to here; nobody waits for the sum over a year of outage."""
+"""Missed runs are counted only up to this limit, to bound the work after a long outage."""
 EXPRESSION_CHARS_MAX = 200
 _TIES_MAX = 200
-"""Moments of an hour that comes twice which cronsim may name a second time."""
+"""Maximum number of duplicate times that cronsim may yield in a repeated hour."""
 _MACROS = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
@@ -36,18 +36,20 @@ _REFERENCE = datetime(2024, 1, 1, tzinfo=UTC)
 
 
 class BadSchedule(SwarmletError):
-    """No schedule, or no time zone; the message ends in a remedy."""
+    """An invalid cron expression or time zone. The message suggests a fix."""
 
 
 class Schedule(Struct, frozen=True):
+    """A parsed cron schedule in a time zone."""
+
     minutes: str
-    """Five fields: cronsim leaves out Debian's rules where there are six."""
+    """The five-field expression. cronsim skips Debian's daylight saving rules for six fields."""
     seconds: tuple[int, ...]
-    """Of each of these minutes; in ascending order."""
+    """The seconds within each selected minute, in ascending order."""
     zone: ZoneInfo
 
     def next_after(self, moment: float) -> float | None:
-        """The first scheduled wall time after this one; None if none comes within 50 years."""
+        """Return the first scheduled Unix time after the given one, or None if there is none within 50 years."""
         minute = self._next_minute(moment // 60 * 60 - 1)
         if minute is not None and minute + self.seconds[-1] <= moment:
             minute = self._next_minute(minute)
@@ -55,42 +57,42 @@ class Schedule(Struct, frozen=True):
             return None
         return next(minute + second for second in self.seconds if minute + second > moment)
 
-    def _next_minute(self, moment: float) -> float | None:
-        moments = CronSim(self.minutes, datetime.fromtimestamp(moment, self.zone))
+    def _next_minute(self, timestamp: float) -> float | None:
+        times = CronSim(self.minutes, datetime.fromtimestamp(timestamp, self.zone))
         for _ in range(_TIES_MAX):
-            found = next(moments, None)
-            if found is None:
+            candidate = next(times, None)
+            if candidate is None:
                 return None
-            if found.timestamp() > moment:
-                return found.timestamp()
+            if candidate.timestamp() > timestamp:
+                return candidate.timestamp()
         return None
 
     def between(self, after: float, until: float) -> list[float]:
-        """All scheduled wall times after the first and not after the second, or the first `COUNTED_MAX` of them."""
-        found: list[float] = []
-        while len(found) < COUNTED_MAX:
-            moment = self.next_after(found[-1] if found else after)
-            if moment is None or moment > until:
+        """Return the scheduled Unix times in (after, until], at most `COUNTED_MAX` of them."""
+        times: list[float] = []
+        while len(times) < COUNTED_MAX:
+            timestamp = self.next_after(times[-1] if times else after)
+            if timestamp is None or timestamp > until:
                 break
-            found.append(moment)
-        return found
+            times.append(timestamp)
+        return times
 
 
 @lru_cache(maxsize=256)
 def schedule_of(expression: str, zone: str) -> Schedule:
-    """Raises `BadSchedule`."""
-    plain = " ".join(_MACROS.get(expression.strip().lower(), expression).split())
-    if len(plain) > EXPRESSION_CHARS_MAX:
+    """Parse a cron expression and a time zone name. Raises `BadSchedule`."""
+    normalized = " ".join(_MACROS.get(expression.strip().lower(), expression).split())
+    if len(normalized) > EXPRESSION_CHARS_MAX:
         raise BadSchedule(f"is longer than {EXPRESSION_CHARS_MAX} characters, write five fields like '30 2 * * *'")
     try:
-        parsed = CronSim(plain, _REFERENCE)
-        comes = next(parsed, None) is not None
+        parsed = CronSim(normalized, _REFERENCE)
+        ever_fires = next(parsed, None) is not None
     except CronSimError as error:
-        what = str(error)[:1].lower() + str(error)[1:]
+        cause = str(error)[:1].lower() + str(error)[1:]
         raise BadSchedule(
-            f"'{expression}' is no schedule ({what}), write five fields like '30 2 * * *' or @daily"
+            f"'{expression}' is no schedule ({cause}), write five fields like '30 2 * * *' or @daily"
         ) from error
-    if not comes:
+    if not ever_fires:
         raise BadSchedule(f"'{expression}' never comes, write a day that exists, like '0 0 28 2 *'")
     seconds = sorted(parsed.seconds)
     gaps = [after - before for before, after in zip(seconds, [*seconds[1:], seconds[0] + 60], strict=True)]
@@ -110,5 +112,5 @@ def _zone(name: str) -> ZoneInfo:
 
 @lru_cache(maxsize=1)
 def time_zones() -> frozenset[str]:
-    """Those that mean the same on every node. A node's own files may know more, like `localtime`."""
+    """Return the time zone names that are the same on every node, excluding host-specific ones like `localtime`."""
     return frozenset(files("tzdata").joinpath("zones").read_text(encoding="utf-8").split())

@@ -1,1 +1,1 @@
-"""Whether the nodes work together, as one voter finds out."""
+"""Cluster-wide diagnostics, run from one voter."""

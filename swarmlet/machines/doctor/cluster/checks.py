@@ -1,4 +1,4 @@
-"""Judges the cluster: quorum, nodes, lag, versions, clocks, certificates and links. Pure."""
+"""Pure cluster health checks: quorum, nodes, replication lag, versions, clocks, certificates and connectivity."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -8,19 +8,20 @@ from swarmlet.machines.doctor.results import CheckResult, Flaw, judged
 
 DAY_S = 86_400
 CLOCK_WARNING_S, CLOCK_FAILURE_S = 1.0, 60.0
-"""Beyond the first, merged logs are out of order; beyond the second, tokens and schedules go wrong."""
+"""Clock skew thresholds. The first misorders merged logs; the second breaks tokens and schedules."""
 NAMES_MAX = PROBLEMS_MAX = 5
 
 
 def check_cluster(cluster: ExaminedCluster) -> list[CheckResult]:
+    """Run all cluster health checks on the collected facts."""
     nodes = cluster.nodes
-    alive, voters = [each for each in nodes if each.is_alive], [each for each in nodes if each.votes]
-    tried = sum(len(each.survey.links) for each in nodes)
+    alive, voters = [node for node in nodes if node.is_alive], [node for node in nodes if node.votes]
+    tried = sum(len(node.survey.links) for node in nodes)
     return [
         *judged("quorum", _quorum(voters, cluster.leader), f"{cluster.leader} leads, all {len(voters)} voters answer"),
         *judged("nodes", _nodes(nodes), f"{len(alive)} of {len(nodes)} alive"),
         *judged("lag", _lag(alive), "every living node keeps up with the log"),
-        *judged("versions", _versions(alive), f"all run {_listed({each.version for each in alive})}"),
+        *judged("versions", _versions(alive), f"all run {_listed({node.version for node in alive})}"),
         *judged("clocks", _clocks(alive), f"none is more than {CLOCK_WARNING_S:g} s off"),
         *judged("certificates", _certificates(cluster), "none is near its end"),
         *judged("links", _links(alive), f"TCP and UDP pass in all {tried} directions that were tried"),
@@ -28,17 +29,19 @@ def check_cluster(cluster: ExaminedCluster) -> list[CheckResult]:
 
 
 def _quorum(voters: Sequence[ExaminedNode], leader: str | None) -> Iterator[Flaw]:
-    away = [each.name for each in voters if not each.is_alive or each.health == "silent"]
+    away = [voter.name for voter in voters if not voter.is_alive or voter.health == "silent"]
     present, needed = len(voters) - len(away), len(voters) // 2 + 1
-    told, fix = f"{present} of {len(voters)} voters answer, and {needed} are needed", f"bring {_listed(away)} back"
+    message, fix = f"{present} of {len(voters)} voters answer, and {needed} are needed", f"bring {_listed(away)} back"
     if not voters:
         yield Flaw("failure", "this node belongs to no cluster yet", "`swarmlet status` says what it waits for")
     elif present < needed:
-        yield Flaw("failure", told, f"{fix}; if they are lost for good, see `swarmlet cluster recover --help`")
+        yield Flaw("failure", message, f"{fix}; if they are lost for good, see `swarmlet cluster recover --help`")
     elif leader is None:
         yield Flaw("failure", "the voters have no leader", "mend their links, and run `swarmlet doctor` on each")
     elif away:
-        yield Flaw("warning", told, f"{fix}, or join another voter (`swarmlet cluster join-token create --role voter`)")
+        yield Flaw(
+            "warning", message, f"{fix}, or join another voter (`swarmlet cluster join-token create --role voter`)"
+        )
     elif present == needed:
         fix = "join hosts until three vote (`swarmlet cluster join-token create --role voter`)"
         yield Flaw("note", "nothing can be changed once a single voter fails", fix)
@@ -48,13 +51,13 @@ def _nodes(nodes: Sequence[ExaminedNode]) -> Iterator[Flaw]:
     for node in nodes:
         fix = f"run `swarmlet doctor` on {node.name}"
         if node.is_alive:
-            yield from (Flaw("warning", f"{node.name}: {each}", fix) for each in node.problems[:PROBLEMS_MAX])
+            yield from (Flaw("warning", f"{node.name}: {problem}", fix) for problem in node.problems[:PROBLEMS_MAX])
         else:
             yield Flaw("warning", f"{node.name} is down", f"{fix}; if it is lost, `swarmlet node rm {node.name}`")
 
 
 def _lag(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:
-    if all(each.lag is None for each in alive):
+    if all(member.lag is None for member in alive):
         yield Flaw("skipped", "no leader says how far the nodes' logs are", "mend the quorum and the links first")
     for node in alive:
         fix = f"run `swarmlet doctor` on {node.name}, for its disk and its links"
@@ -70,20 +73,20 @@ def _versions(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:
         if node.version:
             names[node.level, node.version].append(node.name)
     if len(names) > 1:
-        each = (f"{version} (level {level}) on {_listed(names[level, version])}" for level, version in sorted(names))
-        yield Flaw("warning", f"releases differ: {'; '.join(each)}", "upgrade the older nodes, one at a time")
+        groups = (f"{version} (level {level}) on {_listed(names[level, version])}" for level, version in sorted(names))
+        yield Flaw("warning", f"releases differ: {'; '.join(groups)}", "upgrade the older nodes, one at a time")
 
 
 def _clocks(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:
-    """The voters' median counts as right: the asking node may be the wrong one, and workers may lie."""
-    known = [(node, node.survey.ahead_s) for node in alive if node.survey.ahead_s is not None]
+    """Compare clocks with the voters' median, because the local clock may be wrong and workers are untrusted."""
+    readings = [(node, node.survey.ahead_s) for node in alive if node.survey.ahead_s is not None]
     if unknown := [node.name for node in alive if node.survey.ahead_s is None]:
         yield Flaw("skipped", f"{_listed(unknown)} did not tell the time", "mend the links first")
-    if not known:
+    if not readings:
         return
-    trusted = sorted([each for each in known if each[0].votes] or known, key=lambda each: each[1])
+    trusted = sorted([reading for reading in readings if reading[0].votes] or readings, key=lambda reading: reading[1])
     reference, right_s = trusted[len(trusted) // 2]
-    for node, ahead_s in known:
+    for node, ahead_s in readings:
         off_s = abs(ahead_s - right_s)
         certain_s = off_s - node.survey.uncertainty_s - reference.survey.uncertainty_s
         if certain_s > CLOCK_WARNING_S:
@@ -113,12 +116,12 @@ def _certificates(cluster: ExaminedCluster) -> Iterator[Flaw]:
 
 
 def _links(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:
-    """One flaw for each closed port, with all the nodes that it is closed to."""
-    nodes, passes = {each.id: each for each in alive}, {}
+    """Yield one problem per unreachable port, listing all nodes that cannot reach it."""
+    nodes, passes = {member.id: member for member in alive}, {}
     for node in alive:
         if node.survey.problem:
-            told = f"{node.name} has not tried its links: {node.survey.problem}"
-            yield Flaw("skipped", told, f"run `swarmlet status` on {node.name}")
+            message = f"{node.name} has not tried its links: {node.survey.problem}"
+            yield Flaw("skipped", message, f"run `swarmlet status` on {node.name}")
         for other in node.survey.links.keys() & nodes.keys():
             trial = node.survey.links[other]
             passes[node.id, other, "TCP", 0] = trial.reaches_agent
@@ -131,10 +134,10 @@ def _links(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:
             closed[nodes[target].name, protocol, nodes[target].port, offset, is_one_way].append(nodes[source].name)
     for (name, protocol, agent_port, offset, is_one_way), sources in sorted(closed.items()):
         port = agent_port + offset
-        told = f"{_listed(sources)} can't reach {name} at {protocol} port {port}"
+        message = f"{_listed(sources)} can't reach {name} at {protocol} port {port}"
         fix = f"let {protocol} port {port} of {name} pass the firewalls of the hosts and of the network"
-        told += ", though the other direction works" if is_one_way else ""
-        yield Flaw("failure", told, fix)
+        message += ", though the other direction works" if is_one_way else ""
+        yield Flaw("failure", message, fix)
 
 
 def _listed(names: Iterable[str]) -> str:

@@ -1,4 +1,4 @@
-"""What the checks of the cluster know."""
+"""Input data for the cluster health checks."""
 
 from collections.abc import Mapping
 
@@ -8,26 +8,30 @@ from swarmlet.model.ids import NodeId
 
 
 class LinkTrial(Struct, frozen=True):
-    """What one node has just found out about another. It travels between agents."""
+    """The result of one node's connectivity test to another, as sent between agents."""
 
     reaches_agent: bool = True
     reaches_traffic: bool = True
-    """Each by a new TCP connection."""
+    """Whether a new TCP connection reached the data plane (`reaches_agent`: the agent)."""
     hears: bool = True
-    """A datagram came from there."""
+    """Whether a UDP datagram was received from the other node."""
 
 
 class NodeSurvey(Struct, frozen=True):
+    """A node's measured clock offset and connectivity test results."""
+
     ahead_s: float | None = None
-    """Of its clock, compared with that of the node that asked."""
+    """How far its clock is ahead of the requesting node's."""
     uncertainty_s: float = 0.0
     """Half the round trip."""
     links: Mapping[NodeId, LinkTrial] = {}
     problem: str = ""
-    """Why it has tried no links."""
+    """Why it ran no connectivity tests."""
 
 
 class ExaminedNode(Struct, frozen=True):
+    """The facts about one node that the cluster checks evaluate."""
+
     id: NodeId
     name: str
     port: int = 0
@@ -38,7 +42,7 @@ class ExaminedNode(Struct, frozen=True):
     """The feature level of its release."""
     health: str = "healthy"
     lag: int | None = 0
-    """Both as `swarmlet cluster voters` shows them."""
+    """`health` and `lag` are as shown by `swarmlet cluster voters`."""
     certificate_left_s: float | None = None
     """None until the node's first certificate is on record."""
     problems: tuple[str, ...] = ()
@@ -46,9 +50,11 @@ class ExaminedNode(Struct, frozen=True):
 
 
 class ExaminedCluster(Struct, frozen=True):
+    """The facts about all nodes that the cluster checks evaluate."""
+
     nodes: tuple[ExaminedNode, ...]
     leader: str | None
     certificate_alarm_s: float
-    """A node's certificate with less time left should have been renewed long ago."""
+    """A node certificate with less remaining validity is overdue for renewal."""
     certificate_problems: tuple[str, ...] = ()
-    """Of the ingress."""
+    """Problems with ingress certificates."""

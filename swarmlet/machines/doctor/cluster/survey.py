@@ -1,10 +1,11 @@
-"""A voter reads each node's clock, and has each node try its links to others.
+"""Measurement of clock offsets and node-to-node connectivity, coordinated by a voter.
 
-Rules:
-- Gossip hides a broken link by going round it, and old connections outlive a new firewall rule. So links are tried
-  anew, from both ends.
-- A node tries its neighbours in a ring of all nodes: that is every pair in a small cluster, and linear work beyond.
-- The request names nodes, never addresses. The answer holds no text, and counts only for the nodes that were named.
+- Gossip routes around broken links, and existing connections survive new firewall rules. Links are therefore tested
+  with new connections from both ends.
+- Each node tests its neighbours in a ring of all nodes. That covers every pair in a small cluster and stays linear in a
+  large one.
+- Requests contain node IDs, never addresses. Responses contain no text, and only results for the requested nodes are
+  used.
 """
 
 import asyncio
@@ -32,49 +33,61 @@ PROBLEM_CHARS_MAX = 200
 
 
 def neighbours(ring: Sequence[NodeId], place: int) -> list[NodeId]:
+    """Return the nodes within `EACH_SIDE` positions of a given position in the ring."""
     return sorted({ring[(place + step) % len(ring)] for step in range(-EACH_SIDE, EACH_SIDE + 1)} - {ring[place]})
 
 
 class Surveyor:
+    """Requests clock and connectivity tests from nodes, and runs them for peers."""
+
     def __init__(self, network: PeerNetwork, membership: Memberlist) -> None:
         self._network, self._membership = network, membership
         network.on_call(TRY_LINKS, self._on_try_links)
 
     async def survey(self, nodes: Sequence[NodeId]) -> dict[NodeId, NodeSurvey]:
-        """All at once, since a node hears a neighbour that can't hear it only while that one probes, too."""
+        """Measure the clock offset and connectivity of the given nodes.
+
+        All nodes are tested concurrently, because a one-way UDP link is detected only while both ends are probing.
+        """
         async with asyncio.TaskGroup() as group:
-            asked = {node: group.create_task(self._ask(node, neighbours(nodes, at))) for at, node in enumerate(nodes)}
-        return {node: task.result() for node, task in asked.items()}
+            requests = {
+                node: group.create_task(self._ask(node, neighbours(nodes, at))) for at, node in enumerate(nodes)
+            }
+        return {node: task.result() for node, task in requests.items()}
 
     async def _ask(self, node: NodeId, others: list[NodeId]) -> NodeSurvey:
-        found = NodeSurvey()
+        result = NodeSurvey()
         try:
-            found = await self._clock_of(node)
-            answer = await self._network.call(node, TRY_LINKS, msgspec.msgpack.encode(others), ANSWER_WITHIN_S)
-            links = msgspec.msgpack.decode(answer[:ANSWER_BYTES_MAX], type=dict[NodeId, LinkTrial])
+            result = await self._clock_of(node)
+            response = await self._network.call(node, TRY_LINKS, msgspec.msgpack.encode(others), ANSWER_WITHIN_S)
+            links = msgspec.msgpack.decode(response[:ANSWER_BYTES_MAX], type=dict[NodeId, LinkTrial])
         except CallFailed as error:
-            return replace(found, problem=str(error)[:PROBLEM_CHARS_MAX])
+            return replace(result, problem=str(error)[:PROBLEM_CHARS_MAX])
         except (msgspec.DecodeError, struct.error, UnicodeError, RecursionError):
-            return replace(found, problem="its answer is malformed")
-        return replace(found, links={other: links[other] for other in others if other in links})
+            return replace(result, problem="its answer is malformed")
+        return replace(result, links={other: links[other] for other in others if other in links})
 
     async def _clock_of(self, node: NodeId) -> NodeSurvey:
         began = time.monotonic()
-        (told,) = SECONDS.unpack(await self._network.call(node, CLOCK, b"", ANSWER_WITHIN_S))
+        (remote_time,) = SECONDS.unpack(await self._network.call(node, CLOCK, b"", ANSWER_WITHIN_S))
         one_way_s = (time.monotonic() - began) / 2
-        return NodeSurvey(told + one_way_s - time.time(), one_way_s) if abs(told) < CLOCK_S_MAX else NodeSurvey()
+        return (
+            NodeSurvey(remote_time + one_way_s - time.time(), one_way_s)
+            if abs(remote_time) < CLOCK_S_MAX
+            else NodeSurvey()
+        )
 
     async def _on_try_links(self, _sender: NodeId, body: bytes) -> bytes:
         others = msgspec.msgpack.decode(body, type=list[NodeId])[: 2 * EACH_SIDE]
-        known = {node: address for node in others if (address := self._membership.address(node))}
+        addresses = {node: address for node in others if (address := self._membership.address(node))}
         async with asyncio.TaskGroup() as group:
-            tried = {node: group.create_task(self._try(node, address)) for node, address in known.items()}
+            tried = {node: group.create_task(self._try(node, address)) for node, address in addresses.items()}
         return msgspec.msgpack.encode({node: task.result() for node, task in tried.items()})
 
     async def _try(self, node: NodeId, address: Address) -> LinkTrial:
         async with asyncio.TaskGroup() as group:
             agent = group.create_task(_connects(address, may_refuse=False))
-            # The traffic process starts only with the first service that needs it.
+            # The data plane starts only when a service needs it, so a refused connection counts as reachable.
             traffic = group.create_task(_connects(Address(address.host, address.port + 1), may_refuse=True))
             hears = await self._hears(node)
         return LinkTrial(agent.result(), traffic.result(), hears)
@@ -94,5 +107,5 @@ async def _connects(address: Address, *, may_refuse: bool) -> bool:
         return await takes_connections(address, TRIED_WITHIN_S)
     except ConnectionRefusedError:
         return may_refuse
-    except OverflowError:  # a node claims the last port, which has no next one
+    except OverflowError:  # the node claims port 65535, so port + 1 is invalid
         return False

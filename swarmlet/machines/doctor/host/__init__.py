@@ -1,1 +1,1 @@
-"""Whether this host is fit to be a node. It needs no agent."""
+"""Checks of whether this host can run a node. They need no running agent."""

@@ -1,4 +1,4 @@
-"""The short form, for `init`, `join` and the agent's start: it takes about a millisecond, and stops none of them."""
+"""Quick host checks for `init`, `join` and agent startup. They take about a millisecond and never abort the caller."""
 
 import os
 import resource
@@ -23,6 +23,7 @@ MTU_OPTIONS = {socket.AF_INET: (socket.IPPROTO_IP, 14), socket.AF_INET6: (socket
 
 
 def examine_basics(config: Config) -> list[CheckResult]:
+    """Collect basic facts about this host and check them."""
     try:
         return check_basics(_facts(config))
     except OSError as error:
@@ -30,11 +31,12 @@ def examine_basics(config: Config) -> list[CheckResult]:
 
 
 def search_path() -> str:
+    """Return PATH extended with the system and Podman helper directories."""
     return f"{os.environ.get('PATH', os.defpath)}:{HELPERS}"
 
 
 def wanted_ranges(config: Config) -> dict[str, str]:
-    """By their keys; none for a node that programs no kernel."""
+    """Return the configured service and task IP ranges by config key, or none if kernel networking is unused."""
     proxy = config.proxy
     if config.runtime.kind != "podman" or os.geteuid() != 0 or not proxy.virtual_addresses:
         return {}
@@ -43,29 +45,35 @@ def wanted_ranges(config: Config) -> dict[str, str]:
 
 
 def nearest_existing(path: Path) -> Path:
-    return next(each for each in (path, *path.parents) if os.access(each, os.F_OK)).resolve()
+    """Return the path or its closest existing ancestor, with symlinks resolved."""
+    return next(candidate for candidate in (path, *path.parents) if os.access(candidate, os.F_OK)).resolve()
 
 
 def disk_space(path: Path) -> DiskFacts:
-    """Of the disk that has the path, or would have it. Raises `OSError`."""
+    """Return the size, free space and type of the file system that holds, or would hold, a path.
+
+    Raises `OSError`.
+    """
     existing = nearest_existing(path)
-    found = os.statvfs(existing)
+    stats = os.statvfs(existing)
     mounts = (line.split(b" ") for line in MOUNTS.read_bytes().split(b"\n") if line)
-    kinds = {each[1].replace(rb"\040", b" "): each[2] for each in mounts}
-    kind = next((kinds[bytes(each)] for each in (existing, *existing.parents) if bytes(each) in kinds), b"")
-    inodes, block_bytes = found.f_favail if found.f_files else None, found.f_frsize
-    return DiskFacts(str(path), found.f_blocks * block_bytes, found.f_bavail * block_bytes, inodes, os.fsdecode(kind))
+    kinds = {mount[1].replace(rb"\040", b" "): mount[2] for mount in mounts}
+    kind = next(
+        (kinds[bytes(directory)] for directory in (existing, *existing.parents) if bytes(directory) in kinds), b""
+    )
+    inodes, block_bytes = stats.f_favail if stats.f_files else None, stats.f_frsize
+    return DiskFacts(str(path), stats.f_blocks * block_bytes, stats.f_bavail * block_bytes, inodes, os.fsdecode(kind))
 
 
 def _facts(config: Config) -> BasicFacts:
     ranges = wanted_ranges(config)
-    needed = [each for each in PROGRAMS if ranges or each not in ("nft", "ip")]
+    needed = [program for program in PROGRAMS if ranges or program not in ("nft", "ip")]
     return BasicFacts(
         disk=disk_space(config.data_dir),
         descriptors=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
         mtu=_mtu(config),
         controllers=frozenset(kernel_controllers()) if config.runtime.kind == "podman" else None,
-        missing_programs=tuple(each for each in needed if not shutil.which(each, path=search_path())),
+        missing_programs=tuple(program for program in needed if not shutil.which(program, path=search_path())),
         clashes=tuple(
             RangeClash(key, addresses, f"this host's route to {other}")
             for key, addresses in ranges.items()
@@ -76,10 +84,10 @@ def _facts(config: Config) -> BasicFacts:
 
 
 def _mtu(config: Config) -> int | None:
-    """Nothing is sent."""
+    """Return the MTU of the route to the first peer, or None. No packet is sent."""
     own = config.address
     family = socket.AF_INET6 if ":" in own.host else socket.AF_INET
-    peers = (each for each in config.join if each.host != own.host)
+    peers = (peer for peer in config.join if peer.host != own.host)
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect(tuple(own if is_loopback(own.host) else next(peers, ELSEWHERE[family])))

@@ -1,4 +1,4 @@
-"""The whole examination of this host. A part that can't be made says so, and the other parts go on."""
+"""The full set of host checks. A check that cannot run is reported, and the others continue."""
 
 import os
 from collections.abc import Callable
@@ -19,7 +19,7 @@ Part = Callable[[], list[CheckResult]]
 
 
 def examine_host(config: Config) -> list[CheckResult]:
-    """Blocks for about a second, and leaves nothing behind."""
+    """Run all host checks. This blocks for about a second and leaves no changes behind."""
     election_s = config.raft.election_min_s
     parts: dict[str, Part] = {
         "agent": lambda: _agent(config),
@@ -40,7 +40,7 @@ def _attempt(check: str, part: Part) -> list[CheckResult]:
     try:
         return part()
     except ConfigError as error:
-        # Such a message ends in its remedy.
+        # These messages end with the suggested fix.
         problem, _, fix = error.message.rpartition(": ")
         if not problem or error.message.startswith("can't"):
             problem, fix = error.message, f"mend that, or change {error.key} in {error.file}"

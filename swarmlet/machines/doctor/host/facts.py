@@ -1,4 +1,4 @@
-"""What the checks of a host know."""
+"""Input data for the host checks."""
 
 from collections.abc import Mapping
 
@@ -6,30 +6,34 @@ from msgspec import Struct
 
 
 class DiskFacts(Struct, frozen=True):
+    """The size, free space and type of a file system."""
+
     path: str
     size_bytes: int
     free_bytes: int
     free_inodes: int | None = None
-    """None where the file system has no fixed number."""
+    """None if the file system has no fixed inode count."""
     file_system: str = ""
 
 
 class RangeClash(Struct, frozen=True):
+    """An overlap between a configured IP range and another network on the host."""
+
     key: str
-    """Of the configuration."""
+    """The config key of the range."""
     addresses: str
     other: str
 
 
 class BasicFacts(Struct, frozen=True):
-    """A few system calls tell these: no program is started and nothing is written."""
+    """Host facts that need only a few system calls, with no subprocesses or writes."""
 
     disk: DiskFacts
     descriptors: int
     mtu: int | None
-    """Of the route to the first peer, or of the default route; None without one."""
+    """MTU of the route to the first peer, or of the default route. None if there is no route."""
     controllers: frozenset[str] | None
-    """Of cgroups; None for a node that runs plain processes."""
+    """Available cgroup controllers. None for a node that runs plain processes."""
     missing_programs: tuple[str, ...] = ()
     clashes: tuple[RangeClash, ...] = ()
     container_links: tuple[str, ...] = ()
@@ -37,39 +41,47 @@ class BasicFacts(Struct, frozen=True):
 
 
 class WantedPort(Struct, frozen=True):
+    """A port that the data plane needs, and whether it is available."""
+
     host: str
     port: int
     protocol: str
     purpose: str
     key: str
-    """The key of the configuration that moves it."""
+    """The config key that changes the port."""
     obstacle: str = ""
-    """Empty where it is free, or swarmlet has it."""
+    """Why the port is unavailable. Empty if it is free or used by swarmlet."""
 
 
 class KernelFacts(Struct, frozen=True):
+    """The kernel's support for the networking features that tasks need."""
+
     features: Mapping[str, str]
-    """By the name of each feature that was tried, the kernel's refusal; empty where it works."""
+    """The kernel's error for each tested feature; empty if the feature works."""
     is_forwarding_off: bool = False
-    """Although tasks have a bridge. Before that it does not matter: Podman turns it on."""
+    """Only set once a task bridge exists, because Podman enables forwarding when it creates one."""
     conntrack_used: float = 0.0
-    """The share of its table."""
+    """Fraction of the conntrack table in use."""
 
 
 class FirewallFacts(Struct, frozen=True):
+    """The effect of the host firewall on DNS and forwarded traffic from tasks."""
+
     containers: str
-    """The range of their addresses."""
+    """The containers' IP range."""
     names_port: int
     drops_names: bool = False
     drops_forwarded: bool = False
 
 
 class PodmanFacts(Struct, frozen=True):
+    """The version, configuration and responsiveness of the host's Podman service."""
+
     version: str
     is_tried: bool = True
     oci_runtime: str = ""
     has_hybrid_cgroups: bool = False
-    """Controllers in both hierarchies."""
+    """Whether controllers are split between cgroup v1 and v2."""
     has_limits: bool = True
     """False for a rootless engine to which systemd delegates no memory and pids controllers."""
     network_backend: str = ""
@@ -77,9 +89,9 @@ class PodmanFacts(Struct, frozen=True):
     event_logger: str = ""
     free_locks: int | None = None
     copies_hosts_file: bool = False
-    """As far as its configuration goes."""
+    """Whether its configuration copies the host's /etc/hosts into containers."""
     idle_timeout_s: int | None = None
-    """0: none. None: systemd has its socket, or this user can't see its process."""
+    """0 means no timeout. None if systemd owns the socket or this user cannot see the process."""
     listing_s: float = 0.0
     disk: DiskFacts | None = None
     clashes: tuple[RangeClash, ...] = ()

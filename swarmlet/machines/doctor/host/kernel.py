@@ -1,7 +1,7 @@
-"""Asks the kernel what it can do. All here blocks, and raises `OSError`.
+"""Probes of kernel features. All functions block and may raise `OSError`.
 
-A feature is tried, with the traffic path's own rules, in a network namespace that ends with the attempt. Lists of
-modules and version numbers would be wrong for built-in features and for backports.
+Each feature is tested with the data plane's own rules in a temporary network namespace. Module lists and version
+numbers would be wrong for built-in features and backports.
 """
 
 import ctypes
@@ -41,7 +41,8 @@ DIRECT_TRIALS = {
 
 
 def kernel_facts(config: Config) -> KernelFacts:
-    for program in (IP, NFT):  # without them, every feature would seem to be missing
+    """Test the kernel's networking features, and read its forwarding and conntrack state."""
+    for program in (IP, NFT):  # without these programs, every feature would appear to be missing
         if refusal := _refusal(program, ""):
             raise OSError(refusal)
     trials = TRIALS | (DIRECT_TRIALS if config.proxy.direct else {})
@@ -55,7 +56,10 @@ def kernel_facts(config: Config) -> KernelFacts:
 
 
 def firewall_facts(config: Config) -> FirewallFacts:
-    """Raises `CannotProgram`. Podman writes its exceptions for forwarding with the first container."""
+    """Analyze the nftables ruleset for rules that drop task traffic. Raises `CannotProgram`.
+
+    Forwarding is checked only once tasks exist, because Podman adds its exceptions with the first container.
+    """
     ruleset, port = Nftables().ruleset(), config.address.port + 2
     subnet = next(iter(_task_subnets()), config.proxy.task_addresses or PODMANS_RANGE)
     drops_forwarded = bool(_task_subnets()) and is_forwarding_shut(ruleset, subnet)
@@ -63,7 +67,7 @@ def firewall_facts(config: Config) -> FirewallFacts:
 
 
 def is_clock_synchronised() -> bool:
-    """Every time service tells the kernel. A request of zeros changes nothing."""
+    """Return whether a time service synchronizes the clock, using a read-only adjtimex(2) call."""
     state: int = ctypes.CDLL(None, use_errno=True).adjtimex(ctypes.create_string_buffer(TIMEX_BYTES_MAX))
     if state < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
@@ -71,7 +75,7 @@ def is_clock_synchronised() -> bool:
 
 
 def timed_syncs_s(directory: Path) -> list[float]:
-    """Appends pages as the Raft log does, to a file without a name."""
+    """Measure the latency in seconds of synced appends to a temporary file, imitating the Raft log."""
     took_s: list[float] = []
     with tempfile.TemporaryFile(dir=nearest_existing(directory), buffering=0) as file:
         while len(took_s) < SYNCS and sum(took_s) < SYNCS_WITHIN_S:
@@ -83,16 +87,16 @@ def timed_syncs_s(directory: Path) -> list[float]:
 
 
 def _task_subnets() -> list[str]:
-    """A bridge of tasks is named after its subnet."""
+    """Return the task subnets on this host, derived from the names of their bridges."""
     bridges = (name for _, name in socket.if_nameindex() if OWN_BRIDGE.fullmatch(name))
     return [name.removeprefix(OWN).replace("-", ".") + ".0/24" for name in bridges]
 
 
 def _refusal(program: str, commands: str) -> str:
-    words, path = ["unshare", "--net", *program.split()], {"PATH": search_path()}
+    argv, path = ["unshare", "--net", *program.split()], {"PATH": search_path()}
     try:
         done = subprocess.run(
-            words, input=commands + "\n", env=path, capture_output=True, text=True, timeout=TRIED_WITHIN_S, check=False
+            argv, input=commands + "\n", env=path, capture_output=True, text=True, timeout=TRIED_WITHIN_S, check=False
         )
     except subprocess.TimeoutExpired as error:
         raise OSError(str(error)) from None

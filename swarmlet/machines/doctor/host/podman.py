@@ -1,4 +1,4 @@
-"""Asks Podman's service about itself, and reads from its process what the API does not tell. Blocks."""
+"""Collection of facts about Podman from its API, process and configuration files. All functions block."""
 
 import os
 import re
@@ -24,7 +24,7 @@ IDLE_TIMEOUT_S = 5
 
 
 def podman_facts(config: Config) -> PodmanFacts:
-    """Raises `ContainerRuntimeError` and `OSError`."""
+    """Query Podman's version, settings, disk and networks. Raises `ContainerRuntimeError` or `OSError`."""
     url = config.runtime.podman_socket
     info = ask_podman(url, lambda client: client.system.info())
     began = time.monotonic()
@@ -50,18 +50,18 @@ def podman_facts(config: Config) -> PodmanFacts:
         listing_s=listing_s,
         disk=disk_space(Path(store["graphRoot"])),
         clashes=tuple(
-            RangeClash(key, addresses, f"Podman's network {network['name']} ({each['subnet']})")
+            RangeClash(key, addresses, f"Podman's network {network['name']} ({subnet['subnet']})")
             for network in networks
             if not network.get("network_interface", "").startswith(OWN)
-            for each in network.get("subnets") or ()
+            for subnet in network.get("subnets") or ()
             for key, addresses in wanted_ranges(config).items()
-            if ip_network(each["subnet"], strict=False).overlaps(ip_network(addresses))
+            if ip_network(subnet["subnet"], strict=False).overlaps(ip_network(addresses))
         ),
     )
 
 
 def idle_timeout_s(command: str, configured_s: int) -> int | None:
-    """None where another program has made the socket, as systemd does."""
+    """Return the Podman service's idle timeout, or None if another program such as systemd owns the socket."""
     if " system service" not in command:
         return None
     given = re.search(r" (?:--time(?:out)?|-t)[= ]?(\d+)", command)
@@ -69,29 +69,29 @@ def idle_timeout_s(command: str, configured_s: int) -> int | None:
 
 
 def _listener(url: str) -> tuple[str, list[str]]:
-    """The command line and the environment of the process that has made the socket; empty where they are hidden."""
+    """Return the command line and environment of the socket's owner, or empty values if they are inaccessible."""
     with socket.socket(socket.AF_UNIX) as probe:
         probe.settimeout(ANSWER_WITHIN_S)
         probe.connect(url.removeprefix("unix://"))
         pid, _, _ = CREDENTIALS.unpack(probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size))
     try:
-        command, environment = (os.fsdecode(Path(f"/proc/{pid}", each).read_bytes()) for each in ("cmdline", "environ"))
+        command, environment = (os.fsdecode(Path(f"/proc/{pid}", name).read_bytes()) for name in ("cmdline", "environ"))
     except (FileNotFoundError, PermissionError):
         return "", []
     return command.replace("\0", " "), environment.split("\0")
 
 
 def _settings(environment: list[str]) -> dict[str, Any]:
-    """The keys of [containers] and [engine], from the files of containers.conf(5) in their order."""
+    """Merge the [containers] and [engine] keys of the containers.conf(5) files in order of precedence."""
     files = [Path("/usr/share/containers/containers.conf")]
     for folder in (Path("/etc/containers"), *([Path.home() / ".config/containers"] if os.geteuid() else [])):
         files += [folder / "containers.conf", *sorted(folder.glob("containers.conf.d/*.conf"))]
-    named = [Path(each.partition("=")[2]) for each in environment if each.startswith("CONTAINERS_CONF=")]
-    found: dict[str, Any] = {}
+    named = [Path(variable.partition("=")[2]) for variable in environment if variable.startswith("CONTAINERS_CONF=")]
+    merged: dict[str, Any] = {}
     for file in filter(Path.is_file, named or files):
         try:
             sections = tomllib.loads(file.read_text(errors="replace"))
         except tomllib.TOMLDecodeError as error:
             raise OSError(f"{file}: {error}") from error
-        found |= sections.get("containers", {}) | sections.get("engine", {})
-    return found
+        merged |= sections.get("containers", {}) | sections.get("engine", {})
+    return merged

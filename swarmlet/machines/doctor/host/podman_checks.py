@@ -1,4 +1,4 @@
-"""Judges Podman: the known faults of its version and of its settings, its time-outs, its disk and networks. Pure."""
+"""Pure checks of Podman: known version bugs, settings, timeouts, disk and networks."""
 
 from collections.abc import Iterator
 
@@ -7,12 +7,13 @@ from swarmlet.machines.doctor.host.facts import PodmanFacts
 from swarmlet.machines.doctor.results import CheckResult, Flaw, judged
 
 SLOW_LISTING_S = 2.0
-"""It takes milliseconds as a rule."""
+"""Listing containers normally takes milliseconds."""
 LOCKS_MIN = 100
-"""Each container, pod and volume takes one."""
+"""Each container, pod and volume uses one lock."""
 
 
 def check_podman(facts: PodmanFacts) -> list[CheckResult]:
+    """Run all Podman checks on the collected facts."""
     parts = f"Podman {facts.version} with {facts.oci_runtime}, {facts.network_backend} and {facts.storage_driver}"
     return [
         *judged("podman", (*_of_version(facts), *_of_settings(facts)), parts),
@@ -29,8 +30,8 @@ def _of_version(facts: PodmanFacts) -> Iterator[Flaw]:
     if facts.version == "4.5.1" and facts.idle_timeout_s != 0:  # containers/podman#18862
         yield Flaw("warning", f"{podman} may hang after it was idle", _setting("service_timeout = 0"))
     if facts.version.startswith("4.") and facts.copies_hosts_file:
-        told = f"{podman} copies this host's /etc/hosts into containers, where it hides services of the same names"
-        yield Flaw("note", told, _setting('base_hosts_file = "none"', "containers"))
+        message = f"{podman} copies this host's /etc/hosts into containers, where it hides services of the same names"
+        yield Flaw("note", message, _setting('base_hosts_file = "none"', "containers"))
 
 
 def _of_settings(facts: PodmanFacts) -> Iterator[Flaw]:
@@ -47,18 +48,20 @@ def _of_settings(facts: PodmanFacts) -> Iterator[Flaw]:
         fix = 'set driver = "overlay" in storage.conf after `podman system reset`, which DELETES images and volumes'
         yield Flaw("warning", "the storage driver vfs copies the whole image for each container", fix)
     if facts.event_logger == "none":
-        told = "Podman reports no events, so the agent notices some changes late"
-        yield Flaw("warning", told, _setting('events_logger = "file"'))
+        message = "Podman reports no events, so the agent notices some changes late"
+        yield Flaw("warning", message, _setting('events_logger = "file"'))
     if facts.free_locks is not None and facts.free_locks < LOCKS_MIN:
-        told = f"Podman has locks for {facts.free_locks} more containers and volumes"
+        message = f"Podman has locks for {facts.free_locks} more containers and volumes"
         fix = _setting("a higher num_locks") + ", then run `podman system renumber`"
-        yield Flaw("warning" if facts.free_locks else "failure", told, fix)
+        yield Flaw("warning" if facts.free_locks else "failure", message, fix)
 
 
 def _timeouts(facts: PodmanFacts) -> Iterator[Flaw]:
     if facts.idle_timeout_s:
-        told = f"Podman's service ends after {facts.idle_timeout_s} s without a client, and no socket unit restarts it"
-        yield Flaw("warning", told, "start it with --time=0, or by `systemctl enable --now podman.socket`")
+        message = (
+            f"Podman's service ends after {facts.idle_timeout_s} s without a client, and no socket unit restarts it"
+        )
+        yield Flaw("warning", message, "start it with --time=0, or by `systemctl enable --now podman.socket`")
     if facts.listing_s > SLOW_LISTING_S:
         fix = "look for an overloaded disk or CPU, and for containers that `podman ps --all` shows as stopping"
         yield Flaw("warning", f"Podman takes {facts.listing_s:.1f} s to list its containers", fix)

@@ -1,4 +1,4 @@
-"""Whether the traffic process can have its ports, and who has them otherwise. `config.checks` tries the agent's own."""
+"""Availability of the data plane's ports. `config.checks` tests the agent's own ports."""
 
 import errno
 import re
@@ -15,11 +15,12 @@ from swarmlet.node.config import Config, is_running
 
 LISTED_WITHIN_S = 5.0
 OWN_PROCESS = re.compile(rb"swarmlet[./]traffic|/envoy/")
-"""In a command line. The traffic process outlives its agent."""
+"""Matches the command line of the data plane, which outlives its agent."""
 
 
 def tried_ports(config: Config) -> list[WantedPort]:
-    return [replace(each, obstacle=_obstacle(config, each)) for each in _wanted(config)]
+    """Try to bind each port that the data plane needs, and return the ports with any conflicts."""
+    return [replace(port, obstacle=_obstacle(config, port)) for port in _wanted(config)]
 
 
 def _wanted(config: Config) -> Iterator[WantedPort]:
@@ -45,18 +46,21 @@ def _obstacle(config: Config, wanted: WantedPort) -> str:
         holders = _holders(wanted)
         if not holders:
             return "" if is_running(config) else "is in use"
-        return next((f"is in use by {name}" for name, words in holders.items() if not OWN_PROCESS.search(words)), "")
+        return next(
+            (f"is in use by {name}" for name, command_line in holders.items() if not OWN_PROCESS.search(command_line)),
+            "",
+        )
     return ""
 
 
 def _holders(wanted: WantedPort) -> dict[str, bytes]:
-    """Processes with their command lines; none where this user can't see them."""
-    words = ["ss", "--listening", "--numeric", "--processes", f"--{wanted.protocol}", f"sport = :{wanted.port}"]
+    """Return the command lines of the processes that listen on a port, if this user can see them."""
+    argv = ["ss", "--listening", "--numeric", "--processes", f"--{wanted.protocol}", f"sport = :{wanted.port}"]
     try:
         done = subprocess.run(
-            words, env={"PATH": search_path()}, capture_output=True, timeout=LISTED_WITHIN_S, check=True
+            argv, env={"PATH": search_path()}, capture_output=True, timeout=LISTED_WITHIN_S, check=True
         )
-        found = re.findall(r'\("([^"]*)",pid=(\d+)', done.stdout.decode(errors="replace"))
-        return {f"{name} (process {pid})": Path("/proc", pid, "cmdline").read_bytes() for name, pid in found}
+        processes = re.findall(r'\("([^"]*)",pid=(\d+)', done.stdout.decode(errors="replace"))
+        return {f"{name} (process {pid})": Path("/proc", pid, "cmdline").read_bytes() for name, pid in processes}
     except (OSError, subprocess.SubprocessError):
         return {}
