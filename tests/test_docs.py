@@ -44,4 +44,4 @@ def test_the_compose_file_in_the_readme_passes_stack_check(tmp_path: Path, monke
     result = CliRunner().invoke(app, ["stack", "check", "hello"])
 
     assert result.exit_code == 0, result.output
-    assert "warning" not in result.output
+    assert "accepted, 0 warnings" in result.output

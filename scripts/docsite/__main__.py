@@ -4,6 +4,7 @@ Zensical requires its configuration above the pages. Building from a copy keeps 
 root, and the generated pages out of `docs/`.
 """
 
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -20,6 +21,10 @@ shutil.copytree(DOCS, pages, ignore=shutil.ignore_patterns("__pycache__"))
 shutil.copy(CONFIG, project)
 for name, render in PAGES.items():
     (pages / name).write_text("\n".join(render()) + "\n")
+
+# The tutorial's test reads the host from "```sh first host". Zensical accepts such a label only as a title.
+tutorial = pages / "getting-started.md"
+tutorial.write_text(re.sub(r"(?m)^```sh (.+)$", r'```sh title="\1"', tutorial.read_text()))
 
 names = sorted(str(page.relative_to(pages)) for page in pages.rglob("*.md"))
 if unlisted := [name for name in names if f'"{name}"' not in CONFIG.read_text()]:
