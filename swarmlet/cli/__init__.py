@@ -1,1 +1,1 @@
-"""The `swarmlet` command. It talks to the API of any peer, and only knows the API's schema."""
+"""The `swarmlet` command line. It calls the HTTP API of any node and depends only on the API's schema."""

@@ -1,7 +1,7 @@
-"""The names that a shell offers at the tab key. Typer has the scripts for bash, zsh and fish.
+"""Shell completion of resource names. Typer provides the scripts for bash, zsh and fish.
 
-The tab key must not hang or print errors: a cluster that does not answer in time has no names. A node chooses its own
-name and zsh evaluates the answer, so only plain words are offered.
+Completion must not hang or print errors, so a cluster that does not respond in time yields no names. Nodes choose their
+own names and zsh evaluates the output, so only names without shell metacharacters are offered.
 """
 
 import re
@@ -34,7 +34,7 @@ NAMES: dict[str, Callable[["ApiClient"], Iterable[str]]] = {
 
 
 def names_of(*kinds: str) -> Callable[[typer.Context, str], list[str]]:
-    """For a parameter's `autocompletion`. `kinds` are keys of `NAMES`."""
+    """Return an `autocompletion` callback that lists resource names. `kinds` are keys of `NAMES`."""
     sources = [NAMES[kind] for kind in kinds]
 
     def complete(context: typer.Context, incomplete: str) -> list[str]:
@@ -45,7 +45,7 @@ def names_of(*kinds: str) -> Callable[[typer.Context, str], list[str]]:
 
         def ask() -> None:
             for source in sources:
-                with suppress(SwarmletError):  # the user may have the right to list only some kinds
+                with suppress(SwarmletError):  # the user may have permission to list only some kinds
                     found.extend(source(ApiClient.from_environment(named)))
 
         asking = threading.Thread(target=ask, daemon=True)
@@ -57,6 +57,7 @@ def names_of(*kinds: str) -> Callable[[typer.Context, str], list[str]]:
 
 
 def context_names() -> list[str]:
+    """Return the names of the saved CLI contexts, for shell completion."""
     from swarmlet.api.client.contexts import LOCAL, read_contexts
 
     try:

@@ -44,7 +44,7 @@ OVERRIDE_FILES = (
     "docker-compose.override.yml",
     "docker-compose.override.yaml",
 )
-"""Both are in Compose's order of preference."""
+"""Like `DEFAULT_FILES`, in Compose's order of preference."""
 STACK_NAME_LENGTH_MAX = 63
 
 
@@ -79,11 +79,15 @@ UnbuiltOption = Annotated[Unbuilt, typer.Option("--unbuilt", help="How to treat 
 
 
 class ComposeProject(NamedTuple):
+    """A stack's name with its Compose files and the variables and files they refer to."""
+
     stack: str
     given: Given
 
 
 class UnreadableFile(SwarmletError):
+    """A Compose file, or a file it refers to, cannot be read."""
+
     def __init__(self, path: Path, problem: str) -> None:
         super().__init__(f"{path}: {problem}: give the path of a readable file")
 
@@ -173,6 +177,7 @@ def _normalized(name: str) -> str:
 
 
 def deploy_request(given: Given) -> DeployRequest:
+    """Build the API request that deploys the Compose files, without encrypting anything."""
     first, *others = given.sources
     overrides = [ComposeFileText(filename=each.filename, compose=each.text) for each in others]
     profiles = sorted(given.profiles)
@@ -182,7 +187,7 @@ def deploy_request(given: Given) -> DeployRequest:
 
 
 def sealed_request(client: "ApiClient", stack: str, given: Given) -> DeployRequest:
-    """With the contents of its configs and secrets sealed."""
+    """Build the deploy request, with the contents of configs and secrets encrypted."""
     sealable = check_stack(stack, given).sealable if given.contents or given.variables else {}
     if not sealable:
         return deploy_request(given)
@@ -194,7 +199,7 @@ def sealed_request(client: "ApiClient", stack: str, given: Given) -> DeployReque
 
 @contextmanager
 def _named(path: Path) -> Iterator[None]:
-    """Says which file it is that can't be read."""
+    """Convert read and decode errors into `UnreadableFile`, which names the path."""
     try:
         yield
     except OSError as error:
@@ -209,6 +214,9 @@ def _text(path: Path) -> str:
 
 
 def _content(path: Path) -> str:
-    """One byte more than is allowed is enough to have it refused with its place."""
+    """Return a file's content in base64, reading at most one byte beyond the size limit.
+
+    The extra byte makes the parser reject the file, with its location in the Compose file.
+    """
     with _named(path), path.open("rb") as file:
         return base64.b64encode(file.read(CONTENT_BYTES_MAX + 1)).decode()

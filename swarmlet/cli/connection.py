@@ -1,4 +1,4 @@
-"""The client of a command: it follows `--context` and `--dry-run`."""
+"""Create a command's API client, honoring `--context` and `--dry-run`."""
 
 import typer
 
@@ -8,7 +8,7 @@ from swarmlet.cli.options import CONTEXT, DRY_RUN
 
 
 class _DryRunClient(ApiClient):
-    """It can't change anything: it prints the plan of the first write, and ends the command."""
+    """An API client that changes nothing: it prints the plan of the first write and exits."""
 
     def send(self, wanted: Call[T]) -> T:
         if wanted.request.method == "GET":
@@ -20,4 +20,5 @@ class _DryRunClient(ApiClient):
 
 
 def connect() -> ApiClient:
+    """Return an API client for the selected context; with `--dry-run`, a client that only plans writes."""
     return (_DryRunClient if DRY_RUN.get() else ApiClient).from_environment(CONTEXT.get())

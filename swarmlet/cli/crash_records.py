@@ -26,7 +26,10 @@ ENDED_BY = {
 
 
 def deaths_of(client: ApiClient, target: str | None, everything: bool, limit: int = RECORDS_MAX) -> list[SnapshotView]:
-    """Newest first. Says on standard error which are missing."""
+    """Fetch the exit records of a task, replica, service or stack, newest first.
+
+    `everything` includes normal exits. Unavailable records are reported on standard error.
+    """
     if target is None or "." not in target:
         task = target if TASK_ID.fullmatch(target or "") else None
         found = client.deaths.list(task=task, stack=None if task else target, ordinary=everything, limit=limit)
@@ -41,6 +44,7 @@ def deaths_of(client: ApiClient, target: str | None, everything: bool, limit: in
 
 
 def described(view: SnapshotView) -> Iterator[str]:
+    """Format a task's crash record or live snapshot as detailed lines of text."""
     record = view.record
     when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(record.at))
     yield one_line(f"task {view.task} ({view.service}.{view.slot}, revision {view.revision}) on {view.node}, {when}")
@@ -54,6 +58,7 @@ def described(view: SnapshotView) -> Iterator[str]:
 
 
 def run_time(record: TaskSnapshot) -> str:
+    """Format how long the task had been running when the record was taken."""
     if record.started_at is None:
         return "-"
     ran_s = max(0.0, record.at - record.started_at)

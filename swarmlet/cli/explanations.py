@@ -10,6 +10,7 @@ CHANGES_SHOWN_MAX = 5
 
 
 def scaling_lines(view: schema.ScalingView) -> list[str]:
+    """Format the autoscaler's metrics, recommendation and recent changes for a service."""
     lines = [f"{view.service}: {counted(view.replicas, 'task')}, between {view.replicas_min} and {view.replicas_max}"]
     lines += [f"metric    {proposal.why}" for proposal in view.proposals]
     lines += [f"but       {reason}" for reason in view.reasons]
@@ -27,6 +28,7 @@ def scaling_lines(view: schema.ScalingView) -> list[str]:
 
 
 def placement_lines(view: schema.PlacementExplanation) -> Iterator[str]:
+    """Format the scheduler's ranking of nodes for a task, with each rule's verdict."""
     if view.task:
         yield f"{view.service}: task {view.task} on {view.node} {view.state}"
         if view.leaves:
@@ -54,7 +56,7 @@ def _asking_for(tasks: schema.UnplaceableView) -> str:
 
 
 def _rules(node: schema.NodeVerdictView) -> Iterator[str]:
-    """Of a node that refuses, first what it refuses for."""
+    """Format each scheduling rule's verdict on a node, rejections first."""
     ordered = sorted(node.rules, key=lambda rule: not rule.refused)
     width = max((len(rule.rule) for rule in ordered), default=0)
     for rule in ordered:

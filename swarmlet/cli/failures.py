@@ -1,7 +1,7 @@
-"""The one form of an error, on standard error: `swarmlet: CAUSE: NEXT STEP`, a line for each thing that is wrong.
+"""Print errors to standard error in one format: `swarmlet: CAUSE: NEXT STEP`, one line per problem.
 
-Most errors name their next step themselves. Mistakes in the command line, and the others, get theirs here.
-Programs that asked for JSON or YAML get one line of JSON, which is both.
+Most errors include their next step. Usage errors and the remaining ones get theirs here. With `-o json` or `-o yaml`
+the error is one line of JSON, which is also valid YAML.
 """
 
 import json
@@ -34,32 +34,33 @@ NEXT_STEPS: dict[int | str, str] = {
     HTTPStatus.SERVICE_UNAVAILABLE: "see 'swarmlet status', and try again",
     HTTPStatus.GATEWAY_TIMEOUT: "see 'swarmlet node ls', and try again",
 }
-"""By an error's kind or a peer's status, for a text that names no command."""
+"""Hints by error kind or HTTP status, appended to messages that suggest no command."""
 UNKNOWN_ROUTES = ("404: Not Found", "405: Method Not Allowed")
-"""In the words of the agent's HTTP library."""
+"""The messages with which the agent's HTTP library rejects an unknown route."""
 
 
 def say_failure(error: SwarmletError) -> None:
-    errors = sys.modules.get("swarmlet.api.client.errors")  # loaded, if that is where the error is from
+    """Print an error and its suggested next step to standard error, in the selected output format."""
+    errors = sys.modules.get("swarmlet.api.client.errors")  # already imported if the error came from the API client
     problem = error.problem if errors and isinstance(error, errors.ApiError) else None
-    refusals, told = (problem.refusals or []) if problem else [], str(error)
+    refusals, message = (problem.refusals or []) if problem else [], str(error)
     kind = error.kind if isinstance(error, Failed) else type(error).__name__
     next_step = NEXT_STEPS.get(problem.status if problem else kind)
-    if told in UNKNOWN_ROUTES:
-        told = "the agent does not know this request: check the names, and its version in 'swarmlet status'"
-    elif next_step and "swarmlet " not in told:
-        told = f"{told}; {next_step}"
+    if message in UNKNOWN_ROUTES:
+        message = "the agent does not know this request: check the names, and its version in 'swarmlet status'"
+    elif next_step and "swarmlet " not in message:
+        message = f"{message}; {next_step}"
     if CHOSEN.get() in (Output.JSON, Output.YAML):
         data = [each.model_dump(exclude_none=True) for each in refusals]
-        print(json.dumps({"error": told, "kind": kind, "refusals": data}), file=sys.stderr)
+        print(json.dumps({"error": message, "kind": kind, "refusals": data}), file=sys.stderr)
         return
-    for line in [each.detail for each in refusals] or told.split("\n"):
+    for line in [each.detail for each in refusals] or message.split("\n"):
         print(f"swarmlet: {one_line(line)}", file=sys.stderr)
 
 
 @contextmanager
 def usage_errors_in_one_line(root: Any) -> Iterator[None]:
-    """Typer would draw a box."""
+    """Print usage errors as one line instead of Typer's box, and exit with status 2."""
     try:
         yield
     except typer.TyperException as error:
@@ -69,7 +70,8 @@ def usage_errors_in_one_line(root: Any) -> Iterator[None]:
         words = context.command_path.removeprefix(root.command_path) if context else root.invoked_subcommand or ""
         command = " ".join(["swarmlet", *words.split()])
         cause = " ".join(error.format_message().split()).replace("Value error, ", "").removesuffix(".")
-        cause = cause.removeprefix("Invalid value: ")  # of no parameter: the text says what is missing
+        # the error concerns no single parameter, and its text is complete
+        cause = cause.removeprefix("Invalid value: ")
         cause = re.sub(r"Input should be (?:a valid (integer|number),.*)?", _expected, cause)
         joint = " See" if cause.endswith("?") else ": see"
         say_failure(Failed("Usage", f"{cause[:1].lower()}{cause[1:]}{joint} '{command} --help'"))

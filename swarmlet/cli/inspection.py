@@ -46,7 +46,7 @@ def declared_settings(client: ApiClient, services: list[schema.ServiceView]) -> 
 
 
 def _unquoted(key: str, text: str) -> object:
-    """The API gives lists and mappings as JSON in a text. What users wrote as a text stays one."""
+    """Decode a list or mapping that the API returned as JSON text. Values that users wrote as strings stay strings."""
     if text.startswith(("[", "{")) and not key.startswith(("environment.", "labels.", "annotations.")):
         with suppress(ValueError, RecursionError):
             return json.loads(text)

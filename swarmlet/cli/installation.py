@@ -36,10 +36,15 @@ StartOption = Annotated[
 
 
 def merge_settings(settings: list[str] | None, **given: str) -> list[str]:
+    """Return `KEY=VALUE` settings for the non-empty options in `given`, followed by those of `--set`."""
     return [*(f"{key}={json.dumps(value)}" for key, value in given.items() if value), *(settings or ())]
 
 
 def finish_installation(config: "Config", start: bool, done: str, **fields: str) -> None:
+    """Warn of host problems, start the agent if `start` is set, and print the result.
+
+    `done` is the success message; `fields` are added to JSON and YAML output.
+    """
     from swarmlet.api.client.peers import SYSTEM_SOCKET, USER_SOCKETS
     from swarmlet.machines.install.service import start_agent
 
@@ -61,7 +66,7 @@ def finish_installation(config: "Config", start: bool, done: str, **fields: str)
 
 
 def _warn_of_flaws(config: "Config") -> None:
-    """The short form of `swarmlet doctor`."""
+    """Run the basic checks of `swarmlet doctor` and print a warning for each problem."""
     from swarmlet.machines.doctor.host.basics import examine_basics
     from swarmlet.machines.doctor.host.checks import check_ports
     from swarmlet.machines.doctor.host.ports import tried_ports
@@ -72,7 +77,7 @@ def _warn_of_flaws(config: "Config") -> None:
 
 
 def _wait_until_ready(config: "Config", agent: "StartedAgent") -> None:
-    """Until the agent knows the leader. Without a socket it can't be asked."""
+    """Wait until the agent knows the leader. Returns immediately if it has no Unix socket to query."""
     from swarmlet.api.client import ApiClient
 
     deadline = time.monotonic() + READY_WITHIN_S

@@ -1,7 +1,7 @@
-"""The one way to list things. A command is marked `@listing` and calls `show_table`.
+"""Table output for list commands, which are decorated with `@listing` and call `show_table`.
 
-It then has `-o wide|name|json|yaml`, `--sort`, `--filter` and `--watch`. Filters and order apply to every format.
-Cells may quote what a container or a node said, so they never reach the terminal with control characters.
+Such a command gets `-o wide|name|json|yaml`, `--sort`, `--filter` and `--watch`. Filtering and sorting apply to every
+format. Cells may contain text from containers or nodes, so control characters are escaped.
 """
 
 import os
@@ -38,6 +38,7 @@ def listing(command: CommandT) -> CommandT:
 def run_listing(
     command: Callable[..., None], /, _sort: str | None, _filter: Sequence[str] | None, _watch: bool, **arguments: Any
 ) -> None:
+    """Run a list command with `--sort` and `--filter` applied, repeatedly if `--watch` is given."""
     selection = RowSelection([*map(RowFilter.parse, _filter or ())], _sort.split(",") if _sort else ())
     selected, watching = SELECTION.set(selection), WATCHING.set(_watch)
     try:
@@ -53,7 +54,7 @@ def run_listing(
 
 
 def wants_full_screen() -> bool:
-    """Whether a person sits at a terminal, and has used none of a listing's options."""
+    """Return whether to show an interactive view: on a terminal, and with no listing option given."""
     is_terminal = sys.stdin.isatty() and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
     return is_terminal and CHOSEN.get() is Output.TABLE and not WATCHING.get() and not any(SELECTION.get())
 
@@ -67,22 +68,26 @@ def show_table(
     whole: "BaseModel | None" = None,
     **made: Callable[[ModelT], object],
 ) -> None:
-    """`columns`: the titles, a word each; `TITLE=FIELD` if the field has another name. Those behind `|` are for
-    `-o wide`. `-o name` prints the one marked `*TITLE`, else the first. `made`: cells that are no field, by title
-    (`from_` for a keyword).
+    """Print items as a table or in the selected output format, filtered and sorted.
 
-    `empty`: what people are told if there is no item. `whole`: the view that has `items` as a field; programs get it.
+    Args:
+        items: The rows.
+        columns: Space-separated titles; `TITLE=FIELD` if the field has another name. Columns after `|` appear only with
+            `-o wide`. `-o name` prints the column marked `*TITLE`, or else the first.
+        empty: The message to print if there are no items.
+        whole: The response that contains `items` as a field. JSON and YAML output print it instead of the items.
+        **made: Functions that compute cells, by title (`from_` for a Python keyword).
     """
-    every, naming = _columns(columns, made)
-    chosen, output = SELECTION.get().of(items, every), CHOSEN.get()
+    all_columns, name_column = _columns(columns, made)
+    chosen, output = SELECTION.get().of(items, all_columns), CHOSEN.get()
     if output is Output.NAME:
-        print("".join(f"{one_line(name)}\n" for name in dict.fromkeys(map(naming.cell, chosen))), end="")
+        print("".join(f"{one_line(name)}\n" for name in dict.fromkeys(map(name_column.cell, chosen))), end="")
         return
     if whole is not None:
         whole = whole.model_copy(update={name: chosen for name, value in whole if value is items})
     if told_programs(whole or chosen):
         return
-    visible = [each for each in every if output is Output.WIDE or not each.is_wide]
+    visible = [each for each in all_columns if output is Output.WIDE or not each.is_wide]
     titles = [each.title.replace("_", " ").strip().upper() for each in visible]
     rows = [[one_line(" ".join(each.cell(item).split())) for each in visible] for item in chosen]
     if sys.stdout.isatty():
@@ -94,7 +99,7 @@ def show_table(
 
 
 def _columns(text: str, made: dict[str, Callable[[Any], object]]) -> tuple[list[TableColumn], TableColumn]:
-    """All of them, and the one that names an item."""
+    """Parse a column specification into all columns and the column for `-o name`."""
     columns: list[TableColumn] = []
     naming = 0
     for is_wide, words in zip((False, True), text.split("|"), strict=False):
@@ -106,7 +111,7 @@ def _columns(text: str, made: dict[str, Callable[[Any], object]]) -> tuple[list[
 
 
 def _show_fitted(titles: list[str], rows: list[list[str]]) -> None:
-    """As wide as the terminal; longer cells are folded."""
+    """Print a table that fits the terminal's width, wrapping long cells."""
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
@@ -120,7 +125,7 @@ def _show_fitted(titles: list[str], rows: list[list[str]]) -> None:
 
 
 def _lines(rows: list[list[str]]) -> Iterator[str]:
-    """A line for each row, however long: programs and logs read them."""
+    """Format each row as one aligned line of any length, for pipes and logs."""
     from rich.cells import cell_len
 
     widths = [max(map(cell_len, column)) for column in zip(*rows, strict=True)]

@@ -53,15 +53,18 @@ class LazyGroup(TyperGroup):
         self.commands = dict.fromkeys(COMMANDS)  # type: ignore[assignment]
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the arguments, printing usage errors as one line."""
         tidy_help(self, ctx)
         with usage_errors_in_one_line(ctx):
             return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
+        """Run the subcommand, printing usage errors as one line."""
         with usage_errors_in_one_line(ctx):
             return super().invoke(ctx)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
+        """Import and return a top-level command, or None if the name is unknown."""
         return load_command(cmd_name) if cmd_name in COMMANDS else None
 
 

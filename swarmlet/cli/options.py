@@ -1,6 +1,6 @@
-"""Options that mean the same in many commands: `--context`, `--dry-run` and `--yes`.
+"""Options shared by many commands: `--context`, `--dry-run` and `--yes`.
 
-A command that destroys something asks first, but only on a terminal: cron, CI and pipes need no `--yes`.
+Destructive commands ask for confirmation only on a terminal, so cron, CI and pipes need no `--yes`.
 """
 
 import sys
@@ -24,14 +24,17 @@ DryRunOption = Annotated[
     bool,
     typer.Option("--dry-run", callback=_choose_dry_run, help="Show what would happen without changing anything."),
 ]
-"""The command's first write becomes a plan, and ends the command: see `connection`."""
+"""Makes the command print the plan of its first write and exit; see `connection`."""
 YesOption = Annotated[
     bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt (shown only on a terminal).")
 ]
 
 
 def confirm(question: str, yes: bool, *, in_cluster: bool = True) -> None:
-    """Raises `Failed` unless the user agrees. The question names the context: it may be the wrong cluster."""
+    """Ask for confirmation on a terminal, and raise `Failed` if the user declines.
+
+    The prompt names the context, in case the wrong cluster is selected.
+    """
     if yes or DRY_RUN.get() or not all(each is not None and each.isatty() for each in (sys.stdin, sys.stderr)):
         return
     from swarmlet.api.client.contexts import chosen_context

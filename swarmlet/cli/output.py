@@ -1,4 +1,4 @@
-"""Tables for people, JSON or YAML for programs: the same values either way."""
+"""Command output: text and tables for users, or the same values as JSON or YAML for scripts."""
 
 import json
 import time
@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
 
 class Output(StrEnum):
+    """An output format selected with `--output`."""
+
     TABLE = "table"
     WIDE = "wide"
     NAME = "name"
@@ -23,34 +25,36 @@ class Output(StrEnum):
 
 
 CHOSEN: ContextVar[Output] = ContextVar("output", default=Output.TABLE)
-"""Of the command that runs: all that it says, its failure too, is told in this way."""
+"""The output format of the running command. It also applies to errors."""
 
 
-def choose(wanted: Output) -> Output:
-    CHOSEN.set(wanted)
-    return wanted
+def choose(output: Output) -> Output:
+    """Set the output format of the running command."""
+    CHOSEN.set(output)
+    return output
 
 
 def is_for_programs() -> bool:
+    """Return whether a machine-readable output format (name, JSON or YAML) is selected."""
     return CHOSEN.get() not in (Output.TABLE, Output.WIDE)
 
 
 def told_programs(value: object) -> bool:
-    """Print it as JSON or YAML if the command is to print so. Otherwise the caller says it to people."""
+    """Print a value as JSON or YAML if machine-readable output is selected, and return whether it did."""
     if is_for_programs():
         print_document(value)
     return is_for_programs()
 
 
 def print_document(value: object) -> None:
-    """Models and plain data: as YAML if that was chosen, else as indented JSON."""
+    """Print a model or plain data as YAML if that format is selected, otherwise as indented JSON."""
     from pydantic_core import to_json
 
     print(_yaml(value) if CHOSEN.get() is Output.YAML else to_json(value, indent=2).decode())
 
 
 def print_record(value: "BaseModel | Mapping[str, object]") -> None:
-    """One item of a stream: a YAML document if that was chosen, else a line of JSON."""
+    """Print one item of a stream: a YAML document if that format is selected, otherwise a line of JSON."""
     if CHOSEN.get() is Output.YAML:
         print(_yaml(value), flush=True)
     else:
@@ -66,13 +70,13 @@ def _yaml(value: object) -> str:
 
 
 def report(value: "BaseModel | Sequence[BaseModel]", told: str | Iterable[str]) -> None:
-    """`told`: what people read of it, a line or several."""
+    """Print a command's result: `value` in machine-readable formats, otherwise the given text."""
     if not told_programs(value):
         print(told if isinstance(told, str) else "\n".join(told))
 
 
 class ProgressLines:
-    """What a command waits for: a line whenever that changes, with the time it took so far. Programs get none."""
+    """A progress display that prints each new status with the elapsed time, except in machine-readable formats."""
 
     def __init__(self) -> None:
         self._started = time.monotonic()
@@ -80,16 +84,18 @@ class ProgressLines:
 
     @property
     def passed_s(self) -> float:
+        """Seconds since the progress display was created."""
         return time.monotonic() - self._started
 
     def say(self, line: str) -> None:
+        """Print a status line if it differs from the previous one."""
         if line != self._shown and not is_for_programs():
             print(f"{self.passed_s:6.1f} s  {line}", flush=True)
         self._shown = line
 
 
 def age(since: float) -> str:
-    """A wall time as people say it: '5 s', '12 min', '3 h', '2 d' ago."""
+    """Format the time elapsed since a Unix time, such as '5 s', '12 min', '3 h' or '2 d'."""
     if not since:
         return "-"
     seconds = max(0.0, time.time() - since)
@@ -104,22 +110,26 @@ def format_time(at: float | None) -> str | None:
     return None if at is None else time.strftime("%Y-%m-%d %H:%M", time.localtime(at))
 
 
-def counted(number: int, what: str) -> str:
-    return f"{number} {what}{'' if number == 1 else 's'}"
+def counted(number: int, noun: str) -> str:
+    """Format a count with a singular or plural noun, such as '2 tasks'."""
+    return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
 def tasks_counted(count: int, service: str) -> str:
+    """Format a service's task count, such as '2 tasks of shop.web'."""
     return f"{counted(count, 'task')} of {service}"
 
 
 def is_job(service: "ServiceView | ServicePlanView") -> bool:
+    """Return whether a service is a job, which runs to completion."""
     return service.mode.endswith("-job")
 
 
 def is_scheduled(service: "ServiceView | ServicePlanView") -> bool:
-    """A job that waits for its time wants no task now."""
+    """Return whether a service is a job that currently needs no tasks because it awaits its next run."""
     return is_job(service) and not service.wanted
 
 
 def megabytes(used_bytes: int | None) -> str:
+    """Format a byte count in MiB, or '-' for None."""
     return "-" if used_bytes is None else f"{used_bytes / 1024**2:.1f} MiB"

@@ -28,8 +28,8 @@ def print_plan(view: PlanView) -> PlanView:
 
 def _show(view: PlanView) -> None:
     if not view.services:
-        said = f"dry run: {one_line(view.summary)}; " if view.summary else ""
-        print(f"{said}no task would be added or removed")
+        prefix = f"dry run: {one_line(view.summary)}; " if view.summary else ""
+        print(f"{prefix}no task would be added or removed")
         return
     show_table(
         view.services,
@@ -55,7 +55,7 @@ def _tasks_text(service: ServicePlanView) -> str:
 
 
 def _where(tasks: list[TaskPlanView], service: ServicePlanView) -> str:
-    """`+node1 +2 node2 -node3`: what starts and what stops on each node."""
+    """Format the tasks that start and stop on each node, such as `+node1 +2 node2 -node3`."""
     starts: Counter[str] = Counter()
     stops: Counter[str] = Counter()
     for task in tasks:
@@ -71,9 +71,9 @@ def _count(number: int) -> str:
 
 def _details(view: PlanView) -> Iterator[str]:
     for service in view.services:
-        for each in service.fields:
-            before, after = ("(unset)" if value is None else value for value in (each.before, each.after))
-            yield f"  {service.id}: {each.key}: {before} -> {after}"
+        for field in service.fields:
+            before, after = ("(unset)" if value is None else value for value in (field.before, field.after))
+            yield f"  {service.id}: {field.key}: {before} -> {after}"
         if service.problem:
             yield f"  {service.id}: problem: {service.problem}"
         for node, why in sorted(service.per_node.items()):
@@ -88,23 +88,23 @@ def _others(view: PlanView) -> Iterator[str]:
 
 
 def _images(view: PlanView) -> Iterator[str]:
-    for each in view.images:
+    for image in view.images:
         hint = ""
-        if each.unbuilt:
+        if image.unbuilt:
             hint = ": somebody has to build it"
-        elif each.pull_policy == "never":
+        elif image.pull_policy == "never":
             hint = ": it is never pulled, so it has to be there"
-        yield f"  image {each.image} for {', '.join(each.nodes)}{hint}"
+        yield f"  image {image.image} for {', '.join(image.nodes)}{hint}"
 
 
 def _verdict(view: PlanView) -> str:
     actions = Counter(service.action for service in view.services)
     ending = "" if view.settled else "; it would not become as declared"
     ending = "; this is how it begins, the rest takes too many steps to be foreseen" if view.cut_short else ending
-    what = f"{view.stack}: " if view.stack else ""
+    prefix = f"{view.stack}: " if view.stack else ""
     if not view.changes:
-        return f"{what}nothing to do{ending}"
-    said = ", ".join(
+        return f"{prefix}nothing to do{ending}"
+    services = ", ".join(
         f"{actions[action]} to {action}" if action != "unchanged" else f"{actions[action]} unchanged"
         for action in MARKS
         if actions[action]
@@ -115,4 +115,4 @@ def _verdict(view: PlanView) -> str:
         for action, word in (("create", "created"), ("replace", "replaced"), ("stop", "stopped"))
         if moves[action]
     )
-    return f"{what}services: {said}; tasks: {tasks or 'none'}{ending}"
+    return f"{prefix}services: {services}; tasks: {tasks or 'none'}{ending}"

@@ -28,7 +28,7 @@ from swarmlet.model.secrets import VALUE_BYTES_MAX, SecretKind, owner_of, secret
 from swarmlet.model.signals import signal_name, signal_number
 
 COMMAND_TIMEOUT_S = 300.0
-"""It may ask for a passphrase."""
+"""Time limit of `--command`. It is generous because the command may prompt for a passphrase."""
 
 app = typer.Typer()
 
@@ -38,8 +38,8 @@ def _names(context: typer.Context, incomplete: str) -> list[str]:
 
 
 def _patterns(context: typer.Context, stacks: list[str]) -> list[str]:
-    """They are checked before the value is asked for."""
-    if context.resilient_parsing:  # the shell completes a line that is half written
+    """Validate the `--stack` patterns before the user is prompted for the value."""
+    if context.resilient_parsing:  # shell completion of an incomplete command line
         return stacks
     with checked_options():
         return SecretGrant(stacks=stacks).stacks
@@ -84,20 +84,20 @@ def list_secrets(context: typer.Context) -> None:
 
 
 def _note(secret: SecretView, kind: SecretKind) -> str:
-    if any(each.is_lost and each.is_current for each in secret.versions):
+    if any(version.is_lost and version.is_current for version in secret.versions):
         stack = owner_of(secret.name)
         step = f"deploy {stack} again" if stack else f"give it again with 'swarmlet {kind} rotate {secret.name}'"
         return f"its value is lost: {step}"
-    if services := [service for each in secret.versions if each.is_lost for service in each.services]:
+    if services := [service for version in secret.versions if version.is_lost for service in version.services]:
         return f"an older version is lost: deploy {', '.join(services)} again"
     return ""
 
 
 def _users(secret: SecretView) -> str:
     return ", ".join(
-        service if each.is_current else f"{service} (version {each.version})"
-        for each in secret.versions
-        for service in each.services
+        service if version.is_current else f"{service} (version {version.version})"
+        for version in secret.versions
+        for service in version.services
     )
 
 
@@ -148,12 +148,12 @@ def rotate(
     for service in () if detach else reply.revisions:
         poll = partial(client.latest.services.get, service)
         wait_converged(poll, timeout, progress, {service: reply.revisions[service]})
-    told = [f"{name}: {'rotated' if reply.changed else 'it has that value already'}"]
+    messages = [f"{name}: {'rotated' if reply.changed else 'it has that value already'}"]
     if number and reply.changed:
-        told.append(f"its tasks get the new file and {signal_name(number)}")
+        messages.append(f"its tasks get the new file and {signal_name(number)}")
     if reply.revisions:
-        told.append(f"{'rolling' if detach else 'rolled'} out {', '.join(reply.revisions)}")
-    report(reply, "; ".join(told))
+        messages.append(f"{'rolling' if detach else 'rolled'} out {', '.join(reply.revisions)}")
+    report(reply, "; ".join(messages))
 
 
 @app.command()
@@ -211,7 +211,7 @@ def _value(file: Path | None, command: str | None) -> bytes:
 
 
 def _printed_by(command: str) -> bytes:
-    """Without its last line end, as a shell's `$(…)` has it."""
+    """Run a command and return its standard output without the final newline, like a shell's `$(…)`."""
     try:
         words = shlex.split(command) or [""]
         done = subprocess.run(words, stdout=subprocess.PIPE, timeout=COMMAND_TIMEOUT_S, check=False)

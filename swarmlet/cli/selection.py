@@ -1,7 +1,7 @@
-"""Which rows a listing shows, and in which order: `--filter` and `--sort`. It does no I/O.
+"""Filter and sort the rows of a listing, for `--filter` and `--sort`. No I/O.
 
-A key is a column's title, or a field as `-o json` shows it, with dots for nested ones (`labels.zone`). `=` and `!=`
-match the text that the user sees. Sorting, `<` and `>` use the number behind a column, so 900 MiB is less than 2 GiB.
+A key is a column title, or a field as `-o json` shows it, with dots for nested fields (`labels.zone`). `=` and `!=`
+match the displayed text. Sorting, `<` and `>` use the column's numeric value, so 900 MiB is less than 2 GiB.
 """
 
 import re
@@ -18,34 +18,41 @@ LEADING_NUMBER = re.compile(r"[0-9]+(\.[0-9]+)?(?![\w.])")
 
 
 class TableColumn(NamedTuple):
+    """A table column: its title, and how to get its value from an item."""
+
     title: str
     field: str
     make: Callable[[Any], object] | None = None
-    """Makes the cell of an item, if that is not simply its field."""
+    """Computes an item's cell. By default the cell is the value of `field`."""
     is_wide: bool = False
 
     def cell(self, item: object) -> str:
+        """Return the text of an item's cell in this column."""
         return _text(self.make(item) if self.make else _field(item, self.field))
 
     def number(self, item: object) -> float | None:
-        if isinstance(found := _field(item, self.field), int | float):
-            return found
+        """Return an item's numeric value in this column: its field, or the cell's leading number, or None."""
+        if isinstance(value := _field(item, self.field), int | float):
+            return value
         return float(leading[0]) if (leading := LEADING_NUMBER.match(self.cell(item))) else None
 
     def order(self, item: object) -> tuple[float, list[str]]:
-        """Empty cells come first, and `node2` before `node10`."""
-        found, cell = _field(item, self.field), self.cell(item).lower()
-        words = [] if cell == "-" else [each.zfill(20) if each.isdigit() else each for each in re.split(r"(\d+)", cell)]
-        return found if isinstance(found, int | float) else float("-inf"), words
+        """Return an item's natural sort key: empty cells first, and `node2` before `node10`."""
+        value, cell = _field(item, self.field), self.cell(item).lower()
+        words = [] if cell == "-" else [part.zfill(20) if part.isdigit() else part for part in re.split(r"(\d+)", cell)]
+        return value if isinstance(value, int | float) else float("-inf"), words
 
 
 class RowFilter(NamedTuple):
+    """One `--filter` condition, such as `node=node2` or `memory>200M`."""
+
     key: str
     operator: str
     value: str
 
     @classmethod
     def parse(cls, text: str) -> "RowFilter":
+        """Parse a `--filter` condition. Raises `Failed` if it is malformed."""
         if (found := CONDITION.fullmatch(text)) is None:
             forms = "KEY=PATTERN, KEY!=PATTERN, 'KEY>NUMBER' or 'KEY<NUMBER'"
             raise Failed("BadFilter", f"--filter {shown(text)} is no condition: write {forms}")
@@ -54,6 +61,7 @@ class RowFilter(NamedTuple):
         return cls(*found.groups())
 
     def passes(self, column: TableColumn, item: object) -> bool:
+        """Return whether an item's value in the column satisfies this condition."""
         if self.operator[0] in "<>":
             number, bound = column.number(item), _number(self.value)
             return number is not None and ("=" if number == bound else "<" if number < bound else ">") in self.operator
@@ -66,18 +74,20 @@ class RowFilter(NamedTuple):
 
 
 class RowSelection(NamedTuple):
+    """The filters and sort order of a listing."""
+
     filters: Sequence[RowFilter] = ()
     sort: Sequence[str] = ()
-    """Keys, the most important first. A leading `-` reverses one."""
+    """Sort keys, most significant first. A leading `-` reverses a key's order."""
 
     def of(self, items: Sequence[T], columns: Sequence[TableColumn]) -> list[T]:
-        """Raises `Failed` for an unknown key."""
+        """Return the items that match all filters, sorted. Raises `Failed` for an unknown key."""
         if not items:
             return []
         chosen = list(items)
-        for each in self.filters:
-            column = _column(each.key, columns, items[0])
-            chosen = [item for item in chosen if each.passes(column, item)]
+        for row_filter in self.filters:
+            column = _column(row_filter.key, columns, items[0])
+            chosen = [item for item in chosen if row_filter.passes(column, item)]
         for key in reversed(self.sort):
             chosen.sort(key=_column(key.removeprefix("-"), columns, items[0]).order, reverse=key.startswith("-"))
         return chosen
@@ -95,12 +105,12 @@ def _column(key: str, columns: Sequence[TableColumn], sample: Any) -> TableColum
 
 
 def _field(item: object, path: str) -> object:
-    """The key of a mapping may have dots itself."""
+    """Look up a dotted path in an item. Within a mapping the rest of the path is one key, which may contain dots."""
     if isinstance(item, Mapping):
         return item.get(path)
     name, _, rest = path.partition(".")
-    found = getattr(item, name, None)
-    return _field(found, rest) if rest else found
+    value = getattr(item, name, None)
+    return _field(value, rest) if rest else value
 
 
 def _text(value: object) -> str:

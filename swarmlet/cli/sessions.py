@@ -41,11 +41,12 @@ Directory = Annotated[str | None, typer.Option("--workdir", "-w", help="The work
 def command_request(
     kind: type[RequestT], words: Sequence[str], stdin: bool, tty: bool, variables: Sequence[str] | None, **more: Any
 ) -> RequestT:
+    """Build a session request that runs a command in a task. The default command is an interactive `sh`."""
     if not words:
         words, stdin, tty = ["sh"], True, tty or os.isatty(STDIN)
-    environment = {"TERM": "xterm"} if tty else {}  # an image may not know a rarer one
-    for each in variables or ():
-        name, has_value, value = each.partition("=")
+    environment = {"TERM": "xterm"} if tty else {}  # the image may have no terminfo entry for a rarer terminal
+    for variable in variables or ():
+        name, has_value, value = variable.partition("=")
         if not has_value and name not in os.environ:
             raise Failed("NoSuchVariable", f"the variable {shown(name)} is not set here: write NAME=VALUE")
         environment[name] = value if has_value else os.environ[name]
@@ -53,6 +54,7 @@ def command_request(
 
 
 def session_request(kind: type[RequestT], stdin: bool, tty: bool, **more: Any) -> RequestT:
+    """Build an exec, attach or debug request with the local terminal's size."""
     if stdin and tty and not os.isatty(STDIN):
         raise Failed("NoTerminal", "your input is no terminal: leave out -t")
     rows, columns = terminal_size()
@@ -61,6 +63,7 @@ def session_request(kind: type[RequestT], stdin: bool, tty: bool, **more: Any) -
 
 
 def resolve_task(client: ApiClient, target: str) -> str:
+    """Resolve a task ID, replica or service to the ID of one task."""
     if "." not in target and not TASK_ID.fullmatch(target):
         raise Failed("BadTarget", f"{shown(target)} is no task: write STACK.SERVICE, or an id of 'swarmlet ps'")
     task = client.sessions.task_of(target)
@@ -69,5 +72,6 @@ def resolve_task(client: ApiClient, target: str) -> str:
     return task
 
 
-def print_notice(news: str) -> None:
-    sys.stderr.write(f"swarmlet: {one_line(news)}\n")
+def print_notice(message: str) -> None:
+    """Print a one-line notice to standard error."""
+    sys.stderr.write(f"swarmlet: {one_line(message)}\n")

@@ -27,7 +27,7 @@ WITHOUT_CONTEXT = (
 )  # fmt: skip
 """Commands and groups that contact no cluster. All others have `--context`."""
 METAVARS = {"int": "N", "float": "NUMBER", "path": "FILE", "file": "FILE"}
-"""By the type of an option. That of a text is the option's own name."""
+"""Help placeholders by option type. A string option uses its own name."""
 
 
 def _choose_output(wanted: str) -> None:
@@ -75,7 +75,7 @@ def _declared(
 
 @cache
 def _made() -> dict[str | None, Any]:
-    """As typer makes them of a function's parameters."""
+    """Build the shared option objects by letting Typer parse the signature of `_declared`."""
     alone = typer.Typer(add_completion=False)
     alone.command()(_declared)
     options: list[Any] = typer.main.get_command(alone).params
@@ -104,16 +104,16 @@ def add_shared_options(command: Any, path: str) -> None:
 def tidy_help(command: Any, context: Any) -> None:
     """Replace Python's type names in the help with placeholders like FILE, and let its paragraphs wrap freely."""
     command.help = command.help and re.sub(r"(?<!\n)\n(?!\n)", " ", command.help)
-    for each in command.get_params(context):
-        label = each.display_type(context).strip("<>").removeprefix("list[").removesuffix("]").removesuffix(" range")
-        if each.param_type_name == "argument":
-            each.metavar = each.metavar or each.name.upper()
-            each.display_type_rich = lambda ctx, label=label: label if "|" in label else None
-            word = each.metavar.rstrip(".…")
-            usage = (word if each.required else f"[{word}]") + ("" if each.nargs == 1 else "...")
-            each.get_usage_pieces = lambda ctx, usage=usage: [usage]
-        elif each.is_flag:
-            each.metavar = ""
-        elif each.metavar is None:
-            word = "SECONDS" if each.name == "timeout" else METAVARS.get(label.lower())
-            each.metavar = label if "|" in label else word or each.opts[0].rpartition("-")[2].upper()
+    for param in command.get_params(context):
+        label = param.display_type(context).strip("<>").removeprefix("list[").removesuffix("]").removesuffix(" range")
+        if param.param_type_name == "argument":
+            param.metavar = param.metavar or param.name.upper()
+            param.display_type_rich = lambda ctx, label=label: label if "|" in label else None
+            word = param.metavar.rstrip(".…")
+            usage = (word if param.required else f"[{word}]") + ("" if param.nargs == 1 else "...")
+            param.get_usage_pieces = lambda ctx, usage=usage: [usage]
+        elif param.is_flag:
+            param.metavar = ""
+        elif param.metavar is None:
+            word = "SECONDS" if param.name == "timeout" else METAVARS.get(label.lower())
+            param.metavar = label if "|" in label else word or param.opts[0].rpartition("-")[2].upper()

@@ -24,4 +24,5 @@ TASK_COLUMNS: dict[str, Any] = {
 
 
 def with_verdict(verdict: str, symptom: str) -> str:
+    """Prefix a symptom with its diagnosis, if there is one."""
     return ": ".join(filter(None, (verdict, symptom)))

@@ -1,7 +1,7 @@
-"""Joins a session to this command's own input and output.
+"""Connect an exec or attach session to this process's standard input and output.
 
-With a terminal, keys go to the program as they are (raw mode), and so does each change of the window's size. The
-terminal gets its modes back however the command ends, except by SIGKILL.
+With a TTY, keystrokes (raw mode) and window size changes are forwarded to the program. The terminal's modes are
+restored however the command ends, except on SIGKILL.
 """
 
 import os
@@ -29,21 +29,22 @@ class _Detached(Exception):
 
 
 def terminal_size() -> tuple[int, int]:
-    """Rows and columns."""
+    """Return the local terminal's (rows, columns), or 24 by 80 without a terminal."""
     sizes = (termios.tcgetwinsize(each) for each in (STDIN, STDOUT, STDERR) if os.isatty(each))
     return next(filter(all, sizes), USUAL_SIZE)
 
 
-def converse(session: OpenSession, wanted: AttachRequest, *, may_detach: bool = False) -> int:
-    """The program's exit code; 0 after the detach keys."""
+def converse(session: OpenSession, request: AttachRequest, *, may_detach: bool = False) -> int:
+    """Relay standard input and output to a session, and return the program's exit code (0 after detaching)."""
     with session, ExitStack() as restoring:
-        signals, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)  # the reading thread has them until the process ends
-        if wanted.tty:
+        # never closed: the reader thread uses them until the process exits
+        signals, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        if request.tty:
             restoring.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(wake, warn_on_full_buffer=False))
             signal.signal(signal.SIGWINCH, lambda *_: None)
             os.write(wake, b"!")  # the window may have changed while the session was opened
-        keys = _typed(session, wanted, signals)
-        if wanted.tty and wanted.stdin:
+        keys = _typed(session, request, signals)
+        if request.tty and request.stdin:
             for number in (signal.SIGTERM, signal.SIGQUIT):
                 signal.signal(number, lambda got, _frame: sys.exit(128 + got))
             restoring.callback(termios.tcsetattr, STDIN, termios.TCSANOW, termios.tcgetattr(STDIN))
@@ -55,12 +56,12 @@ def converse(session: OpenSession, wanted: AttachRequest, *, may_detach: bool = 
             return 0
 
 
-def _typed(session: OpenSession, wanted: AttachRequest, signals: int) -> Iterator[bytes]:
-    """It also tells the session the window's size, in order with the keys."""
-    size = wanted.rows, wanted.columns
-    while wanted.stdin or wanted.tty:
-        ready = select.select([signals, STDIN] if wanted.stdin else [signals], [], [])[0]
-        if wanted.tty and size != (size := terminal_size()):
+def _typed(session: OpenSession, request: AttachRequest, signals: int) -> Iterator[bytes]:
+    """Yield standard input, and send window size changes to the session in order with it."""
+    size = request.rows, request.columns
+    while request.stdin or request.tty:
+        ready = select.select([signals, STDIN] if request.stdin else [signals], [], [])[0]
+        if request.tty and size != (size := terminal_size()):
             session.resize(*size)
         if signals in ready:
             os.read(signals, PAYLOAD_BYTES_MAX)
@@ -84,5 +85,5 @@ def _write(descriptor: int, data: bytes) -> None:
     while data:
         try:
             data = data[os.write(descriptor, data) :]
-        except BlockingIOError:  # another program has left the terminal so
+        except BlockingIOError:  # another program left the terminal in non-blocking mode
             select.select([], [descriptor], [])

@@ -1,13 +1,12 @@
-"""Commands that wait for something ask for it again and again, each by `polls`.
+"""Wait for changes to take effect by polling the API with `polls`.
 
-What was asked for goes on in the cluster, whether or not a peer answers now. So a poll that fails because an agent
-restarts, or while a leader is elected, ends no waiting: it is made anew.
+A committed change proceeds whether or not a node responds, so a poll that fails during an agent restart or a leader
+election is retried.
 
-- A change of services is followed to its end. The exit status tells the truth: 0 only when every task was ready (or
-  ended as declared), and of what was asked for. A service that was rolled back, or whose rollout waits for somebody,
-  is a failure that says so.
-- Tasks that were told to stop have the grace period that their service declares. So it is that, and no fixed time,
-  which says how long to wait until nothing of them runs any more. A host that is lost is not waited for.
+- A service change is followed to its end. The exit status is 0 only if every task of the requested revision became
+  ready (or completed). A rollback, or a rollout that waits for an operator, is reported as a failure.
+- The wait for stopping tasks depends on their service's grace period, not on a fixed time. Tasks on unreachable nodes
+  are not waited for.
 """
 
 import time
@@ -28,27 +27,28 @@ from swarmlet.errors import Failed, SwarmletError
 
 POLL_S = 0.2
 AWAY_S = 60.0
-"""Without any answer for so long, a command ends, however long it may wait: agents restart within seconds."""
+"""A command fails after this long without any response, whatever its timeout. Agents restart within seconds."""
 PolledT = TypeVar("PolledT")
 ConvergingT = TypeVar("ConvergingT", StackView, ServiceView)
 STUCK_PATIENCE_S = 8.0
-"""A change that says 'stuck' for so long won't be watched any longer: its reason is the answer."""
+"""Stop waiting, and report the reason, once a change has been stuck for this long."""
 TIMEOUT_S = 120.0
 USUAL_START_S = 3.0
-"""What is wrong with tasks that have just begun (nothing listens yet) is worth no word before."""
+"""Hide problems for this long, because they are normal while tasks start (nothing listens yet)."""
 TimeoutOption = Annotated[float, typer.Option("--timeout", help="Seconds to wait for the result.")]
 DetachOption = Annotated[bool, typer.Option("--detach", "-d", help="Return as soon as the change is committed.")]
 ENDED = ("stopped", "exited")
 STOP_PATIENCE_S = 30.0
-"""Beyond the longest grace period: for open connections, the engine, and the word of it to get here."""
+"""Time allowed beyond the longest grace period, for open connections, the container engine and status reports."""
 LOST_PATIENCE_S = 10.0
-"""A host that says nothing for longer is not being restarted. What it is to end ends when it is back."""
+"""A node that is silent for longer is not merely restarting. Its tasks stop when it returns."""
 
 
 def polls(poll: Callable[[], PolledT], timeout_s: float | None, progress: ProgressLines) -> Iterator[PolledT]:
-    """What each poll shows, at least one, until the time-out; None sets none. It counts since `progress` began.
+    """Yield the result of `poll` repeatedly, at least once, until the timeout.
 
-    Raises what `poll` raised where that won't pass, or did not in time.
+    The timeout counts from the creation of `progress`; None means no timeout. An error from `poll` is re-raised if it
+    is permanent or lasts too long.
     """
     answered_s = progress.passed_s
     while True:
@@ -71,11 +71,11 @@ def _is_over(timeout_s: float | None, progress: ProgressLines) -> bool:
 
 
 class NotConverged(SwarmletError):
-    pass
+    """A service or stack did not reach its desired state."""
 
 
 class AtCanaryStep(NotConverged):
-    """Some tasks are new, as declared, and somebody has to say that the others may follow."""
+    """A rollout has reached a canary step and waits for an operator to resume it."""
 
     def __init__(self, service: ServiceView, rollout: RolloutView) -> None:
         super().__init__(
@@ -88,31 +88,34 @@ class AtCanaryStep(NotConverged):
 def wait_converged(
     poll: Callable[[], ConvergingT], timeout_s: float, progress: ProgressLines, wanted: Mapping[str, str] | None = None
 ) -> ConvergingT:
-    """Until a service, or every one of a stack, is as declared. Raises `NotConverged` with the reason when it won't be.
+    """Wait until a service, or every service of a stack, has reached its desired state.
 
-    `wanted`: which revision a service is to become; others are to stay what they are at the first poll.
+    `wanted` maps services to their expected revisions. Other services must keep the revision of the first poll.
+
+    Raises:
+        NotConverged: On timeout, or if the rollout is stuck, paused, rolled back or superseded.
     """
-    becomes = dict(wanted or {})
+    expected_revisions = dict(wanted or {})
     stuck_since: float | None = None
-    for seen in polls(poll, timeout_s, progress):
-        services = seen.services if isinstance(seen, StackView) else [seen]
+    for view in polls(poll, timeout_s, progress):
+        services = view.services if isinstance(view, StackView) else [view]
         problems = progress.passed_s >= USUAL_START_S
-        progress.say("  ".join(_progress_of(each, problems) for each in services))
-        for each in services:
-            _check_still_wanted(each, becomes.setdefault(each.id, each.revision))
-        if all(each.state is ServiceState.CONVERGED for each in services):
-            return seen
+        progress.say("  ".join(_progress_of(service, problems) for service in services))
+        for service in services:
+            _check_still_wanted(service, expected_revisions.setdefault(service.id, service.revision))
+        if all(service.state is ServiceState.CONVERGED for service in services):
+            return view
         stuck_since = (stuck_since or progress.passed_s) if _is_stuck(services) else None
         if stuck_since is not None and progress.passed_s - stuck_since >= STUCK_PATIENCE_S:
             break
-    # Whoever waits no longer should know that the cluster does.
-    reasons = "; ".join(_reason(each) for each in services if each.state is not ServiceState.CONVERGED)
+    # The message must make clear that the cluster keeps trying after the command exits.
+    reasons = "; ".join(_reason(service) for service in services if service.state is not ServiceState.CONVERGED)
     raise NotConverged(f"not healthy after {progress.passed_s:.0f} s, and still tried: {reasons}")
 
 
 @contextmanager
 def diagnosed_on_failure(client: ApiClient, stack: str) -> Iterator[None]:
-    """Adds the cause to the error of a stack that does not converge."""
+    """Add the stack's root-cause diagnosis to a `NotConverged` error."""
     try:
         yield
     except AtCanaryStep:
@@ -128,12 +131,15 @@ def diagnosed_on_failure(client: ApiClient, stack: str) -> Iterator[None]:
 
 
 def _is_stuck(services: list[ServiceView]) -> bool:
-    """One that would be rolled back by itself gets its time: what becomes of it says more. And as long as tasks are
-    stopping, within their grace periods, what is missing may be what they still hold."""
-    if any(each.stopping for each in services):
+    """Return whether a service is stuck with no prospect of progress.
+
+    A rollout that will roll back automatically does not count, because its outcome is more informative. Nothing counts
+    while tasks are stopping, because they may still hold the missing resources.
+    """
+    if any(service.stopping for service in services):
         return False
-    stuck = [each for each in services if each.state is ServiceState.STUCK]
-    return any(each.rollout is None or not each.rollout.goes_back for each in stuck)
+    stuck = [service for service in services if service.state is ServiceState.STUCK]
+    return any(service.rollout is None or not service.rollout.goes_back for service in stuck)
 
 
 def _check_still_wanted(service: ServiceView, wanted: str) -> None:
@@ -166,7 +172,7 @@ def _progress_of(service: ServiceView, problems: bool) -> str:
 
 
 def wait_removed(client: ApiClient, stack: str, timeout_s: float | None, progress: ProgressLines) -> None:
-    """Until nothing of a removed stack runs any more."""
+    """Wait until all tasks of a removed stack have stopped."""
 
     def left() -> Sequence[TaskView]:
         try:
@@ -180,7 +186,7 @@ def wait_removed(client: ApiClient, stack: str, timeout_s: float | None, progres
 
 
 def wait_scaled_down(client: ApiClient, service: str, timeout_s: float | None, progress: ProgressLines) -> None:
-    """Until what a service has too many has ended."""
+    """Wait until a service's surplus tasks have stopped."""
 
     def left() -> Sequence[TaskView]:
         told = (task for task in tasks_of(client, service, everything=True, latest=True) if task.desired == "stop")
@@ -205,9 +211,9 @@ def _wait(
             return
         grace_s = max(grace_s, *(task.stop_grace_s for task in tasks))
         counts = Counter(task.service for task in tasks)
-        what = ", ".join(tasks_counted(count, service) for service, count in sorted(counts.items()))
-        progress.say(f"stopping: {what} (each has up to {grace_s:g} s to end)")
+        summary = ", ".join(tasks_counted(count, service) for service, count in sorted(counts.items()))
+        progress.say(f"stopping: {summary} (each has up to {grace_s:g} s to end)")
         if timeout_s is None and progress.passed_s - started_s > grace_s + STOP_PATIENCE_S:
             break
-    what = f"{target}: {counted(len(tasks), 'task')} {'is' if len(tasks) == 1 else 'are'} still stopping"
-    raise Failed("StillStopping", f"{what} after {progress.passed_s:.0f} s; see 'swarmlet ps --all {target}'")
+    summary = f"{target}: {counted(len(tasks), 'task')} {'is' if len(tasks) == 1 else 'are'} still stopping"
+    raise Failed("StillStopping", f"{summary} after {progress.passed_s:.0f} s; see 'swarmlet ps --all {target}'")

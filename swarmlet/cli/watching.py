@@ -1,7 +1,8 @@
-"""`--watch`: run a listing again and again, until the user interrupts it.
+"""`--watch`: rerun a list command periodically until the user interrupts it.
 
-A terminal shows the latest table in place. A pipe, and every format for programs, gets the whole listing anew whenever
-it differs. An error ends only the first round: later it is shown, since watchers want to see the cluster come back.
+A terminal shows the latest table in place. Pipes and machine-readable formats get the whole listing whenever it
+changes. An error is fatal only in the first round. Later errors are displayed, so that the user can see the cluster
+recover.
 """
 
 import io
@@ -21,7 +22,7 @@ CLEAR = "\x1b[H\x1b[J"
 
 
 class _Captured(io.StringIO):
-    """Tables are fitted and coloured if their destination is a terminal."""
+    """An output buffer that can pose as a terminal, so that tables are still fitted and colored."""
 
     def __init__(self, is_terminal: bool) -> None:
         super().__init__()
@@ -32,6 +33,7 @@ class _Captured(io.StringIO):
 
 
 def watch(show: Callable[[], None]) -> None:
+    """Call `show` every `EVERY_S` seconds and display its output, until interrupted."""
     in_place = sys.stdout.isatty() and not is_for_programs()
     before: tuple[str, str] | None = None
     while True:
@@ -54,7 +56,7 @@ def watch(show: Callable[[], None]) -> None:
 
 
 def _screen(text: str) -> str:
-    """The titles must not scroll away."""
+    """Add a header and truncate the text to the terminal's height, so that the column titles stay visible."""
     lines, room = text.splitlines(), max(shutil.get_terminal_size().lines - 3, 2)
     if len(lines) > room:
         lines[room - 1 :] = [f"{len(lines) - room + 1} more lines: choose by --filter or --sort"]

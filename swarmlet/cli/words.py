@@ -1,4 +1,4 @@
-"""What people mean by a word on the command line: a stack, service, replica or task; a duration, a moment."""
+"""Parse and validate command-line arguments: task targets, durations, timestamps and request options."""
 
 import re
 from collections.abc import Iterator
@@ -22,22 +22,23 @@ OPTIONS = {
     "scopes": "--scope", "sender": "--from", "stacks": "--stack", "to": "--to", "ttl_s": "--ttl (seconds)",
     "user": "--user", "uses": "--uses",
 }  # fmt: skip
-"""By the fields of requests that they fill."""
+"""Command-line options, by the request field that they set."""
 FORMS = {
     "issuer": "write a URL that begins with https://",
     "name": "write lower-case letters, digits and '-'",
     "stacks": "write one name or pattern, like 'shop-*', and repeat the option for more",
 }
-"""Said in the place of a field's regular expression."""
+"""Hints shown instead of a field's regular expression when validation fails."""
 
 
 def no_such_tasks(target: str) -> Failed:
-    told = f"no task of '{target}' is known; see 'swarmlet service ls' and 'swarmlet ps --all'"
-    return Failed("NoSuchTasks", told)
+    """Create the error for a target that matches no task."""
+    message = f"no task of '{target}' is known; see 'swarmlet service ls' and 'swarmlet ps --all'"
+    return Failed("NoSuchTasks", message)
 
 
 def some_tasks(client: ApiClient, target: str) -> list[TaskView]:
-    """Raises `Failed` where the target names none."""
+    """Return the tasks that a target matches. Raises `Failed` if there are none."""
     tasks = tasks_of(client, target)
     if not tasks:
         raise no_such_tasks(target)
@@ -45,19 +46,22 @@ def some_tasks(client: ApiClient, target: str) -> list[TaskView]:
 
 
 def the_task(client: ApiClient, target: str) -> TaskView:
-    """Raises `Failed` unless the target names just one."""
+    """Return the only task that a target matches. Raises `Failed` if there are none or several."""
     tasks = some_tasks(client, target)
     if len(tasks) > 1:
-        told = f"'{target}' has {len(tasks)} tasks: name one, such as {tasks[0].service}.{tasks[0].slot}"
-        raise Failed("SeveralTasks", f"{told} or {tasks[0].id}")
+        message = f"'{target}' has {len(tasks)} tasks: name one, such as {tasks[0].service}.{tasks[0].slot}"
+        raise Failed("SeveralTasks", f"{message} or {tasks[0].id}")
     return tasks[0]
 
 
 def tasks_of(
     client: ApiClient, target: str | None, *, node: str | None = None, everything: bool = False, latest: bool = False
 ) -> list[TaskView]:
-    """Those that are to run; `everything`: also those that were told to stop. Written as `swarmlet ps` shows them:
-    STACK, STACK.SERVICE, STACK.SERVICE.NUMBER or a task's id; None means all. `latest`: see `ApiClient.latest`."""
+    """List the tasks that a target matches and that should be running.
+
+    `target` is STACK, STACK.SERVICE, STACK.SERVICE.NUMBER or a task ID; None matches all tasks. `everything` includes
+    stopping and stopped tasks. For `latest`, see `ApiClient.latest`.
+    """
     tasks = (client.latest if latest else client).tasks
 
     def listed(stack: str | None, service: str | None) -> list[TaskView]:
@@ -67,28 +71,30 @@ def tasks_of(
         try:
             return [tasks.get(target)]
         except ApiError as unknown:
-            with suppress(ApiError):  # a stack may have such a name, too
+            with suppress(ApiError):  # a stack's name may look like a task ID
                 return listed(target, None)
             raise unknown from None
     if target is None or "." not in target:
         return listed(target, None)
     if (numbered := NUMBERED.fullmatch(target)) is not None:
-        # A service's own name may end in a number, too: then this one is unknown.
+        # A service's name may itself end in a number. This lookup then fails, and the full name is tried.
         with suppress(ApiError):
-            found = [task for task in listed(None, numbered["service"]) if str(task.slot) == numbered["number"]]
-            if not found:
+            replicas = [task for task in listed(None, numbered["service"]) if str(task.slot) == numbered["number"]]
+            if not replicas:
                 raise no_such_tasks(target)
-            return found
+            return replicas
     return listed(None, target)
 
 
 class BadWord(SwarmletError):
+    """A command-line argument is malformed."""
+
     def __init__(self, word: str, examples: str) -> None:
         super().__init__(f"'{word}' is not understood: write {examples}")
 
 
 def duration_s(word: str) -> float:
-    """A number alone is seconds. Unlike in Compose files there are days, too."""
+    """Parse a duration into seconds. A bare number is seconds; unlike in Compose files, days (`7d`) are allowed."""
     try:
         if re.fullmatch(r"[0-9]{1,4}d", word):
             return parse_duration(f"{int(word[:-1]) * 24}h")
@@ -98,7 +104,7 @@ def duration_s(word: str) -> float:
 
 
 def moment(word: str, now: float) -> float:
-    """Wall time: so long ago, or a date with a time; in this host's time zone where it names none."""
+    """Parse a duration ago or an ISO timestamp into Unix time. The default time zone is the local one."""
     with suppress(ValueError):
         return datetime.fromisoformat(word).timestamp()
     try:
@@ -109,13 +115,13 @@ def moment(word: str, now: float) -> float:
 
 @contextmanager
 def checked_options() -> Iterator[None]:
-    """Around the making of a request. Raises `Failed` with the option that is wrong, but not with its value."""
+    """Convert a request's validation error into `Failed`, naming the invalid option but not its value."""
     try:
         yield
     except ValidationError as error:
         fault = error.errors()[0]
-        path = [each for each in fault["loc"] if isinstance(each, str)]
-        field = next((each for each in path if each in OPTIONS), path[-1] if path else "")
+        path = [part for part in fault["loc"] if isinstance(part, str)]
+        field = next((part for part in path if part in OPTIONS), path[-1] if path else "")
         why = fault["msg"].removeprefix("Value error, ").replace("Input should be", "it must be")
         if fault["type"] == "string_pattern_mismatch":
             why = FORMS.get(field, "it is malformed")
@@ -123,6 +129,6 @@ def checked_options() -> Iterator[None]:
 
 
 def checked_request(kind: type[ModelT], **fields: object) -> ModelT:
-    """An option that is None keeps the request's default. Raises `Failed`."""
+    """Build a request from options, using the defaults for those that are None. Raises `Failed` if invalid."""
     with checked_options():
         return kind(**{name: value for name, value in fields.items() if value is not None})

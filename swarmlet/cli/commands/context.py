@@ -23,11 +23,13 @@ NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The context's
 
 
 class ContextView(Schema):
+    """A saved CLI context as it is displayed, without its credential."""
+
     name: str
     current: bool
     addresses: tuple[str, ...] = ()
     credential: str | None = None
-    """Its kind."""
+    """The kind of credential: login, token or certificate."""
 
 
 @app.command("ls")
@@ -76,7 +78,7 @@ def create(
     if context.token is not None and (problem := mistaken_for_api_token(context.token)):
         raise Failed("BadToken", f"standard input holds {problem}: give the word that 'swarmlet auth token' prints")
     TlsFiles(context.ca_file, context.cert_file, context.key_file).loaded()
-    ApiClient.of_context(name, context)  # refuses what is no address
+    ApiClient.of_context(name, context)  # validates the addresses
     with changing_contexts() as saved:
         if name == LOCAL or name in saved.contexts:
             raise Failed("ContextExists", f"there is a context {name!r} already: choose another name, or remove it")
@@ -111,6 +113,7 @@ def remove(name: NameArgument, yes: YesOption = False) -> None:
 
 
 def context_view(saved: SavedContexts, name: str) -> ContextView:
+    """Describe a saved context for display, omitting its credential."""
     if name == LOCAL:
         return ContextView(name=name, current=name == saved.current)
     context = saved.named(name)

@@ -31,8 +31,8 @@ BundleOption = Annotated[
 @app.command()
 def diagnose(target: TargetArgument = None, bundle: BundleOption = None) -> None:
     """Find the cause of a failure, with evidence and a fix."""
-    found = connect().diagnosis.get(target) if bundle is None else _bundled(target, bundle)
-    report(found, _lines(found, target))
+    diagnosis = connect().diagnosis.get(target) if bundle is None else _bundled(target, bundle)
+    report(diagnosis, _lines(diagnosis, target))
 
 
 def _bundled(target: str | None, file: Path) -> DiagnosisView:
@@ -47,14 +47,14 @@ def _bundled(target: str | None, file: Path) -> DiagnosisView:
     return DiagnosisView.of(whole)
 
 
-def _lines(found: DiagnosisView, target: str | None) -> Iterator[str]:
-    if found.findings:
-        yield "\n\n".join("\n".join(_finding_lines(each)) for each in found.findings)
+def _lines(diagnosis: DiagnosisView, target: str | None) -> Iterator[str]:
+    if diagnosis.findings:
+        yield "\n\n".join("\n".join(_finding_lines(each)) for each in diagnosis.findings)
     else:
-        where = "what could be examined" if found.missing else target or "any service or node"
+        where = "what could be examined" if diagnosis.missing else target or "any service or node"
         yield f"no fault found in {where}; if something is slow, 'swarmlet top' shows the load"
-    yield from (f"note: {each}" for each in found.remarks)
-    yield from (f"incomplete: {each}" for each in found.missing)
+    yield from (f"note: {each}" for each in diagnosis.remarks)
+    yield from (f"incomplete: {each}" for each in diagnosis.missing)
 
 
 def _finding_lines(finding: CauseView) -> Iterator[str]:

@@ -31,6 +31,8 @@ app = typer.Typer()
 
 
 class DoctorScope(StrEnum):
+    """The group of checks that `swarmlet doctor` runs."""
+
     HOST = "host"
     CLUSTER = "cluster"
 
@@ -53,13 +55,13 @@ def doctor(
     results: list[CheckResultView] = []
     if not (only or config or settings) and _is_only_a_client():
         only, fix = DoctorScope.CLUSTER, "run `swarmlet doctor host` on a node, or on a host that is to become one"
-        told = "it has no node's configuration"
-        results.append(CheckResultView(scope="host", check="host", grade="skipped", message=told, fix=fix))
+        message = "it has no node's configuration"
+        results.append(CheckResultView(scope="host", check="host", grade="skipped", message=message, fix=fix))
     own = _config(config, settings or []) if config or only is not DoctorScope.CLUSTER else None
     if own and only is not DoctorScope.CLUSTER:
         from swarmlet.machines.doctor.host.examination import examine_host
 
-        results += [CheckResultView.of(each, scope="host") for each in examine_host(own)]
+        results += [CheckResultView.of(result, scope="host") for result in examine_host(own)]
     if only is not DoctorScope.HOST:
         socket = own.api.unix if own and config and not CONTEXT.get() else None
         try:
@@ -69,12 +71,12 @@ def doctor(
                 raise
             results.append(_not_examined(error))
     report(results, _lines(results))
-    if any(each.grade == "failure" for each in results):
+    if any(result.grade == "failure" for result in results):
         raise SystemExit(FAILURE_STATUS)
 
 
 def _is_only_a_client() -> bool:
-    """As an operator's own machine is, which needs no Podman."""
+    """Return whether this host only connects to a remote cluster, like a workstation, and so needs no Podman."""
     from swarmlet.machines.install.config_file import usual_path
 
     names_a_cluster = bool(os.environ.get(ADDRESS_VARIABLE)) or chosen_context(CONTEXT.get()) not in (None, LOCAL)
@@ -82,7 +84,7 @@ def _is_only_a_client() -> bool:
 
 
 def _config(file: Path | None, settings: list[str]) -> "Config":
-    """Without any file, what `swarmlet init` would write."""
+    """Load the node's configuration, or without a file the defaults that `swarmlet init` would write."""
     from swarmlet.machines.install.config_file import PlannedConfig, usual_path
     from swarmlet.node.config import Config
 
@@ -92,10 +94,10 @@ def _config(file: Path | None, settings: list[str]) -> "Config":
 
 
 def _not_examined(error: SwarmletError) -> CheckResultView:
-    told, fix = str(error), "run `swarmlet doctor cluster` on a voter"
+    message, fix = str(error), "run `swarmlet doctor cluster` on a voter"
     if isinstance(error, NoPeer):
-        told, fix = "no agent answers", f"start one (a new host: `swarmlet init` or `swarmlet join`), or {fix}"
-    return CheckResultView(scope="cluster", check="cluster", grade="skipped", message=told, fix=fix)
+        message, fix = "no agent answers", f"start one (a new host: `swarmlet init` or `swarmlet join`), or {fix}"
+    return CheckResultView(scope="cluster", check="cluster", grade="skipped", message=message, fix=fix)
 
 
 def _lines(results: Sequence[CheckResultView]) -> Iterator[str]:

@@ -157,7 +157,7 @@ def _run_id(client: ApiClient, target: str) -> str:
 
 
 def _wait_over(client: ApiClient, reply: RunReply, timeout_s: float | None, progress: ProgressLines) -> RunDetailView:
-    """Until it is over, as the peer that answers knows it; each change is printed."""
+    """Wait until a job run has ended, printing each change of its state."""
     for run in polls(lambda: client.latest.jobs.get_run(reply.run), timeout_s, progress):
         progress.say(_line(run))
         if run.ended_at is not None:

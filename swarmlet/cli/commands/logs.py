@@ -90,22 +90,23 @@ def logs(
 
 
 def choose(tasks: list[TaskView], everything: bool) -> list[TaskView]:
+    """Select the tasks whose logs are shown: those that should run, or all if there are none or `everything` is set."""
     running = [task for task in tasks if task.desired == "run"]
     return tasks if everything or not running else running
 
 
 def _tasks_now(client: ApiClient, target: str) -> list[TaskView]:
-    """Also stopped ones: a task may come and go between two questions."""
+    """List the target's tasks, including stopped ones, because a task may start and end between two polls."""
     try:
         return tasks_of(client, target, everything=True)
     except (ApiError, Failed):
-        # A peer that has just restarted knows of no service. Only then is a leader needed to follow logs.
+        # A node that has just restarted knows no services. Only in that case does following logs need a leader.
         return tasks_of(client, target, everything=True, latest=True)
 
 
-def _regex(written: str | None) -> re.Pattern[str] | None:
+def _regex(pattern: str | None) -> re.Pattern[str] | None:
     try:
-        return None if written is None else re.compile(written)
+        return None if pattern is None else re.compile(pattern)
     except re.error as error:
-        told = f"--grep takes a regular expression ({error}): for this very text write '{re.escape(written or '')}'"
-        raise Failed("BadPattern", told) from None
+        message = f"--grep takes a regular expression ({error}): for this very text write '{re.escape(pattern or '')}'"
+        raise Failed("BadPattern", message) from None

@@ -17,9 +17,9 @@ from swarmlet.cli.words import BadWord, duration_s
 from swarmlet.errors import Failed
 
 DEADLINE_PATIENCE_S = 60.0
-"""After a drain's deadline and the longest grace period: for the engine, and the word of it to get here."""
+"""Time allowed beyond a drain's deadline and the longest grace period, for the engine and status reports."""
 EFFECTS = {"noschedule": "no-schedule", "noexecute": "no-execute"}
-"""As Kubernetes writes them, too; without the hyphen and in lower case."""
+"""Taint effects by their lowercase name without hyphens, so that the Kubernetes spelling works too."""
 
 app = typer.Typer(name="node", no_args_is_help=True, help="Manage nodes.")
 NodeArgument = Annotated[
@@ -211,15 +211,18 @@ def _data_loss(client: ApiClient, node: str) -> list[str]:
     )
 
 
-def _change(node: str, change: schema.NodeChange, what: str) -> None:
-    report(connect().nodes.update(node, change), f"{node}: {what}")
+def _change(node: str, change: schema.NodeChange, outcome: str) -> None:
+    report(connect().nodes.update(node, change), f"{node}: {outcome}")
 
 
 def _wait_drained(
     client: ApiClient, node: str, timeout_s: float | None, deadline_s: float | None, progress: ProgressLines
 ) -> None:
-    """Until nothing is left there, as the peer that answers hears of it. Without a time-out as long as the deadline and
-    the tasks' grace periods allow, or for ever."""
+    """Wait until the node has no tasks left.
+
+    Without a timeout, this waits for the drain's deadline plus the tasks' grace periods, or indefinitely if there is no
+    deadline.
+    """
     grace_s, left = 0.0, ""
     for view in polls(lambda: client.latest.nodes.get(node), timeout_s, progress):
         if view.drain is None:

@@ -180,15 +180,17 @@ def _requirement(word: str) -> PolicyRequirement:
         raise BadWord(word, f"one of {REQUIREMENTS}") from error
 
 
-def _report(found: PolicyReport, dry_run: bool) -> None:
-    report(found, ["dry run: nothing was changed" if dry_run else "the policy is set", *_findings(found)])
+def _report(policy_report: PolicyReport, dry_run: bool) -> None:
+    report(
+        policy_report, ["dry run: nothing was changed" if dry_run else "the policy is set", *_findings(policy_report)]
+    )
 
 
-def _findings(found: PolicyReport) -> Iterator[str]:
-    for each in found.findings:
-        exception = f" (exception: {_terms(each.exception)})" if each.exception else ""
-        yield f"{each.service}: {each.rule}: {each.message}{exception}"
-    if refused := dict.fromkeys(each.service for each in found.findings if not each.allowed):
+def _findings(policy_report: PolicyReport) -> Iterator[str]:
+    for finding in policy_report.findings:
+        exception = f" (exception: {_terms(finding.exception)})" if finding.exception else ""
+        yield f"{finding.service}: {finding.rule}: {finding.message}{exception}"
+    if refused := dict.fromkeys(finding.service for finding in policy_report.findings if not finding.allowed):
         yield f"these run on, but a change or more replicas would be refused: {', '.join(refused)}"
     else:
         yield "nothing that runs would be refused"

@@ -54,6 +54,6 @@ def _note_waiting_replicas(client: ApiClient, target: str | None) -> None:
 
 
 def _exit_text(task: schema.TaskView) -> str:
-    """Not of one that ended by the signal with which it was stopped: that is no failure."""
-    as_told = task.phase == "stopped" and task.exit_code in STOP_STATUSES
-    return "" if task.exit_code is None or as_told else str(task.exit_code)
+    """Format a task's exit code. It is omitted if the task died of its stop signal, which is not a failure."""
+    stopped_by_signal = task.phase == "stopped" and task.exit_code in STOP_STATUSES
+    return "" if task.exit_code is None or stopped_by_signal else str(task.exit_code)

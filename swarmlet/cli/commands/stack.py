@@ -36,11 +36,15 @@ StackArgument = Annotated[
 
 
 class Severity(StrEnum):
+    """The severity of a problem in a Compose file."""
+
     ERROR = "error"
     WARNING = "warning"
 
 
 class FindingView(Schema):
+    """An error or warning in a Compose file, with its location."""
+
     severity: Severity
     file: str
     line: int
@@ -50,14 +54,14 @@ class FindingView(Schema):
 
 
 class CheckView(Schema):
-    """One stack: a file, or several that were merged."""
+    """The result of validating one stack's Compose files."""
 
     files: list[str]
     accepted: bool
     findings: list[FindingView]
-    """Errors first, each kind in the order of the files."""
+    """Errors, then warnings, each in file order."""
     unbuilt: dict[str, str]
-    """Images that somebody has to build before it can run, by service."""
+    """Images that must be built before the stack can run, by service."""
 
 
 @app.command("ls")
@@ -122,7 +126,7 @@ def check(stack: ProjectArgument = None, files: FilesOption = None, profile: Pro
 
 
 def _check_files(stack: str | None, paths: Sequence[Path], profiles: Sequence[str]) -> CheckView:
-    """Raises `UnreadableFile`."""
+    """Validate Compose files as one stack. Raises `UnreadableFile` if a file cannot be read."""
     names = [str(path) for path in paths]
     try:
         stack, given = read_compose_files(paths, profiles, stack=stack)
@@ -149,8 +153,8 @@ def _print_findings(view: CheckView) -> None:
     print(f"{' + '.join(view.files)}: {verdict}, {counted(warnings, 'warning')}")
 
 
-def _finding(severity: Severity, found: ComposeError | ComposeWarning) -> FindingView:
-    return FindingView.of(found.place, found, severity=severity, file=found.place.filename, key=found.key_path)
+def _finding(severity: Severity, problem: ComposeError | ComposeWarning) -> FindingView:
+    return FindingView.of(problem.place, problem, severity=severity, file=problem.place.filename, key=problem.key_path)
 
 
 @app.command()

@@ -32,11 +32,11 @@ def status() -> None:
 
 
 def link_lines(links: Iterable[LinkView]) -> Iterator[str]:
-    """One for all nodes that are reached alike."""
-    alike: dict[tuple[str, int | None, str], list[str]] = {}
+    """Format the network links to other nodes, one line per group with the same transport and MTU."""
+    groups: dict[tuple[str, int | None, str], list[str]] = {}
     for link in links:
-        alike.setdefault((link.way, link.mtu, link.why_not_direct), []).append(link.node)
-    for (way, mtu, why), nodes in alike.items():
+        groups.setdefault((link.way, link.mtu, link.why_not_direct), []).append(link.node)
+    for (transport, mtu, why), nodes in groups.items():
         more = f" and {len(nodes) - NODES_NAMED_MAX} more" if len(nodes) > NODES_NAMED_MAX else ""
-        notes = way, "in clear" if way in ("route", "vxlan") else "", f"MTU {mtu}" if mtu else "", why
+        notes = transport, "in clear" if transport in ("route", "vxlan") else "", f"MTU {mtu}" if mtu else "", why
         yield f"{', '.join(nodes[:NODES_NAMED_MAX])}{more}: {', '.join(filter(None, notes))}"

@@ -102,13 +102,13 @@ def crashes(
         report(present, described(present))
         return
     is_task = TASK_ID.fullmatch(target or "") is not None
-    found = deaths_of(client, target, everything or is_task, limit or LISTED)
-    if found and (full or is_task) and not is_for_programs():
-        print("\n\n".join("\n".join(described(each)) for each in found[: limit or 1]))
+    records = deaths_of(client, target, everything or is_task, limit or LISTED)
+    if records and (full or is_task) and not is_for_programs():
+        print("\n\n".join("\n".join(described(each)) for each in records[: limit or 1]))
         return
     of = f" of '{target}'" if target else ""
     show_table(
-        found,
+        records,
         "task service node ago ran by why | revision last_line",
         empty=f"no node has recorded an end{of}"
         if everything or is_task
@@ -187,18 +187,20 @@ def cp(
     """
     inside = [found for each in (source, destination) if (found := IN_A_TASK.fullmatch(each))]
     if len(inside) != 1 or not inside[0][2].isprintable():
-        told = "exactly one side must be TASK:/PATH or STACK.SERVICE:/PATH"
-        raise Failed("BadCopy", f"{told}: write ./ before a local name with a colon")
+        message = "exactly one side must be TASK:/PATH or STACK.SERVICE:/PATH"
+        raise Failed("BadCopy", f"{message}: write ./ before a local name with a colon")
     client, limit, path = connect(), size_bytes(max_size), posixpath.join("/", inside[0][2])
     task = client.sessions.task_of(inside[0][1])
     if inside[0][0] == source:
-        copied, way = client.sessions.download(task, path, destination, limit), "from"
+        copied, direction = client.sessions.download(task, path, destination, limit), "from"
     else:
-        copied, way = client.sessions.upload(task, source, path, limit), "to"
+        copied, direction = client.sessions.upload(task, source, path, limit), "to"
     for each in copied.skipped_because:
         print_notice(f"skipped: {each}")
     skipped = f"; {copied.skipped} skipped" if copied.skipped else ""
-    report(copied, f"copied {counted(copied.files, 'file')} ({copied.size_bytes:,} bytes) {way} task {task}{skipped}")
+    report(
+        copied, f"copied {counted(copied.files, 'file')} ({copied.size_bytes:,} bytes) {direction} task {task}{skipped}"
+    )
 
 
 @app.command()
@@ -218,7 +220,7 @@ def port_forward(
     If the task stops, new connections go to another ready task.
     """
     client, pairs = connect(), [_port_pair(each) for each in ports]
-    # A wrong name fails at once. A service may be without a task for the moment.
+    # Fail early on an unknown name. A service may temporarily have no task.
     _ = client.services.get(target) if target.count(".") == 1 else client.tasks.get(resolve_task(client, target))
     with ExitStack() as listening:
         for local, port in pairs:

@@ -1,1 +1,1 @@
-"""Reads the logs of several tasks as one stream, for `swarmlet logs` and `swarmlet job logs`."""
+"""Merge the logs of several tasks into one stream, for `swarmlet logs` and `swarmlet job logs`."""

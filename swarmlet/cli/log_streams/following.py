@@ -1,10 +1,9 @@
-"""Follows the logs of tasks through restarts, replacements and lost peers: a thread for each task.
+"""Follow task logs across restarts, replacements and lost connections, with one thread per task.
 
-Rules:
-- A stream ends with each run. It is opened again when the task has run again, and once more when it has ended for good.
-- A stream that breaks off, here or between the peers, goes on behind its last line, through any peer.
-- An interruption is said once, and so is its end. A task is given up only when the cluster has forgotten it, or when
-  it was told to stop and its node stays away.
+- A stream ends when the container exits. It is reopened after a restart, and once more after the task's final exit.
+- A broken stream, whether to the client or between nodes, resumes after its last line through any node.
+- An interruption and its end are each reported once. A task is abandoned only when the cluster no longer knows it, or
+  when it should stop and its node stays unreachable.
 """
 
 import queue
@@ -24,15 +23,15 @@ from swarmlet.errors import SwarmletError
 RECONNECT_S = 0.5
 NEW_TASKS_EVERY_S = 0.5
 FAILURES_MAX = 120
-"""In a row, of a task that was told to stop."""
+"""Consecutive failed reads after which a task that should stop is abandoned."""
 LINES_WAITING_MAX = 10_000
-"""Read ahead of the terminal, over all tasks; the readers wait beyond that."""
+"""Lines buffered ahead of the terminal, over all tasks. Readers block beyond this limit."""
 LATE_S = 2.0
-"""How long after `until` lines from before it may arrive."""
+"""How long after `until` to wait for lines that were written before it."""
 NOT_NOW = (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatus.TOO_MANY_REQUESTS)
 
 Arrival = LogLineView | list[TaskView] | Exception | None
-"""A line, new tasks, what ends the command, or the end of one thread."""
+"""A reader thread's message: a log line, new tasks, a fatal error, or None when the thread ends."""
 
 
 def follow_tasks(
@@ -42,7 +41,10 @@ def follow_tasks(
     say: Say,
     others: Callable[[], Sequence[TaskView]] | None = None,
 ) -> None:
-    """Until all have ended; for ever where `others` tells which tasks there are by now."""
+    """Stream the tasks' logs, merged by timestamp, until all tasks have ended.
+
+    If `others` is given, it is polled for the current tasks and new ones are followed indefinitely.
+    """
     check_number(tasks)
     threads, merger = _ReaderThreads(), LineMerger()
     for task in tasks:
@@ -68,6 +70,8 @@ def follow_tasks(
 
 
 class _ReaderThreads:
+    """Threads that read log streams into one bounded queue."""
+
     def __init__(self) -> None:
         self.running, self.over = 0, threading.Event()
         self._arriving: queue.Queue[Arrival] = queue.Queue(LINES_WAITING_MAX)
@@ -77,7 +81,7 @@ class _ReaderThreads:
         threading.Thread(target=self._pass_on, args=(source,), daemon=True).start()
 
     def take(self) -> LogLineView | list[TaskView] | None:
-        """Waits for a moment at most. Raises what a thread has raised."""
+        """Return the next message, or None after a short timeout. Re-raises a reader thread's exception."""
         with suppress(queue.Empty):
             arrived = self._arriving.get(timeout=HOLD_S / 3)
             if isinstance(arrived, Exception):
@@ -111,6 +115,8 @@ def _new_tasks(
 
 
 class _FollowedLog:
+    """One task's log stream, which reconnects after restarts and errors."""
+
     def __init__(self, client: ApiClient, task: TaskView, cursor: LogCursor, over: threading.Event) -> None:
         self._client, self._task, self._cursor, self._over = client, task, cursor, over
         self._began_at = time.time()
@@ -118,7 +124,7 @@ class _FollowedLog:
         self._is_interrupted = False
 
     def lines(self) -> Iterator[LogLineView]:
-        read: TaskView | None = None  # the task as it was before its log was last read to its end
+        read: TaskView | None = None  # the task's state before its log was last read to the end
         while True:
             task = self._task
             is_idle = read is not None and task.phase == read.phase == "backoff" and task.restarts == read.restarts
@@ -158,13 +164,16 @@ class _FollowedLog:
         if not may_pass(error) and _status(error) not in NOT_NOW:
             raise error
         self._failures += 1
-        is_news_to_its_node = _status(error) == HTTPStatus.NOT_FOUND and self._task.phase == "pending"
-        if self._failures > 1 and not self._is_interrupted and not is_news_to_its_node:
+        is_unknown_to_node = _status(error) == HTTPStatus.NOT_FOUND and self._task.phase == "pending"
+        if self._failures > 1 and not self._is_interrupted and not is_unknown_to_node:
             self._is_interrupted = True
             yield gap(self._task, f"its log is interrupted, and is asked for again: {error}")
 
     def _is_still_known(self) -> bool:
-        """A peer that has just restarted knows of no task: only a leader's word counts for that."""
+        """Refresh the task and return whether it still exists.
+
+        A node that has just restarted knows no tasks, so a 404 counts only if a linearizable read confirms it.
+        """
         for client in (self._client, self._client.latest):
             try:
                 self._task = client.tasks.get(self._task.id)

@@ -1,8 +1,7 @@
-"""Each line once, and in order: the place in one log, and the merge of several that are followed. Pure.
+"""Deduplicate and order log lines: a resume cursor for one log, and a merger for several. No I/O.
 
-Rules:
-- All lines of one write have the same time. So a place is a time and the lines that were seen at that time.
-- A followed line waits `HOLD_S` for earlier lines of other tasks. One task's lines never change their order.
+- All lines of one write share a timestamp, so a position is a timestamp plus the lines already seen at it.
+- A followed line is held for `HOLD_S` in case other tasks have earlier lines. One task's lines are never reordered.
 """
 
 import heapq
@@ -14,18 +13,23 @@ from swarmlet.api.schema.services import GAP, LogLineView
 HOLD_S = 0.3
 LINES_HELD_MAX = 10_000
 JUST_BEFORE_S = 5e-7
-"""Times of lines are whole microseconds."""
+"""Half a microsecond. Log timestamps have microsecond resolution."""
 
 
 class LogCursor:
+    """A position in a task's log, for resuming a stream without losing or repeating lines."""
+
     def __init__(self, tail: int | None, since: float | None) -> None:
         self.tail, self.since = tail, since
-        """What to ask for next."""
+        """The parameters of the next log request."""
         self.at: float | None = None
         self._seen = Counter[tuple[str, str]]()
 
     def unseen(self, lines: Iterable[LogLineView]) -> Iterator[LogLineView]:
-        """`lines`: the answer to a request for `tail` and `since`."""
+        """Yield the lines not seen before and advance the cursor.
+
+        `lines` is the response to a request with this cursor's `tail` and `since`.
+        """
         repeated, held = self._seen.copy(), list[LogLineView]()
         for line in lines:
             key = line.stream, line.text
@@ -37,7 +41,7 @@ class LogCursor:
                 repeated[key] -= 1
                 if not repeated[key]:
                     del repeated[key]
-                held.clear()  # they stand before a line that was seen: a tail had left them out
+                held.clear()  # these precede a line already seen, so `tail` had excluded them
             elif self._seen.total() > repeated.total() and line.stream != GAP:
                 yield self._passed(line)
             else:
@@ -53,20 +57,23 @@ class LogCursor:
 
 
 class LineMerger:
+    """A short buffer that merges the log lines of several tasks in timestamp order."""
+
     def __init__(self) -> None:
         self._waiting: dict[str, deque[tuple[float, LogLineView]]] = {}
-        """By task, with the times at which they arrived."""
+        """Buffered lines with their arrival times, by task."""
         self._heads: list[tuple[float, str]] = []
         self._arrivals: deque[tuple[float, str]] = deque()
 
     def add(self, line: LogLineView, now: float) -> None:
+        """Buffer a log line that arrived at the monotonic time `now`."""
         if line.task not in self._waiting:
             heapq.heappush(self._heads, (line.at, line.task))
         self._waiting.setdefault(line.task, deque()).append((now, line))
         self._arrivals.append((now, line.task))
 
     def due(self, now: float) -> Iterator[LogLineView]:
-        """Those that have waited long enough, and all that were written before them."""
+        """Yield the lines that have been buffered for `HOLD_S`, and all lines with earlier timestamps."""
         arrivals = self._arrivals
         while arrivals and (arrivals[0][0] + HOLD_S <= now or len(arrivals) > LINES_HELD_MAX):
             arrived_at, task = arrivals.popleft()

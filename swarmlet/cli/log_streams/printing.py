@@ -21,24 +21,27 @@ STYLE, PLAIN = re.compile(r"(\x1b\[[0-9;]*m)"), "\x1b[0m"
 
 
 def printer(timestamps: bool, names: Mapping[str, str], color: bool | None = None) -> Say:
-    """`names`: how to call the tasks, by their ids. Nothing stands before the lines of one without."""
+    """Return a function that prints one log line.
+
+    `names` maps task IDs to line prefixes. Lines of other tasks get no prefix.
+    """
     colours: dict[str, int] = {}
 
     def say(line: LogLineView) -> None:
-        whose = one_line(f"{names.get(line.task, line.task)}@{line.node}")
+        prefix = one_line(f"{names.get(line.task, line.task)}@{line.node}")
         if is_for_programs():
             print_record(line)
         elif line.stream == GAP:
-            print(f"swarmlet: {whose}: {one_line(line.text)}", file=sys.stderr, flush=True)
+            print(f"swarmlet: {prefix}: {one_line(line.text)}", file=sys.stderr, flush=True)
         else:
             file = sys.stderr if line.stream == "stderr" else sys.stdout
             if color or (color is None and file.isatty() and not os.environ.get("NO_COLOR")):
-                whose = f"\x1b[{colours.setdefault(line.task, COLOURS[len(colours) % len(COLOURS)])}m{whose}{PLAIN}"
+                prefix = f"\x1b[{colours.setdefault(line.task, COLOURS[len(colours) % len(COLOURS)])}m{prefix}{PLAIN}"
                 text = _with_styles_only(line.text)
             else:
                 text = printable(line.text) if file.isatty() else line.text
             at = f"{_iso(line.at)}  " if timestamps else ""
-            print(f"{at}{whose}  {text}" if line.task in names else at + text, file=file, flush=True)
+            print(f"{at}{prefix}  {text}" if line.task in names else at + text, file=file, flush=True)
 
     return say
 

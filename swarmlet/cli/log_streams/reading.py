@@ -1,8 +1,9 @@
-"""Reads back what tasks have written: their whole logs, or the runs that ended last.
+"""Read existing task logs: entire logs, or each replica's previous run.
 
-- The lines of all tasks are merged by their time.
-- What is missing is said by a line of the stream `gap`. Only the missing log of a task that is to run is a failure.
-- The last lines of a run whose container is gone come from the record of its death.
+- The lines of all tasks are merged by timestamp.
+- Missing output is reported as a line in the `gap` stream. A missing log is an error only if the task should be
+  running.
+- If a run's container is gone, its last lines come from the crash record.
 """
 
 import heapq
@@ -21,27 +22,28 @@ from swarmlet.api.schema.services import GAP, LogLineView, TaskView
 from swarmlet.errors import Failed, SwarmletError
 
 TASKS_MAX = 200
-"""Logs read at the same time: each is a connection here, and a stream of its node."""
+"""Maximum number of logs read at once. Each needs a client connection and a stream from its node."""
 
 Say = Callable[[LogLineView], None]
 
 
 class LogOptions(Struct, frozen=True):
-    """Of each task's log."""
+    """Options that select the lines of each task's log."""
 
     follow: bool = False
     tail: int | None = None
     since: float | None = None
-    """Wall time: only later lines."""
+    """Show only lines after this Unix time."""
     until: float = float("inf")
     grep: re.Pattern[str] | None = None
 
     def shows(self, line: LogLineView) -> bool:
+        """Return whether a line passes `until` and `grep`. Gap notices always pass."""
         return line.stream == GAP or (line.at <= self.until and (not self.grep or bool(self.grep.search(line.text))))
 
 
 def read_back(client: ApiClient, tasks: Sequence[TaskView], wanted: LogOptions, say: Say) -> None:
-    """What fails is told at the end."""
+    """Print the tasks' existing logs, merged by timestamp. Read errors are raised at the end."""
     check_number(tasks)
     failures: list[str] = []
 
@@ -60,16 +62,20 @@ def read_back(client: ApiClient, tasks: Sequence[TaskView], wanted: LogOptions, 
 
 
 def last_runs(deaths: Sequence[SnapshotView]) -> list[tuple[SnapshotView, float]]:
-    """Of each replica the run that ended last, and when the one before it in that log ended. `deaths`: newest first."""
-    found: dict[tuple[str, int | str], tuple[SnapshotView, float]] = {}
+    """Return each replica's latest ended run, with the time at which that task's preceding run ended.
+
+    `deaths` must be ordered newest first.
+    """
+    runs: dict[tuple[str, int | str], tuple[SnapshotView, float]] = {}
     for number, death in enumerate(deaths):
         if death.record.started_at is not None:
             before = next((each.record.at for each in deaths[number + 1 :] if each.task == death.task), 0.0)
-            found.setdefault((death.service, death.slot or death.node), (death, before))
-    return list(found.values())
+            runs.setdefault((death.service, death.slot or death.node), (death, before))
+    return list(runs.values())
 
 
 def read_runs(client: ApiClient, runs: Sequence[tuple[SnapshotView, float]], wanted: LogOptions, say: Say) -> None:
+    """Print the logs of ended runs, falling back to the last lines in their crash records."""
     check_number(runs)
 
     def lines(death: SnapshotView, after: float) -> Iterator[LogLineView]:
@@ -85,8 +91,8 @@ def read_runs(client: ApiClient, runs: Sequence[tuple[SnapshotView, float]], wan
                 return
         except SwarmletError as error:
             why = str(error)
-        told = f"only the last lines of this run are left, from the record of its death ({why})"
-        yield LogLineView.of(death, at=after, stream=GAP, text=told)
+        message = f"only the last lines of this run are left, from the record of its death ({why})"
+        yield LogLineView.of(death, at=after, stream=GAP, text=message)
         yield from _chosen((LogLineView.of(each, death) for each in death.record.lines if each.at > after), during)
 
     for line in heapq.merge(*(lines(*run) for run in runs), key=lambda each: each.at):
@@ -100,25 +106,29 @@ def _lines(client: ApiClient, task: str, wanted: LogOptions) -> Iterable[LogLine
 
 
 def _chosen(lines: Iterable[LogLineView], wanted: LogOptions) -> Iterable[LogLineView]:
-    """A tail is one of the lines that pass."""
+    """Filter lines by `until` and `grep`, then apply `tail` to the matches."""
     shown = filter(wanted.shows, takewhile(lambda line: line.at <= wanted.until or line.stream == GAP, lines))
     return shown if wanted.tail is None else deque(shown, maxlen=wanted.tail)
 
 
 def gap(task: TaskView, text: str) -> LogLineView:
+    """Create a log line that reports missing output of a task."""
     return LogLineView(task=task.id, node=task.node, at=time.time(), stream=GAP, text=text)
 
 
 def has_no_log_yet(error: SwarmletError) -> bool:
+    """Return whether an API error means that the task has no log yet."""
     return isinstance(error, ApiError) and error.problem.title == "No log yet"
 
 
 def check_failures(failures: Sequence[str]) -> None:
+    """Raise `Failed` if any log could not be read."""
     if failures:
         raise Failed("NotAllRead", f"not all logs could be read: {'; '.join(failures)}")
 
 
 def check_number(tasks: Sequence[object]) -> None:
+    """Raise `Failed` if there are more than `TASKS_MAX` logs to read."""
     if len(tasks) > TASKS_MAX:
-        told = f"that would be the logs of {len(tasks)} tasks, at most {TASKS_MAX} are read at once: name a service"
-        raise Failed("TooManyLogs", told)
+        message = f"that would be the logs of {len(tasks)} tasks, at most {TASKS_MAX} are read at once: name a service"
+        raise Failed("TooManyLogs", message)

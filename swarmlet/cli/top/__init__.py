@@ -1,1 +1,1 @@
-"""`swarmlet top` on a terminal: tasks, services and nodes on a full screen."""
+"""The interactive full-screen view of `swarmlet top`, with tasks, services and nodes."""

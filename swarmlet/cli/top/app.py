@@ -1,4 +1,7 @@
-"""The screen and its keys. It only reads; while no peer answers it keeps the last figures and says their age."""
+"""The read-only screen of `swarmlet top` and its key bindings.
+
+While no node responds, it keeps the last metrics and shows their age.
+"""
 
 import asyncio
 import time
@@ -31,11 +34,13 @@ from swarmlet.errors import Failed, SwarmletError, one_line
 
 REFRESH_S = 2.0
 ROWS_MAX = 300
-"""Drawing thousands at each refresh would hold up the keys."""
+"""Maximum rows drawn. Drawing thousands on each refresh would delay key handling."""
 ORDERS = "-cpu", "-memory", "-restarts", "name"
 
 
 class TopScreen(Screen[None]):
+    """The main screen of `swarmlet top`: tabs for tasks, services and nodes, with a table and a filter."""
+
     AUTO_FOCUS = "DataTable"
     DEFAULT_CSS = "DataTable { height: 1fr; } #filter { height: 1; }"
     BINDINGS: ClassVar[list[BindingType]] = [
@@ -64,13 +69,15 @@ class TopScreen(Screen[None]):
         self._filter = Input(placeholder="/ filters: web, node=node2, memory>200M", id="filter", compact=True)
 
     def compose(self) -> ComposeResult:
+        """Yield the screen's widgets."""
         yield from (self._summary, self._tabs, self._table, self._remark, self._filter, Footer())
 
     def on_mount(self) -> None:
+        """Show the initial filter and start the refresh loop."""
         self._filter.value = self._typed[self._kind]
         self.run_worker(self._keep_fresh())
 
-    # Asking and drawing
+    # Fetching and drawing
 
     async def _keep_fresh(self) -> None:
         answered_at = 0.0
@@ -87,7 +94,10 @@ class TopScreen(Screen[None]):
                 await asyncio.wait_for(self._is_stale.wait(), REFRESH_S)
 
     async def _fetch(self) -> Text:
-        """Returns the summary. Nodes are asked for only on their tab: a role for some stacks may not see them."""
+        """Fetch the rows and return the summary line.
+
+        Nodes are fetched only on their tab, because a stack-scoped role may not list them.
+        """
         tasks, services = await self._client.tasks.list(), await self._client.services.list()
         self._rows |= {TASKS: [*task_rows(tasks)], SERVICES: [*service_rows(services, tasks)]}
         if self._kind == NODES:
@@ -113,7 +123,7 @@ class TopScreen(Screen[None]):
         for row in self._shown:
             cells = (one_line(each.cell(row)) for each in columns)
             table.add_row(*(Text(cell, STYLES.get(cell, "")) for cell in cells))
-        # The cursor stays on its item, so that a key never hits another one that has just become busier.
+        # Keep the cursor on the same item, so that a key press never acts on a row that has just moved there.
         at = next((at for at, row in enumerate(self._shown) if selected and row.id == selected.id), 0)
         table.move_cursor(row=at, scroll=False)
         table.scroll_to(*scrolled, animate=False)
@@ -124,9 +134,11 @@ class TopScreen(Screen[None]):
     # Keys
 
     def action_switch(self, kind: str) -> None:
+        """Switch to the tasks, services or nodes tab."""
         self._tabs.active = kind
 
     def on_tabs_tab_activated(self) -> None:
+        """Restore the new tab's filter, redraw the table and request a refresh."""
         self._kind = self._tabs.active
         self._filter.value = self._typed[self._kind]
         self._is_stale.set()
@@ -134,26 +146,32 @@ class TopScreen(Screen[None]):
         self._draw()
 
     def on_data_table_row_selected(self) -> None:
+        """Show the tasks of the selected service or node."""
         if (row := self._selected()) and self._kind != TASKS:
             self._typed[TASKS] = f"node={row.node}" if self._kind == NODES else f"service={row.service}"
             self.action_switch(TASKS)
 
     def on_input_changed(self) -> None:
+        """Apply the filter as the user types."""
         self._typed[self._kind] = self._filter.value
         self._draw()
 
     def on_input_submitted(self) -> None:
+        """Move the focus from the filter back to the table."""
         self._table.focus()
 
     def action_unfilter(self) -> None:
+        """Clear the filter and focus the table."""
         self._filter.clear()
         self._table.focus()
 
     def action_sort(self) -> None:
+        """Cycle to the next sort order."""
         self._order = ORDERS[(ORDERS.index(self._order) + 1) % len(ORDERS)]
         self._draw()
 
     def action_run(self, command: str) -> None:
+        """Run a `swarmlet` command on the selected row and show its output."""
         words = command.split()
         if command == "inspect":
             words.insert(0, self._kind.removesuffix("s"))
@@ -164,13 +182,16 @@ class TopScreen(Screen[None]):
 
 
 class TopApp(App[None]):
+    """The Textual application behind `swarmlet top`."""
+
     ENABLE_COMMAND_PALETTE = False
     BINDINGS: ClassVar[list[BindingType]] = [Binding("ctrl+c", "quit", show=False, priority=True)]
 
     def __init__(self, context: str | None, typed: str = "") -> None:
-        """`context`: as `--context`. `typed`: the first filter of tasks."""
+        """Create the application for a `--context` value, with `typed` as the initial task filter."""
         super().__init__()
         self._first = context, typed
 
     def get_default_screen(self) -> TopScreen:
+        """Create the main screen."""
         return TopScreen(*self._first)

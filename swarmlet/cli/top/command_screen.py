@@ -1,4 +1,4 @@
-"""Shows what another `swarmlet` command prints, so that `top` says nothing in words of its own."""
+"""Show the output of another `swarmlet` command inside `top`, so that `top` needs no formatting of its own."""
 
 import asyncio
 import sys
@@ -20,7 +20,7 @@ LINES_MAX = 5_000
 
 
 class CommandScreen(Screen[None]):
-    """The command ends when the screen is left."""
+    """A screen that shows a `swarmlet` subprocess's output. Leaving the screen kills the subprocess."""
 
     BINDINGS: ClassVar[list[BindingType]] = [("escape,q", "dismiss", "back")]
 
@@ -30,11 +30,13 @@ class CommandScreen(Screen[None]):
         self._lines = RichLog(max_lines=LINES_MAX, wrap=True)
 
     def compose(self) -> ComposeResult:
+        """Yield the command line, the output pane and the footer."""
         yield Static(Text(one_line(f"$ swarmlet {' '.join(self._words)}"), "bold"))
         yield self._lines
         yield Footer()
 
     def on_mount(self) -> None:
+        """Start the command in a background worker."""
         self.run_worker(self._run_command())
 
     async def _run_command(self) -> None:
@@ -45,10 +47,10 @@ class CommandScreen(Screen[None]):
                 text = one_line(line.decode(errors="replace").rstrip().expandtabs())
                 follows = "--follow" in self._words and self._lines.is_vertical_scroll_end
                 self._lines.write(Text(text), scroll_end=follows)
-                await asyncio.sleep(0)  # a flood of lines must not hold up the keys
+                await asyncio.sleep(0)  # a flood of lines must not delay key handling
             await child.wait()
         finally:
-            with suppress(ProcessLookupError):  # it has ended
+            with suppress(ProcessLookupError):  # it has already exited
                 child.kill()
             await child.communicate()
 

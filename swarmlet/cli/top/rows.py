@@ -1,4 +1,4 @@
-"""What the three tables of `top` hold, and which rows pass what the user types. It does no I/O."""
+"""Build and filter the rows of the task, service and node tables of `swarmlet top`. No I/O."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -12,13 +12,15 @@ from swarmlet.cli.output import megabytes
 from swarmlet.cli.selection import CONDITION, RowFilter, RowSelection, TableColumn
 
 NEAR_LIMIT = 0.8
-"""Of a limit. A throttled task averages a little less than all of it."""
+"""The fraction of a resource limit that triggers a warning. A throttled task averages slightly below its limit."""
 KINDS = TASKS, SERVICES, NODES = "tasks", "services", "nodes"
 
 
 class TopRow(BaseModel):
+    """A task, service or node as one table row of `swarmlet top`."""
+
     id: str
-    """What other commands call it."""
+    """The ID to pass to other commands."""
     name: str
     state: str
     problem: str
@@ -27,9 +29,9 @@ class TopRow(BaseModel):
     ready: str = ""
     restarts: int = 0
     cpu: float | None = None
-    """Processors that its tasks use; None while none is measured."""
+    """CPUs used by the row's tasks; None until one has been measured."""
     memory: int | None = None
-    """In bytes."""
+    """Memory used by the row's tasks, in bytes."""
     capacity: str = ""
 
 
@@ -48,6 +50,7 @@ COLUMNS = {
 
 
 def task_rows(tasks: Sequence[TaskView]) -> Iterator[TopRow]:
+    """Yield one table row per task."""
     for task in tasks:
         name, state = f"{task.service}.{task.slot}", task.health if task.health == "unhealthy" else task.phase
         problem = "; ".join(filter(None, (task.verdict, task.message, limits_in_reach(task))))
@@ -56,7 +59,10 @@ def task_rows(tasks: Sequence[TaskView]) -> Iterator[TopRow]:
 
 
 def limits_in_reach(task: TaskView) -> str:
-    """A small figure looks idle, though it may be all that the task is allowed."""
+    """Return a warning if a task is near its CPU or memory limit, or else an empty string.
+
+    Low usage looks idle even when it is all that the task is allowed.
+    """
     near = []
     if task.cpus_limit and (task.cpus_used or 0) >= NEAR_LIMIT * task.cpus_limit:
         near.append(f"near its CPU limit of {task.cpus_limit:g}")
@@ -66,25 +72,34 @@ def limits_in_reach(task: TaskView) -> str:
 
 
 def service_rows(services: Sequence[ServiceView], tasks: Sequence[TaskView]) -> Iterator[TopRow]:
+    """Yield one table row per service, with the total usage of its tasks."""
     tasks_of = _grouped(tasks, attrgetter("service"))
-    for each in services:
-        ready = f"{each.ready}/{each.wanted}"
-        row = TopRow(id=each.id, name=each.id, state=each.state, problem=each.problem, service=each.id, ready=ready)
-        yield _with_usage(row, tasks_of[each.id])
+    for service in services:
+        ready = f"{service.ready}/{service.wanted}"
+        row = TopRow(
+            id=service.id,
+            name=service.id,
+            state=service.state,
+            problem=service.problem,
+            service=service.id,
+            ready=ready,
+        )
+        yield _with_usage(row, tasks_of[service.id])
 
 
 def node_rows(nodes: Sequence[NodeView], tasks: Sequence[TaskView]) -> Iterator[TopRow]:
+    """Yield one table row per node, with the total usage of its tasks."""
     tasks_on = _grouped(tasks, attrgetter("node_id"))
-    for each in nodes:
-        problem, capacity = "; ".join(each.problems), f"{each.cpus:g} CPUs, {each.memory_bytes / 1024**3:.1f} GiB"
+    for node in nodes:
+        problem, capacity = "; ".join(node.problems), f"{node.cpus:g} CPUs, {node.memory_bytes / 1024**3:.1f} GiB"
         row = TopRow(
-            id=each.id, name=each.name, state=each.liveness, problem=problem, node=each.name, capacity=capacity
+            id=node.id, name=node.name, state=node.liveness, problem=problem, node=node.name, capacity=capacity
         )
-        yield _with_usage(row, tasks_on[each.id])
+        yield _with_usage(row, tasks_on[node.id])
 
 
 def filter_for(target: str | None, node: str | None, found: Sequence[TaskView]) -> str:
-    """What a user would type for the command's arguments. `found`: the tasks that they name now."""
+    """Translate the command's arguments into the initial filter text. `found` holds the tasks they match."""
     words = [f"node={found[0].node if found else node}"] if node else []
     if target:
         target = next((f"{task.service}.{task.slot}" for task in found if task.id == target), target)
@@ -93,11 +108,17 @@ def filter_for(target: str | None, node: str | None, found: Sequence[TaskView]) 
 
 
 def chosen(rows: Sequence[TopRow], columns: Sequence[TableColumn], typed: str, sort: str) -> list[TopRow]:
-    """Each typed word is a condition of `--filter`, or else a text that some cell has. Raises `Failed`."""
+    """Filter and sort rows.
+
+    Each word of `typed` is a `--filter` condition, or else text that some cell must contain. Raises `Failed` for an
+    invalid condition.
+    """
     filters = [RowFilter.parse(word) for word in typed.split() if CONDITION.fullmatch(word)]
     texts = [word.lower() for word in typed.split() if not CONDITION.fullmatch(word)]
-    found = [row for row in rows if all(any(text in each.cell(row).lower() for each in columns) for text in texts)]
-    return RowSelection(filters, [sort, "name"]).of(found, columns)
+    matching = [
+        row for row in rows if all(any(text in column.cell(row).lower() for column in columns) for text in texts)
+    ]
+    return RowSelection(filters, [sort, "name"]).of(matching, columns)
 
 
 def _grouped(tasks: Sequence[TaskView], key: Callable[[TaskView], str]) -> dict[str, list[TaskView]]:

@@ -22,11 +22,11 @@ def list_alerts(
     everything: Annotated[bool, typer.Option("--all", "-a", help="Include resolved alerts.")] = False,
 ) -> None:
     """List open alerts and the delivery status of their notifications."""
-    found = connect().alerts.list(resolved=everything)
+    alerts = connect().alerts.list(resolved=everything)
     show_table(
-        found,
+        alerts,
         "rule *subject severity state since=opened_at delivery summary | verdict command id",
-        empty="no alert fires" if found or _may_be_on() else OFF,
+        empty="no alert fires" if alerts or _may_be_on() else OFF,
         since=lambda each: age(each.opened_at),
         delivery=lambda each: "; ".join(f"{name}: {text}" for name, text in each.deliveries.items()) or "-",
     )
@@ -36,6 +36,6 @@ def _may_be_on() -> bool:
     try:
         return bool(connect().alerts.receivers())
     except ApiError as error:
-        if error.problem.status != 403:  # a role for some stacks sees no receivers
+        if error.problem.status != 403:  # a stack-scoped role may not list receivers
             raise
         return True

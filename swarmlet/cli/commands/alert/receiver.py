@@ -72,8 +72,8 @@ def set_receiver(
             ca=ca_file.read_text(errors="replace") if ca_file else "",
             plaintext=plaintext,
         )
-    wanted = ReceiverRequest(address=address, only_critical=only_critical, send_resolved=send_resolved)
-    reply = connect().alerts.set_receiver(name, wanted)
+    request = ReceiverRequest(address=address, only_critical=only_critical, send_resolved=send_resolved)
+    reply = connect().alerts.set_receiver(name, request)
     report(reply, f"alerts go to {name} at {address.server}: try it with 'swarmlet alert receiver test {name}'")
 
 

@@ -51,12 +51,12 @@ def add_silence(
 ) -> None:
     """Silence alerts. Those still open when the silence ends are sent then."""
     with checked_options():
-        wanted = SilenceRequest(subject=subject, rule=rule, duration_s=duration_s(duration), reason=reason)
+        request = SilenceRequest(subject=subject, rule=rule, duration_s=duration_s(duration), reason=reason)
     if subject and subject not in _subjects():
         print(f"warning: no stack, service, node or certificate is called {subject!r} now", file=sys.stderr)
-    made = connect().alerts.add_silence(wanted)
-    what = f"{rule or 'all'} alerts of {subject or 'the whole cluster'}"
-    report(made, f"{what} are silenced until {_until(made)}, or until 'swarmlet alert silence rm {made.id}'")
+    silence = connect().alerts.add_silence(request)
+    scope = f"{rule or 'all'} alerts of {subject or 'the whole cluster'}"
+    report(silence, f"{scope} are silenced until {_until(silence)}, or until 'swarmlet alert silence rm {silence.id}'")
 
 
 @app.command("rm")

@@ -115,10 +115,10 @@ def token(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Create an API token for SWARMLET_TOKEN. It is printed only once."""
-    wanted = checked_request(
+    request = checked_request(
         schema.CredentialRequest, name=name, role=role, stacks=stacks, rights=rights, ttl_s=duration_s(ttl)
     )
-    issued = connect().access.issue_token(wanted)
+    issued = connect().access.issue_token(request)
     report(issued, issued.credential)
     if not is_for_programs():
         print(f"the token of {name} expires at {_minute(issued.expires_at)}", file=sys.stderr)
@@ -136,8 +136,8 @@ def certificate(
 ) -> None:
     """Sign and print a client certificate for SWARMLET_CERT_FILE."""
     terms = {"name": name, "role": role, "stacks": stacks, "rights": rights, "ttl_s": duration_s(ttl)}
-    wanted = checked_request(schema.ClientCertificateRequest, csr=csr.read_text(errors="replace"), **terms)
-    issued = connect().access.issue_certificate(wanted)
+    request = checked_request(schema.ClientCertificateRequest, csr=csr.read_text(errors="replace"), **terms)
+    issued = connect().access.issue_certificate(request)
     report(issued, issued.credential.splitlines())
 
 
@@ -168,11 +168,11 @@ def _minute(at: float) -> str:
 
 def _context_name() -> str:
     if (name := chosen_context(CONTEXT.get())) is None or name == LOCAL:
-        told = "a login belongs to a context: run 'swarmlet context create NAME ADDRESS --ca-file FILE', and use it"
-        raise Failed("NoContext", told)
+        message = "a login belongs to a context: run 'swarmlet context create NAME ADDRESS --ca-file FILE', and use it"
+        raise Failed("NoContext", message)
     return name
 
 
 def _show_code(code: "DeviceCode") -> None:
-    told = f"open {code.verification_uri_complete or code.verification_uri} and confirm the code {code.user_code}"
-    print(one_line(told), file=sys.stderr, flush=True)
+    message = f"open {code.verification_uri_complete or code.verification_uri} and confirm the code {code.user_code}"
+    print(one_line(message), file=sys.stderr, flush=True)

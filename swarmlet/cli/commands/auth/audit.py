@@ -73,8 +73,8 @@ def audit(
 def _follow(client: ApiClient, search: AuditSearch) -> None:
     missing: dict[str, str] = {}
     for view in client.audit.follow(search):
-        for each in view.items:
-            print_record(each)
+        for record in view.items:
+            print_record(record)
         for name in view.missing.keys() - missing.keys():
             print(f"warning: {_missing(name, view.missing[name])}", file=sys.stderr)
         missing = view.missing

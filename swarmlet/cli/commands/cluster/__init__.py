@@ -51,9 +51,9 @@ def events(
 
 
 def follow_events(client: ApiClient, since: int | None, say: Callable[[EventView], None]) -> None:
-    """For ever; after a lost connection it goes on behind the last revision seen, through any peer.
+    """Stream cluster events indefinitely, resuming after the last revision through any node if the connection is lost.
 
-    What nodes said in between of themselves and their tasks is not kept by anybody: people are told so.
+    Changes of observed state during the gap are not stored anywhere, so the user is warned.
     """
     cursor = EventCursor(since, on_resume=lambda: print(MISSED, file=sys.stderr, flush=True))
     while True:
@@ -104,9 +104,9 @@ def voters(
 
 
 def _wait_followed(client: ApiClient, timeout_s: float, progress: ProgressLines) -> None:
-    """Until those who vote are those on the list, as the peer that answers knows it."""
+    """Wait until the actual voters match the configured list, as seen by the responding node."""
     for view in polls(client.latest.voters.get, timeout_s, progress):
-        if not view.changing and all(one.votes == one.listed for one in view.items):
+        if not view.changing and all(member.votes == member.listed for member in view.items):
             return
     why = view.problem or "see swarmlet cluster voters"
     raise Failed("NotFollowed", f"committed, but not so after {timeout_s:g} s: {why}")

@@ -43,8 +43,10 @@ def save(
     size_bytes = file.stat().st_size
     print(f"{file}: cluster {head.cluster}, store revision {head.revision}, from {head.node}, {size_bytes} bytes")
     if not client.backups.recipients().recipients:
-        told = "only a voter's node.key opens its secrets: name your age key with `swarmlet cluster backup recipients`"
-        print(f"warning: {told}", file=sys.stderr)
+        message = (
+            "only a voter's node.key opens its secrets: name your age key with `swarmlet cluster backup recipients`"
+        )
+        print(f"warning: {message}", file=sys.stderr)
 
 
 @app.command()
@@ -57,15 +59,17 @@ def verify(
     """
     from swarmlet.cluster.recovery.sealed import verified
 
-    found = verified(file, identity)
+    summary = verified(file, identity)
     if is_for_programs():
-        print_record({**found._asdict(), "head": found.head.shown(), "opened": identity is not None})
+        print_record({**summary._asdict(), "head": summary.head.shown(), "opened": identity is not None})
         return
-    stacks = counted(found.stacks, "stack")
-    print(f"{file}: whole: cluster {found.head.cluster}, store revision {found.head.revision}, {stacks}")
-    sealed = f"{counted(found.values, 'value')} of secrets and configs, {counted(found.private_keys, 'private key')}"
+    stacks = counted(summary.stacks, "stack")
+    print(f"{file}: whole: cluster {summary.head.cluster}, store revision {summary.head.revision}, {stacks}")
+    sealed = (
+        f"{counted(summary.values, 'value')} of secrets and configs, {counted(summary.private_keys, 'private key')}"
+    )
     print(f"opened: {sealed}" if identity else f"NOT opened, give --identity: {sealed}")
-    print(f"recipients: {', '.join(found.recipients) or 'none'}")
+    print(f"recipients: {', '.join(summary.recipients) or 'none'}")
 
 
 @app.command()

@@ -49,9 +49,9 @@ def create(
         raise Failed("BadOption", "--label: write KEY=VALUE")
     labels = dict(each.split("=", 1) for each in label or ())
     with checked_options():
-        wanted = JoinTokenRequest(role=role, ttl_s=duration_s(ttl), uses=uses, labels=labels)
-    made = connect().join_tokens.create(wanted)
-    report(made, f"swarmlet join {made.token} {' '.join(made.addresses)}")
+        request = JoinTokenRequest(role=role, ttl_s=duration_s(ttl), uses=uses, labels=labels)
+    created = connect().join_tokens.create(request)
+    report(created, f"swarmlet join {created.token} {' '.join(created.addresses)}")
 
 
 @app.command("rm")
@@ -61,7 +61,7 @@ def revoke(
     dry_run: DryRunOption = False,
 ) -> None:
     """Revoke a join token. Nodes that joined with it stay."""
-    if "-" in id_:  # the path goes into the audit log
+    if "-" in id_:  # the request path is audited, so it must not contain the token
         raise Failed(
             "BadOption", "give the token's id, which `swarmlet cluster join-token ls` shows, and not the token itself"
         )

@@ -29,14 +29,14 @@ def list_keys(
 ) -> None:
     """List keys with their size and revision."""
     client = connect()
-    found: list[KeyView] = []
+    keys: list[KeyView] = []
     more = True
     while more:
-        page = client.kv.list(prefix, after=found[-1].key if found else None)
-        found += page.items
+        page = client.kv.list(prefix, after=keys[-1].key if keys else None)
+        keys += page.items
         more = page.more
     show_table(
-        found,
+        keys,
         "key bytes=size_bytes revision note | created_revision",
         empty="there is no such key: 'swarmlet cluster kv put KEY VALUE' writes one",
         note=lambda each: "its value is lost: 'swarmlet cluster kv put' it again, or delete it" if each.is_lost else "",
@@ -82,12 +82,15 @@ def delete(
 
 
 def _foretell(key: str, revision: int | None, action: str) -> None:
-    """The agent has no dry run of these, so this one checks no right to write and no quota."""
-    found = [each for each in connect().latest.kv.list(key).items if each.key == key]
-    now = f"has {found[0].size_bytes} bytes of store revision {found[0].revision}" if found else "does not exist"
-    if revision not in (None, found[0].revision if found else 0):
+    """Print the effect of a write or delete without performing it.
+
+    The API has no dry run for these requests, so permissions and quotas are not checked.
+    """
+    matches = [item for item in connect().latest.kv.list(key).items if item.key == key]
+    now = f"has {matches[0].size_bytes} bytes of store revision {matches[0].revision}" if matches else "does not exist"
+    if revision not in (None, matches[0].revision if matches else 0):
         raise Failed("CompareFailed", f"{key} {now}, so --revision {revision} would fail: read it and try again")
-    report(found, f"dry run: {action} {key}, which {now}")
+    report(matches, f"dry run: {action} {key}, which {now}")
 
 
 def _report(key: str, reply: WriteReply) -> None:

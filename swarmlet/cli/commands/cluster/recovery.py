@@ -81,8 +81,8 @@ def recover(
         return yes
 
     if survivor == discard:
-        told = "give either --survivor (the quorum is lost) or --discard (this node's log is damaged)"
-        raise Failed("ChooseOne", told)
+        message = "give either --survivor (the quorum is lost) or --discard (this node's log is damaged)"
+        raise Failed("ChooseOne", message)
     loaded = Config.load(config, settings or [])
     if discard:
         done = (
@@ -92,6 +92,6 @@ def recover(
         recover_survivor(loaded, confirmed)
         done = "this node is the only voter now: start its agent; the other survivors join it by themselves"
     if not yes:
-        told = "nothing was changed: read what is above, then repeat the command with --yes"
-        raise Failed("NotConfirmed", told)
+        message = "nothing was changed: read what is above, then repeat the command with --yes"
+        raise Failed("NotConfirmed", message)
     print(done)

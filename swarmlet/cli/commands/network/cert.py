@@ -22,9 +22,9 @@ HostArgument = Annotated[
 @listing
 def list_certificates() -> None:
     """List certificates with their issuer, expiry and next renewal."""
-    found = connect().certificates.list()
+    certificates = connect().certificates.list()
     show_table(
-        found,
+        certificates,
         "host from valid_until renewal=renewal_at problem | source",
         empty="no host has a certificate: give a service 'x-swarmlet: {ingress: shop.example.org}'",
         from_=_issuer,
@@ -33,13 +33,13 @@ def list_certificates() -> None:
     )
 
 
-def _issuer(each: CertificateView) -> str:
-    match each.source:
+def _issuer(certificate: CertificateView) -> str:
+    match certificate.source:
         case "imported":
-            return f"{each.issuer} (imported)"
+            return f"{certificate.issuer} (imported)"
         case "authority":
             return "the cluster's own"
-    return each.issuer
+    return certificate.issuer
 
 
 def _day(at: float | None) -> str:

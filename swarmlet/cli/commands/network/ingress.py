@@ -39,21 +39,21 @@ def _who_answers(place: schema.AnsweredPlace) -> str:
     return f"{place.service}:{place.port}{canary}"
 
 
-def _nodes(found: schema.IngressView) -> Iterator[str]:
-    answering = [f"{each.node} ({each.address})" for each in found.nodes if not each.problems]
-    if not found.places:
+def _nodes(ingress: schema.IngressView) -> Iterator[str]:
+    answering = [f"{node.node} ({node.address})" for node in ingress.nodes if not node.problems]
+    if not ingress.places:
         yield "No service has an ingress: see docs/guides/ingress.md."
         return
     yield f"Nodes that answer: {', '.join(answering) or 'none'}"
-    for each in found.nodes:
-        if each.problems:
-            yield f"{each.node} ({each.address}) does not: {'; '.join(each.problems)}"
-    if found.round_robin:
-        yield f"DNS round robin: {' '.join(found.round_robin)}"
+    for node in ingress.nodes:
+        if node.problems:
+            yield f"{node.node} ({node.address}) does not: {'; '.join(node.problems)}"
+    if ingress.round_robin:
+        yield f"DNS round robin: {' '.join(ingress.round_robin)}"
 
 
-def _vips(found: schema.IngressView) -> Iterator[str]:
-    for vip in found.vips:
+def _vips(ingress: schema.IngressView) -> Iterator[str]:
+    for vip in ingress.vips:
         standby = ", ".join(vip.standby) or "none"
         yield f"Floating address {vip.address}: held by {vip.holder or 'no node'}; standby: {standby}"
         for node, problem in vip.problems.items():

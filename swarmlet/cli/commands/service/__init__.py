@@ -54,7 +54,7 @@ def list_services(
 
 
 def _state_text(service: schema.ServiceView) -> str:
-    """A job is not there to stay as it is: it has ended, or its time will come."""
+    """Format a service's state, showing a converged job as 'scheduled' or 'done' and a sleeping service as 'asleep'."""
     if is_job(service) and service.state == schema.ServiceState.CONVERGED:
         return "scheduled" if is_scheduled(service) else "done"
     if service.asleep and service.state == schema.ServiceState.CONVERGED:
@@ -158,8 +158,10 @@ def rollback(
 
 
 class ServiceExplanation(schema.ScalingView):
+    """The output of `swarmlet service explain`: scaling and placement decisions."""
+
     placement: schema.PlacementExplanation
-    """Of one more task."""
+    """Where the scheduler would place one more task."""
 
 
 @app.command()

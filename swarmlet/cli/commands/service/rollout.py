@@ -86,6 +86,6 @@ def report_rollout(service: str, reply: WriteReply, begun: str, done: str = "", 
     progress = ProgressLines()
     view = wait_converged(partial(connect().latest.services.get, service), timeout_s, progress)
     if not done:
-        # 'back to revision 3', of 'back to revision 3: asked for'.
+        # For example, 'back to revision 3' from 'back to revision 3: asked for'.
         done = view.rollout.reason.partition(":")[0] if view.rollout is not None else "rolled back"
     report(view, f"{service}: {done}, {view.ready} of {view.wanted} ready after {progress.passed_s:.1f} s")
