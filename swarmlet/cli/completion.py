@@ -21,15 +21,15 @@ if TYPE_CHECKING:
 WITHIN_S = 3.0
 PLAIN_WORD = re.compile(r"\w[\w.:@/-]*", re.ASCII)
 NAMES: dict[str, Callable[["ApiClient"], Iterable[str]]] = {
-    "stacks": lambda client: (each.name for each in client.stacks.list()),
-    "services": lambda client: (each.id for each in client.services.list()),
-    "tasks": lambda client: (each.id for each in client.tasks.list()),
-    "nodes": lambda client: (each.name for each in client.nodes.list()),
-    "jobs": lambda client: (each.id for each in client.jobs.list()),
-    "secrets": lambda client: (each.name for each in client.secrets.list()),
-    "configs": lambda client: (each.name for each in client.configs.list()),
-    "receivers": lambda client: (each.name for each in client.alerts.receivers()),
-    "credentials": lambda client: (each.name for each in client.access.list()),
+    "stacks": lambda client: (stack.name for stack in client.stacks.list()),
+    "services": lambda client: (service.id for service in client.services.list()),
+    "tasks": lambda client: (task.id for task in client.tasks.list()),
+    "nodes": lambda client: (node.name for node in client.nodes.list()),
+    "jobs": lambda client: (job.id for job in client.jobs.list()),
+    "secrets": lambda client: (secret.name for secret in client.secrets.list()),
+    "configs": lambda client: (config.name for config in client.configs.list()),
+    "receivers": lambda client: (receiver.name for receiver in client.alerts.receivers()),
+    "credentials": lambda client: (credential.name for credential in client.access.list()),
 }
 
 

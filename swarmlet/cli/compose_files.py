@@ -131,8 +131,8 @@ def read_compose_files(
         ComposeSource(first.name, _text(first)),
         *(ComposeSource(os.path.relpath(path, folder), _text(path)) for path in others),
     )
-    known = _variables(folder, environment)
-    named = {name.strip() for name in known.get(PROFILES_VARIABLE, "").split(",")} - {""}
+    variables = _variables(folder, environment)
+    named = {name.strip() for name in variables.get(PROFILES_VARIABLE, "").split(",")} - {""}
 
     def at(name: str) -> Path:
         return folder / os.path.expanduser(name)  # noqa: PTH111  (`Path.expanduser` fails where there is no home)
@@ -143,14 +143,14 @@ def read_compose_files(
 
     given = Given(
         sources,
-        variables=RecordedLookups(known.get),
+        variables=RecordedLookups(variables.get),
         files=RecordedLookups(lambda name: _text(at(name)) if name == os.devnull or is_file(name) else None),
         contents=RecordedLookups(lambda name: _content(at(name)) if is_file(name) else None),
         profiles=frozenset({*profiles, *named}),
         folder=str(folder.absolute()),
         unbuilt=unbuilt,
     )
-    stack = stack or known.get(STACK_VARIABLE) or _project_name(given)
+    stack = stack or variables.get(STACK_VARIABLE) or _project_name(given)
     check_stack(stack, given)
     return ComposeProject(stack, given)
 
@@ -179,7 +179,7 @@ def _normalized(name: str) -> str:
 def deploy_request(given: Given) -> DeployRequest:
     """Build the API request that deploys the Compose files, without encrypting anything."""
     first, *others = given.sources
-    overrides = [ComposeFileText(filename=each.filename, compose=each.text) for each in others]
+    overrides = [ComposeFileText(filename=source.filename, compose=source.text) for source in others]
     profiles = sorted(given.profiles)
     return DeployRequest.of(
         given, compose=first.text, filename=first.filename, overrides=overrides, profiles=profiles, sealed={}

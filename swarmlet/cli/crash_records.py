@@ -32,15 +32,15 @@ def deaths_of(client: ApiClient, target: str | None, everything: bool, limit: in
     """
     if target is None or "." not in target:
         task = target if TASK_ID.fullmatch(target or "") else None
-        found = client.deaths.list(task=task, stack=None if task else target, ordinary=everything, limit=limit)
+        page = client.deaths.list(task=task, stack=None if task else target, ordinary=everything, limit=limit)
     else:
-        found = client.deaths.list(service=target, ordinary=everything, limit=limit)
-        if not found.items and (replica := NUMBERED.fullmatch(target)):
-            found = client.deaths.list(service=replica["service"], ordinary=everything, limit=RECORDS_MAX)
-            found.items = [each for each in found.items if str(each.slot) == replica["number"]][:limit]
-    for missing in found.missing:
+        page = client.deaths.list(service=target, ordinary=everything, limit=limit)
+        if not page.items and (replica := NUMBERED.fullmatch(target)):
+            page = client.deaths.list(service=replica["service"], ordinary=everything, limit=RECORDS_MAX)
+            page.items = [record for record in page.items if str(record.slot) == replica["number"]][:limit]
+    for missing in page.missing:
         print(f"swarmlet: not shown: {one_line(missing)}", file=sys.stderr)
-    return found.items
+    return page.items
 
 
 def described(view: SnapshotView) -> Iterator[str]:
@@ -53,8 +53,8 @@ def described(view: SnapshotView) -> Iterator[str]:
             yield f"  {'' if number else title:<12}{line}"
     if record.lines:
         yield "  last lines"
-    for each in record.lines:
-        yield f"    {time.strftime('%H:%M:%S', time.localtime(each.at))} {each.stream[3:]}  {each.text}"
+    for log_line in record.lines:
+        yield f"    {time.strftime('%H:%M:%S', time.localtime(log_line.at))} {log_line.stream[3:]}  {log_line.text}"
 
 
 def run_time(record: TaskSnapshot) -> str:
@@ -76,9 +76,9 @@ def _run(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
     yield "command", shlex.join(record.command)
     yield "listens on", ", ".join(record.listening_ports)
     for probe in record.probes:
-        said = f"{probe.verdict} {counted(probe.count, 'time')}" + (f": {probe.message}" if probe.message else "")
+        summary = f"{probe.verdict} {counted(probe.count, 'time')}" + (f": {probe.message}" if probe.message else "")
         quoted = "".join(f"\n> {line}" for line in probe.output.splitlines())
-        yield "readiness" if probe.is_readiness else "health", said + quoted
+        yield "readiness" if probe.is_readiness else "health", summary + quoted
 
 
 def _used(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
@@ -99,9 +99,13 @@ def _around(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
         notes = (", read-only" if disk.read_only else "") + (", no inode left" if disk.free_inodes == 0 else "")
         free = f"{megabytes(disk.free_bytes)} of {megabytes(disk.size_bytes)} free"
         yield "disk", f"{disk.path or 'of the agent'}: {free}{notes}"
-    for each in record.dependencies:
-        state = f"{each.completed} completed" if each.completed else f"{each.ready} of {each.wanted} ready"
-        yield "depends on", f"{each.service}: {state}"
+    for dependency in record.dependencies:
+        state = (
+            f"{dependency.completed} completed"
+            if dependency.completed
+            else f"{dependency.ready} of {dependency.wanted} ready"
+        )
+        yield "depends on", f"{dependency.service}: {state}"
     for lookup in record.lookups:
         outcome = "no record" if lookup.outcome == "NOERROR" else lookup.outcome
         yield "asked for", f"{lookup.name} ({lookup.type}): {', '.join(lookup.answers) or outcome}"

@@ -35,11 +35,11 @@ def placement_lines(view: schema.PlacementExplanation) -> Iterator[str]:
             yield f"leaves    {view.leaves}"
     elif view.state:
         yield f"problem   {view.state}"
-    what = "placed now, it would go to" if view.task else "one more task would go to"
-    for each in view.unplaceable:
-        yield f"waiting   {each.count} without a node ({each.reason}){_asking_for(each)}"
+    lead_in = "placed now, it would go to" if view.task else "one more task would go to"
+    for group in view.unplaceable:
+        yield f"waiting   {group.count} without a node ({group.reason}){_asking_for(group)}"
     best = next((node for node in view.nodes if node.accepted), None)
-    yield f"placement {what} {best.node if best else 'no node'}"
+    yield f"placement {lead_in} {best.node if best else 'no node'}"
     for rank, node in enumerate(view.nodes, start=1):
         verdict = f"rank {rank}" if node.accepted else "refused"
         here = ", is there" if view.task and node.node_id == view.node_id else ""
@@ -48,11 +48,11 @@ def placement_lines(view: schema.PlacementExplanation) -> Iterator[str]:
 
 
 def _asking_for(tasks: schema.UnplaceableView) -> str:
-    said = [f"{tasks.cpus:g} CPUs"] if tasks.cpus else []
-    said += [f"{megabytes(tasks.memory_bytes)} of memory"] if tasks.memory_bytes else []
-    said += [f"{'all' if count < 0 else count} × {kind}" for kind, count in tasks.devices.items()]
-    said += [*tasks.constraints, *([tasks.platform] if tasks.platform else [])]
-    return f": each asks for {', '.join(said)}" if said else ""
+    requirements = [f"{tasks.cpus:g} CPUs"] if tasks.cpus else []
+    requirements += [f"{megabytes(tasks.memory_bytes)} of memory"] if tasks.memory_bytes else []
+    requirements += [f"{'all' if count < 0 else count} × {kind}" for kind, count in tasks.devices.items()]
+    requirements += [*tasks.constraints, *([tasks.platform] if tasks.platform else [])]
+    return f": each asks for {', '.join(requirements)}" if requirements else ""
 
 
 def _rules(node: schema.NodeVerdictView) -> Iterator[str]:

@@ -51,10 +51,10 @@ def say_failure(error: SwarmletError) -> None:
     elif next_step and "swarmlet " not in message:
         message = f"{message}; {next_step}"
     if CHOSEN.get() in (Output.JSON, Output.YAML):
-        data = [each.model_dump(exclude_none=True) for each in refusals]
+        data = [refusal.model_dump(exclude_none=True) for refusal in refusals]
         print(json.dumps({"error": message, "kind": kind, "refusals": data}), file=sys.stderr)
         return
-    for line in [each.detail for each in refusals] or message.split("\n"):
+    for line in [refusal.detail for refusal in refusals] or message.split("\n"):
         print(f"swarmlet: {one_line(line)}", file=sys.stderr)
 
 

@@ -25,7 +25,7 @@ def show_settings(stack: str, declared: dict[str, dict[str, object]]) -> None:
         print(service)
         for key, value in fields.items():
             for line in _setting_lines(key, value):
-                print("  " + "".join(each if each.isprintable() else repr(each)[1:-1] for each in line))
+                print("  " + "".join(char if char.isprintable() else repr(char)[1:-1] for char in line))
     plan = f"swarmlet plan {stack} -f FILE"
     print(f"note: the Compose file is not kept. Write one from these; '{plan}' shows what differs", file=sys.stderr)
 
@@ -41,8 +41,8 @@ def _setting_lines(key: str, value: object) -> Iterator[str]:
 
 def declared_settings(client: ApiClient, services: list[schema.ServiceView]) -> dict[str, dict[str, object]]:
     """Return each service's deployed settings by their Compose keys. Secrets are redacted."""
-    found = (client.services.declared(each.id) for each in services)
-    return {each.id: {key: _unquoted(key, text) for key, text in each.fields.items()} for each in found}
+    declared = (client.services.declared(service.id) for service in services)
+    return {service.id: {key: _unquoted(key, text) for key, text in service.fields.items()} for service in declared}
 
 
 def _unquoted(key: str, text: str) -> object:

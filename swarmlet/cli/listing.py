@@ -87,9 +87,9 @@ def show_table(
         whole = whole.model_copy(update={name: chosen for name, value in whole if value is items})
     if told_programs(whole or chosen):
         return
-    visible = [each for each in all_columns if output is Output.WIDE or not each.is_wide]
-    titles = [each.title.replace("_", " ").strip().upper() for each in visible]
-    rows = [[one_line(" ".join(each.cell(item).split())) for each in visible] for item in chosen]
+    visible = [column for column in all_columns if output is Output.WIDE or not column.is_wide]
+    titles = [column.title.replace("_", " ").strip().upper() for column in visible]
+    rows = [[one_line(" ".join(column.cell(item).split())) for column in visible] for item in chosen]
     if sys.stdout.isatty():
         _show_fitted(titles, rows)
     else:

@@ -35,7 +35,7 @@ def confirm(question: str, yes: bool, *, in_cluster: bool = True) -> None:
 
     The prompt names the context, in case the wrong cluster is selected.
     """
-    if yes or DRY_RUN.get() or not all(each is not None and each.isatty() for each in (sys.stdin, sys.stderr)):
+    if yes or DRY_RUN.get() or not all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
         return
     from swarmlet.api.client.contexts import chosen_context
 

@@ -75,11 +75,11 @@ def list_secrets(context: typer.Context) -> None:
         _of(connect(), context).list(),
         "name version changed stacks mounted_by note",
         empty=f"there is none: 'swarmlet {_kind(context)} create NAME --stack STACK' stores one",
-        version=lambda each: next(one.version for one in each.versions if one.is_current),
-        changed=lambda each: age(each.versions[0].created_at),
-        stacks=lambda each: ", ".join(each.stacks),
+        version=lambda secret: next(version.version for version in secret.versions if version.is_current),
+        changed=lambda secret: age(secret.versions[0].created_at),
+        stacks=lambda secret: ", ".join(secret.stacks),
         mounted_by=_users,
-        note=lambda each: _note(each, _kind(context)),
+        note=lambda secret: _note(secret, _kind(context)),
     )
 
 

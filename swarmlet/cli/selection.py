@@ -69,7 +69,7 @@ class RowFilter(NamedTuple):
         texts = [column.cell(item)]
         if raw is not None:
             texts += map(_text, raw if isinstance(raw, list | tuple) else [raw])
-        matches = any(fnmatchcase(text.lower(), each) for text in texts for each in self.value.lower().split(","))
+        matches = any(fnmatchcase(text.lower(), pattern) for text in texts for pattern in self.value.lower().split(","))
         return matches != (self.operator == "!=")
 
 
@@ -100,7 +100,7 @@ def _column(key: str, columns: Sequence[TableColumn], sample: Any) -> TableColum
             return column
     if key.partition(".")[0] in type(sample).model_fields:
         return TableColumn(key, key)
-    titles = ", ".join(each.title for each in columns)
+    titles = ", ".join(column.title for column in columns)
     raise Failed("NoSuchColumn", f"there is no column {shown(key)}: write one of {titles}, or a field of '-o json'")
 
 

@@ -30,7 +30,7 @@ class _Detached(Exception):
 
 def terminal_size() -> tuple[int, int]:
     """Return the local terminal's (rows, columns), or 24 by 80 without a terminal."""
-    sizes = (termios.tcgetwinsize(each) for each in (STDIN, STDOUT, STDERR) if os.isatty(each))
+    sizes = (termios.tcgetwinsize(descriptor) for descriptor in (STDIN, STDOUT, STDERR) if os.isatty(descriptor))
     return next(filter(all, sizes), USUAL_SIZE)
 
 

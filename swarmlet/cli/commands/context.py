@@ -40,8 +40,8 @@ def list_contexts() -> None:
     show_table(
         [context_view(saved, name) for name in (LOCAL, *sorted(saved.contexts))],
         "current *name addresses credential",
-        current=lambda each: "*" if each.current else "",
-        addresses=lambda each: ", ".join(each.addresses) or "(the agent on this host)",
+        current=lambda view: "*" if view.current else "",
+        addresses=lambda view: ", ".join(view.addresses) or "(the agent on this host)",
     )
 
 
@@ -67,9 +67,12 @@ def create(
     """Save a cluster's addresses and credentials under a name."""
     if not re.fullmatch(r"[\w.@-]{1,63}", name, re.ASCII):
         raise Failed("BadContext", f"{name!r} is no name for a context: write letters, digits, '.', '_' and '-'")
-    addresses = [part for each in addresses for part in each.split(",")]  # as in SWARMLET_ADDR
+    addresses = [part for address in addresses for part in address.split(",")]  # as in SWARMLET_ADDR
     context = SavedContext(
-        addresses=tuple(each if "://" in each or each.startswith("unix:") else f"https://{each}" for each in addresses),
+        addresses=tuple(
+            address if "://" in address or address.startswith("unix:") else f"https://{address}"
+            for address in addresses
+        ),
         ca_file=ca_file and ca_file.absolute(),
         cert_file=cert_file and cert_file.absolute(),
         key_file=key_file and key_file.absolute(),

@@ -49,17 +49,17 @@ def _bundled(target: str | None, file: Path) -> DiagnosisView:
 
 def _lines(diagnosis: DiagnosisView, target: str | None) -> Iterator[str]:
     if diagnosis.findings:
-        yield "\n\n".join("\n".join(_finding_lines(each)) for each in diagnosis.findings)
+        yield "\n\n".join("\n".join(_finding_lines(finding)) for finding in diagnosis.findings)
     else:
         where = "what could be examined" if diagnosis.missing else target or "any service or node"
         yield f"no fault found in {where}; if something is slow, 'swarmlet top' shows the load"
-    yield from (f"note: {each}" for each in diagnosis.remarks)
-    yield from (f"incomplete: {each}" for each in diagnosis.missing)
+    yield from (f"note: {remark}" for remark in diagnosis.remarks)
+    yield from (f"incomplete: {source}" for source in diagnosis.missing)
 
 
 def _finding_lines(finding: CauseView) -> Iterator[str]:
     yield finding.verdict
-    others = ", ".join(each for each in finding.affects if each != finding.subject)
+    others = ", ".join(subject for subject in finding.affects if subject != finding.subject)
     parts = {
         "cause": [f"{finding.cause} ({finding.confidence} confidence)"],
         "chain": [*finding.chain[:1], *(f"so {step}" for step in finding.chain[1:])],

@@ -101,15 +101,15 @@ def _not_examined(error: SwarmletError) -> CheckResultView:
 
 
 def _lines(results: Sequence[CheckResultView]) -> Iterator[str]:
-    width = max(len(each.check) for each in results)
-    for scope, group in groupby(results, lambda each: each.scope):
+    width = max(len(result.check) for result in results)
+    for scope, group in groupby(results, lambda result: result.scope):
         yield "This host" if scope == DoctorScope.HOST else "The cluster"
-        for each in group:
-            grade = f"{each.grade:7}"
-            shown = typer.style(grade, COLOURS.get(each.grade)) if sys.stdout.isatty() else grade
-            yield f"  {shown}  {each.check:{width}}  {one_line(each.message)}"
-            if each.fix:
-                yield f"  {'':7}  {'':{width}}  fix: {one_line(each.fix)}"
-    grades = Counter(each.grade for each in results)
+        for result in group:
+            grade = f"{result.grade:7}"
+            shown = typer.style(grade, COLOURS.get(result.grade)) if sys.stdout.isatty() else grade
+            yield f"  {shown}  {result.check:{width}}  {one_line(result.message)}"
+            if result.fix:
+                yield f"  {'':7}  {'':{width}}  fix: {one_line(result.fix)}"
+    grades = Counter(result.grade for result in results)
     skipped = f", {grades['skipped']} skipped" if grades["skipped"] else ""
     yield f"{counted(grades['failure'], 'failure')}, {counted(grades['warning'], 'warning')}{skipped}"

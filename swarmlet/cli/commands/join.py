@@ -46,7 +46,7 @@ def join(
 
     parsed = TokenText.parse(sys.stdin.readline() if token == "-" else token)
     try:
-        peers = [parse_address(each, PEER_PORT) for each in addresses]
+        peers = [parse_address(peer, PEER_PORT) for peer in addresses]
     except ValueError as error:
         raise Failed("BadAddress", f"ADDRESS {error}") from error
     cluster = asyncio.run(cluster_name(parsed, peers))

@@ -57,16 +57,16 @@ REQUIREMENTS = ", ".join(PolicyRequirement)
 @app.command()
 def inspect() -> None:
     """Show the cluster's policy and each stack's overrides."""
-    found = connect().policies.list()
-    report(found, (line for each in found for line in _described(each)))
+    policies = connect().policies.list()
+    report(policies, (line for policy in policies for line in _described(policy)))
 
 
 @app.command()
 def check() -> None:
     """List running services that violate the policy. Exits with 1 if there are any."""
-    found = connect().policies.findings()
-    report(found, _findings(found))
-    if not all(each.allowed for each in found.findings):
+    policy_report = connect().policies.findings()
+    report(policy_report, _findings(policy_report))
+    if not all(finding.allowed for finding in policy_report.findings):
         raise typer.Exit(FAILURE_STATUS)
 
 
@@ -94,7 +94,7 @@ def configure(
         if not registry
         else ()
         if registry == ["any"]
-        else tuple(each.rstrip("/") for each in registry),
+        else tuple(prefix.rstrip("/") for prefix in registry),
         required=None if not require else () if require == ["none"] else tuple(map(_requirement, require)),
         reset=reset,
     )
@@ -201,11 +201,11 @@ def _described(policy: PolicyView) -> Iterator[str]:
     for title, words in (("registries", policy.registries), ("required", policy.required)):
         if words:
             yield f"  {title}: {', '.join(words)}"
-    yield from (f"  signer {each.name}: {each.images or 'all images'}" for each in policy.signers)
-    yield from (f"  rule {each.name}: {each.expression}" for each in policy.rules)
-    for each in policy.exceptions:
-        yield f"  exception from {each.rule} for {each.service or 'all services'}: {_terms(each)}"
-    yield from (f"  note: {each}" for each in policy.notes)
+    yield from (f"  signer {signer.name}: {signer.images or 'all images'}" for signer in policy.signers)
+    yield from (f"  rule {rule.name}: {rule.expression}" for rule in policy.rules)
+    for exception in policy.exceptions:
+        yield f"  exception from {exception.rule} for {exception.service or 'all services'}: {_terms(exception)}"
+    yield from (f"  note: {note}" for note in policy.notes)
 
 
 def _terms(exception: PolicyException) -> str:

@@ -104,7 +104,7 @@ def crashes(
     is_task = TASK_ID.fullmatch(target or "") is not None
     records = deaths_of(client, target, everything or is_task, limit or LISTED)
     if records and (full or is_task) and not is_for_programs():
-        print("\n\n".join("\n".join(described(each)) for each in records[: limit or 1]))
+        print("\n\n".join("\n".join(described(crash)) for crash in records[: limit or 1]))
         return
     of = f" of '{target}'" if target else ""
     show_table(
@@ -113,11 +113,11 @@ def crashes(
         empty=f"no node has recorded an end{of}"
         if everything or is_task
         else f"no node has recorded a failure{of}; --all shows ordinary ends, too",
-        ago=lambda each: age(each.record.at),
-        ran=lambda each: run_time(each.record),
-        by=lambda each: each.record.end.by.value if each.record.end else "",
-        why=lambda each: _why(each.record.end) if each.record.end else "",
-        last_line=lambda each: each.record.lines[-1].text if each.record.lines else "",
+        ago=lambda crash: age(crash.record.at),
+        ran=lambda crash: run_time(crash.record),
+        by=lambda crash: crash.record.end.by.value if crash.record.end else "",
+        why=lambda crash: _why(crash.record.end) if crash.record.end else "",
+        last_line=lambda crash: crash.record.lines[-1].text if crash.record.lines else "",
     )
 
 
@@ -165,7 +165,7 @@ def debug(
 
     The task's files are in /proc/1/root. The stack's security policy applies. The container is removed on exit.
     """
-    added = [each.upper() for each in cap_add or ()]
+    added = [capability.upper() for capability in cap_add or ()]
     wanted = command_request(DebugRequest, command or (), interactive, tty, env, user=user, image=image, cap_add=added)
     client = connect()
     raise typer.Exit(converse(client.sessions.debug(resolve_task(client, target), wanted), wanted))
@@ -219,7 +219,7 @@ def port_forward(
 
     If the task stops, new connections go to another ready task.
     """
-    client, pairs = connect(), [_port_pair(each) for each in ports]
+    client, pairs = connect(), [_port_pair(mapping) for mapping in ports]
     # Fail early on an unknown name. A service may temporarily have no task.
     _ = client.services.get(target) if target.count(".") == 1 else client.tasks.get(resolve_task(client, target))
     with ExitStack() as listening:

@@ -37,8 +37,8 @@ Arrival = LogLineView | list[TaskView] | Exception | None
 def follow_tasks(
     client: ApiClient,
     tasks: Sequence[TaskView],
-    wanted: LogOptions,
-    say: Say,
+    options: LogOptions,
+    print_line: Say,
     others: Callable[[], Sequence[TaskView]] | None = None,
 ) -> None:
     """Stream the tasks' logs, merged by timestamp, until all tasks have ended.
@@ -48,25 +48,25 @@ def follow_tasks(
     check_number(tasks)
     threads, merger = _ReaderThreads(), LineMerger()
     for task in tasks:
-        threads.start(_FollowedLog(client, task, LogCursor(wanted.tail, wanted.since), threads.over).lines())
+        threads.start(_FollowedLog(client, task, LogCursor(options.tail, options.since), threads.over).lines())
     if others is not None:
         threads.start(_new_tasks(others, tasks, threads.over))
     try:
-        while threads.running and time.time() < wanted.until + LATE_S:
+        while threads.running and time.time() < options.until + LATE_S:
             arrived = threads.take()
-            if isinstance(arrived, LogLineView) and wanted.shows(arrived):
+            if isinstance(arrived, LogLineView) and options.shows(arrived):
                 merger.add(arrived, time.monotonic())
             for task in arrived if isinstance(arrived, list) else ():
                 if threads.running > TASKS_MAX:
-                    say(gap(task, f"it is not followed: {TASKS_MAX} logs are open already"))
+                    print_line(gap(task, f"it is not followed: {TASKS_MAX} logs are open already"))
                 else:
-                    threads.start(_FollowedLog(client, task, LogCursor(None, wanted.since), threads.over).lines())
+                    threads.start(_FollowedLog(client, task, LogCursor(None, options.since), threads.over).lines())
             for line in merger.due(time.monotonic()):
-                say(line)
+                print_line(line)
     finally:
         threads.over.set()
         for line in merger.due(float("inf")):
-            say(line)
+            print_line(line)
 
 
 class _ReaderThreads:
@@ -92,8 +92,8 @@ class _ReaderThreads:
 
     def _pass_on(self, source: Iterator[Arrival]) -> None:
         try:
-            for each in source:
-                self._arriving.put(each)
+            for message in source:
+                self._arriving.put(message)
         except Exception as error:  # noqa: BLE001 - `take` raises it
             self._arriving.put(error)
         self._arriving.put(None)
@@ -102,15 +102,15 @@ class _ReaderThreads:
 def _new_tasks(
     listed: Callable[[], Sequence[TaskView]], first: Sequence[TaskView], over: threading.Event
 ) -> Iterator[list[TaskView]]:
-    known = {(each.id, each.created_at) for each in first}
+    seen = {(task.id, task.created_at) for task in first}
     while not over.wait(NEW_TASKS_EVERY_S):
         try:
-            new = [each for each in listed() if (each.id, each.created_at) not in known]
+            new = [task for task in listed() if (task.id, task.created_at) not in seen]
         except SwarmletError as error:
             if not may_pass(error) and _status(error) != HTTPStatus.TOO_MANY_REQUESTS:
                 raise
         else:
-            known |= {(each.id, each.created_at) for each in new}
+            seen |= {(task.id, task.created_at) for task in new}
             yield new
 
 

@@ -42,22 +42,22 @@ class LogOptions(Struct, frozen=True):
         return line.stream == GAP or (line.at <= self.until and (not self.grep or bool(self.grep.search(line.text))))
 
 
-def read_back(client: ApiClient, tasks: Sequence[TaskView], wanted: LogOptions, say: Say) -> None:
+def read_back(client: ApiClient, tasks: Sequence[TaskView], options: LogOptions, print_line: Say) -> None:
     """Print the tasks' existing logs, merged by timestamp. Read errors are raised at the end."""
     check_number(tasks)
     failures: list[str] = []
 
     def lines(task: TaskView) -> Iterator[LogLineView]:
         try:
-            yield from _lines(client, task.id, wanted)
+            yield from _lines(client, task.id, options)
         except SwarmletError as error:
             if task.desired == "run" and not has_no_log_yet(error):
                 failures.append(f"{task.id}: {error}")
             else:
                 yield gap(task, f"its log can't be read: {error}")
 
-    for line in heapq.merge(*map(lines, tasks), key=lambda each: each.at):
-        say(line)
+    for line in heapq.merge(*map(lines, tasks), key=lambda line: line.at):
+        print_line(line)
     check_failures(failures)
 
 
@@ -69,18 +69,20 @@ def last_runs(deaths: Sequence[SnapshotView]) -> list[tuple[SnapshotView, float]
     runs: dict[tuple[str, int | str], tuple[SnapshotView, float]] = {}
     for number, death in enumerate(deaths):
         if death.record.started_at is not None:
-            before = next((each.record.at for each in deaths[number + 1 :] if each.task == death.task), 0.0)
+            before = next((earlier.record.at for earlier in deaths[number + 1 :] if earlier.task == death.task), 0.0)
             runs.setdefault((death.service, death.slot or death.node), (death, before))
     return list(runs.values())
 
 
-def read_runs(client: ApiClient, runs: Sequence[tuple[SnapshotView, float]], wanted: LogOptions, say: Say) -> None:
+def read_runs(
+    client: ApiClient, runs: Sequence[tuple[SnapshotView, float]], options: LogOptions, print_line: Say
+) -> None:
     """Print the logs of ended runs, falling back to the last lines in their crash records."""
     check_number(runs)
 
     def lines(death: SnapshotView, after: float) -> Iterator[LogLineView]:
-        after, why = max(after, wanted.since or 0.0), "it was rotated"
-        during = replace(wanted, since=after, until=min(wanted.until, death.record.at))
+        after, why = max(after, options.since or 0.0), "it was rotated"
+        during = replace(options, since=after, until=min(options.until, death.record.at))
         try:
             for line in _lines(client, death.task, during):
                 if line.at > death.record.at:
@@ -93,10 +95,10 @@ def read_runs(client: ApiClient, runs: Sequence[tuple[SnapshotView, float]], wan
             why = str(error)
         message = f"only the last lines of this run are left, from the record of its death ({why})"
         yield LogLineView.of(death, at=after, stream=GAP, text=message)
-        yield from _chosen((LogLineView.of(each, death) for each in death.record.lines if each.at > after), during)
+        yield from _chosen((LogLineView.of(line, death) for line in death.record.lines if line.at > after), during)
 
-    for line in heapq.merge(*(lines(*run) for run in runs), key=lambda each: each.at):
-        say(line)
+    for line in heapq.merge(*(lines(*run) for run in runs), key=lambda line: line.at):
+        print_line(line)
 
 
 def _lines(client: ApiClient, task: str, wanted: LogOptions) -> Iterable[LogLineView]:

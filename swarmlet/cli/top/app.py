@@ -102,9 +102,9 @@ class TopScreen(Screen[None]):
         self._rows |= {TASKS: [*task_rows(tasks)], SERVICES: [*service_rows(services, tasks)]}
         if self._kind == NODES:
             self._rows[NODES] = [*node_rows(await self._client.nodes.list(), tasks)]
-        ready, wanted = sum(each.ready for each in services), sum(each.wanted for each in services)
+        ready, wanted = sum(service.ready for service in services), sum(service.wanted for service in services)
         summary = Text(f"{time.strftime('%X')}  {ready} of {wanted} tasks are ready")
-        if troubled := [each.id for each in services if each.problem]:
+        if troubled := [service.id for service in services if service.problem]:
             summary.append(f"  problems: {', '.join(troubled)}", "yellow").truncate(
                 self.size.width, overflow="ellipsis"
             )
@@ -119,9 +119,9 @@ class TopScreen(Screen[None]):
         except Failed as error:
             self._shown = []
             self._remark.update(Text(str(error), "red"))
-        table.clear(columns=True).add_columns(*(each.title.upper() for each in columns))
+        table.clear(columns=True).add_columns(*(column.title.upper() for column in columns))
         for row in self._shown:
-            cells = (one_line(each.cell(row)) for each in columns)
+            cells = (one_line(column.cell(row)) for column in columns)
             table.add_row(*(Text(cell, STYLES.get(cell, "")) for cell in cells))
         # Keep the cursor on the same item, so that a key press never acts on a row that has just moved there.
         at = next((at for at, row in enumerate(self._shown) if selected and row.id == selected.id), 0)

@@ -27,8 +27,8 @@ def list_alerts(
         alerts,
         "rule *subject severity state since=opened_at delivery summary | verdict command id",
         empty="no alert fires" if alerts or _may_be_on() else OFF,
-        since=lambda each: age(each.opened_at),
-        delivery=lambda each: "; ".join(f"{name}: {text}" for name, text in each.deliveries.items()) or "-",
+        since=lambda alert: age(alert.opened_at),
+        delivery=lambda alert: "; ".join(f"{name}: {text}" for name, text in alert.deliveries.items()) or "-",
     )
 
 

@@ -31,7 +31,9 @@ def list_receivers() -> None:
         connect().alerts.receivers(),
         "name kind server gets",
         empty=OFF,
-        gets=lambda each: ("critical" if each.only_critical else "all") + (", resolved" if each.send_resolved else ""),
+        gets=lambda receiver: (
+            ("critical" if receiver.only_critical else "all") + (", resolved" if receiver.send_resolved else "")
+        ),
     )
 
 

@@ -27,8 +27,8 @@ def list_silences() -> None:
         connect().alerts.silences(),
         "silence=id subject rule until=ends_at by=created_by reason",
         empty="nothing is silenced",
-        subject=lambda each: each.subject or "(all)",
-        rule=lambda each: each.rule or "(all)",
+        subject=lambda silence: silence.subject or "(all)",
+        rule=lambda silence: silence.rule or "(all)",
         until=_until,
     )
 
@@ -73,9 +73,9 @@ def remove_silence(
 def _subjects() -> Iterator[str]:
     client = connect()
     yield "cluster"
-    yield from (name for each in client.services.list() for name in (each.stack, each.id))
-    yield from (each.name for each in client.nodes.list())
-    yield from (each.host for each in client.certificates.list())
+    yield from (name for service in client.services.list() for name in (service.stack, service.id))
+    yield from (node.name for node in client.nodes.list())
+    yield from (certificate.host for certificate in client.certificates.list())
 
 
 def _until(silence: SilenceView) -> str:

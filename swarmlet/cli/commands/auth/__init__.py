@@ -48,7 +48,7 @@ def login() -> None:
 
     name = _context_name()
     context = read_contexts().named(name).model_copy(update={"login": None})
-    if plain := [each for each in context.addresses if not PROTECTED.fullmatch(each)]:
+    if plain := [address for address in context.addresses if not PROTECTED.fullmatch(address)]:
         raise Failed("NotEncrypted", f"{plain[0]} would get your token unencrypted: add a context with https://")
     if context.token is not None:
         raise Failed("HasToken", f"the context {name!r} has a token: add another one, without it, to log in")
@@ -60,7 +60,7 @@ def login() -> None:
     context.login = SavedLogin.received(client, issued.id_token, issued.refresh_token)
     with changing_contexts() as saved:
         saved.contexts[name] = context
-    roles = "; ".join(str(AccessGrant(**each.model_dump())) for each in me.grants)
+    roles = "; ".join(str(AccessGrant(**grant.model_dump())) for grant in me.grants)
     report(me, f"logged in to {name} as {me.name}: {roles}")
 
 
@@ -85,7 +85,7 @@ def logout() -> None:
 def whoami() -> None:
     """Show your identity and roles."""
     view = connect().access.whoami()
-    roles = "; ".join(str(AccessGrant(**each.model_dump())) for each in view.grants)
+    roles = "; ".join(str(AccessGrant(**grant.model_dump())) for grant in view.grants)
     report(view, f"{view.name}: {roles}" + (f", until {_minute(view.expires_at)}" if view.expires_at else ""))
 
 
@@ -97,11 +97,11 @@ def list_credentials() -> None:
         connect().access.list(),
         "name kind role stacks valid_until=expires_at created_by note | created=created_at",
         empty="no credential is issued: 'swarmlet auth token NAME --role ROLE' makes one",
-        created=lambda each: _minute(each.created_at),
-        note=lambda each: "its root is outdated: issue it again" if each.is_outdated else "",
-        role=lambda each: " + ".join((each.role, *each.rights)),
-        stacks=lambda each: ", ".join(each.stacks) or "(the cluster)",
-        valid_until=lambda each: _minute(each.expires_at),
+        created=lambda credential: _minute(credential.created_at),
+        note=lambda credential: "its root is outdated: issue it again" if credential.is_outdated else "",
+        role=lambda credential: " + ".join((credential.role, *credential.rights)),
+        stacks=lambda credential: ", ".join(credential.stacks) or "(the cluster)",
+        valid_until=lambda credential: _minute(credential.expires_at),
     )
 
 

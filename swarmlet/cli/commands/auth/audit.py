@@ -61,10 +61,10 @@ def audit(
         "time=at node who source action *target outcome revision reason | sequence",
         empty="no record matches" + (f": try --who '*:{who}'" if who and ":" not in who else ""),
         whole=view,
-        time=lambda each: time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(each.at)),
-        who=lambda each: each.who or None,
-        source=lambda each: each.source or None,
-        revision=lambda each: each.revision or None,
+        time=lambda record: time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(record.at)),
+        who=lambda record: record.who or None,
+        source=lambda record: record.source or None,
+        revision=lambda record: record.revision or None,
     )
     if view.missing:
         raise Failed("RecordsMissing", "; ".join(_missing(name, why) for name, why in view.missing.items()))

@@ -82,7 +82,7 @@ def recipients(
     """Show or replace the age keys that can decrypt future backups."""
     if keys and none:
         raise typer.BadParameter("give recipients or --none, not both")
-    if any(not each.startswith("age1") for each in keys or ()):
+    if any(not key.startswith("age1") for key in keys or ()):
         raise typer.BadParameter("write the public key that age-keygen prints, age1…")
     client = connect()
     if keys or none:

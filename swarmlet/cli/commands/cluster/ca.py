@@ -26,7 +26,7 @@ def status() -> None:
         for root in view.roots:
             part = f"retires after {format_time(root.retires_at)}" if root.retires_at else "signs"
             print(f"root {root.id}, made {format_time(root.made_at)}, {part}")
-    show_table(view.nodes, "node=name role root ends=ends_at", whole=view, ends=lambda each: format_time(each.ends_at))
+    show_table(view.nodes, "node=name role root ends=ends_at", whole=view, ends=lambda node: format_time(node.ends_at))
 
 
 @app.command()

@@ -24,10 +24,10 @@ def list_tokens() -> None:
         connect().join_tokens.list(),
         "id role state ends=ends_at used by labels",
         empty="there is no join token: 'swarmlet cluster join-token create' makes one",
-        ends=lambda each: format_time(each.ends_at),
-        used=lambda each: f"{len(each.used_by)} of {each.uses}",
-        by=lambda each: ",".join(each.used_by) or None,
-        labels=lambda each: ",".join(map("=".join, each.labels.items())) or None,
+        ends=lambda token: format_time(token.ends_at),
+        used=lambda token: f"{len(token.used_by)} of {token.uses}",
+        by=lambda token: ",".join(token.used_by) or None,
+        labels=lambda token: ",".join(map("=".join, token.labels.items())) or None,
     )
 
 
@@ -45,9 +45,9 @@ def create(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Create a join token and print the join command. The token is shown only once."""
-    if any("=" not in each for each in label or ()):
+    if any("=" not in pair for pair in label or ()):
         raise Failed("BadOption", "--label: write KEY=VALUE")
-    labels = dict(each.split("=", 1) for each in label or ())
+    labels = dict(pair.split("=", 1) for pair in label or ())
     with checked_options():
         request = JoinTokenRequest(role=role, ttl_s=duration_s(ttl), uses=uses, labels=labels)
     created = connect().join_tokens.create(request)
@@ -66,10 +66,10 @@ def revoke(
             "BadOption", "give the token's id, which `swarmlet cluster join-token ls` shows, and not the token itself"
         )
     if dry_run:
-        found = next((each for each in connect().join_tokens.list() if each.id == id_), None)
-        if found is None:
+        token = next((candidate for candidate in connect().join_tokens.list() if candidate.id == id_), None)
+        if token is None:
             raise Failed("NoSuchToken", "there is no such join token: `swarmlet cluster join-token ls` shows their ids")
-        report(found, f"dry run: revoke the token {id_} ({found.state}, used {len(found.used_by)} of {found.uses})")
+        report(token, f"dry run: revoke the token {id_} ({token.state}, used {len(token.used_by)} of {token.uses})")
         return
     confirm(f"Revoke the join token {id_}?", yes)
     report(connect().join_tokens.revoke(id_), f"token {id_} is revoked")

@@ -39,7 +39,7 @@ def list_keys(
         keys,
         "key bytes=size_bytes revision note | created_revision",
         empty="there is no such key: 'swarmlet cluster kv put KEY VALUE' writes one",
-        note=lambda each: "its value is lost: 'swarmlet cluster kv put' it again, or delete it" if each.is_lost else "",
+        note=lambda key: "its value is lost: 'swarmlet cluster kv put' it again, or delete it" if key.is_lost else "",
     )
 
 

@@ -28,8 +28,8 @@ def list_certificates() -> None:
         "host from valid_until renewal=renewal_at problem | source",
         empty="no host has a certificate: give a service 'x-swarmlet: {ingress: shop.example.org}'",
         from_=_issuer,
-        valid_until=lambda each: _day(each.valid_until),
-        renewal=lambda each: _day(each.renewal_at),
+        valid_until=lambda certificate: _day(certificate.valid_until),
+        renewal=lambda certificate: _day(certificate.renewal_at),
     )
 
 
