@@ -6,6 +6,7 @@ Tests outside the selected tiers are deselected, so a skip always means that the
 
 import math
 import shutil
+import signal
 import tempfile
 from collections.abc import Generator
 from functools import partial
@@ -84,6 +85,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
+    # A background shell starts us with SIGINT ignored. Children would inherit that, and tests of Ctrl-C would hang.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     is_long = "full" in (config.option.tier or TIERS)
     # Hypothesis would fail an example for the time that it takes, which depends on the machine's load.
     settings.register_profile(

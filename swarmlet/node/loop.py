@@ -347,11 +347,11 @@ class NodeLoop:
 def predecessors(task: Task, others: Iterable[Task]) -> tuple[TaskId, ...]:
     """Return the earlier tasks in this task's slot, newest first, since the slot moved to this node.
 
-    Job tasks have no predecessors.
+    Job tasks and one-off commands have no predecessors, and a one-off command is never one.
     """
     if task.run:
         return ()
-    replicas = (other for other in others if not other.run)
+    replicas = (other for other in others if not other.is_one_off)
     by_generation = {
         other.generation: other.id for other in replicas if (other.service, other.slot) == (task.service, task.slot)
     }

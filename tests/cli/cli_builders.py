@@ -56,12 +56,16 @@ def asked_by_the_command(server: HTTPServer, monkeypatch: pytest.MonkeyPatch) ->
 
 
 class RawPeer:
-    """Answers every request with the same bytes, whatever they are, and then closes the connection."""
+    """Answers every request with the same bytes, whatever they are, and then closes the connection.
 
-    def __init__(self, answer: bytes, reset: bool = False) -> None:
+    If `to_reads` is given, GET requests get those bytes instead.
+    """
+
+    def __init__(self, answer: bytes, reset: bool = False, to_reads: bytes | None = None) -> None:
         self.asked: list[str] = []
         """The first lines of the requests."""
         self._answer, self._reset = answer, reset
+        self._to_reads = answer if to_reads is None else to_reads
         self._listening = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listening.getsockname()[1]}"
         self._thread = threading.Thread(target=self._serve, daemon=True)
@@ -85,7 +89,7 @@ class RawPeer:
                     if header.lower().startswith(b"content-length:"):
                         length = int(header.partition(b":")[2])
                 sent.read(length)
-                connection.sendall(self._answer)
+                connection.sendall(self._to_reads if self.asked[-1].startswith("GET ") else self._answer)
                 if self._reset:
                     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 

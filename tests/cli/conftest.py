@@ -17,8 +17,8 @@ def raw_peer() -> Iterator[Callable[..., RawPeer]]:
     """Starts peers that answer with given bytes."""
     started: list[RawPeer] = []
 
-    def start(answer: bytes, reset: bool = False) -> RawPeer:
-        started.append(RawPeer(answer, reset))
+    def start(answer: bytes, reset: bool = False, to_reads: bytes | None = None) -> RawPeer:
+        started.append(RawPeer(answer, reset, to_reads))
         return started[-1]
 
     yield start

@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 from swarmlet.api.client import ApiClient, ApiError, OutcomeUnknown
 from swarmlet.api.client.calls import change
 from swarmlet.api.schema import Problem, WriteReply
+from swarmlet.api.schema.cluster import NodeView
 from swarmlet.api.schema.services import ScaleRequest
 from swarmlet.cli.main import app
 from tests.cli.cli_builders import RawPeer, an_answer
@@ -87,7 +88,6 @@ def test_what_may_be_done_twice_is_sent_to_the_next_peer(raw_peer: RawPeers, ans
         ),
         ("stack rm shop", "DELETE /v1/stacks/shop", "swarmlet stack ls"),
         ("job cancel r1", "POST /v1/runs/r1/cancel", "swarmlet job inspect r1"),
-        ("node forget node1", "DELETE /v1/nodes/node1", "swarmlet node ls"),
         ("cluster rebalance", "POST /v1/rebalance", "swarmlet cluster rebalance --dry-run"),
     ],
 )
@@ -101,3 +101,14 @@ def test_commands_whose_repetition_would_do_something_else_or_fail_are_sent_once
 
     assert isinstance(failure, OutcomeUnknown) and failure.shown_by == shown_by
     assert (first.asked, second.asked) == ([asked], [])
+
+
+def test_forgetting_a_node_is_sent_once(raw_peer: RawPeers, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = NodeView(id="n1", name="node1", address="192.0.2.1:8421", liveness="dead", status="down", role="learner")
+    first, second = raw_peer(NOTHING, to_reads=an_answer(200, node.model_dump_json())), raw_peer(DONE)
+    monkeypatch.setenv("SWARMLET_ADDR", f"{first.address},{second.address}")
+
+    failure = CliRunner().invoke(app, ["node", "forget", "node1"]).exception
+
+    assert isinstance(failure, OutcomeUnknown) and failure.shown_by == "swarmlet node ls"
+    assert (first.asked, second.asked) == (["GET /v1/nodes/node1", "DELETE /v1/nodes/node1"], [])

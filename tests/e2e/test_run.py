@@ -57,9 +57,10 @@ def test_output_is_streamed_the_task_gets_no_traffic_and_ctrl_c_stops_it(shop: C
             service = agent.get(f"/v1/services/{WEB}")
             assert (service["state"], service["ready"]) == ("converged", 1)
             assert {each["task"] for each in agent.get("/v1/traffic")["items"]} == {replica["id"]}
-        finally:
             running.send_signal(signal.SIGINT)
-        assert running.wait(60) == 130
+            assert running.wait(60) == 130
+        finally:
+            running.kill()
     eventually("its task is deleted", lambda: not one_off_tasks(shop), 60)
 
 

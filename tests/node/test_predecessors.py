@@ -24,3 +24,11 @@ def test_each_task_of_a_job_begins_anew() -> None:
 
     assert predecessors(retry, [before]) == ()
     assert predecessors(of_generation(1), [before]) == (TaskId("t0"),)
+
+
+def test_a_one_off_command_neither_inherits_nor_passes_on_volumes() -> None:
+    first, second = (of_generation(n).model_copy(update={"run": RunId("1"), "is_one_off": True}) for n in (0, 1))
+    replica = a_task("replica", slot=1)
+
+    assert predecessors(second, [replica]) == ()
+    assert predecessors(of_generation(1), [replica, first]) == (replica.id,)

@@ -59,8 +59,8 @@ def _check_membership(config: Config) -> None:
             raise config.error("join_token", str(error)) from error
     elif not (config.bootstrap or _has_certificate(config)):
         raise config.error(
-            "data_dir",
-            "belongs to no cluster yet: set bootstrap = true to create one, or join and join_token to join one "
+            "bootstrap",
+            "this node is in no cluster yet: set bootstrap = true to create one, or join and join_token to join one "
             "(or run `swarmlet init` or `swarmlet join` with --config and this file)",
         )
 

@@ -63,11 +63,11 @@ def _addresses(config: "Config") -> Iterator[Broken]:
     if (config.api.cert_file is None) != (config.api.key_file is None):
         given = "api.key_file" if config.api.cert_file is None else "api.cert_file"
         yield given, "is not enough: give both api.cert_file and api.key_file, or neither"
-    is_taken = api.port - peer.port in (0, 1, 2)  # the two ports above the peer port carry task connections
+    is_taken = api.port - peer.port in range(PEER_PORTS)
     if is_taken and (peer.host == api.host or is_wildcard(peer.host) or is_wildcard(api.host)):
         yield (
             "api.listen",
-            f"is taken by this node's own peer address {peer} and the two ports above it: use another port",
+            f"is taken by this node's own peer address {peer} and the three ports above it: use another port",
         )
     yield from _ingress_ports(config)
     ranges = [

@@ -52,6 +52,10 @@ def mounts_of(member: PodMember, storage: Storage, reveal: bool) -> list[Documen
     """Return a container's `volumeMounts`, adding the backing volumes and manifests to `storage`."""
     template, notes = member.spec.template, member.notes
     mounts = [_mount(member, storage, mount, f"volume-{index}") for index, mount in enumerate(template.mounts)]
+    # A claim follows its pod or pins it. Host paths and anonymous volumes do neither.
+    local = [mount.target for mount in member.spec.data_mounts if mount.kind is MountKind.BIND or not mount.source]
+    message = f"pods are not pinned to the node that has the data in {', '.join(local)}: use a named volume"
+    notes.add_if(member.spec.pin_to_data and local, "x-swarmlet.pin_to_data", message)
     for is_secret, kind in ((False, "configs"), (True, "secrets")):
         if files := [file for file in template.files if file.secret is is_secret]:
             has_contents = not any(file.value or file.is_external for file in files)

@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.network.host.conntrack import KERNEL_PATH
 from swarmlet.network.links.keeper import LinkKeeper
+from swarmlet.network.links.packets import probe_address
 from swarmlet.network.protocol.messages import Setup
 
 CLONE_NEWNET = 0x40000000
@@ -103,7 +104,8 @@ async def keep(directory: Path, *, is_direct: bool = True, trusts: bool = True, 
         roster = {
             each: (f"10.210.{each}.0/24", (f"192.0.2.{each}", 8421, True, trusted), _public(each)) for each in nodes
         }
-        keeper.learn((roster, b64encode(own.encode() * 32).decode(), b"key"), is_certain=True)
+        probe_keys = {probe_address(subnet): b"key" for subnet, _, _ in roster.values()}
+        keeper.learn((roster, b64encode(own.encode() * 32).decode(), probe_keys), is_certain=True)
     keeper.start()
     parent = os.getppid()
     while os.getppid() == parent:

@@ -22,7 +22,7 @@ SOURCE_CHECK = (
     """nft 'table bridge cloud { chain c { type filter hook forward priority 0; ip saddr 10.0.0.0/8 drop; }; }'"""
 )
 
-pytestmark = pytest.mark.skipif(why_no_links() is not None, reason="only root may make networks")
+pytestmark = [pytest.mark.cluster, pytest.mark.skipif(why_no_links() is not None, reason="only root may make networks")]
 
 
 class HostPair:

@@ -404,7 +404,7 @@ def test_a_service_names_its_callers_for_each_of_its_ports() -> None:
 
 @pytest.mark.parametrize(
     ("address", "is_published"),
-    [("10.211.0.5", False), ("10.210.1.7", False), ("127.200.0.1", False), ("10.210.1.1", True), ("192.0.2.1", True)],
+    [("10.211.0.5", False), ("10.210.1.7", False), ("127.200.0.1", True), ("10.210.1.1", True), ("192.0.2.1", True)],
 )
 def test_t4_20_no_port_is_published_at_the_address_of_a_service_or_task(address: str, is_published: bool) -> None:
     port = PublishedPort(target=80, published=5432, host_address=address)

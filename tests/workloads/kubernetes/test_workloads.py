@@ -37,6 +37,14 @@ def test_a_service_is_a_deployment_behind_its_own_name() -> None:
     assert the(found, "PodDisruptionBudget")["spec"]["maxUnavailable"] == 1
 
 
+@pytest.mark.parametrize("volume", ["/srv/data:/data", "/data"])
+def test_data_that_no_longer_pins_its_pod_is_noted(volume: str) -> None:
+    keys = f"volumes: ['{volume}']"
+
+    assert "x-swarmlet.pin_to_data" in noted(web(keys))
+    assert "x-swarmlet.pin_to_data" not in noted(web(f"{keys}\nx-swarmlet: {{pin_to_data: false}}"))
+
+
 def test_a_global_service_is_a_daemon_set() -> None:
     found = web("deploy: {mode: global, update_config: {order: stop-first, parallelism: 2}}")
 
