@@ -12,7 +12,7 @@ class SwarmletError(Exception):
     """True for a mistake in how the program was started. The command then exits with 2 instead of 1."""
 
 
-class Failed(SwarmletError):
+class ActionFailed(SwarmletError):
     """A failed operation, with a machine-readable `kind` and a message of the form "cause: next step"."""
 
     def __init__(self, kind: str, message: str) -> None:
@@ -20,14 +20,14 @@ class Failed(SwarmletError):
         self.kind = kind
 
 
-SHOWN_MAX = 60
+QUOTED_CHARS_MAX = 60
 
 
-def shown(text: str) -> str:
+def quote_for_message(text: str) -> str:
     """Quote user input for a one-line message, truncating it if it is long."""
-    return repr(text if len(text) <= SHOWN_MAX else text[: SHOWN_MAX - 1] + "…")
+    return repr(text if len(text) <= QUOTED_CHARS_MAX else text[: QUOTED_CHARS_MAX - 1] + "…")
 
 
-def one_line(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Escape non-printable characters, so that user input cannot break a message into several lines."""
     return text if text.isprintable() else "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)

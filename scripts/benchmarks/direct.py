@@ -25,24 +25,24 @@ from lab.cluster import eventually
 from lab.workspace import Workspace
 from swarmlet._util.nftables import Nftables
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
-from swarmlet.network.host.host_networks import are_bridges_filtered, link_address_on
-from swarmlet.network.host.return_routes import by_way_of_the_host
-from swarmlet.network.kernel_path.keeper import KernelPath
-from swarmlet.network.links.choice import LinkEnd, LinkKind
-from swarmlet.network.links.layout import LinkLayout, PlannedLink, link_rules
+from swarmlet.network.host.host_networks import are_bridges_filtered, read_mac_address
+from swarmlet.network.host.return_routes import render_bridge_redirect
+from swarmlet.network.kernel_path.manager import KernelPathManager
+from swarmlet.network.links.layout import LinkLayout, PlannedLink, render_link_rules
 from swarmlet.network.links.probing import LinkPath
-from swarmlet.network.protocol.directory import Directory, NamedService
+from swarmlet.network.links.selection import LinkEndpoint, LinkKind
+from swarmlet.network.protocol.directory import ServiceDirectory, ServiceEntry
 from swarmlet.network.protocol.egress import EgressPolicy
 from swarmlet.network.protocol.table import (
     ANY_PORT,
     PublishedAddress,
-    ReceivedTable,
     Route,
     RoutedEndpoint,
-    Stamp,
-    Update,
+    RoutingTable,
+    RoutingUpdate,
+    StateVersion,
 )
-from swarmlet.network.service_ips.host_rules import DesiredRules, HostRules
+from swarmlet.network.service_ips.host_rules import DesiredRules, NftablesReconciler
 
 OWN_NETWORK = "SWARMLET_BENCH_NETWORK"
 SUBNET, CONTAINERS, VIRTUAL, PORT = "10.210.7.0/24", "10.210.0.0/16", "10.211.0.0/16", 8423
@@ -50,10 +50,10 @@ CALLER, CALLED = 2, 3
 NAMED, HAPROXY, STRAIGHT = Address(address_of(0), 80), Address("10.210.7.1", 9101), Address("10.210.7.3", 80)
 MANY, FEW, TASKS_EACH, CHANGES = 1_000, 10, 10, 100
 LINKED = frozenset(f"10.210.{number}.0/24" for number in range(100, 200))
-END, BY_ROUTE = LinkEnd("192.0.2.1", 8421, True, ()), LinkPath(LinkKind.ROUTE, 1500)
+END, BY_ROUTE = LinkEndpoint("192.0.2.1", 8421, True, ()), LinkPath(LinkKind.ROUTE, 1500)
 INTERFACES = {LinkKind.ROUTE: "eth0", LinkKind.VXLAN: "swvx8421"}
 LINKS = LinkLayout(CONTAINERS, SUBNET, END, "", tuple(PlannedLink(to, END, "", INTERFACES, BY_ROUTE) for to in LINKED))
-STAMP = Stamp(("bench", 0, ""), 1)
+STAMP = StateVersion(("bench", 0, ""), 1)
 EGRESS = EgressPolicy(nodes=("192.0.2.1",))
 SETTLE_S = 0.5
 """The kernel frees old tables and grows new ones in the background."""
@@ -66,7 +66,7 @@ OF_AN_ENGINE = f"""table ip engine {{
 def bare_nat() -> str:
     """The least that a virtual IP takes in nftables: one translation, and no walls."""
     chain = f"type nat hook prerouting priority -100; ip daddr {NAMED.host} dnat to {STRAIGHT.host};"
-    back = "" if are_bridges_filtered() else by_way_of_the_host(SUBNET, link_address_on(SUBNET))
+    back = "" if are_bridges_filtered() else render_bridge_redirect(SUBNET, read_mac_address(SUBNET))
     return f"table ip least {{\nchain arriving {{ {chain} }}\n}}\ntable bridge least {{\n{back}\n}}"
 
 
@@ -87,24 +87,24 @@ class ProgrammedHost:
 
     def __init__(self, services: int) -> None:
         routes = {published: route for each in range(services) for published, route in route_of(each).items()}
-        named = [NamedService(route.service, at.host_address, {"bench": ()}) for at, route in routes.items()]
-        self._directory = Directory(named, {f"10.210.7.{CALLER}": named[1].id, STRAIGHT.host: named[0].id})
-        self._table, self._rules = ReceivedTable(), HostRules(VIRTUAL, CONTAINERS, PORT, is_direct=True)
-        self._table.take(Update(STAMP, True, True, routes))
-        self._path = KernelPath(self._rules, self._table, CONTAINERS)
-        self._path.learn_tasks(self._directory, SUBNET, is_on=True)
-        self._path.learn_links(LINKED, LINKED)
+        named = [ServiceEntry(route.service, at.host_address, {"bench": ()}) for at, route in routes.items()]
+        self._directory = ServiceDirectory(named, {f"10.210.7.{CALLER}": named[1].id, STRAIGHT.host: named[0].id})
+        self._table, self._rules = RoutingTable(), NftablesReconciler(VIRTUAL, CONTAINERS, PORT, is_direct=True)
+        self._table.take(RoutingUpdate(STAMP, True, True, routes))
+        self._path = KernelPathManager(self._rules, self._table, CONTAINERS)
+        self._path.update_tasks(self._directory, SUBNET, is_on=True)
+        self._path.update_links(LINKED, LINKED)
 
     async def program(self) -> None:
         self._rules.hold(DesiredRules(True, PORT + 1, SUBNET, self._directory.clients, {}, egress=EGRESS))
         assert not self._rules.problems, self._rules.problems
-        self._rules.table("ip", "_links").hold(link_rules(LINKS))
+        self._rules.table("ip", "_links").hold(render_link_rules(LINKS))
         await self._path.write()
 
     async def milliseconds_a_change(self, number: int) -> float:
         """From the update of the table until the kernel has it."""
         address = f"10.210.100.{150 + number}"
-        update = Update(STAMP, True, False, route_of(1 + number, address))
+        update = RoutingUpdate(STAMP, True, False, route_of(1 + number, address))
         began = time.perf_counter()
         self._table.take(update)
         await self._path.write()

@@ -24,8 +24,8 @@ from benchmarks.report import Row, compared_row, finish, row
 from lab.cluster import eventually
 from lab.workspace import Workspace
 from swarmlet.model.ids import Address, NodeId
-from swarmlet.network.protocol.messages import ControlKind, write
-from swarmlet.network.protocol.table import Stamp
+from swarmlet.network.protocol.messages import ControlKind, write_message
+from swarmlet.network.protocol.table import StateVersion
 
 SERVICES, OUTSTANDING = 1_000, 64
 OFFERED_PER_S = 15_000
@@ -118,8 +118,8 @@ async def run(workspace: Workspace, rounds: int, seconds: float) -> list[Row]:
     traffic = Traffic(workspace, NodeId("here"), HOST, virtual=VIRTUAL)
     await traffic.tell({}, [])
     services = [(f"bench.s{number}", address_of(number), {"bench_default": ()}, {}) for number in range(SERVICES)]
-    write(traffic.writer, ControlKind.SERVICES, Stamp(("bench", 0, ""), 1), True, services)
-    write(traffic.writer, ControlKind.CLIENTS, {HOST: "bench.s0"})
+    write_message(traffic.writer, ControlKind.SERVICES, StateVersion(("bench", 0, ""), 1), True, services)
+    write_message(traffic.writer, ControlKind.CLIENTS, {HOST: "bench.s0"})
     await traffic.writer.drain()
     os.sched_setaffinity(0, {CLIENT_CORE})
     samples: dict[tuple[str, Address], list[float]] = {}

@@ -14,9 +14,9 @@ from benchmarks.fleet_agents import agents_rows
 from benchmarks.fleet_state import Fleet
 from benchmarks.report import Row, finish, row
 from swarmlet.network.routing.routes import RouteTableBuilder
-from swarmlet.workloads.controllers import Outcome
-from swarmlet.workloads.controllers.outcome import Situation
-from swarmlet.workloads.controllers.passes import Passes
+from swarmlet.workloads.controllers import ReconcileResult
+from swarmlet.workloads.controllers.incremental import IncrementalReconciler
+from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 FLEETS = ((100, 5_000, 2.0), (500, 10_000, 6.0))
 """Nodes, tasks in all, and how many milliseconds a pass of the leader may take."""
@@ -48,14 +48,14 @@ def _routes_row(fleet: Fleet, size: str, rng: Random) -> Row:
 
 
 def _pass_rows(fleet: Fleet, size: str, rng: Random, at_most_ms: float) -> list[Row]:
-    passes = Passes()
-    whole = [_cpu_ms(lambda: passes.whole(fleet.situation)) for _ in range(3)]
-    passes.next(fleet.situation)
+    passes = IncrementalReconciler()
+    whole = [_cpu_ms(lambda: passes.run_full_pass(fleet.situation)) for _ in range(3)]
+    passes.run_pass(fleet.situation)
     spent = _after_each_change(fleet, rng, lambda: _part(passes, fleet.situation))
     placing = []
     for task in rng.sample([each.value for each in fleet.state.tasks.values()], REPLACED):
         fleet.stop(task)
-        outcomes: list[Outcome] = []
+        outcomes: list[ReconcileResult] = []
         placing.append(_cpu_ms(lambda: outcomes.append(_part(passes, fleet.situation))))  # noqa: B023 - called at once
         assert outcomes[0].transactions, "another task is to take its place"
         fleet.commit(*outcomes[0].transactions)
@@ -66,8 +66,8 @@ def _pass_rows(fleet: Fleet, size: str, rng: Random, at_most_ms: float) -> list[
     ]
 
 
-def _part(passes: Passes, situation: Situation) -> Outcome:
-    outcome = passes.part(situation)
+def _part(passes: IncrementalReconciler, situation: ReconcileInput) -> ReconcileResult:
+    outcome = passes.try_incremental_pass(situation)
     assert outcome is not None, "this concerns one service alone"
     return outcome
 

@@ -2,11 +2,11 @@
 
 from msgspec.structs import replace
 
-from swarmlet.cluster.raft.state_machine import Replica
+from swarmlet.cluster.raft.state_machine import ClusterStateReplica
 from swarmlet.cluster.store import Store
 from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys
 from swarmlet.model.ids import NodeId
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import (
     Address,
     Endpoint,
@@ -19,12 +19,12 @@ from swarmlet.model.observed import (
     TaskStatus,
 )
 from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel
-from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from swarmlet.model.spec import PublishedPort, Resources, ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, put, write
-from swarmlet.workloads.controllers.outcome import Situation
-from swarmlet.workloads.controllers.passes import Passes
+from swarmlet.model.transaction import Transaction, build_write, put
+from swarmlet.workloads.controllers.incremental import IncrementalReconciler
+from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks import commands as stacks
 
 MIB = 1024 * 1024
@@ -39,15 +39,15 @@ class Fleet:
     def __init__(self, nodes: int, tasks: int) -> None:
         self.now = 1_000_000.0
         self._store = Store()
-        self._replica = Replica(self._store)
+        self._replica = ClusterStateReplica(self._store)
         self._index = 0
         self.nodes = {node.id: node for node in (_node(number, tasks // nodes) for number in range(nodes))}
-        self.commit(Transaction((), (put(FEATURE_LEVEL, FeatureLevel(level=LEVEL)),), reason="begin"))
+        self.commit(Transaction((), (put(FEATURE_LEVEL, FeatureLevel(level=SUPPORTED_LEVEL)),), reason="begin"))
         for node in self.nodes.values():
             keys = PublicKeys(signing="", wrapping="")
-            self.commit(write(NodeIdentity(node=node.id, name=node.name, role=NodeRole.VOTER, keys=keys), None))
+            self.commit(build_write(NodeIdentity(node=node.id, name=node.name, role=NodeRole.VOTER, keys=keys), None))
         for number in range(tasks // TASKS_PER_SERVICE // SERVICES_PER_STACK):
-            self.commit(stacks.deploy(self.state, _stack(number), self.now))
+            self.commit(stacks.build_deploy(self.state, _stack(number), self.now))
         self._settle()
 
     @property
@@ -68,12 +68,12 @@ class Fleet:
 
     def stop(self, task: Task) -> None:
         """As if somebody had told it to."""
-        stopped = {"desired": Desired.STOP, "stopped_at": self.now, "stop_reason": "benchmark"}
+        stopped = {"desired": DesiredTaskState.STOP, "stopped_at": self.now, "stop_reason": "benchmark"}
         self.commit(Transaction((), (put(task.key, task.model_copy(update=stopped)),), reason="stop a task"))
 
     @property
-    def situation(self) -> Situation:
-        return Situation(self.state, self.observed, self.now)
+    def situation(self) -> ReconcileInput:
+        return ReconcileInput(self.state, self.observed, self.now)
 
     def commit(self, *transactions: Transaction) -> None:
         for transaction in transactions:
@@ -84,14 +84,14 @@ class Fleet:
             self._replica.take(self._store.changes_since(before))
 
     def _settle(self) -> None:
-        passes = Passes()
+        passes = IncrementalReconciler()
         for _ in range(SETTLED_AFTER_MAX):
-            outcome = passes.next(self.situation)
+            outcome = passes.run_pass(self.situation)
             if not outcome.transactions and outcome.wake_at is None:
                 return
             self.commit(*outcome.transactions)
             for id_, node in self.nodes.items():
-                running = [task for task in self.state.tasks_on(id_) if task.desired is Desired.RUN]
+                running = [task for task in self.state.tasks_on(id_) if task.desired is DesiredTaskState.RUN]
                 statuses = {task.id: node.tasks.get(task.id) or _status(task, self.now) for task in running}
                 self.nodes[id_] = replace(node, tasks=statuses)
             self.now += 10
@@ -101,7 +101,7 @@ class Fleet:
 def _node(number: int, tasks: int) -> ObservedNode:
     name = f"node{number:04}"
     facts = NodeFacts(name=name, version="0", runtime="none", cpus=tasks, memory_bytes=2 * tasks * 64 * MIB)
-    return ObservedNode(NodeId(name), name, Address("10.0.0.1", 8421), Liveness.ALIVE, facts, level=LEVEL)
+    return ObservedNode(NodeId(name), name, Address("10.0.0.1", 8421), Liveness.ALIVE, facts, level=SUPPORTED_LEVEL)
 
 
 def _stack(number: int) -> StackSpec:

@@ -19,7 +19,7 @@ from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.settings import GossipSettings
 from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
-from swarmlet.cluster.gossip.encryption.pair_seal import PairSealer
+from swarmlet.cluster.gossip.encryption.pairwise_cipher import PairwiseCipher
 from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.identity.trust_store import TrustStore
@@ -37,10 +37,10 @@ class GossipAgent:
 
     def __init__(self, name: str, address: Address, directory: Path) -> None:
         node_id = NodeId(f"node-{name}")
-        key, trust = NodeKey.load_or_make(directory), TrustStore(directory)
+        key, trust = NodeKey.load_or_create(directory), TrustStore(directory)
         self.network = PeerNetwork(node_id, NodeCredentials(key, trust.bundle), address, self._address_of)
         signers = GossipSigners(node_id, key, trust, time.time)
-        self.datagrams = DatagramEndpoint(address, PairSealer(signers, asyncio.get_running_loop().time()))
+        self.datagrams = DatagramEndpoint(address, PairwiseCipher(signers, asyncio.get_running_loop().time()))
         local = Member(node_id, name, address, generation=int(time.time() * 1000))
         gossip = Gossip(local, CLUSTER, GossipSettings(), SystemRandom(), time.monotonic(), signers)
         self.membership = Memberlist(gossip, self.datagrams, self.network)

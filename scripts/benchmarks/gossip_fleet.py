@@ -17,7 +17,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from lab.certificates import LabCa
-from swarmlet.cluster.pki.trust_file import save_trust
+from swarmlet.cluster.pki.trust_file import save_trust_bundle
 from swarmlet.model.ids import NodeId
 
 CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
@@ -115,7 +115,7 @@ class Fleet:
             authority.key(node, home)
             authority.identity(node, home.name)
         for node, home in homes.items():
-            save_trust(home, authority.bundle(node))
+            save_trust_bundle(home, authority.bundle(node))
         agents = []
         for number in range(1, size + 1):
             argv = [

@@ -25,16 +25,31 @@ from lab.certificates import CA
 from lab.cluster import eventually
 from lab.workspace import Workspace
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
-from swarmlet.network.certificates.host_authority import HostAuthority, new_authority
-from swarmlet.network.dataplane.launch import OUTPUT_NAME, command, environment, launch
+from swarmlet.network.certificates.internal_ca import IngressCa, create_ingress_ca
+from swarmlet.network.dataplane.launch import OUTPUT_FILE_NAME, build_command_line, build_environment, launch_process
 from swarmlet.network.ingress.rules import Backend, Rule
-from swarmlet.network.protocol.messages import SOCKET_NAME, ControlKind, Setup, Start, read_all, short_path, write
-from swarmlet.network.protocol.table import Route, RoutedEndpoint, Stamp, Update, backend, trimmed
+from swarmlet.network.protocol.messages import (
+    SOCKET_NAME,
+    ControlKind,
+    DataPlaneConfig,
+    StartupState,
+    read_messages,
+    short_socket_path,
+    write_message,
+)
+from swarmlet.network.protocol.table import (
+    Route,
+    RoutedEndpoint,
+    RoutingUpdate,
+    StateVersion,
+    backend_route_key,
+    trim_default_fields,
+)
 
 HOST, SITE = "127.0.0.1", "localhost"
 """Caddy wants to be asked for a name by TLS, and wrk asks for the one that it is given."""
 BEHIND = Address("127.0.0.50", 9110)
-NODE, SERVICE, STAMP = NodeId("here"), ServiceId("shop.web"), Stamp(("bench", 0, ""), 1)
+NODE, SERVICE, STAMP = NodeId("here"), ServiceId("shop.web"), StateVersion(("bench", 0, ""), 1)
 ENGINES = ("embedded", "envoy")
 PARTIES = (*ENGINES, *(f"{each} with many" for each in ENGINES), "Caddy", "nginx")
 HTTP, HTTPS = ({name: first + number for number, name in enumerate(PARTIES)} for first in (9111, 9121))
@@ -118,28 +133,30 @@ class Ingress(Proxy):
     def __init__(self, workspace: Workspace, name: str) -> None:
         self._directory = workspace.path / name
         self._directory.mkdir()
-        setup = Setup("bench", NODE, HOST, Address(HOST, HTTP[name] + 100), 60.0, DESCRIPTORS)
+        setup = DataPlaneConfig("bench", NODE, HOST, Address(HOST, HTTP[name] + 100), 60.0, DESCRIPTORS)
         setup = setup._replace(http_port=HTTP[name], https_port=HTTPS[name], has_envoy=name.startswith("envoy"))
         credentials = CA.credentials(NODE)
-        output = self._directory / OUTPUT_NAME
-        process = launch(command(self._directory), environment(), Start(setup, credentials.pem), output)
+        output = self._directory / OUTPUT_FILE_NAME
+        process = launch_process(
+            build_command_line(self._directory), build_environment(), StartupState(setup, credentials.pem), output
+        )
         super().__init__(name, process)
         eventually("it serves its agent", (self._directory / SOCKET_NAME).exists)
 
     async def tell(self, routes: int, pem: bytes) -> None:
-        with short_path(self._directory, SOCKET_NAME) as path:
+        with short_socket_path(self._directory, SOCKET_NAME) as path:
             reader, self.writer = await asyncio.open_unix_connection(path)
         self._said = asyncio.create_task(self._listen(reader))
         endpoint = RoutedEndpoint(NODE, TaskId("task"), BEHIND.port, BEHIND)
-        table = {backend(SERVICE, 80): Route(SERVICE, (endpoint,))}
-        write(self.writer, ControlKind.UPDATE, Update(STAMP, True, True, table).pack())
+        table = {backend_route_key(SERVICE, 80): Route(SERVICE, (endpoint,))}
+        write_message(self.writer, ControlKind.UPDATE, RoutingUpdate(STAMP, True, True, table).pack())
         rules = [Rule("*", path, (Backend(SERVICE, 80),), plain="serve") for path in ("/", *paths(routes))]
-        write(self.writer, ControlKind.INGRESS, STAMP, True, [trimmed(each) for each in rules])
-        write(self.writer, ControlKind.HOST_CERTIFICATES, {"*": (pem, False)}, True)
+        write_message(self.writer, ControlKind.INGRESS, STAMP, True, [trim_default_fields(each) for each in rules])
+        write_message(self.writer, ControlKind.HOST_CERTIFICATES, {"*": (pem, False)}, True)
         await self.writer.drain()
 
     async def _listen(self, reader: asyncio.StreamReader) -> None:
-        async for _ in read_all(reader):
+        async for _ in read_messages(reader):
             pass
 
     def close(self) -> None:
@@ -201,7 +218,7 @@ def measure_all(parties: dict[str, Proxy], rounds: int, seconds: int) -> Iterato
 
 
 async def run(workspace: Workspace, rounds: int, seconds: int) -> list[Row]:
-    pem = HostAuthority(*new_authority("bench")).sign([SITE], time.time())
+    pem = IngressCa(*create_ingress_ca("bench")).issue_certificate([SITE], time.time())
     (workspace.path / "site.pem").write_bytes(pem)
     (workspace.path / "big").write_bytes(bytes(BIG_BYTES))
     places = {"host": HOST, "site": SITE, "directory": workspace.path, "behind": BEHIND}

@@ -26,24 +26,24 @@ from swarmlet.model.frozen import encode
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.policy import CLUSTER_SCOPE, CelRule, SecurityPolicy
 from swarmlet.model.releases.features import FeatureLevel
-from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
-from swarmlet.workloads.admission import NOTHING_KNOWN, DesiredChange, Refused, Who, admitted
-from swarmlet.workloads.admission.policies.cel_rules import compile_ahead
-from swarmlet.workloads.compose import ComposeSource, Given, parse_stack
-from swarmlet.workloads.controllers.outcome import Outcome, Situation
-from swarmlet.workloads.controllers.passes import Passes
+from swarmlet.workloads.admission import EMPTY_ADMISSION_CONTEXT, DesiredChange, Initiator, Refused, admit_change
+from swarmlet.workloads.admission.policies.cel_rules import precompile_rules
+from swarmlet.workloads.compose import ComposeInputs, ComposeSource, parse_stack
+from swarmlet.workloads.controllers.incremental import IncrementalReconciler
+from swarmlet.workloads.controllers.outcome import ReconcileInput, ReconcileResult
 from swarmlet.workloads.controllers.stacks import commands as stacks
-from swarmlet.workloads.leader.leadership import decide
+from swarmlet.workloads.leader.leadership import run_reconcile_pass
 from swarmlet.workloads.secrets.state_keys import ID_BYTES, KEY_BYTES
-from swarmlet.workloads.secrets.templates import opened_fields, sealed_templates
+from swarmlet.workloads.secrets.templates import decrypt_template_fields, encrypt_templates
 
 SERVICES, RULES = 50, 100
 ADMITTED_MS_MAX, LOOP_MS_MAX = 100, 50
 VAULT = Vault(NodeKey.generate())
-DATA_KEY, _SECRET = VAULT.first(os.urandom(KEY_BYTES))
+DATA_KEY, _SECRET = VAULT.encrypt_with_new_data_key(os.urandom(KEY_BYTES))
 STATE_KEY = StateKey(id="00" * ID_BYTES, secret=_SECRET, first_sealed_by=DATA_KEY.id)
 """The services are sealed, as in a cluster: opening them is part of the cost."""
 USUAL = (
@@ -78,36 +78,43 @@ def a_stack() -> StackSpec:
         }
         for number in range(SERVICES)
     }
-    spec = parse_stack("shop", Given(sources=(ComposeSource("compose.yaml", json.dumps({"services": services})),))).spec
-    return sealed_templates(under([]), VAULT, STATE_KEY, spec)
+    spec = parse_stack(
+        "shop", ComposeInputs(sources=(ComposeSource("compose.yaml", json.dumps({"services": services})),))
+    ).spec
+    return encrypt_templates(under([]), VAULT, STATE_KEY, spec)
 
 
 def under(expressions: Sequence[str]) -> ClusterState:
     rules = tuple(CelRule(name=f"rule{number}", expression=each) for number, each in enumerate(expressions))
-    stored = (FeatureLevel(level=LEVEL), DATA_KEY, STATE_KEY, SecurityPolicy(scope=CLUSTER_SCOPE, rules=rules))
-    state = ClusterState.of([(each.key, encode(each), 1) for each in stored], 1)
-    state.unseal = partial(opened_fields, VAULT)
+    stored = (
+        FeatureLevel(level=SUPPORTED_LEVEL),
+        DATA_KEY,
+        STATE_KEY,
+        SecurityPolicy(scope=CLUSTER_SCOPE, rules=rules),
+    )
+    state = ClusterState.from_entries([(each.key, encode(each), 1) for each in stored], 1)
+    state.decrypt_template = partial(decrypt_template_fields, VAULT)
     return state
 
 
 async def deploy_ms(state: ClusterState, spec: StackSpec) -> tuple[float, float]:
-    return await beside_a_timer(DeployAdmission().deploy(state, spec, NOTHING_KNOWN, "salt"))
+    return await beside_a_timer(DeployAdmission().build_transaction(state, spec, EMPTY_ADMISSION_CONTEXT, "salt"))
 
 
 async def pass_ms(state: ClusterState, spec: StackSpec) -> tuple[float, float]:
     """Of a leader's pass that gives each deployed service another replica, as autoscalers would."""
 
-    class Scaling(Passes):
-        def part(self, situation: Situation) -> Outcome:
+    class Scaling(IncrementalReconciler):
+        def part(self, situation: ReconcileInput) -> ReconcileResult:
             for id_ in situation.state.services:
-                stacks.scale(situation.state, id_, 2, 0)
-            return self.whole(situation)
+                stacks.build_scale(situation.state, id_, 2, 0)
+            return self.run_full_pass(situation)
 
     state = state.copy()
-    for key, value in stacks.deploy(state, spec, 0).written().items():
+    for key, value in stacks.build_deploy(state, spec, 0).written().items():
         state.put(key, value, 2)
     assert len(state.services) == SERVICES
-    return await beside_a_timer(decide(Scaling(), Situation(state, ObservedState(), 0)))
+    return await beside_a_timer(run_reconcile_pass(Scaling(), ReconcileInput(state, ObservedState(), 0)))
 
 
 async def beside_a_timer(work: Coroutine[None, None, object]) -> tuple[float, float]:
@@ -126,7 +133,7 @@ def leader_ms(state: ClusterState, spec: StackSpec, name: str = "service-5") -> 
     """None where it is refused."""
     began = time.perf_counter()
     try:
-        admitted(state, DesiredChange({f"shop.{name}": spec.services[name]}), Who.CLUSTER)
+        admit_change(state, DesiredChange({f"shop.{name}": spec.services[name]}), Initiator.CLUSTER)
     except Refused:
         return None
     return (time.perf_counter() - began) * 1000
@@ -135,11 +142,12 @@ def leader_ms(state: ClusterState, spec: StackSpec, name: str = "service-5") -> 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/bench policy", description=__doc__)
     parser.add_argument("--rounds", type=int, default=20)
-    interpreter.tune()  # as an agent does: else a collection walks all loaded modules, for longer than the bar allows
+    # as an agent does: else a collection walks all loaded modules, for longer than the bar allows
+    interpreter.tune_interpreter()
     rounds, spec = range(parser.parse_args().rounds), a_stack()
     usual = [USUAL[number % len(USUAL)].replace("#", str(number)) for number in range(RULES)]
     state = under(usual)
-    compile_ahead(usual)  # as each voter does
+    precompile_rules(usual)  # as each voter does
     without = [uvloop.run(deploy_ms(under([]), spec))[0] for _ in rounds]
     first = leader_ms(state, spec)
     took, stood = zip(*(uvloop.run(deploy_ms(state, spec)) for _ in rounds), strict=True)

@@ -22,9 +22,24 @@ from lab.certificates import CA
 from lab.cluster import eventually
 from lab.workspace import Workspace
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
-from swarmlet.network.dataplane.launch import OUTPUT_NAME, command, environment, launch
-from swarmlet.network.protocol.messages import SOCKET_NAME, ControlKind, Setup, Start, read_all, short_path, write
-from swarmlet.network.protocol.table import HERE, PublishedAddress, Route, RoutedEndpoint, Stamp, Update
+from swarmlet.network.dataplane.launch import OUTPUT_FILE_NAME, build_command_line, build_environment, launch_process
+from swarmlet.network.protocol.messages import (
+    SOCKET_NAME,
+    ControlKind,
+    DataPlaneConfig,
+    StartupState,
+    read_messages,
+    short_socket_path,
+    write_message,
+)
+from swarmlet.network.protocol.table import (
+    LOCAL_TASKS_KEY,
+    PublishedAddress,
+    Route,
+    RoutedEndpoint,
+    RoutingUpdate,
+    StateVersion,
+)
 
 HERE_HOST, THERE_HOST, BUSY_HOST = "127.0.0.51", "127.0.0.52", "127.0.0.53"
 BACKEND, HAPROXY = Address("127.0.0.50", 9100), Address("127.0.0.50", 9101)
@@ -66,22 +81,26 @@ class Traffic:
     def __init__(self, workspace: Workspace, node: NodeId, host: str, cores: int = 1, virtual: str = "") -> None:
         self._directory = workspace.path / host
         self._directory.mkdir()
-        setup = Setup("bench", node, host, Address(host, RELAY_PORT), 60.0, DESCRIPTORS, cores, virtual)
+        setup = DataPlaneConfig("bench", node, host, Address(host, RELAY_PORT), 60.0, DESCRIPTORS, cores, virtual)
         credentials = CA.credentials(node)
-        output = self._directory / OUTPUT_NAME
-        self.process = launch(command(self._directory), environment(), Start(setup, credentials.pem), output)
+        output = self._directory / OUTPUT_FILE_NAME
+        self.process = launch_process(
+            build_command_line(self._directory), build_environment(), StartupState(setup, credentials.pem), output
+        )
         eventually("it serves its agent", (self._directory / SOCKET_NAME).exists)
 
     async def tell(self, routes: dict[PublishedAddress, Route], peers: list[tuple[NodeId, str, int]]) -> None:
-        with short_path(self._directory, SOCKET_NAME) as path:
+        with short_socket_path(self._directory, SOCKET_NAME) as path:
             reader, self.writer = await asyncio.open_unix_connection(path)
         self._said = asyncio.create_task(self._listen(reader))
-        write(self.writer, ControlKind.PEERS, peers)
-        write(self.writer, ControlKind.UPDATE, Update(Stamp(("bench", 0, ""), 1), True, True, routes).pack())
+        write_message(self.writer, ControlKind.PEERS, peers)
+        write_message(
+            self.writer, ControlKind.UPDATE, RoutingUpdate(StateVersion(("bench", 0, ""), 1), True, True, routes).pack()
+        )
         await self.writer.drain()
 
     async def _listen(self, reader: asyncio.StreamReader) -> None:
-        async for _ in read_all(reader):
+        async for _ in read_messages(reader):
             pass
 
     def resident_mb(self) -> float:
@@ -198,7 +217,9 @@ async def run(workspace: Workspace, rounds: int, seconds: int) -> list[Row]:
     published = zip((PUBLISHED, RELAYED), NODES, strict=True)
     try:
         await hosts[0].tell({PublishedAddress("", at.port): route(node) for at, node in published}, places)
-        await hosts[1].tell({HERE: Route(ServiceId(""), (RoutedEndpoint(there, TASK, BACKEND.port, BACKEND),))}, [])
+        await hosts[1].tell(
+            {LOCAL_TASKS_KEY: Route(ServiceId(""), (RoutedEndpoint(there, TASK, BACKEND.port, BACKEND),))}, []
+        )
         await hosts[2].tell({PublishedAddress("", BUSY.port): route(here)}, [])
         for at in (BACKEND, HAPROXY, PUBLISHED, RELAYED, BUSY):
             await asyncio.to_thread(eventually, f"{at} answers", partial(answers, at))

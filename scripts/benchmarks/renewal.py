@@ -20,9 +20,9 @@ from lab.cluster import Agent, ApiFailure, Cluster, cluster
 from lab.tasks import a_service, deploy, echoing, program
 from lab.workspace import traffic_processes
 from soaking.machines import give_clock, set_clock
-from swarmlet.cluster.pki.authority import DAY_S, LIFE_S, RENEW_AFTER_S
+from swarmlet.cluster.pki.authority import CERTIFICATE_LIFETIME_S, DAY_S, RENEW_AFTER_S
 
-SPAN_S = 3 * LIFE_S
+SPAN_S = 3 * CERTIFICATE_LIFETIME_S
 WEB_PORT, ECHO_PORT = 8080, 7000
 TICK_S, PATIENCE_S = 0.05, 30.0
 PAUSE_S_MIN, FAST_PAUSE_S = 0.1, 1000.0

@@ -15,10 +15,10 @@ from benchmarks.report import Row, finish, row
 from benchmarks.scheduler_loads import MIB, Load, mixed_load, nodes_of, plain_load, random_items, single_load
 from benchmarks.scheduler_replay import replay_rows
 from swarmlet.model.ids import ServiceId, TaskId
-from swarmlet.model.service.placement import Placement, Strategy
+from swarmlet.model.service.placement import Placement, PlacementStrategy
 from swarmlet.model.spec import Resources
 from swarmlet.workloads.scheduler import ClusterCapacity, NodeAccount, Placed, PlacementRequest
-from swarmlet.workloads.scheduler.preemption import Preemption, Resident
+from swarmlet.workloads.scheduler.preemption import Preemption, PreemptionCandidate
 
 TASKS = 10_000
 NODES = 1_000
@@ -32,7 +32,7 @@ DISPLACED_FOR = 20
 FULL_NODES = 100
 TASKS_PER_NODE = 20
 DISPLACING_MS_MAX = 50.0
-BINPACK = Placement(strategy=Strategy.BINPACK)
+BINPACK = Placement(strategy=PlacementStrategy.BINPACK)
 
 
 def main() -> int:
@@ -185,7 +185,10 @@ def _displacing() -> Callable[[], None]:
     lesser = PlacementRequest(ServiceId("lesser.x"), Resources(cpus=8 / TASKS_PER_NODE))
     important = PlacementRequest(ServiceId("important.x"), Resources(cpus=5 * 8 / TASKS_PER_NODE), priority=1)
     ledger = ClusterCapacity(nodes)
-    residents = {node.id: [Resident(TaskId(f"{node.id}-{n}"), lesser) for n in range(TASKS_PER_NODE)] for node in nodes}
+    residents = {
+        node.id: [PreemptionCandidate(TaskId(f"{node.id}-{n}"), lesser) for n in range(TASKS_PER_NODE)]
+        for node in nodes
+    }
     for node, there in residents.items():
         for each in there:
             ledger.assign(node, each.request)
@@ -193,7 +196,7 @@ def _displacing() -> Callable[[], None]:
 
     def displace() -> None:
         for _ in range(DISPLACED_FOR):
-            found = preemption.displace(important)
+            found = preemption.find_victims(important)
             assert found is not None and len(found.victims) == 5
             for victim in found.victims:
                 ledger.release(found.node, victim.request)

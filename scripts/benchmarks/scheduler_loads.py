@@ -5,7 +5,7 @@ from random import Random
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import Liveness
-from swarmlet.model.service.placement import Constraint, NodePreference, Placement, ServiceAffinity, Strategy
+from swarmlet.model.service.placement import Constraint, NodePreference, Placement, PlacementStrategy, ServiceAffinity
 from swarmlet.model.spec import Resources
 from swarmlet.workloads.scheduler import NodeAccount, PlacementRequest
 
@@ -79,7 +79,7 @@ def _placement(rng: Random, number: int) -> Placement:
             disk = NodePreference(constraint=Constraint(attribute="node.labels.disk", value="ssd"))
             return Placement(affinities=(others,), preferences=(disk,))
         case 5:
-            return Placement(strategy=Strategy.BINPACK, per_node_max=4)
+            return Placement(strategy=PlacementStrategy.BINPACK, per_node_max=4)
         case _:
             return Placement()
 

@@ -8,10 +8,10 @@ import itertools
 import re
 from collections.abc import Iterator
 
-from swarmlet.workloads.compose.marks import Mapping, Node, Scalar, Sequence
-from swarmlet.workloads.compose.reading import ComposeError
-from swarmlet.workloads.compose.tree.interpolation import Template, TemplateError, Variable, parse_template
-from swarmlet.workloads.compose.tree.source import Expansion, read_tree
+from swarmlet.workloads.compose.parse_context import ComposeError
+from swarmlet.workloads.compose.tree.interpolation import Template, TemplateError, VariableReference, parse_template
+from swarmlet.workloads.compose.tree.yaml_parser import YamlAliasExpander, parse_yaml_tree
+from swarmlet.workloads.compose.yaml_nodes import Mapping, Node, Scalar, Sequence
 
 ANYTHING = "1"
 ADDRESS = "192.0.2.1"
@@ -38,7 +38,7 @@ _BY_KEY = (
 def invented(text: str) -> dict[str, str]:
     """By name; nothing where the text is no YAML, which is then what it is refused for."""
     try:
-        tree = Expansion().file(read_tree(text, ""))
+        tree = YamlAliasExpander().expand(parse_yaml_tree(text, ""))
     except ComposeError:
         return {}
     free_ports = itertools.count(_FIRST_PORT)
@@ -46,7 +46,7 @@ def invented(text: str) -> dict[str, str]:
     for scalar in _scalars(tree):
         before = ""
         for part in _template(scalar):
-            if isinstance(part, Variable):
+            if isinstance(part, VariableReference):
                 value = _value(scalar, before, free_ports)
                 for name in _names((part,)):
                     if found.get(name, ANYTHING) == ANYTHING:
@@ -58,7 +58,7 @@ def invented(text: str) -> dict[str, str]:
 def _names(template: Template) -> Iterator[str]:
     """In nested parts too."""
     for part in template:
-        if isinstance(part, Variable):
+        if isinstance(part, VariableReference):
             yield part.name
             yield from _names(part.operand)
 

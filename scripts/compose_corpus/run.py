@@ -22,8 +22,8 @@ from msgspec import Struct
 from compose_corpus.invented import invented
 from swarmlet.cli.compose_files import UnreadableFile, read_compose_files
 from swarmlet.workloads.compose import ComposeError, ComposeSource, RecordedLookups, check_stack
-from swarmlet.workloads.compose.marks import Place
 from swarmlet.workloads.compose.service.mounts import HOME_VARIABLE
+from swarmlet.workloads.compose.yaml_nodes import SourceLocation
 
 NAMED = re.compile(r"(docker-)?compose[^/]*\.ya?ml|[^/]*docker-compose\.ya?ml", re.IGNORECASE)
 HAS_SERVICES = re.compile(r"^services:", re.MULTILINE)
@@ -52,7 +52,7 @@ def main() -> int:
     if options.beside and not _reads_compose(options.beside):
         print(f"compose-corpus: '{options.beside}' takes no file at all: is it installed?", file=sys.stderr)
         return 2
-    paths = [path for folder in options.folders for path in found_below(folder, options.all)]
+    paths = [path for folder in options.find_directories for path in found_below(folder, options.all)]
     verdicts = [check(path) for path in paths]
     incomplete = sum(verdict.is_incomplete for verdict in verdicts)
     judged = [verdict for verdict in verdicts if not verdict.is_incomplete]
@@ -82,7 +82,9 @@ def check(path: Path) -> Verdict:
     try:
         stack, found = read_compose_files([path], environment={HOME_VARIABLE: str(Path.home())})
     except (ComposeError, UnreadableFile) as error:
-        problem = error if isinstance(error, ComposeError) else ComposeError(Place(str(path), 1, 1), "", str(error))
+        problem = (
+            error if isinstance(error, ComposeError) else ComposeError(SourceLocation(str(path), 1, 1), "", str(error))
+        )
         return Verdict(path, (problem,), {})
     variables = invented(found.sources[0].text)
     for text in found.files.values():

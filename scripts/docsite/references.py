@@ -15,9 +15,9 @@ from swarmlet.api.openapi import openapi_document
 from swarmlet.api.server import RESOURCES
 from swarmlet.cli.main import app
 from swarmlet.node.config.example import choices_sentence
-from swarmlet.node.config.reading import descriptions_of, section_of
+from swarmlet.node.config.loader import field_descriptions, section_model
 from swarmlet.node.config.settings import DERIVED, Config
-from swarmlet.node.config.values import toml_text
+from swarmlet.node.config.values import format_toml_value
 
 Json = dict[str, Any]
 
@@ -90,26 +90,26 @@ def _parameter(parameter: Any) -> tuple[str, str, str]:
 
 
 def _section(model: type[BaseModel], path: list[str]) -> Iterator[str]:
-    descriptions = descriptions_of(model)
+    descriptions = field_descriptions(model)
     yield f"## {'.'.join(path) or 'Top-level keys'}\n"
     if path:
         yield _escape(" ".join((model.__doc__ or "").split())) + "\n"
     rows = []
     for name, field in model.model_fields.items():
-        if section_of(field) and name not in descriptions:
+        if section_model(field) and name not in descriptions:
             continue
         text = _escape(descriptions.get(name, "") + choices_sentence(field))
         if field.examples:
-            text += f" Example: `{toml_text(field.examples[0])}`"
+            text += f" Example: `{format_toml_value(field.examples[0])}`"
         if field.is_required():
             default = "required"
         else:
             value = field.get_default(call_default_factory=True)
-            default = "" if value in (None, DERIVED) else f"`{toml_text(value)}`"
+            default = "" if value in (None, DERIVED) else f"`{format_toml_value(value)}`"
         rows.append((f"`{name}`", default, text))
     yield from _table(("key", "default", "description"), rows)
     for name, field in model.model_fields.items():
-        if section := section_of(field):
+        if section := section_model(field):
             yield from _section(section, [*path, name])
 
 

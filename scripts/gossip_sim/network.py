@@ -15,20 +15,20 @@ from msgspec import Struct, field
 
 from swarmlet.cluster.gossip.core.codec import encode_exchange
 from swarmlet.cluster.gossip.core.events import (
+    AddressChanged,
     Conflict,
     DatagramReceived,
     Effect,
     Event,
     Exchange,
-    ExchangeAnswered,
     ExchangeFailed,
     ExchangeReply,
     ExchangeRequested,
+    ExchangeResponseReceived,
     GossipTick,
-    Incompatible,
+    IncompatiblePeer,
     Join,
     LivenessChanged,
-    Moved,
     PortUnreachable,
     ProbeStream,
     RecordChanged,
@@ -38,7 +38,7 @@ from swarmlet.cluster.gossip.core.events import (
     StreamProbed,
 )
 from swarmlet.cluster.gossip.core.gossip import Gossip
-from swarmlet.cluster.gossip.core.messages import SUPPORTED, ExchangeState, Member, MemberClaim, VersionRange
+from swarmlet.cluster.gossip.core.messages import SUPPORTED_VERSIONS, ExchangeState, Member, MemberClaim, VersionRange
 from swarmlet.cluster.gossip.core.settings import GossipSettings
 from swarmlet.cluster.transport.sockets import TCP_PROBES
 from swarmlet.model.ids import NodeId
@@ -68,7 +68,7 @@ class SimNode(Struct, eq=False):
     inbox: deque[Event] = field(default_factory=deque)
     held: deque[SendDatagram] = field(default_factory=deque)
     changes: list[tuple[float, Member]] = field(default_factory=list)
-    reports: list[Conflict | Incompatible] = field(default_factory=list)
+    reports: list[Conflict | IncompatiblePeer] = field(default_factory=list)
     records: dict[tuple[NodeId, str], bytes] = field(default_factory=dict)
     records_at: dict[tuple[NodeId, str], float] = field(default_factory=dict)
     sent_datagrams: int = 0
@@ -104,7 +104,7 @@ class GossipNetwork:
 
     # The cluster
 
-    def start(self, *names: str, join: str | None = None, versions: VersionRange = SUPPORTED) -> None:
+    def start(self, *names: str, join: str | None = None, versions: VersionRange = SUPPORTED_VERSIONS) -> None:
         for name in names:
             address = Address(
                 f"10.{len(self.nodes) // 62500}.{len(self.nodes) // 250 % 250}.{len(self.nodes) % 250 + 1}", 8421
@@ -130,7 +130,7 @@ class GossipNetwork:
         )
         for node in self.nodes.values():
             payload = encode_exchange(ExchangeState(NodeId("id-nobody"), False, claims), CLUSTER)
-            self._step(node, ExchangeAnswered(payload))
+            self._step(node, ExchangeResponseReceived(payload))
         self.run(5.0)
         assert self.agree()
         return names
@@ -139,18 +139,18 @@ class GossipNetwork:
         old = self.nodes[name]
         self._by_address.pop(old.address, None)
         old.running = False
-        self._boot(name, address or old.address, old.starts + 1, join, SUPPORTED)
+        self._boot(name, address or old.address, old.starts + 1, join, SUPPORTED_VERSIONS)
 
     def move(self, name: str, address: Address) -> None:
         """Its host gets another address while its agent runs on."""
         node = self.nodes[name]
         del self._by_address[node.address]
         node.address, self._by_address[address] = address, node
-        self._step(node, Moved(address))
+        self._step(node, AddressChanged(address))
 
     def twin(self, name: str, of: str, address: Address, join: str) -> None:
         """A second agent with another's node id, as from a copied data directory."""
-        self._boot(name, address, self.nodes[of].starts + 1, join, SUPPORTED, NodeId(f"id-{of}"))
+        self._boot(name, address, self.nodes[of].starts + 1, join, SUPPORTED_VERSIONS, NodeId(f"id-{of}"))
 
     def crash(self, *names: str, refuse: bool = False) -> None:
         for name in names:
@@ -327,7 +327,7 @@ class GossipNetwork:
                 node.changes.append((self.now, member))
             case RecordChanged(node_id, key, value):
                 self._record(node, node_id, key, value)
-            case Conflict() | Incompatible():
+            case Conflict() | IncompatiblePeer():
                 node.reports.append(effect)
             case _:
                 pass
@@ -384,7 +384,7 @@ class GossipNetwork:
             if not peer.running:
                 if peer.refuses:
                     outcome, at = StreamOutcome.REFUSED, self._arrival()
-            elif probe.asks_agent and peer.node_id == probe.node_id and answers_at < gives_up_at:
+            elif probe.ping_agent and peer.node_id == probe.node_id and answers_at < gives_up_at:
                 outcome, at = StreamOutcome.ANSWERED, answers_at
         if outcome is StreamOutcome.SILENT and peer is not None and peer.running and self._takes_connection(node, peer):
             outcome = StreamOutcome.ACCEPTED
@@ -402,7 +402,7 @@ class GossipNetwork:
         effects = self._step(peer, ExchangeRequested(payload))
         (reply,) = [effect for effect in effects if isinstance(effect, ExchangeReply)]
         peer.stream_bytes += len(reply.payload)
-        self._at(self._arrival(), lambda: self._answered(node, ExchangeAnswered(reply.payload)))
+        self._at(self._arrival(), lambda: self._answered(node, ExchangeResponseReceived(reply.payload)))
 
     def _answered(self, node: SimNode, event: Event) -> None:
         if node.running and self.now >= node.stalled_until:

@@ -10,7 +10,7 @@ from random import Random
 from msgspec import Struct
 
 from gossip_sim.network import CLUSTER, GossipNetwork
-from swarmlet.cluster.gossip.core.codec import _news, decode_packet
+from swarmlet.cluster.gossip.core.codec import _decode_broadcast, decode_packet
 from swarmlet.cluster.gossip.core.events import DatagramReceived, Event
 from swarmlet.cluster.gossip.core.gossip import Gossip
 
@@ -52,7 +52,7 @@ def _replayed(network: GossipNetwork, since: float) -> Throughput:
     node = network.nodes["n1"]
     core = Gossip(node.identity, CLUSTER, network.settings, Random(node.seed), network.recording[0][1])
     # What the other simulated nodes decoded is not this one's.
-    _news.cache_clear()
+    _decode_broadcast.cache_clear()
     quiet = [(event, now) for event, now in network.recording if now < since]
     busy: list[tuple[Event, float]] = network.recording[len(quiet) :]
     for event, now in quiet:

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from lab.workspace import run
-from swarmlet.node.runtime.podman.docker_names import enter_network
+from swarmlet.node.runtime.podman.docker_dns import enter_network_namespace
 
 BRIDGE = "sw-tasks"
 
@@ -48,8 +48,8 @@ def inside(number: int) -> list[str]:
 def within(namespace: str) -> Iterator[None]:
     """Takes this thread into the network of that file, and back. A socket stays in the network where it was made."""
     with open("/proc/thread-self/ns/net", "rb") as own, open(namespace, "rb") as other:
-        enter_network(other.fileno())
+        enter_network_namespace(other.fileno())
         try:
             yield
         finally:
-            enter_network(own.fileno())
+            enter_network_namespace(own.fileno())

@@ -24,7 +24,7 @@ class LabCa:
     def key(self, node: NodeId, directory: Path | None = None) -> NodeKey:
         """Return the node's key. A new key is kept in `directory`, if one is given."""
         if node not in self._keys:
-            self._keys[node] = NodeKey.load_or_make(directory) if directory else NodeKey.generate()
+            self._keys[node] = NodeKey.load_or_create(directory) if directory else NodeKey.generate()
         return self._keys[node]
 
     def identity(self, node: NodeId, name: str = "") -> NodeIdentity:

@@ -20,8 +20,8 @@ from lab.hosts import Host, NamespaceHost, make_hosts
 from lab.release import PRESENT
 from lab.workers import DEADLINE_FACTOR, STALL_TOLERATED_S
 from lab.workspace import Workspace, end_process, run, start_time
-from swarmlet.cluster.identity.founding import found_cluster
-from swarmlet.cluster.pki.join_tokens import TokenTerms
+from swarmlet.cluster.identity.bootstrap import bootstrap_cluster
+from swarmlet.cluster.pki.join_tokens import JoinTokenOptions
 from swarmlet.model.identity import NodeRole
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -210,8 +210,8 @@ class Cluster:
         if not self._is_founded:
             self._is_founded = True
             first, *others = self.agents
-            terms = [TokenTerms(role, TOKENS_VALID_S, 1) for role in self._roles[1:]]
-            tokens = found_cluster(first.data_directory, "swarmlet", first.name, terms)
+            terms = [JoinTokenOptions(role, TOKENS_VALID_S, 1) for role in self._roles[1:]]
+            tokens = bootstrap_cluster(first.data_directory, "swarmlet", first.name, terms)
             for agent, token in zip(others, tokens, strict=True):
                 agent.join_token = token
 

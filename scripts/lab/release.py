@@ -55,8 +55,8 @@ def at_next_level(directory: Path) -> Release:
         assert text.count(old) == 1, f"{copy} has changed: adapt this patch"
         copy.write_text(text.replace(old, new))
 
-    level, table = versions.LEVEL + 1, "ADDED: Mapping[str, Added] = {"
-    patch(versions, f"\nLEVEL: Final = {versions.LEVEL}\n", f"\nLEVEL: Final = {level}\n")
+    level, table = versions.SUPPORTED_LEVEL + 1, "ADDED: Mapping[str, Added] = {"
+    patch(versions, f"\nLEVEL: Final = {versions.SUPPORTED_LEVEL}\n", f"\nLEVEL: Final = {level}\n")
     patch(versions, table, f'{table}"ServiceSpec.greeting": Added({level}, "a greeting"),')
     patch(ServiceSpec, "class ServiceSpec(Frozen):\n", 'class ServiceSpec(Frozen):\n    greeting: str = ""\n')
     built = ".built(\n            ServiceSpec,"

@@ -10,11 +10,11 @@ from pathlib import Path
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from lab.cluster import Agent, Cluster
-from swarmlet.cluster.pki.authority import ClusterCa, read_node
+from swarmlet.cluster.pki.authority import ClusterCa, parse_node_certificate
 from swarmlet.cluster.pki.node_key import NodeKey
-from swarmlet.cluster.pki.peer_tls import PeerContexts
-from swarmlet.cluster.pki.trust_file import load_trust
-from swarmlet.cluster.raft.storage.progress import Lineage, Mark, mark_path
+from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
+from swarmlet.cluster.pki.trust_file import load_trust_bundle
+from swarmlet.cluster.raft.storage.progress import Lineage, ProgressFile, progress_file_path
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import Address, NodeId, TaskId
@@ -41,11 +41,11 @@ async def hold_relay(thief: PeerNetwork, node: NodeId, task: str, port: int) -> 
 
 
 def id_of(agent: Agent) -> NodeId:
-    return read_node(load_trust(agent.data_directory).certificate).node
+    return parse_node_certificate(load_trust_bundle(agent.data_directory).certificate).node
 
 
 def lineage_of(agent: Agent) -> Lineage:
-    with closing(Mark(mark_path(agent.data_directory / "raft.db"))) as mark:
+    with closing(ProgressFile(progress_file_path(agent.data_directory / "raft.db"))) as mark:
         progress = mark.read()
     assert progress is not None, "it has a log"
     return progress.lineage
@@ -55,16 +55,16 @@ def counted(agent: Agent, event: str) -> float:
     return sum(map(float, re.findall(rf'^swarmlet_events_total.*name="{event}".* (\S+)$', agent.get("/metrics"), re.M)))
 
 
-def keys_of(agent: Agent) -> PeerContexts:
+def keys_of(agent: Agent) -> PeerTlsContexts:
     return credentials_in(agent.data_directory)
 
 
-def credentials_in(data_dir: Path) -> PeerContexts:
-    trust = load_trust(data_dir)
-    return _contexts(trust.certificate, NodeKey.load_or_make(data_dir), "".join(trust.roots))
+def credentials_in(data_dir: Path) -> PeerTlsContexts:
+    trust = load_trust_bundle(data_dir)
+    return _contexts(trust.certificate, NodeKey.load_or_create(data_dir), "".join(trust.roots))
 
 
-def certified(ca: ClusterCa, node: NodeId, key: NodeKey) -> PeerContexts:
+def certified(ca: ClusterCa, node: NodeId, key: NodeKey) -> PeerTlsContexts:
     """As a voter, by whoever has the CA's key."""
     identity = NodeIdentity(node=node, name=node, role=NodeRole.VOTER, keys=key.public)
     return _contexts(ca.sign_node(identity, time.time()), key, ca.certificate)
@@ -78,6 +78,6 @@ async def posing_as(victim: Agent, made: Cluster, port: int = AGENT_PORT) -> Asy
         yield network
 
 
-def _contexts(chain: str, key: NodeKey, roots: str) -> PeerContexts:
+def _contexts(chain: str, key: NodeKey, roots: str) -> PeerTlsContexts:
     private = key.signing.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    return PeerContexts(chain.encode() + private, roots.encode())
+    return PeerTlsContexts(chain.encode() + private, roots.encode())

@@ -15,7 +15,7 @@ from lab.cluster import Agent, Cluster, ask
 from lab.hosts import NamespaceHost
 from lab.workspace import run, traffic_processes
 from soaking.workload import STACK
-from swarmlet.network.dataplane.launch import OUTPUT_NAME
+from swarmlet.network.dataplane.launch import OUTPUT_FILE_NAME
 
 TASK_LABEL = "io.swarmlet.task"
 TCP_ESTABLISHED = "01"
@@ -130,7 +130,9 @@ def traffic_crashes(cluster: Cluster) -> list[str]:
     """Another process has the ports within a second, so nothing else shows them. One that is killed says nothing."""
     found = []
     for agent in cluster.agents:
-        for output in (each for at in ("", "traffic/") for each in agent.data_directory.glob(f"{at}{OUTPUT_NAME}*")):
+        for output in (
+            each for at in ("", "traffic/") for each in agent.data_directory.glob(f"{at}{OUTPUT_FILE_NAME}*")
+        ):
             with suppress(FileNotFoundError):  # the next process has just put it aside
                 if said := output.read_text(errors="replace"):
                     found.append(f"{agent.name}: {said}")

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
-_ONE_AT_A_TIME = threading.Lock()
+_WRITE_LOCK = threading.Lock()
 """The temporary file has a fixed name, so that crashes leave at most one behind. Writers must therefore take turns."""
 
 
@@ -20,12 +20,12 @@ def write_atomically(path: Path, content: bytes) -> None:
 
     Raises `OSError`.
     """
-    with _ONE_AT_A_TIME, replacing(path, path.with_name(path.name + ".new")) as file:
+    with _WRITE_LOCK, open_atomic_replacement(path, path.with_name(path.name + ".new")) as file:
         file.write(content)
 
 
 @contextmanager
-def replacing(path: Path, beside: Path) -> Iterator[BinaryIO]:
+def open_atomic_replacement(path: Path, beside: Path) -> Iterator[BinaryIO]:
     """Open a temporary file (mode 0600) at `beside`, and rename it to `path` if the block succeeds."""
     beside.unlink(missing_ok=True)
     try:

@@ -7,15 +7,15 @@ DOUBLINGS_MAX = 64
 
 
 class Backoff(Struct, frozen=True):
-    """A retry delay that starts at `first_s` and doubles up to `longest_s`."""
+    """A retry delay that starts at `initial_s` and doubles up to `max_s`."""
 
-    first_s: float
-    longest_s: float
+    initial_s: float
+    max_s: float
 
     def __post_init__(self) -> None:
-        assert 0 <= self.first_s <= self.longest_s
+        assert 0 <= self.initial_s <= self.max_s
 
     def delay_s(self, failures: int) -> float:
         """Return the delay after a number of consecutive failures (at least 1)."""
         assert failures >= 1
-        return min(self.first_s * 2.0 ** min(failures - 1, DOUBLINGS_MAX), self.longest_s)
+        return min(self.initial_s * 2.0 ** min(failures - 1, DOUBLINGS_MAX), self.max_s)

@@ -24,7 +24,7 @@ class Channel(Protocol):
         """Wait for the next message."""
 
 
-async def alongside(main: Coroutine[Any, Any, T], *others: Coroutine[Any, Any, object]) -> T:
+async def run_with_background(main: Coroutine[Any, Any, T], *others: Coroutine[Any, Any, object]) -> T:
     """Run `main` with background coroutines, cancel them when it finishes, and return its result.
 
     The first failure of any of them is raised directly, not in an exception group.

@@ -19,32 +19,32 @@ API_PART, API_MAX = 0.10, 1_024
 PEERS_PART, PEERS_MAX = 0.15, 4_096
 RELAYS_PART, RELAYS_MAX = 0.25, 8_192
 DATAGRAMS_PART, DATAGRAMS_MAX = 0.05, 4_096
-STRANGERS_PART, STRANGERS_MAX = 0.05, 256
+UNAUTHENTICATED_PART, UNAUTHENTICATED_MAX = 0.05, 256
 """Fractions of what remains after the control plane's share. Published ports get the remainder."""
 FIRST_COME_PART = 0.75
 """The fraction of a shared quota that is first come, first served."""
-TOLD_FOR_S = 30.0
+WARNING_DURATION_S = 30.0
 """How long `status` reports a refused connection."""
 BUFFERED_BYTES = 64 << 20
 BUFFER_BYTES_MAX, BUFFER_BYTES_MIN = 256 << 10, 16 << 10
 
 
-class Grant:
+class DescriptorReservation:
     """A reference-counted reservation of file descriptors for one client."""
 
     __slots__ = ("_account", "_descriptors", "_holders")
 
-    def __init__(self, account: "Account", descriptors: int) -> None:
+    def __init__(self, account: "DescriptorQuota", descriptors: int) -> None:
         self._account = account
         self._descriptors = descriptors
         self._holders = 1
 
-    def hold(self) -> "Grant":
+    def hold(self) -> "DescriptorReservation":
         """Increment the reference count and return self."""
         self._holders += 1
         return self
 
-    def pay_from(self, account: "Account", now: float) -> bool:
+    def transfer_to(self, account: "DescriptorQuota", now: float) -> bool:
         """Move the reservation to another quota. Return False and change nothing if that quota is exhausted."""
         if account is not self._account:
             if account.take(self._descriptors, now) is None:
@@ -53,7 +53,7 @@ class Grant:
             self._account = account
         return True
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """Decrement the reference count, and free the descriptors when it reaches zero."""
         assert self._holders > 0, "let go more often than held"
         self._holders -= 1
@@ -61,7 +61,7 @@ class Grant:
             self._account.used -= self._descriptors
 
 
-class Account:
+class DescriptorQuota:
     """A file descriptor quota for one kind of client."""
 
     def __init__(self, clients: str, limit: int) -> None:
@@ -72,31 +72,31 @@ class Account:
         self.refused = 0
         self._refused_at = float("-inf")
 
-    def take(self, descriptors: int, now: float, held: int = 0, sharers: int = 1) -> Grant | None:
+    def take(self, descriptors: int, now: float, held: int = 0, sharers: int = 1) -> DescriptorReservation | None:
         """Reserve descriptors, or count a refusal and return None if the quota is exhausted.
 
         In a shared quota, `held` is what the requester already has and `sharers` is the number of users.
         """
-        if not self.has_room(descriptors, held, sharers):
-            self.refuse(now)
+        if not self.has_capacity(descriptors, held, sharers):
+            self.record_refusal(now)
             return None
         self.used += descriptors
-        return Grant(self, descriptors)
+        return DescriptorReservation(self, descriptors)
 
-    def has_room(self, descriptors: int, held: int = 0, sharers: int = 1) -> bool:
+    def has_capacity(self, descriptors: int, held: int = 0, sharers: int = 1) -> bool:
         """Return whether a reservation fits within the limit and the requester's fair share."""
         used = self.used + descriptors
         is_fair = used <= self.limit * FIRST_COME_PART or held + descriptors <= self.limit / sharers
         return used <= self.limit and is_fair
 
-    def refuse(self, now: float) -> None:
+    def record_refusal(self, now: float) -> None:
         """Count a refused connection."""
         self.refused += 1
         self._refused_at = now
 
-    def problem(self, now: float) -> str | None:
+    def refusal_warning(self, now: float) -> str | None:
         """Return a warning for `status` if a connection was refused recently."""
-        if now - self._refused_at > TOLD_FOR_S:
+        if now - self._refused_at > WARNING_DURATION_S:
             return None
         return (
             f"{self._clients}: {self.refused} connections were refused so far, the last one just now: "
@@ -107,20 +107,20 @@ class Account:
 class ConnectionBudget(Struct, frozen=True):
     """The file descriptor quotas for all kinds of incoming connections."""
 
-    api: Account
-    published: Account
+    api: DescriptorQuota
+    published: DescriptorQuota
     """Listeners and clients of published ports."""
-    peers: Account
+    peers: DescriptorQuota
     """Incoming connections from peers: gossip, Raft and API requests."""
-    relays: Account
+    relays: DescriptorQuota
     """Clients relayed from other nodes to local tasks: the incoming connection and the one to the task."""
-    datagrams: Account
+    datagrams: DescriptorQuota
     """Like `relays`, but for UDP, where one sender can create a flow per source port."""
-    strangers: Account
+    strangers: DescriptorQuota
     """Connections to the peer port that have not authenticated yet."""
 
     @classmethod
-    def of(cls, descriptors: int) -> "ConnectionBudget":
+    def from_descriptor_limit(cls, descriptors: int) -> "ConnectionBudget":
         """Divide the process's descriptor limit (RLIMIT_NOFILE) into quotas."""
         total = min(descriptors, DESCRIPTORS_USED_MAX)
         outside = total - min(int(total * CONTROL_PART), CONTROL_MAX)
@@ -128,22 +128,22 @@ class ConnectionBudget(Struct, frozen=True):
         peers = min(int(outside * PEERS_PART), PEERS_MAX)
         relays = min(int(outside * RELAYS_PART), RELAYS_MAX)
         datagrams = min(int(outside * DATAGRAMS_PART), DATAGRAMS_MAX)
-        strangers = min(int(outside * STRANGERS_PART), STRANGERS_MAX)
+        strangers = min(int(outside * UNAUTHENTICATED_PART), UNAUTHENTICATED_MAX)
         return cls(
-            api=Account("API", api),
-            published=Account("published ports", outside - api - peers - relays - datagrams - strangers),
-            peers=Account("peers", peers),
-            relays=Account("clients that other nodes relay here", relays),
-            datagrams=Account("clients of UDP ports that other nodes relay here", datagrams),
-            strangers=Account("strangers at the peers' port", strangers),
+            api=DescriptorQuota("API", api),
+            published=DescriptorQuota("published ports", outside - api - peers - relays - datagrams - strangers),
+            peers=DescriptorQuota("peers", peers),
+            relays=DescriptorQuota("clients that other nodes relay here", relays),
+            datagrams=DescriptorQuota("clients of UDP ports that other nodes relay here", datagrams),
+            strangers=DescriptorQuota("strangers at the peers' port", strangers),
         )
 
     def problems(self, now: float) -> list[str]:
         """Return warnings about recent refusals. Refused unauthenticated connections are harmless and omitted."""
         accounts = (self.api, self.published, self.peers, self.relays, self.datagrams)
-        return [problem for account in accounts if (problem := account.problem(now)) is not None]
+        return [problem for account in accounts if (problem := account.refusal_warning(now)) is not None]
 
 
-def buffer_bytes(connections: int) -> int:
+def compute_buffer_limit(connections: int) -> int:
     """Return the write buffer limit for a new connection, given the number already open."""
     return max(BUFFER_BYTES_MIN, min(BUFFER_BYTES_MAX, BUFFERED_BYTES // (connections + 1)))

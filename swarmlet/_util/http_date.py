@@ -7,9 +7,9 @@ from functools import lru_cache
 
 def http_date() -> bytes:
     """Return the current time formatted for the HTTP `Date` header."""
-    return _of_second(int(time.time()))
+    return _format_second(int(time.time()))
 
 
 @lru_cache(maxsize=1)
-def _of_second(second: int) -> bytes:
+def _format_second(second: int) -> bytes:
     return formatdate(second, usegmt=True).encode()

@@ -11,17 +11,17 @@ from functools import lru_cache
 
 import aiohttp
 
-from swarmlet.errors import SwarmletError, one_line
+from swarmlet.errors import SwarmletError, escape_unprintable
 
-ANSWER_WITHIN_S = 5.0
-ANSWER_BYTES_MAX = 256 * 1024
+RESPONSE_TIMEOUT_S = 5.0
+RESPONSE_BYTES_MAX = 256 * 1024
 
 
 class HttpsFailed(SwarmletError):
     """A request to an external server failed."""
 
     def __init__(self, url: str, cause: str) -> None:
-        super().__init__(one_line(f"{url}: {cause}"))
+        super().__init__(escape_unprintable(f"{url}: {cause}"))
         self.cause = cause
 
 
@@ -40,16 +40,18 @@ async def https_request(
     if not url.startswith("https://") and not or_plain:
         raise HttpsFailed(url, "it must begin with https://")
     try:
-        trusted = await asyncio.to_thread(trusting, ca) if ca else True  # True: aiohttp's default context
+        trusted = (
+            await asyncio.to_thread(create_tls_client_context, ca) if ca else True
+        )  # True: aiohttp's default context
         method, body = "GET" if content is None else "POST", bytearray()
         async with (
-            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(ANSWER_WITHIN_S), trust_env=True) as session,
+            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(RESPONSE_TIMEOUT_S), trust_env=True) as session,
             session.request(method, url, data=content, headers=headers, ssl=trusted, allow_redirects=False) as response,
         ):
             async for part in response.content.iter_any():
                 body += part
-                if len(body) > ANSWER_BYTES_MAX:
-                    raise HttpsFailed(url, f"its answer is longer than {ANSWER_BYTES_MAX} bytes")
+                if len(body) > RESPONSE_BYTES_MAX:
+                    raise HttpsFailed(url, f"its answer is longer than {RESPONSE_BYTES_MAX} bytes")
             return response.status, bytes(body)
     except aiohttp.ClientConnectorCertificateError as error:
         cause = getattr(error.certificate_error, "verify_message", error.certificate_error)
@@ -59,11 +61,11 @@ async def https_request(
     except aiohttp.ClientConnectorError as error:
         raise HttpsFailed(url, f"it can't be reached ({error.strerror or type(error.os_error).__name__})") from error
     except (aiohttp.ClientError, OSError, ValueError) as error:
-        raise HttpsFailed(url, str(error) or f"no answer within {ANSWER_WITHIN_S:.0f} s") from error
+        raise HttpsFailed(url, str(error) or f"no answer within {RESPONSE_TIMEOUT_S:.0f} s") from error
 
 
 @lru_cache(4)
-def trusting(ca: str) -> ssl.SSLContext:
+def create_tls_client_context(ca: str) -> ssl.SSLContext:
     """Return a cached TLS client context that trusts the given PEM certificates."""
     # CA bundles may have non-ASCII comments, which `ssl` rejects.
     return ssl.create_default_context(cadata=ca.encode("ascii", "replace").decode() or None)

@@ -19,24 +19,24 @@ SWITCH_INTERVAL_S = 0.0005
 The log sync thread needs the GIL briefly between SQLite calls. With the default of 5 ms, a busy event loop delays every
 write by several intervals.
 """
-COLLECT_AFTER = 10_000
+GC_THRESHOLD = 10_000
 """Generation 0 garbage collection threshold, raised from 700.
 
 Most allocations are either freed by reference counting or long-lived, so frequent collections find nothing.
 """
-TRIM_EVERY_S = 10.0
+TRIM_INTERVAL_S = 10.0
 STANDARD_ERROR = 2
 PR_SET_DUMPABLE = 4
 
 
-def tune() -> None:
+def tune_interpreter() -> None:
     """Tune the GIL and garbage collector. Call this at startup, before any threads or event loop.
 
     Objects loaded so far are frozen: they live as long as the agent, and scanning them would take 0.05 s.
     """
     faulthandler.enable(STANDARD_ERROR)  # show a Python traceback if a C library crashes the process
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    gc.set_threshold(COLLECT_AFTER, *gc.get_threshold()[1:])
+    gc.set_threshold(GC_THRESHOLD, *gc.get_threshold()[1:])
     gc.freeze()
 
 
@@ -70,18 +70,18 @@ def raise_descriptor_limit() -> int:
     return allowed
 
 
-def settle() -> None:
+def freeze_gc() -> None:
     """Exclude all existing objects from garbage collection. Call this once the state is loaded."""
     gc.freeze()
 
 
-def unsettle() -> None:
+def unfreeze_gc() -> None:
     """Unfreeze and collect the previous agent's objects before starting another agent in this process."""
     gc.unfreeze()
     gc.collect()
 
 
-async def give_memory_back() -> None:
+async def trim_heap_periodically() -> None:
     """Periodically return freed heap memory to the OS with malloc_trim(3).
 
     Otherwise glibc keeps the process at its peak size. Returns immediately with other C libraries.
@@ -89,4 +89,4 @@ async def give_memory_back() -> None:
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     while trim is not None:
         await asyncio.to_thread(trim, 0)
-        await asyncio.sleep(TRIM_EVERY_S)
+        await asyncio.sleep(TRIM_INTERVAL_S)

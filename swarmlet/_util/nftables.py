@@ -23,11 +23,11 @@ FD_SETSIZE = 1024
 PROGRAM_TIMEOUT_S = 30.0
 WITH_HANDLES, TERSE = 1 << 3, 1 << 11
 """NFT_CTX_OUTPUT_HANDLE and _TERSE: libnftables(3)"""
-_IN_THE_LIBRARY = Lock()
+_LIBRARY_LOCK = Lock()
 """All library contexts share one interface cache, which each command frees."""
 
 
-class CannotProgram(SwarmletError):
+class NftablesError(SwarmletError):
     """An nftables command failed. The message comes from nftables."""
 
 
@@ -35,32 +35,32 @@ class Nftables:
     """A blocking, thread-safe nftables client that runs `nft` in the calling thread's network namespace."""
 
     def __init__(self) -> None:
-        self.one_at_a_time = RLock()
+        self.lock = RLock()
 
     def run(self, commands: str) -> str:
         """Run commands as one transaction and return the output.
 
-        Raises `CannotProgram`, also for missing privileges.
+        Raises `NftablesError`, also for missing privileges.
         """
-        with self.one_at_a_time:
+        with self.lock:
             return _run_program("--file", "-", commands=commands)
 
-    def outline(self, table: str) -> str:
+    def list_table(self, table: str) -> str:
         """List a table without set elements. The output includes handles, so a recreated table looks different.
 
-        Raises `CannotProgram`.
+        Raises `NftablesError`.
         """
         return _run_program("--terse", "--handle", f"list table {table}")
 
-    def ruleset(self) -> str:
+    def list_ruleset(self) -> str:
         """List the whole ruleset without the elements of named sets.
 
-        A long block list would take seconds to read, and every change restarts the listing. Raises `CannotProgram`.
+        A long block list would take seconds to read, and every change restarts the listing. Raises `NftablesError`.
         """
         return _run_program("--terse", "list", "ruleset")
 
 
-class _ByLibrary(Nftables):
+class _LibraryNftables(Nftables):
     def __init__(self, library: ctypes.CDLL) -> None:
         super().__init__()
         self._library = library
@@ -72,14 +72,14 @@ class _ByLibrary(Nftables):
         library.nft_ctx_buffer_error(self._context)
 
     def run(self, commands: str) -> str:
-        with self.one_at_a_time, _IN_THE_LIBRARY:
+        with self.lock, _LIBRARY_LOCK:
             status = self._library.nft_run_cmd_from_buffer(self._context, commands.encode())
             output = self._library.nft_ctx_get_output_buffer(self._context)
             problem = self._library.nft_ctx_get_error_buffer(self._context)
         return _outcome(status, output, problem)
 
-    def outline(self, table: str) -> str:
-        with self.one_at_a_time:
+    def list_table(self, table: str) -> str:
+        with self.lock:
             self._library.nft_ctx_output_set_flags(self._context, WITH_HANDLES | TERSE)
             try:
                 return self.run(f"list table {table}")
@@ -87,7 +87,7 @@ class _ByLibrary(Nftables):
                 self._library.nft_ctx_output_set_flags(self._context, 0)
 
 
-def quickest_nftables() -> Nftables:
+def open_nftables() -> Nftables:
     """Return a libnftables client if that is safe, otherwise one that runs `nft`.
 
     Call this before the process accepts connections, and keep the result.
@@ -97,24 +97,24 @@ def quickest_nftables() -> Nftables:
         with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as probe:
             next_descriptor = probe.fileno()
         if next_descriptor < FD_SETSIZE:
-            return _ByLibrary(library)
+            return _LibraryNftables(library)
     return Nftables()
 
 
 def _run_program(*arguments: str, commands: str = "") -> str:
     program = shutil.which("nft", path=f"{os.environ.get('PATH', os.defpath)}:{SYSTEM_PROGRAMS}")
     if program is None:
-        raise CannotProgram("nft is missing: install nftables")
+        raise NftablesError("nft is missing: install nftables")
     try:
         done = subprocess.run(
             [program, *arguments], input=commands.encode(), capture_output=True, timeout=PROGRAM_TIMEOUT_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise CannotProgram(f"nft can't be run: {error}") from error
+        raise NftablesError(f"nft can't be run: {error}") from error
     return _outcome(done.returncode, done.stdout, done.stderr)
 
 
 def _outcome(status: int, output: bytes, problem: bytes) -> str:
     if status:
-        raise CannotProgram(" ".join(problem.decode(errors="replace").split()) or "nftables gives no reason")
+        raise NftablesError(" ".join(problem.decode(errors="replace").split()) or "nftables gives no reason")
     return output.decode(errors="replace")

@@ -36,7 +36,7 @@ class TaskScope:
             self._loop = asyncio.get_running_loop()  # cached, because each lookup costs a system call
         task = self._loop.create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard if is_heard else self._ended)
+        task.add_done_callback(self._tasks.discard if is_heard else self._on_task_done)
         if self._closed:
             task.cancel()
         return task
@@ -50,7 +50,7 @@ class TaskScope:
                 task.cancel()
             await asyncio.wait(set(self._tasks))
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error("task_failed", scope=self._name, exc_info=error)

@@ -16,7 +16,7 @@ STARTED_AT = time.monotonic()
 """The origin for aligned intervals. It differs per process, so agents on one machine do not wake together."""
 
 
-class Alarm:
+class DeadlineTimer:
     """A resettable timer for a state machine's next deadline.
 
     Nearly every event moves the deadline, and in a healthy cluster it is rarely reached. Waking at outdated deadlines
@@ -26,7 +26,7 @@ class Alarm:
     def __init__(self) -> None:
         self._at = inf
         self._timer: asyncio.TimerHandle | None = None
-        self._rung = asyncio.Event()
+        self._fired = asyncio.Event()
 
     def set(self, at: float) -> None:
         """Schedule the timer for a monotonic time, replacing the previous deadline."""
@@ -36,22 +36,22 @@ class Alarm:
             self._timer.cancel()
         self._at = at
         delay_s = max(at - time.monotonic(), 0.0) + TIMER_STEP_S
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self.ring)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self.fire)
 
-    def ring(self) -> None:
+    def fire(self) -> None:
         """Fire the timer now and clear its deadline."""
         if self._timer is not None:
             self._timer.cancel()
         self._at, self._timer = inf, None
-        self._rung.set()
+        self._fired.set()
 
     async def wait(self) -> None:
         """Wait until the timer fires. Return immediately if it has fired since the last call."""
-        await self._rung.wait()
-        self._rung.clear()
+        await self._fired.wait()
+        self._fired.clear()
 
 
-class Signal:
+class ChangeSignal:
     """A change notification without a payload. Listeners are level-triggered and reread the state themselves."""
 
     def __init__(self) -> None:
@@ -64,7 +64,7 @@ class Signal:
 
 
 @contextmanager
-def listening(*signals: Signal) -> Iterator[asyncio.Event]:
+def subscribe_to_signals(*signals: ChangeSignal) -> Iterator[asyncio.Event]:
     """Yield an event that is set by any of the signals. Clear it before reading the state."""
     event = asyncio.Event()
     for signal in signals:
@@ -76,7 +76,7 @@ def listening(*signals: Signal) -> Iterator[asyncio.Event]:
             signal.listeners.discard(event)
 
 
-async def wait_at_most(event: asyncio.Event, timeout_s: float) -> bool:
+async def wait_for_event(event: asyncio.Event, timeout_s: float) -> bool:
     """Wait for an event, and return whether it was set before the timeout."""
     try:
         async with asyncio.timeout(max(timeout_s, 0.0)):
@@ -86,7 +86,7 @@ async def wait_at_most(event: asyncio.Event, timeout_s: float) -> bool:
     return True
 
 
-async def next_multiple_of(interval_s: float) -> None:
+async def sleep_until_next_interval(interval_s: float) -> None:
     """Sleep until the next multiple of an interval, so that polling loops share one wakeup."""
     await asyncio.sleep(interval_s - (time.monotonic() - STARTED_AT + TIMER_STEP_S) % interval_s + TIMER_STEP_S)
 
@@ -101,7 +101,7 @@ class Watermark:
         self.value = value
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
         self._order = count()
-        self._given_up = 0
+        self._abandoned_count = 0
         """Number of waiters in the heap that timed out or were cancelled."""
 
     def advance(self, value: int) -> None:
@@ -110,11 +110,11 @@ class Watermark:
         while self._waiting and self._waiting[0][0] <= value:
             _, _, reached = heappop(self._waiting)
             if reached.done():
-                self._given_up -= 1
+                self._abandoned_count -= 1
             else:
                 reached.set_result(None)
 
-    async def reach(self, value: int, timeout_s: float) -> bool:
+    async def wait_until_reached(self, value: int, timeout_s: float) -> bool:
         """Wait for the value to reach a target, and return whether it did before the timeout."""
         if self.value >= value:
             return True
@@ -127,13 +127,13 @@ class Watermark:
             return self.value >= value
         finally:
             if reached.cancelled():
-                self._forget_given_up()
+                self._prune_abandoned()
         return True
 
-    def _forget_given_up(self) -> None:
+    def _prune_abandoned(self) -> None:
         """Occasionally remove abandoned waiters, so that they do not accumulate while the value stands still."""
-        self._given_up += 1
-        if 2 * self._given_up > len(self._waiting):
+        self._abandoned_count += 1
+        if 2 * self._abandoned_count > len(self._waiting):
             self._waiting = [waiter for waiter in self._waiting if not waiter[2].done()]
             heapify(self._waiting)
-            self._given_up = 0
+            self._abandoned_count = 0

@@ -24,11 +24,11 @@ from swarmlet.agent.components.watchdog import WatchdogComponent
 from swarmlet.agent.from_config import (
     open_runtime,
 )
-from swarmlet.api.peer import Peer
-from swarmlet.api.resources.diagnose import verdict_of
-from swarmlet.cluster.raft.log_positions import LogPositionCalls
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.resources.diagnose import summarize_diagnosis
+from swarmlet.cluster.raft.log_positions import ReplicationProgressRpc
 from swarmlet.cluster.raft.storage import DataDirectory
-from swarmlet.machines.doctor.cluster.survey import Surveyor
+from swarmlet.machines.doctor.cluster.survey import ClusterProber
 from swarmlet.model.identity import NodeRole
 from swarmlet.node.config import Config
 from swarmlet.node.runtime.interface import Runtime
@@ -52,19 +52,19 @@ class Agent:
         register(LeaderComponent(config, cluster, tasks))
         network = register(NetworkComponent(config, cluster, tasks, audit.log))
         certificates = register(CertificatesComponent(config, cluster, secrets, network))
-        self.peer = Peer(
+        self.peer = AgentContext(
             cluster=config.cluster,
             name=config.name,
             consensus=cluster.consensus,
             membership=cluster.membership,
-            log_positions=LogPositionCalls(cluster.consensus, cluster.network),
-            surveyor=Surveyor(cluster.network, cluster.membership),
+            log_positions=ReplicationProgressRpc(cluster.consensus, cluster.network),
+            surveyor=ClusterProber(cluster.network, cluster.membership),
             authority=identity.authority,
             logs=tasks.calls.logs,
-            evidence=tasks.evidence.ask,
+            evidence=tasks.evidence.query_node,
             retry=tasks.calls.retry,
-            traffic=network.calls.show,
-            imports=certificates.imports,
+            traffic=network.calls.fetch_ports,
+            certificate_imports=certificates.imports,
             vault=cluster.vault,
             problems=self._problems,
             audit=audit.log,
@@ -76,13 +76,13 @@ class Agent:
             http_ports=config.ingress.ports,
         )
         """The parts of this agent that the HTTP API uses."""
-        register(AlertsComponent(config, cluster, tasks, network, partial(verdict_of, self.peer)))
+        register(AlertsComponent(config, cluster, tasks, network, partial(summarize_diagnosis, self.peer)))
         register(ApiComponent(config, cluster, self.peer, token, self._counters))
         register(WatchdogComponent(cluster))
 
     @classmethod
     @asynccontextmanager
-    async def opened(cls, config: Config, token: str | None) -> AsyncIterator["Agent"]:
+    async def open(cls, config: Config, token: str | None) -> AsyncIterator["Agent"]:
         """Lock the data directory, then build and start all components; release everything on exit."""
         async with AsyncExitStack() as resources:
             data = resources.enter_context(DataDirectory.open(config.data_dir, config.cluster, config.name))

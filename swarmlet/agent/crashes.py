@@ -4,32 +4,32 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
-from swarmlet._util.side_threads import to_side_thread
+from swarmlet._util.diagnostic_threads import run_in_diagnostic_thread
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.cluster.transport.errors import CallFailed
 from swarmlet.model.evidence import DependencyState, EvidenceQuery, NodeEvidence, TaskEvidence
 from swarmlet.model.ids import NodeId, ServiceId
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Liveness, Phase
-from swarmlet.model.spec import Mode
-from swarmlet.monitoring.crashes.archive import DEATHS_DIR, DeathArchive
-from swarmlet.monitoring.crashes.recorder import DeathRecorder
+from swarmlet.model.spec import ServiceMode
+from swarmlet.monitoring.crashes.archive import CRASHES_DIR, CrashArchive
+from swarmlet.monitoring.crashes.recorder import CrashRecorder
 from swarmlet.monitoring.crashes.snapshots import EvidenceSources
-from swarmlet.network.proxy.call_notes import CallNoteRequests, Notes
+from swarmlet.network.proxy.call_log import CallLogClient, CallRecords
 from swarmlet.node.runtime.interface import Runtime
 from swarmlet.node.secret_delivery import SecretDelivery
 
-EVIDENCE = "node.evidence"
+EVIDENCE_METHOD = "node.evidence"
 CALL_TIMEOUT_S = 5.0
 
 
-class NoEvidence(CallFailed):
+class EvidenceUnreadable(CallFailed):
     """A node's diagnostic response could not be decoded."""
 
 
-class CrashEvidence:
+class CrashReportService:
     """Records this node's task crashes, and queries any node for its crash reports."""
 
     def __init__(
@@ -45,43 +45,45 @@ class CrashEvidence:
         has_containers: bool,
     ) -> None:
         self._network, self._membership, self._consensus = network, membership, consensus
-        self.call_notes: CallNoteRequests | None = None
-        sources = EvidenceSources(runtime, str(data_dir), self._dependencies, secrets.contents, self._notes)
+        self.call_notes: CallLogClient | None = None
+        sources = EvidenceSources(runtime, str(data_dir), self._dependencies, secrets.plaintext_secrets, self._notes)
         self._signals = sources.signals if has_containers else None
-        self.recorder = DeathRecorder(sources, DeathArchive(data_dir / DEATHS_DIR), recorded)
-        network.on_call(EVIDENCE, self._on_asked)
+        self.recorder = CrashRecorder(sources, CrashArchive(data_dir / CRASHES_DIR), recorded)
+        network.on_call(EVIDENCE_METHOD, self._handle_query)
 
     async def run(self) -> None:
         """Record task crashes until cancelled."""
         if self._signals is not None:
-            await to_side_thread(self._signals.start)
+            await run_in_diagnostic_thread(self._signals.start)
         await self.recorder.run()
 
-    async def ask(self, node: NodeId, query: EvidenceQuery) -> NodeEvidence:
+    async def query_node(self, node: NodeId, query: EvidenceQuery) -> NodeEvidence:
         """Fetch crash reports and task snapshots from a node. Raises `CallFailed`."""
         if node == self._network.node_id:
-            return await self.recorder.answer(query)
+            return await self.recorder.query_evidence(query)
         seen = self._membership.observed().nodes.get(node)
-        body = await self._network.call(node, EVIDENCE, query.model_dump_json().encode(), CALL_TIMEOUT_S)
+        body = await self._network.call(node, EVIDENCE_METHOD, query.model_dump_json().encode(), CALL_TIMEOUT_S)
         try:
             evidence = await asyncio.to_thread(NodeEvidence.model_validate_json, body)
         except ValueError:
-            raise NoEvidence(f"{seen.name if seen else node} answered in a form that this node can't read") from None
-        accepted = tuple(task for task in evidence.tasks if self._is_believed(task, node, query))
+            raise EvidenceUnreadable(
+                f"{seen.name if seen else node} answered in a form that this node can't read"
+            ) from None
+        accepted = tuple(task for task in evidence.tasks if self._is_acceptable(task, node, query))
         return evidence.model_copy(update={"tasks": accepted})
 
-    def _is_believed(self, evidence: TaskEvidence, node: NodeId, query: EvidenceQuery) -> bool:
+    def _is_acceptable(self, evidence: TaskEvidence, node: NodeId, query: EvidenceQuery) -> bool:
         """Return True if the evidence was requested and is not about another node's task."""
         stored = self._consensus.replica.state.tasks.get(evidence.task)
         is_its_own = stored is None or (stored.value.node, stored.value.service) == (node, evidence.service)
-        return is_its_own and (evidence.task in query.tasks or query.covers(evidence.service))
+        return is_its_own and (evidence.task in query.tasks or query.matches_service(evidence.service))
 
-    async def _on_asked(self, _sender: NodeId, body: bytes) -> bytes:
-        evidence = await self.recorder.answer(EvidenceQuery.model_validate_json(body))
+    async def _handle_query(self, _sender: NodeId, body: bytes) -> bytes:
+        evidence = await self.recorder.query_evidence(EvidenceQuery.model_validate_json(body))
         return evidence.model_dump_json(exclude_defaults=True).encode()
 
-    async def _notes(self, address: str, since: float) -> Notes | None:
-        return await self.call_notes.ask(address, since) if self.call_notes else None
+    async def _notes(self, address: str, since: float) -> CallRecords | None:
+        return await self.call_notes.fetch_records(address, since) if self.call_notes else None
 
     def _dependencies(self, task: Task) -> tuple[DependencyState, ...]:
         stored = self._consensus.replica.state.services.get(task.service)
@@ -94,8 +96,8 @@ class CrashEvidence:
         tasks, stored = [stored_task.value for stored_task in state.tasks_of(service)], state.services.get(service)
         alive = (task for task in tasks if observed.liveness(task.node) is Liveness.ALIVE)
         statuses = list(filter(None, (observed.status(task.node, task.id) for task in alive)))
-        wanted = sum(task.desired is Desired.RUN for task in tasks)
-        if stored is not None and stored.value.spec.mode is Mode.REPLICATED and stored.value.spec.job is None:
+        wanted = sum(task.desired is DesiredTaskState.RUN for task in tasks)
+        if stored is not None and stored.value.spec.mode is ServiceMode.REPLICATED and stored.value.spec.job is None:
             wanted = stored.value.spec.replicas
         return DependencyState(
             service=service,

@@ -9,24 +9,24 @@ from math import inf
 import structlog
 
 import swarmlet
-from swarmlet._util.waiting import next_multiple_of
-from swarmlet.agent.from_config import offered
+from swarmlet._util.waiting import sleep_until_next_interval
+from swarmlet.agent.from_config import allocatable_resources
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.storage import DataDirectory
 from swarmlet.model.observed import (
     FACTS_KEY,
     NODE_PROBLEMS_KEY,
-    LinkOffer,
+    NodeAlertReadings,
     NodeFacts,
+    NodeLinkSettings,
     NodeProblems,
-    NodeReadings,
     VipStatus,
 )
 from swarmlet.network.routing.controller import DataPlaneController
-from swarmlet.node.config import Config, address_now
-from swarmlet.node.host_news import CacheKeys
-from swarmlet.node.loop import NodeLoop
+from swarmlet.node.config import Config, current_advertised_address
+from swarmlet.node.host_reports import CacheKeys
+from swarmlet.node.loop import NodeReconciler
 
 ADDRESS_INTERVAL_S = 1.0
 """Shorter than the time in which other nodes declare an unreachable node dead."""
@@ -38,27 +38,27 @@ DISK_STEADY_S = 10.0
 log = structlog.get_logger()
 
 
-class Facts:
+class NodeFactsPublisher:
     """Publishes this node's capacity, labels, cached images and floating IPs through gossip."""
 
     def __init__(self, config: Config, membership: Memberlist) -> None:
-        self._config, self._offered = config, offered(config)
+        self._config, self._offered = config, allocatable_resources(config)
         self._membership = membership
         self._cache: CacheKeys = ((), ())
         self._is_new = True
         self._vips: dict[str, VipStatus] = {}
 
-    def take_cache(self, cache: CacheKeys) -> None:
+    def update_cache(self, cache: CacheKeys) -> None:
         """Publish the node's cached images and volumes."""
         self._cache = cache
         self.publish()
 
-    def take_vip(self, address: str, status: VipStatus) -> None:
+    def update_floating_ip(self, address: str, status: VipStatus) -> None:
         """Publish the status of a floating IP."""
         self._vips = {**self._vips, address: status}
         self.publish()
 
-    def has_told_of_tasks(self) -> None:
+    def mark_tasks_reported(self) -> None:
         """Publish that the statuses of all assigned tasks have been reported and have propagated."""
         self._is_new = False
         self.publish()
@@ -82,37 +82,39 @@ class Facts:
                 images=self._cache[0],
                 volumes=self._cache[1],
                 is_new=self._is_new,
-                takes_ingress=config.takes_ingress,
+                takes_ingress=config.serves_ingress,
                 vips=self._vips,
-                link=LinkOffer(is_direct=config.proxy.direct, unencrypted_networks=config.proxy.unencrypted_networks),
+                link=NodeLinkSettings(
+                    is_direct=config.proxy.direct, unencrypted_networks=config.proxy.unencrypted_networks
+                ),
             ),
         )
 
 
-async def keep_address(config: Config, membership: Memberlist, data: DataDirectory) -> None:
+async def watch_own_address(config: Config, membership: Memberlist, data: DataDirectory) -> None:
     """Watch for changes of this host's address (for example by DHCP), and announce them to the cluster."""
     home = announced = membership.members()[data.node_id].address
     while True:
-        await next_multiple_of(ADDRESS_INTERVAL_S)
-        current = address_now(config, home, announced)
+        await sleep_until_next_interval(ADDRESS_INTERVAL_S)
+        current = current_advertised_address(config, home, announced)
         if current != announced:
             log.warning("address_changed", before=str(announced), now=str(current))
             announced = current
-            membership.move(current)
+            membership.change_address(current)
             await asyncio.to_thread(data.save_address, current)
 
 
-async def tell_problems(
-    tasks: NodeLoop,
+async def publish_node_problems(
+    tasks: NodeReconciler,
     traffic: DataPlaneController,
     consensus: Consensus,
     membership: Memberlist,
-    readings: Callable[[], NodeReadings],
+    readings: Callable[[], NodeAlertReadings],
 ) -> None:
     """Publish this node's problems and readings whenever they change. The local API reports additional ones."""
     published, disk_failed_at = NodeProblems(), -inf
     while True:
-        if not consensus.takes_part:
+        if not consensus.is_participating:
             disk_failed_at = time.monotonic()
         current = NodeProblems(
             messages=(*tasks.problems(), *consensus.disk_problems()),
@@ -123,4 +125,4 @@ async def tell_problems(
         if current != published:
             membership.publish(NODE_PROBLEMS_KEY, current if current != NodeProblems() else None)
             published = current
-        await next_multiple_of(PROBLEMS_INTERVAL_S)
+        await sleep_until_next_interval(PROBLEMS_INTERVAL_S)

@@ -15,11 +15,11 @@ from swarmlet.cluster.raft.core.settings import RaftSettings
 from swarmlet.model.ids import NodeId
 from swarmlet.model.spec import Resources
 from swarmlet.network.certificates.acme import AcmeClient
-from swarmlet.network.certificates.core.wishes import Acme
-from swarmlet.network.certificates.dns import DnsRecords
-from swarmlet.network.certificates.ordering import Ordering
-from swarmlet.network.certificates.records import CertificateRecords
-from swarmlet.network.host.host_networks import ROUTES, network_within
+from swarmlet.network.certificates.core.planning import AcmeOptions
+from swarmlet.network.certificates.dns import DnsChallengeRecords
+from swarmlet.network.certificates.ordering import AcmeOrderManager
+from swarmlet.network.certificates.records import CertificateStore
+from swarmlet.network.host.host_networks import ROUTES, find_overlapping_network
 from swarmlet.node.config import Config
 from swarmlet.node.runtime.interface import Runtime
 
@@ -53,14 +53,14 @@ def gossip_settings(config: Config) -> GossipSettings:
     )
 
 
-def virtual_addresses(config: Config) -> str:
+def service_ip_range(config: Config) -> str:
     """Return the service IP range, or an empty string unless the agent runs Podman as root."""
     return config.proxy.virtual_addresses if config.runtime.kind == "podman" and os.geteuid() == 0 else ""
 
 
-def ordering_of(
+def acme_ordering_factory(
     config: Config, vault: Vault, clock: Callable[[], float]
-) -> Callable[[CertificateRecords], Ordering] | None:
+) -> Callable[[CertificateStore], AcmeOrderManager] | None:
     """Return a factory for the leader's ACME certificate ordering, or None if ACME is disabled."""
     acme = config.ingress.acme
     if acme is None:
@@ -69,9 +69,9 @@ def ordering_of(
     def connect(key: EllipticCurvePrivateKey, account: str) -> AcmeClient:
         return AcmeClient(acme.directory, key, account, acme.ca_file)
 
-    def made(records: CertificateRecords) -> Ordering:
-        settings, dns = Acme(acme.directory, acme.dns_command is not None), DnsRecords(acme.dns_command)
-        return Ordering(settings, acme.email, connect, dns, records, vault, clock, SystemRandom())
+    def made(records: CertificateStore) -> AcmeOrderManager:
+        settings, dns = AcmeOptions(acme.directory, acme.dns_command is not None), DnsChallengeRecords(acme.dns_command)
+        return AcmeOrderManager(settings, acme.email, connect, dns, records, vault, clock, SystemRandom())
 
     return made
 
@@ -95,7 +95,7 @@ def open_runtime(config: Config, state_dir: Path, node_id: NodeId) -> Runtime:
     return ProcessRuntime(state_dir, settings.images_dir, config.cluster, node_id)
 
 
-def offered(config: Config) -> Resources:
+def allocatable_resources(config: Config) -> Resources:
     """Return the CPUs and memory available to tasks: as configured, or else the whole machine's."""
     meminfo = dict(line.partition(":")[::2] for line in Path("/proc/meminfo").read_text().splitlines())
     return Resources(
@@ -115,15 +115,15 @@ class AddressRanges:
 
 def address_ranges(config: Config) -> AddressRanges:
     """Return the service and task IP ranges, omitting a range that overlaps one of the host's networks."""
-    virtual, tasks = virtual_addresses(config), config.proxy.task_addresses
+    virtual, tasks = service_ip_range(config), config.proxy.task_addresses
     if not virtual:
         return AddressRanges()
-    if own := network_within(virtual, ROUTES.read_text()):
+    if own := find_overlapping_network(virtual, ROUTES.read_text()):
         return AddressRanges(
             problem=f"services have no names on this node: proxy.virtual_addresses ({virtual}) overlaps a network of "
             f"this host ({own}), choose another range on all nodes"
         )
-    if tasks and (own := network_within(tasks, ROUTES.read_text())):
+    if tasks and (own := find_overlapping_network(tasks, ROUTES.read_text())):
         return AddressRanges(
             virtual,
             problem=f"tasks here have no addresses that other nodes know: proxy.task_addresses ({tasks}) "

@@ -8,19 +8,19 @@ import msgpack
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import Task
-from swarmlet.network.protocol.shown import ShownPort, shown_ports
+from swarmlet.network.protocol.port_stats import PortStats, decode_port_stats
 from swarmlet.network.routing.controller import DataPlaneController
-from swarmlet.node.loop import NodeLoop
+from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.runtime.interface import LogLine
 
 LOGS, RETRY, TRAFFIC = "node.logs", "node.retry", "node.traffic"
 CALL_TIMEOUT_S = 3.0
 
 
-class TaskCalls:
+class TaskRpc:
     """The RPC client and server for task logs and retries."""
 
-    def __init__(self, node_id: NodeId, node_loop: NodeLoop, network: PeerNetwork) -> None:
+    def __init__(self, node_id: NodeId, node_loop: NodeReconciler, network: PeerNetwork) -> None:
         self._node_id, self._node_loop, self._network = node_id, node_loop, network
         network.on_stream(LOGS, self._on_logs)
         network.on_call(RETRY, self._on_retry)
@@ -50,20 +50,20 @@ class TaskCalls:
         return b""
 
 
-class TrafficCalls:
+class ProxyStatsRpc:
     """The RPC client and server for a node's proxy statistics."""
 
     def __init__(self, node_id: NodeId, traffic: DataPlaneController, network: PeerNetwork) -> None:
         self._node_id, self._traffic, self._network = node_id, traffic, network
-        network.on_call(TRAFFIC, self._on_asked)
+        network.on_call(TRAFFIC, self._handle_query)
 
-    async def show(self, node: NodeId) -> list[ShownPort]:
+    async def fetch_ports(self, node: NodeId) -> list[PortStats]:
         """Fetch the ports and endpoints that a node's proxy serves. Raises the node's error."""
         if node == self._node_id:
-            return shown_ports(await self._traffic.show())
-        return shown_ports(
+            return decode_port_stats(await self._traffic.list_ports())
+        return decode_port_stats(
             msgpack.unpackb(await self._network.call(node, TRAFFIC, b"", CALL_TIMEOUT_S), use_list=False)
         )
 
-    async def _on_asked(self, _sender: NodeId, _body: bytes) -> bytes:
-        return bytes(msgpack.packb(await self._traffic.show()))
+    async def _handle_query(self, _sender: NodeId, _body: bytes) -> bytes:
+        return bytes(msgpack.packb(await self._traffic.list_ports()))

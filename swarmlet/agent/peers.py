@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 
-from swarmlet._util.waiting import listening
+from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.storage import DataDirectory
@@ -29,7 +29,7 @@ class KnownPeers:
 
     async def run(self, membership: Memberlist, consensus: Consensus, network: PeerNetwork) -> None:
         """Save peer addresses as membership changes, and drop connections to dead nodes."""
-        with listening(membership.liveness_changed) as changed:
+        with subscribe_to_signals(membership.liveness_changed) as changed:
             while True:
                 network.inbound.member_hosts = {address.host for address in self.all()}
                 await changed.wait()
@@ -45,6 +45,6 @@ class KnownPeers:
                 }
                 for member in members:
                     if member.liveness is Liveness.DEAD:
-                        network.drop(member.node_id)
+                        network.abort_connections(member.node_id)
                 if self._addresses != previous:
                     await asyncio.to_thread(self._data.save_peers, dict(self._addresses))

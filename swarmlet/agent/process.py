@@ -9,14 +9,14 @@ import structlog
 import uvloop
 
 from swarmlet._util import interpreter
+from swarmlet._util.diagnostic_threads import start_diagnostic_threads
 from swarmlet._util.logging import configure_logging
-from swarmlet._util.side_threads import start_side_threads
 from swarmlet.agent.agent import Agent
-from swarmlet.agent.components.identity import found_first, join_first
+from swarmlet.agent.components.identity import bootstrap_if_needed, join_if_needed
 from swarmlet.cluster.raft.log_filter import LogSuperseded
-from swarmlet.cluster.raft.storage import DataDirectory, LogProgress, set_log_aside
+from swarmlet.cluster.raft.storage import DataDirectory, LogProgress, archive_raft_log
 from swarmlet.errors import SwarmletError
-from swarmlet.machines.doctor.host.basics import examine_basics
+from swarmlet.machines.doctor.host.basics import run_basic_host_checks
 from swarmlet.node.config import Config, check_host, load_secrets
 
 log = structlog.get_logger()
@@ -26,13 +26,13 @@ def run_agent(config: Config) -> int:
     """Run the agent until SIGTERM or SIGINT, and return the exit status. Raises `ConfigError` before any write."""
     check_host(config)
     configure_logging(config.log.level, config.log.format)
-    for result in examine_basics(config):
+    for result in run_basic_host_checks(config):
         if result.needs_attention:
             log.warning("host_check", check=result.check, problem=result.message, fix=result.fix)
     os.umask(0o077)
     interpreter.forbid_core_dumps()
-    interpreter.tune()
-    start_side_threads()
+    interpreter.tune_interpreter()
+    start_diagnostic_threads()
     status = 0
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -57,8 +57,8 @@ async def _run(config: Config) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    await asyncio.to_thread(found_first, config)
-    await join_first(config, stop)
+    await asyncio.to_thread(bootstrap_if_needed, config)
+    await join_if_needed(config, stop)
     while not stop.is_set():
         superseded = await _run_until_superseded(config, stop)
         if superseded is None:
@@ -66,15 +66,15 @@ async def _run(config: Config) -> None:
         # Restart normally with an empty log. No task is stopped before this node has caught up.
         log.warning("log_superseded", error=str(superseded))
         await asyncio.to_thread(_set_log_aside, config, superseded)
-        interpreter.unsettle()
+        interpreter.unfreeze_gc()
 
 
 async def _run_until_superseded(config: Config, stop: asyncio.Event) -> LogSuperseded | None:
     """Run one agent until it is stopped (returning None) or its log is superseded (returning that error)."""
     token = await asyncio.to_thread(load_secrets, config)
     superseded: LogSuperseded | None = None
-    async with Agent.opened(config, token) as agent:
-        interpreter.settle()
+    async with Agent.open(config, token) as agent:
+        interpreter.freeze_gc()
         try:
             await agent.run(stop)
         except* LogSuperseded as group:
@@ -84,4 +84,4 @@ async def _run_until_superseded(config: Config, stop: asyncio.Event) -> LogSuper
 
 def _set_log_aside(config: Config, superseded: LogSuperseded) -> None:
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as data:
-        set_log_aside(data.raft_log, "superseded", LogProgress(lineage=superseded.newer))
+        archive_raft_log(data.raft_log, "superseded", LogProgress(lineage=superseded.newer))

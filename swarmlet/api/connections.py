@@ -3,7 +3,8 @@
 - At the limit, a new connection evicts an unauthenticated one (`access.limits`). If there is none, it gets `503` with
   `Retry-After` instead of waiting.
 - The Unix socket has its own limit, so remote clients cannot lock out local users.
-- A connection has `REQUEST_WITHIN_S` to authenticate and to send each body. Idle connections are kept for `IDLE_S`.
+- A connection has `REQUEST_TIMEOUT_S` to authenticate and to send each body. Idle connections are kept for
+  `IDLE_TIMEOUT_S`.
 - The port serves both TLS and plain HTTP, detected by the first byte, so a client that forgot TLS gets a response.
 """
 
@@ -14,37 +15,37 @@ from collections.abc import Callable
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from swarmlet._util.connection_budget import Account
+from swarmlet._util.connection_budget import DescriptorQuota
 from swarmlet._util.task_scope import TaskScope
-from swarmlet.api.access.gate import Gatekeeper
-from swarmlet.api.access.limits import ConnectionOwners
+from swarmlet.api.access.authentication import Authenticator
+from swarmlet.api.access.limits import ConnectionLimiter
+from swarmlet.api.authorization import PRINCIPAL
 from swarmlet.api.problems import RETRY_AFTER_S
-from swarmlet.api.rights import PRINCIPAL
 from swarmlet.api.schema import PROBLEM_TYPE, Problem
-from swarmlet.cluster.transport.accepting import COSTLY_BATCH_MAX, Acceptor, first_bytes
+from swarmlet.cluster.transport.accepting import COSTLY_BATCH_MAX, Acceptor, peek_first_bytes
 from swarmlet.cluster.transport.listener import IPV4_MAPPED
-from swarmlet.cluster.transport.sockets import refuse
+from swarmlet.cluster.transport.sockets import reject_connection
 
-REQUEST_WITHIN_S = 30.0
-IDLE_S = 75.0
+REQUEST_TIMEOUT_S = 30.0
+IDLE_TIMEOUT_S = 75.0
 """Longer than reverse proxies' idle timeouts (nginx: 60 s), so that the client closes first."""
-FAREWELLS_MAX = 16
+REJECTIONS_MAX = 16
 """The limit on connections being sent a 503 at once. Further ones are reset."""
-FAREWELL_S = 1.0
-HANDSHAKE_WITHIN_S = 10.0
+REJECTION_TIMEOUT_S = 1.0
+HANDSHAKE_TIMEOUT_S = 10.0
 TLS_HANDSHAKE = b"\x16"
 """The TLS record type of a handshake (RFC 8446, section 5.1)."""
 
 
-class ApiConnections:
+class ApiListener:
     """Accepts the connections of one API listening socket, starting at `open`."""
 
     def __init__(
         self,
         listener: socket.socket,
         server: Callable[[], asyncio.Protocol],
-        account: Account,
-        gate: Gatekeeper | None = None,
+        account: DescriptorQuota,
+        gate: Authenticator | None = None,
     ) -> None:
         """Wrap a listener. `gate` is None for the Unix socket, which file permissions protect."""
         self._listener = listener
@@ -53,11 +54,11 @@ class ApiConnections:
         self._scope = TaskScope("api")
         self._acceptor: Acceptor | None = None
         self._gate = gate
-        self._owners = gate.connections if gate is not None else ConnectionOwners()
+        self._owners = gate.connections if gate is not None else ConnectionLimiter()
         self._owners.limit = account.limit
         self._deadlines: dict[int, asyncio.TimerHandle] = {}
         """Authentication deadlines by file descriptor, which bounds their number."""
-        self._farewells = TaskScope("api farewells")
+        self._rejections = TaskScope("api farewells")
 
     def open(self) -> None:
         """Start accepting connections."""
@@ -71,25 +72,27 @@ class ApiConnections:
         for deadline in self._deadlines.values():
             deadline.cancel()
         await self._scope.close()
-        await self._farewells.close()
+        await self._rejections.close()
 
     def _on_accepted(self, accepted: socket.socket, source: object) -> None:
         loop = asyncio.get_running_loop()
         address = source[0].removeprefix(IPV4_MAPPED) if isinstance(source, tuple) else ""
         if not self._owners.admit(accepted, address):
-            self._account.refuse(loop.time())
-            self._turn_away(accepted)
+            self._account.record_refusal(loop.time())
+            self._reject(accepted)
             return
         if (of_closed := self._deadlines.get(accepted.fileno())) is not None:
             of_closed.cancel()
-        self._deadlines[accepted.fileno()] = loop.call_later(REQUEST_WITHIN_S, self._owners.end_if_stranger, accepted)
+        self._deadlines[accepted.fileno()] = loop.call_later(
+            REQUEST_TIMEOUT_S, self._owners.close_if_unauthenticated, accepted
+        )
         self._scope.spawn(self._serve(accepted, address)).add_done_callback(lambda task: self._ended(accepted, task))
 
     async def _serve(self, accepted: socket.socket, address: str) -> None:
         try:
-            first = await first_bytes(accepted, REQUEST_WITHIN_S)
+            first = await peek_first_bytes(accepted, REQUEST_TIMEOUT_S)
             if self._gate is None:
-                self._owners.claim(accepted.fileno(), "", is_limited=False)
+                self._owners.assign_principal(accepted.fileno(), "", is_limited=False)
             elif first.startswith(TLS_HANDSHAKE):
                 await self._serve_tls(accepted, address, self._gate)
                 return
@@ -97,12 +100,12 @@ class ApiConnections:
         except OSError:
             accepted.close()  # disconnected, silent or failed handshake
 
-    async def _serve_tls(self, accepted: socket.socket, address: str, gate: Gatekeeper) -> None:
-        if not gate.may_shake_hands(address):
-            refuse(accepted)
+    async def _serve_tls(self, accepted: socket.socket, address: str, gate: Authenticator) -> None:
+        if not gate.allows_handshake(address):
+            reject_connection(accepted)
             return
         if (context := await gate.tls.context()) is None:
-            await _say(accepted, NO_TLS)
+            await _respond_and_drain(accepted, NO_TLS)
             accepted.close()
             return
         try:
@@ -110,8 +113,8 @@ class ApiConnections:
                 self._server,
                 accepted,
                 ssl=context,
-                ssl_handshake_timeout=HANDSHAKE_WITHIN_S,
-                ssl_shutdown_timeout=REQUEST_WITHIN_S,
+                ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
+                ssl_shutdown_timeout=REQUEST_TIMEOUT_S,
             )
         except OSError as error:
             gate.count_handshake(address, error)
@@ -122,11 +125,11 @@ class ApiConnections:
         if task.cancelled() or task.exception() is not None:
             accepted.close()
 
-    def _turn_away(self, accepted: socket.socket) -> None:
-        if len(self._farewells) >= FAREWELLS_MAX:
-            refuse(accepted)
+    def _reject(self, accepted: socket.socket) -> None:
+        if len(self._rejections) >= REJECTIONS_MAX:
+            reject_connection(accepted)
         else:
-            self._farewells.spawn(_say(accepted, TOO_BUSY)).add_done_callback(lambda _: accepted.close())
+            self._rejections.spawn(_respond_and_drain(accepted, TOO_BUSY)).add_done_callback(lambda _: accepted.close())
 
 
 @web.middleware
@@ -139,22 +142,22 @@ async def body_middleware(request: web.Request, handler: Handler) -> web.StreamR
     # A small body arrives with the headers and needs no timer. Unauthenticated bodies are never buffered.
     if not request.content.is_eof() and PRINCIPAL in request:
         try:
-            async with asyncio.timeout(REQUEST_WITHIN_S):
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 await request.read()
         except TimeoutError as error:
-            detail = f"the request's body did not arrive within {REQUEST_WITHIN_S:g} s"
+            detail = f"the request's body did not arrive within {REQUEST_TIMEOUT_S:g} s"
             raise web.HTTPRequestTimeout(text=detail) from error
     return await handler(request)
 
 
-async def _say(accepted: socket.socket, response: bytes) -> None:
+async def _respond_and_drain(accepted: socket.socket, response: bytes) -> None:
     """Send a response and drain the input.
 
     With unread input the kernel would reset the connection and lose the response.
     """
     loop = asyncio.get_running_loop()
     try:
-        async with asyncio.timeout(FAREWELL_S):
+        async with asyncio.timeout(REJECTION_TIMEOUT_S):
             await loop.sock_sendall(accepted, response)
             accepted.shutdown(socket.SHUT_WR)
             while await loop.sock_recv(accepted, 1 << 16):

@@ -44,7 +44,7 @@ _CONTRACT = web.RequestKey("contract", Contract)
 _INPUTS_READ = web.RequestKey[set[Payload]]("inputs read")
 
 
-def enforce(contract: Contract, handler: Handler) -> Handler:
+def enforce_contract(contract: Contract, handler: Handler) -> Handler:
     """Wrap a handler so that each of its requests is checked against the contract."""
     models: set[Payload] = {payload for payload in (*contract.body, *contract.query) if not isinstance(payload, str)}
 

@@ -11,19 +11,19 @@ from prometheus_client.platform_collector import PlatformCollector
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
-from swarmlet._util.counting import Counters
-from swarmlet.api.peer import Peer
+from swarmlet._util.counters import Counters
+from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.schema.cluster import RaftRole
 from swarmlet.model.observed import Liveness
-from swarmlet.model.spec import autoscaled
+from swarmlet.model.spec import get_autoscale_settings
 from swarmlet.model.state import ClusterState
-from swarmlet.network.ingress.measures import BOUNDS_S, Measured
+from swarmlet.network.ingress.route_metrics import LATENCY_BUCKETS_S, RouteMetrics
 
 
-class PeerCollector(Collector):
+class AgentMetricsCollector(Collector):
     """The Prometheus collector for an agent's Raft, store, task and ingress metrics."""
 
-    def __init__(self, peer: Peer, counters: Counters) -> None:
+    def __init__(self, peer: AgentContext, counters: Counters) -> None:
         self._peer, self._counters = peer, counters
 
     def describe(self) -> Iterable[Metric]:
@@ -36,9 +36,9 @@ class PeerCollector(Collector):
         yield _gauge("swarmlet_raft_term", "Raft term", consensus.raft.term)
         yield _gauge("swarmlet_raft_commit_index", "Raft commit index", consensus.raft.commit_index)
         yield _gauge("swarmlet_raft_applied_index", "Index applied to the store", consensus.applied_index)
-        leads = self._peer.roles().get(self._peer.node_id) is RaftRole.LEADER
+        leads = self._peer.raft_roles().get(self._peer.node_id) is RaftRole.LEADER
         yield _gauge("swarmlet_raft_leader", "1 while this node leads", int(leads))
-        yield _gauge("swarmlet_storage_failed", "1 while the disk takes no writes", int(not consensus.takes_part))
+        yield _gauge("swarmlet_storage_failed", "1 while the disk takes no writes", int(not consensus.is_participating))
         lost_tail = consensus.raft.lost_tail is not None
         yield _gauge("swarmlet_storage_lost_tail", "1 while the log lacks what was acknowledged", int(lost_tail))
         stalled = consensus.raft.disk_is_stalled
@@ -50,33 +50,33 @@ class PeerCollector(Collector):
         yield _gauge("swarmlet_snapshots_taken", "Snapshots taken of the store", consensus.snapshots.taken)
         longest = consensus.snapshots.longest_step_s
         yield _gauge("swarmlet_snapshot_longest_step_seconds", "Longest hold of the event loop by a snapshot", longest)
-        distrusted = int(consensus.machine.distrusted)
+        distrusted = int(consensus.machine.is_diverged)
         yield _gauge("swarmlet_store_diverged", "1 while this node's state differs from the majority's", distrusted)
         yield _gauge("swarmlet_asyncio_tasks", "Tasks of the agent's event loop", len(asyncio.all_tasks()))
-        yield from _observed(self._peer)
-        yield _replicas(self._peer.consensus.replica.state)
+        yield from _observed_metrics(self._peer)
+        yield _autoscaling_metrics(self._peer.consensus.replica.state)
         counted = CounterMetricFamily("swarmlet_events", "Internal events by part and name", labels=["part", "name"])
         for part, counters in self._counters().items():
             for name, value in counters.items():
                 counted.add_metric([part, name], value)
         yield counted
-        yield from _served(self._peer.served())
+        yield from _ingress_metrics(self._peer.served())
 
 
 def _gauge(name: str, text: str, value: float) -> GaugeMetricFamily:
     return GaugeMetricFamily(name, text, value=value)
 
 
-def render_metrics(peer: Peer, counters: Counters) -> bytes:
+def render_metrics(peer: AgentContext, counters: Counters) -> bytes:
     """Render all metrics in the Prometheus text format 0.0.4."""
     registry = CollectorRegistry()
-    registry.register(PeerCollector(peer, counters))
+    registry.register(AgentMetricsCollector(peer, counters))
     ProcessCollector(registry=registry)
     PlatformCollector(registry=registry)
     return generate_latest(registry)
 
 
-def _observed(peer: Peer) -> Iterator[Metric]:
+def _observed_metrics(peer: AgentContext) -> Iterator[Metric]:
     """Yield node and task metrics. Only local tasks are included, so that scraping all nodes counts none twice."""
     observed = peer.membership.observed()
     own = observed.nodes.get(peer.node_id)
@@ -101,7 +101,7 @@ def _observed(peer: Peer) -> Iterator[Metric]:
     yield _gauges("swarmlet_task_memory_bytes", "Memory in use by a task of this node", "task service", memory)
 
 
-def _served(routes: Iterable[Measured]) -> Iterator[Metric]:
+def _ingress_metrics(routes: Iterable[RouteMetrics]) -> Iterator[Metric]:
     """Yield the ingress request metrics of each route."""
     labels = ["host", "path", "service"]
     text = "Requests to the ingress, by class of their response"
@@ -111,16 +111,16 @@ def _served(routes: Iterable[Measured]) -> Iterator[Metric]:
     for route in routes:
         for number, count in enumerate(route.by_status, 1):
             counted.add_metric([*route[:3], f"{number}xx"], count)
-        bounds = [*map(str, BOUNDS_S), "+Inf"]
+        bounds = [*map(str, LATENCY_BUCKETS_S), "+Inf"]
         took.add_metric(route[:3], list(zip(bounds, accumulate(route.by_time), strict=True)), route.seconds)
     yield counted
     yield took
 
 
-def _replicas(state: ClusterState) -> Metric:
+def _autoscaling_metrics(state: ClusterState) -> Metric:
     replicas: dict[tuple[str, ...], float] = {}
     for id_, service in state.services.items():
-        if (scaling := autoscaled(service.value.spec)) is not None:
+        if (scaling := get_autoscale_settings(service.value.spec)) is not None:
             replicas[id_, "present"] = service.value.spec.replicas
             replicas[id_, "min"] = scaling.replicas_min
             replicas[id_, "max"] = scaling.replicas_max

@@ -14,9 +14,9 @@ from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
 import swarmlet
+from swarmlet.api.authorization import get_permission_requirement
 from swarmlet.api.contracts import BYTES, JSON, SESSION, Contract, ContractViolation, Payload, contract_of
 from swarmlet.api.queries import Query
-from swarmlet.api.rights import requirement_of
 from swarmlet.api.schema import PROBLEM_TYPE, Problem
 from swarmlet.node.exec.frames import UPGRADE
 
@@ -63,7 +63,7 @@ def _heading(handler: Callable[..., Any]) -> Json:
         "description": inspect.getdoc(handler) or "",
         "tags": [handler.__module__.rpartition(".")[2]],
     }
-    if (requirement := requirement_of(handler)) is None:
+    if (requirement := get_permission_requirement(handler)) is None:
         return heading
     if requirement.right is None:
         return heading | {"security": []}

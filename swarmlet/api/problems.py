@@ -11,7 +11,7 @@ from swarmlet.api.schema import PROBLEM_TYPE, REVISION_HEADER, Problem, RefusalV
 from swarmlet.cluster.pki.envelope import BadEnvelope
 from swarmlet.cluster.pki.host_certificates import CertificateRefused
 from swarmlet.cluster.pki.vault import NoDataKey
-from swarmlet.cluster.raft.leader_calls import NoLeader, NotTaken, TooManyWrites
+from swarmlet.cluster.raft.leader_calls import NoLeader, RaftRequestRejected, TooManyWrites
 from swarmlet.cluster.store.limits import InvalidKey, InvalidRequestId, StoreFull, TransactionRefused
 from swarmlet.cluster.transport import BUSY, PeerBusy, PeerTimeout, PeerUnavailable, RemoteError
 from swarmlet.errors import SwarmletError
@@ -43,15 +43,15 @@ class Superseded(SwarmletError):
         )
 
 
-OF_REFUSALS = {
+REFUSAL_STATUSES = {
     RefusalKind.INVALID: (422, "Refused"),
     RefusalKind.IN_THE_WAY: (409, "In the way"),
     RefusalKind.UNKNOWN: (404, "Not found"),
     RefusalKind.FORBIDDEN: (403, "Forbidden"),
 }
-STATUS_OF: tuple[tuple[type[SwarmletError], int, str], ...] = (
+ERROR_STATUSES: tuple[tuple[type[SwarmletError], int, str], ...] = (
     (NoLeader, 503, "No leader"),
-    (NotTaken, 503, "No leader"),
+    (RaftRequestRejected, 503, "No leader"),
     (TooManyWrites, 503, "Too busy"),
     (PeerBusy, 503, "Too busy"),
     (NoDataKey, 503, "No data key"),
@@ -72,7 +72,7 @@ STATUS_OF: tuple[tuple[type[SwarmletError], int, str], ...] = (
     (SwarmletError, 409, "Refused"),
 )
 """The HTTP status and title for each error type. The first match wins, so subclasses come first."""
-TOLD_BY_A_PEER: Mapping[str, type[SwarmletError]] = {
+REMOTE_ERROR_TYPES: Mapping[str, type[SwarmletError]] = {
     StoreFull.__name__: StoreFull,
     TooManyWrites.__name__: TooManyWrites,
     BUSY: TooManyWrites,
@@ -125,11 +125,11 @@ def _error_response(error: Exception, method: str, path: str) -> web.Response:
             problem = Problem(title=error.reason, status=error.status, detail=error.text or error.reason)
             return problem_response(problem, error.headers)
         case ValidationError():
-            problem = Problem(title="Bad request", status=422, detail=_first_fault(error))
+            problem = Problem(title="Bad request", status=422, detail=_first_validation_error(error))
         case Refused():
-            problem = _of_refusals(error)
+            problem = _problem_from_refusals(error)
         case SwarmletError():
-            status, title = next((code, title) for kind, code, title in STATUS_OF if _is_a(error, kind))
+            status, title = next((code, title) for kind, code, title in ERROR_STATUSES if _is_a(error, kind))
             present = error.present if isinstance(error, CompareFailed) else None
             nothing_done = _nothing_done(error) or None
             problem = Problem(
@@ -143,9 +143,9 @@ def _error_response(error: Exception, method: str, path: str) -> web.Response:
     return problem_response(problem)
 
 
-def _of_refusals(refused: Refused) -> Problem:
+def _problem_from_refusals(refused: Refused) -> Problem:
     views = [
-        RefusalView.of(
+        RefusalView.from_sources(
             refusal,
             detail=str(refusal),
             file=refusal.file or None,
@@ -154,8 +154,8 @@ def _of_refusals(refused: Refused) -> Problem:
         )
         for refusal in refused.refusals
     ]
-    status, title = OF_REFUSALS[refused.refusals[0].kind]
-    return Problem.of(views[0], title=title, status=status, detail=str(refused), refusals=views)
+    status, title = REFUSAL_STATUSES[refused.refusals[0].kind]
+    return Problem.from_sources(views[0], title=title, status=status, detail=str(refused), refusals=views)
 
 
 def _nothing_done(error: SwarmletError) -> bool:
@@ -164,12 +164,12 @@ def _nothing_done(error: SwarmletError) -> bool:
 
 def _is_a(error: SwarmletError, kind: type[SwarmletError]) -> bool:
     """Check an error's type, including errors relayed from the leader or a task's node."""
-    if isinstance(error, RemoteError) and error.code in TOLD_BY_A_PEER:
-        return kind is TOLD_BY_A_PEER[error.code]
+    if isinstance(error, RemoteError) and error.code in REMOTE_ERROR_TYPES:
+        return kind is REMOTE_ERROR_TYPES[error.code]
     return isinstance(error, kind)
 
 
-def _first_fault(error: ValidationError) -> str:
+def _first_validation_error(error: ValidationError) -> str:
     fault = error.errors()[0]
     place = ".".join(str(part) for part in fault["loc"])
     return f"{place}: {fault['msg']}" if place else fault["msg"]

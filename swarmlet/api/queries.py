@@ -1,4 +1,7 @@
-"""Query strings as typed models. A route lists the models it accepts; its handler gets them from `requests.query`."""
+"""Query strings as typed models.
+
+A route lists the models it accepts; its handler gets them from `requests.parse_query`.
+"""
 
 import re
 from collections.abc import Callable, Mapping
@@ -11,28 +14,28 @@ NUMBER_MAX = 2**63 - 1
 FLAGS = {"1": True, "true": True, "0": False, "false": False}
 
 
-def flag(text: str, name: str) -> bool:
+def parse_flag(text: str, name: str) -> bool:
     """Parse a boolean query parameter. Raises `HTTPBadRequest`."""
     if text not in FLAGS:
         raise web.HTTPBadRequest(text=f"{name} is {text!r}; write 1 or true, 0 or false")
     return FLAGS[text]
 
 
-def whole_number(text: str, name: str) -> int:
+def parse_whole_number(text: str, name: str) -> int:
     """Parse a non-negative integer query parameter. Raises `HTTPBadRequest`."""
     if text.isascii() and text.isdigit() and len(text) <= len(str(NUMBER_MAX)) and int(text) <= NUMBER_MAX:
         return int(text)
     raise web.HTTPBadRequest(text=f"{name} is {text!r}; write a whole number from 0 to {NUMBER_MAX}")
 
 
-def unix_time(text: str, name: str) -> float:
+def parse_unix_time(text: str, name: str) -> float:
     """Parse a query parameter that holds a Unix time in seconds. Raises `HTTPBadRequest`."""
     if re.fullmatch(r"[0-9]{1,12}(\.[0-9]{1,12})?", text, re.ASCII):
         return float(text)
     raise web.HTTPBadRequest(text=f"{name} is {text!r}; write seconds since 1970, as in 1767225600.5")
 
 
-def parsed_by(parse: Callable[[str, str], object]) -> BeforeValidator:
+def query_validator(parse: Callable[[str, str], object]) -> BeforeValidator:
     """Return a validator that calls `parse(text, parameter name)`. Pydantic's own coercions are too lenient."""
 
     def validate(text: str, info: ValidationInfo) -> object:
@@ -42,9 +45,9 @@ def parsed_by(parse: Callable[[str, str], object]) -> BeforeValidator:
     return BeforeValidator(validate)
 
 
-Flag = Annotated[bool, parsed_by(flag)]
-WholeNumber = Annotated[NonNegativeInt, parsed_by(whole_number)]
-UnixTime = Annotated[NonNegativeFloat, parsed_by(unix_time)]
+Flag = Annotated[bool, query_validator(parse_flag)]
+WholeNumber = Annotated[NonNegativeInt, query_validator(parse_whole_number)]
+UnixTime = Annotated[NonNegativeFloat, query_validator(parse_unix_time)]
 Consistency = Literal["local", "linearizable"]
 
 
@@ -68,7 +71,7 @@ class Query(BaseModel):
 class ReadQuery(Query):
     """The query parameter that selects a read's consistency."""
 
-    consistency: Annotated[Consistency | None, parsed_by(_consistency)] = None
+    consistency: Annotated[Consistency | None, query_validator(_consistency)] = None
 
 
 class StackQuery(Query):

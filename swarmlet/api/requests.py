@@ -1,9 +1,9 @@
 """Helpers for route handlers: parse a request, read a snapshot or commit a change, and respond.
 
-- Cluster-wide views are computed by `aside` in a thread, on a copy, one at a time. They can take seconds of CPU, during
-  which the agent must keep serving heartbeats and traffic.
-- A `streamed` response cannot report an error once it has started. The connection is aborted instead, so that the
-  client does not mistake a partial body for a complete one.
+- Cluster-wide views are computed by `run_view_in_thread` in a thread, on a copy, one at a time. They can take seconds
+  of CPU, during which the agent must keep serving heartbeats and traffic.
+- A `stream_response` response cannot report an error once it has started. The connection is aborted instead, so that
+  the client does not mistake a partial body for a complete one.
 """
 
 import asyncio
@@ -19,6 +19,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 from pydantic import BaseModel
 
+from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
+from swarmlet.api.authorization import Permission, check_permission, principal_of
 from swarmlet.api.contracts import (
     JSON,
     PAYLOAD,
@@ -28,13 +30,11 @@ from swarmlet.api.contracts import (
     Payload,
     check_input,
     check_output,
-    enforce,
+    enforce_contract,
 )
 from swarmlet.api.deploy.plan import plan_change
-from swarmlet.api.peer import Moment, Peer
 from swarmlet.api.queries import Consistency, Query, ReadQuery, StackQuery
-from swarmlet.api.rights import Right, check_right, principal_of
-from swarmlet.api.schema import DRY_RUNS, REVISION_HEADER, ROOT, Listing, WriteReply
+from swarmlet.api.schema import DRY_RUN_PREFIX, REVISION_HEADER, ROOT, Listing, WriteReply
 from swarmlet.api.schema.stacks import PlanView
 from swarmlet.api.transactions import BuildTransaction, commit_change, preview_change
 from swarmlet.cluster.store import check_transaction
@@ -42,25 +42,25 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import StackName
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.workloads.admission.refusals import known_stack
+from swarmlet.workloads.admission.refusals import require_stack
 
 if TYPE_CHECKING:
     from swarmlet.workloads.compose import ParsedStack
 
-PEER = web.AppKey("peer", Peer)
-PLAN = ROOT + "stacks/{stack}/plan"
+PEER = web.AppKey("peer", AgentContext)
+PLAN_PATH = ROOT + "stacks/{stack}/plan"
 """The path of a deploy's dry run."""
-COMMITTED = re.compile(
+COMMITTING_PATHS = re.compile(
     ROOT + "((stacks|services|nodes|jobs|runs|policies|secrets|configs|access|certificates)/"
     "|voters|recipients|oidc|silences|receivers/[^/]+$)"
 )
-"""Matches the paths whose handlers write through `commit`."""
+"""Matches the paths whose handlers write through `commit_or_plan`."""
 CHECKED_BY_HANDLER = re.compile(ROOT + "(tasks/[^/]+/retry$|join-tokens$|ca/)")
-"""Matches the other paths that have a dry run. Their handlers validate, then respond with `would`."""
+"""Matches the other paths that have a dry run. Their handlers validate, then respond with `dry_run_response`."""
 ModelT = TypeVar("ModelT", bound=BaseModel)
-View = TypeVar("View", bound=Callable[[Moment, web.Request], BaseModel | Sequence[BaseModel]])
-ONE_AT_A_TIME = web.AppKey("one view at a time", asyncio.Lock)
-COMMITTED_AS = web.RequestKey("reason of the transaction", str)
+View = TypeVar("View", bound=Callable[[ClusterSnapshot, web.Request], BaseModel | Sequence[BaseModel]])
+VIEW_LOCK = web.AppKey("one view at a time", asyncio.Lock)
+COMMIT_REASON = web.RequestKey("reason of the transaction", str)
 T = TypeVar("T")
 QueryT = TypeVar("QueryT", bound=Query)
 log = structlog.get_logger()
@@ -113,7 +113,9 @@ class ApiRoutes:
         """Register a `DELETE` route."""
         return partial(self._add, "DELETE", path, options)
 
-    def shows(self, path: str, *, query: type[Query] | None = None, takes_long: bool = False) -> Callable[[View], View]:
+    def get_view(
+        self, path: str, *, query: type[Query] | None = None, takes_long: bool = False
+    ) -> Callable[[View], View]:
         """Register a `GET` route for a function of one state snapshot.
 
         The function's return annotation declares the response. A `list[T]` is sent as a `Listing[T]`.
@@ -127,13 +129,13 @@ class ApiRoutes:
             @wraps(view)  # keeps the view's required permission
             async def handle(request: web.Request) -> web.Response:
                 if takes_long:
-                    snapshot, result = await aside(request, lambda snapshot: view(snapshot, request))
+                    snapshot, result = await run_view_in_thread(request, lambda snapshot: view(snapshot, request))
                 else:
-                    snapshot = await read(request)
+                    snapshot = await read_cluster_snapshot(request)
                     result = view(snapshot, request)
                 revision = snapshot.state.revision
                 model = result if isinstance(result, BaseModel) else returns(revision=revision, items=result)
-                return answer(model, revision)
+                return json_response(model, revision)
 
             self.get(path, query=(ReadQuery, query) if query else ReadQuery, returns=returns)(handle)
             return view
@@ -143,10 +145,12 @@ class ApiRoutes:
     def definitions(self) -> Iterator[web.RouteDef]:
         """Yield the aiohttp routes, including the dry run of every route that has one."""
         for route in self._routes:
-            yield web.route(route.method, route.path, enforce(route.contract, route.handler))
+            yield web.route(route.method, route.path, enforce_contract(route.contract, route.handler))
             if (contract := _dry_run_contract(route)) is not None:
                 yield web.route(
-                    route.method, DRY_RUNS + route.path.removeprefix(ROOT), enforce(contract, route.handler)
+                    route.method,
+                    DRY_RUN_PREFIX + route.path.removeprefix(ROOT),
+                    enforce_contract(contract, route.handler),
                 )
 
     def _add(self, method: str, path: str, options: RouteOptions, handler: Handler) -> Handler:
@@ -170,55 +174,55 @@ def _dry_run_contract(route: Route) -> Contract | None:
     contract = replace(route.contract, returns=(route.dry_run_returns,))
     if CHECKED_BY_HANDLER.match(route.path):
         return contract
-    if COMMITTED.match(route.path):
+    if COMMITTING_PATHS.match(route.path):
         return replace(contract, query=(*contract.query, ReadQuery))  # the simulation reads the state
     return None
 
 
-def answer(model: BaseModel, revision: int) -> web.Response:
+def json_response(model: BaseModel, revision: int) -> web.Response:
     """Build a JSON response with the store revision in its header."""
     response = web.Response(text=model.model_dump_json(), content_type=JSON, headers={REVISION_HEADER: str(revision)})
     response[PAYLOAD] = type(model)
     return response
 
 
-async def read(request: web.Request) -> Moment:
+async def read_cluster_snapshot(request: web.Request) -> ClusterSnapshot:
     """Return a cluster snapshot with the consistency that the request specifies."""
     peer = request.app[PEER]
-    await ensure_consistency(query(request, ReadQuery), peer)
-    return peer.moment()
+    await ensure_consistency(parse_query(request, ReadQuery), peer)
+    return peer.take_snapshot()
 
 
-async def ensure_consistency(options: ReadQuery, peer: Peer, default: Consistency = "local") -> None:
+async def ensure_consistency(options: ReadQuery, peer: AgentContext, default: Consistency = "local") -> None:
     """Wait until the local replica is as fresh as the request requires."""
     if (options.consistency or default) == "linearizable":
-        await peer.consensus.barrier()
+        await peer.consensus.read_barrier()
     else:
-        await peer.consensus.recall()
+        await peer.consensus.catch_up_after_restart()
 
 
-async def body(request: web.Request, kind: type[ModelT]) -> ModelT:
+async def parse_body(request: web.Request, kind: type[ModelT]) -> ModelT:
     """Parse the JSON body as the model that the route declares."""
     check_input(request, kind)
     return kind.model_validate_json(await request.read() or b"{}")
 
 
-def query(request: web.Request, kind: type[QueryT]) -> QueryT:
+def parse_query(request: web.Request, kind: type[QueryT]) -> QueryT:
     """Parse the query string as one of the models that the route declares."""
     check_input(request, kind)
     return kind.parse(request.query)
 
 
-def stack_asked_for(request: web.Request, state: ClusterState) -> StackName | None:
+def parse_stack_filter(request: web.Request, state: ClusterState) -> StackName | None:
     """Return the stack by which the request filters, if any. Raises `Refused` if it is unknown or forbidden."""
-    text = query(request, StackQuery).stack
+    text = parse_query(request, StackQuery).stack
     if text is None:
         return None
-    check_right(principal_of(request), Right.READ, text)
-    return known_stack(state, StackName(text)).value.name
+    check_permission(principal_of(request), Permission.READ, text)
+    return require_stack(state, StackName(text)).value.name
 
 
-async def commit(request: web.Request, build: BuildTransaction) -> tuple[int, Transaction]:
+async def commit_or_plan(request: web.Request, build: BuildTransaction) -> tuple[int, Transaction]:
     """Commit a change as `commit_change` does. A dry run ends here, with its plan as the response."""
     peer = request.app[PEER]
     if is_dry_run(request):
@@ -228,7 +232,7 @@ async def commit(request: web.Request, build: BuildTransaction) -> tuple[int, Tr
 
 def note_for_audit(request: web.Request, transaction: Transaction) -> None:
     """Attach the transaction's reason to the request for the audit log."""
-    request[COMMITTED_AS] = transaction.reason
+    request[COMMIT_REASON] = transaction.reason
 
 
 async def respond_with_plan(
@@ -240,12 +244,16 @@ async def respond_with_plan(
     """
     check_output(request, PlanView)
     check_transaction(transaction)
-    _, plan = await aside(request, lambda snapshot: plan_change(snapshot, request.app[PEER].vault, transaction, parsed))
-    plan.elsewhere = [task for task in plan.elsewhere if principal_of(request).sees(task.service)]
+    _, plan = await run_view_in_thread(
+        request, lambda snapshot: plan_change(snapshot, request.app[PEER].vault, transaction, parsed)
+    )
+    plan.elsewhere = [task for task in plan.elsewhere if principal_of(request).can_read(task.service)]
     raise web.HTTPOk(text=plan.model_dump_json(), content_type=JSON)
 
 
-def would(request: web.Request, summary: str, *, changes: bool = True, warnings: Iterable[str] = ()) -> web.Response:
+def dry_run_response(
+    request: web.Request, summary: str, *, changes: bool = True, warnings: Iterable[str] = ()
+) -> web.Response:
     """Build the dry-run response for a change that schedules no tasks."""
     revision = request.app[PEER].consensus.store.revision
     view = PlanView(
@@ -260,27 +268,27 @@ def would(request: web.Request, summary: str, *, changes: bool = True, warnings:
         images=[],
         warnings=list(warnings),
     )
-    return answer(view, revision)
+    return json_response(view, revision)
 
 
 def is_dry_run(request: web.Request) -> bool:
     """Return True if the request was routed to a dry-run path."""
     resource = request.match_info.route.resource
-    return resource is not None and resource.canonical.startswith((DRY_RUNS, PLAN))
+    return resource is not None and resource.canonical.startswith((DRY_RUN_PREFIX, PLAN_PATH))
 
 
-async def write(request: web.Request, make: Callable[[ClusterState], Transaction]) -> web.Response:
+async def commit_and_respond(request: web.Request, make: Callable[[ClusterState], Transaction]) -> web.Response:
     """Commit a change and respond with the resulting store revision."""
-    revision, _ = await commit(request, make)
-    return answer(WriteReply(revision=revision), revision)
+    revision, _ = await commit_or_plan(request, make)
+    return json_response(WriteReply(revision=revision), revision)
 
 
-async def aside(request: web.Request, view: Callable[[Moment], T]) -> tuple[Moment, T]:
+async def run_view_in_thread(request: web.Request, view: Callable[[ClusterSnapshot], T]) -> tuple[ClusterSnapshot, T]:
     """Run `view` on a copy of the cluster snapshot in a thread; return the snapshot and the result."""
-    lock = request.app[ONE_AT_A_TIME]
+    lock = request.app[VIEW_LOCK]
     await lock.acquire()
     try:
-        snapshot = await read(request)
+        snapshot = await read_cluster_snapshot(request)
         snapshot = replace(snapshot, state=snapshot.state.copy())  # the live state keeps changing
         future = asyncio.get_running_loop().run_in_executor(None, view, snapshot)
     except BaseException:
@@ -292,7 +300,7 @@ async def aside(request: web.Request, view: Callable[[Moment], T]) -> tuple[Mome
 
 
 @asynccontextmanager
-async def streamed(request: web.Request, headers: Mapping[str, str]) -> AsyncIterator[web.StreamResponse]:
+async def stream_response(request: web.Request, headers: Mapping[str, str]) -> AsyncIterator[web.StreamResponse]:
     """Yield a started streaming response. An exception in the block is logged and aborts the connection."""
     response = web.StreamResponse(headers=headers)
     check_output(request, response.content_type)  # now, because a stream may never end

@@ -14,25 +14,32 @@ from pathlib import Path
 
 from aiohttp import web
 
-from swarmlet._util.connection_budget import Account
-from swarmlet._util.counting import Counters
+from swarmlet._util.connection_budget import DescriptorQuota
+from swarmlet._util.counters import Counters
 from swarmlet.api.access.auditing import audit_middleware
-from swarmlet.api.access.forwarding import API_REQUEST, API_SESSION, NETWORK, ForwardedCalls, forwarding_middleware
-from swarmlet.api.access.gate import GATE, Gatekeeper
-from swarmlet.api.access.id_tokens import IdTokenBearer
+from swarmlet.api.access.authentication import AUTHENTICATOR, Authenticator
+from swarmlet.api.access.forwarding import (
+    API_REQUEST,
+    API_SESSION,
+    NETWORK,
+    ForwardedRequestHandler,
+    forwarding_middleware,
+)
+from swarmlet.api.access.id_tokens import IdTokenAuthenticator
 from swarmlet.api.access.middleware import access_middleware
 from swarmlet.api.access.tls import ApiTls
-from swarmlet.api.connections import IDLE_S, ApiConnections, body_middleware
-from swarmlet.api.contracts import Contract, enforce
-from swarmlet.api.peer import Peer
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.authorization import Permission, requires_permission
+from swarmlet.api.connections import IDLE_TIMEOUT_S, ApiListener, body_middleware
+from swarmlet.api.contracts import Contract, enforce_contract
 from swarmlet.api.problems import problem_middleware
-from swarmlet.api.requests import ONE_AT_A_TIME, PEER
+from swarmlet.api.requests import PEER, VIEW_LOCK
 from swarmlet.api.resources import (
     access,
     alerts,
     audit,
     certificates,
-    deaths,
+    crashes,
     diagnose,
     doctor,
     events,
@@ -55,7 +62,6 @@ from swarmlet.api.resources import (
     tasks,
     voters,
 )
-from swarmlet.api.rights import Right, needs
 from swarmlet.cluster.transport.sockets import open_listener
 from swarmlet.model.observed import Address
 from swarmlet.node.config import ApiSettings
@@ -65,7 +71,7 @@ RESOURCES = (
     identity,
     alerts, audit, diagnose, oidc, openapi,
     certificates, events, explain, ingress, jobs, kv, networks, nodes, services, stacks, status, tasks, voters,
-    deaths,
+    crashes,
     access,
     secrets, sessions,
     one_off, policies,
@@ -74,22 +80,24 @@ METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 BODY_BYTES_MAX = 4 * 1024 * 1024
 LOCAL_CONNECTIONS_MAX = 256
 """The Unix socket's own connection limit. `swarmlet logs` on a large stack uses 200."""
-SHUTDOWN_S = 1.0
+SHUTDOWN_TIMEOUT_S = 1.0
 """How long open streams may continue when the agent stops."""
 
 
-def make_app(
-    peer: Peer, token: str | None, counters: Counters, tls: ApiTls | None = None, requests_per_s: float = 0.0
+def create_api_app(
+    peer: AgentContext, token: str | None, counters: Counters, tls: ApiTls | None = None, requests_per_s: float = 0.0
 ) -> web.Application:
     """Build the aiohttp application with all routes and middleware."""
-    gate = Gatekeeper(peer, token, tls or ApiTls(ApiSettings(), lambda: peer.consensus.replica.state), requests_per_s)
+    gate = Authenticator(
+        peer, token, tls or ApiTls(ApiSettings(), lambda: peer.consensus.replica.state), requests_per_s
+    )
     app = web.Application(
         middlewares=[audit_middleware, problem_middleware, access_middleware, body_middleware, forwarding_middleware],
         client_max_size=BODY_BYTES_MAX,
     )
-    app[PEER], app[GATE], app[ONE_AT_A_TIME] = peer, gate, asyncio.Lock()
+    app[PEER], app[AUTHENTICATOR], app[VIEW_LOCK] = peer, gate, asyncio.Lock()
     app[diagnose.DIAGNOSES] = asyncio.Semaphore(diagnose.DIAGNOSES_MAX)
-    app[GATE].bearers.append(id_tokens := IdTokenBearer(peer))
+    app[AUTHENTICATOR].token_authenticators.append(id_tokens := IdTokenAuthenticator(peer))
     app.on_cleanup.append(id_tokens.close)
     for resource in RESOURCES:
         app.add_routes(resource.routes.definitions())
@@ -97,20 +105,20 @@ def make_app(
     return app
 
 
-def _metrics_route(peer: Peer, counters: Counters) -> web.RouteDef:
+def _metrics_route(peer: AgentContext, counters: Counters) -> web.RouteDef:
     """Return the `/metrics` route. It imports the Prometheus library (1 MB) on the first scrape."""
 
-    @needs(Right.READ)
+    @requires_permission(Permission.READ)
     async def scrape(_request: web.Request) -> web.Response:
         metrics = await asyncio.to_thread(import_module, "swarmlet.api.metrics")
         return web.Response(body=metrics.render_metrics(peer, counters), headers={"Content-Type": METRICS_TYPE})
 
-    return web.get("/metrics", enforce(Contract(body=(), query=(), returns=("text/plain",)), scrape))
+    return web.get("/metrics", enforce_contract(Contract(body=(), query=(), returns=("text/plain",)), scrape))
 
 
 @asynccontextmanager
-async def serve(
-    app: web.Application, listen: Address, unix: Path | None, account: Account
+async def serve_api(
+    app: web.Application, listen: Address, unix: Path | None, account: DescriptorQuota
 ) -> AsyncIterator[Callable[[], None]]:
     """Bind the API's sockets and yield a function that starts accepting connections.
 
@@ -120,27 +128,27 @@ async def serve(
         app,
         access_log=None,
         auto_decompress=False,
-        shutdown_timeout=SHUTDOWN_S,
+        shutdown_timeout=SHUTDOWN_TIMEOUT_S,
         handler_cancellation=True,
-        keepalive_timeout=IDLE_S,
-        logger=_silent(),
+        keepalive_timeout=IDLE_TIMEOUT_S,
+        logger=_muted_logger(),
     )
     await runner.setup()
     assert runner.server is not None, "it is set up"
     if NETWORK in app:
-        app[NETWORK].on_stream(API_REQUEST, forwarded := ForwardedCalls(app[PEER], runner.server))
-        app[NETWORK].on_duplex(API_SESSION, forwarded.session)
-    listeners: list[ApiConnections] = []
+        app[NETWORK].on_stream(API_REQUEST, forwarded := ForwardedRequestHandler(app[PEER], runner.server))
+        app[NETWORK].on_duplex(API_SESSION, forwarded.serve_session)
+    listeners: list[ApiListener] = []
 
     def open_doors() -> None:
         for listener in listeners:
             listener.open()
 
     try:
-        listeners.append(ApiConnections(open_listener(listen), runner.server, account, app[GATE]))
+        listeners.append(ApiListener(open_listener(listen), runner.server, account, app[AUTHENTICATOR]))
         if unix is not None:
-            local = Account("local API clients", LOCAL_CONNECTIONS_MAX)
-            listeners.append(ApiConnections(_private_socket(unix), runner.server, local))
+            local = DescriptorQuota("local API clients", LOCAL_CONNECTIONS_MAX)
+            listeners.append(ApiListener(_private_socket(unix), runner.server, local))
         yield open_doors
     finally:
         for listener in listeners:
@@ -150,7 +158,7 @@ async def serve(
             await asyncio.to_thread(unix.unlink, missing_ok=True)
 
 
-def _silent() -> logging.Logger:
+def _muted_logger() -> logging.Logger:
     """Return a muted logger for aiohttp, which would log a traceback for every malformed request.
 
     Failures in our handlers are logged by `problem_middleware`.

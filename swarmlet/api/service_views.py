@@ -8,30 +8,37 @@ from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
-from swarmlet.api.peer import Moment
-from swarmlet.api.schema.services import PortView, RevisionView, RolloutView, ServiceState, ServiceView, UnplaceableView
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.schema.services import (
+    PortView,
+    RevisionView,
+    RolloutView,
+    ServiceState,
+    ServiceView,
+    UnplaceableTasksView,
+)
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.ids import ServiceId
-from swarmlet.model.objects import Desired, Service, Task
+from swarmlet.model.objects import DesiredTaskState, Service, Task
 from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, Phase, ServiceProblem
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.service.job import RunState
 from swarmlet.model.service.rollout import FailureAction
-from swarmlet.model.spec import Mode, ServiceSpec, TaskTemplate
+from swarmlet.model.spec import ServiceMode, ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission import HTTP_PORTS
 from swarmlet.workloads.controllers.dependencies import deployed_run
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.services.rollout import is_stuck
-from swarmlet.workloads.controllers.stacks.differences import field_changes
+from swarmlet.workloads.controllers.stacks.diff import diff_service_specs
 from swarmlet.workloads.controllers.view.task import slot_key
-from swarmlet.workloads.secrets.templates import opened_spec
+from swarmlet.workloads.secrets.templates import decrypt_spec
 
-SHOWN_TO_VIEWERS = ("image", "deploy.", "ports", "networks")
+VIEWER_VISIBLE_KEYS = ("image", "deploy.", "ports", "networks")
 """The Compose keys whose values viewers may see. Any other value may contain a password."""
 
 
-def service_views(snapshot: Moment) -> list[ServiceView]:
+def service_views(snapshot: ClusterSnapshot) -> list[ServiceView]:
     """Build the API representation of every service, sorted by id."""
     tasks: dict[ServiceId, list[Task]] = defaultdict(list)
     for task in snapshot.state.tasks.values():
@@ -43,19 +50,19 @@ def service_views(snapshot: Moment) -> list[ServiceView]:
     )
 
 
-def service_view(snapshot: Moment, service: Service, tasks: list[Task]) -> ServiceView:
+def service_view(snapshot: ClusterSnapshot, service: Service, tasks: list[Task]) -> ServiceView:
     """Build the API representation of a service, deriving its state from its tasks."""
-    running = [task for task in tasks if task.desired is Desired.RUN]
+    running = [task for task in tasks if task.desired is DesiredTaskState.RUN]
     current = [task for task in running if task.revision == service.revision]
     job = job_progress(snapshot.state, service) if service.spec.job else None
-    wanted = job.wanted if job else _wanted(snapshot, service, running)
+    wanted = job.wanted if job else _desired_task_count(snapshot, service, running)
     fulfilled = [task for task in running if snapshot.is_ready(task) or _ended_as_declared(snapshot, task)]
     # A task and its replacement may both be ready; together they fill one slot.
     slots = {slot_key(task, service.spec.mode) for task in fulfilled}
     ready = job.ready if job else min(wanted, len(slots))
     updated = sum(task.revision == service.revision for task in fulfilled)
     outdated = len(running) - len(current)
-    placement = snapshot.problem(service.id)
+    placement = snapshot.service_problem(service.id)
     problem = placement.message or _failure_reason(snapshot, current)
     rollout = None if job else rollout_view(snapshot.state, service)
     is_done = rollout is None or rollout.state == RolloutState.DONE
@@ -66,118 +73,122 @@ def service_view(snapshot: Moment, service: Service, tasks: list[Task]) -> Servi
         and updated == wanted == len(current)
         and not outdated
         and is_done
-        and not _moves(snapshot, service, current)
+        and not _has_misplaced_tasks(snapshot, service, current)
     ):
         state, problem = ServiceState.CONVERGED, placement.message if _on_draining_node(snapshot, running) else ""
     else:
         state = (
             ServiceState.STUCK if problem and _is_failing(snapshot, current, placement) else ServiceState.PROGRESSING
         )
-    looping = sum(status.crash_looping for status in map(snapshot.status, current) if status)
+    looping = sum(status.crash_looping for status in map(snapshot.task_status, current) if status)
     if looping and not job and state is ServiceState.CONVERGED:
         problem = f"ready now, but in a crash loop: see 'swarmlet diagnose {service.id}'"
     template = service.spec.template
     notes = (
-        differences(snapshot.observed, service, current, snapshot.http_ports),
-        kept_by_data(snapshot, service),
+        describe_node_inconsistencies(snapshot.observed, service, current, snapshot.http_ports),
+        describe_data_pinning(snapshot, service),
     )
-    return ServiceView.of(
+    return ServiceView.from_sources(
         service,
         name=service.spec.name,
         image=template.image,
-        mode=mode_text(service.spec),
+        mode=format_service_mode(service.spec),
         wanted=wanted,
         ready=ready,
         updated=updated,
         outdated=outdated,
-        asleep=snapshot.state.is_asleep(service.id),
+        asleep=snapshot.state.is_scaled_to_zero(service.id),
         crash_looping=looping,
-        stopping=sum(task.desired is Desired.STOP and _still_runs(snapshot, task) for task in tasks),
+        stopping=sum(task.desired is DesiredTaskState.STOP and _still_runs(snapshot, task) for task in tasks),
         ports=port_views(template),
         state=state,
         problem="; ".join(filter(None, (problem, *notes))),
-        verdict=_verdict(snapshot, running),
+        verdict=_most_common_verdict(snapshot, running),
         per_node=placement.per_node if problem else {},
         unplaceable=unplaceable_views(placement),
         rollout=rollout,
     )
 
 
-def unplaceable_views(problem: ServiceProblem) -> list[UnplaceableView]:
+def unplaceable_views(problem: ServiceProblem) -> list[UnplaceableTasksView]:
     """Build the API representation of a service's unschedulable tasks."""
     return [
-        UnplaceableView.of(group, group.reservations, constraints=list(map(str, group.constraints)))
+        UnplaceableTasksView.from_sources(group, group.reservations, constraints=list(map(str, group.constraints)))
         for group in problem.unplaceable
     ]
 
 
-def mode_text(spec: ServiceSpec) -> str:
+def format_service_mode(spec: ServiceSpec) -> str:
     """Return a service's mode as written in Compose's `deploy.mode`."""
     return f"{spec.mode}-job" if spec.job else spec.mode
 
 
 def port_views(template: TaskTemplate) -> list[PortView]:
     """Build the API representation of a template's published ports."""
-    return [PortView.of(port) for port in template.published_ports if port.published is not None]
+    return [PortView.from_sources(port) for port in template.published_ports if port.published is not None]
 
 
-def kept_by_data(snapshot: Moment, service: Service) -> str:
+def describe_data_pinning(snapshot: ClusterSnapshot, service: Service) -> str:
     """Describe the nodes where local data pins a service's tasks against its placement constraints, if any."""
     if not service.spec.placement.constraints and not service.spec.placement.platform:
         return ""
-    running = {task.value.node for task in snapshot.state.tasks_of(service.id) if task.value.desired is Desired.RUN}
+    running = {
+        task.value.node for task in snapshot.state.tasks_of(service.id) if task.value.desired is DesiredTaskState.RUN
+    }
     eligibility, spec = snapshot.eligibility, service.spec
-    excluded = [node for node in running if eligibility.ineligible_because(spec, node)]
-    stays = [snapshot.node_name(node) for node in excluded if not eligibility.why_misplaced(service.id, spec, node)]
+    excluded = [node for node in running if eligibility.ineligibility_reason(spec, node)]
+    stays = [
+        snapshot.node_name(node) for node in excluded if not eligibility.misplacement_reason(service.id, spec, node)
+    ]
     return f"stays on {', '.join(sorted(stays))}, which its placement excludes: its data is there" if stays else ""
 
 
-def _wanted(snapshot: Moment, service: Service, running: Iterable[Task]) -> int:
-    if service.spec.mode is Mode.REPLICATED:
-        return snapshot.state.replicas_of(service)
-    return len(snapshot.hosts_of(service, {task.node for task in running}))
+def _desired_task_count(snapshot: ClusterSnapshot, service: Service, running: Iterable[Task]) -> int:
+    if service.spec.mode is ServiceMode.REPLICATED:
+        return snapshot.state.desired_replicas_of(service)
+    return len(snapshot.eligible_nodes(service, {task.node for task in running}))
 
 
-def _moves(snapshot: Moment, service: Service, tasks: list[Task]) -> bool:
+def _has_misplaced_tasks(snapshot: ClusterSnapshot, service: Service, tasks: list[Task]) -> bool:
     """Return True if a task violates the current placement constraints, which the leader may not have seen yet."""
     if not service.spec.placement.constraints and not service.spec.placement.platform:
         return False
-    return any(snapshot.eligibility.why_misplaced(service.id, service.spec, task.node) for task in tasks)
+    return any(snapshot.eligibility.misplacement_reason(service.id, service.spec, task.node) for task in tasks)
 
 
-def _on_draining_node(snapshot: Moment, tasks: list[Task]) -> bool:
+def _on_draining_node(snapshot: ClusterSnapshot, tasks: list[Task]) -> bool:
     nodes = (snapshot.state.nodes.get(task.node) for task in tasks)
     return any(node is not None and node.value.drain is not None for node in nodes)
 
 
-def _still_runs(snapshot: Moment, task: Task) -> bool:
-    status = snapshot.status(task)
+def _still_runs(snapshot: ClusterSnapshot, task: Task) -> bool:
+    status = snapshot.task_status(task)
     ended = status is None or status.phase in (Phase.STOPPED, Phase.EXITED)
     return not ended and snapshot.observed.liveness(task.node) is Liveness.ALIVE
 
 
-def _ended_as_declared(snapshot: Moment, task: Task) -> bool:
-    status = snapshot.status(task)
+def _ended_as_declared(snapshot: ClusterSnapshot, task: Task) -> bool:
+    status = snapshot.task_status(task)
     seen = status is not None and status.phase is Phase.EXITED and status.exit_code == 0
     return seen or task.ended_with == 0
 
 
-def _failure_reason(snapshot: Moment, tasks: list[Task]) -> str:
+def _failure_reason(snapshot: ClusterSnapshot, tasks: list[Task]) -> str:
     """Return the most frequent status message of the tasks that are not ready."""
-    statuses = filter(None, map(snapshot.status, tasks))
+    statuses = filter(None, map(snapshot.task_status, tasks))
     messages = Counter(status.message for status in statuses if status.message and not status.ready)
     return messages.most_common(1)[0][0] if messages else ""
 
 
-def _verdict(snapshot: Moment, tasks: list[Task]) -> str:
-    verdicts = Counter(status.verdict for status in map(snapshot.status, tasks) if status and status.verdict)
+def _most_common_verdict(snapshot: ClusterSnapshot, tasks: list[Task]) -> str:
+    verdicts = Counter(status.verdict for status in map(snapshot.task_status, tasks) if status and status.verdict)
     return verdicts.most_common(1)[0][0] if verdicts else ""
 
 
-def _is_failing(snapshot: Moment, tasks: list[Task], placement: ServiceProblem) -> bool:
+def _is_failing(snapshot: ClusterSnapshot, tasks: list[Task], placement: ServiceProblem) -> bool:
     if placement.unplaceable or placement.per_node:
         return True
-    statuses = [snapshot.status(task) for task in tasks]
+    statuses = [snapshot.task_status(task) for task in tasks]
     ended_badly = any(status and status.phase is Phase.EXITED and status.exit_code != 0 for status in statuses)
     return ended_badly or any(map(is_stuck, statuses))
 
@@ -191,14 +202,14 @@ def rollout_view(state: ClusterState, service: Service) -> RolloutView | None:
     running = rollout.state is RolloutState.RUNNING
     canary = policy.canary if running and not rollout.rollback else None
     at_step = canary is not None and rollout.step < len(canary.steps)
-    return RolloutView.of(
+    return RolloutView.from_sources(
         rollout,
         canary_percent=canary.steps[rollout.step] if canary is not None and at_step else None,
         waits=rollout.state is RolloutState.PAUSED
         or (canary is not None and at_step and canary.hold_s is None and rollout.step_reached_at > 0),
         goes_back=running
-        and policy.paced(rollout.rollback).failure_action is FailureAction.ROLLBACK
-        and state.last_healthy(service.id, service.revision) is not None,
+        and policy.effective_update_policy(rollout.rollback).failure_action is FailureAction.ROLLBACK
+        and state.last_healthy_revision(service.id, service.revision) is not None,
     )
 
 
@@ -206,10 +217,10 @@ def revision_views(state: ClusterState, vault: Vault, service: ServiceId) -> lis
     """Build the API representation of a service's revisions, newest first."""
     stored = state.rollouts.get(service)
     current = stored.value.number if stored else 0
-    history = revision_history.history_of(state, service)
-    specs = {number: opened_spec(state, vault, service, entry.value.spec) for number, entry in history.items()}
+    history = revision_history.revisions_of(state, service)
+    specs = {number: decrypt_spec(state, vault, service, entry.value.spec) for number, entry in history.items()}
     return [
-        RevisionView.of(
+        RevisionView.from_sources(
             entry.value,
             service=service,
             number=number,
@@ -217,7 +228,7 @@ def revision_views(state: ClusterState, vault: Vault, service: ServiceId) -> lis
             replicas=entry.value.spec.replicas,
             mode=entry.value.spec.mode,
             current=number == current,
-            changed=[change.key for change in field_changes(specs.get(number - 1, specs[number]), specs[number])],
+            changed=[change.key for change in diff_service_specs(specs.get(number - 1, specs[number]), specs[number])],
         )
         for number, entry in sorted(history.items(), reverse=True)
     ]
@@ -252,35 +263,39 @@ def job_progress(state: ClusterState, service: Service) -> JobProgress:
             return JobProgress(run.completions, run.succeeded, None)
 
 
-def differences(
+def describe_node_inconsistencies(
     observed: ObservedState, service: Service, tasks: Iterable[Task], http_ports: Iterable[int] = HTTP_PORTS
 ) -> str:
     """Describe inconsistencies between nodes for a service: closed ports, or different images under one name.
 
     `tasks` are the running tasks of the current revision.
     """
-    return "; ".join([*closed_ports(observed, service, http_ports), *_images(observed, service, tasks)])
+    return "; ".join(
+        [*describe_closed_ports(observed, service, http_ports), *_describe_image_mismatches(observed, service, tasks)]
+    )
 
 
-def closed_ports(observed: ObservedState, service: Service, http_ports: Iterable[int] = HTTP_PORTS) -> Iterator[str]:
+def describe_closed_ports(
+    observed: ObservedState, service: Service, http_ports: Iterable[int] = HTTP_PORTS
+) -> Iterator[str]:
     """Yield a message for each published or ingress port (`http_ports`) that some node does not serve."""
     alive = (node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE)
     nodes = sorted(alive, key=lambda node: node.name)
     published = [(port.published or 0, port.protocol) for port in service.spec.template.published_ports]
-    for number, protocol in (*published, *((port, "tcp") for port in http_ports if service.spec.answered)):
+    for number, protocol in (*published, *((port, "tcp") for port in http_ports if service.spec.served_routes)):
         listening = (node for node in nodes if node.takes_ingress or (number, protocol) in published)
-        closed = {node.name: why for node in listening if (why := why_closed(node, number, protocol))}
+        closed = {node.name: why for node in listening if (why := port_closed_reason(node, number, protocol))}
         if closed:
             yield f"port {number} does not answer on {', '.join(closed)}: {next(iter(closed.values()))}"
 
 
-def why_closed(node: ObservedNode, port: int, protocol: str = "tcp") -> str:
+def port_closed_reason(node: ObservedNode, port: int, protocol: str = "tcp") -> str:
     """Return why a node does not serve a port, or an empty string if it does."""
     is_taken = protocol == "tcp" and port in node.ports.others
-    return node.own_problems.ports.get(port, "another program listens there" if is_taken else "")
+    return node.node_problems.ports.get(port, "another program listens there" if is_taken else "")
 
 
-def _images(observed: ObservedState, service: Service, tasks: Iterable[Task]) -> Iterator[str]:
+def _describe_image_mismatches(observed: ObservedState, service: Service, tasks: Iterable[Task]) -> Iterator[str]:
     """Yield a message if tasks on the same architecture run different images under one name."""
     by_architecture: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     for task in tasks:

@@ -8,26 +8,26 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from swarmlet._util.backoff import Backoff
-from swarmlet._util.waiting import listening, wait_at_most
-from swarmlet.api.peer import Peer
+from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
+from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.raft.leader_calls import NoLeader
 from swarmlet.cluster.transport import RemoteError
 from swarmlet.errors import SwarmletError
-from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission import Refused
-from swarmlet.workloads.controllers.nodes.feature_level import behind
+from swarmlet.workloads.controllers.nodes.feature_level import outdated_node_names
 
 BuildTransaction = Callable[[ClusterState], Transaction | Awaitable[Transaction]]
-CONFLICT_ATTEMPTS_MAX, AFTER_CONFLICT = 20, Backoff(0.01, 0.5)
+CONFLICT_ATTEMPTS_MAX, CONFLICT_BACKOFF = 20, Backoff(0.01, 0.5)
 """All deploys with secrets write the data key, so one wins each round and the others back off randomly."""
 SALT_BYTES = 8
-RAISED_WITHIN_S = 3.0
+FEATURE_LEVEL_WAIT_S = 3.0
 """How long to wait for the leader to raise the feature level after an upgrade or cluster creation."""
 
 
-class Contended(SwarmletError):
+class TooManyConflicts(SwarmletError):
     """A change met a write conflict on every attempt."""
 
     def __init__(self) -> None:
@@ -39,14 +39,14 @@ def new_salt() -> str:
     return secrets.token_hex(SALT_BYTES)
 
 
-async def preview_change(peer: Peer, build: BuildTransaction) -> Transaction:
+async def preview_change(peer: AgentContext, build: BuildTransaction) -> Transaction:
     """Return the transaction that `commit_change` would submit first. Raises `Refused`."""
-    await level_settled(peer)
+    await wait_for_feature_level(peer)
     return await _build(peer, build)
 
 
 async def commit_change(
-    peer: Peer, build: BuildTransaction, on_submit: Callable[[Transaction], None]
+    peer: AgentContext, build: BuildTransaction, on_submit: Callable[[Transaction], None]
 ) -> tuple[int, Transaction]:
     """Commit the transaction that `build` derives from the current state, and return it with its revision.
 
@@ -58,7 +58,7 @@ async def commit_change(
         Refused: If `build` refuses the change.
         Contended: If every attempt met a conflict.
     """
-    await level_settled(peer)
+    await wait_for_feature_level(peer)
     is_latest = False
     for attempt in range(1, CONFLICT_ATTEMPTS_MAX + 1):
         transaction = await _build(peer, build)
@@ -67,30 +67,30 @@ async def commit_change(
             result = await peer.consensus.submit(transaction)
             if result.succeeded:
                 return result.revision, transaction
-            await asyncio.sleep(random.uniform(0, AFTER_CONFLICT.delay_s(attempt)))  # nosec B311 # no secret
+            await asyncio.sleep(random.uniform(0, CONFLICT_BACKOFF.delay_s(attempt)))  # nosec B311 # no secret
         elif is_latest:
             return peer.consensus.store.revision, transaction
         # The conflict, or the apparent lack of changes, may be due to a stale replica: catch up.
-        await peer.consensus.barrier()
+        await peer.consensus.read_barrier()
         is_latest = True
-    raise Contended
+    raise TooManyConflicts
 
 
-async def level_settled(peer: Peer) -> None:
+async def wait_for_feature_level(peer: AgentContext) -> None:
     """Wait briefly for a pending feature level increase, so that a write can use the new features.
 
     Returns at once if older nodes hold the level back.
     """
-    consensus, deadline = peer.consensus, time.monotonic() + RAISED_WITHIN_S
-    with listening(consensus.replica.changed, peer.membership.changed) as changed:
-        while (state := consensus.replica.state).feature_level is None or state.level < LEVEL:
+    consensus, deadline = peer.consensus, time.monotonic() + FEATURE_LEVEL_WAIT_S
+    with subscribe_to_signals(consensus.replica.changed, peer.membership.changed) as changed:
+        while (state := consensus.replica.state).feature_level is None or state.level < SUPPORTED_LEVEL:
             changed.clear()
-            if behind(state, peer.membership.observed()) or time.monotonic() >= deadline:
+            if outdated_node_names(state, peer.membership.observed()) or time.monotonic() >= deadline:
                 return
-            await wait_at_most(changed, deadline - time.monotonic())
+            await wait_for_event(changed, deadline - time.monotonic())
 
 
-async def _build(peer: Peer, build: BuildTransaction) -> Transaction:
+async def _build(peer: AgentContext, build: BuildTransaction) -> Transaction:
     """Build the transaction. If it is refused, catch up and try again, since this replica may be stale."""
 
     async def by_this_replica() -> Transaction:
@@ -102,5 +102,5 @@ async def _build(peer: Peer, build: BuildTransaction) -> Transaction:
     except Refused:
         # Without a leader, decide from local state. A refusal is safe: nothing was written.
         with suppress(NoLeader, RemoteError):
-            await peer.consensus.barrier()
+            await peer.consensus.read_barrier()
         return await by_this_replica()

@@ -18,9 +18,9 @@ from swarmlet.errors import SwarmletError
 if TYPE_CHECKING:
     from swarmlet.api.client import ApiClient
 
-WITHIN_S = 3.0
-PLAIN_WORD = re.compile(r"\w[\w.:@/-]*", re.ASCII)
-NAMES: dict[str, Callable[["ApiClient"], Iterable[str]]] = {
+COMPLETION_TIMEOUT_S = 3.0
+SHELL_SAFE_NAME = re.compile(r"\w[\w.:@/-]*", re.ASCII)
+NAME_SOURCES: dict[str, Callable[["ApiClient"], Iterable[str]]] = {
     "stacks": lambda client: (stack.name for stack in client.stacks.list()),
     "services": lambda client: (service.id for service in client.services.list()),
     "tasks": lambda client: (task.id for task in client.tasks.list()),
@@ -33,9 +33,9 @@ NAMES: dict[str, Callable[["ApiClient"], Iterable[str]]] = {
 }
 
 
-def names_of(*kinds: str) -> Callable[[typer.Context, str], list[str]]:
-    """Return an `autocompletion` callback that lists resource names. `kinds` are keys of `NAMES`."""
-    sources = [NAMES[kind] for kind in kinds]
+def complete_names(*kinds: str) -> Callable[[typer.Context, str], list[str]]:
+    """Return an `autocompletion` callback that lists resource names. `kinds` are keys of `NAME_SOURCES`."""
+    sources = [NAME_SOURCES[kind] for kind in kinds]
 
     def complete(context: typer.Context, incomplete: str) -> list[str]:
         from swarmlet.api.client import ApiClient
@@ -50,17 +50,17 @@ def names_of(*kinds: str) -> Callable[[typer.Context, str], list[str]]:
 
         asking = threading.Thread(target=ask, daemon=True)
         asking.start()
-        asking.join(WITHIN_S)
-        return sorted({name for name in found if name.startswith(incomplete) and PLAIN_WORD.fullmatch(name)})
+        asking.join(COMPLETION_TIMEOUT_S)
+        return sorted({name for name in found if name.startswith(incomplete) and SHELL_SAFE_NAME.fullmatch(name)})
 
     return complete
 
 
-def context_names() -> list[str]:
+def complete_context_names() -> list[str]:
     """Return the names of the saved CLI contexts, for shell completion."""
     from swarmlet.api.client.contexts import LOCAL, read_contexts
 
     try:
-        return [LOCAL, *filter(PLAIN_WORD.fullmatch, read_contexts().contexts)]
+        return [LOCAL, *filter(SHELL_SAFE_NAME.fullmatch, read_contexts().contexts)]
     except SwarmletError:
         return []

@@ -17,15 +17,15 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 import typer
 
 from swarmlet.api.schema.stacks import ComposeFileText, DeployRequest
-from swarmlet.cli.completion import names_of
-from swarmlet.errors import Failed, SwarmletError
+from swarmlet.cli.completion import complete_names
+from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.workloads.compose import (
     CONTENT_BYTES_MAX,
     STACK_VARIABLE,
+    ComposeInputs,
     ComposeSource,
-    Given,
     RecordedLookups,
-    Unbuilt,
+    UnbuiltImagePolicy,
     check_stack,
     declared_name,
     parse_env_file,
@@ -60,7 +60,7 @@ ProjectArgument = Annotated[
         metavar="STACK",
         callback=_reject_file_name,
         help="The stack's name. Default: COMPOSE_PROJECT_NAME, the file's 'name:', or its directory's name.",
-        autocompletion=names_of("stacks"),
+        autocompletion=complete_names("stacks"),
     ),
 ]
 FilesOption = Annotated[
@@ -75,14 +75,16 @@ FilesOption = Annotated[
 ProfilesOption = Annotated[
     list[str] | None, typer.Option("--profile", metavar="NAME", help="Enable a Compose profile. Repeatable.")
 ]
-UnbuiltOption = Annotated[Unbuilt, typer.Option("--unbuilt", help="How to treat services with 'build' but no 'image'.")]
+UnbuiltOption = Annotated[
+    UnbuiltImagePolicy, typer.Option("--unbuilt", help="How to treat services with 'build' but no 'image'.")
+]
 
 
 class ComposeProject(NamedTuple):
     """A stack's name with its Compose files and the variables and files they refer to."""
 
     stack: str
-    given: Given
+    given: ComposeInputs
 
 
 class UnreadableFile(SwarmletError):
@@ -92,7 +94,7 @@ class UnreadableFile(SwarmletError):
         super().__init__(f"{path}: {problem}: give the path of a readable file")
 
 
-def default_files(environment: Mapping[str, str] = os.environ) -> list[Path]:
+def find_default_compose_files(environment: Mapping[str, str] = os.environ) -> list[Path]:
     """Return the files of `COMPOSE_FILE`, or else the current directory's Compose file and its override file.
 
     Unlike Compose, this does not search parent directories: a deployment from the wrong directory must fail.
@@ -100,7 +102,7 @@ def default_files(environment: Mapping[str, str] = os.environ) -> list[Path]:
     Raises:
         BadParameter: If there is no Compose file.
     """
-    if listed := _variables(Path(), environment).get(FILES_VARIABLE):
+    if listed := _load_variables(Path(), environment).get(FILES_VARIABLE):
         return [Path(name) for name in listed.split(os.pathsep)]
     base, override = (
         [Path(name) for name in names if Path(name).exists()] for names in (DEFAULT_FILES, OVERRIDE_FILES)
@@ -113,7 +115,7 @@ def default_files(environment: Mapping[str, str] = os.environ) -> list[Path]:
 def read_compose_files(
     paths: Sequence[Path],
     profiles: Sequence[str] = (),
-    unbuilt: Unbuilt = Unbuilt.REFUSE,
+    unbuilt: UnbuiltImagePolicy = UnbuiltImagePolicy.REFUSE,
     environment: Mapping[str, str] = os.environ,
     stack: str | None = None,
 ) -> ComposeProject:
@@ -128,24 +130,24 @@ def read_compose_files(
     first, *others = paths
     folder = first.parent
     sources = (
-        ComposeSource(first.name, _text(first)),
-        *(ComposeSource(os.path.relpath(path, folder), _text(path)) for path in others),
+        ComposeSource(first.name, _read_text(first)),
+        *(ComposeSource(os.path.relpath(path, folder), _read_text(path)) for path in others),
     )
-    variables = _variables(folder, environment)
+    variables = _load_variables(folder, environment)
     named = {name.strip() for name in variables.get(PROFILES_VARIABLE, "").split(",")} - {""}
 
     def at(name: str) -> Path:
         return folder / os.path.expanduser(name)  # noqa: PTH111  (`Path.expanduser` fails where there is no home)
 
     def is_file(name: str) -> bool:
-        with _named(at(name)):
+        with _wrap_read_errors(at(name)):
             return at(name).is_file()
 
-    given = Given(
+    given = ComposeInputs(
         sources,
         variables=RecordedLookups(variables.get),
-        files=RecordedLookups(lambda name: _text(at(name)) if name == os.devnull or is_file(name) else None),
-        contents=RecordedLookups(lambda name: _content(at(name)) if is_file(name) else None),
+        files=RecordedLookups(lambda name: _read_text(at(name)) if name == os.devnull or is_file(name) else None),
+        contents=RecordedLookups(lambda name: _read_base64(at(name)) if is_file(name) else None),
         profiles=frozenset({*profiles, *named}),
         folder=str(folder.absolute()),
         unbuilt=unbuilt,
@@ -155,50 +157,50 @@ def read_compose_files(
     return ComposeProject(stack, given)
 
 
-def _variables(folder: Path, environment: Mapping[str, str]) -> dict[str, str]:
+def _load_variables(folder: Path, environment: Mapping[str, str]) -> dict[str, str]:
     """Return the variables of the folder's `.env`, overridden by the environment."""
     dot_env = folder / ".env"
-    with _named(dot_env):
-        from_file = parse_env_file(_text(dot_env), str(dot_env), environment) if dot_env.exists() else {}
+    with _wrap_read_errors(dot_env):
+        from_file = parse_env_file(_read_text(dot_env), str(dot_env), environment) if dot_env.exists() else {}
     return {**from_file, **environment}
 
 
-def _project_name(given: Given) -> str:
+def _project_name(given: ComposeInputs) -> str:
     """Return the top-level `name`, or else the directory's name, normalized as Compose does it."""
-    directory = _normalized(Path(os.path.normpath(given.folder)).name)
-    name = _normalized(declared_name(directory, given) or directory)
+    directory = _normalize_stack_name(Path(os.path.normpath(given.folder)).name)
+    name = _normalize_stack_name(declared_name(directory, given) or directory)
     if not name:
-        raise Failed("NoStackName", f"no stack name can be derived from {given.folder}: give one as an argument")
+        raise ActionFailed("NoStackName", f"no stack name can be derived from {given.folder}: give one as an argument")
     return name
 
 
-def _normalized(name: str) -> str:
+def _normalize_stack_name(name: str) -> str:
     return re.sub(r"[^a-z0-9_-]", "", name.lower()).strip("-_")[:STACK_NAME_LENGTH_MAX].rstrip("-_")
 
 
-def deploy_request(given: Given) -> DeployRequest:
+def build_deploy_request(given: ComposeInputs) -> DeployRequest:
     """Build the API request that deploys the Compose files, without encrypting anything."""
     first, *others = given.sources
     overrides = [ComposeFileText(filename=source.filename, compose=source.text) for source in others]
     profiles = sorted(given.profiles)
-    return DeployRequest.of(
+    return DeployRequest.from_sources(
         given, compose=first.text, filename=first.filename, overrides=overrides, profiles=profiles, sealed={}
     )
 
 
-def sealed_request(client: "ApiClient", stack: str, given: Given) -> DeployRequest:
+def build_encrypted_deploy_request(client: "ApiClient", stack: str, given: ComposeInputs) -> DeployRequest:
     """Build the deploy request, with the contents of configs and secrets encrypted."""
-    sealable = check_stack(stack, given).sealable if given.contents or given.variables else {}
+    sealable = check_stack(stack, given).encryptable_contents if given.contents or given.variables else {}
     if not sealable:
-        return deploy_request(given)
-    from swarmlet.api.client.sealing import sealed_contents
+        return build_deploy_request(given)
+    from swarmlet.api.client.encryption import encrypt_stack_secrets
 
-    rest, sealed = sealed_contents(client, stack, given, sealable)
-    return deploy_request(rest).model_copy(update={"sealed": sealed})
+    rest, sealed = encrypt_stack_secrets(client, stack, given, sealable)
+    return build_deploy_request(rest).model_copy(update={"sealed": sealed})
 
 
 @contextmanager
-def _named(path: Path) -> Iterator[None]:
+def _wrap_read_errors(path: Path) -> Iterator[None]:
     """Convert read and decode errors into `UnreadableFile`, which names the path."""
     try:
         yield
@@ -208,15 +210,15 @@ def _named(path: Path) -> Iterator[None]:
         raise UnreadableFile(path, f"is not UTF-8 text ({error.reason} at byte {error.start})") from error
 
 
-def _text(path: Path) -> str:
-    with _named(path):
+def _read_text(path: Path) -> str:
+    with _wrap_read_errors(path):
         return sys.stdin.read() if path == STANDARD_INPUT else path.read_text(encoding="utf-8")
 
 
-def _content(path: Path) -> str:
+def _read_base64(path: Path) -> str:
     """Return a file's content in base64, reading at most one byte beyond the size limit.
 
     The extra byte makes the parser reject the file, with its location in the Compose file.
     """
-    with _named(path), path.open("rb") as file:
+    with _wrap_read_errors(path), path.open("rb") as file:
         return base64.b64encode(file.read(CONTENT_BYTES_MAX + 1)).decode()

@@ -15,7 +15,7 @@ class _DryRunClient(ApiClient):
             return super().send(wanted)
         from swarmlet.cli.plan_output import print_plan
 
-        print_plan(super().send(wanted.planned()))
+        print_plan(super().send(wanted.as_dry_run()))
         raise typer.Exit
 
 

@@ -6,26 +6,28 @@ import time
 from collections.abc import Iterator
 
 from swarmlet.api.client import ApiClient
-from swarmlet.api.schema.deaths import SnapshotView
-from swarmlet.cli.output import age, counted, megabytes
-from swarmlet.cli.words import NUMBERED, TASK_ID
-from swarmlet.errors import one_line
-from swarmlet.model.evidence import EndedBy, TaskSnapshot
+from swarmlet.api.schema.crashes import TaskSnapshotView
+from swarmlet.cli.arguments import REPLICA_NAME, TASK_ID
+from swarmlet.cli.output import format_age, format_count, format_mib
+from swarmlet.errors import escape_unprintable
+from swarmlet.model.evidence import TaskSnapshot, TerminationCause
 
-LISTED, RECORDS_MAX = 50, 500
-ENDED_BY = {
-    EndedBy.ITSELF: "the program itself",
-    EndedBy.OUT_OF_MEMORY: "the kernel, for lack of memory",
-    EndedBy.HEALTH_CHECK: "the agent, because its health check failed",
-    EndedBy.STOP: "the agent, because it was no longer wanted",
-    EndedBy.LEASE: "the agent, because its lease ran out",
-    EndedBy.SIGNAL: "a signal from inside the container or from the host",
-    EndedBy.NOT_STARTED: "nobody: it never started",
-    EndedBy.UNKNOWN: "unknown",
+DEFAULT_RECORD_LIMIT, RECORDS_MAX = 50, 500
+EXIT_CAUSE_TEXTS = {
+    TerminationCause.ITSELF: "the program itself",
+    TerminationCause.OUT_OF_MEMORY: "the kernel, for lack of memory",
+    TerminationCause.HEALTH_CHECK: "the agent, because its health check failed",
+    TerminationCause.STOP: "the agent, because it was no longer wanted",
+    TerminationCause.LEASE: "the agent, because its lease ran out",
+    TerminationCause.SIGNAL: "a signal from inside the container or from the host",
+    TerminationCause.NOT_STARTED: "nobody: it never started",
+    TerminationCause.UNKNOWN: "unknown",
 }
 
 
-def deaths_of(client: ApiClient, target: str | None, everything: bool, limit: int = RECORDS_MAX) -> list[SnapshotView]:
+def fetch_crash_records(
+    client: ApiClient, target: str | None, everything: bool, limit: int = RECORDS_MAX
+) -> list[TaskSnapshotView]:
     """Fetch the exit records of a task, replica, service or stack, newest first.
 
     `everything` includes normal exits. Unavailable records are reported on standard error.
@@ -35,20 +37,27 @@ def deaths_of(client: ApiClient, target: str | None, everything: bool, limit: in
         page = client.deaths.list(task=task, stack=None if task else target, ordinary=everything, limit=limit)
     else:
         page = client.deaths.list(service=target, ordinary=everything, limit=limit)
-        if not page.items and (replica := NUMBERED.fullmatch(target)):
+        if not page.items and (replica := REPLICA_NAME.fullmatch(target)):
             page = client.deaths.list(service=replica["service"], ordinary=everything, limit=RECORDS_MAX)
             page.items = [record for record in page.items if str(record.slot) == replica["number"]][:limit]
     for missing in page.missing:
-        print(f"swarmlet: not shown: {one_line(missing)}", file=sys.stderr)
+        print(f"swarmlet: not shown: {escape_unprintable(missing)}", file=sys.stderr)
     return page.items
 
 
-def described(view: SnapshotView) -> Iterator[str]:
+def format_crash_record(view: TaskSnapshotView) -> Iterator[str]:
     """Format a task's crash record or live snapshot as detailed lines of text."""
     record = view.record
     when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(record.at))
-    yield one_line(f"task {view.task} ({view.service}.{view.slot}, revision {view.revision}) on {view.node}, {when}")
-    for title, text in (*_run(record), *_used(record), *_around(record), *(("unknown", x) for x in record.missing)):
+    yield escape_unprintable(
+        f"task {view.task} ({view.service}.{view.slot}, revision {view.revision}) on {view.node}, {when}"
+    )
+    for title, text in (
+        *_lifecycle_fields(record),
+        *_usage_fields(record),
+        *_environment_fields(record),
+        *(("unknown", x) for x in record.missing),
+    ):
         for number, line in enumerate(text.splitlines()):
             yield f"  {'' if number else title:<12}{line}"
     if record.lines:
@@ -57,47 +66,52 @@ def described(view: SnapshotView) -> Iterator[str]:
         yield f"    {time.strftime('%H:%M:%S', time.localtime(log_line.at))} {log_line.stream[3:]}  {log_line.text}"
 
 
-def run_time(record: TaskSnapshot) -> str:
+def format_run_time(record: TaskSnapshot) -> str:
     """Format how long the task had been running when the record was taken."""
     if record.started_at is None:
         return "-"
     ran_s = max(0.0, record.at - record.started_at)
-    return f"{ran_s:.1f} s" if ran_s < 10 else age(time.time() - ran_s)
+    return f"{ran_s:.1f} s" if ran_s < 10 else format_age(time.time() - ran_s)
 
 
-def _run(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
+def _lifecycle_fields(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
     if (end := record.end) is not None:
         yield "end", end.reason + ("; it ignored its stop signal and was killed" if end.ignored_stop_signal else "")
-        yield "ended by", f"a signal from {end.sender}" if end.sender else ENDED_BY[end.by]
+        yield "ended by", f"a signal from {end.sender}" if end.sender else EXIT_CAUSE_TEXTS[end.by]
     if record.started_at is not None:
         ready = "has been ready" if record.was_ready else "not seen ready"
-        yield "run", f"{run_time(record)}, {ready}, after {counted(record.restarts, 'restart')}"
+        yield "run", f"{format_run_time(record)}, {ready}, after {format_count(record.restarts, 'restart')}"
     yield "image", " ".join(filter(None, (record.image, record.image_id, record.image_digest)))
     yield "command", shlex.join(record.command)
     yield "listens on", ", ".join(record.listening_ports)
     for probe in record.probes:
-        summary = f"{probe.verdict} {counted(probe.count, 'time')}" + (f": {probe.message}" if probe.message else "")
+        summary = f"{probe.verdict} {format_count(probe.count, 'time')}" + (
+            f": {probe.message}" if probe.message else ""
+        )
         quoted = "".join(f"\n> {line}" for line in probe.output.splitlines())
         yield "readiness" if probe.is_readiness else "health", summary + quoted
 
 
-def _used(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
+def _usage_fields(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
     gauges = record.gauges
     sizes = {"used": gauges.memory_bytes, "peak": gauges.memory_peak_bytes, "limit": gauges.memory_limit_bytes}
     events = {f"{name} events": count or None for name, count in gauges.memory_events.items()}
-    yield "memory", _figures(**{name: megabytes(size) for name, size in sizes.items() if size}, **events)
+    yield "memory", _format_metrics(**{name: format_mib(size) for name, size in sizes.items() if size}, **events)
     refused = gauges.forks_refused or None
-    yield "processes", _figures(used=gauges.pids, peak=gauges.pids_peak, limit=gauges.pids_limit, refused=refused)
-    yield "open files", _figures(used=gauges.open_files, limit=gauges.open_files_limit)
+    yield (
+        "processes",
+        _format_metrics(used=gauges.pids, peak=gauges.pids_peak, limit=gauges.pids_limit, refused=refused),
+    )
+    yield "open files", _format_metrics(used=gauges.open_files, limit=gauges.open_files_limit)
     if gauges.cpu_periods_throttled:
         yield "processor", f"throttled in {gauges.cpu_periods_throttled} of {gauges.cpu_periods} periods"
 
 
-def _around(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
-    yield "pressure", _figures(**{name: f"{part:.0f} %" for name, part in record.pressure if part is not None})
+def _environment_fields(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
+    yield "pressure", _format_metrics(**{name: f"{part:.0f} %" for name, part in record.pressure if part is not None})
     for disk in record.disks:
         notes = (", read-only" if disk.read_only else "") + (", no inode left" if disk.free_inodes == 0 else "")
-        free = f"{megabytes(disk.free_bytes)} of {megabytes(disk.size_bytes)} free"
+        free = f"{format_mib(disk.free_bytes)} of {format_mib(disk.size_bytes)} free"
         yield "disk", f"{disk.path or 'of the agent'}: {free}{notes}"
     for dependency in record.dependencies:
         state = (
@@ -112,9 +126,9 @@ def _around(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
     for call in record.refused:
         yield (
             "refused",
-            f"{counted(call.count, 'connection')} to {call.to}:{call.port}: {call.reason.replace('_', ' ')}",
+            f"{format_count(call.count, 'connection')} to {call.to}:{call.port}: {call.reason.replace('_', ' ')}",
         )
 
 
-def _figures(**named: object) -> str:
+def _format_metrics(**named: object) -> str:
     return ", ".join(f"{name} {value}" for name, value in named.items() if value is not None)

@@ -4,14 +4,16 @@ import time
 from collections.abc import Iterator
 
 from swarmlet.api.schema import services as schema
-from swarmlet.cli.output import age, counted, megabytes
+from swarmlet.cli.output import format_age, format_count, format_mib
 
 CHANGES_SHOWN_MAX = 5
 
 
-def scaling_lines(view: schema.ScalingView) -> list[str]:
+def format_scaling_explanation(view: schema.ScalingView) -> list[str]:
     """Format the autoscaler's metrics, recommendation and recent changes for a service."""
-    lines = [f"{view.service}: {counted(view.replicas, 'task')}, between {view.replicas_min} and {view.replicas_max}"]
+    lines = [
+        f"{view.service}: {format_count(view.replicas, 'task')}, between {view.replicas_min} and {view.replicas_max}"
+    ]
     lines += [f"metric    {proposal.why}" for proposal in view.proposals]
     lines += [f"but       {reason}" for reason in view.reasons]
     outcome = f"now       {view.recommended} recommended, "
@@ -23,11 +25,11 @@ def scaling_lines(view: schema.ScalingView) -> list[str]:
             outcome += f", at least for the next {max(0.0, view.changes_at - time.time()):.0f} s"
     lines.append(outcome)
     for change in view.changes[:CHANGES_SHOWN_MAX]:
-        lines.append(f"changed   {age(change.at)} ago from {change.before} to {change.after}: {change.why}")
+        lines.append(f"changed   {format_age(change.at)} ago from {change.before} to {change.after}: {change.why}")
     return lines
 
 
-def placement_lines(view: schema.PlacementExplanation) -> Iterator[str]:
+def format_placement_explanation(view: schema.PlacementExplanation) -> Iterator[str]:
     """Format the scheduler's ranking of nodes for a task, with each rule's verdict."""
     if view.task:
         yield f"{view.service}: task {view.task} on {view.node} {view.state}"
@@ -37,33 +39,33 @@ def placement_lines(view: schema.PlacementExplanation) -> Iterator[str]:
         yield f"problem   {view.state}"
     lead_in = "placed now, it would go to" if view.task else "one more task would go to"
     for group in view.unplaceable:
-        yield f"waiting   {group.count} without a node ({group.reason}){_asking_for(group)}"
+        yield f"waiting   {group.count} without a node ({group.reason}){_format_requirements(group)}"
     best = next((node for node in view.nodes if node.accepted), None)
     yield f"placement {lead_in} {best.node if best else 'no node'}"
     for rank, node in enumerate(view.nodes, start=1):
         verdict = f"rank {rank}" if node.accepted else "refused"
         here = ", is there" if view.task and node.node_id == view.node_id else ""
         yield f"{node.node} ({verdict}{here})"
-        yield from _rules(node)
+        yield from _format_rule_verdicts(node)
 
 
-def _asking_for(tasks: schema.UnplaceableView) -> str:
+def _format_requirements(tasks: schema.UnplaceableTasksView) -> str:
     requirements = [f"{tasks.cpus:g} CPUs"] if tasks.cpus else []
-    requirements += [f"{megabytes(tasks.memory_bytes)} of memory"] if tasks.memory_bytes else []
+    requirements += [f"{format_mib(tasks.memory_bytes)} of memory"] if tasks.memory_bytes else []
     requirements += [f"{'all' if count < 0 else count} × {kind}" for kind, count in tasks.devices.items()]
     requirements += [*tasks.constraints, *([tasks.platform] if tasks.platform else [])]
     return f": each asks for {', '.join(requirements)}" if requirements else ""
 
 
-def _rules(node: schema.NodeVerdictView) -> Iterator[str]:
+def _format_rule_verdicts(node: schema.NodeVerdictView) -> Iterator[str]:
     """Format each scheduling rule's verdict on a node, rejections first."""
     ordered = sorted(node.rules, key=lambda rule: not rule.refused)
     width = max((len(rule.rule) for rule in ordered), default=0)
     for rule in ordered:
-        yield f"  {rule.rule:{width}}  {_verdict(rule):8}  {rule.text}"
+        yield f"  {rule.rule:{width}}  {_format_verdict(rule):8}  {rule.text}"
 
 
-def _verdict(rule: schema.RuleVerdictView) -> str:
+def _format_verdict(rule: schema.RuleVerdictView) -> str:
     if rule.value is not None:
         return f"{rule.value:g}"
     return "refuses" if rule.refused else "passes"

@@ -14,8 +14,8 @@ from typing import Any
 
 import typer
 
-from swarmlet.cli.output import CHOSEN, Output
-from swarmlet.errors import Failed, SwarmletError, one_line
+from swarmlet.cli.output import OUTPUT_FORMAT, OutputFormat
+from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 
 FAILURE_STATUS, USAGE_STATUS = 1, 2
 NEXT_STEPS: dict[int | str, str] = {
@@ -35,27 +35,27 @@ NEXT_STEPS: dict[int | str, str] = {
     HTTPStatus.GATEWAY_TIMEOUT: "see 'swarmlet node ls', and try again",
 }
 """Hints by error kind or HTTP status, appended to messages that suggest no command."""
-UNKNOWN_ROUTES = ("404: Not Found", "405: Method Not Allowed")
+UNKNOWN_ROUTE_MESSAGES = ("404: Not Found", "405: Method Not Allowed")
 """The messages with which the agent's HTTP library rejects an unknown route."""
 
 
-def say_failure(error: SwarmletError) -> None:
+def print_error(error: SwarmletError) -> None:
     """Print an error and its suggested next step to standard error, in the selected output format."""
     errors = sys.modules.get("swarmlet.api.client.errors")  # already imported if the error came from the API client
     problem = error.problem if errors and isinstance(error, errors.ApiError) else None
     refusals, message = (problem.refusals or []) if problem else [], str(error)
-    kind = error.kind if isinstance(error, Failed) else type(error).__name__
+    kind = error.kind if isinstance(error, ActionFailed) else type(error).__name__
     next_step = NEXT_STEPS.get(problem.status if problem else kind)
-    if message in UNKNOWN_ROUTES:
+    if message in UNKNOWN_ROUTE_MESSAGES:
         message = "the agent does not know this request: check the names, and its version in 'swarmlet status'"
     elif next_step and "swarmlet " not in message:
         message = f"{message}; {next_step}"
-    if CHOSEN.get() in (Output.JSON, Output.YAML):
+    if OUTPUT_FORMAT.get() in (OutputFormat.JSON, OutputFormat.YAML):
         data = [refusal.model_dump(exclude_none=True) for refusal in refusals]
         print(json.dumps({"error": message, "kind": kind, "refusals": data}), file=sys.stderr)
         return
     for line in [refusal.detail for refusal in refusals] or message.split("\n"):
-        print(f"swarmlet: {one_line(line)}", file=sys.stderr)
+        print(f"swarmlet: {escape_unprintable(line)}", file=sys.stderr)
 
 
 @contextmanager
@@ -72,11 +72,11 @@ def usage_errors_in_one_line(root: Any) -> Iterator[None]:
         cause = " ".join(error.format_message().split()).replace("Value error, ", "").removesuffix(".")
         # the error concerns no single parameter, and its text is complete
         cause = cause.removeprefix("Invalid value: ")
-        cause = re.sub(r"Input should be (?:a valid (integer|number),.*)?", _expected, cause)
+        cause = re.sub(r"Input should be (?:a valid (integer|number),.*)?", _format_expected_type, cause)
         joint = " See" if cause.endswith("?") else ": see"
-        say_failure(Failed("Usage", f"{cause[:1].lower()}{cause[1:]}{joint} '{command} --help'"))
+        print_error(ActionFailed("Usage", f"{cause[:1].lower()}{cause[1:]}{joint} '{command} --help'"))
         raise typer.Exit(USAGE_STATUS) from error
 
 
-def _expected(of_pydantic: re.Match[str]) -> str:
+def _format_expected_type(of_pydantic: re.Match[str]) -> str:
     return {"integer": "write a whole number", "number": "write a number"}.get(of_pydantic[1], "it must be ")

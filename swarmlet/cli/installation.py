@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from swarmlet.cli.output import is_for_programs, print_record
-from swarmlet.errors import Failed, SwarmletError, one_line
+from swarmlet.cli.output import is_machine_readable, print_record
+from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 
 if TYPE_CHECKING:
     from swarmlet.machines.install.service import StartedAgent
     from swarmlet.node.config import Config
 
-READY_WITHIN_S, POLL_S = 60.0, 0.03
+READY_TIMEOUT_S, POLL_S = 60.0, 0.03
 NameOption = Annotated[str, typer.Option(help="The node's name.", show_default="the host's name")]
 AddressOption = Annotated[
     str, typer.Option(help="The IP address at which other nodes reach this host.", show_default="by its routes")
@@ -45,10 +45,10 @@ def finish_installation(config: "Config", start: bool, done: str, **fields: str)
 
     `done` is the success message; `fields` are added to JSON and YAML output.
     """
-    from swarmlet.api.client.peers import SYSTEM_SOCKET, USER_SOCKETS
+    from swarmlet.api.client.failover import SYSTEM_SOCKET, USER_SOCKETS
     from swarmlet.machines.install.service import start_agent
 
-    _warn_of_flaws(config)
+    _warn_of_host_problems(config)
     command = f"swarmlet agent --config {config.file}"
     runs, pid = f"Start its agent: {command}", None
     if start:
@@ -57,7 +57,7 @@ def finish_installation(config: "Config", start: bool, done: str, **fields: str)
         runs, pid = f"Its agent runs as a service (log: {agent.log}).", agent.pid
         if pid is not None:
             runs = f"Its agent runs as process {pid} (log: {agent.log}). After a reboot: {command}"
-    if is_for_programs():
+    if is_machine_readable():
         print_record({"name": config.name, "config": str(config.file), "pid": pid, **fields})
     else:
         print(f"{done}. Its configuration is {config.file}.\n{runs}")
@@ -65,22 +65,22 @@ def finish_installation(config: "Config", start: bool, done: str, **fields: str)
             print(f"Commands find it with SWARMLET_ADDR=unix://{socket}")
 
 
-def _warn_of_flaws(config: "Config") -> None:
+def _warn_of_host_problems(config: "Config") -> None:
     """Run the basic checks of `swarmlet doctor` and print a warning for each problem."""
-    from swarmlet.machines.doctor.host.basics import examine_basics
+    from swarmlet.machines.doctor.host.basics import run_basic_host_checks
     from swarmlet.machines.doctor.host.checks import check_ports
-    from swarmlet.machines.doctor.host.ports import tried_ports
+    from swarmlet.machines.doctor.host.ports import probe_required_ports
 
-    for result in (*examine_basics(config), *check_ports(tried_ports(config))):
+    for result in (*run_basic_host_checks(config), *check_ports(probe_required_ports(config))):
         if result.needs_attention:
-            print(one_line(f"warning: {result.message}: {result.fix}"), file=sys.stderr)
+            print(escape_unprintable(f"warning: {result.message}: {result.fix}"), file=sys.stderr)
 
 
 def _wait_until_ready(config: "Config", agent: "StartedAgent") -> None:
     """Wait until the agent knows the leader. Returns immediately if it has no Unix socket to query."""
     from swarmlet.api.client import ApiClient
 
-    deadline = time.monotonic() + READY_WITHIN_S
+    deadline = time.monotonic() + READY_TIMEOUT_S
     while config.api.unix is not None:
         try:
             if ApiClient(f"unix://{config.api.unix}").cluster.status().leader:
@@ -88,6 +88,6 @@ def _wait_until_ready(config: "Config", agent: "StartedAgent") -> None:
             problem = f"has found no leader: open port {config.address.port}, TCP and UDP, between the hosts"
         except SwarmletError:
             problem = "does not answer"
-        if agent.has_ended() or time.monotonic() > deadline:
-            raise Failed("NotReady", f"this host is a member, but its agent {problem} (log: {agent.log})")
+        if agent.has_exited() or time.monotonic() > deadline:
+            raise ActionFailed("NotReady", f"this host is a member, but its agent {problem} (log: {agent.log})")
         time.sleep(POLL_S)

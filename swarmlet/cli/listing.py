@@ -10,19 +10,19 @@ from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from swarmlet.cli.output import CHOSEN, Output, told_programs
+from swarmlet.cli.output import OUTPUT_FORMAT, OutputFormat, print_if_machine_readable
 from swarmlet.cli.selection import RowFilter, RowSelection, TableColumn
-from swarmlet.errors import one_line
+from swarmlet.errors import escape_unprintable
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
 ModelT = TypeVar("ModelT", bound="BaseModel")
 CommandT = TypeVar("CommandT", bound=Callable[..., None])
-EVERY_ROW = RowSelection()
-SELECTION: ContextVar[RowSelection] = ContextVar("--filter and --sort", default=EVERY_ROW)
+ALL_ROWS = RowSelection()
+ROW_SELECTION: ContextVar[RowSelection] = ContextVar("--filter and --sort", default=ALL_ROWS)
 WATCHING: ContextVar[bool] = ContextVar("--watch", default=False)
-STYLES = {
+STATE_STYLES = {
     "alive": "green", "up": "green", "converged": "green", "healthy": "green", "ready": "green", "running": "green",
     "suspect": "yellow", "progressing": "yellow", "backoff": "yellow", "pulling": "yellow", "starting": "yellow",
     "dead": "red", "down": "red", "stuck": "red", "unhealthy": "red", "left": "dim", "stopped": "dim", "exited": "dim",
@@ -40,7 +40,7 @@ def run_listing(
 ) -> None:
     """Run a list command with `--sort` and `--filter` applied, repeatedly if `--watch` is given."""
     selection = RowSelection([*map(RowFilter.parse, _filter or ())], _sort.split(",") if _sort else ())
-    selected, watching = SELECTION.set(selection), WATCHING.set(_watch)
+    selected, watching = ROW_SELECTION.set(selection), WATCHING.set(_watch)
     try:
         if _watch:
             from swarmlet.cli.watching import watch
@@ -49,14 +49,19 @@ def run_listing(
         else:
             command(**arguments)
     finally:
-        SELECTION.reset(selected)
+        ROW_SELECTION.reset(selected)
         WATCHING.reset(watching)
 
 
 def wants_full_screen() -> bool:
     """Return whether to show an interactive view: on a terminal, and with no listing option given."""
     is_terminal = sys.stdin.isatty() and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
-    return is_terminal and CHOSEN.get() is Output.TABLE and not WATCHING.get() and not any(SELECTION.get())
+    return (
+        is_terminal
+        and OUTPUT_FORMAT.get() is OutputFormat.TABLE
+        and not WATCHING.get()
+        and not any(ROW_SELECTION.get())
+    )
 
 
 def show_table(
@@ -78,27 +83,27 @@ def show_table(
         whole: The response that contains `items` as a field. JSON and YAML output print it instead of the items.
         **made: Functions that compute cells, by title (`from_` for a Python keyword).
     """
-    all_columns, name_column = _columns(columns, made)
-    chosen, output = SELECTION.get().of(items, all_columns), CHOSEN.get()
-    if output is Output.NAME:
-        print("".join(f"{one_line(name)}\n" for name in dict.fromkeys(map(name_column.cell, chosen))), end="")
+    all_columns, name_column = _parse_columns(columns, made)
+    chosen, output = ROW_SELECTION.get().apply(items, all_columns), OUTPUT_FORMAT.get()
+    if output is OutputFormat.NAME:
+        print("".join(f"{escape_unprintable(name)}\n" for name in dict.fromkeys(map(name_column.cell, chosen))), end="")
         return
     if whole is not None:
         whole = whole.model_copy(update={name: chosen for name, value in whole if value is items})
-    if told_programs(whole or chosen):
+    if print_if_machine_readable(whole or chosen):
         return
-    visible = [column for column in all_columns if output is Output.WIDE or not column.is_wide]
+    visible = [column for column in all_columns if output is OutputFormat.WIDE or not column.is_wide]
     titles = [column.title.replace("_", " ").strip().upper() for column in visible]
-    rows = [[one_line(" ".join(column.cell(item).split())) for column in visible] for item in chosen]
+    rows = [[escape_unprintable(" ".join(column.cell(item).split())) for column in visible] for item in chosen]
     if sys.stdout.isatty():
-        _show_fitted(titles, rows)
+        _print_terminal_table(titles, rows)
     else:
-        print("\n".join(_lines([titles, *rows])), flush=True)
+        print("\n".join(_format_plain_rows([titles, *rows])), flush=True)
     if not chosen and (items or empty):
         print(f"no row of {len(items)} passes --filter" if items else empty, file=sys.stderr)
 
 
-def _columns(text: str, made: dict[str, Callable[[Any], object]]) -> tuple[list[TableColumn], TableColumn]:
+def _parse_columns(text: str, made: dict[str, Callable[[Any], object]]) -> tuple[list[TableColumn], TableColumn]:
     """Parse a column specification into all columns and the column for `-o name`."""
     columns: list[TableColumn] = []
     naming = 0
@@ -110,7 +115,7 @@ def _columns(text: str, made: dict[str, Callable[[Any], object]]) -> tuple[list[
     return columns, columns[naming]
 
 
-def _show_fitted(titles: list[str], rows: list[list[str]]) -> None:
+def _print_terminal_table(titles: list[str], rows: list[list[str]]) -> None:
     """Print a table that fits the terminal's width, wrapping long cells."""
     from rich.console import Console
     from rich.table import Table
@@ -120,11 +125,11 @@ def _show_fitted(titles: list[str], rows: list[list[str]]) -> None:
     for title in titles:
         table.add_column(title, overflow="fold")
     for row in rows:
-        table.add_row(*(Text(cell, style=STYLES.get(cell, "")) for cell in row))
+        table.add_row(*(Text(cell, style=STATE_STYLES.get(cell, "")) for cell in row))
     Console().print(table)
 
 
-def _lines(rows: list[list[str]]) -> Iterator[str]:
+def _format_plain_rows(rows: list[list[str]]) -> Iterator[str]:
     """Format each row as one aligned line of any length, for pipes and logs."""
     from rich.cells import cell_len
 

@@ -15,8 +15,8 @@ import typer
 from typer.core import TyperGroup
 
 import swarmlet
-from swarmlet.cli.completion import context_names
-from swarmlet.cli.failures import FAILURE_STATUS, USAGE_STATUS, say_failure, usage_errors_in_one_line
+from swarmlet.cli.completion import complete_context_names
+from swarmlet.cli.failures import FAILURE_STATUS, USAGE_STATUS, print_error, usage_errors_in_one_line
 from swarmlet.cli.options import CONTEXT, DRY_RUN
 from swarmlet.cli.shared_options import CONTEXT_HELP, add_shared_options, tidy_help
 from swarmlet.errors import SwarmletError
@@ -79,7 +79,7 @@ def _global_options(
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
     ] = False,
     context: Annotated[
-        str | None, typer.Option(metavar="NAME", autocompletion=context_names, help=CONTEXT_HELP)
+        str | None, typer.Option(metavar="NAME", autocompletion=complete_context_names, help=CONTEXT_HELP)
     ] = None,
 ) -> None:
     CONTEXT.set(context)
@@ -99,7 +99,7 @@ def main() -> None:
         finally:
             print(end="", flush=True)
     except SwarmletError as error:
-        say_failure(error)
+        print_error(error)
         sys.exit(USAGE_STATUS if error.is_usage_error else FAILURE_STATUS)
     except KeyboardInterrupt:
         sys.exit(INTERRUPTED_STATUS)

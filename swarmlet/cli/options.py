@@ -9,20 +9,20 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.errors import Failed, one_line
+from swarmlet.errors import ActionFailed, escape_unprintable
 
 CONTEXT: ContextVar[str | None] = ContextVar("--context", default=None)
 DRY_RUN: ContextVar[bool] = ContextVar("--dry-run", default=False)
 
 
-def _choose_dry_run(wanted: bool) -> bool:
+def _set_dry_run(wanted: bool) -> bool:
     DRY_RUN.set(wanted)
     return wanted
 
 
 DryRunOption = Annotated[
     bool,
-    typer.Option("--dry-run", callback=_choose_dry_run, help="Show what would happen without changing anything."),
+    typer.Option("--dry-run", callback=_set_dry_run, help="Show what would happen without changing anything."),
 ]
 """Makes the command print the plan of its first write and exit; see `connection`."""
 YesOption = Annotated[
@@ -31,15 +31,15 @@ YesOption = Annotated[
 
 
 def confirm(question: str, yes: bool, *, in_cluster: bool = True) -> None:
-    """Ask for confirmation on a terminal, and raise `Failed` if the user declines.
+    """Ask for confirmation on a terminal, and raise `ActionFailed` if the user declines.
 
     The prompt names the context, in case the wrong cluster is selected.
     """
     if yes or DRY_RUN.get() or not all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
         return
-    from swarmlet.api.client.contexts import chosen_context
+    from swarmlet.api.client.contexts import select_context
 
-    where = f"[context {name}] " if in_cluster and (name := chosen_context(CONTEXT.get())) else ""
-    print(one_line(f"{where}{question} [y/N] "), end="", file=sys.stderr, flush=True)
+    where = f"[context {name}] " if in_cluster and (name := select_context(CONTEXT.get())) else ""
+    print(escape_unprintable(f"{where}{question} [y/N] "), end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise Failed("NotConfirmed", "nothing was changed: answer y, or give --yes")
+        raise ActionFailed("NotConfirmed", "nothing was changed: answer y, or give --yes")

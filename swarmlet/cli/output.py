@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from swarmlet.api.schema.stacks import ServicePlanView
 
 
-class Output(StrEnum):
+class OutputFormat(StrEnum):
     """An output format selected with `--output`."""
 
     TABLE = "table"
@@ -24,44 +24,44 @@ class Output(StrEnum):
     YAML = "yaml"
 
 
-CHOSEN: ContextVar[Output] = ContextVar("output", default=Output.TABLE)
+OUTPUT_FORMAT: ContextVar[OutputFormat] = ContextVar("output", default=OutputFormat.TABLE)
 """The output format of the running command. It also applies to errors."""
 
 
-def choose(output: Output) -> Output:
+def set_output_format(output: OutputFormat) -> OutputFormat:
     """Set the output format of the running command."""
-    CHOSEN.set(output)
+    OUTPUT_FORMAT.set(output)
     return output
 
 
-def is_for_programs() -> bool:
+def is_machine_readable() -> bool:
     """Return whether a machine-readable output format (name, JSON or YAML) is selected."""
-    return CHOSEN.get() not in (Output.TABLE, Output.WIDE)
+    return OUTPUT_FORMAT.get() not in (OutputFormat.TABLE, OutputFormat.WIDE)
 
 
-def told_programs(value: object) -> bool:
+def print_if_machine_readable(value: object) -> bool:
     """Print a value as JSON or YAML if machine-readable output is selected, and return whether it did."""
-    if is_for_programs():
+    if is_machine_readable():
         print_document(value)
-    return is_for_programs()
+    return is_machine_readable()
 
 
 def print_document(value: object) -> None:
     """Print a model or plain data as YAML if that format is selected, otherwise as indented JSON."""
     from pydantic_core import to_json
 
-    print(_yaml(value) if CHOSEN.get() is Output.YAML else to_json(value, indent=2).decode())
+    print(_format_yaml(value) if OUTPUT_FORMAT.get() is OutputFormat.YAML else to_json(value, indent=2).decode())
 
 
 def print_record(value: "BaseModel | Mapping[str, object]") -> None:
     """Print one item of a stream: a YAML document if that format is selected, otherwise a line of JSON."""
-    if CHOSEN.get() is Output.YAML:
-        print(_yaml(value), flush=True)
+    if OUTPUT_FORMAT.get() is OutputFormat.YAML:
+        print(_format_yaml(value), flush=True)
     else:
         print(json.dumps(value) if isinstance(value, Mapping) else value.model_dump_json(), flush=True)
 
 
-def _yaml(value: object) -> str:
+def _format_yaml(value: object) -> str:
     import yaml
     from pydantic_core import to_jsonable_python
 
@@ -69,13 +69,13 @@ def _yaml(value: object) -> str:
     return yaml.safe_dump(plain, sort_keys=False, allow_unicode=True, explicit_start=True).removesuffix("\n")
 
 
-def report(value: "BaseModel | Sequence[BaseModel]", told: str | Iterable[str]) -> None:
+def print_result(value: "BaseModel | Sequence[BaseModel]", told: str | Iterable[str]) -> None:
     """Print a command's result: `value` in machine-readable formats, otherwise the given text."""
-    if not told_programs(value):
+    if not print_if_machine_readable(value):
         print(told if isinstance(told, str) else "\n".join(told))
 
 
-class ProgressLines:
+class ProgressPrinter:
     """A progress display that prints each new status with the elapsed time, except in machine-readable formats."""
 
     def __init__(self) -> None:
@@ -83,18 +83,18 @@ class ProgressLines:
         self._shown = ""
 
     @property
-    def passed_s(self) -> float:
+    def elapsed_s(self) -> float:
         """Seconds since the progress display was created."""
         return time.monotonic() - self._started
 
-    def say(self, line: str) -> None:
+    def update(self, line: str) -> None:
         """Print a status line if it differs from the previous one."""
-        if line != self._shown and not is_for_programs():
-            print(f"{self.passed_s:6.1f} s  {line}", flush=True)
+        if line != self._shown and not is_machine_readable():
+            print(f"{self.elapsed_s:6.1f} s  {line}", flush=True)
         self._shown = line
 
 
-def age(since: float) -> str:
+def format_age(since: float) -> str:
     """Format the time elapsed since a Unix time, such as '5 s', '12 min', '3 h' or '2 d'."""
     if not since:
         return "-"
@@ -110,14 +110,14 @@ def format_time(at: float | None) -> str | None:
     return None if at is None else time.strftime("%Y-%m-%d %H:%M", time.localtime(at))
 
 
-def counted(number: int, noun: str) -> str:
+def format_count(number: int, noun: str) -> str:
     """Format a count with a singular or plural noun, such as '2 tasks'."""
     return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
-def tasks_counted(count: int, service: str) -> str:
+def format_task_count(count: int, service: str) -> str:
     """Format a service's task count, such as '2 tasks of shop.web'."""
-    return f"{counted(count, 'task')} of {service}"
+    return f"{format_count(count, 'task')} of {service}"
 
 
 def is_job(service: "ServiceView | ServicePlanView") -> bool:
@@ -125,11 +125,11 @@ def is_job(service: "ServiceView | ServicePlanView") -> bool:
     return service.mode.endswith("-job")
 
 
-def is_scheduled(service: "ServiceView | ServicePlanView") -> bool:
+def is_idle_scheduled_job(service: "ServiceView | ServicePlanView") -> bool:
     """Return whether a service is a job that currently needs no tasks because it awaits its next run."""
     return is_job(service) and not service.wanted
 
 
-def megabytes(used_bytes: int | None) -> str:
+def format_mib(used_bytes: int | None) -> str:
     """Format a byte count in MiB, or '-' for None."""
     return "-" if used_bytes is None else f"{used_bytes / 1024**2:.1f} MiB"

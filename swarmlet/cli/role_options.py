@@ -4,7 +4,7 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.cli.completion import names_of
+from swarmlet.cli.completion import complete_names
 from swarmlet.model.access import AccessRole
 
 RoleOption = Annotated[AccessRole, typer.Option("--role", help="The role to grant.")]
@@ -14,7 +14,7 @@ StacksOption = Annotated[
         "--stack",
         metavar="PATTERN",
         help="Limit the role to matching stacks, such as 'shop-*'.",
-        autocompletion=names_of("stacks"),
+        autocompletion=complete_names("stacks"),
     ),
 ]
 RightsOption = Annotated[

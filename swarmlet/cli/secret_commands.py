@@ -15,16 +15,16 @@ import typer
 
 from swarmlet.api.client import ApiClient
 from swarmlet.api.client.resources.secrets import SecretsApi
-from swarmlet.api.schema.secrets import SealedValue, SecretGrant, SecretView
-from swarmlet.cli.completion import names_of
+from swarmlet.api.schema.secrets import EncryptedSecretValue, SecretGrant, SecretView
+from swarmlet.cli.arguments import translate_validation_errors
+from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
-from swarmlet.cli.output import ProgressLines, age, print_document, report
+from swarmlet.cli.output import ProgressPrinter, format_age, print_document, print_result
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged
-from swarmlet.cli.words import checked_options
-from swarmlet.errors import Failed
-from swarmlet.model.secrets import VALUE_BYTES_MAX, SecretKind, owner_of, secret_id
+from swarmlet.errors import ActionFailed
+from swarmlet.model.secrets import VALUE_BYTES_MAX, SecretKind, secret_id, secret_owner_stack
 from swarmlet.model.signals import signal_name, signal_number
 
 COMMAND_TIMEOUT_S = 300.0
@@ -33,21 +33,23 @@ COMMAND_TIMEOUT_S = 300.0
 app = typer.Typer()
 
 
-def _names(context: typer.Context, incomplete: str) -> list[str]:
-    return names_of(f"{_kind(context)}s")(context, incomplete)
+def _complete_names(context: typer.Context, incomplete: str) -> list[str]:
+    return complete_names(f"{_secret_kind(context)}s")(context, incomplete)
 
 
-def _patterns(context: typer.Context, stacks: list[str]) -> list[str]:
+def _validate_stack_patterns(context: typer.Context, stacks: list[str]) -> list[str]:
     """Validate the `--stack` patterns before the user is prompted for the value."""
     if context.resilient_parsing:  # shell completion of an incomplete command line
         return stacks
-    with checked_options():
+    with translate_validation_errors():
         return SecretGrant(stacks=stacks).stacks
 
 
 NameArgument = Annotated[
     str,
-    typer.Argument(metavar="NAME", help="The name; STACK:NAME if it comes from a Compose file.", autocompletion=_names),
+    typer.Argument(
+        metavar="NAME", help="The name; STACK:NAME if it comes from a Compose file.", autocompletion=_complete_names
+    ),
 ]
 FileOption = Annotated[
     Path | None, typer.Option("--file", help="Read the value from a file instead of standard input.")
@@ -60,9 +62,9 @@ StacksOption = Annotated[
     typer.Option(
         "--stack",
         metavar="STACK",
-        callback=_patterns,
+        callback=_validate_stack_patterns,
         help="A stack that may mount it; * is a wildcard. Repeatable.",
-        autocompletion=names_of("stacks"),
+        autocompletion=complete_names("stacks"),
     ),
 ]
 
@@ -72,20 +74,20 @@ StacksOption = Annotated[
 def list_secrets(context: typer.Context) -> None:
     """List names, versions and the services that mount them. Values are not shown."""
     show_table(
-        _of(connect(), context).list(),
+        _api_for_kind(connect(), context).list(),
         "name version changed stacks mounted_by note",
-        empty=f"there is none: 'swarmlet {_kind(context)} create NAME --stack STACK' stores one",
+        empty=f"there is none: 'swarmlet {_secret_kind(context)} create NAME --stack STACK' stores one",
         version=lambda secret: next(version.version for version in secret.versions if version.is_current),
-        changed=lambda secret: age(secret.versions[0].created_at),
+        changed=lambda secret: format_age(secret.versions[0].created_at),
         stacks=lambda secret: ", ".join(secret.stacks),
-        mounted_by=_users,
-        note=lambda secret: _note(secret, _kind(context)),
+        mounted_by=_format_mounting_services,
+        note=lambda secret: _lost_value_note(secret, _secret_kind(context)),
     )
 
 
-def _note(secret: SecretView, kind: SecretKind) -> str:
+def _lost_value_note(secret: SecretView, kind: SecretKind) -> str:
     if any(version.is_lost and version.is_current for version in secret.versions):
-        stack = owner_of(secret.name)
+        stack = secret_owner_stack(secret.name)
         step = f"deploy {stack} again" if stack else f"give it again with 'swarmlet {kind} rotate {secret.name}'"
         return f"its value is lost: {step}"
     if services := [service for version in secret.versions if version.is_lost for service in version.services]:
@@ -93,7 +95,7 @@ def _note(secret: SecretView, kind: SecretKind) -> str:
     return ""
 
 
-def _users(secret: SecretView) -> str:
+def _format_mounting_services(secret: SecretView) -> str:
     return ", ".join(
         service if version.is_current else f"{service} (version {version.version})"
         for version in secret.versions
@@ -104,10 +106,10 @@ def _users(secret: SecretView) -> str:
 @app.command()
 def inspect(context: typer.Context, name: NameArgument) -> None:
     """Print the versions and their users as JSON. The value is not shown."""
-    kind = _kind(context)
-    found = next((view for view in _of(connect(), context).list() if view.name == name), None)
+    kind = _secret_kind(context)
+    found = next((view for view in _api_for_kind(connect(), context).list() if view.name == name), None)
     if found is None:
-        raise Failed("NotFound", f"there is no {kind} '{name}': see 'swarmlet {kind} ls'")
+        raise ActionFailed("NotFound", f"there is no {kind} '{name}': see 'swarmlet {kind} ls'")
     print_document(found)
 
 
@@ -121,9 +123,11 @@ def create(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Store a value that Compose files can mount with 'external: true'."""
-    client, kind = connect(), _kind(context)
-    reply = _of(client, context).create(name, _sealed(client, kind, name, _value(file, command)), stacks)
-    report(reply, f"{name}: created for {', '.join(stacks)}")
+    client, kind = connect(), _secret_kind(context)
+    reply = _api_for_kind(client, context).create(
+        name, _encrypt_value(client, kind, name, _read_value(file, command)), stacks
+    )
+    print_result(reply, f"{name}: created for {', '.join(stacks)}")
 
 
 @app.command()
@@ -143,8 +147,10 @@ def rotate(
     number = 0 if signal is None else signal_number(signal)
     if number is None:
         raise typer.BadParameter(f"{signal} is no signal, write one like HUP or USR1", param_hint="--signal")
-    client, kind, progress = connect(), _kind(context), ProgressLines()
-    reply = _of(client, context).rotate(name, _sealed(client, kind, name, _value(file, command)), number)
+    client, kind, progress = connect(), _secret_kind(context), ProgressPrinter()
+    reply = _api_for_kind(client, context).rotate(
+        name, _encrypt_value(client, kind, name, _read_value(file, command)), number
+    )
     for service in () if detach else reply.revisions:
         poll = partial(client.latest.services.get, service)
         wait_converged(poll, timeout, progress, {service: reply.revisions[service]})
@@ -153,72 +159,74 @@ def rotate(
         messages.append(f"its tasks get the new file and {signal_name(number)}")
     if reply.revisions:
         messages.append(f"{'rolling' if detach else 'rolled'} out {', '.join(reply.revisions)}")
-    report(reply, "; ".join(messages))
+    print_result(reply, "; ".join(messages))
 
 
 @app.command()
 def allow(context: typer.Context, name: NameArgument, stacks: StacksOption, _dry_run: DryRunOption = False) -> None:
     """Replace the list of stacks that may mount it."""
-    report(_of(connect(), context).allow(name, stacks), f"{name}: allowed for {', '.join(stacks)}")
+    print_result(_api_for_kind(connect(), context).allow(name, stacks), f"{name}: allowed for {', '.join(stacks)}")
 
 
 @app.command()
 def reveal(context: typer.Context, name: NameArgument) -> None:
     """Print the current value. Requires the read-secrets permission, and is audited."""
-    from swarmlet.api.client.sealing import revealed
+    from swarmlet.api.client.encryption import reveal_secret
 
-    sys.stdout.buffer.write(revealed(_of(connect().latest, context), name))
+    sys.stdout.buffer.write(reveal_secret(_api_for_kind(connect().latest, context), name))
 
 
 @app.command("rm")
 def remove(context: typer.Context, name: NameArgument, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
     """Delete all versions. Fails while a service mounts it."""
-    confirm(f"Delete the {_kind(context)} {name} with all its versions?", yes)
-    reply = _of(connect(), context).remove(name)
-    report(reply, f"{name}: removed")
+    confirm(f"Delete the {_secret_kind(context)} {name} with all its versions?", yes)
+    reply = _api_for_kind(connect(), context).remove(name)
+    print_result(reply, f"{name}: removed")
 
 
-def _of(client: ApiClient, context: typer.Context) -> SecretsApi[ApiClient]:
-    return client.secrets if _kind(context) is SecretKind.SECRET else client.configs
+def _api_for_kind(client: ApiClient, context: typer.Context) -> SecretsApi[ApiClient]:
+    return client.secrets if _secret_kind(context) is SecretKind.SECRET else client.configs
 
 
-def _kind(context: typer.Context) -> SecretKind:
+def _secret_kind(context: typer.Context) -> SecretKind:
     assert context.parent is not None
     return SecretKind(str(context.parent.info_name))
 
 
-def _sealed(client: ApiClient, kind: SecretKind, name: str, value: bytes) -> SealedValue:
-    from swarmlet.api.client.sealing import sealed, sealing_keys
+def _encrypt_value(client: ApiClient, kind: SecretKind, name: str, value: bytes) -> EncryptedSecretValue:
+    from swarmlet.api.client.encryption import encrypt_secret_value, fetch_encryption_keys
 
-    return sealed(sealing_keys(client), secret_id(kind, name), value)
+    return encrypt_secret_value(fetch_encryption_keys(client), secret_id(kind, name), value)
 
 
-def _value(file: Path | None, command: str | None) -> bytes:
+def _read_value(file: Path | None, command: str | None) -> bytes:
     if file is not None and command is not None:
         raise typer.BadParameter("give --file or --command, not both")
     if command is not None:
-        value = _printed_by(command)
+        value = _read_command_output(command)
     elif file is not None:
         with file.open("rb") as opened:
             value = opened.read(VALUE_BYTES_MAX + 1)
     else:
         value = getpass("Value: ").encode() if sys.stdin.isatty() else sys.stdin.buffer.read(VALUE_BYTES_MAX + 1)
     if not value:
-        raise Failed("NoValue", "the value is empty, so nothing was stored: did the command before the pipe fail?")
+        raise ActionFailed(
+            "NoValue", "the value is empty, so nothing was stored: did the command before the pipe fail?"
+        )
     if len(value) > VALUE_BYTES_MAX:
-        raise Failed("TooLarge", f"the value has more than {VALUE_BYTES_MAX:,} bytes: write it into a volume")
+        raise ActionFailed("TooLarge", f"the value has more than {VALUE_BYTES_MAX:,} bytes: write it into a volume")
     return value
 
 
-def _printed_by(command: str) -> bytes:
+def _read_command_output(command: str) -> bytes:
     """Run a command and return its standard output without the final newline, like a shell's `$(…)`."""
     try:
         words = shlex.split(command) or [""]
         done = subprocess.run(words, stdout=subprocess.PIPE, timeout=COMMAND_TIMEOUT_S, check=False)
     except subprocess.TimeoutExpired:
-        raise Failed("CommandFailed", f"--command did not end within {COMMAND_TIMEOUT_S:g} s") from None
+        raise ActionFailed("CommandFailed", f"--command did not end within {COMMAND_TIMEOUT_S:g} s") from None
     except (OSError, ValueError) as error:
-        raise Failed("CommandFailed", f"--command can't be run: {error}") from None
+        raise ActionFailed("CommandFailed", f"--command can't be run: {error}") from None
     if done.returncode:
-        raise Failed("CommandFailed", f"--command ended with status {done.returncode}, so nothing was stored")
+        raise ActionFailed("CommandFailed", f"--command ended with status {done.returncode}, so nothing was stored")
     return done.stdout.removesuffix(b"\n")

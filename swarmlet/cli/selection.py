@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, NamedTuple, TypeVar
 
-from swarmlet.errors import Failed, shown
+from swarmlet.errors import ActionFailed, quote_for_message
 
 T = TypeVar("T")
 CONDITION = re.compile(r"([\w./ -]+?) *(!=|==?|<=?|>=?) *(.*)", re.DOTALL)
@@ -22,23 +22,23 @@ class TableColumn(NamedTuple):
 
     title: str
     field: str
-    make: Callable[[Any], object] | None = None
+    format_cell: Callable[[Any], object] | None = None
     """Computes an item's cell. By default the cell is the value of `field`."""
     is_wide: bool = False
 
     def cell(self, item: object) -> str:
         """Return the text of an item's cell in this column."""
-        return _text(self.make(item) if self.make else _field(item, self.field))
+        return _format_value(self.format_cell(item) if self.format_cell else _get_field(item, self.field))
 
-    def number(self, item: object) -> float | None:
+    def numeric_value(self, item: object) -> float | None:
         """Return an item's numeric value in this column: its field, or the cell's leading number, or None."""
-        if isinstance(value := _field(item, self.field), int | float):
+        if isinstance(value := _get_field(item, self.field), int | float):
             return value
         return float(leading[0]) if (leading := LEADING_NUMBER.match(self.cell(item))) else None
 
-    def order(self, item: object) -> tuple[float, list[str]]:
+    def sort_key(self, item: object) -> tuple[float, list[str]]:
         """Return an item's natural sort key: empty cells first, and `node2` before `node10`."""
-        value, cell = _field(item, self.field), self.cell(item).lower()
+        value, cell = _get_field(item, self.field), self.cell(item).lower()
         words = [] if cell == "-" else [part.zfill(20) if part.isdigit() else part for part in re.split(r"(\d+)", cell)]
         return value if isinstance(value, int | float) else float("-inf"), words
 
@@ -52,23 +52,23 @@ class RowFilter(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "RowFilter":
-        """Parse a `--filter` condition. Raises `Failed` if it is malformed."""
+        """Parse a `--filter` condition. Raises `ActionFailed` if it is malformed."""
         if (found := CONDITION.fullmatch(text)) is None:
             forms = "KEY=PATTERN, KEY!=PATTERN, 'KEY>NUMBER' or 'KEY<NUMBER'"
-            raise Failed("BadFilter", f"--filter {shown(text)} is no condition: write {forms}")
+            raise ActionFailed("BadFilter", f"--filter {quote_for_message(text)} is no condition: write {forms}")
         if found[2][0] in "<>":
-            _number(found[3])
+            _parse_number(found[3])
         return cls(*found.groups())
 
-    def passes(self, column: TableColumn, item: object) -> bool:
+    def matches(self, column: TableColumn, item: object) -> bool:
         """Return whether an item's value in the column satisfies this condition."""
         if self.operator[0] in "<>":
-            number, bound = column.number(item), _number(self.value)
+            number, bound = column.numeric_value(item), _parse_number(self.value)
             return number is not None and ("=" if number == bound else "<" if number < bound else ">") in self.operator
-        raw = _field(item, column.field)
+        raw = _get_field(item, column.field)
         texts = [column.cell(item)]
         if raw is not None:
-            texts += map(_text, raw if isinstance(raw, list | tuple) else [raw])
+            texts += map(_format_value, raw if isinstance(raw, list | tuple) else [raw])
         matches = any(fnmatchcase(text.lower(), pattern) for text in texts for pattern in self.value.lower().split(","))
         return matches != (self.operator == "!=")
 
@@ -80,20 +80,22 @@ class RowSelection(NamedTuple):
     sort: Sequence[str] = ()
     """Sort keys, most significant first. A leading `-` reverses a key's order."""
 
-    def of(self, items: Sequence[T], columns: Sequence[TableColumn]) -> list[T]:
-        """Return the items that match all filters, sorted. Raises `Failed` for an unknown key."""
+    def apply(self, items: Sequence[T], columns: Sequence[TableColumn]) -> list[T]:
+        """Return the items that match all filters, sorted. Raises `ActionFailed` for an unknown key."""
         if not items:
             return []
         chosen = list(items)
         for row_filter in self.filters:
-            column = _column(row_filter.key, columns, items[0])
-            chosen = [item for item in chosen if row_filter.passes(column, item)]
+            column = _find_column(row_filter.key, columns, items[0])
+            chosen = [item for item in chosen if row_filter.matches(column, item)]
         for key in reversed(self.sort):
-            chosen.sort(key=_column(key.removeprefix("-"), columns, items[0]).order, reverse=key.startswith("-"))
+            chosen.sort(
+                key=_find_column(key.removeprefix("-"), columns, items[0]).sort_key, reverse=key.startswith("-")
+            )
         return chosen
 
 
-def _column(key: str, columns: Sequence[TableColumn], sample: Any) -> TableColumn:
+def _find_column(key: str, columns: Sequence[TableColumn], sample: Any) -> TableColumn:
     title = re.sub("[ -]", "_", key.lower())
     for column in columns:
         if column.title == title:
@@ -101,19 +103,21 @@ def _column(key: str, columns: Sequence[TableColumn], sample: Any) -> TableColum
     if key.partition(".")[0] in type(sample).model_fields:
         return TableColumn(key, key)
     titles = ", ".join(column.title for column in columns)
-    raise Failed("NoSuchColumn", f"there is no column {shown(key)}: write one of {titles}, or a field of '-o json'")
+    raise ActionFailed(
+        "NoSuchColumn", f"there is no column {quote_for_message(key)}: write one of {titles}, or a field of '-o json'"
+    )
 
 
-def _field(item: object, path: str) -> object:
+def _get_field(item: object, path: str) -> object:
     """Look up a dotted path in an item. Within a mapping the rest of the path is one key, which may contain dots."""
     if isinstance(item, Mapping):
         return item.get(path)
     name, _, rest = path.partition(".")
     value = getattr(item, name, None)
-    return _field(value, rest) if rest else value
+    return _get_field(value, rest) if rest else value
 
 
-def _text(value: object) -> str:
+def _format_value(value: object) -> str:
     if isinstance(value, Mapping):
         return ",".join(f"{key}={each}" for key, each in sorted(value.items()))
     if isinstance(value, list | tuple):
@@ -121,7 +125,9 @@ def _text(value: object) -> str:
     return "-" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _number(text: str) -> float:
+def _parse_number(text: str) -> float:
     if (found := NUMBER.fullmatch(text)) is None:
-        raise Failed("BadFilter", f"--filter: {shown(text)} is no number: write one like 3, 0.5 or 200M")
+        raise ActionFailed(
+            "BadFilter", f"--filter: {quote_for_message(text)} is no number: write one like 3, 0.5 or 200M"
+        )
     return float(found[1]) * (1 << 10 * " kmgt".index((found[2] or " ").lower()))

@@ -8,10 +8,10 @@ from typing import Annotated, Any, Literal
 import typer
 from typer.core import TyperGroup
 
-from swarmlet.cli.completion import context_names
+from swarmlet.cli.completion import complete_context_names
 from swarmlet.cli.listing import run_listing
 from swarmlet.cli.options import CONTEXT
-from swarmlet.cli.output import Output, choose
+from swarmlet.cli.output import OutputFormat, set_output_format
 
 CONTEXT_HELP = "The cluster to use; see 'swarmlet context'."
 LISTING_PANEL = "Listing"
@@ -30,38 +30,38 @@ METAVARS = {"int": "N", "float": "NUMBER", "path": "FILE", "file": "FILE"}
 """Help placeholders by option type. A string option uses its own name."""
 
 
-def _choose_output(wanted: str) -> None:
-    choose(Output(wanted))
+def _set_output(wanted: str) -> None:
+    set_output_format(OutputFormat(wanted))
 
 
-def _choose_context(name: str | None) -> None:
+def _set_context(name: str | None) -> None:
     if name is not None:
         CONTEXT.set(name)
 
 
-def _declared(
+def _option_declarations(
     _output: Annotated[
         Literal["table", "json", "yaml"],
         typer.Option(
-            "--output", "-o", metavar="FORMAT", callback=_choose_output, help="Output format: table, json or yaml."
+            "--output", "-o", metavar="FORMAT", callback=_set_output, help="OutputFormat format: table, json or yaml."
         ),
     ] = "table",
     _context: Annotated[
         str | None,
         typer.Option(
-            "--context", metavar="NAME", callback=_choose_context, autocompletion=context_names, help=CONTEXT_HELP
+            "--context", metavar="NAME", callback=_set_context, autocompletion=complete_context_names, help=CONTEXT_HELP
         ),
     ] = None,
     _format: Annotated[
-        Output,
+        OutputFormat,
         typer.Option(
             "--output",
             "-o",
             metavar="FORMAT",
-            callback=_choose_output,
-            help="Output format: table, wide, name, json or yaml.",
+            callback=_set_output,
+            help="OutputFormat format: table, wide, name, json or yaml.",
         ),
-    ] = Output.TABLE,
+    ] = OutputFormat.TABLE,
     _sort: Annotated[
         str | None, typer.Option("--sort", metavar="COLUMN,…", help="Sort by columns; -COLUMN reverses.")
     ] = None,
@@ -74,10 +74,10 @@ def _declared(
 
 
 @cache
-def _made() -> dict[str | None, Any]:
-    """Build the shared option objects by letting Typer parse the signature of `_declared`."""
+def _build_options() -> dict[str | None, Any]:
+    """Build the shared option objects by letting Typer parse the signature of `_option_declarations`."""
     alone = typer.Typer(add_completion=False)
-    alone.command()(_declared)
+    alone.command()(_option_declarations)
     options: list[Any] = typer.main.get_command(alone).params
     for option in options:
         option.expose_value = option.callback is None
@@ -92,12 +92,12 @@ def add_shared_options(command: Any, path: str) -> None:
             add_shared_options(subcommand, f"{path} {name}")
     else:
         if hasattr(unwrap(command.callback), "is_listing"):
-            command.params += [_made()[name] for name in ("_format", "_sort", "_filter", "_watch")]
+            command.params += [_build_options()[name] for name in ("_format", "_sort", "_filter", "_watch")]
             command.callback = partial(run_listing, command.callback)
         elif path not in WITHOUT_OUTPUT:
-            command.params.append(_made()["_output"])
+            command.params.append(_build_options()["_output"])
         if not any(f"{path} ".startswith(f"{prefix} ") for prefix in WITHOUT_CONTEXT):
-            command.params.append(_made()["_context"])
+            command.params.append(_build_options()["_context"])
     tidy_help(command, typer.Context(command))
 
 

@@ -21,7 +21,7 @@ from swarmlet.node.exec.requests import AttachRequest
 STDIN, STDOUT, STDERR = 0, 1, 2
 DETACH_KEYS = b"\x10\x11"
 """Ctrl-P, Ctrl-Q, as with Docker."""
-USUAL_SIZE = (24, 80)
+DEFAULT_TERMINAL_SIZE = (24, 80)
 
 
 class _Detached(Exception):
@@ -31,10 +31,10 @@ class _Detached(Exception):
 def terminal_size() -> tuple[int, int]:
     """Return the local terminal's (rows, columns), or 24 by 80 without a terminal."""
     sizes = (termios.tcgetwinsize(descriptor) for descriptor in (STDIN, STDOUT, STDERR) if os.isatty(descriptor))
-    return next(filter(all, sizes), USUAL_SIZE)
+    return next(filter(all, sizes), DEFAULT_TERMINAL_SIZE)
 
 
-def converse(session: OpenSession, request: AttachRequest, *, may_detach: bool = False) -> int:
+def relay_session(session: OpenSession, request: AttachRequest, *, may_detach: bool = False) -> int:
     """Relay standard input and output to a session, and return the program's exit code (0 after detaching)."""
     with session, ExitStack() as restoring:
         # never closed: the reader thread uses them until the process exits
@@ -43,7 +43,7 @@ def converse(session: OpenSession, request: AttachRequest, *, may_detach: bool =
             restoring.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(wake, warn_on_full_buffer=False))
             signal.signal(signal.SIGWINCH, lambda *_: None)
             os.write(wake, b"!")  # the window may have changed while the session was opened
-        keys = _typed(session, request, signals)
+        keys = _read_input(session, request, signals)
         if request.tty and request.stdin:
             for number in (signal.SIGTERM, signal.SIGQUIT):
                 signal.signal(number, lambda got, _frame: sys.exit(128 + got))
@@ -56,7 +56,7 @@ def converse(session: OpenSession, request: AttachRequest, *, may_detach: bool =
             return 0
 
 
-def _typed(session: OpenSession, request: AttachRequest, signals: int) -> Iterator[bytes]:
+def _read_input(session: OpenSession, request: AttachRequest, signals: int) -> Iterator[bytes]:
     """Yield standard input, and send window size changes to the session in order with it."""
     size = request.rows, request.columns
     while request.stdin or request.tty:

@@ -1,4 +1,4 @@
-"""Wait for changes to take effect by polling the API with `polls`.
+"""Wait for changes to take effect by polling the API with `poll_until_timeout`.
 
 A committed change proceeds whether or not a node responds, so a poll that fails during an agent restart or a leader
 election is retried.
@@ -18,75 +18,84 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from swarmlet.api.client import ApiClient, ApiError, may_pass
+from swarmlet.api.client import ApiClient, ApiError, is_transient_error
 from swarmlet.api.schema.services import RolloutView, ServiceState, ServiceView, TaskView
 from swarmlet.api.schema.stacks import StackView
-from swarmlet.cli.output import ProgressLines, counted, is_scheduled, tasks_counted
-from swarmlet.cli.words import tasks_of
-from swarmlet.errors import Failed, SwarmletError
+from swarmlet.cli.arguments import list_target_tasks
+from swarmlet.cli.output import ProgressPrinter, format_count, format_task_count, is_idle_scheduled_job
+from swarmlet.errors import ActionFailed, SwarmletError
 
 POLL_S = 0.2
-AWAY_S = 60.0
+UNREACHABLE_TIMEOUT_S = 60.0
 """A command fails after this long without any response, whatever its timeout. Agents restart within seconds."""
 PolledT = TypeVar("PolledT")
 ConvergingT = TypeVar("ConvergingT", StackView, ServiceView)
-STUCK_PATIENCE_S = 8.0
+STUCK_TIMEOUT_S = 8.0
 """Stop waiting, and report the reason, once a change has been stuck for this long."""
 TIMEOUT_S = 120.0
-USUAL_START_S = 3.0
+STARTUP_QUIET_S = 3.0
 """Hide problems for this long, because they are normal while tasks start (nothing listens yet)."""
 TimeoutOption = Annotated[float, typer.Option("--timeout", help="Seconds to wait for the result.")]
 DetachOption = Annotated[bool, typer.Option("--detach", "-d", help="Return as soon as the change is committed.")]
-ENDED = ("stopped", "exited")
-STOP_PATIENCE_S = 30.0
+TERMINAL_PHASES = ("stopped", "exited")
+STOP_MARGIN_S = 30.0
 """Time allowed beyond the longest grace period, for open connections, the container engine and status reports."""
-LOST_PATIENCE_S = 10.0
+LOST_NODE_TIMEOUT_S = 10.0
 """A node that is silent for longer is not merely restarting. Its tasks stop when it returns."""
 
 
-def polls(poll: Callable[[], PolledT], timeout_s: float | None, progress: ProgressLines) -> Iterator[PolledT]:
+def poll_until_timeout(
+    poll: Callable[[], PolledT], timeout_s: float | None, progress: ProgressPrinter
+) -> Iterator[PolledT]:
     """Yield the result of `poll` repeatedly, at least once, until the timeout.
 
     The timeout counts from the creation of `progress`; None means no timeout. An error from `poll` is re-raised if it
     is permanent or lasts too long.
     """
-    answered_s = progress.passed_s
+    answered_s = progress.elapsed_s
     while True:
         try:
             seen = poll()
         except SwarmletError as error:
-            if not may_pass(error) or progress.passed_s - answered_s >= AWAY_S or _is_over(timeout_s, progress):
+            if (
+                not is_transient_error(error)
+                or progress.elapsed_s - answered_s >= UNREACHABLE_TIMEOUT_S
+                or _has_timed_out(timeout_s, progress)
+            ):
                 raise
-            progress.say(f"trying again: {error}")
+            progress.update(f"trying again: {error}")
         else:
             yield seen
-            answered_s = progress.passed_s
-            if _is_over(timeout_s, progress):
+            answered_s = progress.elapsed_s
+            if _has_timed_out(timeout_s, progress):
                 return
         time.sleep(POLL_S)
 
 
-def _is_over(timeout_s: float | None, progress: ProgressLines) -> bool:
-    return timeout_s is not None and progress.passed_s >= timeout_s
+def _has_timed_out(timeout_s: float | None, progress: ProgressPrinter) -> bool:
+    return timeout_s is not None and progress.elapsed_s >= timeout_s
 
 
 class NotConverged(SwarmletError):
     """A service or stack did not reach its desired state."""
 
 
-class AtCanaryStep(NotConverged):
+class PausedAtCanaryStep(NotConverged):
     """A rollout has reached a canary step and waits for an operator to resume it."""
 
     def __init__(self, service: ServiceView, rollout: RolloutView) -> None:
         super().__init__(
             f"{service.name}: {rollout.canary_percent} % of its tasks are new and ready, and it waits for you: "
-            f"{_go_on(service)}"
+            f"{_resume_or_abort_hint(service)}"
         )
         self.service, self.rollout = service, rollout
 
 
 def wait_converged(
-    poll: Callable[[], ConvergingT], timeout_s: float, progress: ProgressLines, wanted: Mapping[str, str] | None = None
+    poll: Callable[[], ConvergingT],
+    timeout_s: float,
+    progress: ProgressPrinter,
+    wanted: Mapping[str, str] | None = None,
 ) -> ConvergingT:
     """Wait until a service, or every service of a stack, has reached its desired state.
 
@@ -97,28 +106,30 @@ def wait_converged(
     """
     expected_revisions = dict(wanted or {})
     stuck_since: float | None = None
-    for view in polls(poll, timeout_s, progress):
+    for view in poll_until_timeout(poll, timeout_s, progress):
         services = view.services if isinstance(view, StackView) else [view]
-        problems = progress.passed_s >= USUAL_START_S
-        progress.say("  ".join(_progress_of(service, problems) for service in services))
+        problems = progress.elapsed_s >= STARTUP_QUIET_S
+        progress.update("  ".join(_format_progress(service, problems) for service in services))
         for service in services:
-            _check_still_wanted(service, expected_revisions.setdefault(service.id, service.revision))
+            _check_rollout_continues(service, expected_revisions.setdefault(service.id, service.revision))
         if all(service.state is ServiceState.CONVERGED for service in services):
             return view
-        stuck_since = (stuck_since or progress.passed_s) if _is_stuck(services) else None
-        if stuck_since is not None and progress.passed_s - stuck_since >= STUCK_PATIENCE_S:
+        stuck_since = (stuck_since or progress.elapsed_s) if _is_stuck(services) else None
+        if stuck_since is not None and progress.elapsed_s - stuck_since >= STUCK_TIMEOUT_S:
             break
     # The message must make clear that the cluster keeps trying after the command exits.
-    reasons = "; ".join(_reason(service) for service in services if service.state is not ServiceState.CONVERGED)
-    raise NotConverged(f"not healthy after {progress.passed_s:.0f} s, and still tried: {reasons}")
+    reasons = "; ".join(
+        _format_unconverged_reason(service) for service in services if service.state is not ServiceState.CONVERGED
+    )
+    raise NotConverged(f"not healthy after {progress.elapsed_s:.0f} s, and still tried: {reasons}")
 
 
 @contextmanager
-def diagnosed_on_failure(client: ApiClient, stack: str) -> Iterator[None]:
+def diagnose_on_failure(client: ApiClient, stack: str) -> Iterator[None]:
     """Add the stack's root-cause diagnosis to a `NotConverged` error."""
     try:
         yield
-    except AtCanaryStep:
+    except PausedAtCanaryStep:
         raise
     except NotConverged as failed:
         try:
@@ -142,7 +153,7 @@ def _is_stuck(services: list[ServiceView]) -> bool:
     return any(service.rollout is None or not service.rollout.goes_back for service in stuck)
 
 
-def _check_still_wanted(service: ServiceView, wanted: str) -> None:
+def _check_rollout_continues(service: ServiceView, wanted: str) -> None:
     rollout = service.rollout
     if service.revision != wanted:
         if rollout is not None and rollout.rollback and rollout.undoes == wanted:
@@ -150,70 +161,76 @@ def _check_still_wanted(service: ServiceView, wanted: str) -> None:
         raise NotConverged(f"{service.name}: something else was deployed in the meantime")
     if rollout is not None and rollout.waits:
         if rollout.canary_percent is not None and rollout.state != "paused":
-            raise AtCanaryStep(service, rollout)
-        raise NotConverged(f"{service.name}: its rollout is paused: {rollout.reason}; {_go_on(service)}")
+            raise PausedAtCanaryStep(service, rollout)
+        raise NotConverged(f"{service.name}: its rollout is paused: {rollout.reason}; {_resume_or_abort_hint(service)}")
 
 
-def _go_on(service: ServiceView) -> str:
+def _resume_or_abort_hint(service: ServiceView) -> str:
     return f"see 'swarmlet service rollout resume {service.id}' and 'swarmlet service rollout abort {service.id}'"
 
 
-def _reason(service: ServiceView) -> str:
+def _format_unconverged_reason(service: ServiceView) -> str:
     reasons = "".join(f"; {node}: {reason}" for node, reason in sorted(service.per_node.items()))
     count = f"{service.updated} of {service.wanted} {'new tasks ' if service.outdated else ''}ready"
     return f"{service.name}: {count}, {service.problem or 'still starting'}{reasons}"
 
 
-def _progress_of(service: ServiceView, problems: bool) -> str:
+def _format_progress(service: ServiceView, problems: bool) -> str:
     rest = f", {service.outdated} of an earlier revision" if service.outdated else ""
     problem = f" ({service.problem})" if service.problem and problems else ""
-    count = "-" if is_scheduled(service) else f"{service.ready}/{service.wanted}"
+    count = "-" if is_idle_scheduled_job(service) else f"{service.ready}/{service.wanted}"
     return f"{service.name} {count}{rest}{problem}"
 
 
-def wait_removed(client: ApiClient, stack: str, timeout_s: float | None, progress: ProgressLines) -> None:
+def wait_removed(client: ApiClient, stack: str, timeout_s: float | None, progress: ProgressPrinter) -> None:
     """Wait until all tasks of a removed stack have stopped."""
 
     def left() -> Sequence[TaskView]:
         try:
-            return [task for task in tasks_of(client, stack, everything=True, latest=True) if task.phase not in ENDED]
+            return [
+                task
+                for task in list_target_tasks(client, stack, everything=True, latest=True)
+                if task.phase not in TERMINAL_PHASES
+            ]
         except ApiError as error:
             if error.problem.status == HTTPStatus.NOT_FOUND:
                 return ()
             raise
 
-    _wait(stack, left, timeout_s, progress)
+    _wait_tasks_stopped(stack, left, timeout_s, progress)
 
 
-def wait_scaled_down(client: ApiClient, service: str, timeout_s: float | None, progress: ProgressLines) -> None:
+def wait_scaled_down(client: ApiClient, service: str, timeout_s: float | None, progress: ProgressPrinter) -> None:
     """Wait until a service's surplus tasks have stopped."""
 
     def left() -> Sequence[TaskView]:
-        told = (task for task in tasks_of(client, service, everything=True, latest=True) if task.desired == "stop")
-        return [task for task in told if task.phase not in ENDED]
+        told = (
+            task for task in list_target_tasks(client, service, everything=True, latest=True) if task.desired == "stop"
+        )
+        return [task for task in told if task.phase not in TERMINAL_PHASES]
 
-    _wait(service, left, timeout_s, progress)
+    _wait_tasks_stopped(service, left, timeout_s, progress)
 
 
-def _wait(
-    target: str, left: Callable[[], Sequence[TaskView]], timeout_s: float | None, progress: ProgressLines
+def _wait_tasks_stopped(
+    target: str, left: Callable[[], Sequence[TaskView]], timeout_s: float | None, progress: ProgressPrinter
 ) -> None:
-    started_s = heard_s = progress.passed_s
+    started_s = heard_s = progress.elapsed_s
     grace_s = 0.0
-    for tasks in polls(left, timeout_s, progress):
+    for tasks in poll_until_timeout(left, timeout_s, progress):
         if not tasks:
             return
         if any(task.phase != "unknown" for task in tasks):
-            heard_s = progress.passed_s
-        elif progress.passed_s - heard_s >= LOST_PATIENCE_S:
+            heard_s = progress.elapsed_s
+        elif progress.elapsed_s - heard_s >= LOST_NODE_TIMEOUT_S:
             nodes = ", ".join(sorted({task.node for task in tasks}))
-            progress.say(f"{nodes} can't be reached: {counted(len(tasks), 'task')} there will end later")
+            progress.update(f"{nodes} can't be reached: {format_count(len(tasks), 'task')} there will end later")
             return
         grace_s = max(grace_s, *(task.stop_grace_s for task in tasks))
         counts = Counter(task.service for task in tasks)
-        summary = ", ".join(tasks_counted(count, service) for service, count in sorted(counts.items()))
-        progress.say(f"stopping: {summary} (each has up to {grace_s:g} s to end)")
-        if timeout_s is None and progress.passed_s - started_s > grace_s + STOP_PATIENCE_S:
+        summary = ", ".join(format_task_count(count, service) for service, count in sorted(counts.items()))
+        progress.update(f"stopping: {summary} (each has up to {grace_s:g} s to end)")
+        if timeout_s is None and progress.elapsed_s - started_s > grace_s + STOP_MARGIN_S:
             break
-    summary = f"{target}: {counted(len(tasks), 'task')} {'is' if len(tasks) == 1 else 'are'} still stopping"
-    raise Failed("StillStopping", f"{summary} after {progress.passed_s:.0f} s; see 'swarmlet ps --all {target}'")
+    summary = f"{target}: {format_count(len(tasks), 'task')} {'is' if len(tasks) == 1 else 'are'} still stopping"
+    raise ActionFailed("StillStopping", f"{summary} after {progress.elapsed_s:.0f} s; see 'swarmlet ps --all {target}'")

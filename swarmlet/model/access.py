@@ -22,7 +22,7 @@ STACK_PATTERNS_MAX = 32
 StackPattern = Annotated[str, Field(pattern=r"^[a-z0-9_*-]{1,63}$")]
 
 
-class Right(StrEnum):
+class Permission(StrEnum):
     """An API permission."""
 
     READ = "read"
@@ -45,11 +45,11 @@ class AccessRole(StrEnum):
     ADMIN = "admin"
 
 
-RIGHTS: Mapping[AccessRole, frozenset[Right]] = {
-    AccessRole.VIEWER: frozenset({Right.READ}),
-    AccessRole.DEPLOYER: frozenset({Right.READ, Right.INSPECT, Right.DEPLOY}),
-    AccessRole.OPERATOR: frozenset({Right.READ, Right.INSPECT, Right.DEPLOY, Right.OPERATE}),
-    AccessRole.ADMIN: frozenset(Right),
+ROLE_PERMISSIONS: Mapping[AccessRole, frozenset[Permission]] = {
+    AccessRole.VIEWER: frozenset({Permission.READ}),
+    AccessRole.DEPLOYER: frozenset({Permission.READ, Permission.INSPECT, Permission.DEPLOY}),
+    AccessRole.OPERATOR: frozenset({Permission.READ, Permission.INSPECT, Permission.DEPLOY, Permission.OPERATE}),
+    AccessRole.ADMIN: frozenset(Permission),
 }
 
 
@@ -59,14 +59,14 @@ class AccessGrant(Frozen):
     role: AccessRole
     stacks: tuple[StackPattern, ...] = Field(default=(), max_length=STACK_PATTERNS_MAX)
     """Stack names; `*` matches any text. Empty means the whole cluster."""
-    rights: tuple[Right, ...] = Field(default=(), max_length=len(Right))
+    rights: tuple[Permission, ...] = Field(default=(), max_length=len(Permission))
     """Permissions in addition to those of the role."""
 
-    def has(self, right: Right) -> bool:
+    def has_permission(self, right: Permission) -> bool:
         """Return whether the grant includes a permission, regardless of scope."""
-        return right in RIGHTS[self.role] or right in self.rights
+        return right in ROLE_PERMISSIONS[self.role] or right in self.rights
 
-    def covers(self, stack: str | None) -> bool:
+    def covers_stack(self, stack: str | None) -> bool:
         """Return whether the grant applies to a stack, or to the whole cluster if `stack` is None."""
         return not self.stacks or (stack is not None and any(fnmatchcase(stack, pattern) for pattern in self.stacks))
 
@@ -83,17 +83,17 @@ class Principal(Struct, frozen=True):
     grants: tuple[AccessGrant, ...]
     expires_at: float | None = None
 
-    def may(self, right: Right, stack: str | None = None) -> bool:
+    def has_permission(self, right: Permission, stack: str | None = None) -> bool:
         """Return whether the principal has a permission on a stack, or cluster-wide if `stack` is None."""
-        return any(grant.has(right) and grant.covers(stack) for grant in self.grants)
+        return any(grant.has_permission(right) and grant.covers_stack(stack) for grant in self.grants)
 
-    def may_anywhere(self, right: Right) -> bool:
+    def has_permission_in_any_scope(self, right: Permission) -> bool:
         """Return whether the principal has a permission in at least one scope."""
-        return any(grant.has(right) for grant in self.grants)
+        return any(grant.has_permission(right) for grant in self.grants)
 
-    def sees(self, name: str) -> bool:
+    def can_read(self, name: str) -> bool:
         """Return whether the principal may read the stack or service with this name or ID."""
-        return self.may(Right.READ, name.partition(".")[0])
+        return self.has_permission(Permission.READ, name.partition(".")[0])
 
 
 class CredentialKind(StrEnum):

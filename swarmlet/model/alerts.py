@@ -10,10 +10,10 @@ from urllib.parse import urlsplit
 from pydantic import Field, model_validator
 
 from swarmlet.model.frozen import Frozen, Stored
-from swarmlet.model.secrets import Sealed
+from swarmlet.model.secrets import Ciphertext
 
 RECEIVERS, SILENCES, INCIDENTS = "receivers/", "silences/", "incidents/"
-MAILBOX = r"[A-Za-z0-9._%+=-]{1,64}@[A-Za-z0-9.-]{1,253}"
+EMAIL_ADDRESS_PATTERN = r"[A-Za-z0-9._%+=-]{1,64}@[A-Za-z0-9.-]{1,253}"
 
 
 class AlertRule(StrEnum):
@@ -58,8 +58,8 @@ class ReceiverAddress(Frozen):
     user: str = Field(default="", pattern=r"^[!-9;-~]*$", max_length=256)
     password: str = Field(default="", pattern=r"^[ -~]*$", max_length=4096, repr=False)
     """Sent as a bearer token if no user is set."""
-    sender: str = Field(default="", pattern=f"^({MAILBOX})?$")
-    to: tuple[Annotated[str, Field(pattern=f"^{MAILBOX}$")], ...] = Field(default=(), max_length=20)
+    sender: str = Field(default="", pattern=f"^({EMAIL_ADDRESS_PATTERN})?$")
+    to: tuple[Annotated[str, Field(pattern=f"^{EMAIL_ADDRESS_PATTERN}$")], ...] = Field(default=(), max_length=20)
     ca: str = Field(default="", max_length=65_536)
     """CA certificates in PEM. Empty uses the system trust store."""
     plaintext: bool = False
@@ -100,7 +100,7 @@ class AlertReceiver(Stored, key=RECEIVERS + "{name}"):
     name: str
     kind: ReceiverKind
     server: str
-    address: Sealed
+    address: Ciphertext
     """An encrypted `ReceiverAddress`."""
     only_critical: bool = False
     send_resolved: bool = False
@@ -152,7 +152,7 @@ class AlertSilence(Stored, key=SILENCES + "{id}"):
     reason: str = ""
     created_by: str
 
-    def covers(self, incident: Incident, now: float) -> bool:
+    def suppresses(self, incident: Incident, now: float) -> bool:
         """Return whether the silence matches an incident and has not expired."""
         is_match = self.subject in ("", incident.subject, incident.stack) and self.rule in (None, incident.rule)
         return is_match and now < self.ends_at

@@ -8,7 +8,7 @@ from pydantic import Field
 from swarmlet.model.frozen import Stored
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
-from swarmlet.model.secrets import DataKeyId, Sealed
+from swarmlet.model.secrets import Ciphertext, DataKeyId
 
 ROOTS, NODE_CERTIFICATES, JOIN_TOKENS = "roots/", "node_certificates/", "join_tokens/"
 
@@ -23,7 +23,7 @@ class RootCa(Stored, key=ROOTS + "{id}"):
     cross_signed: tuple[str, ...] = ()
     """This root cross-signed by its predecessor, then the predecessor likewise: a chain from older roots to this one.
     """
-    private_key: Sealed
+    private_key: Ciphertext
     first_sealed_by: DataKeyId
     """The data key that first encrypted the private key.
 

@@ -9,14 +9,14 @@ from enum import StrEnum
 from pydantic import Field
 
 from swarmlet.model.frozen import Frozen, Stored
-from swarmlet.model.secrets import Sealed
+from swarmlet.model.secrets import Ciphertext
 
 CERTIFICATES = "certificates/"
 ORDERS = "certificate_orders/"
 ACCOUNTS = "acme_accounts/"
 
 
-class Source(StrEnum):
+class CertificateSource(StrEnum):
     """The origin of a TLS certificate."""
 
     IMPORTED = "imported"
@@ -28,14 +28,14 @@ class Source(StrEnum):
 class Certificate(Stored, key=CERTIFICATES + "{source}/{name}"):
     """A TLS certificate for ingress host names, shared by all nodes."""
 
-    source: Source
+    source: CertificateSource
     name: str
     """The host name it was obtained for; one of several if they share the certificate."""
     names: tuple[str, ...] = ()
     """Host names in lower case, and patterns like `*.example.org`."""
     chain: str
     """PEM, leaf certificate first."""
-    private_key: Sealed
+    private_key: Ciphertext
     issuer: str
     """Human-readable issuer name."""
     begins_at: float
@@ -47,7 +47,7 @@ class Certificate(Stored, key=CERTIFICATES + "{source}/{name}"):
     """When to renew it through ACME."""
 
 
-class Method(StrEnum):
+class ChallengeType(StrEnum):
     """An ACME challenge type, used to prove control of a host name."""
 
     HTTP = "http-01"
@@ -59,7 +59,7 @@ class Challenge(Frozen):
     """An ACME challenge for one host name, with its response."""
 
     name: str
-    method: Method
+    method: ChallengeType
     token: str
     answer: str
     """The key authorization (RFC 8555, 8.1)."""
@@ -76,7 +76,7 @@ class CertificateOrder(Stored, key=ORDERS + "{name}"):
     names: tuple[str, ...]
     directory: str
     """ACME directory URL of the CA."""
-    private_key: Sealed
+    private_key: Ciphertext
     """The key of the requested certificate."""
     url: str = ""
     """The order's URL at the CA. Empty until it has been submitted."""
@@ -96,7 +96,7 @@ class AcmeAccount(Stored, key=ACCOUNTS + "{directory}"):
 
     directory: str
     """ACME directory URL of the CA."""
-    private_key: Sealed
+    private_key: Ciphertext
     thumbprint: str
     """JWK thumbprint of the public key (RFC 7638)."""
     url: str = ""

@@ -1,7 +1,7 @@
 """Diagnostic data that a node collects about a task, both live and at its recent crashes.
 
 A `TaskSnapshot` has the same shape for a running task, a crashed one and one that never started. The node keeps the
-snapshots and serves them to voters on request; only a `LastDeath` (`model.observed`) is gossiped.
+snapshots and serves them to voters on request; only a `LastCrash` (`model.observed`) is gossiped.
 
 - None means that the node could not measure the value. A limit of None means unlimited.
 - Timestamps are Unix times on the task's node.
@@ -23,29 +23,29 @@ LINES_MAX = 100
 TEXT_CHARS_MAX = 1000
 ITEMS_MAX = 64
 """Maximum length of every other list."""
-DEATHS_OF_A_TASK_MAX = 5
+CRASHES_PER_TASK_MAX = 5
 
 _ESCAPES = re.compile(
     r"\x1b\[[0-?]*[ -/]*[@-~]|\x1b\][^\x07\x1b\n]*(\x07|\x1b\\)|[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]"
 )
 
 
-def printable(text: str) -> str:
+def strip_terminal_escapes(text: str) -> str:
     """Remove terminal escape sequences (ECMA-48) and control characters, except tabs and newlines."""
     return _ESCAPES.sub("", text)
 
 
-Text = Annotated[str, AfterValidator(lambda text: printable(text[: 4 * TEXT_CHARS_MAX])[:TEXT_CHARS_MAX])]
+Text = Annotated[str, AfterValidator(lambda text: strip_terminal_escapes(text[: 4 * TEXT_CHARS_MAX])[:TEXT_CHARS_MAX])]
 Count = Annotated[int, Field(ge=0, lt=2**63)]
 WallTime = Annotated[float, Field(ge=0, lt=1e11)]
-_FEW = Field(default=(), max_length=ITEMS_MAX)
+_BOUNDED_LIST = Field(default=(), max_length=ITEMS_MAX)
 
 
 class _Evidence(Frozen):
     model_config = ConfigDict(extra="ignore", allow_inf_nan=False)  # a newer release may send more fields
 
 
-class EndedBy(StrEnum):
+class TerminationCause(StrEnum):
     """The cause of a container's termination."""
 
     ITSELF = "itself"
@@ -77,10 +77,10 @@ class SignalSender(_Evidence):
         return f"{repr(self.name) if self.name else 'a process'} (host pid {self.pid})"
 
 
-class TaskEnd(_Evidence):
+class TaskTermination(_Evidence):
     """The cause and exit status of a container's termination."""
 
-    by: EndedBy
+    by: TerminationCause
     exit_code: Annotated[int, Field(ge=-255, le=255)] | None = None
     signal: Text = ""
     """Signal name such as 'SIGKILL', if the exit code is 128 plus a signal number."""
@@ -94,7 +94,7 @@ class TaskEnd(_Evidence):
     @property
     def is_failure(self) -> bool:
         """Whether the termination was neither a requested stop nor an exit with status 0."""
-        return self.by is not EndedBy.STOP and (self.by is not EndedBy.ITSELF or self.exit_code != 0)
+        return self.by is not TerminationCause.STOP and (self.by is not TerminationCause.ITSELF or self.exit_code != 0)
 
 
 class TaskGauges(_Evidence):
@@ -176,7 +176,7 @@ class DependencyState(_Evidence):
     """Tasks that have exited with status 0."""
 
 
-class NameLookup(_Evidence):
+class DnsLookup(_Evidence):
     """The latest DNS response to a task's query for a name. Cache hits do not update `at`."""
 
     at: WallTime
@@ -185,7 +185,7 @@ class NameLookup(_Evidence):
     type: Text = "A"
     outcome: Text
     """'NOERROR', 'NXDOMAIN', 'SERVFAIL' …"""
-    answers: tuple[Text, ...] = _FEW
+    answers: tuple[Text, ...] = _BOUNDED_LIST
     service: Text = ""
     """The service that has this name, if any."""
 
@@ -204,7 +204,7 @@ class RefusalReason(StrEnum):
     """No service has that service IP."""
 
 
-class RefusedCall(_Evidence):
+class RefusedConnection(_Evidence):
     """A task's refused outgoing connections to one destination."""
 
     at: WallTime
@@ -220,7 +220,7 @@ class TaskSnapshot(_Evidence):
     """Diagnostic data about a task at one point in time."""
 
     at: WallTime
-    end: TaskEnd | None = None
+    end: TaskTermination | None = None
     """None in a live snapshot."""
     started_at: WallTime | None = None
     """Start of this run; None if the container never started."""
@@ -230,23 +230,23 @@ class TaskSnapshot(_Evidence):
     image: Text = ""
     image_id: Text = ""
     image_digest: Text = ""
-    command: tuple[Text, ...] = _FEW
+    command: tuple[Text, ...] = _BOUNDED_LIST
     """Entrypoint and command as the engine ran them, or as declared if the container never started."""
     gauges: TaskGauges = TaskGauges()
-    memory_history: tuple[MemorySample, ...] = _FEW
+    memory_history: tuple[MemorySample, ...] = _BOUNDED_LIST
     """Samples over the whole run, oldest first. Longer runs are sampled more sparsely."""
-    listening_ports: tuple[Text, ...] = _FEW
+    listening_ports: tuple[Text, ...] = _BOUNDED_LIST
     """TCP listeners such as '127.0.0.1:80', if the container has its own network namespace."""
     pressure: NodePressure = NodePressure()
-    disks: tuple[DiskSpace, ...] = _FEW
+    disks: tuple[DiskSpace, ...] = _BOUNDED_LIST
     lines: tuple[OutputLine, ...] = Field(default=(), max_length=LINES_MAX)
     """Log output of this run, oldest first."""
-    probes: tuple[ProbeResult, ...] = _FEW
+    probes: tuple[ProbeResult, ...] = _BOUNDED_LIST
     """Probe results of this run, oldest first."""
-    dependencies: tuple[DependencyState, ...] = _FEW
-    lookups: tuple[NameLookup, ...] = _FEW
-    refused: tuple[RefusedCall, ...] = _FEW
-    missing: tuple[Text, ...] = _FEW
+    dependencies: tuple[DependencyState, ...] = _BOUNDED_LIST
+    lookups: tuple[DnsLookup, ...] = _BOUNDED_LIST
+    refused: tuple[RefusedConnection, ...] = _BOUNDED_LIST
+    missing: tuple[Text, ...] = _BOUNDED_LIST
     """Data that could not be collected, with the reasons."""
 
     @property
@@ -265,7 +265,7 @@ class TaskEvidence(_Evidence):
     now: TaskSnapshot | None = None
     """None if the task is no longer on its node. If no container is running, it describes only the task's surroundings.
     """
-    deaths: tuple[TaskSnapshot, ...] = Field(default=(), max_length=DEATHS_OF_A_TASK_MAX)
+    deaths: tuple[TaskSnapshot, ...] = Field(default=(), max_length=CRASHES_PER_TASK_MAX)
     """The most recent terminations, newest first, followed by the very first one."""
 
 
@@ -275,12 +275,12 @@ class EvidenceQuery(_Evidence):
     tasks: tuple[TaskId, ...] = ()
     services: tuple[str, ...] = ()
     """Service IDs or patterns such as `shop.*`. Selects all their tasks, including deleted ones."""
-    deaths_max: int = Field(default=DEATHS_OF_A_TASK_MAX, ge=0)
+    deaths_max: int = Field(default=CRASHES_PER_TASK_MAX, ge=0)
     """Maximum number of crash snapshots per task."""
     with_present: bool = True
     only_failures: bool = False
 
-    def covers(self, service: str) -> bool:
+    def matches_service(self, service: str) -> bool:
         """Return whether a service ID matches one of the query's patterns."""
         return any(fnmatchcase(service, pattern) for pattern in self.services)
 
@@ -293,7 +293,7 @@ class NodeEvidence(_Evidence):
     pressure: NodePressure = NodePressure()
     disk: DiskSpace | None = None
     """The agent's data disk."""
-    tasks: tuple[TaskEvidence, ...] = _FEW
+    tasks: tuple[TaskEvidence, ...] = _BOUNDED_LIST
     """Explicitly requested tasks first, then tasks still on the node; most recent crash first."""
     left_out: Count = 0
     """Number of tasks omitted because of the size limit."""

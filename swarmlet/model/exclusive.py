@@ -22,7 +22,7 @@ KILL_S = 1.0
 HELD_S = LEASE_S - KILL_S
 STOP_AHEAD_S = 3.5
 """A node that cannot renew a lease starts a graceful stop this long before the guard would kill the task."""
-LAPSE_GRACE_S = 2.0
+EXPIRY_GRACE_S = 2.0
 """Time between the stop signal and SIGKILL when a lease expires, regardless of the task's grace period."""
 RENEW_S = 2.0
 RENEW_TIMEOUT_S = 2.0
@@ -38,12 +38,12 @@ class Leases(Struct, frozen=True):
     """A snapshot of the leader's lease table: the Unix time until which each exclusive task may still be running."""
 
     ends: Mapping[TaskId, float] = field(default_factory=dict)
-    others_end: float = 0.0
+    default_expiry: float = 0.0
     """Expiry time for tasks to which this leader has granted no lease."""
 
-    def end_of(self, task: TaskId) -> float:
+    def expiry_of(self, task: TaskId) -> float:
         """Return the Unix time at which a task's lease expires."""
-        return self.ends.get(task, self.others_end)
+        return self.ends.get(task, self.default_expiry)
 
 
 NO_LEASES = Leases()

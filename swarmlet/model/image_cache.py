@@ -21,7 +21,7 @@ def image_key(name: str) -> str:
     return _key(_with_tag(name))
 
 
-def pinned(name: str, digest: str) -> str:
+def pin_image_digest(name: str, digest: str) -> str:
     """Append a digest to an image name, unless the digest is empty or the name already has one."""
     return f"{_with_tag(name)}@{digest}" if digest and "@" not in name else name
 
@@ -35,7 +35,7 @@ def volume_key(name: str) -> str:
     return _key(name)
 
 
-def bounded(keys: Iterable[str]) -> tuple[str, ...]:
+def sort_and_limit_keys(keys: Iterable[str]) -> tuple[str, ...]:
     """Deduplicate, sort and truncate keys, so that the same set always gives the same record."""
     return tuple(sorted(set(keys))[:KEYS_MAX])
 

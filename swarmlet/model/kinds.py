@@ -39,12 +39,12 @@ from swarmlet.model.secrets import (
     SecretValue,
     StateKey,
 )
-from swarmlet.model.service.autoscale import AUTOSCALING, Autoscaling
+from swarmlet.model.service.autoscale import AUTOSCALING, AutoscalerState
 from swarmlet.model.service.job import JOB_RUNS, JOBS, ONE_OFF_RUNS, Job, JobRun, OneOffRun
-from swarmlet.model.spec import TaskTemplate, autoscaled
+from swarmlet.model.spec import TaskTemplate, get_autoscale_settings
 
 
-class Writer(Enum):
+class AllowedWriter(Enum):
     """The nodes that may write objects of a kind."""
 
     PEERS = "peers"
@@ -53,19 +53,19 @@ class Writer(Enum):
     """Only the leader; it rejects such writes from other peers."""
 
 
-class Index(Struct, frozen=True):
+class FieldIndex(Struct, frozen=True):
     """A secondary index of objects by the value of a field."""
 
     field: str
     by: str = ""
     """The field that identifies objects with the same indexed value. Empty uses the object name."""
 
-    def place_of(self, name: str, value: Any) -> tuple[Any, Any]:
+    def keys_for(self, name: str, value: Any) -> tuple[Any, Any]:
         """Return an object's (indexed value, secondary key) in this index."""
         return getattr(value, self.field), getattr(value, self.by) if self.by else name
 
 
-class Owner(Struct, frozen=True):
+class OwnerReference(Struct, frozen=True):
     """An owner reference: the object is garbage-collected with its owner, but only after its own dependents."""
 
     prefix: str
@@ -75,7 +75,7 @@ class Owner(Struct, frozen=True):
     """Whether the owner, in its current state, still needs the object."""
 
 
-class Part(Struct, frozen=True):
+class SharedPart(Struct, frozen=True):
     """A nested value that is stored once as its own object and shared by reference (`references`)."""
 
     path: tuple[str, ...]
@@ -84,95 +84,105 @@ class Part(Struct, frozen=True):
     """Key prefix of the shared object, which is deleted when nothing refers to it."""
 
 
-class Kind(Struct, frozen=True):
+class ObjectKind(Struct, frozen=True):
     """The description of one type of stored object: key prefix, model, indexes and owners."""
 
     prefix: str
     """Key prefix, ending in a slash. The rest of a key is the object's name."""
     model: type[Frozen]
-    indexes: tuple[Index, ...] = ()
-    owners: tuple[Owner, ...] = ()
-    parts: tuple[Part, ...] = ()
+    indexes: tuple[FieldIndex, ...] = ()
+    owners: tuple[OwnerReference, ...] = ()
+    parts: tuple[SharedPart, ...] = ()
     outlives_owners: bool = False
     """Its own controller deletes it when that is safe, instead of the garbage collector."""
-    writer: Writer = Writer.PEERS
+    writer: AllowedWriter = AllowedWriter.PEERS
     since: int = FIRST_LEVEL
     """The feature level that introduced this kind (`model.releases.versions`)."""
     sealed: str = ""
     """The encrypted field (`model.secrets`), which is re-encrypted when the data key is rotated."""
-    of_nodes: bool = False
+    is_node_bound: bool = False
     """Only meaningful with the cluster's current nodes, so it is omitted when a backup is restored."""
 
     @property
-    def all_indexes(self) -> Mapping[str, Index]:
+    def all_indexes(self) -> Mapping[str, FieldIndex]:
         """Declared indexes and owner indexes, keyed by field name."""
-        return {index.field: index for index in (*(Index(owner.field) for owner in self.owners), *self.indexes)}
+        return {index.field: index for index in (*(FieldIndex(owner.field) for owner in self.owners), *self.indexes)}
 
 
-OF_SERVICE = Owner(objects.SERVICES, "service")
-OF_NODE = Owner(objects.NODES, "node")
-OF_JOB = Owner(objects.SERVICES, "service", needs=lambda service: service.spec.job is not None)
-OF_AUTOSCALED = Owner(objects.SERVICES, "service", needs=lambda service: autoscaled(service.spec) is not None)
-OF_SPEC = (Part(("spec", "template"), objects.TEMPLATES),)
+OWNED_BY_SERVICE = OwnerReference(objects.SERVICES, "service")
+OWNED_BY_NODE = OwnerReference(objects.NODES, "node")
+OWNED_BY_JOB = OwnerReference(objects.SERVICES, "service", needs=lambda service: service.spec.job is not None)
+OWNED_BY_AUTOSCALED_SERVICE = OwnerReference(
+    objects.SERVICES, "service", needs=lambda service: get_autoscale_settings(service.spec) is not None
+)
+SPEC_PARTS = (SharedPart(("spec", "template"), objects.TEMPLATES),)
 
-KINDS: Mapping[str, Kind] = {
+KINDS: Mapping[str, ObjectKind] = {
     kind.prefix: kind
     for kind in (
-        Kind(FEATURES, FeatureLevel, writer=Writer.LEADER),
-        Kind(objects.TEMPLATES, TaskTemplate),
-        Kind(objects.STACKS, objects.Stack),
-        Kind(objects.SERVICES, objects.Service, parts=OF_SPEC),
-        Kind(
+        ObjectKind(FEATURES, FeatureLevel, writer=AllowedWriter.LEADER),
+        ObjectKind(objects.TEMPLATES, TaskTemplate),
+        ObjectKind(objects.STACKS, objects.Stack),
+        ObjectKind(objects.SERVICES, objects.Service, parts=SPEC_PARTS),
+        ObjectKind(
             objects.TASKS,
             objects.Task,
-            indexes=(Index("node"),),
-            owners=(OF_SERVICE, Owner(JOB_RUNS, "run")),
-            parts=(Part(("template",), objects.TEMPLATES),),
+            indexes=(FieldIndex("node"),),
+            owners=(OWNED_BY_SERVICE, OwnerReference(JOB_RUNS, "run")),
+            parts=(SharedPart(("template",), objects.TEMPLATES),),
             outlives_owners=True,
-            of_nodes=True,
+            is_node_bound=True,
         ),
-        Kind(objects.NODES, objects.Node, of_nodes=True),
-        Kind(objects.DATA_LOCATIONS, objects.DataLocation, owners=(OF_NODE,), writer=Writer.LEADER, of_nodes=True),
-        Kind(objects.VOTERS, objects.VoterList, of_nodes=True),
-        Kind(objects.PORTS, objects.PortsTaken),
-        Kind(objects.ADDRESSES, objects.VirtualAddress, owners=(OF_SERVICE,), writer=Writer.LEADER),
-        Kind(objects.SUBNETS, objects.Subnet, owners=(OF_NODE,), writer=Writer.LEADER, of_nodes=True),
-        Kind(objects.RELEASED, objects.ReleasedAddress, (Index("kind"),), writer=Writer.LEADER),
-        Kind(objects.ASLEEP, objects.Asleep, owners=(OF_SERVICE,)),
-        Kind(ROLLOUTS, Rollout, owners=(OF_SERVICE,)),
-        Kind(HISTORY, Revision, (Index("service", by="number"),), (OF_SERVICE,), OF_SPEC),
-        Kind(AUTOSCALING, Autoscaling, owners=(OF_AUTOSCALED,)),
-        Kind(POLICIES, SecurityPolicy),
-        Kind(JOBS, Job, owners=(OF_JOB,)),
-        Kind(JOB_RUNS, JobRun, owners=(OF_JOB,)),
+        ObjectKind(objects.NODES, objects.Node, is_node_bound=True),
+        ObjectKind(
+            objects.DATA_LOCATIONS,
+            objects.DataLocation,
+            owners=(OWNED_BY_NODE,),
+            writer=AllowedWriter.LEADER,
+            is_node_bound=True,
+        ),
+        ObjectKind(objects.VOTERS, objects.VoterList, is_node_bound=True),
+        ObjectKind(objects.PORTS, objects.PortClaimLock),
+        ObjectKind(objects.ADDRESSES, objects.ServiceIp, owners=(OWNED_BY_SERVICE,), writer=AllowedWriter.LEADER),
+        ObjectKind(
+            objects.SUBNETS, objects.Subnet, owners=(OWNED_BY_NODE,), writer=AllowedWriter.LEADER, is_node_bound=True
+        ),
+        ObjectKind(objects.RELEASED, objects.ReleasedAddress, (FieldIndex("kind"),), writer=AllowedWriter.LEADER),
+        ObjectKind(objects.ASLEEP, objects.ScaledToZero, owners=(OWNED_BY_SERVICE,)),
+        ObjectKind(ROLLOUTS, Rollout, owners=(OWNED_BY_SERVICE,)),
+        ObjectKind(HISTORY, Revision, (FieldIndex("service", by="number"),), (OWNED_BY_SERVICE,), SPEC_PARTS),
+        ObjectKind(AUTOSCALING, AutoscalerState, owners=(OWNED_BY_AUTOSCALED_SERVICE,)),
+        ObjectKind(POLICIES, SecurityPolicy),
+        ObjectKind(JOBS, Job, owners=(OWNED_BY_JOB,)),
+        ObjectKind(JOB_RUNS, JobRun, owners=(OWNED_BY_JOB,)),
         # A restored backup must not run a command again.
-        Kind(ONE_OFF_RUNS, OneOffRun, owners=(OF_SERVICE,), of_nodes=True),
+        ObjectKind(ONE_OFF_RUNS, OneOffRun, owners=(OWNED_BY_SERVICE,), is_node_bound=True),
         # A restored backup must not revive what was revoked since.
-        Kind(CREDENTIALS, Credential, (Index("digest"), Index("root")), of_nodes=True),
-        Kind(REGISTRATION_LOCK, RegistrationLock),
-        Kind(IDENTITIES, NodeIdentity, of_nodes=True),
-        Kind(ROOTS, RootCa, sealed="private_key", of_nodes=True),
-        Kind(NODE_CERTIFICATES, CertificateInUse, of_nodes=True),
-        Kind(JOIN_TOKENS, JoinToken, of_nodes=True),
-        Kind(DATA_KEYS, DataKey),
-        Kind(OIDC, OidcProvider),
-        Kind(RECIPIENTS, BackupRecipients),
-        Kind(SECRETS, Secret),
-        Kind(SECRET_VALUES, SecretValue, (Index("secret"),), sealed="value_key"),
-        Kind(STATE_KEYS, StateKey, sealed="secret"),
-        Kind(RECEIVERS, AlertReceiver, sealed="address"),
-        Kind(SILENCES, AlertSilence),
-        Kind(INCIDENTS, Incident, of_nodes=True),
-        Kind(CERTIFICATES, Certificate, sealed="private_key"),
-        Kind(ORDERS, CertificateOrder, sealed="private_key"),
-        Kind(ACCOUNTS, AcmeAccount, sealed="private_key", writer=Writer.LEADER),
+        ObjectKind(CREDENTIALS, Credential, (FieldIndex("digest"), FieldIndex("root")), is_node_bound=True),
+        ObjectKind(REGISTRATION_LOCK, RegistrationLock),
+        ObjectKind(IDENTITIES, NodeIdentity, is_node_bound=True),
+        ObjectKind(ROOTS, RootCa, sealed="private_key", is_node_bound=True),
+        ObjectKind(NODE_CERTIFICATES, CertificateInUse, is_node_bound=True),
+        ObjectKind(JOIN_TOKENS, JoinToken, is_node_bound=True),
+        ObjectKind(DATA_KEYS, DataKey),
+        ObjectKind(OIDC, OidcProvider),
+        ObjectKind(RECIPIENTS, BackupRecipients),
+        ObjectKind(SECRETS, Secret),
+        ObjectKind(SECRET_VALUES, SecretValue, (FieldIndex("secret"),), sealed="value_key"),
+        ObjectKind(STATE_KEYS, StateKey, sealed="secret"),
+        ObjectKind(RECEIVERS, AlertReceiver, sealed="address"),
+        ObjectKind(SILENCES, AlertSilence),
+        ObjectKind(INCIDENTS, Incident, is_node_bound=True),
+        ObjectKind(CERTIFICATES, Certificate, sealed="private_key"),
+        ObjectKind(ORDERS, CertificateOrder, sealed="private_key"),
+        ObjectKind(ACCOUNTS, AcmeAccount, sealed="private_key", writer=AllowedWriter.LEADER),
     )
 }
 """Keyed by prefix."""
-SHARED = frozenset(part.prefix for kind in KINDS.values() for part in kind.parts)
+SHARED_PREFIXES = frozenset(part.prefix for kind in KINDS.values() for part in kind.parts)
 
 
-def kind_of(key: str) -> Kind | None:
+def kind_of(key: str) -> ObjectKind | None:
     """Return the kind stored under a key, or None for user keys and unknown kinds."""
     prefix, slash, _ = key.partition("/")
     return KINDS.get(prefix + slash)

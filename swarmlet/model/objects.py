@@ -12,7 +12,7 @@ from swarmlet.model.frozen import Frozen, Stored
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId
 from swarmlet.model.service.job import RunId, TaskOutcome
 from swarmlet.model.service.placement import Taint
-from swarmlet.model.spec import ServiceSpec, TaskTemplate, own_network
+from swarmlet.model.spec import ServiceSpec, TaskTemplate, default_network_name
 
 STACKS = "stacks/"
 SERVICES = "services/"
@@ -52,10 +52,10 @@ class Service(Stored, key=SERVICES + "{id}"):
     @property
     def networks(self) -> dict[str, tuple[str, ...]]:
         """The service's networks and aliases, defaulting to the stack's own network."""
-        return self.spec.networks or {own_network(self.stack): ()}
+        return self.spec.networks or {default_network_name(self.stack): ()}
 
 
-class Desired(StrEnum):
+class DesiredTaskState(StrEnum):
     """The desired state of a task."""
 
     RUN = "run"
@@ -73,7 +73,7 @@ class Task(Stored, key=TASKS + "{id}"):
     revision: RevisionHash
     template: TaskTemplate
     created_at: float
-    desired: Desired = Desired.RUN
+    desired: DesiredTaskState = DesiredTaskState.RUN
     stop_reason: str = ""
     """Why the task is being stopped, such as 'scaled down' or 'node lost'. Empty while it should run."""
     stopped_at: float = 0.0
@@ -110,7 +110,7 @@ class Task(Stored, key=TASKS + "{id}"):
     @property
     def may_start(self) -> bool:
         """Whether the task should run and has not finished permanently."""
-        return self.desired is Desired.RUN and self.ended_with is None and self.outcome is TaskOutcome.NONE
+        return self.desired is DesiredTaskState.RUN and self.ended_with is None and self.outcome is TaskOutcome.NONE
 
 
 class NodeStatus(StrEnum):
@@ -177,14 +177,14 @@ class VoterList(Stored, key=VOTERS + "list"):
     """Sorted, unique and not empty."""
 
 
-class PortsTaken(Stored, key=PORTS + "taken"):
+class PortClaimLock(Stored, key=PORTS + "taken"):
     """An optimistic lock for publishing ports: of two concurrent claims, one conflicts and is retried."""
 
     by: ServiceId
     """The service that last claimed a port."""
 
 
-class VirtualAddress(Stored, key=ADDRESSES + "{address}"):
+class ServiceIp(Stored, key=ADDRESSES + "{address}"):
     """The allocation of a stable service IP. The address is the key, which makes it unique."""
 
     address: str
@@ -208,7 +208,7 @@ class ReleasedAddress(Stored, key=RELEASED + "{address}"):
     owner: str
 
 
-class Asleep(Stored, key=ASLEEP + "{service}"):
+class ScaledToZero(Stored, key=ASLEEP + "{service}"):
     """A marker that an idle service is scaled to zero (`ServiceSpec.idle_s`).
 
     It applies while revision and replicas are unchanged.

@@ -18,7 +18,7 @@ from typing import Annotated
 from msgspec import Struct, field
 from pydantic import Field
 
-from swarmlet.model.evidence import printable
+from swarmlet.model.evidence import strip_terminal_escapes
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.ids import Address as Address
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
@@ -86,17 +86,17 @@ class Endpoint(Frozen):
     port: int
 
 
-class LastDeath(Frozen):
+class LastCrash(Frozen):
     """A summary of a task's last crash. Its node keeps the full record (`model.evidence`)."""
 
     at: float
     by: str
-    """A value of `evidence.EndedBy`, possibly one from a newer release."""
+    """A value of `evidence.TerminationCause`, possibly one from a newer release."""
     exit_code: int | None = None
     ran_s: float = 0.0
     memory_peak_bytes: int | None = None
     verdict: str = ""
-    """The cause as diagnosed by the node (`diagnosis.rules.verdict_of_death`)."""
+    """The cause as diagnosed by the node (`diagnosis.rules.diagnose_crash`)."""
 
 
 class TaskStatus(Frozen):
@@ -125,7 +125,7 @@ class TaskStatus(Frozen):
     """It has failed so often that it is only rarely retried; `message` gives the reason."""
     exit_code: int | None = None
     """Status of the last exit; None if it never exited."""
-    last_death: LastDeath | None = None
+    last_death: LastCrash | None = None
     image_id: str = ""
     """The ID that the image name resolved to. Empty if unknown."""
     image_digest: str = ""
@@ -152,7 +152,7 @@ class TaskStatus(Frozen):
             has_failed = self.exit_code != 0
         if self.last_death is None or self.ready or not has_failed:
             return ""
-        return " ".join(printable(self.last_death.verdict[:VERDICT_CHARS_MAX]).split())
+        return " ".join(strip_terminal_escapes(self.last_death.verdict[:VERDICT_CHARS_MAX]).split())
 
     @property
     def never_started(self) -> bool:
@@ -195,7 +195,7 @@ class VipStatus(Frozen):
     """Why the node can't hold it."""
 
 
-class LinkOffer(Frozen):
+class NodeLinkSettings(Frozen):
     """A node's `proxy` settings for carrying task traffic between hosts."""
 
     is_direct: bool = False
@@ -227,10 +227,10 @@ class NodeFacts(Frozen):
     """Whether the node serves external HTTP traffic (`ingress.nodes`)."""
     vips: dict[str, VipStatus] = Field(default_factory=dict)
     """Keyed by floating IP (`ingress.vip`)."""
-    link: LinkOffer | None = None
+    link: NodeLinkSettings | None = None
     """None if not reported."""
 
-    def own_labels(self, *, is_worker: bool) -> dict[str, str]:
+    def self_declared_labels(self, *, is_worker: bool) -> dict[str, str]:
         """Return the node's self-declared labels, including its zone.
 
         A worker may declare only its zone. With arbitrary labels it could attract any service's tasks and secrets.
@@ -247,7 +247,7 @@ class DiskReading(Frozen):
     """0 means that it is already nearly full."""
 
 
-class NodeReadings(Frozen):
+class NodeAlertReadings(Frozen):
     """A node's measurements that exceed alert thresholds."""
 
     disk: DiskReading | None = None
@@ -264,7 +264,7 @@ class NodeProblems(Frozen):
     """Published ports that the node cannot listen on, with the reasons."""
     disk_failed: bool = False
     """Whether disk writes are failing or failed recently."""
-    readings: NodeReadings = Field(default_factory=NodeReadings)
+    readings: NodeAlertReadings = Field(default_factory=NodeAlertReadings)
 
 
 class HostPorts(Frozen):
@@ -275,7 +275,7 @@ class HostPorts(Frozen):
     """Ports of programs unrelated to the cluster."""
 
 
-class NodeUses(Frozen):
+class ServiceUseCounts(Frozen):
     """Periodically updated counts of how often a node's clients have used each scale-to-zero service."""
 
     counts: dict[ServiceId, int] = Field(default_factory=dict)
@@ -312,7 +312,7 @@ class TaskUsage(Struct, frozen=True):
 class NodeUsage(Frozen):
     """Resource usage of a node's running tasks, in a compact form.
 
-    It is published only after a significant change (`node.usage.news`), so values are approximate and unfit for
+    It is published only after a significant change (`node.usage.throttle`), so values are approximate and unfit for
     billing.
     """
 
@@ -321,7 +321,7 @@ class NodeUsage(Frozen):
     metrics: dict[TaskId, dict[str, float]] = Field(default_factory=dict)
     problems: dict[TaskId, str] = Field(default_factory=dict)
 
-    def of(self, task: TaskId) -> TaskUsage | None:
+    def for_task(self, task: TaskId) -> TaskUsage | None:
         """Return a task's resource usage, or None if it has not been measured."""
         values = self.tasks.get(task)
         if values is None:
@@ -358,7 +358,7 @@ class ObservedNode(Struct, frozen=True):
     """None until its record arrived."""
     tasks: Mapping[TaskId, TaskStatus] = field(default_factory=dict)
     problems: Mapping[ServiceId, ServiceProblem] = field(default_factory=dict)
-    own_problems: NodeProblems = field(default_factory=NodeProblems)
+    node_problems: NodeProblems = field(default_factory=NodeProblems)
     ports: HostPorts = field(default_factory=HostPorts)
     level: int = FIRST_LEVEL
     """The highest feature level that the node supports."""
@@ -375,7 +375,7 @@ class ObservedState(Struct, frozen=True):
 
     nodes: Mapping[NodeId, ObservedNode] = field(default_factory=dict)
     usage: Mapping[NodeId, NodeUsage] = field(default_factory=dict)
-    uses: Mapping[NodeId, NodeUses] = field(default_factory=dict)
+    uses: Mapping[NodeId, ServiceUseCounts] = field(default_factory=dict)
 
     def liveness(self, node: NodeId) -> Liveness | None:
         """Return a node's liveness, or None if the node is unknown."""
@@ -390,7 +390,7 @@ class ObservedState(Struct, frozen=True):
     def usage_of(self, node: NodeId, task: TaskId) -> TaskUsage | None:
         """Return a task's resource usage, or None if it is unmeasured or stale because its node is not alive."""
         node_usage = self.usage.get(node)
-        return node_usage.of(task) if node_usage and self.liveness(node) is Liveness.ALIVE else None
+        return node_usage.for_task(task) if node_usage and self.liveness(node) is Liveness.ALIVE else None
 
     def statuses(self) -> Iterator[tuple[ObservedNode, TaskStatus]]:
         """Yield (node, task status) for all tasks on all nodes."""

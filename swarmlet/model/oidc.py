@@ -13,15 +13,15 @@ from swarmlet.model.frozen import Frozen, Stored
 
 OIDC, PROVIDER = "oidc/", "provider"
 MAPPINGS_MAX = 200
-Word = Annotated[str, Field(pattern=r"^[!-~]{1,200}$")]
+PrintableToken = Annotated[str, Field(pattern=r"^[!-~]{1,200}$")]
 
 
 class OidcClient(Frozen):
     """The public OIDC client settings that a user needs to log in."""
 
     issuer: str = Field(pattern=r"^https://[A-Za-z0-9._~:/%\[\]-]{1,500}$")
-    client_id: Word
-    scopes: tuple[Word, ...] = Field(default=("openid", "email", "offline_access"), max_length=20)
+    client_id: PrintableToken
+    scopes: tuple[PrintableToken, ...] = Field(default=("openid", "email", "offline_access"), max_length=20)
     ca: str = Field(default="", max_length=16_384)
     """CA certificates (PEM) for verifying the provider. Empty uses the system trust store."""
 
@@ -30,15 +30,15 @@ class ClaimMapping(Frozen):
     """A rule that grants a role to users whose token has a given claim value."""
 
     name: str = Field(pattern=r"^[a-z0-9][a-z0-9_.-]{0,62}$")
-    claim: Word
+    claim: PrintableToken
     """Claim name, or a dotted path to a nested claim: `realm_access.roles`."""
     value: str = Field(min_length=1, max_length=256)
     """The claim must equal this text or be a list that contains it."""
     grant: AccessGrant
 
-    def holds_for(self, claims: Mapping[str, Any]) -> bool:
+    def matches_claims(self, claims: Mapping[str, Any]) -> bool:
         """Return whether a token's claims match this mapping."""
-        claim = claim_of(claims, self.claim)
+        claim = get_claim(claims, self.claim)
         return self.value in (claim if isinstance(claim, list) else [claim])
 
 
@@ -46,11 +46,11 @@ class OidcProvider(Stored, key=OIDC + PROVIDER):
     """The cluster's OIDC login configuration."""
 
     client: OidcClient
-    username_claim: Word = "email"
+    username_claim: PrintableToken = "email"
     mappings: tuple[ClaimMapping, ...] = Field(default=(), max_length=MAPPINGS_MAX)
 
 
-def claim_of(claims: Mapping[str, Any], name: str) -> object:
+def get_claim(claims: Mapping[str, Any], name: str) -> object:
     """Return a claim by name or dotted path, or None.
 
     An unverified `email` is treated as missing, since anyone could enter it.

@@ -12,11 +12,11 @@ from itertools import combinations
 from msgspec import Struct
 
 from swarmlet.model.service.container import NetworkMode
-from swarmlet.model.service.placement import platforms_agree
-from swarmlet.model.spec import Mode, ServiceSpec
+from swarmlet.model.service.placement import are_platforms_compatible
+from swarmlet.model.spec import ServiceMode, ServiceSpec
 
 
-class PodFault(Struct, frozen=True):
+class PodProblem(Struct, frozen=True):
     """A reason why a pod's services cannot share a network namespace."""
 
     pod: str
@@ -28,21 +28,21 @@ class PodFault(Struct, frozen=True):
         return f"pod '{self.pod}': {self.message}"
 
 
-def pod_faults(services: Iterable[ServiceSpec]) -> Iterator[PodFault]:
+def find_pod_problems(services: Iterable[ServiceSpec]) -> Iterator[PodProblem]:
     """Yield the validation errors of all pods in a stack."""
     members: dict[str, list[ServiceSpec]] = defaultdict(list)
     for service in sorted(services, key=lambda spec: spec.name):
         if service.template.pod:
             members[service.template.pod].append(service)
     for pod, pod_members in members.items():
-        for faults in (_alone, _numbers, _platforms, _ports):
-            yield from (PodFault(pod, service.name, message) for service, message in faults(pod_members))
+        for faults in (_check_member_options, _check_replicas, _check_platforms, _check_ports):
+            yield from (PodProblem(pod, service.name, message) for service, message in faults(pod_members))
 
 
-_Faults = Iterator[tuple[ServiceSpec, str]]
+_Problems = Iterator[tuple[ServiceSpec, str]]
 
 
-def _alone(services: Sequence[ServiceSpec]) -> _Faults:
+def _check_member_options(services: Sequence[ServiceSpec]) -> _Problems:
     for service in services:
         name, options = service.name, service.template.options
         if options.network is not NetworkMode.BRIDGE:
@@ -57,25 +57,25 @@ def _alone(services: Sequence[ServiceSpec]) -> _Faults:
             yield service, f"'{name}' can't run beside itself in one network: remove 'blue_green' from its rollout"
 
 
-def _numbers(services: Sequence[ServiceSpec]) -> _Faults:
+def _check_replicas(services: Sequence[ServiceSpec]) -> _Problems:
     first = services[0]
     for other in services[1:]:
         if other.mode is not first.mode:
             yield other, f"'{first.name}' is {first.mode} and '{other.name}' is {other.mode}: give both the same mode"
-        elif first.mode is Mode.REPLICATED and other.replicas != first.replicas:
+        elif first.mode is ServiceMode.REPLICATED and other.replicas != first.replicas:
             numbers = f"'{first.name}' has {first.replicas} replicas and '{other.name}' has {other.replicas}"
             yield other, f"{numbers}: give both as many"
 
 
-def _platforms(services: Sequence[ServiceSpec]) -> _Faults:
+def _check_platforms(services: Sequence[ServiceSpec]) -> _Problems:
     for first, other in combinations(services, 2):
         ours, theirs = first.placement.platform, other.placement.platform
-        if not platforms_agree(ours, theirs):
+        if not are_platforms_compatible(ours, theirs):
             asked = f"'{first.name}' asks for {ours} and '{other.name}' for {theirs}"
             yield other, f"{asked}: no node is both, name one platform"
 
 
-def _ports(services: Sequence[ServiceSpec]) -> _Faults:
+def _check_ports(services: Sequence[ServiceSpec]) -> _Problems:
     taken: dict[tuple[int, str], str] = {}
     for service in services:
         for listens in sorted({(port.target, port.protocol) for port in service.template.ports}):

@@ -22,7 +22,7 @@ EXPRESSION_CHARS_MAX = 2_000
 EntryName = Annotated[str, Field(pattern=NAME_PATTERN)]
 ImageScope = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9.-]*(:[0-9]{1,5})?(/[a-z0-9._-]+)*$", max_length=255)]
 """A registry, or a path in one: `registry.example.org/shop`."""
-Remark = Annotated[str, Field(max_length=300, pattern=r"^[^\x00-\x1f\x7f]*$")]
+SingleLineText = Annotated[str, Field(max_length=300, pattern=r"^[^\x00-\x1f\x7f]*$")]
 
 
 class SecurityLevel(StrEnum):
@@ -49,7 +49,7 @@ class CelRule(Frozen):
     name: EntryName
     expression: str = Field(min_length=1, max_length=EXPRESSION_CHARS_MAX)
     """Must evaluate to true for a service to be admitted."""
-    message: Remark = ""
+    message: SingleLineText = ""
     """Tells the user how to fix a violation."""
 
 
@@ -67,10 +67,10 @@ class PolicyException(Frozen):
     """A temporary exemption of a stack or service from one rule."""
 
     rule: EntryName
-    service: Remark = ""
+    service: SingleLineText = ""
     """Service name within the stack. Empty means all."""
-    owner: Remark = Field(min_length=1)
-    reason: Remark = ""
+    owner: SingleLineText = Field(min_length=1)
+    reason: SingleLineText = ""
     ends_at: float
     """Unix time."""
 

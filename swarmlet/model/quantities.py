@@ -7,7 +7,7 @@ Durations are Go's (a sum of numbers with units); all size units are powers of 1
 import re
 from decimal import Decimal
 
-from swarmlet.errors import SwarmletError, shown
+from swarmlet.errors import SwarmletError, quote_for_message
 
 DURATION_S_MAX = 365 * 24 * 3600.0
 """One year. Anything longer is assumed to be a typo."""
@@ -36,27 +36,29 @@ class BadQuantity(SwarmletError):
     """An invalid duration or size. The message suggests a fix."""
 
 
-def duration_s(text: str) -> float:
+def parse_duration_s(text: str) -> float:
     """Parse a Compose duration such as `1m30s` into seconds. Raises `BadQuantity`."""
     if text == "0":
         return 0.0
     # The length limit bounds the regular expression's running time.
     if len(text) > 100 or not _DURATION.fullmatch(text):
         example = f"{text}s" if text.isascii() and text.isdigit() and len(text) < 10 else "1m30s"
-        raise BadQuantity(f"{shown(text)} is no duration, write a number with ms, s, m or h, like {example}")
+        raise BadQuantity(
+            f"{quote_for_message(text)} is no duration, write a number with ms, s, m or h, like {example}"
+        )
     seconds = sum(Decimal(number) * _SECONDS_OF[unit] for number, unit in _DURATION_PART.findall(text))
     if seconds > DURATION_S_MAX:
-        raise BadQuantity(f"{shown(text)} is longer than a year, write less than 8760h")
+        raise BadQuantity(f"{quote_for_message(text)} is longer than a year, write less than 8760h")
     return float(seconds)
 
 
-def size_bytes(text: str) -> int:
+def parse_size_bytes(text: str) -> int:
     """Parse a Compose size such as `512m` into bytes. Raises `BadQuantity`."""
     matched = _SIZE.fullmatch(text) if len(text) <= 40 else None
     if matched is None:
-        raise BadQuantity(f"{shown(text)} is no size, write a whole number with b, k, m or g, like 512m")
+        raise BadQuantity(f"{quote_for_message(text)} is no size, write a whole number with b, k, m or g, like 512m")
     number, unit = matched.groups()
     size = Decimal(number) * 1024 ** _POWER_OF[unit.lower()]
     if size > SIZE_BYTES_MAX:
-        raise BadQuantity(f"{shown(text)} is more than any host has, write a smaller size")
+        raise BadQuantity(f"{quote_for_message(text)} is more than any host has, write a smaller size")
     return int(size)

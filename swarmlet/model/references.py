@@ -1,7 +1,7 @@
 """Deduplication of task templates: each is stored once, and other objects refer to it.
 
 - References exist only in the store. `ClusterState` resolves them on load to one shared value. Writers pass complete
-  objects, and `referring` inserts the references before they enter the Raft log.
+  objects, and `deduplicate_templates` inserts the references before they enter the Raft log.
 - A shared object's name is a digest of its content. Names are public; a template includes a random salt, so the name
   reveals nothing about it.
 - Unreferenced shared objects are garbage-collected (`changes.garbage_collection`). To avoid racing with the collector,
@@ -16,23 +16,23 @@ from typing import Any
 import msgpack
 from msgspec.structs import replace
 
-from swarmlet.model.kinds import Kind, kind_of
+from swarmlet.model.kinds import ObjectKind, kind_of
 from swarmlet.model.state import ClusterState
-from swarmlet.model.tables import REFERENCE
+from swarmlet.model.tables import REFERENCE_EXT_TYPE
 from swarmlet.model.transaction import Compare, Operation, Put, Transaction
 
 DIGEST_CHARS = 32
 
 
-def referring(transaction: Transaction, state: ClusterState) -> Transaction:
+def deduplicate_templates(transaction: Transaction, state: ClusterState) -> Transaction:
     """Rewrite a transaction so that embedded task templates become references to shared objects."""
-    shared = _Shared(state, transaction)
-    operations = tuple(map(shared.referring, transaction.operations))
+    shared = _ReferenceBuilder(state, transaction)
+    operations = tuple(map(shared.rewrite, transaction.operations))
     compares = (*transaction.compares, *shared.compares)
     return replace(transaction, compares=compares, operations=(*shared.puts.values(), *operations))
 
 
-class _Shared:
+class _ReferenceBuilder:
     """Collects the extra writes and comparisons that a transaction's references require."""
 
     def __init__(self, state: ClusterState, transaction: Transaction) -> None:
@@ -41,31 +41,31 @@ class _Shared:
         self._state = state
         self._compared = {compare.key for compare in transaction.compares}
 
-    def referring(self, operation: Operation) -> Operation:
+    def rewrite(self, operation: Operation) -> Operation:
         """Return the operation with its shared parts replaced by references."""
         kind = kind_of(operation.key)
         if not isinstance(operation, Put) or kind is None or not kind.parts:
             return operation
         plain = msgpack.unpackb(operation.value)
-        self._take_out(kind, plain)
+        self._extract_parts(kind, plain)
         return Put(operation.key, msgpack.packb(plain))
 
-    def _take_out(self, kind: Kind, plain: Any) -> None:
+    def _extract_parts(self, kind: ObjectKind, plain: Any) -> None:
         """Replace an object's shared parts with references, and write the parts that may not exist."""
-        for prefix, parent, field_name in _places(kind, plain):
+        for prefix, parent, field_name in _locate_parts(kind, plain):
             part = parent[field_name]
             if isinstance(part, msgpack.ExtType):
-                self._is_secured(part.data.decode())
+                self._retain_existing(part.data.decode())
                 continue
             encoded = msgpack.packb(part)
             key = prefix + sha256(encoded).hexdigest()[:DIGEST_CHARS]
-            parent[field_name] = msgpack.ExtType(REFERENCE, key.encode())
-            if not self._is_secured(key):
+            parent[field_name] = msgpack.ExtType(REFERENCE_EXT_TYPE, key.encode())
+            if not self._retain_existing(key):
                 self.puts[key] = Put(key, encoded)
 
-    def _is_secured(self, key: str) -> bool:
+    def _retain_existing(self, key: str) -> bool:
         """Return whether a shared object is guaranteed to exist at commit, adding a comparison if that ensures it."""
-        referrers = self._state.references.to(key)
+        referrers = self._state.references.referrers_of(key)
         if key in self.puts or not self._compared.isdisjoint(referrers):
             return True
         if referrers:
@@ -75,7 +75,7 @@ class _Shared:
         return bool(referrers)
 
 
-def _places(kind: Kind, plain: Any) -> Iterator[tuple[str, Any, Any]]:
+def _locate_parts(kind: ObjectKind, plain: Any) -> Iterator[tuple[str, Any, Any]]:
     """Yield (key prefix, parent dict, field name) for each shared part of a decoded object."""
     for part in kind.parts:
         *outer, last = part.path

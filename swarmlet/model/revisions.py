@@ -15,8 +15,8 @@ from swarmlet.model.spec import ServiceSpec
 ROLLOUTS = "rollouts/"
 HISTORY = "history/"
 REASON_CHARS_MAX = 1_000
-PAUSED_BY_HAND = "by hand"
-NOBODY = RevisionHash("")
+PAUSED_MANUALLY = "by hand"
+NO_REVISION = RevisionHash("")
 
 
 class RolloutState(StrEnum):
@@ -43,7 +43,7 @@ class Rollout(Stored, key=ROLLOUTS + "{service}"):
     one_by_one: bool = False
     """Replace one task at a time, regardless of the policy's parallelism."""
     rollback: bool = False
-    undoes: RevisionHash = NOBODY
+    undoes: RevisionHash = NO_REVISION
     """For a rollback, the revision being reverted."""
     reason: str = ""
     """Why a rollback was started, or why the rollout is paused."""
@@ -53,7 +53,7 @@ class Rollout(Stored, key=ROLLOUTS + "{service}"):
     """Canary: number of completed steps."""
     step_reached_at: float = 0.0
     """Canary: when all tasks of the current step became ready, or 0."""
-    serving: RevisionHash = NOBODY
+    serving: RevisionHash = NO_REVISION
     """Blue-green: the only revision that receives connections. Empty means all ready tasks."""
 
 

@@ -16,9 +16,9 @@ from swarmlet.model.frozen import Frozen, Stored
 DATA_KEYS, RECIPIENTS = "data_keys/", "recipients/"
 SECRETS, SECRET_VALUES = "secrets/", "secret_values/"
 STATE_KEYS = "state_keys/"
-OWNER_MARK = ":"
+OWNER_SEPARATOR = ":"
 """Secrets from a Compose file are named `STACK:NAME`. External secret names have no colon."""
-EXTERNAL_NAME = r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,199}"
+EXTERNAL_NAME_PATTERN = r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,199}"
 VALUE_BYTES_MAX = 128 * 1024
 """Maximum size of a config or secret; about ten times a certificate chain."""
 DataKeyId = NewType("DataKeyId", str)
@@ -46,7 +46,7 @@ class BackupRecipients(Stored, key=RECIPIENTS + "backup"):
     """Public keys of age (`age1…`)."""
 
 
-class Sealed(Frozen):
+class Ciphertext(Frozen):
     """A ciphertext and the ID of the data key that encrypted it."""
 
     by: DataKeyId
@@ -58,7 +58,7 @@ class StateKey(Stored, key=STATE_KEYS + "{id}"):
     """An encryption key for task templates and the key-value store. It is never deleted."""
 
     id: str
-    secret: Sealed
+    secret: Ciphertext
     first_sealed_by: DataKeyId
     """The data key that first encrypted it. If that has been replaced, a former voter may know this key."""
 
@@ -75,9 +75,9 @@ def secret_id(kind: SecretKind, name: str) -> str:
     return f"{kind}/{name}"
 
 
-def owner_of(name: str) -> str | None:
+def secret_owner_stack(name: str) -> str | None:
     """Return the stack whose Compose file defines a secret, or None for an external secret."""
-    stack, mark, _ = name.partition(OWNER_MARK)
+    stack, mark, _ = name.partition(OWNER_SEPARATOR)
     return stack if mark else None
 
 
@@ -101,9 +101,9 @@ class Secret(Stored, key=SECRETS + "{kind}/{name}"):
         """The secret's ID, `KIND/NAME`."""
         return secret_id(self.kind, self.name)
 
-    def is_for(self, stack: str) -> bool:
+    def is_mountable_by(self, stack: str) -> bool:
         """Return whether a stack may mount this secret."""
-        return stack == owner_of(self.name) or any(fnmatchcase(stack, pattern) for pattern in self.stacks)
+        return stack == secret_owner_stack(self.name) or any(fnmatchcase(stack, pattern) for pattern in self.stacks)
 
 
 class SecretValue(Stored, key=SECRET_VALUES + "{id}"):
@@ -116,6 +116,6 @@ class SecretValue(Stored, key=SECRET_VALUES + "{id}"):
     created_at: float
     text: str = Field(repr=False)
     """Encrypted, in base64."""
-    value_key: Sealed
+    value_key: Ciphertext
     signal: int = 0
     """The signal sent to tasks that are running with an earlier version."""

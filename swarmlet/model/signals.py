@@ -7,7 +7,7 @@ are those of a container's C library (34 to 64), not those that Python sees.
 import re
 import signal
 
-LAST = 64
+SIGNAL_MAX = 64
 _RTMIN = 34
 _REAL_TIME = re.compile(r"SIGRT(?:MIN\+|(MAX)-)([0-9]{1,2})")
 
@@ -19,10 +19,10 @@ def signal_number(written: str) -> int | None:
         number = int(written)
     elif real_time := _REAL_TIME.fullmatch(name):
         offset = int(real_time.group(2))
-        number = LAST - offset if real_time.group(1) else _RTMIN + offset
+        number = SIGNAL_MAX - offset if real_time.group(1) else _RTMIN + offset
     else:
         number = int(signal.Signals.__members__.get(name, 0))
-    return number if 1 <= number <= LAST else None
+    return number if 1 <= number <= SIGNAL_MAX else None
 
 
 def signal_name(number: int) -> str:
@@ -30,4 +30,4 @@ def signal_name(number: int) -> str:
     try:
         return signal.Signals(number).name
     except ValueError:
-        return f"SIGRTMIN+{number - _RTMIN}" if _RTMIN < number <= LAST else f"signal {number}"
+        return f"SIGRTMIN+{number - _RTMIN}" if _RTMIN < number <= SIGNAL_MAX else f"signal {number}"

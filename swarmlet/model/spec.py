@@ -17,9 +17,8 @@ from swarmlet.model.frozen import Frozen, encode
 from swarmlet.model.ids import NAME_PATTERN, SERVICE_NAME_PATTERN, RevisionHash
 from swarmlet.model.service.autoscale import Autoscale
 from swarmlet.model.service.balancing import Balancing, ConnectionLimits
-from swarmlet.model.service.callers import Caller
-from swarmlet.model.service.container import ContainerOptions, FileMount, NetworkMode, PullPolicy
-from swarmlet.model.service.container import Mode as FileMode
+from swarmlet.model.service.callers import AllowedSource
+from swarmlet.model.service.container import ContainerOptions, FileMode, FileMount, NetworkMode, PullPolicy
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, Port
 from swarmlet.model.service.job import JobPolicy
 from swarmlet.model.service.placement import PRIORITY_MAX, Placement
@@ -33,14 +32,14 @@ REPLICAS_MAX = 10_000
 """Larger than any supported cluster can run. Higher values are rejected as typos."""
 
 
-class Mode(StrEnum):
+class ServiceMode(StrEnum):
     """The scheduling mode of a service: a fixed number of replicas, or one task per node."""
 
     REPLICATED = "replicated"
     GLOBAL = "global"
 
 
-WILDCARDS = frozenset({"0.0.0.0", "::"})
+WILDCARD_ADDRESSES = frozenset({"0.0.0.0", "::"})
 """The wildcard addresses of IPv4 and IPv6."""
 
 
@@ -69,7 +68,9 @@ class PublishedPort(Frozen):
         address, other_address = self.host_address, other.host_address
         if address == other_address or not address or not other_address:
             return True
-        return (":" in address) == (":" in other_address) and not WILDCARDS.isdisjoint((address, other_address))
+        return (":" in address) == (":" in other_address) and not WILDCARD_ADDRESSES.isdisjoint(
+            (address, other_address)
+        )
 
 
 class ExposedPort(Frozen):
@@ -91,12 +92,12 @@ NETWORK_FILE_SYSTEMS = frozenset({"nfs", "nfs4", "cifs", "smb3", "ceph", "gluste
 """File systems whose content is the same on every node."""
 
 
-OF_SYSTEM = re.compile(
+SYSTEM_PATH_PATTERN = re.compile(
     r"/(dev|proc|sys)(/|$)|/(var/)?run(/(?!media/)|$)|/usr(/(?!local/)|$)|.*\.sock$"
     r"|/etc/(group|hostname|hosts|localtime|machine-id|os-release|passwd|resolv\.conf|ssl|timezone)(/|$)"
 )
 """Host paths that hold system information, devices or sockets rather than application data."""
-OF_FILE = re.compile(
+FILE_NAME_PATTERN = re.compile(
     r"\.(cer|cfg|cnf|conf|crt|css|csv|db|env|gz|hcl|html?|htpasswd|ini|jar|js(on)?|key|log|lua|md|pem|php|properties"
     r"|py|rules|sh|sql(ite)?|te?mpl(ate)?|toml|txt|vcl|war|xml|ya?ml|zip)$|(^|/)[A-Z][a-z]*file$"
 )
@@ -129,33 +130,33 @@ class Mount(Frozen):
         """
         if self.kind is MountKind.VOLUME:
             return not self.is_shared and self.driver_options.get("type") != "tmpfs"
-        return self.is_written_path
+        return self.is_writable_host_path
 
     @property
     def is_shared(self) -> bool:
         """Whether the mount is on a network file system, so that all nodes see the same files."""
         return self.driver_options.get("type") in NETWORK_FILE_SYSTEMS
 
-    def keeps_writes_of(self, replicas: int) -> bool:
+    def has_overlapping_writes(self, replicas: int) -> bool:
         """Return whether a task and its replacement would write to the same files that other replicas do not share."""
         if self.read_only or self.kind is MountKind.TMPFS or (self.is_shared and replicas > 1):
             return False
-        return not self._is_of_system
+        return not self._is_system_path
 
     @property
-    def is_written_path(self) -> bool:
+    def is_writable_host_path(self) -> bool:
         """Whether this is a writable bind mount of a non-system host path."""
-        return self.kind is MountKind.BIND and self.keeps_writes_of(1)
+        return self.kind is MountKind.BIND and self.has_overlapping_writes(1)
 
     @property
     def may_be_made(self) -> bool:
         """Whether a missing bind source may be created as a directory. False for files and system paths."""
-        is_file = OF_FILE.search(self.source) or OF_FILE.search(self.target)
-        return self.kind is MountKind.BIND and self.create_source and not (is_file or self._is_of_system)
+        is_file = FILE_NAME_PATTERN.search(self.source) or FILE_NAME_PATTERN.search(self.target)
+        return self.kind is MountKind.BIND and self.create_source and not (is_file or self._is_system_path)
 
     @property
-    def _is_of_system(self) -> bool:
-        return self.kind is MountKind.BIND and OF_SYSTEM.match(self.source) is not None
+    def _is_system_path(self) -> bool:
+        return self.kind is MountKind.BIND and SYSTEM_PATH_PATTERN.match(self.source) is not None
 
     propagation: str = ""
     """bind only: `rprivate`, `shared` and so on. Empty uses the engine's default."""
@@ -215,7 +216,7 @@ class HealthCheck(Frozen):
 SHELL = ("/bin/sh", "-c")
 
 
-def health_command(test: Sequence[str]) -> tuple[str, ...] | None:
+def parse_healthcheck_test(test: Sequence[str]) -> tuple[str, ...] | None:
     """Convert a HEALTHCHECK `test` (`CMD …` or `CMD-SHELL …`) to an argument list, or None for `NONE`.
 
     Raises `ValueError` for any other form.
@@ -240,7 +241,7 @@ class ImageHealthCheck(Frozen):
     start_period_s: float | None = Field(default=None, ge=0)
     start_interval_s: float | None = Field(default=None, gt=0)
 
-    def applied_to(self, image_check: HealthCheck | None) -> HealthCheck | None:
+    def apply_overrides(self, image_check: HealthCheck | None) -> HealthCheck | None:
         """Return the image's health check with the overrides applied, or None if it is absent or disabled."""
         if image_check is None or not self.enabled:
             return None
@@ -291,7 +292,7 @@ class Resources(Frozen):
     """Specific devices to reserve, by kind. They are included in the count in `devices`."""
 
 
-def total(reservations: Sequence[Resources]) -> Resources:
+def sum_resources(reservations: Sequence[Resources]) -> Resources:
     """Sum resource reservations. `ALL_DEVICES` absorbs any other count of the same device kind."""
     devices, ids = dict[str, int](), defaultdict[str, tuple[str, ...]](tuple)
     for reservation in reservations:
@@ -316,7 +317,7 @@ class TaskTemplate(Frozen):
     command: tuple[str, ...] | None = None
     environment: dict[str, str] = Field(default_factory=dict)
     sealed_environment: str = Field(default="", repr=False)
-    """The encrypted value in base64, as are the next three fields (`model.sealed_fields`)."""
+    """The encrypted value in base64, as are the next three fields (`model.encrypt_template_fields`)."""
     sealed_entrypoint: str = Field(default="", repr=False)
     sealed_command: str = Field(default="", repr=False)
     sealed_labels: str = Field(default="", repr=False)
@@ -354,7 +355,7 @@ class TaskTemplate(Frozen):
     bound_to: dict[str, RevisionHash] = Field(default_factory=dict)
     """Revisions of linked services in the stack; a change in any of them creates a new revision of this one.
 
-    Set on deploy (see `model.bonds`).
+    Set on deploy (see `model.revision_links`).
     """
     exclusive: bool = False
     """Run only while the node holds a lease, so that no two tasks of the service overlap (see `exclusive`)."""
@@ -362,7 +363,7 @@ class TaskTemplate(Frozen):
     """Random, so that the public revision hash reveals nothing about secrets in the template (see `stacks.deploy`)."""
 
     @property
-    def stops_within_s(self) -> float:
+    def stop_timeout_s(self) -> float:
         """The declared time to stop a task: drain time plus grace period."""
         return self.drain_s + self.stop_grace_period_s
 
@@ -406,12 +407,12 @@ class MaxUnavailable(Frozen):
     percent: int = Field(default=0, ge=0, le=100)
     """Percentage of the replicas, rounded up. If it is not 0, `count` is ignored."""
 
-    def of(self, wanted: int) -> int:
+    def count_for(self, wanted: int) -> int:
         """Return the number of tasks that may be unavailable out of `wanted` replicas."""
         return -(-wanted * self.percent // 100) if self.percent else self.count
 
 
-def own_network(stack: str) -> str:
+def default_network_name(stack: str) -> str:
     """Return the name of a stack's default network, following Compose."""
     return f"{stack}_default"
 
@@ -421,7 +422,7 @@ class ServiceSpec(Frozen):
 
     name: ServiceName
     template: TaskTemplate
-    mode: Mode = Mode.REPLICATED
+    mode: ServiceMode = ServiceMode.REPLICATED
     replicas: int = Field(default=1, ge=0, le=REPLICAS_MAX)
     """Ignored where mode is global: one task on every node."""
     depends_on: dict[str, DependencyCondition] = Field(default_factory=dict)
@@ -431,14 +432,14 @@ class ServiceSpec(Frozen):
     restarts_with: tuple[ServiceName, ...] = ()
     """Dependencies whose new revisions also replace this service's tasks."""
     networks: dict[str, tuple[str, ...]] = Field(default_factory=dict)
-    """Aliases by full network name. Empty means only the stack's default network (`own_network`)."""
+    """Aliases by full network name. Empty means only the stack's default network (`default_network_name`)."""
     links: dict[str, str] = Field(default_factory=dict)
     """Aliases that its tasks use for other services of the stack."""
     isolated: bool = False
     """All its networks are internal, so its tasks cannot connect to anything outside them."""
     has_dns_round_robin: bool = False
     """Its name resolves to the task addresses instead of a service IP."""
-    allow_from: tuple[Caller, ...] | None = None
+    allow_from: tuple[AllowedSource, ...] | None = None
     """Allowed clients. None allows every task on a shared network, and anyone on published ports."""
     allow_to_nodes: tuple[Port, ...] = ()
     """Node ports that its tasks may connect to although no service publishes them."""
@@ -469,14 +470,14 @@ class ServiceSpec(Frozen):
         return self.model_copy(update={"template": self.template.model_copy(update={"files": tuple(files)})})
 
     @property
-    def answered(self) -> tuple[tuple[HttpRoute, HttpPolicy], ...]:
+    def served_routes(self) -> tuple[tuple[HttpRoute, HttpPolicy], ...]:
         """The ingress routes that nodes serve, each with its policy."""
         return tuple((route, route.policy) for route in self.ingress if route.policy is not None)
 
     @property
     def data_mounts(self) -> tuple[Mount, ...]:
         """The mounts whose location is recorded. Global tasks never move, and a job's anonymous volumes start empty."""
-        if self.mode is Mode.GLOBAL:
+        if self.mode is ServiceMode.GLOBAL:
             return ()
         return tuple(mount for mount in self.template.mounts if mount.keeps_data and (mount.source or not self.job))
 
@@ -486,14 +487,14 @@ class ServiceSpec(Frozen):
         return self.pin_to_data and bool(self.data_mounts)
 
     @property
-    def keeps_writes(self) -> bool:
+    def has_overlapping_writes(self) -> bool:
         """Whether a task and its replacement would write to the same files."""
-        return any(mount.keeps_writes_of(self.replicas) for mount in self.template.mounts)
+        return any(mount.has_overlapping_writes(self.replicas) for mount in self.template.mounts)
 
 
-def autoscaled(spec: ServiceSpec) -> Autoscale | None:
+def get_autoscale_settings(spec: ServiceSpec) -> Autoscale | None:
     """Return a service's autoscaling settings, or None if it has none or is not replicated."""
-    return spec.autoscale if spec.mode is Mode.REPLICATED else None
+    return spec.autoscale if spec.mode is ServiceMode.REPLICATED else None
 
 
 class StackSpec(Frozen):

@@ -14,24 +14,24 @@ from msgspec import Struct
 from swarmlet.model import objects
 from swarmlet.model.identity import IDENTITIES, NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId
-from swarmlet.model.kinds import KINDS, Kind
+from swarmlet.model.kinds import KINDS, ObjectKind
 from swarmlet.model.releases.features import FEATURES, FeatureLevel
-from swarmlet.model.releases.reading import read, text_field
+from swarmlet.model.releases.tolerant_decoding import decode_tolerantly, extract_string_field
 from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.revisions import HISTORY, ROLLOUTS, Revision, RevisionOutcome, Rollout
-from swarmlet.model.service.autoscale import AUTOSCALING, Autoscaling
+from swarmlet.model.service.autoscale import AUTOSCALING, AutoscalerState
 from swarmlet.model.service.job import JOB_RUNS, JOBS, ONE_OFF_RUNS, Job, JobRun, OneOffRun, RunId
 from swarmlet.model.spec import TaskTemplate
-from swarmlet.model.tables import REFERENCE, References, Table
+from swarmlet.model.tables import REFERENCE_EXT_TYPE, ObjectTable, ReferenceIndex
 from swarmlet.model.transaction import Versioned
 
-__all__ = ["ClusterState", "Unreadable", "Unseal", "Versioned"]
+__all__ = ["ClusterState", "TemplateDecryptor", "UnreadableObject", "Versioned"]
 
-Unseal = Callable[["ClusterState", ServiceId, TaskTemplate], Mapping[str, object]]
+TemplateDecryptor = Callable[["ClusterState", ServiceId, TaskTemplate], Mapping[str, object]]
 """Returns a template update that decrypts the encrypted fields for which this peer has the key."""
 
 
-class Unreadable(Struct, frozen=True):
+class UnreadableObject(Struct, frozen=True):
     """A marker for an object that this release cannot fully decode.
 
     Such an object must be neither acted on nor treated as absent.
@@ -47,19 +47,19 @@ class ClusterState:
     """The committed cluster state as typed, indexed objects."""
 
     revision: int
-    tables: Mapping[str, Table]
+    tables: Mapping[str, ObjectTable]
     """Keyed by prefix. Frequently used tables also have their own attributes."""
-    references: References
-    unreadable: dict[str, Unreadable]
+    references: ReferenceIndex
+    unreadable: dict[str, UnreadableObject]
     """Objects written by a newer release, by key. Their decodable parts are in the tables as usual."""
 
-    def __init__(self, unseal: Unseal | None = None, local_node_name: str = "") -> None:
+    def __init__(self, unseal: TemplateDecryptor | None = None, local_node_name: str = "") -> None:
         self.local_node_name = local_node_name
         """The node that holds this copy, for errors about what that node lacks. It is not replicated."""
-        self.unseal = unseal
+        self.decrypt_template = unseal
         """Lets admission policies check encrypted commands and labels."""
-        self.revision, self.unreadable, self.references = 0, {}, References()
-        self.tables = {prefix: Table(kind) for prefix, kind in KINDS.items()}
+        self.revision, self.unreadable, self.references = 0, {}, ReferenceIndex()
+        self.tables = {prefix: ObjectTable(kind) for prefix, kind in KINDS.items()}
         self.stacks: Mapping[StackName, Versioned[objects.Stack]] = self.tables[objects.STACKS].objects
         self.services: Mapping[ServiceId, Versioned[objects.Service]] = self.tables[objects.SERVICES].objects
         self.tasks: Mapping[TaskId, Versioned[objects.Task]] = self.tables[objects.TASKS].objects
@@ -68,8 +68,8 @@ class ClusterState:
         self.rollouts: Mapping[ServiceId, Versioned[Rollout]] = self.tables[ROLLOUTS].objects
         self.history: Mapping[ServiceId, Mapping[int, Versioned[Revision]]] = self.tables[HISTORY].by["service"]
         """Keyed by service, then by revision number. Services without history have no entry."""
-        self.autoscaling: Mapping[ServiceId, Versioned[Autoscaling]] = self.tables[AUTOSCALING].objects
-        self.asleep: Mapping[ServiceId, Versioned[objects.Asleep]] = self.tables[objects.ASLEEP].objects
+        self.autoscaling: Mapping[ServiceId, Versioned[AutoscalerState]] = self.tables[AUTOSCALING].objects
+        self.asleep: Mapping[ServiceId, Versioned[objects.ScaledToZero]] = self.tables[objects.ASLEEP].objects
         self.jobs: Mapping[ServiceId, Versioned[Job]] = self.tables[JOBS].objects
         self.job_runs: Mapping[RunId, Versioned[JobRun]] = self.tables[JOB_RUNS].objects
         self.one_off_runs: Mapping[RunId, Versioned[OneOffRun]] = self.tables[ONE_OFF_RUNS].objects
@@ -88,19 +88,19 @@ class ClusterState:
         creation revision; 0 keeps the known one or uses `revision`.
         """
         self.revision = max(self.revision, revision)
-        prefix, name = _parts(key)
+        prefix, name = _split_key(key)
         table = self.tables.get(prefix)
         if table is None:
             return False
         referenced_keys: list[str] = []
-        decoded = read(table.kind.model, value, partial(self._referred, referenced_keys))
-        self.references.note(key, referenced_keys)
+        decoded = decode_tolerantly(table.kind.model, value, partial(self._resolve_and_record, referenced_keys))
+        self.references.set_references(key, referenced_keys)
         if decoded.value is not None:
             existing = table.objects.get(name)
             table.put(name, Versioned(decoded.value, revision, created or (existing.created if existing else revision)))
-        problem = next(filter(None, map(self._fault_of_part, referenced_keys)), decoded.problem)
+        problem = next(filter(None, map(self._reference_problem, referenced_keys)), decoded.problem)
         if problem:
-            self.unreadable[key] = Unreadable(problem, _service_of(table.kind, name, value))
+            self.unreadable[key] = UnreadableObject(problem, _service_of(table.kind, name, value))
         else:
             self.unreadable.pop(key, None)
         return True
@@ -108,33 +108,33 @@ class ClusterState:
     def delete(self, key: str, revision: int) -> bool:
         """Apply a deletion, and return whether the key is of a known kind."""
         self.revision = max(self.revision, revision)
-        prefix, name = _parts(key)
+        prefix, name = _split_key(key)
         table = self.tables.get(prefix)
         if table is None:
             return False
         self.unreadable.pop(key, None)
-        self.references.note(key, ())
+        self.references.set_references(key, ())
         table.delete(name)
         return True
 
-    def referred(self, code: int, key: bytes) -> object:
-        """Resolve a msgpack reference (`Refer`) to its shared object, or None if that is missing."""
-        shared = self._find(key.decode()) if code == REFERENCE else None
+    def resolve_reference(self, code: int, key: bytes) -> object:
+        """Resolve a msgpack reference (`ReferenceResolver`) to its shared object, or None if that is missing."""
+        shared = self._find(key.decode()) if code == REFERENCE_EXT_TYPE else None
         return shared.value if shared else None
 
-    def _referred(self, referenced_keys: list[str], code: int, key: bytes) -> object:
-        if code == REFERENCE:
+    def _resolve_and_record(self, referenced_keys: list[str], code: int, key: bytes) -> object:
+        if code == REFERENCE_EXT_TYPE:
             referenced_keys.append(key.decode())
-        return self.referred(code, key)
+        return self.resolve_reference(code, key)
 
-    def _fault_of_part(self, key: str) -> str:
+    def _reference_problem(self, key: str) -> str:
         """Return why a shared object is unreadable, which makes its referrers unreadable too."""
         if key in self.unreadable:
             return self.unreadable[key].problem
         return "" if self._find(key) else f"{key} is not there"
 
     def _find(self, key: str) -> Versioned[Any] | None:
-        prefix, name = _parts(key)
+        prefix, name = _split_key(key)
         table = self.tables.get(prefix)
         return table.objects.get(name) if table else None
 
@@ -144,41 +144,41 @@ class ClusterState:
         return stored.revision if stored else 0
 
     @classmethod
-    def of(cls, objects: Iterable[tuple[str, bytes, int]], revision: int) -> "ClusterState":
+    def from_entries(cls, objects: Iterable[tuple[str, bytes, int]], revision: int) -> "ClusterState":
         """Build a state from all (key, value, modification revision) entries of a store."""
         state = cls()
         order = {prefix: place for place, prefix in enumerate(KINDS)}
-        for key, value, modified in sorted(objects, key=lambda entry: order.get(_parts(entry[0])[0], len(order))):
+        for key, value, modified in sorted(objects, key=lambda entry: order.get(_split_key(entry[0])[0], len(order))):
             state.put(key, value, modified)
         state.revision = revision
         return state
 
     def copy(self) -> "ClusterState":
         """Return a copy that can be modified independently."""
-        other = ClusterState(self.unseal, self.local_node_name)
+        other = ClusterState(self.decrypt_template, self.local_node_name)
         other.revision = self.revision
         other.unreadable.update(self.unreadable)
-        other.references.take_over(self.references)
+        other.references.copy_from(self.references)
         for prefix, table in self.tables.items():
-            other.tables[prefix].take_over(table)
+            other.tables[prefix].copy_from(table)
         return other
 
     @property
     def voter_list(self) -> Versioned[objects.VoterList] | None:
         """The voters chosen by an operator, if any."""
-        return self._only(objects.VOTERS)
+        return self._singleton(objects.VOTERS)
 
     @property
-    def ports_taken(self) -> Versioned[objects.PortsTaken] | None:
+    def port_claim_lock(self) -> Versioned[objects.PortClaimLock] | None:
         """The optimistic lock for publishing ports, if it exists."""
-        return self._only(objects.PORTS)
+        return self._singleton(objects.PORTS)
 
     @property
     def feature_level(self) -> Versioned[FeatureLevel] | None:
         """The stored feature level object, if it exists."""
-        return self._only(FEATURES)
+        return self._singleton(FEATURES)
 
-    def _only(self, prefix: str) -> Versioned[Any] | None:
+    def _singleton(self, prefix: str) -> Versioned[Any] | None:
         """Return the object of a singleton kind."""
         return next(iter(self.tables[prefix].objects.values()), None)
 
@@ -191,7 +191,7 @@ class ClusterState:
         """Return the tasks assigned to a node."""
         return [task.value for task in self.tables[objects.TASKS].by["node"].get(node, {}).values()]
 
-    def data_on(self, node: NodeId) -> list[objects.DataLocation]:
+    def data_locations_on(self, node: NodeId) -> list[objects.DataLocation]:
         """Return the volume and host path locations recorded for a node."""
         return [location.value for location in self.tables[objects.DATA_LOCATIONS].by["node"].get(node, {}).values()]
 
@@ -215,7 +215,7 @@ class ClusterState:
         """Return a service's tasks, including those of one-off commands."""
         return list(self.tables[objects.TASKS].by["service"].get(service, {}).values())
 
-    def address_of(self, service: ServiceId) -> str | None:
+    def service_ip_of(self, service: ServiceId) -> str | None:
         """Return a service's IP address, or None if none is allocated yet."""
         return next(iter(self.tables[objects.ADDRESSES].by["service"].get(service, ())), None)
 
@@ -223,7 +223,7 @@ class ClusterState:
         """Return a node's container subnet, or None if none is allocated yet."""
         return next(iter(self.tables[objects.SUBNETS].by["node"].get(node, ())), None)
 
-    def is_asleep(self, service: ServiceId) -> bool:
+    def is_scaled_to_zero(self, service: ServiceId) -> bool:
         """Return whether a service is scaled to zero for being idle. Deploying or scaling it wakes it."""
         asleep, stored = self.asleep.get(service), self.services.get(service)
         if asleep is None or stored is None:
@@ -231,11 +231,11 @@ class ClusterState:
         when_idled = asleep.value.revision, asleep.value.replicas
         return stored.value.spec.idle_s > 0 and when_idled == (stored.value.revision, stored.value.spec.replicas)
 
-    def replicas_of(self, service: objects.Service) -> int:
+    def desired_replicas_of(self, service: objects.Service) -> int:
         """Return the current desired task count of a replicated service, which is 0 while it is idle."""
-        return 0 if self.is_asleep(service.id) else service.spec.replicas
+        return 0 if self.is_scaled_to_zero(service.id) else service.spec.replicas
 
-    def last_healthy(self, service: ServiceId, but: RevisionHash) -> Revision | None:
+    def last_healthy_revision(self, service: ServiceId, but: RevisionHash) -> Revision | None:
         """Return a service's newest fully rolled-out revision other than `but`."""
         healthy = (
             entry.value
@@ -244,21 +244,21 @@ class ClusterState:
         )
         return max(healthy, key=lambda entry: entry.number, default=None)
 
-    def runs_of(self, service: ServiceId) -> list[Versioned[JobRun]]:
+    def job_runs_of(self, service: ServiceId) -> list[Versioned[JobRun]]:
         """Return a job's runs, oldest first."""
         runs = self.tables[JOB_RUNS].by["service"].get(service, {})
         return sorted(runs.values(), key=lambda run: (run.value.number, run.value.id))
 
 
-def _parts(key: str) -> tuple[str, str]:
+def _split_key(key: str) -> tuple[str, str]:
     """Split a key into its prefix, including the slash, and its name."""
     prefix, slash, name = key.partition("/")
     return prefix + slash, name
 
 
-def _service_of(kind: Kind, name: str, value: bytes) -> ServiceId | None:
+def _service_of(kind: ObjectKind, name: str, value: bytes) -> ServiceId | None:
     """Return the service that a possibly undecodable object is or belongs to, or None."""
     if kind.prefix == objects.SERVICES:
         return ServiceId(name)
     fields = (owner.field for owner in kind.owners if owner.prefix == objects.SERVICES)
-    return next((ServiceId(text_field(value, field)) for field in fields), None)
+    return next((ServiceId(extract_string_field(value, field)) for field in fields), None)

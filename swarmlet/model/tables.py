@@ -6,18 +6,18 @@ from typing import Any, Final
 
 from msgspec import Struct, field
 
-from swarmlet.model.kinds import Index, Kind
+from swarmlet.model.kinds import FieldIndex, ObjectKind
 from swarmlet.model.transaction import Versioned
 
-REFERENCE: Final = 1
+REFERENCE_EXT_TYPE: Final = 1
 """The msgpack extension type that holds the key of a shared object in place of its value (`references`)."""
 
 
 @dataclass(init=False, repr=False)
-class Table:
+class ObjectTable:
     """The objects of one kind, with their secondary indexes."""
 
-    kind: Kind
+    kind: ObjectKind
     objects: dict[Any, Versioned[Any]]
     """Keyed by name. Read-only for callers, as is `by`."""
     by: dict[str, dict[Any, dict[Any, Versioned[Any]]]]
@@ -26,7 +26,7 @@ class Table:
     No inner mapping is empty.
     """
 
-    def __init__(self, kind: Kind) -> None:
+    def __init__(self, kind: ObjectKind) -> None:
         self.kind, self.objects = kind, {}
         self.by = {indexed: {} for indexed in kind.all_indexes}
         self._indexes = tuple(kind.all_indexes.values())
@@ -36,9 +36,9 @@ class Table:
         before = self.objects.get(name)
         self.objects[name] = after
         for index in self._indexes:
-            place = index.place_of(name, after.value)
-            if before is not None and (former := index.place_of(name, before.value)) != place:
-                self._take_out(index, *former)
+            place = index.keys_for(name, after.value)
+            if before is not None and (former := index.keys_for(name, before.value)) != place:
+                self._remove_from_index(index, *former)
             self.by[index.field].setdefault(place[0], {})[place[1]] = after
 
     def delete(self, name: str) -> None:
@@ -46,33 +46,33 @@ class Table:
         before = self.objects.pop(name, None)
         if before is not None:
             for index in self._indexes:
-                self._take_out(index, *index.place_of(name, before.value))
+                self._remove_from_index(index, *index.keys_for(name, before.value))
 
-    def _take_out(self, index: Index, value: object, key: object) -> None:
+    def _remove_from_index(self, index: FieldIndex, value: object, key: object) -> None:
         bucket = self.by[index.field][value]
         del bucket[key]
         if not bucket:
             del self.by[index.field][value]
 
-    def take_over(self, other: "Table") -> None:
+    def copy_from(self, other: "ObjectTable") -> None:
         """Copy all entries from another table. The objects are immutable and therefore shared."""
         self.objects.update(other.objects)
         for indexed, index in other.by.items():
             self.by[indexed].update({value: dict(bucket) for value, bucket in index.items()})
 
 
-class References(Struct):
+class ReferenceIndex(Struct):
     """A two-way index of which objects refer to which shared objects, by key."""
 
     _referrers: dict[str, set[str]] = field(default_factory=dict)
     """No set is empty."""
     _refers: dict[str, frozenset[str]] = field(default_factory=dict)
 
-    def to(self, key: str) -> Set[str]:
+    def referrers_of(self, key: str) -> Set[str]:
         """Return the keys of the objects that refer to a shared object."""
         return self._referrers.get(key, frozenset())
 
-    def note(self, key: str, refers: Collection[str]) -> None:
+    def set_references(self, key: str, refers: Collection[str]) -> None:
         """Replace the set of shared objects that an object refers to."""
         for former in self._refers.pop(key, ()):
             self._referrers[former].discard(key)
@@ -83,7 +83,7 @@ class References(Struct):
         for part in refers:
             self._referrers.setdefault(part, set()).add(key)
 
-    def take_over(self, other: "References") -> None:
+    def copy_from(self, other: "ReferenceIndex") -> None:
         """Copy all entries from another index."""
         self._refers.update(other._refers)
         self._referrers.update({key: set(referrers) for key, referrers in other._referrers.items()})

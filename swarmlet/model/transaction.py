@@ -54,11 +54,11 @@ class Transaction(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tr
             written[operation.key] = operation.value if isinstance(operation, Put) else None
         return written
 
-    def plus(self, other: "Transaction") -> "Transaction":
+    def merge(self, other: "Transaction") -> "Transaction":
         """Combine two transactions into one atomic transaction."""
         return replace(self, compares=self.compares + other.compares, operations=self.operations + other.operations)
 
-    def given(self, *compares: Compare) -> "Transaction":
+    def with_preconditions(self, *compares: Compare) -> "Transaction":
         """Return a copy with additional preconditions."""
         return replace(self, compares=(*self.compares, *compares))
 
@@ -89,16 +89,16 @@ class Versioned(Struct, Generic[ModelT], frozen=True):
         """A precondition that the object has not been modified since it was read."""
         return Compare(self.key, self.revision)
 
-    def changed(self, reason: str = "", /, **fields: object) -> Transaction:
+    def build_update(self, reason: str = "", /, **fields: object) -> Transaction:
         """Build a transaction that updates fields of the object unless it was modified concurrently."""
-        return write(self.value.model_copy(update=fields), self, reason)
+        return build_write(self.value.model_copy(update=fields), self, reason)
 
-    def deleted(self, reason: str = "") -> Transaction:
+    def build_delete(self, reason: str = "") -> Transaction:
         """Build a transaction that deletes the object unless it was modified concurrently."""
         return Transaction((self.compare,), (Delete(self.key),), reason=reason)
 
 
-def write(after: Frozen, before: Versioned[Any] | None, reason: str = "") -> Transaction:
+def build_write(after: Frozen, before: Versioned[Any] | None, reason: str = "") -> Transaction:
     """Build a compare-and-swap transaction that replaces `before`, or creates the object if `before` is None."""
     written = Versioned(after, before.revision if before else 0)
     return Transaction((written.compare,), (put(written.key, after),), reason=reason)

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from swarmlet.model.ids import NodeId
 
-SMALL_CLUSTER = 32
+SMALL_CLUSTER_NODES_MAX = 32
 """Node count above which all-to-all work is done less often."""
 
 
@@ -15,9 +15,9 @@ def majority(voters: int) -> int:
     return voters // 2 + 1
 
 
-def scale_of(nodes: int) -> float:
+def timeout_scale_factor(nodes: int) -> float:
     """Return the multiplier for intervals and timeouts: 1 in a small cluster, plus 1 for each doubling in size."""
-    return 1.0 + log2(nodes / SMALL_CLUSTER) if nodes > SMALL_CLUSTER else 1.0
+    return 1.0 + log2(nodes / SMALL_CLUSTER_NODES_MAX) if nodes > SMALL_CLUSTER_NODES_MAX else 1.0
 
 
 class AddLearners(Struct, frozen=True):
@@ -37,10 +37,10 @@ class ChangeVoters(Struct, frozen=True):
         assert not self.voters & self.removed, "nobody votes and leaves"
 
 
-class Remove(Struct, frozen=True):
+class RemoveMember(Struct, frozen=True):
     """A Raft membership change that removes a node."""
 
     node: NodeId
 
 
-MembershipChange = AddLearners | ChangeVoters | Remove
+MembershipChange = AddLearners | ChangeVoters | RemoveMember

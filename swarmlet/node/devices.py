@@ -17,6 +17,7 @@ from swarmlet.model.ids import TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.spec import ALL_DEVICES
+from swarmlet.node.coalesced_calls import ContainerSnapshot, SharedContainerLister
 from swarmlet.node.runtime.interface import (
     Container,
     ContainerFailed,
@@ -25,13 +26,12 @@ from swarmlet.node.runtime.interface import (
     ContainerState,
     Runtime,
 )
-from swarmlet.node.shared_answers import Inventory, SharedListing
 
-Offered = Mapping[str, Mapping[str, str]]
+DeviceCatalog = Mapping[str, Mapping[str, str]]
 """Device paths or CDI names, by kind and id."""
-Names = dict[str, tuple[str, ...]]
+DeviceNames = dict[str, tuple[str, ...]]
 """Device names by kind."""
-OVER = (Phase.STOPPED, Phase.EXITED)
+FINISHED_PHASES = (Phase.STOPPED, Phase.EXITED)
 
 
 class NoDeviceFree(ContainerFailed):
@@ -46,14 +46,14 @@ class NoDeviceFree(ContainerFailed):
         )
 
 
-class Devices:
+class DeviceAllocator:
     """Allocator that creates containers with exclusive access to their reserved devices."""
 
     def __init__(
         self,
-        offered: Offered,
+        offered: DeviceCatalog,
         runtime: Runtime,
-        inventory: Inventory,
+        inventory: SharedContainerLister,
         statuses: Callable[[], Mapping[TaskId, TaskStatus]],
         tasks: Callable[[], Iterable[Task]],
     ) -> None:
@@ -61,7 +61,7 @@ class Devices:
         self._offered = offered
         self._tasks = tasks
         self._runtime, self._inventory, self._statuses = runtime, inventory, statuses
-        self._giving = asyncio.Lock()
+        self._allocation_lock = asyncio.Lock()
 
     async def create(self, spec: ContainerSpec, own: Mapping[str, tuple[str, ...]]) -> ContainerId:
         """Create a container with its task's reserved devices; `own` holds the ids that the leader assigned.
@@ -72,32 +72,34 @@ class Devices:
         wanted = spec.template.reservations.devices
         if not own and not self._offered.keys() & wanted.keys():
             return await self._runtime.create(spec)
-        async with self._giving:
-            listing = await self._inventory.listing()
-            taken = held(listing, self._statuses(), but=spec.task)
-            given = names_of(self._offered, own, taken)
+        async with self._allocation_lock:
+            listing = await self._inventory.list_containers()
+            taken = devices_in_use(listing, self._statuses(), but=spec.task)
+            given = resolve_device_names(self._offered, own, taken)
             left = {kind: count for kind, count in wanted.items() if kind not in own}
-            given |= choose(self._offered, left, taken | self._given_to_others(spec.task))
-            variables = {f"SWARMLET_DEVICES_{_word(kind)}": ",".join(names) for kind, names in sorted(given.items())}
+            given |= choose_free_devices(self._offered, left, taken | self._assigned_to_other_tasks(spec.task))
+            variables = {
+                f"SWARMLET_DEVICES_{_env_suffix(kind)}": ",".join(names) for kind, names in sorted(given.items())
+            }
             devices = tuple(name for _, names in sorted(given.items()) for name in names)
             return await self._runtime.create(
                 replace(spec, devices=devices, environment={**spec.environment, **variables})
             )
 
-    def _given_to_others(self, but: TaskId) -> set[str]:
+    def _assigned_to_other_tasks(self, but: TaskId) -> set[str]:
         """Return the devices that the leader assigned to other tasks, which may not have containers yet."""
         statuses, assigned = self._statuses(), set[str]()
         for task in self._tasks():
             status = statuses.get(task.id)
-            if task.id != but and not (status and status.phase in OVER):
+            if task.id != but and not (status and status.phase in FINISHED_PHASES):
                 for kind, ids in task.devices.items():
                     assigned |= {self._offered.get(kind, {}).get(device, "") for device in ids}
         return assigned
 
 
-def names_of(offered: Offered, own: Mapping[str, tuple[str, ...]], taken: set[str]) -> Names:
+def resolve_device_names(offered: DeviceCatalog, own: Mapping[str, tuple[str, ...]], taken: set[str]) -> DeviceNames:
     """Map assigned device ids to names. Raises `ContainerFailed` if a device is unknown or taken."""
-    names: Names = {}
+    names: DeviceNames = {}
     for kind, ids in own.items():
         for device in ids:
             name = offered.get(kind, {}).get(device)
@@ -113,25 +115,25 @@ def names_of(offered: Offered, own: Mapping[str, tuple[str, ...]], taken: set[st
     return names
 
 
-def held(listing: SharedListing, statuses: Mapping[TaskId, TaskStatus], but: TaskId) -> set[str]:
+def devices_in_use(listing: ContainerSnapshot, statuses: Mapping[TaskId, TaskStatus], but: TaskId) -> set[str]:
     """Return the devices held by the containers of all tasks except `but`."""
     taken: set[str] = set()
     for task, container in listing.containers.items():
-        if task != but and not _is_over(container, statuses.get(task)):
+        if task != but and not _has_released_devices(container, statuses.get(task)):
             taken |= set(container.devices)
     return taken
 
 
-def _is_over(container: Container, status: TaskStatus | None) -> bool:
+def _has_released_devices(container: Container, status: TaskStatus | None) -> bool:
     """Return whether a container has released its devices. A running container never has."""
     if status is None:
         return container.state is ContainerState.EXITED
-    return status.phase in OVER and container.state is not ContainerState.RUNNING
+    return status.phase in FINISHED_PHASES and container.state is not ContainerState.RUNNING
 
 
-def choose(offered: Offered, wanted: Mapping[str, int], taken: set[str]) -> Names:
+def choose_free_devices(offered: DeviceCatalog, wanted: Mapping[str, int], taken: set[str]) -> DeviceNames:
     """Pick the first free devices of each kind, skipping count-only kinds. Raises `NoDeviceFree`."""
-    chosen: Names = {}
+    chosen: DeviceNames = {}
     for kind, count in sorted(wanted.items()):
         if kind not in offered:
             continue
@@ -144,6 +146,6 @@ def choose(offered: Offered, wanted: Mapping[str, int], taken: set[str]) -> Name
     return chosen
 
 
-def _word(kind: str) -> str:
+def _env_suffix(kind: str) -> str:
     """Convert a device kind to an environment variable suffix."""
     return "".join(char if char.isalnum() else "_" for char in kind.upper())

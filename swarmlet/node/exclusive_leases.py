@@ -11,22 +11,22 @@ import time
 
 import structlog
 
-from swarmlet._util.waiting import listening, wait_at_most
+from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
 from swarmlet.cluster.raft.consensus import Consensus
-from swarmlet.cluster.raft.core.events import Refusal
-from swarmlet.cluster.raft.leader_calls import NotTaken, interruptible
+from swarmlet.cluster.raft.core.events import RejectionReason
+from swarmlet.cluster.raft.leader_calls import RaftRequestRejected, interruptible
 from swarmlet.cluster.transport import PeerNetwork
-from swarmlet.cluster.transport.id_lists import NotIds, ids_of, packed_ids
+from swarmlet.cluster.transport.id_lists import InvalidIdList, decode_ids, encode_ids
 from swarmlet.errors import SwarmletError
 from swarmlet.model.exclusive import HELD_S, RENEW_S, RENEW_TIMEOUT_S, Leases
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase
-from swarmlet.node.loop import NodeLoop
+from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.runtime.lease_files import LeaseFiles, boot_clock_s
-from swarmlet.workloads.controllers.services.lease_book import LeaseBook
+from swarmlet.workloads.controllers.services.lease_table import LeaseTable
 
-RENEW = "exclusive.renew"
+RENEW_RPC = "exclusive.renew"
 
 log = structlog.get_logger()
 
@@ -34,69 +34,71 @@ log = structlog.get_logger()
 class ExclusiveLeases:
     """Renews this node's leases for exclusive tasks and, on the leader, grants them."""
 
-    def __init__(self, consensus: Consensus, network: PeerNetwork, node_loop: NodeLoop, files: LeaseFiles) -> None:
+    def __init__(
+        self, consensus: Consensus, network: PeerNetwork, node_loop: NodeReconciler, files: LeaseFiles
+    ) -> None:
         self._consensus, self._node_loop, self._files = consensus, node_loop, files
-        self._book = LeaseBook()
+        self._book = LeaseTable()
         self.counters = {"renewals": 0, "renewals_failed": 0, "grants": 0}
-        network.on_call(RENEW, self._grant)
+        network.on_call(RENEW_RPC, self._grant)
 
     # Node side
 
-    def adopt(self) -> None:
+    def restore_from_disk(self) -> None:
         """Restore the leases that the previous agent stored on disk. Call this first."""
         now = boot_clock_s()
         for task, until in self._files.all().items():
-            self._node_loop.leased(task, until - now)
+            self._node_loop.extend_lease(task, until - now)
 
     async def run(self) -> None:
         """Renew leases and remove stale lease files until cancelled."""
         known: frozenset[TaskId] = frozenset()
         swept = False
-        with listening(self._consensus.replica.changed) as changed:
+        with subscribe_to_signals(self._consensus.replica.changed) as changed:
             while True:
                 changed.clear()
-                tasks = self._own()
-                answered = await self._ask([task.id for task in tasks]) if tasks else True
+                tasks = self._local_exclusive_tasks()
+                answered = await self._request_renewal([task.id for task in tasks]) if tasks else True
                 swept = swept and not known - {task.id for task in tasks}
                 if answered and not swept:
-                    swept = await self._sweep()
+                    swept = await self._remove_stale_leases()
                 known = frozenset(task.id for task in tasks)
-                await self._wait_for_the_next(changed, known)
+                await self._wait_for_renewal(changed, known)
 
-    async def _sweep(self) -> bool:
+    async def _remove_stale_leases(self) -> bool:
         """Delete the lease files of removed tasks and return whether that succeeded.
 
         A read barrier comes first: guards kill tasks without a lease, so stale state must not be used.
         """
         try:
-            if await asyncio.to_thread(self._files.beside, self._on_record()):
-                await self._consensus.barrier(RENEW_TIMEOUT_S)
-                await asyncio.to_thread(self._files.keep_only, self._on_record())
+            if await asyncio.to_thread(self._files.find_other_tasks, self._assigned_task_ids()):
+                await self._consensus.read_barrier(RENEW_TIMEOUT_S)
+                await asyncio.to_thread(self._files.remove_all_except, self._assigned_task_ids())
         except (SwarmletError, OSError) as error:  # includes TimeoutError
             log.info("leases_not_swept", reason=str(error))
             return False
         return True
 
-    async def _wait_for_the_next(self, changed: asyncio.Event, known: frozenset[TaskId]) -> None:
+    async def _wait_for_renewal(self, changed: asyncio.Event, known: frozenset[TaskId]) -> None:
         """Wait until renewal is due or a new exclusive task appears."""
         ends_at = time.monotonic() + RENEW_S
         while (left_s := ends_at - time.monotonic()) > 0:
-            if {task.id for task in self._own()} - known:
+            if {task.id for task in self._local_exclusive_tasks()} - known:
                 return
-            await wait_at_most(changed, left_s)
+            await wait_for_event(changed, left_s)
             changed.clear()
 
-    async def _ask(self, tasks: list[TaskId]) -> bool:
-        requested_at, body = boot_clock_s(), packed_ids(tasks)
+    async def _request_renewal(self, tasks: list[TaskId]) -> bool:
+        requested_at, body = boot_clock_s(), encode_ids(tasks)
         try:
             response = await self._consensus.leader_calls.call(
-                RENEW, body, lambda: self._granting(body), RENEW_TIMEOUT_S
+                RENEW_RPC, body, lambda: self._grant_locally(body), RENEW_TIMEOUT_S
             )
-            for task in ids_of(response):
+            for task in decode_ids(response):
                 until = requested_at + HELD_S
                 await asyncio.to_thread(self._files.write, TaskId(task), until)
-                self._node_loop.leased(TaskId(task), until - boot_clock_s())
-        except (SwarmletError, TimeoutError, OSError, NotIds) as error:
+                self._node_loop.extend_lease(TaskId(task), until - boot_clock_s())
+        except (SwarmletError, TimeoutError, OSError, InvalidIdList) as error:
             # A lease that is not renewed expires, whatever the reason.
             self.counters["renewals_failed"] += 1
             log.warning("leases_not_renewed", tasks=len(tasks), reason=str(error) or "no answer in time")
@@ -104,7 +106,7 @@ class ExclusiveLeases:
         self.counters["renewals"] += 1
         return True
 
-    def _own(self) -> list[Task]:
+    def _local_exclusive_tasks(self) -> list[Task]:
         """Return this node's exclusive tasks that have not stopped."""
         statuses = self._node_loop.statuses()
         return [
@@ -114,7 +116,7 @@ class ExclusiveLeases:
             and not ((status := statuses.get(task.id)) is not None and status.phase is Phase.STOPPED)
         ]
 
-    def _on_record(self) -> set[TaskId]:
+    def _assigned_task_ids(self) -> set[TaskId]:
         return {task.id for task in self._consensus.replica.state.tasks_on(self._consensus.node_id)}
 
     # Leader side
@@ -122,26 +124,26 @@ class ExclusiveLeases:
     def leases(self, wall_now: float) -> Leases:
         """Return until when each exclusive task may still be running. Call only on a caught-up leader."""
         now = time.monotonic()
-        self._book.lead(self._consensus.raft.term, now)
-        return self._book.leases(self._consensus.replica.state.tasks, now, wall_now)
+        self._book.begin_term(self._consensus.raft.term, now)
+        return self._book.expiry_times(self._consensus.replica.state.tasks, now, wall_now)
 
-    def _granting(self, body: bytes) -> asyncio.Future[bytes]:
+    def _grant_locally(self, body: bytes) -> asyncio.Future[bytes]:
         return interruptible(self._grant(self._consensus.node_id, body))
 
     async def _grant(self, node: NodeId, body: bytes) -> bytes:
-        """Grant the requested leases. Raises `NotTaken` if this node is not the leader."""
-        requested = [TaskId(task_id) for task_id in ids_of(body)]
+        """Grant the requested leases. Raises `RaftRequestRejected` if this node is not the leader."""
+        requested = [TaskId(task_id) for task_id in decode_ids(body)]
         term = self._consensus.raft.term
-        self._check_leads(term)
-        await self._consensus.barrier(RENEW_TIMEOUT_S)
+        self._require_leadership(term)
+        await self._consensus.read_barrier(RENEW_TIMEOUT_S)
         # Another leader may have served the barrier. It confirms our leadership only if the term is unchanged.
-        self._check_leads(term)
+        self._require_leadership(term)
         now = time.monotonic()
-        self._book.lead(term, now)
+        self._book.begin_term(term, now)
         granted = self._book.grant(node, requested, self._consensus.replica.state.tasks, now)
         self.counters["grants"] += len(granted)
-        return packed_ids(granted)
+        return encode_ids(granted)
 
-    def _check_leads(self, term: int) -> None:
+    def _require_leadership(self, term: int) -> None:
         if not self._consensus.is_leader or self._consensus.raft.term != term:
-            raise NotTaken(Refusal.NOT_LEADER, self._consensus.leader_id)
+            raise RaftRequestRejected(RejectionReason.NOT_LEADER, self._consensus.leader_id)

@@ -1,6 +1,7 @@
 """The node's level-triggered reconcile loop between assigned tasks and the runtime's containers.
 
-- Nothing happens before the first call of `desired`: without the tasks, every container would look like an orphan.
+- Nothing happens before the first call of `set_desired_tasks`: without the tasks, every container would look like an
+  orphan.
 - Each task has its own `TaskRunner`, so a slow pull or hung engine call blocks no other task.
 - Engine events give fast reactions; container listings give correctness. A listing follows each RESYNC event and runs
   every `resync_s`. It corrects each task's state and reveals orphaned containers.
@@ -21,10 +22,11 @@ from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Health, Phase, TaskStatus
 from swarmlet.model.spec import TaskTemplate
-from swarmlet.node.devices import Devices, Offered
-from swarmlet.node.engine_watch import EngineWatch
+from swarmlet.node.coalesced_calls import ContainerSnapshot, SharedContainerLister, SharedImagePuller
+from swarmlet.node.devices import DeviceAllocator, DeviceCatalog
+from swarmlet.node.engine_monitor import EngineMonitor
 from swarmlet.node.runtime.interface import (
-    ENGINES_CHOICE,
+    ENGINE_DEFAULT_NETWORK,
     ContainerEvent,
     ContainerId,
     ContainerNetwork,
@@ -34,16 +36,15 @@ from swarmlet.node.runtime.interface import (
     Runtime,
 )
 from swarmlet.node.settings import NodeSettings
-from swarmlet.node.shared_answers import Images, Inventory, SharedListing
-from swarmlet.node.tasks.events import Event, Found, Leased, RetryAsked
-from swarmlet.node.tasks.knowledge import TaskKnowledge
+from swarmlet.node.tasks.events import ContainerListed, Event, LeaseExtended, RetryRequested
 from swarmlet.node.tasks.runner import RunnerContext, TaskRunner
+from swarmlet.node.tasks.state import LocalTaskState
 
 log = structlog.get_logger()
 
 DEFAULTS = NodeSettings()
-WAITING = (Phase.PENDING, Phase.BACKOFF)
-NO_DEVICES: Offered = MappingProxyType({})
+RETRYABLE_PHASES = (Phase.PENDING, Phase.BACKOFF)
+NO_DEVICES: DeviceCatalog = MappingProxyType({})
 NOTHING_UNREADABLE: Mapping[TaskId, str] = MappingProxyType({})
 
 
@@ -68,7 +69,7 @@ class NoContainerYet(SwarmletError):
         super().__init__(f"task {task} has no container yet" + (f": {message}" if message else ""))
 
 
-async def _in_clear(task: Task) -> TaskTemplate:
+async def _plaintext_template(task: Task) -> TaskTemplate:
     return task.template
 
 
@@ -76,7 +77,7 @@ async def _no_files(_task: Task) -> str:
     return ""
 
 
-class NodeLoop:
+class NodeReconciler:
     """Reconciler that keeps this node's containers in line with its assigned tasks."""
 
     def __init__(
@@ -88,12 +89,12 @@ class NodeLoop:
         clock: Callable[[], float] = time.monotonic,
         wall: Callable[[], float] = time.time,
         settings: NodeSettings = DEFAULTS,
-        devices: Offered = NO_DEVICES,
-        network: Callable[[ServiceId], ContainerNetwork] = lambda _service: ENGINES_CHOICE,
+        devices: DeviceCatalog = NO_DEVICES,
+        network: Callable[[ServiceId], ContainerNetwork] = lambda _service: ENGINE_DEFAULT_NETWORK,
         is_proven: Callable[[Task], bool] = lambda _task: False,
         provide_files: Callable[[Task], Awaitable[str]] = _no_files,
-        provide_template: Callable[[Task], Awaitable[TaskTemplate]] = _in_clear,
-        stepped: Callable[[TaskKnowledge, Event], None] = lambda _known, _event: None,
+        provide_template: Callable[[Task], Awaitable[TaskTemplate]] = _plaintext_template,
+        stepped: Callable[[LocalTaskState, Event], None] = lambda _known, _event: None,
     ) -> None:
         """See `RunnerContext` for `network`, `is_proven`, `provide_files`, `provide_template` and `stepped`."""
         self._node_id, self._runtime, self._settings = node_id, runtime, settings
@@ -106,32 +107,34 @@ class NodeLoop:
         self._runners: dict[TaskId, TaskRunner] = {}
         self._statuses: dict[TaskId, TaskStatus] = {}
         self._leases: dict[TaskId, float] = {}
-        inventory = Inventory(runtime, clock, settings.query_timeout_s)
-        self._around = RunnerContext(
+        inventory = SharedContainerLister(runtime, clock, settings.query_timeout_s)
+        self._context = RunnerContext(
             node_id=node_id,
             node_name=node_name,
             runtime=runtime,
             inventory=inventory,
-            images=Images(runtime, clock, settings.image_timeout_s),
-            devices=Devices(devices, runtime, inventory, self.statuses, lambda: tuple((self._desired or {}).values())),
+            images=SharedImagePuller(runtime, clock, settings.image_timeout_s),
+            devices=DeviceAllocator(
+                devices, runtime, inventory, self.statuses, lambda: tuple((self._desired or {}).values())
+            ),
             settings=settings,
             clock=clock,
             group=asyncio.TaskGroup(),
             publish=self._publish,
-            finished=self._forget,
+            finished=self._remove_runner,
             network=network,
-            predecessors=lambda task: predecessors(task, (self._desired or {}).values()),
+            predecessors=lambda task: previous_tasks_in_slot(task, (self._desired or {}).values()),
             is_proven=is_proven,
             provide_files=provide_files,
             provide_template=provide_template,
-            stepped=stepped,
+            on_step=stepped,
             unreadable=lambda task: self._unreadable.get(task, ""),
         )
-        self._engine = EngineWatch(runtime, lambda: bool(self._statuses), self._listing_wanted.set, wall)
+        self._engine = EngineMonitor(runtime, lambda: bool(self._statuses), self._listing_wanted.set, wall)
         self.changes = 0
         """Number of phase or health changes of local tasks so far."""
 
-    def desired(self, tasks: Sequence[Task], unreadable: Mapping[TaskId, str] = NOTHING_UNREADABLE) -> None:
+    def set_desired_tasks(self, tasks: Sequence[Task], unreadable: Mapping[TaskId, str] = NOTHING_UNREADABLE) -> None:
         """Set the complete list of tasks assigned to this node. Does not block.
 
         `unreadable` maps tasks written by a newer agent version (on any node) to the part that this version does not
@@ -143,28 +146,28 @@ class NodeLoop:
         self._unreadable = unreadable
         self._desired_changed.set()
 
-    def leased(self, task: TaskId, for_s: float) -> None:
+    def extend_lease(self, task: TaskId, for_s: float) -> None:
         """Allow an exclusive task to run for `for_s` seconds from now. Does not block."""
         self._leases[task] = self._clock() + for_s
         if (runner := self._runners.get(task)) is not None:
-            runner.feed(Leased(self._leases[task]))
+            runner.handle_event(LeaseExtended(self._leases[task]))
 
     def retry(self, task: TaskId) -> None:
         """Retry a pending, backed-off or parked task now. Raises `UnknownTask`, `NothingToRetry`."""
         runner, status = self._runners.get(task), self._statuses.get(task)
         if runner is None or status is None:
             raise UnknownTask(task)
-        if status.phase not in WAITING:
+        if status.phase not in RETRYABLE_PHASES:
             raise NothingToRetry(task, status.phase.value)
         log.info("task_retry_asked", task=task, phase=status.phase.value, message=status.message)
-        runner.feed(RetryAsked())
+        runner.handle_event(RetryRequested())
 
     async def send_signal(self, task: TaskId, number: int) -> None:
         """Signal a task's container, if it has one. Raises `ContainerRuntimeError`, `TimeoutError`."""
         runner = self._runners.get(task)
-        if runner is not None and runner.known.container is not None:
+        if runner is not None and runner.task_state.container is not None:
             async with asyncio.timeout(self._settings.call_timeout_s):
-                await self._runtime.send_signal(runner.known.container, number)
+                await self._runtime.send_signal(runner.task_state.container, number)
 
     def statuses(self) -> Mapping[TaskId, TaskStatus]:
         """Return a live, read-only view of the local task statuses."""
@@ -187,36 +190,36 @@ class NodeLoop:
         runner = self._runners.get(task)
         if runner is None:
             raise UnknownTask(task)
-        if runner.known.container is None:
+        if runner.task_state.container is None:
             status = self._statuses.get(task)
             raise NoContainerYet(task, status.message if status else "")
-        return self._runtime.logs(runner.known.container, tail, follow)
+        return self._runtime.logs(runner.task_state.container, tail, follow)
 
     def container_of(self, task: TaskId) -> ContainerId | None:
         """Return the id of a task's container, if it has one."""
         runner = self._runners.get(task)
-        return runner.known.container if runner else None
+        return runner.task_state.container if runner else None
 
-    def check_network(self) -> None:
+    def request_firewall_check(self) -> None:
         """Request a check of the engine's firewall rules after the host's rules have changed."""
-        self._engine.network_suspected.set()
+        self._engine.firewall_check_requested.set()
 
     async def run(self) -> None:
         """Reconcile tasks and monitor the engine until cancelled."""
         try:
-            async with self._around.group as group:
-                group.create_task(self._keep_assigned())
-                group.create_task(self._keep_listing())
+            async with self._context.group as group:
+                group.create_task(self._run_assignment_loop())
+                group.create_task(self._run_resync_loop())
                 group.create_task(self._follow_events())
-                group.create_task(self._engine.keep_asking())
-                group.create_task(self._engine.keep_network())
+                group.create_task(self._engine.run_ping_loop())
+                group.create_task(self._engine.run_firewall_repair_loop())
         finally:
-            await self._around.inventory.close()
-            await self._around.images.close()
+            await self._context.inventory.close()
+            await self._context.images.close()
 
     # desired tasks -> runners
 
-    async def _keep_assigned(self) -> None:
+    async def _run_assignment_loop(self) -> None:
         while True:
             await self._desired_changed.wait()
             self._assign()
@@ -233,32 +236,32 @@ class NodeLoop:
             runner = existing or self._spawn(task_id, absent=self._listed)
             runner.assign(task)
             if existing is None and (until := self._leases.get(task_id)) is not None:
-                runner.feed(Leased(until))
+                runner.handle_event(LeaseExtended(until))
         for task_id in [
             existing for existing in self._runners if existing not in desired and existing not in self._unreadable
         ]:
             self._runners[task_id].assign(None)
-        self._order_host_ports()
+        self._block_on_host_ports()
 
-    def _order_host_ports(self) -> None:
+    def _block_on_host_ports(self) -> None:
         """Block each task that needs a host port until the stopping container releases it."""
         leaving = {
             port: task_id
             for task_id, runner in self._runners.items()
-            if not runner.known.wants_to_run
-            for port in runner.known.held_ports
+            if not runner.task_state.wants_to_run
+            for port in runner.task_state.held_ports
         }
         for runner in self._runners.values():
-            needed = runner.task.template.host_ports if runner.task and runner.known.wants_to_run else ()
-            runner.block(next((leaving[port] for port in needed if port in leaving), None))
+            needed = runner.task.template.host_ports if runner.task and runner.task_state.wants_to_run else ()
+            runner.set_blocked_by(next((leaving[port] for port in needed if port in leaving), None))
 
     def _spawn(self, task_id: TaskId, absent: bool) -> TaskRunner:
-        runner = TaskRunner(task_id, self._around, absent)
+        runner = TaskRunner(task_id, self._context, absent)
         self._runners[task_id] = runner
-        self._around.group.create_task(runner.run())
+        self._context.group.create_task(runner.run())
         return runner
 
-    def _forget(self, task_id: TaskId) -> None:
+    def _remove_runner(self, task_id: TaskId) -> None:
         del self._runners[task_id]
         self._leases.pop(task_id, None)
         # the task may have been reassigned meanwhile, or another task may be waiting for its port
@@ -266,7 +269,7 @@ class NodeLoop:
 
     # the engine -> runners
 
-    async def _keep_listing(self) -> None:
+    async def _run_resync_loop(self) -> None:
         failures = 0
         while True:
             delay_s = self._settings.resync_s if failures == 0 else self._settings.engine.delay_s(failures)
@@ -280,16 +283,16 @@ class NodeLoop:
                 continue
             failures += 1
             try:
-                listing = await self._around.inventory.listing()
+                listing = await self._context.inventory.list_containers()
             except (ContainerRuntimeError, TimeoutError) as unavailable:
                 log.warning("runtime_listing_failed", attempt=failures, reason=str(unavailable) or "no answer in time")
             except Exception:
                 log.exception("runtime_listing_unreadable", attempt=failures)
             else:
                 failures = 0
-                self._compare(listing)
+                self._apply_listing(listing)
 
-    def _compare(self, listing: SharedListing) -> None:
+    def _apply_listing(self, listing: ContainerSnapshot) -> None:
         self._assign()  # assign first, so that a newly assigned task's container is not taken for an orphan
         for task_id, container in listing.containers.items():
             if task_id not in self._runners and task_id not in self._unreadable:
@@ -297,24 +300,24 @@ class NodeLoop:
                 self._spawn(task_id, absent=False)
         self._listed = True
         for task_id, runner in list(self._runners.items()):
-            runner.feed(Found(listing.containers.get(task_id), listing.asked_at))
-        self._order_host_ports()
+            runner.handle_event(ContainerListed(listing.containers.get(task_id), listing.asked_at))
+        self._block_on_host_ports()
 
     async def _follow_events(self) -> None:
         while True:
             try:
                 async with aclosing(self._runtime.events()) as events:
                     async for event in events:
-                        self._take(event)
+                        self._dispatch_event(event)
             except Exception:
                 log.exception("runtime_events_unreadable")
             # The stream failed or the runtime was closed. Relist to catch up, and wait before reconnecting.
             self._listing_wanted.set()
-            await asyncio.sleep(self._settings.engine.first_s)
+            await asyncio.sleep(self._settings.engine.initial_s)
 
-    def _take(self, event: ContainerEvent) -> None:
+    def _dispatch_event(self, event: ContainerEvent) -> None:
         if (runner := self._runners.get(event.task)) is not None:
-            runner.feed(event)
+            runner.handle_event(event)
         elif event.kind is not EventKind.EXITED:
             self._listing_wanted.set()  # missed events or an unknown task: relist to find orphans promptly
 
@@ -325,7 +328,7 @@ class NodeLoop:
         if status is None:
             self._statuses.pop(task_id, None)
         else:
-            changed = before is None or _standing(before) != _standing(status)
+            changed = before is None or _status_key(before) != _status_key(status)
             changed_at = self._wall() if before is None or changed else before.changed_at
             status = status.model_copy(update={"changed_at": changed_at})
             self._statuses[task_id] = status
@@ -344,7 +347,7 @@ class NodeLoop:
         self._publish_out(task_id, status)
 
 
-def predecessors(task: Task, others: Iterable[Task]) -> tuple[TaskId, ...]:
+def previous_tasks_in_slot(task: Task, others: Iterable[Task]) -> tuple[TaskId, ...]:
     """Return the earlier tasks in this task's slot, newest first, since the slot moved to this node.
 
     Job tasks and one-off commands have no predecessors, and a one-off command is never one.
@@ -361,5 +364,5 @@ def predecessors(task: Task, others: Iterable[Task]) -> tuple[TaskId, ...]:
     )
 
 
-def _standing(status: TaskStatus) -> tuple[Phase, Health, bool]:
+def _status_key(status: TaskStatus) -> tuple[Phase, Health, bool]:
     return status.phase, status.health, status.unready

@@ -12,19 +12,19 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 
 import structlog
 
-from swarmlet._util.waiting import Signal, listening
-from swarmlet.cluster.pki.envelope import Envelope
+from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals
+from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import TaskId
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.secrets import SECRET_VALUES, SecretValue
 from swarmlet.model.state import ClusterState
-from swarmlet.node.runtime.interface import ContainerFailed, HostLacks
-from swarmlet.node.runtime.secret_files import SecretFiles, path_of
-from swarmlet.workloads.secrets.calls import KeysRefused, values_for
+from swarmlet.node.runtime.interface import ContainerFailed, HostResourcesExhausted
+from swarmlet.node.runtime.secret_files import SecretFiles, secret_file_path
+from swarmlet.workloads.secrets.calls import KeysRefused, authorized_secret_values
 
-REST_S, RETRY_S = 0.2, 2.0
+MIN_INTERVAL_S, RETRY_S = 0.2, 2.0
 SendSignal = Callable[[TaskId, int], Awaitable[None]]
 
 log = structlog.get_logger()
@@ -42,13 +42,13 @@ class SecretDelivery:
         self._files, self._state, self._value_keys = files, state, value_keys
         self._running: dict[TaskId, dict[str, int]] = {}
         """For each running task, its versions by value id."""
-        self._started = Signal()
+        self._started = ChangeSignal()
         self._failures: list[str] = []
 
-    async def provide(self, task: Task) -> str:
+    async def ensure_files(self, task: Task) -> str:
         """Write a task's missing or outdated files and return their directory ("" if it has none).
 
-        Raises `HostLacks`, `ContainerFailed`.
+        Raises `HostResourcesExhausted`, `ContainerFailed`.
         """
         if not any(file.value for file in task.template.files):
             return ""
@@ -56,16 +56,16 @@ class SecretDelivery:
         try:
             if not current_versions or self._is_outdated(current_versions):
                 written = self._write(task, await self._value_keys(task.id), current_versions)
-                self._files.note(task.id, current_versions | {value.id: value.version for value in written})
+                self._files.record_versions(task.id, current_versions | {value.id: value.version for value in written})
         except ContainerFailed:
             raise
         except (SwarmletError, OSError) as error:
             if not current_versions:
-                raise HostLacks(f"its secrets and configs ({error})") from None
+                raise HostResourcesExhausted(f"its secrets and configs ({error})") from None
             log.warning("task_starts_with_former_secrets", task=task.id, problem=str(error))
-        return str(self._files.files_of(task.id))
+        return str(self._files.files_dir_for(task.id))
 
-    def observe(self, task: TaskId, status: TaskStatus | None) -> None:
+    def on_task_status(self, task: TaskId, status: TaskStatus | None) -> None:
         """Track a task's status, and delete its files once it has finished."""
         if status is not None and status.phase is Phase.RUNNING:
             if task not in self._running and (versions := self._files.versions(task)) is not None:
@@ -76,15 +76,15 @@ class SecretDelivery:
         if status is None or status.phase in (Phase.STOPPED, Phase.EXITED):
             self._files.remove(task)
 
-    def contents(self, task: Task) -> list[bytes] | None:
+    def plaintext_secrets(self, task: Task) -> list[bytes] | None:
         """Return a task's plaintext secrets for redaction, or None if they are not on this node."""
         try:
-            folder = self._files.files_of(task.id)
-            return [path_of(folder, file).read_bytes() for file in task.template.files if file.secret]
+            folder = self._files.files_dir_for(task.id)
+            return [secret_file_path(folder, file).read_bytes() for file in task.template.files if file.secret]
         except OSError:
             return None
 
-    def keep_only(self, tasks: Collection[TaskId]) -> None:
+    def remove_all_except(self, tasks: Collection[TaskId]) -> None:
         """Delete the files of all other tasks, which were removed while the agent was down."""
         for task in self._files.tasks() - set(tasks):
             self._files.remove(task)
@@ -93,20 +93,20 @@ class SecretDelivery:
         """Return descriptions of the rotations that are currently failing."""
         return self._failures
 
-    async def run(self, changed: Signal, send: SendSignal) -> None:
+    async def run(self, changed: ChangeSignal, send: SendSignal) -> None:
         """Rotate outdated files and signal their tasks until cancelled."""
-        with listening(changed, self._started) as woken:
+        with subscribe_to_signals(changed, self._started) as woken:
             while True:
                 woken.clear()
                 failures = []
                 for task in self._outdated():
                     try:
-                        await self._renew(task, send)
+                        await self._rotate(task, send)
                     except (SwarmletError, OSError) as error:
                         failures.append(f"task {task.id} of {task.service} lacks a rotated secret or config: {error}")
                         woken.set()
                 self._failures = failures
-                await asyncio.sleep(RETRY_S if failures else REST_S)
+                await asyncio.sleep(RETRY_S if failures else MIN_INTERVAL_S)
                 await woken.wait()
 
     def _outdated(self) -> list[Task]:
@@ -116,13 +116,13 @@ class SecretDelivery:
             for task, versions in self._running.items()
             if task in tasks and self._is_outdated(versions)
         )
-        return [task for task in outdated if task.desired is Desired.RUN]
+        return [task for task in outdated if task.desired is DesiredTaskState.RUN]
 
     def _is_outdated(self, had: Mapping[str, int]) -> bool:
         values = self._state().tables[SECRET_VALUES].objects
         return any(id_ in values and values[id_].value.version > version for id_, version in had.items())
 
-    async def _renew(self, task: Task, send: SendSignal) -> None:
+    async def _rotate(self, task: Task, send: SendSignal) -> None:
         keys = await self._value_keys(task.id)
         if (current_versions := self._running.get(task.id)) is None:
             return
@@ -131,17 +131,17 @@ class SecretDelivery:
             await send(task.id, signal)
         if self._files.versions(task.id) is not None:
             current_versions.update({value.id: value.version for value in written})
-            self._files.note(task.id, current_versions)
+            self._files.record_versions(task.id, current_versions)
         log.info("secrets_renewed", task=task.id, secrets=[value.secret for value in written])
 
     def _write(self, task: Task, keys: Mapping[str, bytes], had: Mapping[str, int]) -> list[SecretValue]:
         """Write and return the values that are newer than the task's current versions."""
-        values = values_for(self._state(), task.node, task.id)
+        values = authorized_secret_values(self._state(), task.node, task.id)
         newer = {value.id: value for value in values if value.version > had.get(value.id, 0)}
         if not newer.keys() <= keys.keys():
             raise KeysRefused("a voter gave too few keys")
         for file in task.template.files:
             if file.value in newer:
-                content = Envelope(newer[file.value].text, keys[file.value]).opened()
+                content = SecretEnvelope(newer[file.value].text, keys[file.value]).decrypt()
                 self._files.write(task.id, task.template.user, file, content)
         return list(newer.values())

@@ -12,44 +12,44 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from swarmlet._util.channel import Channel, alongside
-from swarmlet.cluster.transport.errors import in_words
+from swarmlet._util.channel import Channel, run_with_background
+from swarmlet.cluster.transport.errors import describe_os_error
 from swarmlet.cluster.transport.sockets import tune_peer_socket
 from swarmlet.model.frozen import decode
 from swarmlet.model.ids import NodeId, TaskId
+from swarmlet.node.exec.authorized import AuthorizedSessionRequest
 from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX, FrameType, SessionFailed, SessionFrame
-from swarmlet.node.exec.orders import SessionOrder
-from swarmlet.node.loop import NodeLoop
+from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.runtime.interface import LOOPBACK, ContainerId, Runtime
 
 if TYPE_CHECKING:
     from swarmlet.node.runtime.podman.sessions.serving import PodmanSessions
 
 SESSIONS_MAX, STACK_SESSIONS_MAX = 160, 40
-CONNECT_WITHIN_S = 2.0
+CONNECT_TIMEOUT_S = 2.0
 LOOPBACKS = {socket.AF_INET: LOOPBACK, socket.AF_INET6: "::1"}
 
 
 class NodeSessions:
     """Server for exec, attach, debug, copy and port-forward sessions on this node."""
 
-    def __init__(self, node_loop: NodeLoop, runtime: Runtime, folder: Path) -> None:
+    def __init__(self, node_loop: NodeReconciler, runtime: Runtime, folder: Path) -> None:
         self._node_loop, self._runtime, self._folder = node_loop, runtime, folder
         self._engine: Callable[[Path], PodmanSessions] | None = getattr(runtime, "sessions", None)
         self._open = Counter[str]()
         self._is_swept = asyncio.Event()
 
-    async def sweep(self) -> None:
+    async def clean_up_previous_sessions(self) -> None:
         """Clean up after the previous agent's sessions, then allow new ones."""
         has_leftovers = await asyncio.to_thread(lambda: any(self._folder.glob("*")))
         if self._engine and has_leftovers:
-            await self._engine(self._folder).leftovers.end_earlier()
+            await self._engine(self._folder).cleaner.clean_up_previous_sessions()
         self._is_swept.set()
 
     async def serve(self, _voter: NodeId, body: bytes, channel: Channel) -> None:
         """Run one session within the concurrency limits, and send its exit code."""
         await self._is_swept.wait()
-        order = decode(SessionOrder, body)
+        order = decode(AuthorizedSessionRequest, body)
         status = self._node_loop.statuses().get(order.task)
         stack = status.service.partition(".")[0] if status else ""
         if self._open.total() >= SESSIONS_MAX or self._open[stack] >= STACK_SESSIONS_MAX:
@@ -66,16 +66,18 @@ class NodeSessions:
             raise SessionFailed("the program has ended, and the engine does not know its exit code")
         await channel.send(FrameType.EXIT.frame(bytes((exit_code,))))
 
-    async def _serve(self, order: SessionOrder, channel: Channel) -> int:
+    async def _serve(self, order: AuthorizedSessionRequest, channel: Channel) -> int:
         container = self._node_loop.container_of(order.task)
         if container is None:
             raise SessionFailed(f"task {order.task} has no container now: see 'swarmlet diagnose {order.task}'")
         if order.forward:
             try:
                 with await self._connect(order.task, container, order.forward.port) as connected:
-                    await _carry(connected, channel)
+                    await _relay(connected, channel)
             except OSError as error:
-                raise SessionFailed(f"port {order.forward.port} of task {order.task}: {in_words(error)}") from None
+                raise SessionFailed(
+                    f"port {order.forward.port} of task {order.task}: {describe_os_error(error)}"
+                ) from None
             return 0
         if self._engine is None:
             raise SessionFailed(f"task {order.task} is a plain process, which has no container: log in to its host")
@@ -88,21 +90,21 @@ class NodeSessions:
             for family, host in LOOPBACKS.items() if self._engine else ():
                 with suppress(OSError):  # the task may listen only on its own IP
                     assert self._engine
-                    inside = await self._engine(self._folder).socket_inside(container, family)
-                    return await _connected(inside, host, port)
-            return await _connected(socket.socket(), status.address, port)
+                    inside = await self._engine(self._folder).open_socket_in_container(container, family)
+                    return await _connect_socket(inside, host, port)
+            return await _connect_socket(socket.socket(), status.address, port)
         for endpoint in status.endpoints if status else ():
             if endpoint.target_port == port and await self._runtime.listens(container, endpoint.port):
-                return await _connected(socket.socket(), endpoint.host, endpoint.port)
+                return await _connect_socket(socket.socket(), endpoint.host, endpoint.port)
         raise SessionFailed(
             f"task {task} has no address of its own now, so it must be ready, and name port {port} in 'ports'"
         )
 
 
-async def _connected(sock: socket.socket, host: str, port: int) -> socket.socket:
+async def _connect_socket(sock: socket.socket, host: str, port: int) -> socket.socket:
     try:
         sock.setblocking(False)
-        async with asyncio.timeout(CONNECT_WITHIN_S):
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
             await asyncio.get_running_loop().sock_connect(sock, (host, port))
         tune_peer_socket(sock, is_rpc=False)
     except BaseException:
@@ -111,7 +113,7 @@ async def _connected(sock: socket.socket, host: str, port: int) -> socket.socket
     return sock
 
 
-async def _carry(connected: socket.socket, channel: Channel) -> None:
+async def _relay(connected: socket.socket, channel: Channel) -> None:
     """Relay data until both directions have closed."""
     loop, input_ended = asyncio.get_running_loop(), asyncio.Event()
 
@@ -129,4 +131,4 @@ async def _carry(connected: socket.socket, channel: Channel) -> None:
         await input_ended.wait()
 
     await channel.accept()
-    await alongside(to_client(), to_task())
+    await run_with_background(to_client(), to_task())

@@ -11,7 +11,7 @@ MESSAGE_CHARS_MAX = 400
 class NodeSettings(Struct, frozen=True):
     """Timeouts, backoffs and thresholds for running tasks on a node."""
 
-    restart: Backoff = Backoff(first_s=0.1, longest_s=300.0)
+    restart: Backoff = Backoff(initial_s=0.1, max_s=300.0)
     """Delay between a container's exit and its restart: short after one crash, long in a crash loop."""
     restart_jitter: float = 0.2
     """Relative jitter, so that tasks that failed for the same cause do not restart together."""
@@ -29,20 +29,20 @@ class NodeSettings(Struct, frozen=True):
     """The lower threshold for refused starts and programs that cannot be executed (exit code 126 or 127)."""
     made_anew_after: int = 3
     """Refused starts after which a container that has never run is recreated."""
-    parked: Backoff = Backoff(first_s=60.0, longest_s=1800.0)
+    parked: Backoff = Backoff(initial_s=60.0, max_s=1800.0)
     """Retry delay of a parked task: short enough to recover from a brief outage, cheap if nobody fixes it."""
     restart_reset_after_s: float = 600.0
     """Reset the failure counts after the task has been healthy this long."""
-    image: Backoff = Backoff(first_s=1.0, longest_s=300.0)
+    image: Backoff = Backoff(initial_s=1.0, max_s=300.0)
     """Delay between attempts to pull an unavailable image."""
     image_lacking_after: int = 3
     """Consecutive failed pulls after which the node reports the image as unavailable.
 
     Its tasks may then move to a node that has it. A brief registry outage moves nothing.
     """
-    engine: Backoff = Backoff(first_s=0.5, longest_s=30.0)
+    engine: Backoff = Backoff(initial_s=0.5, max_s=30.0)
     """Retry delay while the container engine is unresponsive or inconsistent."""
-    readiness: Backoff = Backoff(first_s=0.05, longest_s=0.25)
+    readiness: Backoff = Backoff(initial_s=0.05, max_s=0.25)
     """Delay between TCP probes of a starting task without a health check. Short, since clients may be waiting."""
     readiness_timeout_s: float = 1.0
     """Timeout of one such probe, which goes to a local address."""

@@ -9,21 +9,21 @@ from collections.abc import Awaitable, Callable
 
 import structlog
 
-from swarmlet._util.waiting import Signal, listening
+from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals
 from swarmlet.errors import SwarmletError
+from swarmlet.model.encrypted_fields import (
+    FieldValue,
+    SensitiveField,
+    build_decrypted_update,
+    get_field_ciphertexts,
+)
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import Task
-from swarmlet.model.sealed_fields import (
-    FieldValue,
-    PrivateField,
-    as_opened,
-    sealed_texts,
-)
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
-from swarmlet.node.runtime.interface import HostLacks
+from swarmlet.node.runtime.interface import HostResourcesExhausted
 
-REST_S, RETRY_S = 0.5, 5.0
+MIN_INTERVAL_S, RETRY_S = 0.5, 5.0
 
 log = structlog.get_logger()
 
@@ -31,38 +31,40 @@ log = structlog.get_logger()
 class TemplateDelivery:
     """In-memory cache of the decrypted template fields of local tasks."""
 
-    def __init__(self, fetch: Callable[[TaskId, PrivateField], Awaitable[FieldValue]]) -> None:
+    def __init__(self, fetch: Callable[[TaskId, SensitiveField], Awaitable[FieldValue]]) -> None:
         self._fetch = fetch
-        self._opened: dict[str, FieldValue] = {}
+        self._decrypted: dict[str, FieldValue] = {}
         """Plaintext values by ciphertext."""
 
-    async def provide(self, task: Task) -> TaskTemplate:
-        """Return a task's template with all fields decrypted. Raises `HostLacks`."""
+    async def decrypt_template(self, task: Task) -> TaskTemplate:
+        """Return a task's template with all fields decrypted. Raises `HostResourcesExhausted`."""
         values = {}
-        for field, text in sealed_texts(task.template).items():
-            if text not in self._opened:
+        for field, text in get_field_ciphertexts(task.template).items():
+            if text not in self._decrypted:
                 try:
-                    self._opened[text] = await self._fetch(task.id, field)
+                    self._decrypted[text] = await self._fetch(task.id, field)
                 except SwarmletError as error:
-                    raise HostLacks(f"its {field} ({error})") from None
-            values[field] = self._opened[text]
-        return task.template.model_copy(update=as_opened(values))
+                    raise HostResourcesExhausted(f"its {field} ({error})") from None
+            values[field] = self._decrypted[text]
+        return task.template.model_copy(update=build_decrypted_update(values))
 
-    async def run(self, node: NodeId, state: Callable[[], ClusterState], changed: Signal) -> None:
+    async def run(self, node: NodeId, state: Callable[[], ClusterState], changed: ChangeSignal) -> None:
         """Prefetch the fields of all local tasks, including adopted ones, and evict unused ones, until cancelled."""
-        with listening(changed) as woken:
+        with subscribe_to_signals(changed) as woken:
             while True:
                 woken.clear()
                 startable = (assigned for assigned in state().tasks_on(node) if assigned.may_start)
                 tasks = {
-                    text: local_task for local_task in startable for text in sealed_texts(local_task.template).values()
+                    text: local_task
+                    for local_task in startable
+                    for text in get_field_ciphertexts(local_task.template).values()
                 }
-                self._opened = {text: value for text, value in self._opened.items() if text in tasks}
-                pause_s = REST_S
-                for task in (missing for text, missing in tasks.items() if text not in self._opened):
+                self._decrypted = {text: value for text, value in self._decrypted.items() if text in tasks}
+                pause_s = MIN_INTERVAL_S
+                for task in (missing for text, missing in tasks.items() if text not in self._decrypted):
                     try:
-                        await self.provide(task)
-                    except HostLacks as error:
+                        await self.decrypt_template(task)
+                    except HostResourcesExhausted as error:
                         log.debug("template_not_opened", task=task.id, problem=str(error))
                         pause_s = RETRY_S
                         woken.set()

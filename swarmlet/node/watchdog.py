@@ -36,13 +36,13 @@ THRESHOLD_S = 0.1
 RELAXED_PAUSE_S = 1.0
 FRAMES_MAX = 16
 """Number of innermost stack frames to log; the outer ones are the event loop itself."""
-STUCK_SLICE_S = 0.02
+STALL_POLL_S = 0.02
 """Polling interval while the callback is overdue."""
 STUCK_AFTER_S = 5.0
 """A stall this long is logged immediately, since it may never end."""
 
 
-def queued_s(native_thread_id: int) -> float:
+def run_queue_delay_s(native_thread_id: int) -> float:
     """Return the total seconds that a thread has waited for a CPU."""
     try:
         return int(Path(f"/proc/self/task/{native_thread_id}/schedstat").read_text().split()[1]) / 1e9
@@ -50,7 +50,7 @@ def queued_s(native_thread_id: int) -> float:
         return 0.0
 
 
-class Beat(Struct):
+class LoopPing(Struct):
     """One ping of the event loop, with the clock readings at the time it was sent."""
 
     cpu_s: float
@@ -60,12 +60,12 @@ class Beat(Struct):
     watched_s: float = 0.0
     """Time since the ping during which the process was certainly running."""
 
-    def answer(self) -> None:
+    def acknowledge(self) -> None:
         """Record that the event loop has run the ping's callback."""
         self.answered_at = time.monotonic()
 
 
-class Watchdog:
+class EventLoopWatchdog:
     """Context manager that logs event loop stalls. Create and enter it on the loop's thread."""
 
     def __init__(self, beat_s: float = 0.1, is_urgent: Callable[[], bool] = lambda: True) -> None:
@@ -95,9 +95,9 @@ class Watchdog:
             if self._loop_is_idle() and not self._loop.is_closed():
                 time.sleep(self._beat_s)
                 continue
-            beat = Beat(time.process_time(), queued_s(self._native_id))
+            beat = LoopPing(time.process_time(), run_queue_delay_s(self._native_id))
             try:
-                self._loop.call_soon_threadsafe(beat.answer)
+                self._loop.call_soon_threadsafe(beat.acknowledge)
             except RuntimeError:
                 return  # the loop is closed: nothing left to watch
             beat.sent_at = time.monotonic()
@@ -105,33 +105,33 @@ class Watchdog:
             stack = self._await_answer(beat)
             late_s = time.monotonic() - beat.sent_at - beat.watched_s
             if beat.answered_at is not None and beat.answered_at - beat.sent_at > THRESHOLD_S:
-                self._judge(beat, beat.answered_at - beat.sent_at, late_s, stack)
+                self._report_if_stalled(beat, beat.answered_at - beat.sent_at, late_s, stack)
 
     def _loop_is_idle(self) -> bool:
         """Return whether the thread is inside uvloop with no Python frames. Always False for other loops."""
         frame = sys._current_frames().get(self._loop_thread)
         return frame is not None and frame.f_code is asyncio.Runner.run.__code__
 
-    def _await_answer(self, beat: Beat) -> str:
+    def _await_answer(self, beat: LoopPing) -> str:
         """Wait for the callback, and return the loop's stack if it took too long."""
         stack, logged = "", False
         while beat.answered_at is None and not self._stopping.is_set() and not self._loop.is_closed():
             if not stack and time.monotonic() - beat.sent_at >= THRESHOLD_S:
-                stack = self._sample()
-            self._sleep(beat, STUCK_SLICE_S)
+                stack = self._sample_stack()
+            self._sleep(beat, STALL_POLL_S)
             waited_s = time.monotonic() - beat.sent_at
             if not logged and beat.watched_s > STUCK_AFTER_S:
                 logged = True
-                log.error("event_loop_stuck", so_far_s=round(waited_s, 1), stack=self._sample())
+                log.error("event_loop_stuck", so_far_s=round(waited_s, 1), stack=self._sample_stack())
         return stack
 
-    def _sleep(self, beat: Beat, duration_s: float) -> None:
+    def _sleep(self, beat: LoopPing, duration_s: float) -> None:
         began = time.monotonic()
         time.sleep(duration_s)
         if time.monotonic() - began < duration_s + THRESHOLD_S:
             beat.watched_s += duration_s
 
-    def _sample(self) -> str:
+    def _sample_stack(self) -> str:
         frame = sys._current_frames().get(self._loop_thread)
         if frame is None:
             return ""
@@ -139,9 +139,9 @@ class Watchdog:
         linecache.clearcache()  # otherwise 2 MB of module sources would stay cached
         return stack
 
-    def _judge(self, beat: Beat, delay_s: float, late_s: float, stack: str) -> None:
+    def _report_if_stalled(self, beat: LoopPing, delay_s: float, late_s: float, stack: str) -> None:
         starved_s = max(0.0, late_s - (time.process_time() - beat.cpu_s))
-        duration_s = delay_s - starved_s - (queued_s(self._native_id) - beat.queued_s)
+        duration_s = delay_s - starved_s - (run_queue_delay_s(self._native_id) - beat.queued_s)
         if duration_s <= THRESHOLD_S:
             return
         self.stalls += 1

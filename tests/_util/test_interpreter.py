@@ -21,18 +21,18 @@ def as_before() -> Iterator[None]:
 
 
 def test_what_is_there_at_the_start_is_never_looked_at_again() -> None:
-    interpreter.tune()
+    interpreter.tune_interpreter()
 
     assert gc.get_freeze_count() > 10_000
     assert len(gc.get_objects()) < 1_000
 
 
 def test_what_has_come_since_is_kept_without_a_collection() -> None:
-    interpreter.tune()
+    interpreter.tune_interpreter()
     collections = [each["collections"] for each in gc.get_stats()]
     made = [[] for _ in range(2_000)]  # type: ignore[var-annotated]
 
-    interpreter.settle()
+    interpreter.freeze_gc()
 
     assert [each["collections"] for each in gc.get_stats()] == collections
     assert gc.get_freeze_count() > len(made)

@@ -7,9 +7,9 @@ from tests.network.own_network import said_in_own_network
 BEGINNING = """
 import os
 from swarmlet._util.interpreter import raise_descriptor_limit
-from swarmlet.network.service_ips.host_rules import HostRules, DesiredRules, remove_rules
-from swarmlet._util.nftables import CannotProgram, Nftables, quickest_nftables
-from swarmlet.network.floating_ips.binding import KernelBinding
+from swarmlet.network.service_ips.host_rules import NftablesReconciler, DesiredRules, remove_nftables_rules
+from swarmlet._util.nftables import NftablesError, Nftables, open_nftables
+from swarmlet.network.floating_ips.binding import KernelFloatingIpBinding
 
 def clients_come():
     raise_descriptor_limit()

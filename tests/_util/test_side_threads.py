@@ -3,12 +3,12 @@ import subprocess
 import sys
 import threading
 
-from swarmlet._util.side_threads import THREADS, to_side_thread
+from swarmlet._util.diagnostic_threads import THREADS, run_in_diagnostic_thread
 
 
 async def test_any_amount_of_side_work_leaves_the_default_threads_free() -> None:
     released = threading.Event()
-    waiting = [to_side_thread(released.wait, 10) for _ in range(40)]
+    waiting = [run_in_diagnostic_thread(released.wait, 10) for _ in range(40)]
 
     *in_time, _ = await asyncio.gather(*waiting, asyncio.to_thread(released.set))
 
@@ -16,6 +16,6 @@ async def test_any_amount_of_side_work_leaves_the_default_threads_free() -> None
 
 
 def test_all_are_started_beforehand_so_that_the_loop_starts_none() -> None:
-    program = "from swarmlet._util.side_threads import *; start_side_threads(); print(threading.active_count())"
+    program = "from swarmlet._util.diagnostic_threads import *; start_side_threads(); print(threading.active_count())"
 
     assert int(subprocess.check_output([sys.executable, "-c", program], timeout=60)) == 1 + THREADS

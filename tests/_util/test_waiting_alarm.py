@@ -3,19 +3,19 @@
 import asyncio
 import time
 
-from swarmlet._util.waiting import TIMER_STEP_S, Alarm
+from swarmlet._util.waiting import TIMER_STEP_S, DeadlineTimer
 
 DEADLINE_S = 30.0
 
 
-async def rings_at(alarm: Alarm) -> float:
+async def rings_at(alarm: DeadlineTimer) -> float:
     async with asyncio.timeout(DEADLINE_S):
         await alarm.wait()
     return time.monotonic()
 
 
 async def test_it_rings_at_its_moment_and_once() -> None:
-    alarm = Alarm()
+    alarm = DeadlineTimer()
     for _ in range(2):
         moment = time.monotonic() + 0.05
         alarm.set(moment)
@@ -24,7 +24,7 @@ async def test_it_rings_at_its_moment_and_once() -> None:
 
 
 async def test_a_moment_that_moves_on_wakes_nobody() -> None:
-    alarm = Alarm()
+    alarm = DeadlineTimer()
     waiting = asyncio.create_task(rings_at(alarm))
     await asyncio.sleep(0)
     began = time.monotonic()
@@ -35,7 +35,7 @@ async def test_a_moment_that_moves_on_wakes_nobody() -> None:
 
 
 async def test_a_moment_that_comes_nearer_counts_at_once() -> None:
-    alarm = Alarm()
+    alarm = DeadlineTimer()
     alarm.set(time.monotonic() + 2 * DEADLINE_S)
     alarm.set(time.monotonic() + 0.01)
 
@@ -43,7 +43,7 @@ async def test_a_moment_that_comes_nearer_counts_at_once() -> None:
 
 
 async def test_it_can_be_rung_by_hand_before_anybody_waits() -> None:
-    alarm = Alarm()
-    alarm.ring()
+    alarm = DeadlineTimer()
+    alarm.fire()
 
     await rings_at(alarm)

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from swarmlet.agent.from_config import offered
+from swarmlet.agent.from_config import allocatable_resources
 from swarmlet.model.spec import Resources
 from swarmlet.node.config import Config
 
@@ -11,5 +11,5 @@ def test_a_node_offers_what_its_machine_has_or_what_its_configuration_says(tmp_p
     config = Config(name="node1", address="127.0.0.1:8421", data_dir=tmp_path)
     told = config.model_copy(update={"resources": config.resources.model_copy(update={"cpus": 0.5, "memory": 7})})
 
-    assert offered(config).cpus >= 1 and offered(config).memory_bytes > 1 << 20
-    assert offered(told) == Resources(cpus=0.5, memory_bytes=7)
+    assert allocatable_resources(config).cpus >= 1 and allocatable_resources(config).memory_bytes > 1 << 20
+    assert allocatable_resources(told) == Resources(cpus=0.5, memory_bytes=7)

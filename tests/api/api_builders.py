@@ -9,39 +9,39 @@ from random import Random
 
 from aiohttp.test_utils import TestClient, TestServer
 
-from swarmlet.api.peer import Peer
-from swarmlet.api.server import make_app
-from swarmlet.cluster.audit.gathering import AuditCalls
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.server import create_api_app
+from swarmlet.cluster.audit.gathering import AuditAggregator
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.settings import GossipSettings
 from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
-from swarmlet.cluster.gossip.encryption.pair_seal import PairSealer
+from swarmlet.cluster.gossip.encryption.pairwise_cipher import PairwiseCipher
 from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.cluster.gossip.memberlist import Memberlist
-from swarmlet.cluster.identity.authority_keeper import AuthorityKeeper
-from swarmlet.cluster.identity.founding import found_cluster
+from swarmlet.cluster.identity.bootstrap import bootstrap_cluster
+from swarmlet.cluster.identity.ca_controller import CaController
 from swarmlet.cluster.identity.trust_store import TrustStore
 from swarmlet.cluster.pki.credentials import NodeCredentials
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.core.settings import RaftSettings
-from swarmlet.cluster.raft.log_positions import LogPositionCalls
+from swarmlet.cluster.raft.log_positions import ReplicationProgressRpc
 from swarmlet.cluster.raft.storage import RaftStorage
-from swarmlet.cluster.raft.storage.identity import IDENTITY_FILE, read_identity, write_object
+from swarmlet.cluster.raft.storage.identity import IDENTITY_FILE, read_identity, write_json_object
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.transport import PeerNetwork
-from swarmlet.machines.doctor.cluster.survey import Surveyor
+from swarmlet.machines.doctor.cluster.survey import ClusterProber
 from swarmlet.model.evidence import EvidenceQuery, NodeEvidence
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Address
 from swarmlet.model.releases.versions import DATA_DIRECTORY_FORMAT
-from swarmlet.network.certificates.imports import Imports
-from swarmlet.network.certificates.records import AgreedRecords
-from swarmlet.network.protocol.shown import ShownPort
+from swarmlet.network.certificates.imports import CertificateImporter
+from swarmlet.network.certificates.records import RaftCertificateStore
+from swarmlet.network.protocol.port_stats import PortStats
 from swarmlet.node.runtime.interface import LogLine
 
 NODE = NodeId("node-1")
@@ -58,7 +58,7 @@ async def _no_logs(_task: Task, _tail: int | None, _follow: bool) -> AsyncGenera
     yield
 
 
-async def _no_traffic(node: NodeId) -> list[ShownPort]:
+async def _no_traffic(node: NodeId) -> list[PortStats]:
     raise AssertionError("no traffic in this test")
 
 
@@ -71,19 +71,19 @@ def _found(directory: Path) -> None:
     if read_identity(directory) is None:
         directory.mkdir(parents=True, exist_ok=True)
         identity = {"format": DATA_DIRECTORY_FORMAT, "node_id": NODE, "name": "node1", "cluster": "test"}
-        write_object(directory / IDENTITY_FILE, identity)
-        found_cluster(directory, "test", "node1", ())
+        write_json_object(directory / IDENTITY_FILE, identity)
+        bootstrap_cluster(directory, "test", "node1", ())
 
 
 @asynccontextmanager
-async def a_peer(directory: Path) -> AsyncIterator[Peer]:
+async def a_peer(directory: Path) -> AsyncIterator[AgentContext]:
     """A cluster of one; again with all it had, where the directory was a peer's before."""
     await asyncio.to_thread(_found, directory)
-    key, trust = NodeKey.load_or_make(directory), TrustStore(directory)
+    key, trust = NodeKey.load_or_create(directory), TrustStore(directory)
     vault, signers = Vault(key), GossipSigners(NODE, key, trust, time.time)
     network = PeerNetwork(NODE, NodeCredentials(key, trust.bundle), ANY_PORT, lambda _: None)
     now = asyncio.get_running_loop().time()
-    datagrams = DatagramEndpoint(ANY_PORT, PairSealer(signers, now))
+    datagrams = DatagramEndpoint(ANY_PORT, PairwiseCipher(signers, now))
     gossip = Gossip(Member(NODE, "node1", ANY_PORT, 1), "test", GossipSettings(), Random(1), now, signers)
     with closing(RaftStorage.open(directory / "raft.db")) as storage:
         consensus = Consensus(NODE, RaftSettings(), storage, network, Random(1), snapshot_every=1_000)
@@ -92,23 +92,23 @@ async def a_peer(directory: Path) -> AsyncIterator[Peer]:
             running = asyncio.gather(consensus.run(), audit.run(), return_exceptions=True)
             try:
                 membership = Memberlist(gossip, datagrams, network)
-                yield Peer(
+                yield AgentContext(
                     cluster="test",
                     name="node1",
                     consensus=consensus,
                     membership=membership,
-                    log_positions=LogPositionCalls(consensus, network),
-                    surveyor=Surveyor(network, membership),
-                    authority=AuthorityKeeper(consensus, vault, trust, VoterClocks(consensus, network)),
+                    log_positions=ReplicationProgressRpc(consensus, network),
+                    surveyor=ClusterProber(network, membership),
+                    authority=CaController(consensus, vault, trust, VoterClocks(consensus, network)),
                     logs=_no_logs,
                     evidence=_no_evidence,
                     retry=_no_retry,
                     traffic=_no_traffic,
                     vault=vault,
-                    imports=Imports(AgreedRecords(consensus), vault),
+                    certificate_imports=CertificateImporter(RaftCertificateStore(consensus), vault),
                     problems=list,
                     audit=audit,
-                    audit_calls=AuditCalls(audit, network),
+                    audit_calls=AuditAggregator(audit, network),
                 )
             finally:
                 running.cancel()
@@ -116,8 +116,8 @@ async def a_peer(directory: Path) -> AsyncIterator[Peer]:
 
 
 @asynccontextmanager
-async def an_api(peer: Peer) -> AsyncIterator[TestClient]:  # type: ignore[type-arg]
-    server = TestServer(make_app(peer, TOKEN, dict))
+async def an_api(peer: AgentContext) -> AsyncIterator[TestClient]:  # type: ignore[type-arg]
+    server = TestServer(create_api_app(peer, TOKEN, dict))
     async with TestClient(server, headers={"Authorization": f"Bearer {TOKEN}"}) as client:
         yield client
 

@@ -15,7 +15,7 @@ from click.testing import Result
 from typer.testing import CliRunner
 
 from swarmlet.cli import main
-from swarmlet.cli.completion import names_of
+from swarmlet.cli.completion import complete_names
 from tests.api.api_builders import a_peer, an_api, cli_environment
 
 COMPOSE = "services:\n  web: {image: web:1, environment: {DB_PASSWORD: hush-hush, MODE: fast}}\n"
@@ -115,7 +115,7 @@ async def test_the_shell_is_offered_names_and_nothing_without_a_peer(api: Api, m
     for name, value in cli_environment(api).items():
         monkeypatch.setenv(name, value)
 
-    all_names = partial(names_of("nodes", "stacks", "services"), typer.Context(typer.main.get_command(main.app)))
+    all_names = partial(complete_names("nodes", "stacks", "services"), typer.Context(typer.main.get_command(main.app)))
 
     assert await asyncio.to_thread(all_names, "sh") == ["shop", "shop.web"]
     monkeypatch.setenv("SWARMLET_ADDR", "127.0.0.1:1")

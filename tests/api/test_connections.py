@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from lab.ports import a_free_address
-from swarmlet._util.connection_budget import Account
+from swarmlet._util.connection_budget import DescriptorQuota
 from swarmlet.api import connections
-from swarmlet.api.server import make_app, serve
+from swarmlet.api.server import create_api_app, serve_api
 from swarmlet.model.observed import Address
 from tests.api.api_builders import TOKEN, a_peer
 
@@ -19,11 +19,11 @@ HEADERS = f"Host: localhost\r\nAuthorization: Bearer {TOKEN}\r\n".encode()
 
 
 @asynccontextmanager
-async def an_api_for(clients: int, directory: Path) -> AsyncIterator[tuple[Address, Account]]:
-    address, account = a_free_address(), Account("API", clients)
+async def an_api_for(clients: int, directory: Path) -> AsyncIterator[tuple[Address, DescriptorQuota]]:
+    address, account = a_free_address(), DescriptorQuota("API", clients)
     async with (
         a_peer(directory) as peer,
-        serve(make_app(peer, TOKEN, dict), address, directory / "api.sock", account) as open_api,
+        serve_api(create_api_app(peer, TOKEN, dict), address, directory / "api.sock", account) as open_api,
     ):
         open_api()
         yield address, account
@@ -85,7 +85,7 @@ async def test_silent_strangers_keep_nobody_out(tmp_path: Path) -> None:
 
 
 async def test_a_request_that_never_ends_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "REQUEST_WITHIN_S", 1.5)  # the slow one has to begin within it
+    monkeypatch.setattr(connections, "REQUEST_TIMEOUT_S", 1.5)  # the slow one has to begin within it
     async with an_api_for(8, tmp_path) as (address, _), clients(address, 2) as [silent, slow]:
         slow.writer.write(b"PUT /v1/kv/a HTTP/1.1\r\n%bContent-Length: 10\r\n\r\nhalf" % HEADERS)
 

@@ -14,12 +14,12 @@ from swarmlet.api.contracts import ContractViolation, Handler
 from swarmlet.api.openapi import openapi_document
 from swarmlet.api.problems import problem_middleware
 from swarmlet.api.queries import Flag, Query, WholeNumber
-from swarmlet.api.requests import ApiRoutes, answer, body, query, streamed
-from swarmlet.api.schema import Schema, WriteReply
+from swarmlet.api.requests import ApiRoutes, json_response, parse_body, parse_query, stream_response
+from swarmlet.api.schema import ApiModel, WriteReply
 from tests.api.api_builders import a_peer, an_api
 
 
-class Greeting(Schema):
+class Greeting(ApiModel):
     text: str
 
 
@@ -32,12 +32,12 @@ DECLARED = {"body": Greeting, "query": RangeQuery, "returns": Greeting}
 
 
 async def greet(request: web.Request) -> web.Response:
-    greeting, options = await body(request, Greeting), query(request, RangeQuery)
-    return answer(Greeting(text=greeting.text[options.from_ :]), 1)
+    greeting, options = await parse_body(request, Greeting), parse_query(request, RangeQuery)
+    return json_response(Greeting(text=greeting.text[options.from_ :]), 1)
 
 
 async def stream_text(request: web.Request) -> web.StreamResponse:
-    async with streamed(request, {"Content-Type": "text/plain"}) as response:
+    async with stream_response(request, {"Content-Type": "text/plain"}) as response:
         return response
 
 

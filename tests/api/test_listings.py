@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from swarmlet.api.client import ApiError
 from swarmlet.cli.main import app
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
-from swarmlet.model.objects import Desired, Node, NodeStatus, Task
+from swarmlet.model.objects import DesiredTaskState, Node, NodeStatus, Task
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.transaction import Transaction, put
 from tests.api.api_builders import NODE, a_peer, an_api, cli_environment
@@ -22,7 +22,7 @@ COMPOSE = "services:\n  web: {image: web:1}\n"
 TEMPLATE = TaskTemplate(image="web:1")
 OF_A_REMOVED_STACK = Task(
     id=TaskId("t1"), service=ServiceId("gone.web"), slot=1, node=NODE, revision=TEMPLATE.revision(), template=TEMPLATE,
-    desired=Desired.STOP, created_at=900.0,
+    desired=DesiredTaskState.STOP, created_at=900.0,
 )  # fmt: skip
 
 

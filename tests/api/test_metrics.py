@@ -4,15 +4,15 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from swarmlet.network.ingress.measures import BOUNDS_S, Measured, Measures, together
+from swarmlet.network.ingress.route_metrics import LATENCY_BUCKETS_S, RouteCounters, RouteMetrics, merge_route_metrics
 from tests.api.api_builders import a_peer, an_api
 
 
 async def test_routes_of_the_ingress_are_counted_by_status_and_time(tmp_path: Path) -> None:
-    measures = Measures()
+    measures = RouteCounters()
     for status, took_s in ((200, 0.003), (200, 0.2), (404, 0.2), (503, 20.0)):
         measures.count(status, took_s)
-    served = Measured("shop.example.org", "/api", "shop.web", *measures.told)
+    served = RouteMetrics("shop.example.org", "/api", "shop.web", *measures.snapshot)
 
     async with a_peer(tmp_path) as peer, an_api(replace(peer, served=lambda: [served])) as api:
         metrics = await (await api.get("/metrics")).text()
@@ -26,11 +26,11 @@ async def test_routes_of_the_ingress_are_counted_by_status_and_time(tmp_path: Pa
 
 
 def test_processes_of_a_host_count_together() -> None:
-    one, other = Measures(), Measures()
+    one, other = RouteCounters(), RouteCounters()
     one.count(200, 0.001)
-    other.count(500, BOUNDS_S[-1] + 1)
+    other.count(500, LATENCY_BUCKETS_S[-1] + 1)
 
-    (both,) = together([[Measured("*", "/", "web", *each.told)] for each in (one, other)])
+    (both,) = merge_route_metrics([[RouteMetrics("*", "/", "web", *each.snapshot)] for each in (one, other)])
 
     assert both.by_status == (0, 1, 0, 0, 1)
     assert (both.by_time[0], both.by_time[-1], sum(both.by_time)) == (1, 1, 2)

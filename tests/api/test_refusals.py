@@ -11,9 +11,9 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 
-from swarmlet.api.peer import Peer
+from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.problems import problem_middleware
-from swarmlet.api.requests import PEER, commit
+from swarmlet.api.requests import PEER, commit_or_plan
 from swarmlet.cli import main
 from swarmlet.cluster.raft.leader_calls import NoLeader
 from swarmlet.model.ids import ServiceId, TaskId
@@ -21,7 +21,7 @@ from swarmlet.model.objects import Node, NodeStatus, Task
 from swarmlet.model.observed import FACTS_KEY, NodeFacts
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Put, Transaction, put
-from swarmlet.workloads.admission import unknown
+from swarmlet.workloads.admission import not_found_error
 from tests.api.api_builders import NODE, a_peer, an_api, cli_environment
 
 Api = TestClient[Any, Any]
@@ -30,9 +30,9 @@ BASE = "services:\n  front:\n    image: web:1\n    ports:\n      - 9000:90\n    
 
 
 @pytest.fixture
-async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
+async def peer(tmp_path: Path) -> AsyncIterator[AgentContext]:
     async with a_peer(tmp_path) as peer:
-        await peer.consensus.barrier()
+        await peer.consensus.read_barrier()
         peer.membership.publish(
             FACTS_KEY, NodeFacts(name="node1", version="0", runtime="fake", cpus=8, memory_bytes=2**33)
         )
@@ -40,7 +40,7 @@ async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
 
 
 @pytest.fixture
-async def api(peer: Peer) -> AsyncIterator[Api]:
+async def api(peer: AgentContext) -> AsyncIterator[Api]:
     async with an_api(peer) as client:
         yield client
 
@@ -130,7 +130,7 @@ async def test_what_is_no_agreed_change_has_no_dry_run(api: Api) -> None:
 
 
 async def test_a_drain_is_tried_and_shows_who_would_find_no_place(
-    api: Api, peer: Peer, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    api: Api, peer: AgentContext, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await api.put("/v1/stacks/taken", json={"compose": TAKEN})
     web = peer.consensus.replica.state.services[ServiceId("taken.web")].value
@@ -156,18 +156,18 @@ async def test_a_drain_is_tried_and_shows_who_would_find_no_place(
     assert (await (await api.get("/v1/nodes/node1")).json())["cordoned"] is False
 
 
-async def test_what_a_peer_refuses_that_was_behind_is_judged_again(peer: Peer) -> None:
+async def test_what_a_peer_refuses_that_was_behind_is_judged_again(peer: AgentContext) -> None:
     """It has not heard of the service, which another peer has just acknowledged."""
     judged: list[int] = []
 
     def scale(_state: ClusterState) -> Transaction:
         judged.append(len(judged))
         if len(judged) == 1:
-            raise unknown("service", "services/shop.web", "shop.web", [])
+            raise not_found_error("service", "services/shop.web", "shop.web", [])
         return Transaction((), (Put("kv/scaled", b"yes"),))
 
     async def handler(request: web.Request) -> web.Response:
-        revision, _ = await commit(request, scale)
+        revision, _ = await commit_or_plan(request, scale)
         return web.json_response({"revision": revision})
 
     app = web.Application(middlewares=[problem_middleware])
@@ -179,14 +179,14 @@ async def test_what_a_peer_refuses_that_was_behind_is_judged_again(peer: Peer) -
 
 
 async def test_without_a_leader_a_refusal_stands_by_what_the_peer_knows(
-    peer: Peer, api: Api, monkeypatch: pytest.MonkeyPatch
+    peer: AgentContext, api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else a command could not tell whether something was done."""
 
     async def nobody_answers(_timeout_s: float = 0.0) -> int:
         raise NoLeader(5.0, "it did not answer in time")
 
-    monkeypatch.setattr(peer.consensus, "barrier", nobody_answers)
+    monkeypatch.setattr(peer.consensus, "read_barrier", nobody_answers)
 
     refused = await api.patch("/v1/services/shop.web", json={"replicas": 2})
 

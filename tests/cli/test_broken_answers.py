@@ -13,8 +13,8 @@ from swarmlet.api.schema.cluster import EventView, StatusView
 from swarmlet.api.schema.services import LogLineView
 from swarmlet.cli.commands import cluster
 from swarmlet.cli.commands.cluster import follow_events
-from swarmlet.cli.log_streams.reading import LogOptions, read_back
-from swarmlet.errors import Failed, SwarmletError
+from swarmlet.cli.log_streams.reading import LogOptions, print_task_logs
+from swarmlet.errors import ActionFailed, SwarmletError
 from tests.cli.cli_builders import RawPeer, a_task, an_answer
 
 RawPeers = Callable[..., RawPeer]
@@ -55,7 +55,7 @@ def test_reading_several_logs_ends_with_an_error_when_one_breaks_off(raw_peer: R
     lines: list[LogLineView] = []
 
     with pytest.raises(SwarmletError, match=r"not all logs could be read: .*(broke off|no peer of this version)"):
-        read_back(
+        print_task_logs(
             ApiClient((raw_peer(answer).address,), None), [a_task("t1"), a_task("t2")], LogOptions(), lines.append
         )
 
@@ -193,7 +193,7 @@ def test_addresses_are_written_in_several_ways(address: str) -> None:
 
 @pytest.mark.parametrize("token", ["two words", "line\n", "t\u00f6ken", "\udcff"])
 def test_what_can_be_no_token_is_refused_before_anybody_is_asked(token: str) -> None:
-    with pytest.raises(Failed, match="SWARMLET_TOKEN") as raised:
+    with pytest.raises(ActionFailed, match="SWARMLET_TOKEN") as raised:
         ApiClient(("localhost:8420",), token)
 
     assert token not in str(raised.value)

@@ -72,11 +72,11 @@ def test_names_come_from_the_context_on_the_line(raw_peer: Callable[..., RawPeer
 
 
 def test_a_silent_peer_does_not_hold_the_shell(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(completion, "WITHIN_S", 0.01)
+    monkeypatch.setattr(completion, "COMPLETION_TIMEOUT_S", 0.01)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("SWARMLET_ADDR", f"127.0.0.1:{silent.getsockname()[1]}")
 
-        assert completion.names_of("nodes")(typer.Context(main.load_command("node")), "") == []
+        assert completion.complete_names("nodes")(typer.Context(main.load_command("node")), "") == []
 
         with silent.accept()[0] as waiting, waiting.makefile("rb") as request:
             while request.readline().strip():

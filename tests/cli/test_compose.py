@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from swarmlet.cli.compose_files import UnreadableFile, deploy_request, read_compose_files
+from swarmlet.cli.compose_files import UnreadableFile, build_deploy_request, read_compose_files
 from swarmlet.cli.main import app
-from swarmlet.workloads.compose import CONTENT_BYTES_MAX, Unbuilt
+from swarmlet.workloads.compose import CONTENT_BYTES_MAX, UnbuiltImagePolicy
 
 RUN = CliRunner()
 
@@ -39,7 +39,7 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_a_request_holds_all_that_the_files_need(shop: Path) -> None:
     paths = [shop / "compose.yaml", shop / "production.yaml"]
-    request = deploy_request(read_compose_files(paths, ["more"], Unbuilt.EXPECT).given)
+    request = build_deploy_request(read_compose_files(paths, ["more"], UnbuiltImagePolicy.EXPECT).given)
 
     assert request.filename == "compose.yaml"
     assert [(each.filename, each.compose) for each in request.overrides] == [
@@ -68,7 +68,7 @@ def test_the_stack_s_name_may_be_in_a_path(tmp_path: Path) -> None:
 def test_a_secret_of_the_request_is_not_in_its_text(shop: Path) -> None:
     files = read_compose_files([shop / "compose.yaml"]).given
 
-    for value in (files, deploy_request(files)):
+    for value in (files, build_deploy_request(files)):
         assert base64.b64encode(b"\0\xff").decode() not in repr(value)
 
 

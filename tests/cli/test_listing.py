@@ -12,7 +12,7 @@ from swarmlet.api.client import NoPeer
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema.services import TaskView
 from swarmlet.cli import watching
-from swarmlet.cli.failures import say_failure
+from swarmlet.cli.failures import print_error
 from swarmlet.cli.main import app
 from swarmlet.errors import SwarmletError
 from tests.cli.cli_builders import RawPeer, a_task, an_answer
@@ -93,7 +93,7 @@ def test_watching_prints_what_differs_and_outlasts_a_lost_peer(
             raise found
         print(found)  # noqa: T201
 
-    monkeypatch.setattr(watching, "EVERY_S", 0)
+    monkeypatch.setattr(watching, "WATCH_INTERVAL_S", 0)
     with pytest.raises(KeyboardInterrupt):
         watching.watch(show)
 
@@ -118,7 +118,7 @@ def test_a_peer_s_error_gets_a_next_step(
 
     error = CliRunner().invoke(app, "ps", env={"SWARMLET_ADDR": peer.address}).exception
     assert isinstance(error, SwarmletError)
-    say_failure(error)
+    print_error(error)
 
     told = capsys.readouterr().err
     assert "'swarmlet status'" in told and "\x1b" not in told

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmlet.api.schema.services import LogLineView
-from swarmlet.cli.log_streams.order import HOLD_S, LineMerger, LogCursor
+from swarmlet.cli.log_streams.order import REORDER_WINDOW_S, LineMerger, LogCursor
 
 
 def a_line(at: float, text: str = "", task: str = "t1", stream: str = "stdout") -> LogLineView:
@@ -17,23 +17,23 @@ def test_equal_lines_of_one_write_come_once_each(written: list[tuple[int, str]],
     cursor, seen = LogCursor(None, None), list[LogLineView]()
 
     for length in (*breaks, len(log)):
-        seen += cursor.unseen([line for line in log if line.at > (cursor.since or 0)][:length])
+        seen += cursor.filter_new_lines([line for line in log if line.at > (cursor.since or 0)][:length])
 
     assert seen == log
 
 
 def test_what_a_tail_left_out_does_not_come_later() -> None:
     log, cursor = [a_line(1, text) for text in "abcd"], LogCursor(2, None)
-    list(cursor.unseen(log[2:3]))
+    list(cursor.filter_new_lines(log[2:3]))
 
-    assert list(cursor.unseen(log)) == log[3:]
+    assert list(cursor.filter_new_lines(log)) == log[3:]
 
 
 def test_a_rotation_behind_the_cursor_is_no_gap() -> None:
     log, cursor = [a_line(1, text) for text in "abc"], LogCursor(None, None)
-    list(cursor.unseen(log[:2]))
+    list(cursor.filter_new_lines(log[:2]))
 
-    assert list(cursor.unseen([a_line(1, stream="gap"), *log[1:]])) == log[2:]
+    assert list(cursor.filter_new_lines([a_line(1, stream="gap"), *log[1:]])) == log[2:]
 
 
 def test_lines_that_arrive_together_are_merged_and_each_task_keeps_its_order() -> None:
@@ -41,5 +41,5 @@ def test_lines_that_arrive_together_are_merged_and_each_task_keeps_its_order() -
     for line in (a_line(5), a_line(2), a_line(3, task="t2")):  # the first task's clock was set back
         merger.add(line, now=0)
 
-    assert not list(merger.due(HOLD_S / 2))
-    assert [line.at for line in merger.due(HOLD_S)] == [3, 5, 2]
+    assert not list(merger.pop_ready_lines(REORDER_WINDOW_S / 2))
+    assert [line.at for line in merger.pop_ready_lines(REORDER_WINDOW_S)] == [3, 5, 2]

@@ -47,7 +47,7 @@ def test_a_context_takes_no_broken_token(token: str, told: str) -> None:
 def test_a_context_takes_addresses_as_the_environment_has_them() -> None:
     CliRunner().invoke(app, "context create prod 10.0.0.1,10.0.0.2 --token-stdin", input=TOKEN)
 
-    assert read_contexts().named("prod").addresses == ("https://10.0.0.1", "https://10.0.0.2")
+    assert read_contexts().get_context("prod").addresses == ("https://10.0.0.1", "https://10.0.0.2")
 
 
 def test_inspecting_a_context_does_not_show_its_token() -> None:

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from swarmlet.cli.compose_files import default_files, read_compose_files
+from swarmlet.cli.compose_files import find_default_compose_files, read_compose_files
 from swarmlet.cli.main import app
-from swarmlet.errors import Failed
+from swarmlet.errors import ActionFailed
 from tests.cli.cli_builders import RawPeer, an_answer
 
 WEB = "services: {web: {image: 'web:1'}}\n"
@@ -39,14 +39,14 @@ def write(files: dict[str, str]) -> None:
 def test_files_are_found_in_compose_s_order(present: str, chosen: str) -> None:
     write(dict.fromkeys(present.split(), WEB))
 
-    assert default_files() == [Path(name) for name in chosen.split()]
+    assert find_default_compose_files() == [Path(name) for name in chosen.split()]
 
 
 def test_compose_file_replaces_the_search() -> None:
     write({"compose.yaml": WEB, "compose.override.yaml": WEB, ".env": "COMPOSE_FILE=a.yaml:b.yaml\n"})
 
-    assert default_files() == [Path("a.yaml"), Path("b.yaml")]
-    assert default_files({"COMPOSE_FILE": "c.yaml"}) == [Path("c.yaml")]
+    assert find_default_compose_files() == [Path("a.yaml"), Path("b.yaml")]
+    assert find_default_compose_files({"COMPOSE_FILE": "c.yaml"}) == [Path("c.yaml")]
 
 
 @pytest.mark.parametrize(
@@ -66,14 +66,14 @@ def test_the_stack_is_named_as_compose_names_a_project(
 ) -> None:
     write({"compose.yaml": WEB, **files})
 
-    assert read_compose_files(default_files(), environment=environment, stack=argument).stack == expected
+    assert read_compose_files(find_default_compose_files(), environment=environment, stack=argument).stack == expected
 
 
 def test_a_directory_without_a_usable_name_needs_an_explicit_one() -> None:
     Path("日本").mkdir()
     write({"日本/compose.yaml": WEB})
 
-    with pytest.raises(Failed, match="no stack name"):
+    with pytest.raises(ActionFailed, match="no stack name"):
         read_compose_files([Path("日本/compose.yaml")])
 
 

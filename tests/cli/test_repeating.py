@@ -7,7 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from swarmlet.api.client import ApiClient, ApiError, OutcomeUnknown
-from swarmlet.api.client.calls import change
+from swarmlet.api.client.calls import write_call
 from swarmlet.api.schema import Problem, WriteReply
 from swarmlet.api.schema.cluster import NodeView
 from swarmlet.api.schema.services import ScaleRequest
@@ -37,7 +37,9 @@ def test_what_must_not_be_done_twice_is_sent_once_and_its_outcome_called_unknown
 
     with pytest.raises(OutcomeUnknown, match=r"may have been done or not: see 'swarmlet service history shop\.web'"):
         client.send(
-            change("POST", "/v1/services/shop.web/rollback", WriteReply, shown_by="swarmlet service history shop.web")
+            write_call(
+                "POST", "/v1/services/shop.web/rollback", WriteReply, shown_by="swarmlet service history shop.web"
+            )
         )
 
     assert (len(first.asked), second.asked) == (1, [])
@@ -50,7 +52,9 @@ def test_what_certainly_was_not_done_goes_to_the_next_peer(raw_peer: RawPeers) -
         client = ApiClient((nobody, raw_peer(NO_LEADER).address, raw_peer(DONE).address), None)
 
         answer = client.send(
-            change("POST", "/v1/services/shop.web/rollback", WriteReply, shown_by="swarmlet service history shop.web")
+            write_call(
+                "POST", "/v1/services/shop.web/rollback", WriteReply, shown_by="swarmlet service history shop.web"
+            )
         )
 
     assert answer.revision == 3
@@ -59,7 +63,7 @@ def test_what_certainly_was_not_done_goes_to_the_next_peer(raw_peer: RawPeers) -
 def test_without_any_leader_its_own_words_are_told(raw_peer: RawPeers) -> None:
     with pytest.raises(ApiError, match="none is elected"):
         ApiClient((raw_peer(NO_LEADER).address,), None).send(
-            change("DELETE", "/v1/stacks/shop", WriteReply, shown_by="")
+            write_call("DELETE", "/v1/stacks/shop", WriteReply, shown_by="")
         )
 
 
@@ -67,7 +71,7 @@ def test_without_any_leader_its_own_words_are_told(raw_peer: RawPeers) -> None:
 def test_what_may_be_done_twice_is_sent_to_the_next_peer(raw_peer: RawPeers, answer: bytes) -> None:
     client = ApiClient((raw_peer(answer).address, raw_peer(DONE).address), None)
 
-    reply = client.send(change("PATCH", "/v1/services/shop.web", WriteReply, ScaleRequest(replicas=3)))
+    reply = client.send(write_call("PATCH", "/v1/services/shop.web", WriteReply, ScaleRequest(replicas=3)))
 
     assert reply.revision == 3
 

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from swarmlet.cli import main
 from swarmlet.cli.options import CONTEXT, confirm
 from swarmlet.cli.shared_options import WITHOUT_CONTEXT, WITHOUT_OUTPUT
-from swarmlet.errors import Failed
+from swarmlet.errors import ActionFailed
 from tests.cli.cli_builders import RawPeer, all_commands, an_answer
 
 COMMANDS = all_commands()
@@ -114,7 +114,7 @@ def test_a_command_that_destroys_asks_before_it_sends_anything(
     arguments = ["x" for each in COMMANDS[name].params if each.required]
     answering("\n")
 
-    with pytest.raises(Failed, match="nothing was changed"):
+    with pytest.raises(ActionFailed, match="nothing was changed"):
         main.app([*name.split(), *arguments, *shlex.split(DESTROYING[name])])
 
     reads_the_nodes_data = name.startswith("node ") and name != "node drain"  # the question names it
@@ -128,7 +128,7 @@ def test_the_question_names_the_context_and_yes_skips_it(answering: Callable[[st
 
     confirm("Never asked?", yes=True)
     confirm("Remove it?", yes=False)
-    with pytest.raises(Failed):
+    with pytest.raises(ActionFailed):
         confirm("And after Ctrl-D?", yes=False)
 
     seen = b""

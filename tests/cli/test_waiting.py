@@ -7,8 +7,8 @@ import pytest
 from swarmlet.api.client import ApiError, BrokenOff, NoPeer
 from swarmlet.api.schema import Problem
 from swarmlet.cli import waiting
-from swarmlet.cli.output import ProgressLines
-from swarmlet.cli.waiting import polls
+from swarmlet.cli.output import ProgressPrinter
+from swarmlet.cli.waiting import poll_until_timeout
 from swarmlet.errors import SwarmletError
 
 AWAY = NoPeer(["127.0.0.1:8420: refused"])
@@ -35,7 +35,9 @@ def answering(*seen: int | SwarmletError) -> Callable[[], int]:
 
 
 def test_polls_that_fail_for_a_moment_are_made_anew_and_told(capsys: pytest.CaptureFixture[str]) -> None:
-    found = polls(answering(1, AWAY, BrokenOff("127.0.0.1:8420", "reset"), NO_LEADER, 2), None, ProgressLines())
+    found = poll_until_timeout(
+        answering(1, AWAY, BrokenOff("127.0.0.1:8420", "reset"), NO_LEADER, 2), None, ProgressPrinter()
+    )
 
     assert [next(found), next(found)] == [1, 2]
     assert "trying again: none is elected" in capsys.readouterr().out
@@ -43,14 +45,14 @@ def test_polls_that_fail_for_a_moment_are_made_anew_and_told(capsys: pytest.Capt
 
 def test_a_refusal_ends_them() -> None:
     with pytest.raises(ApiError, match="there is no stack"):
-        next(polls(answering(REFUSED), None, ProgressLines()))
+        next(poll_until_timeout(answering(REFUSED), None, ProgressPrinter()))
 
 
 def test_they_end_with_the_time_out_whether_or_not_a_peer_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert set(polls(answering(1), 0.02, ProgressLines())) == {1}
+    assert set(poll_until_timeout(answering(1), 0.02, ProgressPrinter())) == {1}
     with pytest.raises(NoPeer):
-        next(polls(answering(AWAY), 0.02, ProgressLines()))
+        next(poll_until_timeout(answering(AWAY), 0.02, ProgressPrinter()))
 
-    monkeypatch.setattr(waiting, "AWAY_S", 0.02)
+    monkeypatch.setattr(waiting, "UNREACHABLE_TIMEOUT_S", 0.02)
     with pytest.raises(NoPeer):
-        next(polls(answering(AWAY), None, ProgressLines()))
+        next(poll_until_timeout(answering(AWAY), None, ProgressPrinter()))

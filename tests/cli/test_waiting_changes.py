@@ -9,7 +9,7 @@ from swarmlet.api.client import ApiClient
 from swarmlet.api.schema.services import RolloutView, ServiceState, ServiceView
 from swarmlet.api.schema.stacks import DeployReply, StackView
 from swarmlet.cli import waiting
-from swarmlet.cli.output import ProgressLines
+from swarmlet.cli.output import ProgressPrinter
 from swarmlet.cli.waiting import NotConverged, wait_converged
 from tests.cli.cli_builders import JsonAnswers, asked_by_the_command
 
@@ -39,7 +39,7 @@ class Answers(JsonAnswers):
 def peer(monkeypatch: pytest.MonkeyPatch) -> Iterator[OneStack]:
     server = OneStack()
     monkeypatch.setattr(waiting, "POLL_S", 0.01)
-    monkeypatch.setattr(waiting, "STUCK_PATIENCE_S", 0.05)
+    monkeypatch.setattr(waiting, "STUCK_TIMEOUT_S", 0.05)
     with asked_by_the_command(server, monkeypatch):
         yield server
 
@@ -56,7 +56,7 @@ def a_service(state: ServiceState, revision: str = NEW, /, **rollout: object) ->
 
 def wait(wanted: Mapping[str, str] = REPLY.revisions, timeout_s: float = 5.0) -> list[ServiceView]:
     client = ApiClient.from_environment()
-    return wait_converged(lambda: client.latest.stacks.get("shop"), timeout_s, ProgressLines(), wanted).services
+    return wait_converged(lambda: client.latest.stacks.get("shop"), timeout_s, ProgressPrinter(), wanted).services
 
 
 @pytest.mark.parametrize("wanted", [REPLY.revisions, {}])

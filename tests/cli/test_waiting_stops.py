@@ -11,9 +11,9 @@ from swarmlet.api.schema import Listing, WriteReply
 from swarmlet.api.schema.services import ServiceState, ServiceView, TaskView
 from swarmlet.cli import waiting
 from swarmlet.cli.main import app
-from swarmlet.cli.output import ProgressLines
+from swarmlet.cli.output import ProgressPrinter
 from swarmlet.cli.waiting import wait_removed, wait_scaled_down
-from swarmlet.errors import Failed
+from swarmlet.errors import ActionFailed
 from tests.cli.cli_builders import JsonAnswers, a_task, asked_by_the_command
 
 SCALED = ServiceView(
@@ -48,8 +48,8 @@ class Answers(JsonAnswers):
 def peer(monkeypatch: pytest.MonkeyPatch) -> Iterator[Tasks]:
     server = Tasks()
     monkeypatch.setattr(waiting, "POLL_S", 0.01)
-    monkeypatch.setattr(waiting, "STOP_PATIENCE_S", 0.0)
-    monkeypatch.setattr(waiting, "LOST_PATIENCE_S", 1.5)  # the first look has to be answered within it
+    monkeypatch.setattr(waiting, "STOP_MARGIN_S", 0.0)
+    monkeypatch.setattr(waiting, "LOST_NODE_TIMEOUT_S", 1.5)  # the first look has to be answered within it
     with asked_by_the_command(server, monkeypatch):
         yield server
 
@@ -60,7 +60,7 @@ def test_a_removal_waits_for_the_longest_grace_period_that_is_declared(
     slow = a_task("t1", desired="stop", phase="stopping", stop_grace_s=120.0)
     peer.looks = [*[[slow, a_task("t2", desired="stop", phase="stopped")]] * 20, []]
 
-    wait_removed(ApiClient.from_environment(), "shop", None, ProgressLines())
+    wait_removed(ApiClient.from_environment(), "shop", None, ProgressPrinter())
 
     assert "stopping: 1 task of shop.web (each has up to 120 s to end)" in capsys.readouterr().out
 
@@ -68,8 +68,8 @@ def test_a_removal_waits_for_the_longest_grace_period_that_is_declared(
 def test_what_outlives_its_grace_period_is_told(peer: Tasks) -> None:
     peer.looks = [[a_task("t1", desired="stop", phase="stopping", stop_grace_s=0.1)]]
 
-    with pytest.raises(Failed, match="still stopping after"):
-        wait_removed(ApiClient.from_environment(), "shop", None, ProgressLines())
+    with pytest.raises(ActionFailed, match="still stopping after"):
+        wait_removed(ApiClient.from_environment(), "shop", None, ProgressPrinter())
 
 
 def test_a_time_out_ends_a_scale_before_the_grace_period_does(peer: Tasks) -> None:
@@ -77,13 +77,13 @@ def test_a_time_out_ends_a_scale_before_the_grace_period_does(peer: Tasks) -> No
 
     failure = CliRunner().invoke(app, ["service", "scale", "shop.web", "0", "--timeout", "0.05"]).exception
 
-    assert isinstance(failure, Failed) and "1 task is still stopping" in str(failure)
+    assert isinstance(failure, ActionFailed) and "1 task is still stopping" in str(failure)
 
 
 def test_a_smaller_service_waits_for_those_that_were_told_to_stop_alone(peer: Tasks) -> None:
     peer.looks = [[a_task("t1")]]
 
-    wait_scaled_down(ApiClient.from_environment(), "shop.web", None, ProgressLines())
+    wait_scaled_down(ApiClient.from_environment(), "shop.web", None, ProgressPrinter())
 
 
 def test_a_lost_host_is_not_waited_for_but_one_that_restarts_is(
@@ -93,7 +93,7 @@ def test_a_lost_host_is_not_waited_for_but_one_that_restarts_is(
     ends, lost = (a_task(f"t{phase}", phase=phase, stop_grace_s=9.0) for phase in ("stopping", "unknown"))
     peer.looks = [[lost], [ends, lost], [lost]]
 
-    wait_removed(ApiClient.from_environment(), "shop", None, ProgressLines())
+    wait_removed(ApiClient.from_environment(), "shop", None, ProgressPrinter())
 
     said = capsys.readouterr().out
     assert "stopping: 2 tasks of shop.web" in said

@@ -14,12 +14,12 @@ from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.settings import GossipSettings
 from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
-from swarmlet.cluster.gossip.encryption.pair_seal import PairSealer
+from swarmlet.cluster.gossip.encryption.pairwise_cipher import PairwiseCipher
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.core.durable import Entry, EntryKind, RestoredState, bootstrap_state
 from swarmlet.cluster.raft.core.settings import RaftSettings
-from swarmlet.cluster.raft.state_guard import StateGuard
+from swarmlet.cluster.raft.state_guard import StateDivergenceGuard
 from swarmlet.cluster.raft.state_refresh import StateRefresh
 from swarmlet.cluster.raft.state_transfer import StateTransfer
 from swarmlet.cluster.raft.storage import NO_LINEAGE, RaftStorage, new_lineage
@@ -31,8 +31,8 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 from swarmlet.model.transaction import Put, Transaction, put
 from swarmlet.workloads.controllers.voters import DEFAULT_SETTINGS, VoterSettings
-from swarmlet.workloads.leader.death_quorum import DeathQuorum, HostProbes
-from swarmlet.workloads.leader.leadership import Leadership
+from swarmlet.workloads.leader.failure_quorum import FailureQuorum, HostProbes
+from swarmlet.workloads.leader.leadership import LeaderLoop
 
 Disk = tuple[Path, int]
 """A directory and the size that a log in it may have."""
@@ -87,7 +87,7 @@ class Node:
         self.network = PeerNetwork(self.id, CA.credentials(self.id), address, addresses.get)
         now = asyncio.get_running_loop().time()
         signers = CA.signers(self.id)
-        self.datagrams = DatagramEndpoint(address, PairSealer(signers, now))
+        self.datagrams = DatagramEndpoint(address, PairwiseCipher(signers, now))
         local = Member(self.id, name, address, generation=time.time_ns())
         settings = GossipSettings(probe_interval_s=0.1)
         gossip = Gossip(local, "test", settings, random.Random(name), now, signers)
@@ -98,13 +98,13 @@ class Node:
             self.storage.initialize(_first_state(self.id), new_lineage())
         self.consensus = Consensus(self.id, RAFT, self.storage, self.network, random.Random(name), snapshot_every)
         transfer = StateTransfer(self.consensus, self.network)
-        self.guard = StateGuard(self.consensus, self.membership, transfer)
+        self.guard = StateDivergenceGuard(self.consensus, self.membership, transfer)
         self.refresh = StateRefresh(self.consensus, transfer)
-        self.deaths = DeathQuorum(self.consensus, self.membership, self.network)
+        self.deaths = FailureQuorum(self.consensus, self.membership, self.network)
         self.hosts = HostProbes(self.membership, 1.0, lambda: self.consensus.votes)
         self.clock_ahead_s = 0.0
         self.clocks = VoterClocks(self.consensus, self.network, lambda: time.time() + self.clock_ahead_s)
-        self.leadership = Leadership(
+        self.leadership = LeaderLoop(
             self.consensus, self.membership, self.deaths, self.hosts, self.clocks, voter_settings
         )
         self._stack = AsyncExitStack()
@@ -136,7 +136,7 @@ class Node:
     def corrupt(self, key: str, value: bytes) -> None:
         """As if a fault had written something else than was agreed, and the hash had followed."""
         store = self.consensus.store
-        store._keep(key, value, 1, 1)
+        store._put_row(key, value, 1, 1)
         if key not in store._sorted_keys:
             store._sorted_keys.append(key)
             store._sorted_keys.sort()

@@ -19,11 +19,11 @@ from lab.cluster import Cluster, eventually
 from lab.openid import CLIENT_ID, an_openid_provider
 from lab.signing import KEY, public_pem
 from swarmlet.cluster.pki.authority import ClusterCa
-from swarmlet.cluster.pki.host_certificates import key_pem, signing_request
+from swarmlet.cluster.pki.host_certificates import create_signing_request, key_pem
 
 WITHIN_S = 60
 HOST = "shop.example"
-CSR = x509.load_der_x509_csr(signing_request([HOST], KEY)).public_bytes(Encoding.PEM).decode()
+CSR = x509.load_der_x509_csr(create_signing_request([HOST], KEY)).public_bytes(Encoding.PEM).decode()
 CHAIN = ClusterCa.generate().sign_server(KEY.public_key(), [HOST], time.time())
 Valid = dict[str, Any]
 """The arguments of a schemathesis case."""

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from lab.cluster import EXAMPLE, SWARMLET, Agent, Cluster, cluster, eventually
 from lab.workers import LOOPBACK_NETWORK
-from swarmlet.cluster.pki.host_certificates import key_pem, new_key, signing_request
+from swarmlet.cluster.pki.host_certificates import create_signing_request, generate_server_key, key_pem
 
 VOTER, WORKER = f"https://{LOOPBACK_NETWORK}.1:8420", f"http://{LOOPBACK_NETWORK}.2:8420"
 """All agents here connect from 127.0.0.1, which is not the worker's address, so the worker gets no certificate."""
@@ -69,10 +69,10 @@ def test_t4_19_root_on_a_worker_is_a_viewer(pair: Cluster) -> None:
 
 
 def test_a_client_certificate_outlives_a_rotation_of_the_authority(pair: Cluster, tmp_path: Path) -> None:
-    voter, key = pair.agents[0], new_key()
+    voter, key = pair.agents[0], generate_server_key()
     files = {name: tmp_path / name for name in ("ca_file", "cert_file", "key_file")}
     (csr := tmp_path / "csr").write_bytes(
-        x509.load_der_x509_csr(signing_request(["a"], key)).public_bytes(Encoding.PEM)
+        x509.load_der_x509_csr(create_signing_request(["a"], key)).public_bytes(Encoding.PEM)
     )
     files["key_file"].write_bytes(key_pem(key))
     files["ca_file"].write_text(root := voter.cli("auth", "roots").stdout)

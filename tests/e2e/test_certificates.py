@@ -10,7 +10,7 @@ import pytest
 from lab.cluster import Agent, Cluster, cluster, eventually
 from lab.pebble import ISSUED, ORDERED, POLLED, CertificateAuthority, certificate_authority, why_no_authority
 from lab.workspace import end_traffic
-from swarmlet.network.certificates.host_authority import HostAuthority, new_authority
+from swarmlet.network.certificates.internal_ca import IngressCa, create_ingress_ca
 
 pytestmark = [pytest.mark.cluster, pytest.mark.skipif(why_no_authority() is not None, reason=str(why_no_authority()))]
 
@@ -29,8 +29,8 @@ ISSUED_WITHIN_S = 60.0
 
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CertificateAuthority]:
-    pem, key = new_authority("pebble")
-    own = HostAuthority(pem, key).sign(["localhost"], time.time())
+    pem, key = create_ingress_ca("pebble")
+    own = IngressCa(pem, key).issue_certificate(["localhost"], time.time())
     with certificate_authority(tmp_path_factory.mktemp("pebble"), own, pem, HTTP_PORT, HTTPS_PORT) as made:
         yield made
 

@@ -3,10 +3,10 @@
 import pytest
 
 from lab.cluster import cluster
-from swarmlet.machines.install.config_file import usual_path
+from swarmlet.machines.install.config_file import default_config_path
 
 
-@pytest.mark.skipif(usual_path().exists(), reason="this machine is a node")
+@pytest.mark.skipif(default_config_path().exists(), reason="this machine is a node")
 def test_a_machine_that_is_only_a_client_is_not_judged_as_a_node() -> None:
     with cluster(1, "process") as made:
         made.start()

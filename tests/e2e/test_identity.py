@@ -11,8 +11,8 @@ import pytest
 from lab.cluster import ROOT, Agent, Cluster, cluster, eventually
 from lab.first_steps import init, join, options
 from soaking.machines import give_clock, set_clock
-from swarmlet.cluster.pki.authority import read_node
-from swarmlet.cluster.pki.trust_file import load_trust
+from swarmlet.cluster.pki.authority import parse_node_certificate
+from swarmlet.cluster.pki.trust_file import load_trust_bundle
 
 DAY_S = 86_400
 WITHIN_S = 60.0
@@ -120,7 +120,9 @@ def test_a_cluster_whose_clocks_were_all_ahead_comes_back_by_itself() -> None:
         go_to_day(made, 25)
         eventually(
             "all renew",
-            lambda: all(read_node(load_trust(each).certificate).ends_at > later for each in directories),
+            lambda: all(
+                parse_node_certificate(load_trust_bundle(each).certificate).ends_at > later for each in directories
+            ),
             WITHIN_S,
         )
         for agent in made.agents:

@@ -11,15 +11,15 @@ import pytest
 from lab.cluster import Agent, Cluster, cluster, eventually
 from lab.stolen import id_of, posing_as
 from swarmlet.api.client import ApiClient, AsyncApiClient, NoPeer
-from swarmlet.cluster.identity.authority_keeper import RENEW, RenewalRequest
+from swarmlet.cluster.identity.ca_controller import RENEW, RenewalRequest
 from swarmlet.cluster.identity.join_client import JoinClient, JoinUnanswered
-from swarmlet.cluster.pki.authority import read_node
-from swarmlet.cluster.pki.join_tokens import TokenText
-from swarmlet.cluster.pki.joining import JoinAnswer, JoinGreeting, JoinRefused, JoinRequest
+from swarmlet.cluster.pki.authority import parse_node_certificate
+from swarmlet.cluster.pki.join_tokens import ParsedJoinToken
+from swarmlet.cluster.pki.joining import JoinGreeting, JoinRefused, JoinRequest, JoinResponse
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.trust_file import TrustBundle
 from swarmlet.cluster.transport.errors import RemoteError
-from swarmlet.cluster.transport.join_stream import join_context, join_stream
+from swarmlet.cluster.transport.join_stream import create_join_tls_context, join_stream
 from swarmlet.model.frozen import decode, encode
 from swarmlet.model.ids import Address, new_node_id
 
@@ -43,11 +43,11 @@ class Joiner:
         self.key, node = NodeKey.generate(), new_node_id(SystemRandom())
         self.request = JoinRequest(node=node, name=f"n{node}", keys=self.key.public).model_copy(update=claims)
 
-    async def join(self, agent: Agent, token: TokenText) -> TrustBundle:
+    async def join(self, agent: Agent, token: ParsedJoinToken) -> TrustBundle:
         request = self.request.model_copy(update={"secret": token.secret})
         return await JoinClient([at(agent)], token).join("swarmlet", request, self.key)
 
-    async def is_refused(self, agent: Agent, token: TokenText, told: str) -> None:
+    async def is_refused(self, agent: Agent, token: ParsedJoinToken, told: str) -> None:
         with pytest.raises(JoinRefused, match=told):
             await self.join(agent, token)
 
@@ -56,8 +56,8 @@ def at(agent: Agent) -> Address:
     return Address(agent.host.address, 8421)
 
 
-def a_token(agent: Agent, **terms: object) -> TokenText:
-    return TokenText.parse(agent.request("POST", "/v1/join-tokens", terms)["token"])
+def a_token(agent: Agent, **terms: object) -> ParsedJoinToken:
+    return ParsedJoinToken.parse(agent.request("POST", "/v1/join-tokens", terms)["token"])
 
 
 def last_token(agent: Agent) -> Any:
@@ -70,8 +70,8 @@ async def test_a_join_takes_role_and_labels_from_its_token_and_can_be_repeated(v
     for _ in range(2):
         bundle = await joiner.join(voter, token)
 
-    assert read_node(bundle.certificate).role == "node"
-    assert bundle.trusted.identities[joiner.request.node].labels == {"disk": "ssd"}
+    assert parse_node_certificate(bundle.certificate).role == "node"
+    assert bundle.trusted_nodes.identities[joiner.request.node].labels == {"disk": "ssd"}
     assert last_token(voter)["used_by"] == [joiner.request.name]
 
 
@@ -116,17 +116,17 @@ async def test_t1_7_a_token_is_used_up_also_by_many_at_once_through_two_voters(t
 async def test_t1_8_a_request_is_replayed(voter: Agent) -> None:
     joiner, recorded, answers = Joiner(secret=a_token(voter, uses=2).secret), b"", []
     for _ in range(2):
-        async with join_stream(at(voter), join_context()) as stream:
+        async with join_stream(at(voter), create_join_tls_context()) as stream:
             nonce = decode(JoinGreeting, await stream.receive(MESSAGE_BYTES_MAX)).nonce
-            stream.send(recorded := recorded or encode(joiner.request.signed(joiner.key, nonce)))
-            answers.append(decode(JoinAnswer, await stream.receive(MESSAGE_BYTES_MAX)))
+            stream.send(recorded := recorded or encode(joiner.request.sign_with(joiner.key, nonce)))
+            answers.append(decode(JoinResponse, await stream.receive(MESSAGE_BYTES_MAX)))
 
     assert [each.bundle is None for each in answers] == [False, True]
     assert "not signed" in answers[1].problem
 
 
 async def test_t1_9_a_token_takes_over_no_id_name_or_key(voter: Agent) -> None:
-    token, its_keys = a_token(voter), NodeKey.load_or_make(voter.data_directory).public
+    token, its_keys = a_token(voter), NodeKey.load_or_create(voter.data_directory).public
 
     await Joiner(node=id_of(voter), name=voter.name).is_refused(voter, token, "belongs to a node with other keys")
     await Joiner(node=id_of(voter), name=voter.name, keys=its_keys).is_refused(voter, token, "not signed")
@@ -151,7 +151,7 @@ async def test_t1_9_two_hosts_ask_for_one_name_at_once(three: Cluster, voter: Ag
 
 
 async def test_t1_9_a_worker_asks_for_a_voters_certificate(three: Cluster, voter: Agent) -> None:
-    asked = RenewalRequest(keys=NodeKey.load_or_make(voter.data_directory).public, certificate="")
+    asked = RenewalRequest(keys=NodeKey.load_or_create(voter.data_directory).public, certificate="")
     async with posing_as(three.agents[2], three) as thief:
         with pytest.raises(RemoteError, match="with these keys"):
             await thief.call(id_of(voter), RENEW, encode(asked), 20.0)
@@ -189,7 +189,7 @@ async def test_t1_11_the_log_holds_no_token(three: Cluster, voter: Agent) -> Non
 
 @pytest.mark.parametrize("message", [b"", b"\xc1", b"\x81\x90\x01", b"\x91" * 2_000, bytes(100_000)], ids=len)
 async def test_t1_12_a_malformed_or_huge_request(voter: Agent, message: bytes) -> None:
-    async with join_stream(at(voter), join_context()) as stream:
+    async with join_stream(at(voter), create_join_tls_context()) as stream:
         await stream.receive(MESSAGE_BYTES_MAX)
         stream.send(message)
         with pytest.raises(ConnectionError):

@@ -8,8 +8,8 @@ import pyrage
 import pytest
 
 from lab.cluster import cluster, eventually
+from swarmlet.cluster.recovery.backup_decryption import verify_backup
 from swarmlet.cluster.recovery.backup_file import BadBackup
-from swarmlet.cluster.recovery.sealed import verified
 
 
 def an_age_key(file: Path) -> str:
@@ -33,10 +33,10 @@ def test_t6_11_a_backup_is_opened_and_restored_by_its_recipient_and_not_by_a_for
         assert [each["is_lost"] for each in worker.get("/v1/kv")["items"]] == [False]
 
         assert "\nopened: 1 value" in voter.cli("cluster", "backup", "verify", str(backup), "-i", str(ada)).stdout
-        assert verified(backup, voter.data_directory / "node.key").values == 1
+        assert verify_backup(backup, voter.data_directory / "node.key").values == 1
         for key in (former, worker.data_directory / "node.key"):
             with pytest.raises(BadBackup, match="opens nothing"):
-                verified(backup, key)
+                verify_backup(backup, key)
         former.write_text(an_age_key(former))
         assert (
             "has a public key"
@@ -108,4 +108,4 @@ def test_a_backup_that_no_key_opens_is_restored_and_its_secrets_are_given_again(
         assert "lost" not in voter.cli("secret", "ls").stdout
         assert voter.request("POST", "/v1/join-tokens", {})["token"]
         voter.cli("cluster", "backup", "save", str(tmp_path / "later"))
-        assert verified(tmp_path / "later", voter.data_directory / "node.key").values >= 2
+        assert verify_backup(tmp_path / "later", voter.data_directory / "node.key").values >= 2

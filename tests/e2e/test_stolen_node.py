@@ -11,17 +11,17 @@ from lab import image
 from lab.cluster import ROOT, Agent, Cluster, ask, cluster, eventually
 from lab.stolen import AGENT_PORT, RELAY_PORT, counted, hold_relay, id_of, lineage_of, posing_as
 from swarmlet.agent import peer_calls
-from swarmlet.cluster.pki.trust_file import load_trust
+from swarmlet.cluster.pki.trust_file import load_trust_bundle
 from swarmlet.cluster.raft.consensus import RAFT, READ_INDEX, SUBMIT
 from swarmlet.cluster.raft.core import messages
-from swarmlet.cluster.raft.core.codec import Wire
+from swarmlet.cluster.raft.core.codec import VersionedMessageCodec
 from swarmlet.cluster.raft.core.durable import Entry, EntryKind, Membership
 from swarmlet.cluster.store.codec import encode_transaction
 from swarmlet.cluster.transport import NOT_PERMITTED, CallFailed, PeerUnavailable, RemoteError
 from swarmlet.model.transaction import Delete, Put, Transaction
-from swarmlet.network.floating_ips.calls import VIP_LEASE
-from swarmlet.network.proxy.relay import RelayHeader, encode_header, encode_onward
-from swarmlet.workloads.secrets.calls import SEALED_FIELDS
+from swarmlet.network.floating_ips.rpc import LEASE_RPC
+from swarmlet.network.proxy.relay import RelayHeader, encode_forwarded_header, encode_header
+from swarmlet.workloads.secrets.calls import ENCRYPTED_FIELD_METHODS
 
 pytestmark = pytest.mark.cluster
 
@@ -103,7 +103,7 @@ async def test_t2_1_a_worker_cannot_write(made: Cluster, key: str) -> None:
         (messages.InstallSnapshot(TERM, TERM, TERM, Membership(frozenset(), frozenset()), 0, b"", done=True), 0),
         (messages.TimeoutNow(TERM), 0),
         (messages.StaleTerm(TERM), 0),
-        (messages.HeartbeatAnswer(TERM, 1), 0),
+        (messages.HeartbeatResponse(TERM, 1), 0),
         (messages.Heartbeat(1, 1, 0), 1),
     ],
     ids=lambda each: type(each).__name__,
@@ -111,7 +111,7 @@ async def test_t2_1_a_worker_cannot_write(made: Cluster, key: str) -> None:
 async def test_t2_2_a_worker_has_no_say_in_raft(made: Cluster, message: messages.Message, epochs_ahead: int) -> None:
     lineage = lineage_of(made.agents[4])
     envelope = msgspec.msgpack.encode(lineage._replace(epoch=lineage.epoch + epochs_ahead))
-    wire = Wire(envelope=bytes([len(envelope)]) + envelope)
+    wire = VersionedMessageCodec(envelope=bytes([len(envelope)]) + envelope)
     async with posing_as(made.agents[4], made) as thief:
         for agent in made.agents[:4]:
             before = counted(agent, "messages_not_permitted")
@@ -141,7 +141,7 @@ async def test_t2_11_a_worker_has_only_the_environments_commands_and_labels_of_i
     disk = b"".join(each.read_bytes() for each in stolen.data_directory.glob("raft.db*"))
 
     assert b"WORD" in disk and PLANTED.encode() not in disk
-    for method in SEALED_FIELDS.values():
+    for method in ENCRYPTED_FIELD_METHODS.values():
         assert await refusal(made, stolen, method, msgspec.msgpack.encode((0, task["id"]))) == "KeysRefused"
 
 
@@ -153,7 +153,7 @@ async def test_t2_12_only_a_worker_that_runs_a_caller_reaches_a_service_with_all
     ):
         for claims in ({}, {"client": "127.0.0.1", "caller": "bank.app"}):
             header = encode_header(RelayHeader(task["id"], 8080, **claims))
-            for way in ((called, header), (third, encode_onward(called, header))):
+            for way in ((called, header), (third, encode_forwarded_header(called, header))):
                 await caller.open_relay(*way, asyncio.Protocol, WITHIN_S)
                 with pytest.raises(RemoteError, match="runs none of the callers"):
                     await thief.open_relay(*way, asyncio.Protocol, WITHIN_S)
@@ -164,7 +164,7 @@ async def test_t2_13_malformed_messages_do_not_fill_the_log(made: Cluster) -> No
     async with posing_as(made.agents[4], made) as thief:
         for _ in range(count):
             with pytest.raises(RemoteError):
-                await thief.call(id_of(leader), VIP_LEASE, b"\xc1", WITHIN_S)
+                await thief.call(id_of(leader), LEASE_RPC, b"\xc1", WITHIN_S)
 
     assert 0 < leader.log_file.read_text().count("handler_failed") < count / 5
 
@@ -201,7 +201,7 @@ def test_a_worker_that_was_away_follows_a_leader_that_was_promoted_meanwhile(mad
 
 async def test_t2_10_a_demoted_leader_gives_way_and_cannot_write(made: Cluster) -> None:
     *voters, demoted, _ = made.agents
-    (known_root,) = load_trust(demoted.data_directory).roots
+    (known_root,) = load_trust_bundle(demoted.data_directory).roots
     async with posing_as(demoted, made) as thief:
         assert "was a voter" in voters[0].cli("node", "demote", demoted.name).stdout
 
@@ -210,7 +210,10 @@ async def test_t2_10_a_demoted_leader_gives_way_and_cannot_write(made: Cluster) 
     wait_for_voters(voters[0], *voters)
     for agent in made.agents:
         eventually(
-            "the root is replaced", lambda a=agent: known_root not in load_trust(a.data_directory).roots, WITHIN_S, 0.1
+            "the root is replaced",
+            lambda a=agent: known_root not in load_trust_bundle(a.data_directory).roots,
+            WITHIN_S,
+            0.1,
         )
     assert await refusal(made, demoted, SUBMIT) == NOT_PERMITTED
 

@@ -63,9 +63,9 @@ def test_changes_under_a_rule_are_refused_until_the_rule_is_removed(without_cel:
 
 OTHER_ADMISSIONS = """
 import asyncio
-from swarmlet.workloads.admission import DesiredChange, Refused, Who, admitted
-from swarmlet.api.sessions.policy import admit_user
-from swarmlet.workloads.controllers.stacks.commands import deploy
+from swarmlet.workloads.admission import DesiredChange, Refused, Initiator, admit_change
+from swarmlet.api.sessions.policy import admit_exec_user
+from swarmlet.workloads.controllers.stacks.commands import build_deploy
 from swarmlet.model.objects import Task
 from swarmlet.model.policy import CelRule, SecurityPolicy
 from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
@@ -78,12 +78,13 @@ def commit(transaction):
 
 state = ClusterState(local_node_name="leader1")
 spec = ServiceSpec(name="web", template=TaskTemplate(image="web"))
-commit(deploy(state, StackSpec(name="shop", services={"web": spec}), 0.0))
+commit(build_deploy(state, StackSpec(name="shop", services={"web": spec}), 0.0))
 policy = SecurityPolicy(scope="shop", rules=(CelRule(name="any", expression="true"),))
 commit(Transaction((), (put(policy.key, policy),)))
 more = DesiredChange({"shop.web": spec.model_copy(update={"replicas": 2})}, scales="shop.web")
 task = Task.model_construct(service="shop.web", template=spec.template)
-for attempt in (lambda: admitted(state, more, Who.CLUSTER), lambda: asyncio.run(admit_user(state, task, "0"))):
+for attempt in (lambda: admit_change(state, more, Initiator.CLUSTER),
+                lambda: asyncio.run(admit_exec_user(state, task, "0"))):
     try:
         attempt()
     except Refused as refused:

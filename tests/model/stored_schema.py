@@ -16,7 +16,7 @@ from swarmlet.model import observed
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.releases.features import FeatureLevel
-from swarmlet.model.releases.versions import Added
+from swarmlet.model.releases.versions import VersionedFeature
 
 FOR_PEOPLE = ("title", "description")
 GOSSIPED: dict[str, type[Frozen]] = {
@@ -44,7 +44,9 @@ def stored_schema() -> dict[str, Any]:
     return found
 
 
-def incompatibilities(released: dict[str, Any], now: dict[str, Any], added: Mapping[str, Added]) -> list[str]:
+def incompatibilities(
+    released: dict[str, Any], now: dict[str, Any], added: Mapping[str, VersionedFeature]
+) -> list[str]:
     """Return the differences that nodes of the released version could not handle, each with its fix."""
     kinds = released["kinds"].items()
     faults = [f"{key} no longer leads to {kind}" for key, kind in kinds if now["kinds"].get(key) != kind]
@@ -59,7 +61,7 @@ def incompatibilities(released: dict[str, Any], now: dict[str, Any], added: Mapp
     return faults
 
 
-def _field_faults(name: str, before: Any, after: Any, row: Added | None) -> list[str]:
+def _field_faults(name: str, before: Any, after: Any, row: VersionedFeature | None) -> list[str]:
     if before == after:
         return [f"{name} is registered as new, but is as it was"] if row else []
     if before is None:

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from swarmlet.model.dirty import Dirty, DirtySets
+from swarmlet.model.change_tracking import ChangeTracker, StateChanges
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId
 from swarmlet.model.objects import Node, NodeStatus, Service, Task
@@ -48,8 +48,8 @@ def says(*phases: tuple[str, ServiceId, Phase]) -> ObservedState:
     return ObservedState({N1: node})
 
 
-def a_cluster() -> tuple[ClusterState, ObservedState, DirtySets]:
-    state, sets = ClusterState(), DirtySets()
+def a_cluster() -> tuple[ClusterState, ObservedState, ChangeTracker]:
+    state, sets = ClusterState(), ChangeTracker()
     objects = [a_service(WEB), a_service(API), a_task("t1", WEB), a_task("t2", API)]
     for revision, each in enumerate([*objects, Node(id=N1, name="n1", status=NodeStatus.UP, status_since=0)], 1):
         state.put(each.key, encode(each), revision)
@@ -62,8 +62,10 @@ def a_cluster() -> tuple[ClusterState, ObservedState, DirtySets]:
 def test_nothing_is_dirty_where_nothing_changed() -> None:
     state, observed, sets = a_cluster()
 
-    assert sets.take(state, observed) == Dirty(NONE, NONE, NONE, cluster=False)
-    assert sets.take(state.copy(), observed) == Dirty(NONE, NONE, NONE, cluster=False), "a copy has the same objects"
+    assert sets.take(state, observed) == StateChanges(NONE, NONE, NONE, cluster=False)
+    assert sets.take(state.copy(), observed) == StateChanges(NONE, NONE, NONE, cluster=False), (
+        "a copy has the same objects"
+    )
 
 
 @pytest.mark.parametrize(
@@ -81,7 +83,7 @@ def test_what_changed_of_a_service_makes_that_one_dirty(change: Callable[[Cluste
 
     change(state)
 
-    assert sets.take(state, observed) == Dirty(frozenset({WEB}), NONE, NONE, cluster=False)
+    assert sets.take(state, observed) == StateChanges(frozenset({WEB}), NONE, NONE, cluster=False)
 
 
 def test_a_status_makes_its_service_dirty_and_no_node() -> None:
@@ -91,7 +93,7 @@ def test_a_status_makes_its_service_dirty_and_no_node() -> None:
 
     after = ObservedState({N1: replace(observed.nodes[N1], tasks={**tasks, TaskId("t2"): ended})})
 
-    assert sets.take(state, after) == Dirty(frozenset({API}), NONE, frozenset({N1}), cluster=False)
+    assert sets.take(state, after) == StateChanges(frozenset({API}), NONE, frozenset({N1}), cluster=False)
 
 
 def test_a_node_is_dirty_for_what_it_is_and_not_for_what_it_has_in_store() -> None:
@@ -99,12 +101,12 @@ def test_a_node_is_dirty_for_what_it_is_and_not_for_what_it_has_in_store() -> No
     node = observed.nodes[N1]
 
     with_image = replace(node, facts=FACTS.model_copy(update={"images": ("web:1",)}))
-    assert sets.take(state, ObservedState({N1: with_image})) == Dirty(NONE, NONE, frozenset({N1}), cluster=False)
+    assert sets.take(state, ObservedState({N1: with_image})) == StateChanges(NONE, NONE, frozenset({N1}), cluster=False)
 
     suspected = replace(with_image, liveness=Liveness.SUSPECT)
     assert sets.take(state, ObservedState({N1: suspected})).nodes == {N1}
 
-    told = replace(suspected, own_problems=NodeProblems(messages=("podman does not answer",)))
+    told = replace(suspected, node_problems=NodeProblems(messages=("podman does not answer",)))
     assert sets.take(state, ObservedState({N1: told})).nodes == NONE
-    full = replace(told, own_problems=NodeProblems(disk_failed=True))
+    full = replace(told, node_problems=NodeProblems(disk_failed=True))
     assert sets.take(state, ObservedState({N1: full})).nodes == {N1}

@@ -10,8 +10,8 @@ from hypothesis import given
 import swarmlet
 from swarmlet.model.frozen import decode, encode
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId, service_id
-from swarmlet.model.objects import Desired, Service, Task
-from swarmlet.model.service.job import Cause, JobPolicy, JobRun, RunId
+from swarmlet.model.objects import DesiredTaskState, Service, Task
+from swarmlet.model.service.job import JobPolicy, JobRun, RunId, RunTrigger
 from swarmlet.model.spec import (
     CommandProbe,
     HealthCheck,
@@ -41,7 +41,7 @@ FULL = TaskTemplate(
 def a_task() -> Task:
     return Task(
         id=TaskId("t1"), service=service_id(StackName("s"), "w"), slot=1, node=NodeId("n1"),
-        revision=FULL.revision(), template=FULL, created_at=1.0, desired=Desired.RUN,
+        revision=FULL.revision(), template=FULL, created_at=1.0, desired=DesiredTaskState.RUN,
     )  # fmt: skip
 
 
@@ -110,7 +110,7 @@ def test_a_nodes_tasks_are_those_that_are_on_record_for_it(changes: list[tuple[s
 def a_run(name: str, service: str, number: int) -> JobRun:
     return JobRun(
         id=RunId(name), service=ServiceId(service), number=number,
-        revision=RevisionHash("r"), policy=JobPolicy(), cause=Cause.REQUEST, created_at=1.0,
+        revision=RevisionHash("r"), policy=JobPolicy(), cause=RunTrigger.REQUEST, created_at=1.0,
     )  # fmt: skip
 
 
@@ -128,7 +128,9 @@ def test_a_jobs_runs_are_those_that_are_on_record_for_it_the_oldest_first(change
     for found in (state, state.copy()):
         for service in ("web.one", "web.two"):
             own = [each for each in found.job_runs.values() if each.value.service == service]
-            assert found.runs_of(ServiceId(service)) == sorted(own, key=lambda run: (run.value.number, run.value.id))
+            assert found.job_runs_of(ServiceId(service)) == sorted(
+                own, key=lambda run: (run.value.number, run.value.id)
+            )
 
 
 def test_no_pattern_of_a_field_counts_unicode_letters() -> None:

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmlet.model.quantities import BadQuantity, duration_s, size_bytes
+from swarmlet.model.quantities import BadQuantity, parse_duration_s, parse_size_bytes
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ from swarmlet.model.quantities import BadQuantity, duration_s, size_bytes
     ],
 )
 def test_durations(text: str, seconds: float) -> None:
-    assert duration_s(text) == seconds
+    assert parse_duration_s(text) == seconds
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ def test_durations(text: str, seconds: float) -> None:
 )
 def test_what_is_no_duration_is_refused_with_a_remedy(text: str) -> None:
     with pytest.raises(BadQuantity, match="write "):
-        duration_s(text)
+        parse_duration_s(text)
 
 
 @pytest.mark.parametrize(
@@ -54,30 +54,30 @@ def test_what_is_no_duration_is_refused_with_a_remedy(text: str) -> None:
     ],
 )
 def test_sizes(text: str, size: int) -> None:
-    assert size_bytes(text) == size
+    assert parse_size_bytes(text) == size
 
 
 @pytest.mark.parametrize("text", ["", "m", "-1m", "1x", "1mm", "1 0m", "1e3", "99999p", "0x10", "٣m", "9" * 50])
 def test_what_is_no_size_is_refused_with_a_remedy(text: str) -> None:
     with pytest.raises(BadQuantity, match="write "):
-        size_bytes(text)
+        parse_size_bytes(text)
 
 
 @given(st.integers(0, 8000), st.integers(0, 59), st.integers(0, 59), st.integers(0, 999))
 def test_a_duration_is_the_sum_of_its_parts(hours: int, minutes: int, seconds: int, milliseconds: int) -> None:
     expected = (hours * 3_600_000 + minutes * 60_000 + seconds * 1000 + milliseconds) / 1000
 
-    assert duration_s(f"{hours}h{minutes}m{seconds}s{milliseconds}ms") == expected
+    assert parse_duration_s(f"{hours}h{minutes}m{seconds}s{milliseconds}ms") == expected
 
 
 @given(st.integers(0, 2**50), st.sampled_from(["", "b", "k", "kb", "K", "kib"]))
 def test_units_are_powers_of_1024_in_any_case(number: int, unit: str) -> None:
-    assert size_bytes(f"{number}{unit}") == number * (1024 if "k" in unit.lower() else 1)
+    assert parse_size_bytes(f"{number}{unit}") == number * (1024 if "k" in unit.lower() else 1)
 
 
 @given(st.text(alphabet="0123456789.hmsuµnkgbi -", max_size=12))
 def test_any_text_is_a_quantity_or_refused(text: str) -> None:
-    for parse in (duration_s, size_bytes):
+    for parse in (parse_duration_s, parse_size_bytes):
         try:
             assert parse(text) >= 0
         except BadQuantity as error:

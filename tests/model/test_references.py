@@ -9,12 +9,12 @@ from swarmlet.cluster.store import Store
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId
 from swarmlet.model.objects import SERVICES, TASKS, TEMPLATES, Service, Task
-from swarmlet.model.references import referring
+from swarmlet.model.references import deduplicate_templates
 from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Compare, Delete, Transaction, put
-from swarmlet.workloads.controllers.changes.garbage_collection import collected
+from swarmlet.workloads.controllers.changes.garbage_collection import collect_garbage
 
 SECRET, CONFIG = (FileMount(target=f"/{name}", content_base64="", value=name) for name in ("aaaa", "bbbb"))
 TEMPLATES_TRIED = (
@@ -49,11 +49,13 @@ class Replicated:
     def apply(self, transaction: Transaction) -> bool:
         result = self.store.apply(self.store.applied_index + 1, transaction)
         objects = ((each.key, each.value, each.modified_revision) for each in self.store.scan(""))
-        self.states.append(ClusterState.of(objects, self.store.revision))
+        self.states.append(ClusterState.from_entries(objects, self.store.revision))
         return result.succeeded
 
     def write(self, *values: Service | Task) -> bool:
-        return self.apply(referring(Transaction((), tuple(put(each.key, each) for each in values)), self.states[-1]))
+        return self.apply(
+            deduplicate_templates(Transaction((), tuple(put(each.key, each) for each in values)), self.states[-1])
+        )
 
     def keys(self, prefix: str) -> list[str]:
         return [each.key for each in self.store.scan(prefix)]
@@ -108,13 +110,13 @@ def test_nothing_goes_that_is_referred_to_however_far_behind_its_writers_are(
     for what, number, other, behind in steps:
         seen = cluster.states[-1 - min(behind, len(cluster.states) - 1)]
         for transaction, written in _made(what, number, other, seen):
-            if cluster.apply(referring(transaction, seen)):
+            if cluster.apply(deduplicate_templates(transaction, seen)):
                 wanted |= written
                 for gone in (each.key for each in transaction.operations if isinstance(each, Delete)):
                     wanted.pop(gone, None)
             _as_wanted(cluster.states[-1], wanted)
 
-    while left := collected(cluster.states[-1], ()):
+    while left := collect_garbage(cluster.states[-1], ()):
         assert all(cluster.apply(each) for each in left)
     _as_wanted(cluster.states[-1], wanted)
     templates = {each.value.template.image for each in cluster.states[-1].tasks.values()}
@@ -137,7 +139,7 @@ def _made(what: str, number: int, other: int, seen: ClusterState) -> Iterator[tu
     elif what == "stop":
         yield Transaction((), (Delete(f"{TASKS}{number}"),)), {}
     elif what == "collect":
-        for each in collected(seen, ()):
+        for each in collect_garbage(seen, ()):
             yield each, {}
 
 

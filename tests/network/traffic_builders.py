@@ -5,10 +5,10 @@ from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
-from swarmlet._util.connection_budget import Account
+from swarmlet._util.connection_budget import DescriptorQuota
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
-from swarmlet.model.objects import Desired, Service, Task
+from swarmlet.model.objects import DesiredTaskState, Service, Task
 from swarmlet.model.observed import Address, Endpoint, Health, Liveness, ObservedNode, ObservedState, Phase, TaskStatus
 from swarmlet.model.spec import PublishedPort, ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
@@ -39,7 +39,11 @@ def a_service(name: str, template: TaskTemplate) -> Service:
 
 
 def a_task(
-    task: str, node: NodeId, template: TaskTemplate, service: ServiceId = WEB, desired: Desired = Desired.RUN
+    task: str,
+    node: NodeId,
+    template: TaskTemplate,
+    service: ServiceId = WEB,
+    desired: DesiredTaskState = DesiredTaskState.RUN,
 ) -> Task:
     return Task(
         id=TaskId(task),
@@ -65,7 +69,9 @@ def a_status(task: Task, *endpoints: tuple[int, Address]) -> TaskStatus:
 
 
 def a_state(*objects: Service | Task) -> ClusterState:
-    return ClusterState.of([(each.key, encode(each), number) for number, each in enumerate(objects, 1)], len(objects))
+    return ClusterState.from_entries(
+        [(each.key, encode(each), number) for number, each in enumerate(objects, 1)], len(objects)
+    )
 
 
 def observed_nodes(
@@ -139,7 +145,7 @@ async def no_relay(node: NodeId, header: bytes, factory: Callable[[], asyncio.Pr
 async def a_proxy(
     table: RoutesByPort, descriptors: int = 1_024, *, shared: Collection[Address] = ()
 ) -> AsyncIterator[Proxy]:
-    proxy = Proxy(ALICE, "127.0.0.1", no_relay, Account("published ports", descriptors), shared=shared)
+    proxy = Proxy(ALICE, "127.0.0.1", no_relay, DescriptorQuota("published ports", descriptors), shared=shared)
     proxy.update(table)
     try:
         yield proxy

@@ -10,8 +10,15 @@ from typing import Any
 from lab.certificates import CA
 from lab.ports import a_free_port
 from swarmlet.model.ids import Address
-from swarmlet.network.dataplane.launch import OUTPUT_NAME, command, environment, launch
-from swarmlet.network.protocol.messages import SOCKET_NAME, ControlKind, Setup, Start, read_all, short_path
+from swarmlet.network.dataplane.launch import OUTPUT_FILE_NAME, build_command_line, build_environment, launch_process
+from swarmlet.network.protocol.messages import (
+    SOCKET_NAME,
+    ControlKind,
+    DataPlaneConfig,
+    StartupState,
+    read_messages,
+    short_socket_path,
+)
 from tests.network.traffic_builders import ALICE, DEADLINE_S, until
 
 Said = AsyncGenerator[tuple[str, tuple[Any, ...]], None]
@@ -22,13 +29,15 @@ class Host:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.setup = Setup("1", ALICE, "127.0.0.1", Address("127.0.0.1", a_free_port()), 60.0, 1_024)
+        self.setup = DataPlaneConfig("1", ALICE, "127.0.0.1", Address("127.0.0.1", a_free_port()), 60.0, 1_024)
         self.started: list[subprocess.Popen[bytes]] = []
         self._credentials = CA.credentials(ALICE)
 
     def start(self) -> subprocess.Popen[bytes]:
-        start = Start(self.setup, self._credentials.pem)
-        process = launch(command(self.directory), environment(), start, self.directory / OUTPUT_NAME)
+        start = StartupState(self.setup, self._credentials.pem)
+        process = launch_process(
+            build_command_line(self.directory), build_environment(), start, self.directory / OUTPUT_FILE_NAME
+        )
         self.started.append(process)
         return process
 
@@ -38,9 +47,9 @@ class Host:
     ) -> AsyncIterator[tuple[asyncio.StreamWriter, Said]]:
         """What an agent has of it: where to write, and what is said."""
         await until((self.directory / SOCKET_NAME).exists)
-        with short_path(self.directory, SOCKET_NAME) as path:
+        with short_socket_path(self.directory, SOCKET_NAME) as path:
             reader, writer = await asyncio.open_unix_connection(path)
-        said = read_all(reader)
+        said = read_messages(reader)
         try:
             yield writer, said
         finally:

@@ -19,12 +19,14 @@ class TwoNodes:
     def __init__(self, descriptors: int) -> None:
         self.serving: dict[tuple[TaskId, int], Address] = {}
         self.addresses: dict[NodeId, Address] = {}
-        self.budget = ConnectionBudget.of(descriptors)
+        self.budget = ConnectionBudget.from_descriptor_limit(descriptors)
         """Of Bob's node."""
         self.alice, self.bob = self._network(ALICE), self._network(BOB, self.budget)
         self.relay_server = RelayServer(lambda task, port, _protocol: self.serving.get((task, port)), self.budget)
         self.bob.on_relay(self.relay_server)
-        self.proxy = Proxy(ALICE, "127.0.0.1", self.alice.open_relay, ConnectionBudget.of(descriptors).published)
+        self.proxy = Proxy(
+            ALICE, "127.0.0.1", self.alice.open_relay, ConnectionBudget.from_descriptor_limit(descriptors).published
+        )
 
     def _network(self, node_id: NodeId, budget: ConnectionBudget | None = None) -> PeerNetwork:
         credentials = CA.credentials(node_id)

@@ -1,11 +1,11 @@
-"""Tasks, and a bench that runs one `TaskMachine` against an engine that does what the test says, in virtual time."""
+"""Task builders, and a bench that runs one `TaskStateMachine` against a scripted engine in virtual time."""
 
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Endpoint, Health, Phase, TaskStatus
 from swarmlet.model.spec import (
     HealthCheck,
@@ -26,30 +26,30 @@ from swarmlet.node.runtime.interface import (
 )
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.tasks.events import (
-    Assigned,
     CancelOperation,
+    ContainerCreated,
+    ContainerInspected,
+    ContainerListed,
     CreateContainer,
-    Created,
     Effect,
     EnsureImage,
     Event,
-    Found,
     ImageReady,
     Inspect,
-    Inspected,
     OperationEffect,
     OperationFailed,
-    ProbeAnswered,
-    Publish,
+    OperationSucceeded,
+    ProbeFinished,
+    PublishStatus,
     RemoveContainer,
-    Returned,
     RunProbe,
     StartContainer,
     StopContainer,
-    Woken,
+    TaskAssigned,
+    TimerFired,
 )
 from swarmlet.node.tasks.health import ProbeVerdict
-from swarmlet.node.tasks.machine import TaskMachine
+from swarmlet.node.tasks.machine import TaskStateMachine
 
 NODE = NodeId("node-1")
 SETTINGS = NodeSettings(steady_s=0.0, restart_jitter=0.0)
@@ -92,7 +92,7 @@ def a_task(
 
 
 def stopped(task: Task, reason: str = "scaled down") -> Task:
-    return task.model_copy(update={"desired": Desired.STOP, "stop_reason": reason})
+    return task.model_copy(update={"desired": DesiredTaskState.STOP, "stop_reason": reason})
 
 
 def endpoints_of(task: Task) -> tuple[Endpoint, ...]:
@@ -113,7 +113,7 @@ class Bench:
     """Call `answer` to let the engine carry out the operation that is out; `settle` to let all go well for a while."""
 
     task: Task
-    machine: TaskMachine
+    machine: TaskStateMachine
     now: float = 1000.0
     drain_s: float = 1.0
     held: Container | None = None
@@ -131,7 +131,7 @@ class Bench:
 
     @classmethod
     def of(cls, task: Task, drain_s: float = 1.0, absent: bool = True, settings: NodeSettings = SETTINGS) -> "Bench":
-        return cls(task, TaskMachine(task.id, replace(settings, drain_s=drain_s), absent), drain_s=drain_s)
+        return cls(task, TaskStateMachine(task.id, replace(settings, drain_s=drain_s), absent), drain_s=drain_s)
 
     @property
     def finished(self) -> bool:
@@ -160,7 +160,7 @@ class Bench:
             self._take(effect)
 
     def assign(self, task: Task | None, *, is_proven: bool = False) -> None:
-        self.feed(Assigned(task, is_proven))
+        self.feed(TaskAssigned(task, is_proven))
 
     def run(self) -> "Bench":
         self.assign(self.task)
@@ -175,14 +175,14 @@ class Bench:
 
     def resync(self) -> None:
         self.now += 0.001
-        self.feed(Found(self.held, self.now))
+        self.feed(ContainerListed(self.held, self.now))
 
     def pass_time(self, seconds: float) -> None:
         """Time passes and timers fire; nothing that is out is answered."""
         end = self.now + seconds
         while not self.finished and self.machine.wake_at is not None and self.machine.wake_at <= end:
             self.now = max(self.now, self.machine.wake_at)
-            self.feed(Woken())
+            self.feed(TimerFired())
         self.now = end
 
     def answer(self) -> None:
@@ -204,12 +204,12 @@ class Bench:
     def answer_probe(self, verdict: ProbeVerdict | None = None, message: str = "no answer") -> None:
         assert self.probe is not None
         run, self.probe = self.probe.run, None
-        self.feed(ProbeAnswered(run, verdict or self.verdict, message))
+        self.feed(ProbeFinished(run, verdict or self.verdict, message))
 
     def answer_readiness(self, verdict: ProbeVerdict, message: str = "not yet") -> None:
         assert self.readiness_probe is not None
         run, self.readiness_probe = self.readiness_probe.run, None
-        self.feed(ProbeAnswered(run, verdict, message, readiness=True))
+        self.feed(ProbeFinished(run, verdict, message, readiness=True))
 
     def settle_until(self, kind: type[OperationEffect]) -> None:
         """Time passes, and all is answered, until such an operation is out."""
@@ -230,7 +230,7 @@ class Bench:
                 self.answer_probe()
             elif not self.finished and self.machine.wake_at is not None and self.machine.wake_at <= end:
                 self.now = max(self.now, self.machine.wake_at)
-                self.feed(Woken())
+                self.feed(TimerFired())
             else:
                 break
         self.now = end
@@ -246,29 +246,29 @@ class Bench:
                     self.made += 1
                     held_id = ContainerId(f"c{self.made}")
                     self.held = Container(held_id, self.task.id, ContainerState.CREATED, None, None, (), "web:1")
-                return Created(self.held.id)
+                return ContainerCreated(self.held.id)
             case Inspect():
-                return Inspected(self.held)
+                return ContainerInspected(self.held)
             case RemoveContainer():
                 self.held = None
-                return Returned()
+                return OperationSucceeded()
         if self.held is None:
             return OperationFailed(ContainerRuntimeError, "there is no container")
         if isinstance(operation, StartContainer):
             self.held = replace(
                 self.held, state=ContainerState.RUNNING, exit_code=None, endpoints=endpoints_of(self.task)
             )
-            return Returned()
+            return OperationSucceeded()
         assert isinstance(operation, StopContainer)
         if self.held.state is ContainerState.RUNNING:
             self.held = replace(self.held, state=ContainerState.EXITED, exit_code=143, endpoints=())
-        return Returned()
+        return OperationSucceeded()
 
     def _take(self, effect: Effect) -> None:
         self.effects.append(effect)
         self.effects_at.append(self.now)
         match effect:
-            case Publish():
+            case PublishStatus():
                 self.statuses.append(effect.status)
             case RunProbe():
                 if effect.readiness:

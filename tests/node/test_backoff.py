@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from swarmlet.model.ids import TaskId
 from swarmlet.model.spec import RestartPolicy
 from swarmlet.node.settings import Backoff, NodeSettings
-from swarmlet.node.tasks.restarts import Restarts
+from swarmlet.node.tasks.restarts import RestartTracker
 from tests.node.node_builders import ALWAYS, NEVER, ON_FAILURE, SETTINGS
 
 TASK = TaskId("t1")
@@ -26,16 +26,18 @@ def test_a_delay_never_leaves_its_bounds_nor_shrinks(first_s: float, factor: flo
     assert delay_s <= backoff.delay_s(failures + 1)
 
 
-def _due_after(restarts: Restarts, policy: RestartPolicy, healthy_for_s: float = 0.0, failed: bool = True) -> float:
-    restarts.ended(policy, failed, healthy_for_s, "exited with status 1", now=50.0)
+def _due_after(
+    restarts: RestartTracker, policy: RestartPolicy, healthy_for_s: float = 0.0, failed: bool = True
+) -> float:
+    restarts.record_exit(policy, failed, healthy_for_s, "exited with status 1", now=50.0)
     due_at = restarts.due_at
     assert due_at is not None
-    restarts.begun()
+    restarts.record_start()
     return round(due_at - 50.0, 6)
 
 
 def test_ten_minutes_of_health_wipe_the_slate() -> None:
-    restarts = Restarts(SETTINGS, TASK)
+    restarts = RestartTracker(SETTINGS, TASK)
     assert [_due_after(restarts, ALWAYS) for _ in range(3)] == [0.1, 0.2, 0.4]
 
     assert _due_after(restarts, ALWAYS, healthy_for_s=599.0) == 0.8
@@ -45,30 +47,30 @@ def test_ten_minutes_of_health_wipe_the_slate() -> None:
 
 
 def test_restarts_stop_when_the_policy_s_attempts_are_used_up() -> None:
-    restarts = Restarts(SETTINGS, TASK)
+    restarts = RestartTracker(SETTINGS, TASK)
     policy = RestartPolicy(attempts_max=2)
     _due_after(restarts, policy)
     _due_after(restarts, policy)
 
-    restarts.ended(policy, True, 0.0, "exited with status 1", now=60.0)
+    restarts.record_exit(policy, True, 0.0, "exited with status 1", now=60.0)
 
     assert restarts.given_up
     assert restarts.message == "exited with status 1; all 2 restarts of its policy are used up"
 
 
 def test_on_failure_leaves_a_task_that_ended_well() -> None:
-    restarts = Restarts(SETTINGS, TASK)
+    restarts = RestartTracker(SETTINGS, TASK)
 
-    restarts.ended(ON_FAILURE, False, 0.0, "exited with status 0", now=60.0)
+    restarts.record_exit(ON_FAILURE, False, 0.0, "exited with status 0", now=60.0)
 
     assert restarts.given_up
 
 
 def test_no_restart_where_the_policy_says_no() -> None:
-    restarts = Restarts(SETTINGS, TASK)
-    assert not restarts.allowed(NEVER)
+    restarts = RestartTracker(SETTINGS, TASK)
+    assert not restarts.can_restart(NEVER)
 
-    restarts.ended(NEVER, True, 0.0, "exited with status 1", now=60.0)
+    restarts.record_exit(NEVER, True, 0.0, "exited with status 1", now=60.0)
 
     assert restarts.given_up and restarts.due_at is None
 
@@ -77,7 +79,7 @@ def test_tasks_that_fail_together_do_not_come_back_together() -> None:
     settings = NodeSettings()
     delays = [
         [_due_after(restarts, ALWAYS) for _ in range(5)]
-        for restarts in (Restarts(settings, TaskId(f"t{number}")) for number in range(20))
+        for restarts in (RestartTracker(settings, TaskId(f"t{number}")) for number in range(20))
     ]
 
     for in_a_row, due in zip((0.1, 0.2, 0.4, 0.8, 1.6), zip(*delays, strict=True), strict=True):
@@ -86,7 +88,7 @@ def test_tasks_that_fail_together_do_not_come_back_together() -> None:
 
 
 def test_a_task_that_fails_ten_times_in_a_row_is_parked_with_a_reason() -> None:
-    restarts = Restarts(SETTINGS, TASK)
+    restarts = RestartTracker(SETTINGS, TASK)
     for _ in range(9):
         _due_after(restarts, ALWAYS)
         assert not restarts.parked
@@ -100,29 +102,29 @@ def test_a_task_that_fails_ten_times_in_a_row_is_parked_with_a_reason() -> None:
 
 
 def test_a_program_that_cant_be_run_at_all_is_parked_sooner() -> None:
-    restarts = Restarts(SETTINGS, TASK)
+    restarts = RestartTracker(SETTINGS, TASK)
     for attempt in range(1, 7):
-        restarts.ended(ALWAYS, True, 0.0, "exec: no-such-file: not found", now=50.0, unrunnable=True)
-        restarts.begun()
+        restarts.record_exit(ALWAYS, True, 0.0, "exec: no-such-file: not found", now=50.0, unrunnable=True)
+        restarts.record_start()
         assert restarts.parked is (attempt == 6)
 
 
 def test_a_task_that_ends_well_again_and_again_is_never_parked() -> None:
-    restarts = Restarts(SETTINGS, TASK)
+    restarts = RestartTracker(SETTINGS, TASK)
 
     assert [_due_after(restarts, ALWAYS, failed=False) for _ in range(20)][-1] == 300.0
     assert not restarts.parked
 
 
 def test_a_start_that_was_refused_is_no_restart_and_a_parked_task_is_tried_when_somebody_asks() -> None:
-    restarts = Restarts(SETTINGS, TASK)
+    restarts = RestartTracker(SETTINGS, TASK)
     for _ in range(6):
-        restarts.ended(ALWAYS, True, 0.0, "the name is taken", now=50.0, refused=True)
+        restarts.record_exit(ALWAYS, True, 0.0, "the name is taken", now=50.0, refused=True)
     assert restarts.parked and restarts.due_at == 110.0
 
     restarts.retry(now=51.0)
 
     assert restarts.due_at == 51.0 and not restarts.parked
-    restarts.begun()
+    restarts.record_start()
     assert restarts.count == 0
     assert _due_after(restarts, ALWAYS) == 0.1

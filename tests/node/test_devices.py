@@ -10,9 +10,9 @@ from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.spec import ALL_DEVICES, Resources
-from swarmlet.node.devices import Devices, NoDeviceFree, choose
+from swarmlet.node.coalesced_calls import SharedContainerLister
+from swarmlet.node.devices import DeviceAllocator, NoDeviceFree, choose_free_devices
 from swarmlet.node.runtime.interface import ContainerFailed, ContainerId, ContainerSpec
-from swarmlet.node.shared_answers import Inventory
 from tests.node.node_builders import NODE, a_task
 from tests.node.runtime.fake_runtime import FakeRuntime
 from tests.tiers import scaled
@@ -22,14 +22,17 @@ OFFERED = {"gpu": dict(zip("012", GPUS, strict=True)), "stick": {"left": "/dev/t
 
 
 def test_the_first_free_ones_are_chosen_and_counted_kinds_are_nobodys_business() -> None:
-    assert choose(OFFERED, {"gpu": 2, "licence": 1}, {GPUS[0]}) == {"gpu": GPUS[1:]}
-    assert choose(OFFERED, {"gpu": ALL_DEVICES, "stick": 1}, set()) == {"gpu": GPUS, "stick": ("/dev/ttyUSB0",)}
+    assert choose_free_devices(OFFERED, {"gpu": 2, "licence": 1}, {GPUS[0]}) == {"gpu": GPUS[1:]}
+    assert choose_free_devices(OFFERED, {"gpu": ALL_DEVICES, "stick": 1}, set()) == {
+        "gpu": GPUS,
+        "stick": ("/dev/ttyUSB0",),
+    }
 
 
 @pytest.mark.parametrize("count", [3, ALL_DEVICES])
 def test_what_lacks_is_said_with_who_has_it(count: int) -> None:
     with pytest.raises(NoDeviceFree) as refused:
-        choose(OFFERED, {"gpu": count}, {GPUS[1]})
+        choose_free_devices(OFFERED, {"gpu": count}, {GPUS[1]})
 
     assert f"needs {'all' if count == ALL_DEVICES else count} of its node's devices gpu" in str(refused.value)
     assert str(refused.value).endswith(f"of which others hold {GPUS[1]}")
@@ -37,7 +40,7 @@ def test_what_lacks_is_said_with_who_has_it(count: int) -> None:
 
 def test_all_of_none_is_not_given() -> None:
     with pytest.raises(NoDeviceFree, match="it has none"):
-        choose({"gpu": {}}, {"gpu": ALL_DEVICES}, set())
+        choose_free_devices({"gpu": {}}, {"gpu": ALL_DEVICES}, set())
 
 
 class Given:
@@ -47,8 +50,8 @@ class Given:
         self.runtime = runtime or FakeRuntime(node_id=NODE)
         self.statuses: dict[TaskId, TaskStatus] = {}
         self.tasks: dict[TaskId, Task] = {}
-        inventory = Inventory(self.runtime, lambda: 0.0, 5.0)
-        self.devices = Devices(OFFERED, self.runtime, inventory, lambda: self.statuses, self.tasks.values)
+        inventory = SharedContainerLister(self.runtime, lambda: 0.0, 5.0)
+        self.devices = DeviceAllocator(OFFERED, self.runtime, inventory, lambda: self.statuses, self.tasks.values)
 
     async def create(self, name: str, **wanted: int) -> ContainerId:
         reserved = a_task(name).template.model_copy(update={"reservations": Resources(devices=wanted)})

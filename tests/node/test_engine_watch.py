@@ -1,41 +1,41 @@
 """What is told of an engine that does not answer, and of rules that somebody removed."""
 
-from swarmlet.node.engine_watch import EngineWatch
-from swarmlet.node.runtime.interface import NetworkCut
+from swarmlet.node.engine_monitor import EngineMonitor
+from swarmlet.node.runtime.interface import FirewallRulesLost
 from tests.node.runtime.fake_runtime import FakeRuntime
 
 
 async def test_the_words_stay_the_same_while_an_engine_is_silent_and_end_with_it() -> None:
     runtime, times, came_back = FakeRuntime(), iter((3600.0, 3700.0)), []
-    watch = EngineWatch(runtime, lambda: True, lambda: came_back.append(True), lambda: next(times))
+    watch = EngineMonitor(runtime, lambda: True, lambda: came_back.append(True), lambda: next(times))
 
     runtime.unavailable = "no socket"
-    await watch.ask()
+    await watch.ping_engine()
     (first,) = watch.problems()
-    await watch.ask()
+    await watch.ping_engine()
 
     assert watch.problems() == (first,)
     assert first.startswith("fake can't be reached, since 01:00:00 UTC: ")
     runtime.unavailable = ""
-    await watch.ask()
-    await watch.ask()
+    await watch.ping_engine()
+    await watch.ping_engine()
     assert watch.problems() == () and came_back == [True]
 
 
 async def test_rules_that_were_put_back_are_counted_and_those_that_cant_be_are_told() -> None:
     runtime = FakeRuntime()
-    watch = EngineWatch(runtime, lambda: True, lambda: None)
-    await watch.mend_network()
+    watch = EngineMonitor(runtime, lambda: True, lambda: None)
+    await watch.repair_firewall_rules()
     assert watch.networks_mended == 0
 
     runtime.network_cut = True
-    await watch.mend_network()
+    await watch.repair_firewall_rules()
     assert watch.networks_mended == 1 and watch.problems() == ()
 
     async def refused() -> bool:
-        raise NetworkCut("podman", "no catatonit")
+        raise FirewallRulesLost("podman", "no catatonit")
 
     runtime.mend_network = refused  # type: ignore[method-assign]
-    await watch.mend_network()
+    await watch.repair_firewall_rules()
     (problem,) = watch.problems()
     assert problem.endswith("podman can't put them back: no catatonit")

@@ -8,7 +8,7 @@ from swarmlet.model.objects import Service, Task
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.transaction import Delete, Transaction, put
 from swarmlet.node.exclusive_leases import ExclusiveLeases
-from swarmlet.node.loop import NodeLoop
+from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.runtime.lease_files import LeaseFiles, boot_clock_s
 from tests.cluster.drivers_builders import Node, nodes, until
 from tests.node.runtime.fake_runtime import FakeRuntime
@@ -25,7 +25,7 @@ def a_task(node: NodeId) -> Task:
 
 
 def leases_of(node: Node, files: LeaseFiles) -> ExclusiveLeases:
-    loop = NodeLoop(node.id, "a", FakeRuntime(node_id=node.id), lambda _task, _status: None)
+    loop = NodeReconciler(node.id, "a", FakeRuntime(node_id=node.id), lambda _task, _status: None)
     return ExclusiveLeases(node.consensus, node.network, loop, files)
 
 
@@ -42,7 +42,7 @@ async def test_a_lease_is_granted_renewed_and_forgotten_with_its_task(tmp_path: 
         await until(lambda: files.read(task.id) > first)
 
         await node.consensus.submit(Transaction((), (Delete(SERVICE.key), Delete(task.key))))
-        await until(lambda: not files.folder_of(task.id).exists())
+        await until(lambda: not files.directory_for(task.id).exists())
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
 
@@ -57,7 +57,7 @@ async def test_what_a_former_agent_left_of_tasks_that_are_no_more_is_forgotten(t
             files.write(TaskId(name), boot_clock_s() + 100)
 
         running = asyncio.create_task(leases_of(node, files).run())
-        await until(lambda: not files.folder_of(TaskId("gone")).exists())
+        await until(lambda: not files.directory_for(TaskId("gone")).exists())
 
         assert files.read(task.id) > boot_clock_s()
         running.cancel()

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from swarmlet.model.observed import HostPorts
-from swarmlet.node import host_news
-from swarmlet.node.host_news import HostPortsLoop, listening_ports
-from swarmlet.node.runtime.listeners import read_from
+from swarmlet.node import host_reports
+from swarmlet.node.host_reports import HostPortsLoop, listening_ports
+from swarmlet.node.runtime.listeners import read_proc_listeners
 
 TABLE = """\
   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
@@ -23,13 +23,15 @@ def test_listeners_below_the_random_ports_are_read_and_connections_are_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "tcp").write_text(TABLE)
-    monkeypatch.setattr(host_news, "listening_sockets", lambda: read_from([tmp_path / "tcp", tmp_path / "missing"]))
+    monkeypatch.setattr(
+        host_reports, "listening_sockets", lambda: read_proc_listeners([tmp_path / "tcp", tmp_path / "missing"])
+    )
 
     assert listening_ports() == {22}
 
 
 async def test_a_programs_port_is_told_and_a_services_or_the_agents_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host_news, "PORTS_INTERVAL_S", 0.01)
+    monkeypatch.setattr(host_reports, "PORTS_INTERVAL_S", 0.01)
     told: list[HostPorts] = []
     arrived = asyncio.Event()
 

@@ -1,7 +1,7 @@
 """What a node has already is looked up when something happened to its tasks, and told when it differs."""
 
-from swarmlet.model.image_cache import KEYS_MAX, bounded, image_key, pinned, volume_key
-from swarmlet.node.host_news import CACHE_SLOW_S, CacheKeys, ImageCacheLoop
+from swarmlet.model.image_cache import KEYS_MAX, image_key, pin_image_digest, sort_and_limit_keys, volume_key
+from swarmlet.node.host_reports import CACHE_IDLE_INTERVAL_S, CacheKeys, ImageCacheLoop
 from tests.node.runtime.fake_runtime import FakeRuntime
 
 
@@ -36,7 +36,7 @@ async def test_the_engine_is_left_alone_while_nothing_happens() -> None:
         await node.loop.refresh()
     assert node.asked == 1
 
-    node.now += CACHE_SLOW_S
+    node.now += CACHE_IDLE_INTERVAL_S
     await node.loop.refresh()
 
     assert node.asked == 2
@@ -52,14 +52,14 @@ def test_an_image_has_one_key_however_it_is_written() -> None:
 
 
 def test_a_digest_beside_a_tag_pins_an_image() -> None:
-    assert pinned("web:1", "sha256:aa") == "web:1@sha256:aa"
-    assert pinned("host:5000/web", "sha256:aa") == "host:5000/web:latest@sha256:aa"
-    assert pinned("web@sha256:bb", "sha256:aa") == "web@sha256:bb", "somebody chose it"
-    assert pinned("web:1", "") == "web:1"
+    assert pin_image_digest("web:1", "sha256:aa") == "web:1@sha256:aa"
+    assert pin_image_digest("host:5000/web", "sha256:aa") == "host:5000/web:latest@sha256:aa"
+    assert pin_image_digest("web@sha256:bb", "sha256:aa") == "web@sha256:bb", "somebody chose it"
+    assert pin_image_digest("web:1", "") == "web:1"
 
 
 def test_a_record_stays_small() -> None:
-    keys = bounded(image_key(f"web:{number}") for number in range(1_000))
+    keys = sort_and_limit_keys(image_key(f"web:{number}") for number in range(1_000))
 
     assert len(keys) == KEYS_MAX and list(keys) == sorted(keys)
     assert {len(key) for key in keys} == {8}

@@ -1,11 +1,11 @@
 """Exclusive tasks on their node: nothing runs without a lease, and what loses its lease is stopped in time."""
 
-from swarmlet.model.exclusive import HELD_S, LAPSE_GRACE_S, STOP_AHEAD_S
+from swarmlet.model.exclusive import EXPIRY_GRACE_S, HELD_S, STOP_AHEAD_S
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase
 from swarmlet.model.spec import RestartPolicy
-from swarmlet.node.runtime.interface import LAPSED
-from swarmlet.node.tasks.events import Leased, StartContainer, StopContainer
+from swarmlet.node.runtime.interface import LEASE_EXPIRED_EXIT_CODE
+from swarmlet.node.tasks.events import LeaseExtended, StartContainer, StopContainer
 from tests.node.node_builders import NEVER, Bench, a_task, stopped
 
 
@@ -15,7 +15,7 @@ def an_exclusive_task(restart: RestartPolicy | None = None, grace_s: float = 10.
 
 
 def lease(bench: Bench, seconds: float = HELD_S) -> None:
-    bench.feed(Leased(bench.now + seconds))
+    bench.feed(LeaseExtended(bench.now + seconds))
 
 
 def running(bench: Bench) -> Bench:
@@ -62,7 +62,7 @@ def test_one_that_loses_its_lease_is_withdrawn_and_stopped_before_its_guard_woul
     ((stopped_at, stop),) = stops
     assert stopped_at == until - STOP_AHEAD_S + bench.drain_s, "its proxies let go first"
     assert stopped_at + stop.grace_s <= until
-    assert stop.grace_s == LAPSE_GRACE_S
+    assert stop.grace_s == EXPIRY_GRACE_S
     assert not bench.engine_runs
     assert bench.status.endpoints == ()
 
@@ -84,7 +84,7 @@ def test_one_that_its_guard_killed_has_not_failed_either() -> None:
     bench.pass_time(HELD_S - STOP_AHEAD_S)
 
     bench.operation = None
-    bench.die(LAPSED)
+    bench.die(LEASE_EXPIRED_EXIT_CODE)
     lease(bench)
     bench.settle(1)
 
@@ -95,7 +95,7 @@ def test_a_task_that_ends_with_the_guards_status_while_it_has_a_lease_has_failed
     bench = running(Bench.of(an_exclusive_task(restart=NEVER)))
 
     bench.pass_time(2)
-    bench.die(LAPSED)
+    bench.die(LEASE_EXPIRED_EXIT_CODE)
     bench.settle()
 
     assert bench.status.phase is Phase.EXITED

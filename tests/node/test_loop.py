@@ -15,12 +15,12 @@ from swarmlet.model.objects import Task
 from swarmlet.model.observed import Endpoint, Health, Phase, TaskStatus
 from swarmlet.model.service.container import ContainerOptions, NetworkMode, PullPolicy
 from swarmlet.model.spec import CommandProbe, HealthCheck, ImageHealthCheck, PublishedPort
-from swarmlet.node.loop import NoContainerYet, NodeLoop, NothingToRetry, UnknownTask
+from swarmlet.node.coalesced_calls import FRESH_S, SharedImagePuller
+from swarmlet.node.loop import NoContainerYet, NodeReconciler, NothingToRetry, UnknownTask
 from swarmlet.node.runtime.interface import ContainerId, ContainerSpec, ContainerState, ExecResult, ImageUnavailable
 from swarmlet.node.settings import Backoff, NodeSettings
-from swarmlet.node.shared_answers import FRESH_S, Images
-from swarmlet.node.tasks.events import Created, Effect, Event
-from swarmlet.node.tasks.machine import TaskMachine
+from swarmlet.node.tasks.events import ContainerCreated, Effect, Event
+from swarmlet.node.tasks.machine import TaskStateMachine
 from tests.node.node_builders import NODE, a_task, stopped
 from tests.node.runtime.fake_runtime import FakeRuntime
 
@@ -40,7 +40,7 @@ class Node:
     """A node loop that runs, its engine, and everything it published."""
 
     runtime: FakeRuntime
-    loop: NodeLoop
+    loop: NodeReconciler
     published: list[tuple[TaskId, TaskStatus | None]]
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -94,7 +94,7 @@ async def a_node(
         published.append((task, status))
         changed.set()
 
-    loop = NodeLoop(NODE, "alpha", engine, publish, settings=replace(settings, drain_s=drain_s))
+    loop = NodeReconciler(NODE, "alpha", engine, publish, settings=replace(settings, drain_s=drain_s))
     running = asyncio.create_task(loop.run())
     try:
         yield Node(engine, loop, published, changed)
@@ -128,7 +128,7 @@ async def test_an_assigned_task_runs_with_its_environment() -> None:
         task = a_task(slot=3)
         written = {"ID": "{{.Task.Slot}}@{{ .Node.Hostname }}", "FORMAT": "{{.Level}} {{.App.Name}}"}
         template = task.template.model_copy(update={"environment": written})
-        node.loop.desired([task.model_copy(update={"template": template})])
+        node.loop.set_desired_tasks([task.model_copy(update={"template": template})])
         status = await node.until_phase(Phase.RUNNING)
 
         assert status.ready and status.changed_at > 0
@@ -148,11 +148,11 @@ async def test_an_assigned_task_runs_with_its_environment() -> None:
 async def test_what_happens_to_tasks_is_counted() -> None:
     async with a_node() as node:
         assert node.loop.changes == 0
-        node.loop.desired([a_task()])
+        node.loop.set_desired_tasks([a_task()])
         await node.until_phase(Phase.RUNNING)
         running = node.loop.changes
 
-        node.loop.desired([stopped(a_task())])
+        node.loop.set_desired_tasks([stopped(a_task())])
         await node.until_phase(Phase.STOPPED)
 
         assert 0 < running < node.loop.changes
@@ -161,7 +161,7 @@ async def test_what_happens_to_tasks_is_counted() -> None:
 async def test_endpoints_are_published_once_the_port_answers_and_withdrawn_before_the_stop() -> None:
     async with a_listener() as endpoint, a_node(drain_s=0.05) as node:
         node.runtime.endpoints[T1] = (endpoint,)
-        node.loop.desired([a_task(port=80)])
+        node.loop.set_desired_tasks([a_task(port=80)])
         await node.until(lambda: T1 in node.loop.statuses() and node.status().ready)
         assert node.status().endpoints == (endpoint,)
 
@@ -174,7 +174,7 @@ async def test_endpoints_are_published_once_the_port_answers_and_withdrawn_befor
 
         node.runtime.stop = stop  # type: ignore[method-assign]
         asked_at = time.monotonic()
-        node.loop.desired([stopped(a_task(port=80))])
+        node.loop.set_desired_tasks([stopped(a_task(port=80))])
         status = await node.until_phase(Phase.STOPPED)
 
         stopped_at, told = at_stop[0]
@@ -185,10 +185,12 @@ async def test_endpoints_are_published_once_the_port_answers_and_withdrawn_befor
 
 async def test_thirty_tasks_at_once_share_one_look_at_the_image_and_few_listings() -> None:
     async with a_node() as node:
-        node.loop.desired([])
+        node.loop.set_desired_tasks([])
         await node.until(lambda: bool(node.calls("list")))
         template = a_task().template.model_copy(update={"image_health_check": ImageHealthCheck(enabled=True)})
-        node.loop.desired([a_task(f"t{number}").model_copy(update={"template": template}) for number in range(30)])
+        node.loop.set_desired_tasks(
+            [a_task(f"t{number}").model_copy(update={"template": template}) for number in range(30)]
+        )
 
         await node.until(
             lambda: len(node.loop.statuses()) == 30 and all(status.ready for status in node.loop.statuses().values())
@@ -202,9 +204,9 @@ async def test_thirty_tasks_at_once_share_one_look_at_the_image_and_few_listings
 async def test_those_who_wait_for_one_image_share_its_pull_and_what_comes_of_it() -> None:
     runtime = FakeRuntime()
     runtime.missing_images["web:1"] = "no route to host"
-    images = Images(runtime, lambda: 0.0, timeout_s=5.0)
+    images = SharedImagePuller(runtime, lambda: 0.0, timeout_s=5.0)
 
-    pulls = await asyncio.gather(*(images.ensure("web:1") for _ in range(5)), return_exceptions=True)
+    pulls = await asyncio.gather(*(images.ensure_present("web:1") for _ in range(5)), return_exceptions=True)
 
     assert runtime.calls == [("ensure_image", "web:1")]
     assert len({id(error) for error in pulls}) == 1 and isinstance(pulls[0], ImageUnavailable)
@@ -212,14 +214,14 @@ async def test_those_who_wait_for_one_image_share_its_pull_and_what_comes_of_it(
 
 async def test_those_who_come_one_after_the_other_ask_a_registry_once_in_a_while() -> None:
     runtime, now = FakeRuntime(), [0.0]
-    images = Images(runtime, lambda: now[0], timeout_s=5.0)
+    images = SharedImagePuller(runtime, lambda: now[0], timeout_s=5.0)
 
     for now[0] in (0.0, 1.0, FRESH_S - 0.1):
-        await images.ensure("web:1", PullPolicy.ALWAYS)
+        await images.ensure_present("web:1", PullPolicy.ALWAYS)
     assert runtime.calls == [("ensure_image", "web:1")]
 
     now[0] = FRESH_S
-    await images.ensure("web:1", PullPolicy.ALWAYS)
+    await images.ensure_present("web:1", PullPolicy.ALWAYS)
     assert len(runtime.calls) == 2
 
 
@@ -228,10 +230,10 @@ async def test_a_revision_that_always_pulls_takes_no_answer_of_the_one_before(
     policy: PullPolicy, questions: int
 ) -> None:
     runtime = FakeRuntime()
-    images = Images(runtime, lambda: 0.0, timeout_s=5.0)
+    images = SharedImagePuller(runtime, lambda: 0.0, timeout_s=5.0)
 
     for revision in ("before", "before", "restarted", "restarted"):
-        await images.ensure("web:1", policy, revision=RevisionHash(revision))
+        await images.ensure_present("web:1", policy, revision=RevisionHash(revision))
 
     assert runtime.calls == [("ensure_image", "web:1")] * questions
 
@@ -241,7 +243,7 @@ async def test_a_pinned_image_is_had_exactly_and_one_that_is_gone_by_its_name() 
         node.runtime.unknown_images.add("old:1@sha256:gone")
         node.runtime.images.add("old:1")
         pinned, gone = a_task("t1"), a_task("t2", image="old:1")
-        node.loop.desired(
+        node.loop.set_desired_tasks(
             [
                 pinned.model_copy(update={"image_digest": "sha256:aa"}),
                 gone.model_copy(update={"image_digest": "sha256:gone"}),
@@ -259,7 +261,7 @@ async def test_a_pinned_image_that_can_t_be_had_now_is_waited_for_though_there_i
     async with a_node() as node:
         node.runtime.images.add("web:1")
         node.runtime.missing_images["web:1@sha256:aa"] = "503 Service Unavailable"
-        node.loop.desired([a_task().model_copy(update={"image_digest": "sha256:aa"})])
+        node.loop.set_desired_tasks([a_task().model_copy(update={"image_digest": "sha256:aa"})])
         await node.until(lambda: T1 in node.loop.statuses() and "503" in node.status().message)
 
         node.runtime.missing_images.clear()
@@ -271,7 +273,7 @@ async def test_a_pinned_image_that_can_t_be_had_now_is_waited_for_though_there_i
 async def test_a_slow_pull_holds_up_no_other_task() -> None:
     async with a_node() as node:
         node.runtime.hold_pull("slow:1")
-        node.loop.desired([a_task("t1", image="slow:1"), a_task("t2")])
+        node.loop.set_desired_tasks([a_task("t1", image="slow:1"), a_task("t2")])
 
         await node.until_phase(Phase.RUNNING, TaskId("t2"))
         assert node.status().phase is Phase.PULLING
@@ -283,7 +285,7 @@ async def test_a_slow_pull_holds_up_no_other_task() -> None:
 async def test_a_missing_image_is_told_and_had_when_it_appears() -> None:
     async with a_node() as node:
         node.runtime.missing_images["web:1"] = "manifest unknown"
-        node.loop.desired([a_task()])
+        node.loop.set_desired_tasks([a_task()])
         await node.until(lambda: T1 in node.loop.statuses() and "manifest unknown" in node.status().message)
 
         node.runtime.missing_images.clear()
@@ -293,7 +295,7 @@ async def test_a_missing_image_is_told_and_had_when_it_appears() -> None:
 
 async def test_a_killed_container_is_started_again_in_place() -> None:
     async with a_node() as node:
-        node.loop.desired([a_task()])
+        node.loop.set_desired_tasks([a_task()])
         await node.until_phase(Phase.RUNNING)
 
         node.runtime.exit(T1, 137)
@@ -306,10 +308,10 @@ async def test_a_killed_container_is_started_again_in_place() -> None:
 
 async def test_a_task_without_an_object_is_stopped_removed_and_no_longer_spoken_of() -> None:
     async with a_node() as node:
-        node.loop.desired([a_task()])
+        node.loop.set_desired_tasks([a_task()])
         await node.until_phase(Phase.RUNNING)
 
-        node.loop.desired([])
+        node.loop.set_desired_tasks([])
         await node.until(lambda: T1 not in node.loop.statuses())
 
         assert node.runtime.containers == {}
@@ -325,7 +327,7 @@ async def test_nothing_is_removed_before_the_assignments_are_known() -> None:
         await asyncio.sleep(0)
         assert node.calls("list", "stop", "remove") == []
 
-        node.loop.desired([a_task("t1")])
+        node.loop.set_desired_tasks([a_task("t1")])
         await node.until(lambda: len(runtime.containers) == 1 and T1 in node.loop.statuses() and node.status().ready)
 
         assert {container.spec.task for container in runtime.containers.values()} == {T1}
@@ -338,8 +340,8 @@ async def test_a_task_that_arrives_while_the_engine_is_listed_is_no_orphan() -> 
     runtime = FakeRuntime(node_id=NODE)
     await a_container(runtime, a_task("t1"))
     async with a_node(runtime) as node:
-        node.loop.desired([])
-        node.loop.desired([a_task("t1")])
+        node.loop.set_desired_tasks([])
+        node.loop.set_desired_tasks([a_task("t1")])
 
         await node.until_phase(Phase.RUNNING)
 
@@ -349,12 +351,12 @@ async def test_a_task_that_arrives_while_the_engine_is_listed_is_no_orphan() -> 
 async def test_a_cancelled_node_loop_leaves_containers_running_and_the_next_adopts_them() -> None:
     runtime = FakeRuntime(node_id=NODE)
     async with a_node(runtime) as node:
-        node.loop.desired([a_task()])
+        node.loop.set_desired_tasks([a_task()])
         await node.until_phase(Phase.RUNNING)
     assert runtime.running(T1)
 
     async with a_node(runtime) as node:
-        node.loop.desired([a_task()])
+        node.loop.set_desired_tasks([a_task()])
         status = await node.until_phase(Phase.RUNNING)
 
         assert status.ready and status.restarts == 0
@@ -363,7 +365,7 @@ async def test_a_cancelled_node_loop_leaves_containers_running_and_the_next_adop
 
 async def test_an_exit_nobody_saw_is_found_by_the_resync() -> None:
     async with a_node() as node:
-        node.loop.desired([a_task()])
+        node.loop.set_desired_tasks([a_task()])
         await node.until_phase(Phase.RUNNING)
         readers, node.runtime._readers = node.runtime._readers, set()
         node.runtime.exit(T1, 1)
@@ -377,7 +379,7 @@ async def test_an_engine_that_is_away_at_the_start_is_waited_for() -> None:
     runtime = FakeRuntime(node_id=NODE)
     runtime.unavailable = "connection refused"
     async with a_node(runtime) as node:
-        node.loop.desired([a_task()])
+        node.loop.set_desired_tasks([a_task()])
         await node.until(lambda: T1 in node.loop.statuses() and "connection refused" in node.status().message)
         assert node.status().phase is Phase.PENDING
 
@@ -400,7 +402,7 @@ async def test_a_call_that_takes_too_long_is_told_and_looked_into() -> None:
     runtime.start = hang_once  # type: ignore[method-assign]
     settings = NodeSettings(engine=Backoff(0.01, 0.05), call_timeout_s=0.05)
     async with a_node(runtime, settings=settings) as node:
-        node.loop.desired([a_task()])
+        node.loop.set_desired_tasks([a_task()])
 
         await node.until_phase(Phase.RUNNING)
 
@@ -417,7 +419,7 @@ async def test_a_failing_command_probe_restarts_the_task() -> None:
     runtime = FakeRuntime(node_id=NODE)
     runtime.exec_handler = lambda _task, _argv: ExecResult(0 if healthy else 1, "disk full\n")
     async with a_node(runtime) as node:
-        node.loop.desired([a_task(check=check)])
+        node.loop.set_desired_tasks([a_task(check=check)])
         await node.until(lambda: T1 in node.loop.statuses() and node.status().restarts == 1)
         messages = [status.message for _, status in node.published if status and status.health is Health.UNHEALTHY]
         assert "health check failed 2 times in a row: check exited with status 1: disk full" in messages
@@ -439,28 +441,28 @@ async def test_the_images_own_health_check_counts_where_the_task_has_none_also_f
     template = a_task().template.model_copy(update={"image_health_check": ImageHealthCheck(enabled=True)})
     task = a_task().model_copy(update={"template": template})
     async with a_node(runtime) as node:
-        node.loop.desired([task])
+        node.loop.set_desired_tasks([task])
         await node.until(lambda: T1 in node.loop.statuses() and node.status().ready)
     async with a_node(runtime) as node:
-        node.loop.desired([task])
+        node.loop.set_desired_tasks([task])
         await node.until(lambda: T1 in node.loop.statuses() and node.status().ready)
 
     assert asked == [("own",), ("own",)]
 
 
 async def test_a_fault_at_one_task_is_told_and_costs_the_others_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    plain_step, faults = TaskMachine.step, 2
+    plain_step, faults = TaskStateMachine.step, 2
 
-    def step(machine: TaskMachine, event: Event, now: float) -> list[Effect]:
+    def step(machine: TaskStateMachine, event: Event, now: float) -> list[Effect]:
         nonlocal faults
-        if machine.task_id == T1 and isinstance(event, Created) and faults:
+        if machine.task_id == T1 and isinstance(event, ContainerCreated) and faults:
             faults -= 1
             raise KeyError("odd")
         return plain_step(machine, event, now)
 
-    monkeypatch.setattr(TaskMachine, "step", step)
+    monkeypatch.setattr(TaskStateMachine, "step", step)
     async with a_node() as node:
-        node.loop.desired([a_task(), a_task("t2")])
+        node.loop.set_desired_tasks([a_task(), a_task("t2")])
 
         await node.until(lambda: len(node.loop.statuses()) == 2 and all(s.ready for s in node.loop.statuses().values()))
 
@@ -472,19 +474,19 @@ async def test_a_fault_at_one_task_is_told_and_costs_the_others_nothing(monkeypa
 async def test_a_task_that_is_deleted_during_the_pause_after_a_fault_is_no_longer_spoken_of(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    plain_step = TaskMachine.step
+    plain_step = TaskStateMachine.step
 
-    def step(machine: TaskMachine, event: Event, now: float) -> list[Effect]:
-        if isinstance(event, Created):
+    def step(machine: TaskStateMachine, event: Event, now: float) -> list[Effect]:
+        if isinstance(event, ContainerCreated):
             raise KeyError("odd")
         return plain_step(machine, event, now)
 
-    monkeypatch.setattr(TaskMachine, "step", step)
+    monkeypatch.setattr(TaskStateMachine, "step", step)
     async with a_node(settings=replace(QUICK, engine=Backoff(0.2, 0.2))) as node:
-        node.loop.desired([a_task()])
+        node.loop.set_desired_tasks([a_task()])
         await node.until(lambda: any(told and "a fault of this node" in told.message for _, told in node.published))
 
-        node.loop.desired([])
+        node.loop.set_desired_tasks([])
         await node.until(lambda: T1 not in node.loop.statuses() and node.runtime.containers == {})
 
         assert node.published[-1] == (T1, None)
@@ -495,10 +497,10 @@ async def test_a_successor_in_the_hosts_network_starts_when_its_predecessor_has_
     runtime.ignores_sigterm.add(T1)
     async with a_node(runtime) as node:
         old, new = (in_host_network(a_task(name)) for name in ("t1", "t2"))
-        node.loop.desired([old])
+        node.loop.set_desired_tasks([old])
         await node.until(lambda: T1 in node.loop.statuses() and node.status().phase is Phase.RUNNING)
 
-        node.loop.desired([stopped(old), new])
+        node.loop.set_desired_tasks([stopped(old), new])
         t2 = TaskId("t2")
         await node.until(lambda: t2 in node.loop.statuses() and "waits for task t1" in node.status(t2).message)
         assert runtime.running(t2) is None
@@ -514,7 +516,7 @@ async def test_an_engine_that_does_not_answer_is_told_and_what_waited_for_it_goe
     runtime.unavailable = "connection refused"
     settings = NodeSettings(steady_s=0.0, engine=Backoff(600.0, 600.0))
     async with a_node(runtime, settings=settings) as node:
-        node.loop.desired([a_task()])
+        node.loop.set_desired_tasks([a_task()])
         await node.until(lambda: T1 in node.loop.statuses() and "connection refused" in node.status().message)
         (problem,) = node.loop.problems()
         assert re.match(r"fake can't be reached, since \d\d:\d\d:\d\d UTC: what runs here goes on, but", problem)
@@ -529,7 +531,7 @@ async def test_a_parked_task_is_tried_at_once_when_somebody_asks_for_it() -> Non
     runtime = FakeRuntime(node_id=NODE)
     runtime.start_failures[T1] = "no space left on device"
     async with a_node(runtime) as node:
-        node.loop.desired([a_task()])
+        node.loop.set_desired_tasks([a_task()])
         await node.until(lambda: T1 in node.loop.statuses() and node.status().parked)
 
         runtime.start_failures.clear()
@@ -545,7 +547,7 @@ async def test_logs_of_running_and_stopped_tasks_are_read_until_they_are_gone() 
         with pytest.raises(UnknownTask):
             node.loop.task_logs(T1, None, False)
         node.runtime.hold_pull("web:1")
-        node.loop.desired([a_task()])
+        node.loop.set_desired_tasks([a_task()])
         await node.until_phase(Phase.PULLING)
         with pytest.raises(NoContainerYet):
             node.loop.task_logs(T1, None, False)
@@ -553,11 +555,11 @@ async def test_logs_of_running_and_stopped_tasks_are_read_until_they_are_gone() 
         await node.until_phase(Phase.RUNNING)
         for text in ("one", "two"):
             node.runtime.log(T1, text)
-        node.loop.desired([stopped(a_task())])
+        node.loop.set_desired_tasks([stopped(a_task())])
         await node.until_phase(Phase.STOPPED)
 
         assert [line.text async for line in node.loop.task_logs(T1, 1, False)] == ["two"]
-        node.loop.desired([])
+        node.loop.set_desired_tasks([])
         await node.until(lambda: T1 not in node.loop.statuses())
         with pytest.raises(UnknownTask):
             node.loop.task_logs(T1, None, False)
@@ -575,9 +577,9 @@ async def test_the_time_of_change_is_that_of_phase_and_health_only() -> None:
         if status.ready:
             done.set()
 
-    loop = NodeLoop(NODE, "alpha", runtime, publish, wall=lambda: float(next(times)), settings=QUICK)
+    loop = NodeReconciler(NODE, "alpha", runtime, publish, wall=lambda: float(next(times)), settings=QUICK)
     running = asyncio.create_task(loop.run())
-    loop.desired([a_task()])
+    loop.set_desired_tasks([a_task()])
     async with asyncio.timeout(DEADLINE_S):
         await done.wait()
     running.cancel()
@@ -593,14 +595,14 @@ async def test_the_time_of_change_is_that_of_phase_and_health_only() -> None:
 async def test_containers_of_other_nodes_tasks_are_refused_at_the_door() -> None:
     async with a_node() as node:
         with pytest.raises(AssertionError):
-            node.loop.desired([a_task().model_copy(update={"node": NodeId("node-2")})])
+            node.loop.set_desired_tasks([a_task().model_copy(update={"node": NodeId("node-2")})])
 
 
 async def test_a_container_that_was_created_and_never_started_is_started() -> None:
     runtime = FakeRuntime(node_id=NODE)
     await a_container(runtime, a_task(), started=False)
     async with a_node(runtime) as node:
-        node.loop.desired([a_task()])
+        node.loop.set_desired_tasks([a_task()])
         await node.until_phase(Phase.RUNNING)
 
         assert node.calls("create", "start") == ["create", "start"]
@@ -614,7 +616,7 @@ async def test_a_task_that_cant_be_read_whole_keeps_its_container_and_gets_no_ne
     await a_container(engine, unread)
     async with a_node(engine) as node:
         problems = {task.id: "gadget: unknown" for task in (kept, lost, unread)}
-        node.loop.desired([kept, lost], problems)
+        node.loop.set_desired_tasks([kept, lost], problems)
         await node.until_phase(Phase.RUNNING, kept.id)
         await node.until(lambda: "upgrade swarmlet (gadget: unknown)" in node.status(lost.id).message)
 

@@ -11,23 +11,23 @@ from typing import Any
 
 import pytest
 
-from swarmlet._util.waiting import Signal
-from swarmlet.cluster.pki.envelope import Envelope
+from swarmlet._util.waiting import ChangeSignal
+from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.model.frozen import Stored, encode
 from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId, TaskId
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Phase, TaskStatus
-from swarmlet.model.secrets import Sealed, Secret, SecretKind, SecretValue
+from swarmlet.model.secrets import Ciphertext, Secret, SecretKind, SecretValue
 from swarmlet.model.service.container import FileMount
 from swarmlet.model.service.job import TaskOutcome
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
-from swarmlet.node.runtime.interface import HostLacks
-from swarmlet.node.runtime.secret_files import SHARED_MEMORY, SecretFiles, is_in_memory
+from swarmlet.node.runtime.interface import HostResourcesExhausted
+from swarmlet.node.runtime.secret_files import SHARED_MEMORY, SecretFiles, is_on_tmpfs
 from swarmlet.node.secret_delivery import SecretDelivery
-from swarmlet.workloads.secrets.calls import KeysRefused, values_for
+from swarmlet.workloads.secrets.calls import KeysRefused, authorized_secret_values
 
 FILE = FileMount(target="/run/secrets/db", content_base64="", secret=True, source="db", value="v")
 TEMPLATE = TaskTemplate(image="x", files=(FILE,))
@@ -47,7 +47,7 @@ class World:
             self.state.put(each.key, encode(each), self.state.revision + 1)
 
     def set(self, value: bytes, **fields: Any) -> None:
-        self.envelope, key = Envelope.of(value), Sealed(by="k", text="")
+        self.envelope, key = SecretEnvelope.encrypt(value), Ciphertext(by="k", text="")
         self.write(
             SecretValue(id="v", secret=SECRET.id, created_at=0, text=self.envelope.text, value_key=key, **fields)
         )
@@ -75,7 +75,7 @@ def status(phase: Phase) -> TaskStatus:
     ("what", "change", "told"),
     [
         (TASK, {"node": "another"}, "not assigned"),
-        (TASK, {"desired": Desired.STOP}, "has ended"),
+        (TASK, {"desired": DesiredTaskState.STOP}, "has ended"),
         (TASK, {"ended_with": 0}, "has ended"),
         (TASK, {"outcome": TaskOutcome.SUCCEEDED}, "has ended"),
         (WORKER, {"is_removed": True}, "not assigned"),
@@ -84,38 +84,40 @@ def status(phase: Phase) -> TaskStatus:
 )
 def test_t6_5_a_node_gets_no_key_unless_it_is_to_run_the_task(what: Stored, change: dict[str, Any], told: str) -> None:
     world = World()
-    assert values_for(world.state, NodeId("w"), TASK.id)
+    assert authorized_secret_values(world.state, NodeId("w"), TASK.id)
 
     world.write(what.model_copy(update=change))
 
     with pytest.raises(KeysRefused, match=told):
-        values_for(world.state, NodeId("w"), TASK.id)
+        authorized_secret_values(world.state, NodeId("w"), TASK.id)
 
 
 @pytest.mark.parametrize("end", [status(Phase.EXITED), status(Phase.STOPPED), None])
 async def test_files_stay_for_restarts_without_a_voter_and_go_at_the_end(folder: Path, end: TaskStatus | None) -> None:
     world = World()
-    await world.agent(folder).provide(TASK)
+    await world.agent(folder).ensure_files(TASK)
     world.has_voter, agent = False, world.agent(folder)
 
-    agent.observe(TASK.id, status(Phase.BACKOFF))
-    assert Path(await agent.provide(TASK), "run/secrets/db").read_bytes() == b"the first value"
+    agent.on_task_status(TASK.id, status(Phase.BACKOFF))
+    assert Path(await agent.ensure_files(TASK), "run/secrets/db").read_bytes() == b"the first value"
 
-    agent.observe(TASK.id, end)
-    with pytest.raises(HostLacks, match="no voter"):
-        await agent.provide(TASK)
+    agent.on_task_status(TASK.id, end)
+    with pytest.raises(HostResourcesExhausted, match="no voter"):
+        await agent.ensure_files(TASK)
     assert list(folder.iterdir()) == []
 
 
 async def test_a_rotation_that_an_agent_has_missed_reaches_the_mounted_file_before_the_signal(folder: Path) -> None:
     world, sent = World(), asyncio.Queue[tuple[int, bytes]]()
-    with Path(await world.agent(folder).provide(TASK), "run/secrets/db").open("rb") as mounted:
+    with Path(await world.agent(folder).ensure_files(TASK), "run/secrets/db").open("rb") as mounted:
         world.set(b"shorter", version=2, signal=1)
         agent = world.agent(folder)
-        agent.observe(TASK.id, status(Phase.RUNNING))
+        agent.on_task_status(TASK.id, status(Phase.RUNNING))
 
         async with asyncio.timeout(30), asyncio.TaskGroup() as group:
-            running = group.create_task(agent.run(Signal(), lambda _task, number: sent.put((number, mounted.read()))))
+            running = group.create_task(
+                agent.run(ChangeSignal(), lambda _task, number: sent.put((number, mounted.read())))
+            )
             assert await sent.get() == (1, b"shorter")
             running.cancel()
 
@@ -127,9 +129,9 @@ async def test_t6_10_a_folder_that_somebody_has_planted_is_neither_filled_nor_em
     folder.symlink_to(planted) if trap == "link" else folder.chmod(0o777)
     agent = World().agent(folder)
 
-    agent.keep_only(())
-    with pytest.raises(HostLacks, match="File exists"):
-        await agent.provide(TASK)
+    agent.remove_all_except(())
+    with pytest.raises(HostResourcesExhausted, match="File exists"):
+        await agent.ensure_files(TASK)
 
     assert [each.name for each in planted.iterdir()] == ["precious"]
 
@@ -142,24 +144,24 @@ def test_t6_10_a_file_stays_in_its_folder_and_from_other_users(
 
     files.write(TASK.id, "", FILE.model_copy(update={"target": "/../../../out", "mode": 0o4755}), b"x")
 
-    assert [stat.S_IMODE(each.stat().st_mode) for each in (folder, files.files_of(TASK.id) / "out")] == modes
+    assert [stat.S_IMODE(each.stat().st_mode) for each in (folder, files.files_dir_for(TASK.id) / "out")] == modes
 
 
 async def test_nothing_is_written_to_a_disk(tmp_path: Path) -> None:
-    if is_in_memory(tmp_path):
+    if is_on_tmpfs(tmp_path):
         pytest.skip("temporary files are in memory here")
 
-    with pytest.raises(HostLacks, match="is no tmpfs"):
-        await World().agent(tmp_path / "node").provide(TASK)
+    with pytest.raises(HostResourcesExhausted, match="is no tmpfs"):
+        await World().agent(tmp_path / "node").ensure_files(TASK)
 
 
 async def test_a_task_that_keeps_failing_starts_with_the_rotated_value_once_a_voter_gives_it(folder: Path) -> None:
     world = World()
     agent = world.agent(folder)
-    file = Path(await agent.provide(TASK), "run/secrets/db")
+    file = Path(await agent.ensure_files(TASK), "run/secrets/db")
     world.set(b"right", version=2, signal=1)
 
     for has_voter, value in ((False, b"the first value"), (True, b"right")):
         world.has_voter = has_voter
-        await agent.provide(TASK)
+        await agent.ensure_files(TASK)
         assert file.read_bytes() == value

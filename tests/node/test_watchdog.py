@@ -15,7 +15,7 @@ import pytest
 import uvloop
 from structlog.testing import capture_logs
 
-from swarmlet.node.watchdog import Beat, Watchdog, queued_s
+from swarmlet.node.watchdog import EventLoopWatchdog, LoopPing, run_queue_delay_s
 
 DEADLINE_S = 60.0
 
@@ -53,7 +53,7 @@ def on_one_cpu() -> Iterator[None]:
 @pytest.mark.parametrize("block", [block_the_loop_by_sleeping, block_the_loop_by_computing])
 async def test_a_stuck_loop_is_found_with_the_stack_that_names_the_culprit(block: Callable[[float], None]) -> None:
     culprit = block.__name__  # type: ignore[attr-defined]
-    with capture_logs() as told, Watchdog(beat_s=0.02) as watchdog:
+    with capture_logs() as told, EventLoopWatchdog(beat_s=0.02) as watchdog:
         async with asyncio.timeout(DEADLINE_S):
             while not naming(culprit, told):  # where others take all CPUs, a stall may pass before a beat was sent
                 block(0.3)
@@ -69,11 +69,13 @@ def test_an_idle_loop_is_not_woken_and_a_stuck_one_is_found_where_the_agent_runs
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """On uvloop, as an agent does it."""
-    asked: list[Beat] = []
-    monkeypatch.setattr(Beat, "answer", lambda beat, answer=Beat.answer: (asked.append(beat), answer(beat)))
+    asked: list[LoopPing] = []
+    monkeypatch.setattr(
+        LoopPing, "acknowledge", lambda beat, answer=LoopPing.acknowledge: (asked.append(beat), answer(beat))
+    )
 
     async def watched() -> int:
-        with Watchdog(beat_s=0.01):
+        with EventLoopWatchdog(beat_s=0.01):
             await asyncio.sleep(0.5)
             asked_at_rest = len(asked)
             async with asyncio.timeout(DEADLINE_S):
@@ -91,23 +93,23 @@ def test_an_idle_loop_is_not_woken_and_a_stuck_one_is_found_where_the_agent_runs
 
 @pytest.mark.usefixtures("on_one_cpu")
 async def test_a_quiet_loop_is_not_accused() -> None:
-    with Watchdog(beat_s=0.01) as watchdog:
+    with EventLoopWatchdog(beat_s=0.01) as watchdog:
         await beats(20, 0.01)
 
     assert watchdog.stalls == 0
 
 
-def _judged(watchdog: Watchdog, delay_s: float, late_s: float, queued_s: float, cpu_s: float) -> int:
+def _judged(watchdog: EventLoopWatchdog, delay_s: float, late_s: float, queued_s: float, cpu_s: float) -> int:
     """What it makes of an answer that came late, when the clocks said this of the meantime."""
     before = watchdog.stalls
-    beat = Beat(cpu_s=time.process_time() - cpu_s, queued_s=-queued_s)
-    watchdog._judge(beat, delay_s, late_s, "the stack")
+    beat = LoopPing(cpu_s=time.process_time() - cpu_s, queued_s=-queued_s)
+    watchdog._report_if_stalled(beat, delay_s, late_s, "the stack")
     return watchdog.stalls - before
 
 
 async def test_time_spent_waiting_for_a_cpu_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmlet.node.watchdog.queued_s", lambda _: 0.0)
-    watchdog = Watchdog()
+    monkeypatch.setattr("swarmlet.node.watchdog.run_queue_delay_s", lambda _: 0.0)
+    watchdog = EventLoopWatchdog()
 
     assert _judged(watchdog, delay_s=0.5, late_s=0.0, queued_s=0.0, cpu_s=0.0) == 1
     assert _judged(watchdog, delay_s=0.5, late_s=0.0, queued_s=0.45, cpu_s=0.0) == 0
@@ -116,8 +118,8 @@ async def test_time_spent_waiting_for_a_cpu_does_not_count(monkeypatch: pytest.M
 async def test_a_stopped_process_is_not_stuck_but_one_that_holds_the_interpreter_lock_is(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("swarmlet.node.watchdog.queued_s", lambda _: 0.0)
-    watchdog = Watchdog()
+    monkeypatch.setattr("swarmlet.node.watchdog.run_queue_delay_s", lambda _: 0.0)
+    watchdog = EventLoopWatchdog()
 
     assert _judged(watchdog, delay_s=5.0, late_s=4.95, queued_s=0.0, cpu_s=0.0) == 0
     assert _judged(watchdog, delay_s=5.0, late_s=4.95, queued_s=0.0, cpu_s=4.9) == 1
@@ -125,13 +127,13 @@ async def test_a_stopped_process_is_not_stuck_but_one_that_holds_the_interpreter
 
 FROZEN_WHILE_ASKED = """
 import asyncio, os, signal, threading, time
-from swarmlet.node.watchdog import Watchdog
+from swarmlet.node.watchdog import EventLoopWatchdog
 
 async def main():
     loop, asked = asyncio.get_running_loop(), threading.Event()
     ask = loop.call_soon_threadsafe
     loop.call_soon_threadsafe = lambda *what: (ask(*what), asked.set())
-    with Watchdog() as watchdog:
+    with EventLoopWatchdog() as watchdog:
         asked.wait()
         time.sleep(0.005)
         os.kill(os.getpid(), signal.SIGSTOP)
@@ -156,13 +158,13 @@ def test_a_process_that_is_frozen_while_a_beat_waits_is_not_accused() -> None:
 
 
 def test_run_queue_delay_is_read_from_the_kernel_and_0_where_there_is_none() -> None:
-    assert queued_s(threading.get_native_id()) >= 0.0
-    assert queued_s(2**22 + os.getpid()) == 0.0
+    assert run_queue_delay_s(threading.get_native_id()) >= 0.0
+    assert run_queue_delay_s(2**22 + os.getpid()) == 0.0
 
 
 def test_it_ends_when_its_loop_is_closed() -> None:
-    async def entered() -> Watchdog:
-        return Watchdog(beat_s=0.01).__enter__()
+    async def entered() -> EventLoopWatchdog:
+        return EventLoopWatchdog(beat_s=0.01).__enter__()
 
     watchdog = asyncio.run(entered())
 
@@ -175,8 +177,8 @@ def test_it_ends_when_its_loop_is_closed_before_it_answers(monkeypatch: pytest.M
     asked, ask = threading.Event(), loop.call_soon_threadsafe
     monkeypatch.setattr(loop, "call_soon_threadsafe", lambda *what: (ask(*what), asked.set()))
 
-    async def made() -> Watchdog:
-        return Watchdog(beat_s=0.01)
+    async def made() -> EventLoopWatchdog:
+        return EventLoopWatchdog(beat_s=0.01)
 
     watchdog = loop.run_until_complete(made())
     watchdog.__enter__()
@@ -190,7 +192,7 @@ def test_it_ends_when_its_loop_is_closed_before_it_answers(monkeypatch: pytest.M
 async def test_the_loop_of_a_node_that_no_quorum_waits_for_is_looked_at_seldom(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarmlet.node.watchdog.RELAXED_PAUSE_S", 3_600.0)
 
-    with Watchdog(beat_s=0.01, is_urgent=lambda: False) as watchdog:
+    with EventLoopWatchdog(beat_s=0.01, is_urgent=lambda: False) as watchdog:
         block_the_loop_by_sleeping(0.3)
         await asyncio.sleep(0.05)
 

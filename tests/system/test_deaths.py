@@ -12,9 +12,9 @@ import pytest
 from lab.cluster import Cluster, eventually
 from lab.hosts import NamespaceHost
 from lab.workspace import run
-from swarmlet.api.schema.deaths import DeathsView, SnapshotView
-from swarmlet.model.evidence import EndedBy, RefusalReason, TaskSnapshot
-from swarmlet.monitoring.crashes.signal_trace import HOST_PID_NAMESPACE, INSTANCE
+from swarmlet.api.schema.crashes import CrashReportsView, TaskSnapshotView
+from swarmlet.model.evidence import RefusalReason, TaskSnapshot, TerminationCause
+from swarmlet.monitoring.crashes.signal_trace import HOST_PID_NAMESPACE, TRACEFS_INSTANCE
 
 pytestmark = pytest.mark.full
 
@@ -66,11 +66,11 @@ SERVICES = {
 def tracefs() -> Iterator[None]:
     """Mounted before the agents start, as systemd would have it."""
     with ExitStack() as undo:
-        if not INSTANCE.parent.exists():
-            run("mount", "-t", "tracefs", "tracefs", str(INSTANCE.parents[1]), check=False)
-            undo.callback(run, "umount", str(INSTANCE.parents[1]), check=False)
-        if not INSTANCE.exists():
-            undo.callback(run, "rmdir", str(INSTANCE), check=False)
+        if not TRACEFS_INSTANCE.parent.exists():
+            run("mount", "-t", "tracefs", "tracefs", str(TRACEFS_INSTANCE.parents[1]), check=False)
+            undo.callback(run, "umount", str(TRACEFS_INSTANCE.parents[1]), check=False)
+        if not TRACEFS_INSTANCE.exists():
+            undo.callback(run, "rmdir", str(TRACEFS_INSTANCE), check=False)
         yield
 
 
@@ -80,11 +80,11 @@ def shop(three_hosts: Cluster) -> Cluster:
     return three_hosts
 
 
-def first_death(cluster: Cluster, service: str) -> SnapshotView:
-    def found() -> list[SnapshotView]:
-        return DeathsView.model_validate(cluster.agents[0].get(f"/v1/deaths?all=1&service=shop.{service}")).items
+def first_death(cluster: Cluster, service: str) -> TaskSnapshotView:
+    def found() -> list[TaskSnapshotView]:
+        return CrashReportsView.model_validate(cluster.agents[0].get(f"/v1/deaths?all=1&service=shop.{service}")).items
 
-    death: SnapshotView = eventually(f"{service} has died", found, PATIENCE_S, 0.3)[-1]
+    death: TaskSnapshotView = eventually(f"{service} has died", found, PATIENCE_S, 0.3)[-1]
     return death
 
 
@@ -92,7 +92,7 @@ def first_death(cluster: Cluster, service: str) -> SnapshotView:
 def test_a_crash_is_recorded_with_its_last_lines_names_and_refused_connections(shop: Cluster) -> None:
     death = first_death(shop, "web").record
 
-    assert death.end is not None and (death.end.by, death.end.exit_code) == (EndedBy.ITSELF, 3)
+    assert death.end is not None and (death.end.by, death.end.exit_code) == (TerminationCause.ITSELF, 3)
     assert [line.text for line in death.lines] == [*map(str, range(102, 201)), "login with ${DB_PASSWORD}"]
     assert death.command[:2] == ("sh", "-c") and death.image_id
     assert [(each.service, each.ready, each.wanted) for each in death.dependencies] == [("shop.db", 1, 1)]
@@ -108,13 +108,13 @@ def test_the_kernels_kill_is_recorded_with_the_peak_against_the_limit(shop: Clus
 
     assert death.end is not None and (death.end.signal, death.gauges.memory_limit_bytes) == ("SIGKILL", 16 << 20)
     if not any("last figures" in each for each in death.missing):  # a starved agent comes after the engine's clean-up
-        assert death.end.by is EndedBy.OUT_OF_MEMORY and death.gauges.memory_events["oom_kill"] >= 1
+        assert death.end.by is TerminationCause.OUT_OF_MEMORY and death.gauges.memory_events["oom_kill"] >= 1
         assert (death.gauges.memory_peak_bytes or 0) > 15 << 20
 
 
 @pytest.mark.parametrize("service", ["shot", "child"])
 def test_the_process_that_kills_a_container_is_named(shop: Cluster, service: str) -> None:
-    if not INSTANCE.parent.exists() or Path("/proc/self/ns/pid").stat().st_ino != HOST_PID_NAMESPACE:
+    if not TRACEFS_INSTANCE.parent.exists() or Path("/proc/self/ns/pid").stat().st_ino != HOST_PID_NAMESPACE:
         pytest.skip("needs tracefs and the host's pid namespace")
     name = f"shop.{service}"
     eventually("it is ready", lambda: any(each["ready"] for each in shop.tasks(name)), PATIENCE_S)
@@ -135,21 +135,23 @@ def test_the_process_that_kills_a_container_is_named(shop: Cluster, service: str
 def test_a_failed_health_check_is_quoted_word_for_word(shop: Cluster) -> None:
     death = first_death(shop, "sick").record
 
-    assert death.end is not None and death.end.by is EndedBy.HEALTH_CHECK and not death.was_ready
+    assert death.end is not None and death.end.by is TerminationCause.HEALTH_CHECK and not death.was_ready
     assert "pool: 0 of 5\ngiving up" in [each.output for each in death.probes]
 
 
 def test_a_task_that_never_started_has_a_record(shop: Cluster) -> None:
     death = first_death(shop, "absent").record
 
-    assert death.end is not None and death.end.by is EndedBy.NOT_STARTED and "swarmlet-none:1" in death.end.reason
+    assert (
+        death.end is not None and death.end.by is TerminationCause.NOT_STARTED and "swarmlet-none:1" in death.end.reason
+    )
 
 
 def test_a_living_task_gives_the_same_facts(shop: Cluster) -> None:
     (task,) = eventually("db is placed", lambda: shop.tasks("shop.db"), PATIENCE_S)
 
     def listening() -> TaskSnapshot | None:
-        now = SnapshotView.model_validate(shop.agents[1].get(f"/v1/tasks/{task['id']}/snapshot")).record
+        now = TaskSnapshotView.model_validate(shop.agents[1].get(f"/v1/tasks/{task['id']}/snapshot")).record
         return now if now.listening_ports and not now.missing else None
 
     now = eventually("db listens", listening, PATIENCE_S)
@@ -183,7 +185,7 @@ def test_records_outlast_their_containers_and_their_agent(shop: Cluster) -> None
     shop.wait_formed(PATIENCE_S)
 
     assert first_death(shop, "web") == before
-    assert stopped is not None and stopped.by is EndedBy.STOP and stopped.ignored_stop_signal
+    assert stopped is not None and stopped.by is TerminationCause.STOP and stopped.ignored_stop_signal
     previous = keeper.cli("logs", "shop.web", "--previous")
     assert len(previous.stdout.splitlines()) == 100 and "only the last lines of this run" in previous.stderr
 

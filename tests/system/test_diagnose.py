@@ -8,7 +8,7 @@ import pytest
 
 from lab.cluster import Cluster, NotYet, eventually
 from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts
-from swarmlet.monitoring.diagnosis.findings import findings_of
+from swarmlet.monitoring.diagnosis.findings import find_root_causes
 
 pytestmark = [pytest.mark.full, pytest.mark.shared_cluster]
 
@@ -40,7 +40,9 @@ def test_a_chain_is_followed_to_its_root_from_any_peer(three_hosts: Cluster, tmp
     eventually("listings show it", lambda: is_listed("service ls") and is_listed("ps"), WITHIN_S, 1.0)
 
     assert "hunter2" not in file.read_text()
-    assert findings_of(DiagnosisFacts.model_validate(json.loads(file.read_text())["facts"]))[0].cause == "disk-full"
+    assert (
+        find_root_causes(DiagnosisFacts.model_validate(json.loads(file.read_text())["facts"]))[0].cause == "disk-full"
+    )
 
 
 def test_a_failed_deploy_and_its_rollback_say_the_cause(three_hosts: Cluster, tmp_path: Path) -> None:

@@ -19,8 +19,8 @@ from lab.stolen import id_of, posing_as
 from lab.tasks import Container, containers
 from lab.workspace import run
 from swarmlet.cluster.transport import RemoteError
-from swarmlet.node.runtime.secret_files import is_in_memory
-from swarmlet.workloads.secrets.calls import VALUE_KEYS
+from swarmlet.node.runtime.secret_files import is_on_tmpfs
+from swarmlet.workloads.secrets.calls import VALUE_KEYS_METHOD
 from tests.system.planted_secrets import Planted, in_memory, on_disk, on_tmpfs, processes_of
 
 pytestmark = pytest.mark.full
@@ -159,7 +159,7 @@ def test_t6_3_twenty_planted_secrets_are_found_nowhere_but_where_their_task_runs
 
     # The same search does find what is there.
     places = {path for path, _ in found_in(on_tmpfs(runner)) if task.task in path}
-    assert len(places) == COUNT and all(is_in_memory(Path(each)) for each in places)
+    assert len(places) == COUNT and all(is_on_tmpfs(Path(each)) for each in places)
     kinds = {place.partition(" of ")[0] for place, _ in found_in(in_memory(task.pid))}
     assert kinds >= ({"memory", "core dump"} if os.environ.get("SWARMLET_CORE_DUMPS") else {"memory"})
     control = Planted(1)
@@ -191,7 +191,7 @@ async def test_t6_5_a_thief_with_the_keys_of_another_worker_is_refused_and_audit
     async with posing_as(stolen, shop.hosts) as thief:
         for body, told in tries.items():
             with pytest.raises(RemoteError, match=told):
-                await thief.call(id_of(voter), VALUE_KEYS, body, WITHIN_S)
+                await thief.call(id_of(voter), VALUE_KEYS_METHOD, body, WITHIN_S)
 
     assert "not assigned to this node" in str(voter.get("/v1/audit"))
 

@@ -25,16 +25,16 @@ from lab.terminal import OPEN_API, at_a_terminal, through
 from lab.workspace import run
 from swarmlet.api.access.forwarding import API_SESSION, ForwardedRequest
 from swarmlet.api.client import ApiClient, ApiError, AsyncApiClient
-from swarmlet.api.client.calls import path_to
+from swarmlet.api.client.calls import api_path
 from swarmlet.api.client.sessions.connection import OpenSession
 from swarmlet.cluster.transport import RemoteError
 from swarmlet.model.frozen import encode
 from swarmlet.node.exec.archive import END_MARKER
+from swarmlet.node.exec.authorized import SESSION_RPC, AuthorizedSessionRequest
 from swarmlet.node.exec.frames import FrameType, SessionFailed
-from swarmlet.node.exec.orders import SESSION, SessionOrder
 from swarmlet.node.exec.requests import AttachRequest, DebugRequest, ExecRequest, UploadRequest
 from swarmlet.node.runtime.interface import ContainerRuntimeError
-from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.sessions import copying
 from tests.system.one_service import host_of, in_container, pinned
 
@@ -75,7 +75,7 @@ class SessionLab:
 
     def wait_for_sleepers(self, count: int) -> None:
         """In the task's pid namespace, which its debug containers share."""
-        task = self.sessions.task_of(APP)
+        task = self.sessions.resolve_task(APP)
 
         def are_so_many() -> bool:
             listed = in_container(self.node, task, "busybox", "ps")
@@ -177,7 +177,7 @@ def test_a_short_command_that_ignores_its_input_loses_no_output_unsaid(lab: Sess
 
 
 def test_inspect_adds_what_the_tasks_node_knows(lab: SessionLab) -> None:
-    found = json.loads(lab.cli("task", "inspect", lab.sessions.task_of(f"{APP}.1")).stdout)
+    found = json.loads(lab.cli("task", "inspect", lab.sessions.resolve_task(f"{APP}.1")).stdout)
 
     assert found["node"] == lab.node.name and '["web"]' in json.dumps(found["on_its_node"])
 
@@ -224,7 +224,7 @@ def test_sessions_need_their_own_right_in_the_tasks_stack(lab: SessionLab) -> No
     for refused in (
         lambda: operator.run(APP, ["true"]),
         lambda: root_of_worker.run(APP, ["true"]),
-        lambda: guest.run(lab.sessions.task_of(SAFE), ["true"]),
+        lambda: guest.run(lab.sessions.resolve_task(SAFE), ["true"]),
         lambda: guest.connect(SAFE, 8080),
         lambda: guest.debug(APP, tools("true")),
     ):
@@ -234,12 +234,12 @@ def test_sessions_need_their_own_right_in_the_tasks_stack(lab: SessionLab) -> No
 
 
 async def test_a_stolen_worker_opens_no_session(lab: SessionLab) -> None:
-    order = SessionOrder(task=lab.sessions.task_of(APP), execute=ExecRequest(command=("true",)))
-    forged = ForwardedRequest("POST", path_to("tasks", order.task, "exec"), {}, b'{"command": ["true"]}', "unix")
+    order = AuthorizedSessionRequest(task=lab.sessions.resolve_task(APP), execute=ExecRequest(command=("true",)))
+    forged = ForwardedRequest("POST", api_path("tasks", order.task, "exec"), {}, b'{"command": ["true"]}', "unix")
 
     async with posing_as(lab.entry, lab.cluster) as thief:
         with pytest.raises(RemoteError, match="its role does not allow it"):
-            await anext(thief.stream(id_of(lab.node), SESSION, encode(order)))
+            await anext(thief.stream(id_of(lab.node), SESSION_RPC, encode(order)))
         with pytest.raises(RemoteError, match="needs a credential"):
             await anext(thief.stream(id_of(lab.voter), API_SESSION, msgspec.msgpack.encode(forged)))
 
@@ -266,7 +266,7 @@ def test_a_debug_container_has_the_network_and_the_processes_of_the_task(lab: Se
 
     code, output = finished(lab.sessions.debug(target, tools(f"set -e; {script}; exit 5")))
 
-    assert code == 5 and lab.sessions.task_of(target) in output, output
+    assert code == 5 and lab.sessions.resolve_task(target) in output, output
     assert lab.shell("busybox grep Cap /proc/1/status", target) in output
 
 
@@ -347,7 +347,7 @@ def test_a_hostile_client_plants_no_device_and_no_set_id_file(lab: SessionLab) -
     def upload(kind: bytes) -> None:
         info = tarfile.TarInfo("planted")
         info.type, info.mode = kind, 0o6755
-        path = path_to("tasks", lab.sessions.task_of(APP), "upload")
+        path = api_path("tasks", lab.sessions.resolve_task(APP), "upload")
         with lab.sessions._open(path, UploadRequest(path="/tmp")) as session:
             session.communicate([info.tobuf(), END_MARKER], len)
 
@@ -373,7 +373,7 @@ async def test_a_container_that_ends_on_cue_gets_no_file_through_a_read_only_mou
     container = run(
         *host.podman(), "run", "-d", "--network=none", "-v", f"{tmp_path}:/data:ro", image.NAME, "web"
     ).strip()
-    engine = Engine(f"unix://{host.socket}", 1)
+    engine = PodmanEngine(f"unix://{host.socket}", 1)
     frames = [FrameType.INPUT.frame(tarfile.TarInfo("planted").tobuf() + END_MARKER), FrameType.EOF.frame()]
 
     class Accomplice:
@@ -384,9 +384,9 @@ async def test_a_container_that_ends_on_cue_gets_no_file_through_a_read_only_mou
             return frames.pop(0)
 
     with suppress(ContainerRuntimeError):
-        await copying.upload(engine, container, UploadRequest(path="/data"), Accomplice())
+        await copying.upload_to_container(engine, container, UploadRequest(path="/data"), Accomplice())
     with pytest.raises(SessionFailed, match="nothing was copied"):
-        await copying.upload(engine, container, UploadRequest(path="/data"), Accomplice())
+        await copying.upload_to_container(engine, container, UploadRequest(path="/data"), Accomplice())
     await engine.close()
 
     assert run("ls", "-A", str(tmp_path)) == ""
@@ -425,7 +425,7 @@ def test_a_forwarded_port_reaches_the_tasks_loopback_and_no_port_of_the_host(lab
 
 
 def test_port_forward_outlasts_a_rollout_and_other_sessions_end_with_their_task(lab: SessionLab) -> None:
-    before = lab.sessions.task_of(APP)
+    before = lab.sessions.resolve_task(APP)
     with (
         at_a_terminal([SWARMLET, "task", "port-forward", APP, ":8080"], lab.env) as terminal,
         lab.sessions.debug(APP, tools("sleep 900")) as debugging,

@@ -14,7 +14,7 @@ import pytest
 from lab.cluster import Agent, ApiFailure, Cluster, cluster, eventually
 from lab.release import PRESENT, Release, at_next_level
 from lab.workspace import run
-from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from tests.system.one_service import host_of
 
 pytestmark = [pytest.mark.full, pytest.mark.alone]
@@ -153,7 +153,7 @@ def test_a_rolling_upgrade_stops_no_container_and_loses_neither_request_nor_writ
             run_release(three, first, upgraded)
             assert "nothing changed" in first.cli("deploy", "web", "-f", str(web)).stdout
             run_release(three, leader, upgraded)
-            assert feature_levels(three) == {LEVEL}
+            assert feature_levels(three) == {SUPPORTED_LEVEL}
             refused = first.cli("deploy", "new", "-f", str(new), check=False)
             assert refused.returncode == 1, refused.stdout
             assert f"a greeting can't be used before all nodes are upgraded ({last.name})" in refused.stderr
@@ -161,7 +161,7 @@ def test_a_rolling_upgrade_stops_no_container_and_loses_neither_request_nor_writ
             run_release(three, first, PRESENT)  # a node may go back until the level has risen
             run_release(three, first, upgraded)
             run_release(three, last, upgraded)
-            eventually("the level rises", lambda: feature_levels(three) == {LEVEL + 1})
+            eventually("the level rises", lambda: feature_levels(three) == {SUPPORTED_LEVEL + 1})
             last.cli("deploy", "new", "-f", str(new))
             assert "nothing changed" in first.cli("deploy", "new", "-f", str(new)).stdout, "the field was stored"
 

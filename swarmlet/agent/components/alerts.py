@@ -7,23 +7,23 @@ from functools import partial
 import structlog
 from typing_extensions import override
 
-from swarmlet._util.waiting import next_multiple_of
+from swarmlet._util.waiting import sleep_until_next_interval
 from swarmlet.agent.component import Component, Loop
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.agent.components.network import NetworkComponent
 from swarmlet.agent.components.tasks import TasksComponent
-from swarmlet.agent.facts import tell_problems
+from swarmlet.agent.facts import publish_node_problems
 from swarmlet.model.alerts import RECEIVERS
-from swarmlet.model.observed import NodeReadings
+from swarmlet.model.observed import NodeAlertReadings
 from swarmlet.monitoring.alerts.core.readings import SAMPLE_EVERY_S
-from swarmlet.monitoring.alerts.dispatcher import VerdictOf
+from swarmlet.monitoring.alerts.dispatcher import VerdictProvider
+from swarmlet.monitoring.alerts.evaluator import AlertEvaluator
 from swarmlet.monitoring.alerts.gauges import NodeGauges
-from swarmlet.monitoring.alerts.receiver_file import ReceiverFile
-from swarmlet.monitoring.alerts.watch import AlertWatch
+from swarmlet.monitoring.alerts.receiver_cache import AlertReceiverCache
 from swarmlet.node.config import Config
 from swarmlet.workloads.leader.leadership import INTERRUPTED
 
-RULES_EVERY_S = 1.0
+EVALUATION_INTERVAL_S = 1.0
 log = structlog.get_logger()
 
 
@@ -36,17 +36,17 @@ class AlertsComponent(Component):
         cluster: ClusterComponent,
         tasks: TasksComponent,
         network: NetworkComponent,
-        verdict: VerdictOf,
+        verdict: VerdictProvider,
     ) -> None:
         consensus, membership, clocks = cluster.consensus, cluster.membership, cluster.clocks
-        self._file = ReceiverFile(cluster.data.path, consensus)
+        self._file = AlertReceiverCache(cluster.data.path, consensus)
         disks, grace_s = (cluster.data.path, *config.alerts.disks), config.scheduling.agent_grace
         self._gauges = NodeGauges(consensus, clocks, tasks.runtime, disks, config.alerts.disk_hours * 3600)
-        self._watch = AlertWatch(
+        self._watch = AlertEvaluator(
             consensus, self._file.state, membership, clocks, cluster.vault, verdict, config.cluster, grace_s
         )
         self._publish_problems = partial(
-            tell_problems, tasks.loop, network.traffic, consensus, membership, self._readings
+            publish_node_problems, tasks.loop, network.traffic, consensus, membership, self._readings
         )
         self._failures: dict[str, str] = {}
 
@@ -56,28 +56,28 @@ class AlertsComponent(Component):
 
     async def _run(self) -> None:
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._repeat("measuring", SAMPLE_EVERY_S, self._gauges.look))
+            group.create_task(self._repeat("measuring", SAMPLE_EVERY_S, self._gauges.sample))
             group.create_task(self._repeat("saving receivers", SAMPLE_EVERY_S, self._file.save, also_off=True))
-            await self._repeat("evaluating", RULES_EVERY_S, lambda: self._watch.look(group))
+            await self._repeat("evaluating", EVALUATION_INTERVAL_S, lambda: self._watch.evaluate_rules(group))
 
-    def _readings(self) -> NodeReadings:
-        return self._gauges.readings if self._is_on else NodeReadings()
+    def _readings(self) -> NodeAlertReadings:
+        return self._gauges.readings if self._is_enabled else NodeAlertReadings()
 
     @override
     def problems(self) -> list[str]:
-        return [*self._failures.values(), *self._gauges.problems, *self._watch.problems()] if self._is_on else []
+        return [*self._failures.values(), *self._gauges.problems, *self._watch.problems()] if self._is_enabled else []
 
     @property
-    def _is_on(self) -> bool:
+    def _is_enabled(self) -> bool:
         return bool(self._file.state().tables[RECEIVERS].objects)
 
     async def _repeat(
         self, activity: str, interval_s: float, step: Callable[[], Awaitable[None]], *, also_off: bool = False
     ) -> None:
         while True:
-            await next_multiple_of(interval_s)
+            await sleep_until_next_interval(interval_s)
             try:
-                if also_off or self._is_on:
+                if also_off or self._is_enabled:
                     await step()
                 self._failures.pop(activity, None)
             except INTERRUPTED as error:

@@ -4,15 +4,15 @@ from contextlib import AsyncExitStack
 
 from typing_extensions import override
 
-from swarmlet._util.counting import Counters
+from swarmlet._util.counters import Counters
 from swarmlet.agent.component import Component
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.access.forwarding import NETWORK
 from swarmlet.api.access.tls import ApiTls
-from swarmlet.api.peer import Peer
-from swarmlet.api.server import make_app, serve
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.server import create_api_app, serve_api
 from swarmlet.cluster.identity.api_certificates import ApiCertificates
-from swarmlet.model.spec import WILDCARDS
+from swarmlet.model.spec import WILDCARD_ADDRESSES
 from swarmlet.node.config import Config
 
 LOCAL_NAMES = ("localhost", "127.0.0.1", "::1")
@@ -22,19 +22,19 @@ class ApiComponent(Component):
     """Serves the HTTP API on TCP and on the Unix socket."""
 
     def __init__(
-        self, config: Config, cluster: ClusterComponent, peer: Peer, token: str | None, counters: Counters
+        self, config: Config, cluster: ClusterComponent, peer: AgentContext, token: str | None, counters: Counters
     ) -> None:
         self._config, self._cluster = config, cluster
         issuer = ApiCertificates(
             cluster.consensus, cluster.network, cluster.trust, cluster.vault, self._own_names, cluster.address_of
         )
         self._tls = ApiTls(config.api, lambda: cluster.state, issuer)
-        self._app = make_app(peer, token, counters, self._tls, config.api.requests_per_s)
+        self._app = create_api_app(peer, token, counters, self._tls, config.api.requests_per_s)
         self._app[NETWORK] = cluster.network
 
     @override
     async def start(self, resources: AsyncExitStack) -> None:
-        server = serve(self._app, self._config.api.listen, self._config.api.unix, self._cluster.budget.api)
+        server = serve_api(self._app, self._config.api.listen, self._config.api.unix, self._cluster.budget.api)
         self._accept_requests = await resources.enter_async_context(server)
 
     @override
@@ -49,4 +49,4 @@ class ApiComponent(Component):
         config = self._config
         addresses = (config.api.listen, config.address, self._cluster.address_of(self._cluster.node_id))
         names = {config.name, *config.api.names, *LOCAL_NAMES, *(address.host for address in addresses if address)}
-        return sorted(names - WILDCARDS)
+        return sorted(names - WILDCARD_ADDRESSES)

@@ -4,7 +4,7 @@ from typing_extensions import override
 
 from swarmlet.agent.component import Component, Loop
 from swarmlet.agent.components.cluster import ClusterComponent
-from swarmlet.cluster.audit.gathering import AuditCalls
+from swarmlet.cluster.audit.gathering import AuditAggregator
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.audit.sink import AuditSink
 from swarmlet.node.config import Config
@@ -15,7 +15,7 @@ class AuditComponent(Component):
 
     def __init__(self, config: Config, cluster: ClusterComponent) -> None:
         self.log = AuditLog(cluster.data.path, config.name, config.audit.size_max)
-        self.calls = AuditCalls(self.log, cluster.network)
+        self.calls = AuditAggregator(self.log, cluster.network)
         self._writers: list[AuditLog | AuditSink] = [self.log]
         if (url := config.audit.sink) is not None:
             self._writers.append(AuditSink(self.log, url, config.audit.sink_token_file, config.audit.sink_ca_file))

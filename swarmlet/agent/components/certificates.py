@@ -9,14 +9,14 @@ from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.agent.components.network import NetworkComponent
 from swarmlet.agent.components.secrets import SecretsComponent
 from swarmlet.agent.from_config import (
-    ordering_of,
+    acme_ordering_factory,
 )
-from swarmlet.network.certificates.core.problems import problems_of_certificates
-from swarmlet.network.certificates.host import HostCertificates
-from swarmlet.network.certificates.imports import CertificateFilesLoop, Imports
-from swarmlet.network.certificates.key_calls import CertificateKeyCalls
-from swarmlet.network.certificates.leader import CertificateKeeper
-from swarmlet.network.certificates.records import AgreedRecords
+from swarmlet.network.certificates.core.problems import list_certificate_problems
+from swarmlet.network.certificates.host import IngressCertificates
+from swarmlet.network.certificates.imports import CertificateFileWatcher, CertificateImporter
+from swarmlet.network.certificates.key_rpc import CertificateKeyRpc
+from swarmlet.network.certificates.leader import CertificateController
+from swarmlet.network.certificates.records import RaftCertificateStore
 from swarmlet.node.config import Config
 
 
@@ -28,13 +28,15 @@ class CertificatesComponent(Component):
     ) -> None:
         consensus, vault, now = cluster.consensus, cluster.vault, cluster.clocks.now
         self._cluster, self._traffic = cluster, network.traffic
-        self._keeper = CertificateKeeper(consensus, vault, config.cluster, ordering_of(config, vault, now), now)
-        self._key_calls = CertificateKeyCalls(secrets.voter_calls, cluster.membership, vault, config.ingress.nodes)
-        self._served = HostCertificates(vault, (config.name, cluster.local_member.address.host))
-        if config.takes_ingress:
+        self._keeper = CertificateController(
+            consensus, vault, config.cluster, acme_ordering_factory(config, vault, now), now
+        )
+        self._key_calls = CertificateKeyRpc(secrets.voter_calls, cluster.membership, vault, config.ingress.nodes)
+        self._served = IngressCertificates(vault, (config.name, cluster.local_member.address.host))
+        if config.serves_ingress:
             network.traffic.certificates = self._served
-        self.imports = Imports(AgreedRecords(consensus), vault)
-        self._files = CertificateFilesLoop(
+        self.imports = CertificateImporter(RaftCertificateStore(consensus), vault)
+        self._files = CertificateFileWatcher(
             [(pair.cert, pair.key) for pair in config.ingress.certificates], self.imports
         )
 
@@ -43,11 +45,11 @@ class CertificatesComponent(Component):
         return [
             self._keeper.run(),
             self._files.run(),
-            self._served.keep_fetching(self._key_calls.fetch, self._traffic.request_reconcile),
+            self._served.run_fetch_loop(self._key_calls.fetch, self._traffic.request_reconcile),
         ]
 
     @override
     def problems(self) -> list[str]:
         state = self._cluster.state
         problems = self._keeper.problems() + self._files.problems() + self._served.problems(state)
-        return problems + problems_of_certificates(state, time.time())
+        return problems + list_certificate_problems(state, time.time())

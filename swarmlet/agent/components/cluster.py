@@ -9,10 +9,10 @@ from typing_extensions import override
 
 from swarmlet._util import interpreter
 from swarmlet._util.connection_budget import ConnectionBudget
-from swarmlet._util.counting import counters_of
-from swarmlet._util.waiting import listening, wait_at_most
+from swarmlet._util.counters import flatten_counters
+from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
 from swarmlet.agent.component import Component, CounterGroups, Loop
-from swarmlet.agent.facts import keep_address
+from swarmlet.agent.facts import watch_own_address
 from swarmlet.agent.from_config import (
     gossip_settings,
     raft_settings,
@@ -21,19 +21,19 @@ from swarmlet.agent.peers import KnownPeers
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
-from swarmlet.cluster.gossip.encryption.pair_seal import PairSealer
+from swarmlet.cluster.gossip.duplicate_nodes import DuplicateNodeGuard
+from swarmlet.cluster.gossip.encryption.pairwise_cipher import PairwiseCipher
 from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.cluster.gossip.memberlist import Memberlist
-from swarmlet.cluster.gossip.twins import Twins
 from swarmlet.cluster.identity.trust_store import TrustStore
 from swarmlet.cluster.pki.credentials import NodeCredentials
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
-from swarmlet.cluster.raft.state_guard import StateGuard
+from swarmlet.cluster.raft.state_guard import StateDivergenceGuard
 from swarmlet.cluster.raft.state_refresh import StateRefresh
 from swarmlet.cluster.raft.state_transfer import StateTransfer
-from swarmlet.cluster.raft.storage import DataDirectory, RaftStorage, finish_setting_aside
+from swarmlet.cluster.raft.storage import DataDirectory, RaftStorage, finish_log_archiving
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.ids import NodeId
@@ -51,26 +51,26 @@ class ClusterComponent(Component):
 
     def __init__(self, config: Config, data: DataDirectory) -> None:
         self.config, self.data, self.node_id = config, data, data.node_id
-        self.key = NodeKey.load_or_make(data.path)
+        self.key = NodeKey.load_or_create(data.path)
         self.vault = Vault(self.key)
         self.trust = TrustStore(data.path)
         self.credentials = NodeCredentials(self.key, self.trust.bundle)
         self.peers = KnownPeers(data, config.join)
         self.descriptor_limit = interpreter.raise_descriptor_limit()
-        self.budget = ConnectionBudget.of(self.descriptor_limit)
+        self.budget = ConnectionBudget.from_descriptor_limit(self.descriptor_limit)
         self.network = PeerNetwork(self.node_id, self.credentials, config.address, self.address_of, self.budget)
         self.local_member, self._datagrams, self.membership = _create_gossip(
             config, data, self.key, self.trust, self.network
         )
-        self._twins = Twins(
+        self._duplicate_detector = DuplicateNodeGuard(
             self.network,
             self.local_member.address,
             str(data.path),
-            lambda: self.membership.twin_address,
-            self.membership.twin_seen,
+            lambda: self.membership.duplicate_node_address,
+            self.membership.duplicate_node_seen,
             data.save_address,
         )
-        finish_setting_aside(data.raft_log)
+        finish_log_archiving(data.raft_log)
         self.storage = RaftStorage.open(data.raft_log)
         self.consensus = Consensus(
             self.node_id,
@@ -82,10 +82,10 @@ class ClusterComponent(Component):
             config.store.size_max,
         )
         self.consensus.replica.state.local_node_name = config.name
-        self.consensus.on_silent = self.membership.miss
+        self.consensus.on_follower_silent = self.membership.probe_now
         self.clocks = VoterClocks(self.consensus, self.network)
         transfer = StateTransfer(self.consensus, self.network)
-        self._state_guard = StateGuard(self.consensus, self.membership, transfer)
+        self._state_guard = StateDivergenceGuard(self.consensus, self.membership, transfer)
         self._state_refresh = StateRefresh(self.consensus, transfer)
 
     @property
@@ -103,7 +103,7 @@ class ClusterComponent(Component):
         await self.network.start()
         resources.push_async_callback(self.network.close)
         await resources.enter_async_context(self._datagrams)
-        await self._twins.check(self.data.last_address())
+        await self._duplicate_detector.check(self.data.last_address())
         await asyncio.to_thread(self.data.save_address, advertised_address(self.config))
 
     @override
@@ -111,13 +111,13 @@ class ClusterComponent(Component):
         return [
             self.consensus.run(),
             self._gossip(),
-            self.membership.follow_trust(self.trust.changed),
-            self._twins.run(),
+            self.membership.watch_trust_changes(self.trust.changed),
+            self._duplicate_detector.run(),
             self.trust.run(self.consensus.replica),
             self._state_guard.run(),
             self._state_refresh.run(),
             self._follow_feature_level(),
-            keep_address(self.config, self.membership, self.data),
+            watch_own_address(self.config, self.membership, self.data),
             self.peers.run(self.membership, self.consensus, self.network),
         ]
 
@@ -128,10 +128,10 @@ class ClusterComponent(Component):
     @override
     async def stop(self) -> None:
         if self.consensus.is_leader:
-            with listening(self.consensus.role_changed) as changed:
+            with subscribe_to_signals(self.consensus.role_changed) as changed:
                 self.consensus.transfer_leadership()
                 if self.consensus.is_leader:
-                    await wait_at_most(changed, HANDOVER_S)
+                    await wait_for_event(changed, HANDOVER_S)
         self.membership.leave()
 
     @override
@@ -139,12 +139,12 @@ class ClusterComponent(Component):
         consensus = self.consensus
         problems = self._state_guard.problems() + self.budget.problems(asyncio.get_running_loop().time())
         problems += consensus.problems() + consensus.replica.problems()
-        problems += feature_level.problems(self.state, self.membership.observed())
-        if (quota_problem := consensus.quota.problem(consensus.store)) is not None:
+        problems += feature_level.version_skew_warnings(self.state, self.membership.observed())
+        if (quota_problem := consensus.quota.nearly_full_warning(consensus.store)) is not None:
             problems.append(quota_problem)
         if (foreign_peer := self.network.foreign_peer()) is not None:
             problems.append(str(foreign_peer))
-        if not consensus.formed:
+        if not consensus.is_cluster_formed:
             problems.append("this node does not belong to a cluster yet: no peer has added it")
         elif consensus.leader_id is None:
             problems.append("no leader: nothing can be changed until a majority of voters is back")
@@ -153,9 +153,9 @@ class ClusterComponent(Component):
     @override
     def counters(self) -> CounterGroups:
         return {
-            "datagrams": counters_of(self._datagrams.counters),
-            "peers": counters_of(self.network.counters),
-            "gossip": counters_of(self.membership.counters),
+            "datagrams": flatten_counters(self._datagrams.counters),
+            "peers": flatten_counters(self.network.counters),
+            "gossip": flatten_counters(self.membership.counters),
             "records": {"undecodable": self.membership.undecodable, "unpublishable": self.membership.unpublishable},
             "storage": self.consensus.counters,
             "state": self._state_guard.counters,
@@ -166,10 +166,10 @@ class ClusterComponent(Component):
         await self.membership.run()
 
     async def _follow_feature_level(self) -> None:
-        with listening(self.consensus.replica.changed) as changed:
+        with subscribe_to_signals(self.consensus.replica.changed) as changed:
             while True:
                 changed.clear()
-                self.membership.reached(self.state.level)
+                self.membership.set_feature_level(self.state.level)
                 await changed.wait()
 
 
@@ -178,7 +178,7 @@ def _create_gossip(
 ) -> tuple[Member, DatagramEndpoint, Memberlist]:
     now = asyncio.get_running_loop().time()
     signers = GossipSigners(data.node_id, key, trust, time.time)
-    datagrams = DatagramEndpoint(config.address, PairSealer(signers, now))
+    datagrams = DatagramEndpoint(config.address, PairwiseCipher(signers, now))
     # Peers reject any name other than the one in this node's identity.
     name = signers.name_of(data.node_id) or config.name
     local = Member(data.node_id, name, advertised_address(config), data.next_generation())

@@ -6,19 +6,19 @@ import time
 import structlog
 from typing_extensions import override
 
-from swarmlet._util.waiting import wait_at_most
+from swarmlet._util.waiting import wait_for_event
 from swarmlet.agent.component import Component, Loop
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.cluster.audit.log import AuditLog
-from swarmlet.cluster.identity.authority_keeper import RENEW, AuthorityKeeper
+from swarmlet.cluster.identity.bootstrap import FIRST_TOKEN, JOIN_TOKEN_FILE, AlreadyMember, bootstrap_cluster
+from swarmlet.cluster.identity.ca_controller import RENEW, CaController
 from swarmlet.cluster.identity.catch_up import TrustCatchUp
-from swarmlet.cluster.identity.founding import FIRST_TOKEN, JOIN_TOKEN_FILE, AlreadyMember, found_cluster
 from swarmlet.cluster.identity.join_client import JoinUnanswered
 from swarmlet.cluster.identity.join_server import JoinServer
-from swarmlet.cluster.identity.renewal import NodeRenewal
-from swarmlet.cluster.pki.join_tokens import TokenText
-from swarmlet.cluster.pki.lifecycle import alarms
-from swarmlet.cluster.pki.trust_file import load_trust
+from swarmlet.cluster.identity.renewal import CertificateRenewer
+from swarmlet.cluster.pki.join_tokens import ParsedJoinToken
+from swarmlet.cluster.pki.lifecycle import peer_certificate_warnings
+from swarmlet.cluster.pki.trust_file import load_trust_bundle
 from swarmlet.machines.install.joining import join_cluster
 from swarmlet.node.config import Config
 
@@ -33,8 +33,8 @@ class IdentityComponent(Component):
     def __init__(self, config: Config, cluster: ClusterComponent, audit: AuditLog) -> None:
         self._cluster = cluster
         key, trust, consensus, network = cluster.key, cluster.trust, cluster.consensus, cluster.network
-        self.authority = AuthorityKeeper(consensus, cluster.vault, trust, cluster.clocks)
-        self._renewal = NodeRenewal(config.cluster, key, trust, consensus, network, cluster.peers.all)
+        self.authority = CaController(consensus, cluster.vault, trust, cluster.clocks)
+        self._renewal = CertificateRenewer(config.cluster, key, trust, consensus, network, cluster.peers.all)
         self._catch_up = TrustCatchUp(trust, consensus, network, lambda: cluster.storage.lineage)
         network.on_call(RENEW, self.authority.on_renewal)
         joins = JoinServer(config.cluster, key, trust, self.authority, audit, cluster.peers.address)
@@ -48,37 +48,37 @@ class IdentityComponent(Component):
     def problems(self) -> list[str]:
         cluster = self._cluster
         # With a bad certificate or clock of its own, this node's view of the others' certificates would mislead.
-        problems = self._renewal.problems() or alarms(
+        problems = self._renewal.problems() or peer_certificate_warnings(
             cluster.state, cluster.trust.current, cluster.node_id, time.time()
         )
         return problems + cluster.trust.problems() + self.authority.problems() + self._catch_up.problems()
 
 
-def found_first(config: Config) -> None:
+def bootstrap_if_needed(config: Config) -> None:
     """Create the cluster if `bootstrap` is set and the data directory is blank."""
     if not config.bootstrap:
         return
     token_file = config.data_dir / JOIN_TOKEN_FILE
     try:
-        found_cluster(config.data_dir, config.cluster, config.name, [FIRST_TOKEN], token_file)
+        bootstrap_cluster(config.data_dir, config.cluster, config.name, [FIRST_TOKEN], token_file)
     except AlreadyMember:
-        if not load_trust(config.data_dir).certificate:
+        if not load_trust_bundle(config.data_dir).certificate:
             remedy = "replace it with join and join_token, or empty the data directory to create a new cluster"
             raise config.error("bootstrap", f"is set on a member that has lost its certificate: {remedy}") from None
     else:
         log.info("cluster_founded", join_token_file=str(token_file))
 
 
-async def join_first(config: Config, stop: asyncio.Event) -> None:
+async def join_if_needed(config: Config, stop: asyncio.Event) -> None:
     """Join the cluster if `join_token` is set and the node has no certificate, retrying until a voter responds.
 
     Raises `JoinRefused`.
     """
     pause_s = JOIN_PAUSE_FIRST_S
-    while config.join_token and not stop.is_set() and not load_trust(config.data_dir).certificate:
+    while config.join_token and not stop.is_set() and not load_trust_bundle(config.data_dir).certificate:
         try:
-            await join_cluster(config, TokenText.parse(config.join_token), config.join)
+            await join_cluster(config, ParsedJoinToken.parse(config.join_token), config.join)
         except JoinUnanswered as error:
             log.info("waiting_to_join", problem=str(error))
-            await wait_at_most(stop, pause_s)
+            await wait_for_event(stop, pause_s)
             pause_s = min(JOIN_PAUSE_GROWTH * pause_s, JOIN_PAUSE_MAX_S)

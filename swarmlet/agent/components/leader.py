@@ -9,9 +9,9 @@ from swarmlet.node.config import Config
 from swarmlet.workloads.admission.policies.cel_extra import cel_problems
 from swarmlet.workloads.controllers.outcome import ControllerSettings
 from swarmlet.workloads.controllers.voters import VoterSettings
-from swarmlet.workloads.leader.death_quorum import DeathQuorum, HostProbes
-from swarmlet.workloads.leader.leadership import Leadership
-from swarmlet.workloads.leader.policy_rules import keep_rules_compiled
+from swarmlet.workloads.leader.failure_quorum import FailureQuorum, HostProbes
+from swarmlet.workloads.leader.leadership import LeaderLoop
+from swarmlet.workloads.leader.policy_rules import keep_cel_rules_compiled
 
 
 class LeaderComponent(Component):
@@ -20,12 +20,12 @@ class LeaderComponent(Component):
     def __init__(self, config: Config, cluster: ClusterComponent, tasks: TasksComponent) -> None:
         consensus, membership, ranges = cluster.consensus, cluster.membership, tasks.ranges
         self._consensus = consensus
-        self._deaths = DeathQuorum(consensus, membership, cluster.network)
+        self._failure_quorum = FailureQuorum(consensus, membership, cluster.network)
         self._hosts = HostProbes(membership, config.scheduling.agent_grace, lambda: consensus.votes)
-        self._leadership = Leadership(
+        self._leadership = LeaderLoop(
             consensus,
             membership,
-            self._deaths,
+            self._failure_quorum,
             self._hosts,
             cluster.clocks,
             VoterSettings(dead_after_s=config.autopilot.dead_after),
@@ -40,12 +40,19 @@ class LeaderComponent(Component):
 
     @override
     def loops(self) -> list[Loop]:
-        return [self._deaths.run(), self._hosts.run(), self._leadership.run(), keep_rules_compiled(self._consensus)]
+        return [
+            self._failure_quorum.run(),
+            self._hosts.run(),
+            self._leadership.run(),
+            keep_cel_rules_compiled(self._consensus),
+        ]
 
     @override
     def problems(self) -> list[str]:
-        return cel_problems(self._consensus.replica.state) + self._deaths.problems() + self._leadership.problems()
+        return (
+            cel_problems(self._consensus.replica.state) + self._failure_quorum.problems() + self._leadership.problems()
+        )
 
     @override
     def counters(self) -> CounterGroups:
-        return {"leader": self._leadership.counters, "deaths": {"opinions_malformed": self._deaths.malformed}}
+        return {"leader": self._leadership.counters, "deaths": {"opinions_malformed": self._failure_quorum.malformed}}

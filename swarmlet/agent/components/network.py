@@ -7,22 +7,22 @@ from functools import partial
 from typing_extensions import override
 
 import swarmlet
-from swarmlet._util.waiting import listening
+from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.agent.component import Component, CounterGroups, Loop
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.agent.components.tasks import TasksComponent
-from swarmlet.agent.peer_calls import TrafficCalls
-from swarmlet.agent.peer_rights import PeerRights
+from swarmlet.agent.peer_authorization import PeerAuthorizer
+from swarmlet.agent.peer_calls import ProxyStatsRpc
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.model.observed import USES_KEY, Address
-from swarmlet.network.floating_ips.binding import KernelBinding
-from swarmlet.network.floating_ips.calls import VipCalls, keep_voters_connected
-from swarmlet.network.floating_ips.keeper import VipKeeper, why_ineligible
-from swarmlet.network.links.offers import roster_of
-from swarmlet.network.protocol.messages import Setup, version_of
+from swarmlet.network.floating_ips.binding import KernelFloatingIpBinding
+from swarmlet.network.floating_ips.controller import FloatingIpController, floating_ip_ineligibility_reason
+from swarmlet.network.floating_ips.rpc import FloatingIpLeaseRpc, keep_voters_connected
+from swarmlet.network.links.roster import build_link_roster
+from swarmlet.network.protocol.messages import DataPlaneConfig, protocol_version
 from swarmlet.network.routing.canaries import CanaryReporter
 from swarmlet.network.routing.controller import DataPlaneController
-from swarmlet.network.routing.sleepers import WAKE, Sleepers
+from swarmlet.network.routing.scale_to_zero import WAKE_RPC, ServiceWaker
 from swarmlet.node.config import Config
 
 
@@ -35,8 +35,8 @@ class NetworkComponent(Component):
         relays = Address(config.address.host, config.address.port + 1)
         self.traffic = DataPlaneController(
             cluster.data.path,
-            Setup(
-                version_of(swarmlet.__version__),
+            DataPlaneConfig(
+                protocol_version(swarmlet.__version__),
                 cluster.node_id,
                 config.proxy.listen_address,
                 relays,
@@ -47,8 +47,8 @@ class NetworkComponent(Component):
                 tasks.ranges.tasks,
                 config.proxy.direct,
                 config.proxy.unencrypted_networks,
-                config.ingress.http_port if config.takes_ingress else 0,
-                config.ingress.https_port if config.takes_ingress else 0,
+                config.ingress.http_port if config.serves_ingress else 0,
+                config.ingress.https_port if config.serves_ingress else 0,
                 config.ingress.trusted_proxies,
                 config.ingress.access_log,
                 has_envoy=config.ingress.engine == "envoy",
@@ -58,34 +58,40 @@ class NetworkComponent(Component):
         )
         self.traffic.ingress_ports = config.ingress.ports
         if config.proxy.direct and tasks.ranges.tasks:
-            self.traffic.roster = partial(roster_of, tasks.ranges.tasks, cluster.key)
-        self._sleepers = Sleepers(consensus, partial(membership.publish, USES_KEY))
-        network.on_call(WAKE, self._sleepers.on_wake)
-        self.traffic.reports.on_rules_repaired = tasks.loop.check_network
-        self.traffic.reports.on_use = self._sleepers.used
+            self.traffic.roster = partial(build_link_roster, tasks.ranges.tasks, cluster.key)
+        self._scale_to_zero = ServiceWaker(consensus, partial(membership.publish, USES_KEY))
+        network.on_call(WAKE_RPC, self._scale_to_zero.handle_wake_request)
+        self.traffic.reports.on_rules_repaired = tasks.loop.request_firewall_check
+        self.traffic.reports.on_use = self._scale_to_zero.record_use
         self._canaries = CanaryReporter(
             self.traffic.poll_canaries, membership.publish_canary, lambda: len(membership.members())
         )
-        self.traffic.reports.on_canary_counts = self._canaries.add
-        vip_calls = VipCalls(consensus, network)
+        self.traffic.reports.on_canary_counts = self._canaries.add_counts
+        vip_calls = FloatingIpLeaseRpc(consensus, network)
         self._vips = [
-            VipKeeper(address, KernelBinding(address), vip_calls, self._why_no_vip, tasks.facts.take_vip)
-            for address in (config.ingress.vip if config.takes_ingress else ())
+            FloatingIpController(
+                address,
+                KernelFloatingIpBinding(address),
+                vip_calls,
+                self._floating_ip_blocker,
+                tasks.facts.update_floating_ip,
+            )
+            for address in (config.ingress.vip if config.serves_ingress else ())
         ]
-        self.calls = TrafficCalls(cluster.node_id, self.traffic, network)
-        self._rights = PeerRights(cluster.trust, network, consensus, self.traffic.send_gate, audit)
+        self.calls = ProxyStatsRpc(cluster.node_id, self.traffic, network)
+        self._authorizer = PeerAuthorizer(cluster.trust, network, consensus, self.traffic.send_peer_gate, audit)
         tasks.evidence.call_notes = self.traffic.reports.notes
         tasks.prerequisites.append(self._prepare_for_tasks)
 
     @override
     async def start(self, resources: AsyncExitStack) -> None:
-        resources.push_async_callback(self._sleepers.close)
+        resources.push_async_callback(self._scale_to_zero.close)
 
     @override
     def loops(self) -> list[Loop]:
         cluster, consensus, membership = self._cluster, self._cluster.consensus, self._cluster.membership
         return [
-            self._rights.run(),
+            self._authorizer.run(),
             self._follow_credentials(),
             *(vip.run() for vip in self._vips),
             *([keep_voters_connected(consensus, cluster.network)] if self._config.ingress.vip else ()),
@@ -117,14 +123,16 @@ class NetworkComponent(Component):
             await self.traffic.wait_for_firewall_rules()  # no container may start before its network policy is in place
 
     async def _follow_credentials(self) -> None:
-        with listening(self._cluster.trust.changed) as changed:
+        with subscribe_to_signals(self._cluster.trust.changed) as changed:
             while True:
                 changed.clear()
                 if self._cluster.credentials.renew(self._cluster.trust.bundle):
                     self.traffic.renew_certificates()
                 await changed.wait()
 
-    def _why_no_vip(self, address: str) -> str:
+    def _floating_ip_blocker(self, address: str) -> str:
         cluster = self._cluster
-        reason = why_ineligible(address, cluster.node_id, cluster.state, cluster.membership.observed())
-        return reason or self.traffic.why_no_ingress()
+        reason = floating_ip_ineligibility_reason(
+            address, cluster.node_id, cluster.state, cluster.membership.observed()
+        )
+        return reason or self.traffic.ingress_unavailable_reason()

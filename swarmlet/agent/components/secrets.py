@@ -7,9 +7,9 @@ from typing_extensions import override
 from swarmlet.agent.component import Component, Loop
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.cluster.audit.log import AuditLog
-from swarmlet.workloads.secrets.calls import KeyCalls, VoterCalls
-from swarmlet.workloads.secrets.keeper import SecretKeeper
-from swarmlet.workloads.secrets.templates import opened_fields
+from swarmlet.workloads.secrets.calls import TaskKeyProvider, VoterCalls
+from swarmlet.workloads.secrets.controller import SecretController
+from swarmlet.workloads.secrets.templates import decrypt_template_fields
 
 
 class SecretsComponent(Component):
@@ -17,9 +17,9 @@ class SecretsComponent(Component):
 
     def __init__(self, cluster: ClusterComponent, audit: AuditLog) -> None:
         self.voter_calls = VoterCalls(cluster.consensus, cluster.membership, cluster.network, cluster.vault, audit)
-        self.keys = KeyCalls(self.voter_calls, cluster.vault)
-        cluster.state.unseal = partial(opened_fields, cluster.vault)
-        self._keeper = SecretKeeper(cluster.consensus, cluster.vault)
+        self.keys = TaskKeyProvider(self.voter_calls, cluster.vault)
+        cluster.state.decrypt_template = partial(decrypt_template_fields, cluster.vault)
+        self._keeper = SecretController(cluster.consensus, cluster.vault)
 
     @override
     def loops(self) -> list[Loop]:

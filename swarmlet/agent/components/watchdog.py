@@ -7,14 +7,14 @@ from typing_extensions import override
 from swarmlet._util import interpreter
 from swarmlet.agent.component import Component, CounterGroups, Loop
 from swarmlet.agent.components.cluster import ClusterComponent
-from swarmlet.node.watchdog import Watchdog
+from swarmlet.node.watchdog import EventLoopWatchdog
 
 
 class WatchdogComponent(Component):
     """Counts event loop stalls, and returns freed memory to the operating system."""
 
     def __init__(self, cluster: ClusterComponent) -> None:
-        self._watchdog = Watchdog(is_urgent=lambda: cluster.consensus.votes)
+        self._watchdog = EventLoopWatchdog(is_urgent=lambda: cluster.consensus.votes)
 
     @override
     async def start(self, resources: AsyncExitStack) -> None:
@@ -22,7 +22,7 @@ class WatchdogComponent(Component):
 
     @override
     def loops(self) -> list[Loop]:
-        return [interpreter.give_memory_back()]
+        return [interpreter.trim_heap_periodically()]
 
     @override
     def counters(self) -> CounterGroups:

@@ -11,18 +11,18 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from swarmlet.api.access.callers import CALLER
-from swarmlet.api.requests import COMMITTED_AS, PEER, is_dry_run
-from swarmlet.api.rights import PRINCIPAL, Right, requirement_of
+from swarmlet.api.authorization import PRINCIPAL, Permission, get_permission_requirement
+from swarmlet.api.requests import COMMIT_REASON, PEER, is_dry_run
 from swarmlet.api.schema import PROBLEM_TYPE, REVISION_HEADER, Problem
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.audit.records import KV_TARGETS, AuditOutcome
 from swarmlet.model.access import Principal
-from swarmlet.model.token_forms import API_TOKEN_PREFIX, JOIN_TOKEN_PREFIX
+from swarmlet.model.token_formats import API_TOKEN_PREFIX, JOIN_TOKEN_PREFIX
 
-READING = ("GET", "HEAD")
-DENIALS = (401, 403, 429)
-IS_RECORDED = web.RequestKey("its handler has made the records", bool)
-BACKUP = "/v1/backup"
+READ_METHODS = ("GET", "HEAD")
+DENIAL_STATUSES = (401, 403, 429)
+ALREADY_AUDITED = web.RequestKey("its handler has made the records", bool)
+BACKUP_PATH = "/v1/backup"
 TOKEN_LIKE = re.compile(f"(?:{API_TOKEN_PREFIX}|{JOIN_TOKEN_PREFIX}|eyJ)[^/]{{16,}}")
 """Matches a token in a path, for redaction: users sometimes paste a token instead of its name."""
 
@@ -53,15 +53,17 @@ def _record_failure(
 ) -> None:
     """Audit a failed request. `may_change` means that it is a write that the caller is authorized to make."""
     status = response.status
-    if method in READING and status not in DENIALS:
+    if method in READ_METHODS and status not in DENIAL_STATUSES:
         return
     reason, is_certain = f"{status} {response.reason}", status < 500 or status == 507
     body = response.body if isinstance(response, web.Response) and response.content_type == PROBLEM_TYPE else None
-    if status not in DENIALS and isinstance(body, bytes):
+    if status not in DENIAL_STATUSES and isinstance(body, bytes):
         problem = Problem.model_validate_json(body)
         reason = ", ".join([reason, *sorted({refusal.rule for refusal in problem.refusals or ()})])
         is_certain = is_certain or bool(problem.nothing_done)
-    outcome: AuditOutcome = "denied" if status in DENIALS else "unknown" if may_change and not is_certain else "refused"
+    outcome: AuditOutcome = (
+        "denied" if status in DENIAL_STATUSES else "unknown" if may_change and not is_certain else "refused"
+    )
     record_request(audit, principal, source, method, path, outcome, reason=reason)
 
 
@@ -72,7 +74,7 @@ async def audit_middleware(request: web.Request, handler: Handler) -> web.Stream
     try:
         response = await handler(request)
     finally:
-        has_changed = IS_RECORDED not in request and _record(request, response)
+        has_changed = ALREADY_AUDITED not in request and _record(request, response)
     if has_changed and not request.path.startswith(KV_TARGETS):
         await request.app[PEER].audit.flush()
     return response
@@ -83,12 +85,12 @@ def _record(request: web.Request, response: web.StreamResponse | None) -> bool:
 
     `response` is None if the client disconnected, which does not undo the change.
     """
-    principal, requirement = request.get(PRINCIPAL), requirement_of(request.match_info.handler)
+    principal, requirement = request.get(PRINCIPAL), get_permission_requirement(request.match_info.handler)
     source = request[CALLER].source if CALLER in request else request.remote or ""
     fields = (request.app[PEER].audit, principal, source, request.method, request.path)
     right = requirement.right if requirement else None
-    has_right = principal is not None and right is not None and principal.may_anywhere(right)
-    may_change = has_right and request.method not in READING and not is_dry_run(request)
+    has_right = principal is not None and right is not None and principal.has_permission_in_any_scope(right)
+    may_change = has_right and request.method not in READ_METHODS and not is_dry_run(request)
     if response is not None and response.status >= 400:
         _record_failure(*fields, response, may_change)
         return False
@@ -96,7 +98,7 @@ def _record(request: web.Request, response: web.StreamResponse | None) -> bool:
     if response is None and principal is None and right is not None:
         record_request(*fields, "denied", reason="the client left before it was authenticated")
     elif may_change:
-        record_request(*fields, "unknown" if response is None else "done", revision, request.get(COMMITTED_AS, ""))
-    elif has_right and (right in (Right.READ_SECRETS, Right.EXEC) or request.path == BACKUP):
+        record_request(*fields, "unknown" if response is None else "done", revision, request.get(COMMIT_REASON, ""))
+    elif has_right and (right in (Permission.READ_SECRETS, Permission.EXEC) or request.path == BACKUP_PATH):
         record_request(*fields, "read", revision)
     return may_change

@@ -15,7 +15,7 @@ from aiohttp import web
 from msgspec import Struct
 
 from swarmlet.cluster.transport.listener import IPV4_MAPPED
-from swarmlet.cluster.transport.sockets import borrowed
+from swarmlet.cluster.transport.sockets import borrow_socket
 
 PEER_CREDENTIALS = struct.Struct("iII")
 """`struct ucred` of Linux: process, user, group."""
@@ -33,18 +33,18 @@ class ApiCaller(Struct, frozen=True):
     worker: str = ""
     descriptor: int = -1
     """The file descriptor of the TCP connection."""
-    is_exposed: bool = False
+    is_remote_plaintext: bool = False
     """True if the request crossed a network unencrypted."""
 
     @classmethod
-    def of(cls, transport: asyncio.BaseTransport) -> "ApiCaller":
+    def from_transport(cls, transport: asyncio.BaseTransport) -> "ApiCaller":
         """Identify the client of a connection."""
         if isinstance(forwarded := transport.get_extra_info("caller"), cls):
             return forwarded
         connected = transport.get_extra_info("socket")
         if connected.family == socket.AF_UNIX:
             # Avoid duplicating the descriptor: administrators need access even when descriptors are exhausted.
-            with borrowed(connected) as connection:
+            with borrow_socket(connected) as connection:
                 credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER_CREDENTIALS.size)
             return cls("unix", user=PEER_CREDENTIALS.unpack(credentials)[1])
         address, tls = transport.get_extra_info("peername"), transport.get_extra_info("ssl_object")
@@ -53,7 +53,7 @@ class ApiCaller(Struct, frozen=True):
             source,
             certificate=tls.getpeercert(binary_form=True) if tls else None,
             descriptor=connected.fileno(),
-            is_exposed=tls is None and not _is_local(f"[{source}]"),
+            is_remote_plaintext=tls is None and not _is_local(f"[{source}]"),
         )
 
 
@@ -67,7 +67,7 @@ def check_browser_headers(caller: ApiCaller, headers: Mapping[str, str]) -> None
         raise web.HTTPForbidden(text=f"the Host header says {host!r}; on this socket only 'localhost' answers")
     if origin is not None and (not host or origin.partition("://")[2] != host):
         raise web.HTTPForbidden(text=f"the API takes no requests from web pages of {origin!r}")
-    # A page's images and scripts are fetched without `Origin`.
+    # A page's images and scripts are fetched without `DatagramOrigin`.
     if headers.get("Sec-Fetch-Site") in ("cross-site", "same-site"):
         raise web.HTTPForbidden(text="the API takes no requests from web pages of another site")
 

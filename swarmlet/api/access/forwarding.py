@@ -19,14 +19,14 @@ from aiohttp.typedefs import Handler
 from msgspec import Meta, Struct
 
 from swarmlet._util.channel import Channel
-from swarmlet.api.access.auditing import IS_RECORDED
+from swarmlet.api.access.auditing import ALREADY_AUDITED
 from swarmlet.api.access.callers import CALLER, ApiCaller
-from swarmlet.api.peer import Peer
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.authorization import catch_up_with_leader, get_permission_requirement
 from swarmlet.api.problems import problem_response
-from swarmlet.api.requests import PEER, streamed
-from swarmlet.api.rights import catch_up, requirement_of
+from swarmlet.api.requests import PEER, stream_response
 from swarmlet.api.schema import Problem
-from swarmlet.api.sessions.upgrade import upgraded, wants_session
+from swarmlet.api.sessions.upgrade import is_session_upgrade, run_upgraded_session
 from swarmlet.cluster.transport import CallFailed, PeerNetwork, RemoteError
 from swarmlet.cluster.transport.errors import NoConnection
 from swarmlet.errors import SwarmletError
@@ -34,11 +34,11 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
 
 API_REQUEST, API_SESSION = "api.request", "api.session"
-READS = ("GET", "HEAD")
-PASSED_HEADERS = ("Authorization", "Content-Type", "If-Match", "If-None-Match", "Last-Event-ID", "Swarmlet-Request")
-CHANGE_WITHIN_S = 60.0
+READ_METHODS = ("GET", "HEAD")
+FORWARDED_HEADERS = ("Authorization", "Content-Type", "If-Match", "If-None-Match", "Last-Event-ID", "Swarmlet-Request")
+WRITE_TIMEOUT_S = 60.0
 """The timeout for writes. Reads have none, since a log stream may be idle for long."""
-OPEN_MAX = 256
+CONCURRENT_REQUESTS_MAX = 256
 """The limit on concurrent requests from one worker to one voter."""
 NETWORK = web.AppKey("network", PeerNetwork)
 
@@ -55,12 +55,12 @@ class ForwardedRequest(Struct, frozen=True):
 
     def as_http(self) -> bytes:
         """Serialize the request as HTTP/1.1."""
-        fields = "".join(f"{name}: {self.headers[name]}\r\n" for name in PASSED_HEADERS if name in self.headers)
+        fields = "".join(f"{name}: {self.headers[name]}\r\n" for name in FORWARDED_HEADERS if name in self.headers)
         framing = f"Host: localhost\r\nConnection: close\r\nContent-Length: {len(self.body)}\r\n"
         return f"{self.method} {self.target} HTTP/1.1\r\n{fields}{framing}\r\n".encode() + self.body
 
 
-class NotForwarded(SwarmletError):
+class ForwardRejected(SwarmletError):
     """The voter rejected a request forwarded by a worker."""
 
 
@@ -68,11 +68,11 @@ class NotForwarded(SwarmletError):
 async def forwarding_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     """On a worker, forward writes and voter-only reads to a voter."""
     peer = request.app[PEER]
-    if not peer.is_worker() or not _is_for_a_voter(request):
+    if not peer.is_worker() or not _requires_voter(request):
         return await handler(request)
     if "Authorization" not in request.headers:
-        raise web.HTTPMisdirectedRequest(text=ask_a_voter(peer))
-    headers = {name: request.headers[name] for name in PASSED_HEADERS if name in request.headers}
+        raise web.HTTPMisdirectedRequest(text=format_voter_hint(peer))
+    headers = {name: request.headers[name] for name in FORWARDED_HEADERS if name in request.headers}
     if not all(text.isascii() and text.isprintable() for text in (request.raw_path, *headers.values())):
         raise web.HTTPBadRequest(text="write the path and the headers in printable ASCII")
     forwarded = ForwardedRequest(
@@ -81,33 +81,33 @@ async def forwarding_middleware(request: web.Request, handler: Handler) -> web.S
     reason = "none is known"
     for voter in _voters(peer):
         try:
-            if wants_session(request):
+            if is_session_upgrade(request):
                 return await _relay_session(request, voter, forwarded)
             async with aclosing(
                 request.app[NETWORK].stream(voter, API_REQUEST, msgspec.msgpack.encode(forwarded))
             ) as parts:
                 return await _relay(request, parts)
         except (CallFailed, TimeoutError) as error:
-            reason = str(error) or f"no answer within {CHANGE_WITHIN_S:g} s"
+            reason = str(error) or f"no answer within {WRITE_TIMEOUT_S:g} s"
             if not isinstance(error, NoConnection):
                 break
     raise web.HTTPServiceUnavailable(text=f"{peer.name} is a worker, and no voter has answered this request: {reason}")
 
 
-def ask_a_voter(peer: Peer) -> str:
+def format_voter_hint(peer: AgentContext) -> str:
     """Return the error message that directs a worker's client to the voters."""
-    names = ", ".join(sorted(map(peer.moment().node_name, _voters(peer)))) or "none is known"
+    names = ", ".join(sorted(map(peer.take_snapshot().node_name, _voters(peer)))) or "none is known"
     return f"{peer.name} is a worker: ask a voter ({names}), or give a token (SWARMLET_TOKEN), which it can pass on"
 
 
-class ForwardedCalls:
+class ForwardedRequestHandler:
     """The voter's handler for forwarded requests. It yields the status and headers, then body chunks."""
 
-    def __init__(self, peer: Peer, server: Callable[[], asyncio.Protocol]) -> None:
+    def __init__(self, peer: AgentContext, server: Callable[[], asyncio.Protocol]) -> None:
         self._peer, self._server = peer, server
         self._open = Counter[NodeId]()
 
-    async def session(self, worker: NodeId, message: bytes, channel: Channel) -> None:
+    async def serve_session(self, worker: NodeId, message: bytes, channel: Channel) -> None:
         """Serve a forwarded interactive session on `channel`.
 
         Raises `RemoteError`, with the HTTP status as its code, if the route rejects the session.
@@ -119,24 +119,24 @@ class ForwardedCalls:
                 try:
                     raise RemoteError(str(status), Problem.model_validate_json(body).detail)
                 except ValueError:
-                    raise NotForwarded("the request is malformed") from None
+                    raise ForwardRejected("the request is malformed") from None
 
     async def __call__(
         self, worker: NodeId, message: bytes, channel: Channel | None = None
     ) -> AsyncGenerator[bytes, None]:
-        """Serve one forwarded request, yielding its response in parts. Raises `NotForwarded`."""
+        """Serve one forwarded request, yielding its response in parts. Raises `ForwardRejected`."""
         # Imported lazily: a cluster without workers never needs the parser.
         from swarmlet.api.access.memory_connection import MemoryConnection
 
         if self._peer.is_worker():
-            raise NotForwarded(f"{self._peer.name} is a worker itself")
-        if self._open[worker] >= OPEN_MAX:
-            raise NotForwarded(f"{OPEN_MAX} requests of this worker are open already")
+            raise ForwardRejected(f"{self._peer.name} is a worker itself")
+        if self._open[worker] >= CONCURRENT_REQUESTS_MAX:
+            raise ForwardRejected(f"{CONCURRENT_REQUESTS_MAX} requests of this worker are open already")
         try:
             forwarded = msgspec.msgpack.decode(message, type=ForwardedRequest)
         except (msgspec.DecodeError, UnicodeError) as error:
-            raise NotForwarded("the request is malformed") from error
-        caller = ApiCaller(f"{forwarded.source} via {self._peer.moment().node_name(worker)}", worker=worker)
+            raise ForwardRejected("the request is malformed") from error
+        caller = ApiCaller(f"{forwarded.source} via {self._peer.take_snapshot().node_name(worker)}", worker=worker)
         connection = MemoryConnection(self._server(), caller, channel)
         self._open[worker] += 1
         try:
@@ -147,16 +147,18 @@ class ForwardedCalls:
             self._open -= Counter([worker])
 
 
-def _is_for_a_voter(request: web.Request) -> bool:
-    needed = requirement_of(request.match_info.handler)
+def _requires_voter(request: web.Request) -> bool:
+    needed = get_permission_requirement(request.match_info.handler)
     if needed is None or needed.right is None:
         return False
-    return request.method not in READS or (needed.by_voter(request) if callable(needed.by_voter) else needed.by_voter)
+    return request.method not in READ_METHODS or (
+        needed.by_voter(request) if callable(needed.by_voter) else needed.by_voter
+    )
 
 
-def _voters(peer: Peer) -> list[NodeId]:
+def _voters(peer: AgentContext) -> list[NodeId]:
     """Return the other voters: live nodes first, and among them the leader."""
-    snapshot = peer.moment()
+    snapshot = peer.take_snapshot()
     others = snapshot.voters - {peer.node_id}
     return sorted(
         others, key=lambda voter: (snapshot.observed.liveness(voter) is not Liveness.ALIVE, voter != snapshot.leader)
@@ -167,11 +169,11 @@ async def _relay_session(request: web.Request, voter: NodeId, forwarded: Forward
     message = msgspec.msgpack.encode(forwarded)
 
     async def converse(client: Channel) -> None:
-        request[IS_RECORDED] = True  # audited by the voter, which knows the outcome
+        request[ALREADY_AUDITED] = True  # audited by the voter, which knows the outcome
         await request.app[NETWORK].duplex(voter, API_SESSION, message, client)
 
     try:
-        return await upgraded(request, converse)
+        return await run_upgraded_session(request, converse)
     except RemoteError as error:
         if not error.code.isdecimal():
             raise
@@ -180,15 +182,15 @@ async def _relay_session(request: web.Request, voter: NodeId, forwarded: Forward
 
 
 async def _relay(request: web.Request, parts: AsyncGenerator[bytes, None]) -> web.StreamResponse:
-    is_read = request.method in READS
-    async with asyncio.timeout(None if is_read else CHANGE_WITHIN_S):
+    is_read = request.method in READ_METHODS
+    async with asyncio.timeout(None if is_read else WRITE_TIMEOUT_S):
         status, headers = msgspec.msgpack.decode(await anext(parts), type=tuple[int, dict[str, str]])
         if not is_read or status != web.HTTPOk.status_code:
             whole = web.Response(status=status, headers=headers, body=b"".join([part async for part in parts]))
             if status == web.HTTPOk.status_code:
-                await catch_up(request.app[PEER])  # read-your-writes on this node
+                await catch_up_with_leader(request.app[PEER])  # read-your-writes on this node
             return whole
-    async with streamed(request, headers) as response:
+    async with stream_response(request, headers) as response:
         async for part in parts:
             await response.write(part)
     return response

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from swarmlet.api.access.gate import Unauthenticated
-from swarmlet.api.peer import Peer
+from swarmlet.api.access.authentication import Unauthenticated
+from swarmlet.api.agent_context import AgentContext
 from swarmlet.errors import SwarmletError
 from swarmlet.model.access import Principal
 from swarmlet.model.oidc import OIDC, PROVIDER, OidcClient, OidcProvider
@@ -19,15 +19,15 @@ if TYPE_CHECKING:
     from swarmlet.api.oidc.keys import SigningKeyCache
 
 
-def provider_of(state: ClusterState) -> Versioned[OidcProvider] | None:
+def get_oidc_provider(state: ClusterState) -> Versioned[OidcProvider] | None:
     """Return the cluster's OIDC provider, if one is configured."""
     return state.tables[OIDC].objects.get(PROVIDER)
 
 
-class IdTokenBearer:
+class IdTokenAuthenticator:
     """Authenticates bearer tokens that are ID tokens from the cluster's OIDC provider."""
 
-    def __init__(self, peer: Peer) -> None:
+    def __init__(self, peer: AgentContext) -> None:
         self._peer = peer
         self._keys: SigningKeyCache | None = None
         self._changing = asyncio.Lock()
@@ -36,9 +36,9 @@ class IdTokenBearer:
         """Return an ID token's principal, or None if it is no JWT or OIDC is off. Raises `Unauthenticated`."""
         if token.count(".") != 2:
             return None
-        await self._peer.consensus.recall()  # after a restart, the log's tail may remove a mapping
+        await self._peer.consensus.catch_up_after_restart()  # after a restart, the log's tail may remove a mapping
         state = self._peer.consensus.replica.state
-        if (stored := provider_of(state)) is None or stored.key in state.unreadable:
+        if (stored := get_oidc_provider(state)) is None or stored.key in state.unreadable:
             return None
         keys = await self._keys_of(stored.value.client)
         try:

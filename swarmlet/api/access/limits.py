@@ -19,7 +19,7 @@ BURST_S = 10.0
 CLIENTS_MAX = 4_096
 
 
-class RequestRates:
+class RateLimiter:
     """A token bucket per client, stored as the time at which it is full again (GCRA)."""
 
     def __init__(self, requests_per_s: float) -> None:
@@ -27,33 +27,33 @@ class RequestRates:
         self._interval_s = 1 / requests_per_s if requests_per_s else 0.0
         self._full_at: dict[str, float] = {}
 
-    def has_room(self, client: str, now: float) -> bool:
+    def is_within_limit(self, client: str, now: float) -> bool:
         """Return True if the client is within its rate limit."""
         return self._full_at.get(client, now) - now < BURST_S
 
     def take(self, client: str, now: float) -> bool:
         """Consume a token, or return False if the client has none left."""
-        if not self.has_room(client, now):
+        if not self.is_within_limit(client, now):
             return False
         self._full_at[client] = max(self._full_at.pop(client, now), now) + self._interval_s
         if len(self._full_at) > CLIENTS_MAX:
             del self._full_at[next(iter(self._full_at))]
         return True
 
-    def give_back(self, client: str) -> None:
+    def refund(self, client: str) -> None:
         """Return a consumed token to the client's bucket."""
         if client in self._full_at:
             self._full_at[client] -= self._interval_s
 
 
-class ConnectionOwners:
+class ConnectionLimiter:
     """The owner of each connection to one port, by file descriptor. Closed connections are pruned lazily."""
 
     def __init__(self) -> None:
         self.limit = 0
-        self._strangers: dict[int, tuple[socket.socket, str]] = {}
+        self._unauthenticated: dict[int, tuple[socket.socket, str]] = {}
         """Unauthenticated connections with their addresses, oldest first."""
-        self._known: dict[int, tuple[socket.socket, str]] = {}
+        self._authenticated: dict[int, tuple[socket.socket, str]] = {}
         """Authenticated connections with their principals' names."""
 
     def admit(self, accepted: socket.socket, address: str) -> bool:
@@ -64,43 +64,44 @@ class ConnectionOwners:
         if self._is_full():
             self._drop_closed()
         if self._is_full():
-            if not self._strangers:
+            if not self._unauthenticated:
                 return False
-            [(busiest, _)] = Counter(source for _, source in self._strangers.values()).most_common(1)
-            self.end_if_stranger(
-                next(connection for connection, source in self._strangers.values() if source == busiest)
+            [(busiest, _)] = Counter(source for _, source in self._unauthenticated.values()).most_common(1)
+            self.close_if_unauthenticated(
+                next(connection for connection, source in self._unauthenticated.values() if source == busiest)
             )
-        self._known.pop(accepted.fileno(), None)
-        self._strangers.pop(accepted.fileno(), None)
-        self._strangers[accepted.fileno()] = accepted, address
+        self._authenticated.pop(accepted.fileno(), None)
+        self._unauthenticated.pop(accepted.fileno(), None)
+        self._unauthenticated[accepted.fileno()] = accepted, address
         return True
 
-    def is_stranger(self, descriptor: int) -> bool:
+    def is_unauthenticated(self, descriptor: int) -> bool:
         """Return True if the connection has not authenticated yet."""
-        return descriptor in self._strangers
+        return descriptor in self._unauthenticated
 
-    def claim(self, descriptor: int, name: str, *, is_limited: bool) -> None:
+    def assign_principal(self, descriptor: int, name: str, *, is_limited: bool) -> None:
         """Assign a connection to a principal. Raises `HTTPTooManyRequests` if it already holds half of the limit."""
-        if descriptor not in self._strangers:
+        if descriptor not in self._unauthenticated:
             return
         share = max(self.limit // 2, 1)
         if (
             is_limited
-            and sum(owner == name and connection.fileno() >= 0 for connection, owner in self._known.values()) >= share
+            and sum(owner == name and connection.fileno() >= 0 for connection, owner in self._authenticated.values())
+            >= share
         ):
             raise web.HTTPTooManyRequests(text=f"{name} has {share} connections to this peer already: close some")
-        self._known[descriptor] = self._strangers.pop(descriptor)[0], name
+        self._authenticated[descriptor] = self._unauthenticated.pop(descriptor)[0], name
 
-    def end_if_stranger(self, accepted: socket.socket) -> None:
+    def close_if_unauthenticated(self, accepted: socket.socket) -> None:
         """Shut down a connection unless it has authenticated. Its reader then sees EOF and closes it."""
-        if self._strangers.pop(accepted.fileno(), None) is not None:
+        if self._unauthenticated.pop(accepted.fileno(), None) is not None:
             with suppress(OSError):  # already disconnected
                 accepted.shutdown(socket.SHUT_RDWR)
 
     def _is_full(self) -> bool:
-        return len(self._strangers) + len(self._known) >= self.limit
+        return len(self._unauthenticated) + len(self._authenticated) >= self.limit
 
     def _drop_closed(self) -> None:
-        for table in (self._strangers, self._known):
+        for table in (self._unauthenticated, self._authenticated):
             for descriptor in [descriptor for descriptor, (connection, _) in table.items() if connection.fileno() < 0]:
                 del table[descriptor]

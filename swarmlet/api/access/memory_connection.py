@@ -15,11 +15,11 @@ from swarmlet._util.channel import Channel
 from swarmlet.api.access.callers import ApiCaller
 from swarmlet.errors import SwarmletError
 
-PART_BYTES = 256 * 1024
-OF_THE_CONNECTION = frozenset({b"connection", b"content-length", b"date", b"server", b"transfer-encoding"})
+CHUNK_BYTES = 256 * 1024
+CONNECTION_HEADERS = frozenset({b"connection", b"content-length", b"date", b"server", b"transfer-encoding"})
 
 
-class AnswerCutShort(SwarmletError):
+class ResponseTruncated(SwarmletError):
     """The voter's response ended before it was complete."""
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class MemoryConnection(asyncio.Transport):
         self._is_closed = self._is_complete = self._is_paused = self._is_head = False
 
     async def exchange(self, request: bytes) -> AsyncGenerator[bytes, None]:
-        """Send a request; yield the status and headers as msgpack, then body chunks. Raises `AnswerCutShort`."""
+        """Send a request; yield the status and headers as msgpack, then body chunks. Raises `ResponseTruncated`."""
         self._is_head = request.startswith(b"HEAD ")
         self._server.connection_made(self)
         try:
@@ -50,7 +50,7 @@ class MemoryConnection(asyncio.Transport):
                 if self._is_complete:
                     return
                 if self._is_closed:
-                    raise AnswerCutShort
+                    raise ResponseTruncated
                 self._changed.clear()
                 if self._is_paused:
                     self._is_paused = False
@@ -96,7 +96,7 @@ class MemoryConnection(asyncio.Transport):
 
     def on_header(self, name: bytes, value: bytes) -> None:
         """Collect a response header unless it is specific to this connection."""
-        if name.lower() not in OF_THE_CONNECTION:
+        if name.lower() not in CONNECTION_HEADERS:
             self._headers[name.decode()] = value.decode()
 
     def on_headers_complete(self) -> None:
@@ -107,7 +107,7 @@ class MemoryConnection(asyncio.Transport):
     def on_body(self, body: bytes) -> None:
         """Queue response body data in chunks."""
         if not self._is_head:
-            self._parts.extend(body[start : start + PART_BYTES] for start in range(0, len(body), PART_BYTES))
+            self._parts.extend(body[start : start + CHUNK_BYTES] for start in range(0, len(body), CHUNK_BYTES))
 
     def on_message_complete(self) -> None:
         """Mark the response as complete."""

@@ -11,11 +11,11 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from msgspec.structs import replace
 
+from swarmlet.api.access.authentication import AUTHENTICATOR, VIEWER
 from swarmlet.api.access.callers import CALLER, ApiCaller
-from swarmlet.api.access.forwarding import ask_a_voter
-from swarmlet.api.access.gate import GATE, VIEWER
+from swarmlet.api.access.forwarding import format_voter_hint
+from swarmlet.api.authorization import PRINCIPAL, Permission, authorize, get_permission_requirement
 from swarmlet.api.requests import PEER
-from swarmlet.api.rights import PRINCIPAL, Right, authorize, requirement_of
 from swarmlet.workloads.admission import RefusalKind, Refused
 
 RECHECK_EVERY_S = 1.0
@@ -27,26 +27,26 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
     """Authenticate, rate-limit and authorize a request, then call its handler."""
     if request.transport is None:
         raise ConnectionResetError
-    caller = request[CALLER] = ApiCaller.of(request.transport)
-    requirement = requirement_of(request.match_info.handler)
+    caller = request[CALLER] = ApiCaller.from_transport(request.transport)
+    requirement = get_permission_requirement(request.match_info.handler)
     if requirement is not None and requirement.right is None:
         return await handler(request)
-    principal = request[PRINCIPAL] = await request.app[GATE].authenticate(caller, request.headers)
-    request.app[GATE].count(caller, principal)
+    principal = request[PRINCIPAL] = await request.app[AUTHENTICATOR].authenticate(caller, request.headers)
+    request.app[AUTHENTICATOR].count(caller, principal)
     if request.match_info.http_exception is not None:
         raise request.match_info.http_exception
     if requirement is None or requirement.right is None:
         raise web.HTTPForbidden(text="this route names no right, so nobody may use it")
     peer = request.app[PEER]
-    if principal.grants is VIEWER and not principal.may(requirement.right):
-        raise web.HTTPForbidden(text=f"root is only a viewer here, since {ask_a_voter(peer)}")
+    if principal.grants is VIEWER and not principal.has_permission(requirement.right):
+        raise web.HTTPForbidden(text=f"root is only a viewer here, since {format_voter_hint(peer)}")
     await authorize(peer, principal, requirement.right, requirement.scope, request.match_info)
     watching = asyncio.create_task(_end_when_revoked(request)) if principal.expires_at is not None else None
     try:
         return await handler(request)
     except Refused as refused:
         first = refused.refusals[0]
-        if first.kind is not RefusalKind.UNKNOWN or principal.may(Right.READ):
+        if first.kind is not RefusalKind.UNKNOWN or principal.has_permission(Permission.READ):
             raise
         # The rest of the message lists existing objects in all stacks, which this caller may not see.
         raise Refused(replace(first, message=first.message.partition("; there is ")[0])) from None
@@ -60,7 +60,7 @@ async def _end_when_revoked(request: web.Request) -> None:
     try:
         while principal.grants == request[PRINCIPAL].grants:
             await asyncio.sleep(RECHECK_EVERY_S)
-            principal = await request.app[GATE].authenticate(request[CALLER], request.headers)
+            principal = await request.app[AUTHENTICATOR].authenticate(request[CALLER], request.headers)
     except Exception as error:
         log.info("request_cut_off", who=principal.name, exc_info=not isinstance(error, web.HTTPException))
     if request.transport is not None:

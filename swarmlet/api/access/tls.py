@@ -17,17 +17,17 @@ import structlog
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from swarmlet.cluster.identity.api_certificates import ApiCertificates
-from swarmlet.cluster.pki.authority import CROSS_SIGNED_MAX, RENEW_AFTER_S, ClusterCa, roots_out_of_reach
-from swarmlet.cluster.pki.host_certificates import key_pem, read_key
+from swarmlet.cluster.pki.authority import CROSS_SIGNED_MAX, RENEW_AFTER_S, ClusterCa, find_unchained_roots
+from swarmlet.cluster.pki.host_certificates import key_pem, parse_private_key
 from swarmlet.cluster.pki.node_key import CURVE
-from swarmlet.cluster.pki.peer_tls import load_chain
-from swarmlet.cluster.pki.roots import AuthorityRefused, roots_of
+from swarmlet.cluster.pki.peer_tls import load_chain_from_memory
+from swarmlet.cluster.pki.roots import CaOperationRefused, list_root_cas
 from swarmlet.errors import SwarmletError
 from swarmlet.model.access import CREDENTIALS
 from swarmlet.model.state import ClusterState
 from swarmlet.node.config import ApiSettings
 
-LOOK_EVERY_S = 1.0
+RELOAD_INTERVAL_S = 1.0
 """The minimum interval between reads of the certificate files, and the delay after a failure."""
 NO_AUTHORITY = "this API has no certificate authority"
 
@@ -36,17 +36,17 @@ log = structlog.get_logger()
 
 def roots_in_use(state: ClusterState) -> set[str]:
     """Return the current CA roots and the roots of all issued credentials."""
-    return {*(root.value.certificate for root in roots_of(state)), *state.tables[CREDENTIALS].by["root"]} - {""}
+    return {*(root.value.certificate for root in list_root_cas(state)), *state.tables[CREDENTIALS].by["root"]} - {""}
 
 
 def outdated_credentials(state: ClusterState, *, after_rotation: bool = False) -> set[str]:
     """Return the names of credentials whose root is too many rotations old to verify the API's certificate."""
-    if not (roots := roots_of(state)):
+    if not (roots := list_root_cas(state)):
         return set()
     signing, issued = roots[0].value, state.tables[CREDENTIALS].by["root"]
     earlier = issued.keys() - {"", signing.certificate}
     chain = signing.cross_signed[: CROSS_SIGNED_MAX - 1] if after_rotation else signing.cross_signed
-    return {name for root in roots_out_of_reach(earlier, chain) for name in issued[root]}
+    return {name for root in find_unchained_roots(earlier, chain) for name in issued[root]}
 
 
 class ApiTls:
@@ -59,26 +59,26 @@ class ApiTls:
         self._renewing = asyncio.Lock()
         self._chain = b""
         """The certificate chain and its private key, in PEM."""
-        self._signed_under, self._signed_at, self._looked_at = "", -inf, -inf
+        self._signed_under, self._signed_at, self._checked_at = "", -inf, -inf
         self._context: ssl.SSLContext | None = None
-        self._context_of: tuple[bytes, set[str]] = (b"", set())
+        self._context_inputs: tuple[bytes, set[str]] = (b"", set())
         self._problem = ""
 
     @property
-    def takes_plain(self) -> bool:
+    def allows_plain_http(self) -> bool:
         """True if plain HTTP is accepted from the network."""
         return self._settings.allow_plain
 
     @property
-    def vouching_root(self) -> str:
+    def issuing_root(self) -> str:
         """The cluster CA root that signs the API's certificate, or empty if the certificate is external."""
         return self._issuer.root if self._issuer is not None and self._settings.cert_file is None else ""
 
     def authority(self) -> ClusterCa:
-        """Return the cluster CA. Raises `AuthorityRefused`."""
+        """Return the cluster CA. Raises `CaOperationRefused`."""
         if self._issuer is None:
-            raise AuthorityRefused(NO_AUTHORITY)
-        return self._issuer.authority()
+            raise CaOperationRefused(NO_AUTHORITY)
+        return self._issuer.load_ca()
 
     def problems(self) -> list[str]:
         """Return a message if certificate renewal is failing."""
@@ -92,44 +92,44 @@ class ApiTls:
         if self._renewing.locked() and (self._context is not None or self._problem):
             return self._context  # do not queue connections behind an unresponsive voter
         async with self._renewing:
-            if time.monotonic() >= self._looked_at + LOOK_EVERY_S:
+            if time.monotonic() >= self._checked_at + RELOAD_INTERVAL_S:
                 try:
                     await self._renew()
                     self._problem = ""
                 except (OSError, SwarmletError) as error:
                     if str(error) != self._problem:
                         log.warning("api_certificate_not_renewed", problem=str(error))
-                    self._problem, self._looked_at = str(error), time.monotonic()
+                    self._problem, self._checked_at = str(error), time.monotonic()
         if self._chain:
-            self._use(self._chain)
+            self._install_chain(self._chain)
         return self._context
 
     async def _renew(self) -> None:
-        settings, root = self._settings, self.vouching_root
+        settings, root = self._settings, self.issuing_root
         if settings.cert_file is not None and settings.key_file is not None:
-            self._use(await asyncio.to_thread(_read_files, settings.cert_file, settings.key_file))
-            self._looked_at = time.monotonic()
+            self._install_chain(await asyncio.to_thread(_read_files, settings.cert_file, settings.key_file))
+            self._checked_at = time.monotonic()
         elif self._issuer is not None and root:
             is_fresh = root == self._signed_under and 0 <= time.time() - self._signed_at < RENEW_AFTER_S
             if not is_fresh:
                 key = ec.generate_private_key(CURVE)
                 signed_under, chain = await self._issuer.obtain(key.public_key())
-                self._use(chain.encode() + key_pem(key))
+                self._install_chain(chain.encode() + key_pem(key))
                 self._signed_under, self._signed_at = signed_under, time.time()
 
-    def _use(self, chain: bytes) -> None:
+    def _install_chain(self, chain: bytes) -> None:
         roots = roots_in_use(self._state())
-        if (chain, roots) == self._context_of:
+        if (chain, roots) == self._context_inputs:
             return
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version, context.num_tickets = ssl.TLSVersion.TLSv1_3, 0
-        load_chain(context, chain)
+        load_chain_from_memory(context, chain)
         if roots:
             context.verify_mode = ssl.CERT_OPTIONAL
             context.load_verify_locations(cadata="".join(roots))
-        self._chain, self._context, self._context_of = chain, context, (chain, roots)
+        self._chain, self._context, self._context_inputs = chain, context, (chain, roots)
 
 
 def _read_files(certificates: Path, key: Path) -> bytes:
     """Read a certificate chain and key. The key is parsed first, because OpenSSL would prompt for a passphrase."""
-    return certificates.read_bytes() + b"\n" + key_pem(read_key(key.read_bytes()))
+    return certificates.read_bytes() + b"\n" + key_pem(parse_private_key(key.read_bytes()))

@@ -10,7 +10,7 @@
 from typing import TYPE_CHECKING
 
 from swarmlet.api.client.blocking import ApiClient
-from swarmlet.api.client.errors import ApiError, BrokenOff, NoPeer, NotAPeer, OutcomeUnknown, may_pass
+from swarmlet.api.client.errors import ApiError, BrokenOff, NoPeer, NotAPeer, OutcomeUnknown, is_transient_error
 from swarmlet.api.client.tls import TlsFiles
 
 if TYPE_CHECKING:
@@ -28,5 +28,5 @@ else:
 
 __all__ = [
     "ApiClient", "ApiError", "AsyncApiClient", "BrokenOff", "NoPeer", "NotAPeer", "OutcomeUnknown", "TlsFiles",
-    "may_pass",
+    "is_transient_error",
 ]  # fmt: skip

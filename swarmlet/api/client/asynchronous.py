@@ -12,14 +12,20 @@ from yarl import URL
 
 from swarmlet.api.client.blocking import ApiClient
 from swarmlet.api.client.calls import TIMEOUT_S, ApiRequest, Call, CallStream, StreamDecoder, T
-from swarmlet.api.client.peers import ApiAddress, ApiPeers, PeerAttempts, broken_off, notice_lost_host
+from swarmlet.api.client.failover import (
+    ApiAddress,
+    BaseApiClient,
+    FailoverAttempts,
+    enable_tcp_keepalive,
+    interrupted_response_error,
+)
 from swarmlet.api.client.resources import ApiResources
 from swarmlet.api.client.sessions.asynchronous import AsyncSessionsApi
 
 NOT_CONNECTED = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 
 
-class AsyncApiClient(ApiPeers, ApiResources["AsyncApiClient"]):
+class AsyncApiClient(BaseApiClient, ApiResources["AsyncApiClient"]):
     """The asyncio API client, with the same methods as `ApiClient`: `await client.services.list()`."""
 
     async def send(self, wanted: Call[T]) -> T:
@@ -50,7 +56,10 @@ class AsyncApiClient(ApiPeers, ApiResources["AsyncApiClient"]):
 
         Raises `ApiError`, `NoPeer`, `BrokenOff` or `OutcomeUnknown`.
         """
-        request, attempts = await asyncio.to_thread(self._prepared, request), PeerAttempts(request, self._ruled_out)
+        request, attempts = (
+            await asyncio.to_thread(self._prepare_request, request),
+            FailoverAttempts(request, self._ruled_out),
+        )
         for address in self.addresses:
             session = None
             async with AsyncExitStack() as opened:
@@ -62,19 +71,21 @@ class AsyncApiClient(ApiPeers, ApiResources["AsyncApiClient"]):
                     async with asyncio.timeout(request.silence_s and request.silence_s + TIMEOUT_S):
                         response = await opened.enter_async_context(pending)
                 except NOT_CONNECTED as error:
-                    attempts.unanswered(address, error.__cause__ or error, was_connected=False)
+                    attempts.record_no_response(address, error.__cause__ or error, was_connected=False)
                     continue
                 except (OSError, aiohttp.ClientError, http.client.HTTPException) as error:
-                    attempts.unanswered(address, error, was_connected=session is not None)
+                    attempts.record_no_response(address, error, was_connected=session is not None)
                     continue
                 try:
                     if response.status < HTTPStatus.MULTIPLE_CHOICES:
                         yield address.text, response
                         return
-                    attempts.refused(address.text, response.status, response.reason or "", await response.read())
+                    attempts.record_error_response(
+                        address.text, response.status, response.reason or "", await response.read()
+                    )
                 except (OSError, aiohttp.ClientError, aiohttp.http.HttpProcessingError) as error:
-                    raise broken_off(request, address.text, error) from error
-        raise attempts.exhausted()
+                    raise interrupted_response_error(request, address.text, error) from error
+        raise attempts.final_error()
 
     async def _session(self, address: ApiAddress, request: ApiRequest) -> aiohttp.ClientSession:
         connector: aiohttp.BaseConnector
@@ -82,25 +93,29 @@ class AsyncApiClient(ApiPeers, ApiResources["AsyncApiClient"]):
             connector = aiohttp.UnixConnector(address.socket_path)
         elif self._uses_tls(address):
             context = await asyncio.to_thread(self._tls.context, address.host, address.port, TIMEOUT_S)
-            connector = aiohttp.TCPConnector(ssl=context, socket_factory=_kept_alive)
+            connector = aiohttp.TCPConnector(ssl=context, socket_factory=_create_keepalive_socket)
         else:
-            connector = aiohttp.TCPConnector(socket_factory=_kept_alive)
+            connector = aiohttp.TCPConnector(socket_factory=_create_keepalive_socket)
         timeout = aiohttp.ClientTimeout(connect=TIMEOUT_S, sock_read=request.silence_s)
-        return aiohttp.ClientSession(connector=connector, timeout=timeout, headers=request.headers, middlewares=[_once])
+        return aiohttp.ClientSession(
+            connector=connector, timeout=timeout, headers=request.headers, middlewares=[_send_without_retry]
+        )
 
     def _url(self, address: ApiAddress, request: ApiRequest) -> URL:
         origin = URL.build(scheme="https" if self._uses_tls(address) else "http", host=address.host, port=address.port)
         return URL(f"{origin}{request.target}", encoded=True)
 
 
-def _kept_alive(address_info: aiohttp.AddrInfoType) -> socket.socket:
+def _create_keepalive_socket(address_info: aiohttp.AddrInfoType) -> socket.socket:
     sock = socket.socket(*address_info[:3])
-    notice_lost_host(sock)
+    enable_tcp_keepalive(sock)
     return sock
 
 
-async def _once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-    """Disable aiohttp's automatic retry of PUT and DELETE: only `PeerAttempts` may decide to retry."""
+async def _send_without_retry(
+    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """Disable aiohttp's automatic retry of PUT and DELETE: only `FailoverAttempts` may decide to retry."""
     try:
         return await send(request)
     except NOT_CONNECTED:

@@ -9,28 +9,34 @@ from typing import TYPE_CHECKING, Any
 
 from swarmlet.api.client.calls import TIMEOUT_S, ApiRequest, Call, CallStream, StreamDecoder, T
 from swarmlet.api.client.errors import NotAPeer
-from swarmlet.api.client.peers import ApiAddress, ApiPeers, PeerAttempts, broken_off, notice_lost_host
+from swarmlet.api.client.failover import (
+    ApiAddress,
+    BaseApiClient,
+    FailoverAttempts,
+    enable_tcp_keepalive,
+    interrupted_response_error,
+)
 from swarmlet.api.client.resources import ApiResources
 
 if TYPE_CHECKING:
     from swarmlet.api.client.sessions.blocking import SessionsApi
 
-PART_BYTES = 256 * 1024
+CHUNK_BYTES = 256 * 1024
 
 
-class ApiClient(ApiPeers, ApiResources["ApiClient"]):
+class ApiClient(BaseApiClient, ApiResources["ApiClient"]):
     """The blocking API client: `client.services.list()`. See `resources` for the available calls."""
 
     def send(self, wanted: Call[T]) -> T:
         """Send a request and return its parsed response."""
         with self._open(wanted.request) as (address, response):
-            return wanted.read(b"".join(_parts(wanted.request, address, response)), address)
+            return wanted.read(b"".join(_read_chunks(wanted.request, address, response)), address)
 
     def stream(self, wanted: CallStream[T]) -> Generator[T, None, None]:
         """Send a request and yield the items of its streamed response."""
         with self._open(wanted.request) as (address, response):
             decoder = StreamDecoder(wanted, address, response.headers.get_content_type())
-            for part in _parts(wanted.request, address, response):
+            for part in _read_chunks(wanted.request, address, response):
                 yield from decoder.feed(part)
             yield from decoder.end()
 
@@ -55,7 +61,7 @@ class ApiClient(ApiPeers, ApiResources["ApiClient"]):
 
         Raises `ApiError`, `NoPeer` or `OutcomeUnknown`.
         """
-        request, attempts = self._prepared(request), PeerAttempts(request, self._ruled_out)
+        request, attempts = self._prepare_request(request), FailoverAttempts(request, self._ruled_out)
         for address in self.addresses:
             is_connected = False
             with ExitStack() as opened:
@@ -67,18 +73,18 @@ class ApiClient(ApiPeers, ApiResources["ApiClient"]):
                     is_connected = True
                     connection.sock.settimeout(request.silence_s)
                     if request.silence_s is None:
-                        notice_lost_host(connection.sock)
+                        enable_tcp_keepalive(connection.sock)
                     connection.request(request.method, request.target, request.content, request.headers)
                     response = opened.enter_context(connection.getresponse())
                 except (OSError, http.client.HTTPException) as error:
-                    attempts.unanswered(address, error, is_connected)
+                    attempts.record_no_response(address, error, is_connected)
                     continue
                 if response.status < HTTPStatus.MULTIPLE_CHOICES:
                     yield address.text, response
                     return
-                body = b"".join(_parts(request, address.text, response))
-                attempts.refused(address.text, response.status, response.reason, body)
-        raise attempts.exhausted()
+                body = b"".join(_read_chunks(request, address.text, response))
+                attempts.record_error_response(address.text, response.status, response.reason, body)
+        raise attempts.final_error()
 
     def _connection(self, address: ApiAddress) -> http.client.HTTPConnection:
         """Create an HTTP connection object without connecting it."""
@@ -110,12 +116,12 @@ class _UnixConnection(http.client.HTTPConnection):
         self.sock.connect(self._path)
 
 
-def _parts(request: ApiRequest, address: str, response: http.client.HTTPResponse) -> Iterator[bytes]:
+def _read_chunks(request: ApiRequest, address: str, response: http.client.HTTPResponse) -> Iterator[bytes]:
     """Yield a response body in chunks, and raise if it is truncated."""
     try:
-        while part := response.read1(PART_BYTES):
+        while part := response.read1(CHUNK_BYTES):
             yield part
         if response.length:
             raise ConnectionError(f"{response.length} bytes are missing")
     except (OSError, http.client.HTTPException) as error:
-        raise broken_off(request, address, error) from error
+        raise interrupted_response_error(request, address, error) from error

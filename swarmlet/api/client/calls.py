@@ -12,8 +12,8 @@ from urllib.parse import quote, urlencode
 from pydantic import BaseModel, ValidationError
 
 from swarmlet.api.client.errors import NotAPeer
-from swarmlet.api.schema import DRY_RUNS, ROOT, Listing
-from swarmlet.errors import Failed
+from swarmlet.api.schema import DRY_RUN_PREFIX, ROOT, Listing
+from swarmlet.errors import ActionFailed
 
 if TYPE_CHECKING:
     from swarmlet.api.client.asynchronous import AsyncApiClient
@@ -61,7 +61,7 @@ class ApiRequest(NamedTuple):
 
         It has a separate path, so an agent that does not support the dry run rejects it instead of applying it.
         """
-        return self._replace(path=DRY_RUNS + self.path.removeprefix(ROOT), shown_by=None)
+        return self._replace(path=DRY_RUN_PREFIX + self.path.removeprefix(ROOT), shown_by=None)
 
 
 class Call(NamedTuple, Generic[T]):
@@ -71,15 +71,15 @@ class Call(NamedTuple, Generic[T]):
     read: Callable[[bytes, str], T]
     """Parses the response body, given the body and the node's address."""
 
-    def within(self, silence_s: float) -> "Call[T]":
+    def with_timeout(self, silence_s: float) -> "Call[T]":
         """Return a copy with another read timeout."""
         return Call(self.request._replace(silence_s=silence_s), self.read)
 
-    def planned(self) -> "Call[PlanView]":
+    def as_dry_run(self) -> "Call[PlanView]":
         """Return the dry-run variant of this call, which responds with a plan."""
         from swarmlet.api.schema.stacks import PlanView
 
-        return Call(self.request.as_dry_run(), partial(parsed, PlanView))
+        return Call(self.request.as_dry_run(), partial(parse_response, PlanView))
 
 
 class CallStream(NamedTuple, Generic[T]):
@@ -98,26 +98,26 @@ class StreamDecoder(Generic[T]):
     def __init__(self, api_call: CallStream[T], address: str, content_type: str) -> None:
         if api_call.lines_type not in (None, content_type):
             raise NotAPeer(f"it sends {content_type}", address)
-        self._wanted, self._address, self._begun = api_call, address, b""
+        self._call, self._address, self._partial_line = api_call, address, b""
 
     def feed(self, part: bytes) -> Generator[T, None, None]:
         """Yield the items that this chunk completes."""
         complete = [part]
-        if self._wanted.lines_type is not None:
-            *complete, self._begun = (self._begun + part).split(b"\n")
+        if self._call.lines_type is not None:
+            *complete, self._partial_line = (self._partial_line + part).split(b"\n")
         for line in complete:
-            if (item := self._wanted.read(line, self._address)) is not None:
+            if (item := self._call.read(line, self._address)) is not None:
                 yield item
-        if len(self._begun) > LINE_BYTES_MAX:
+        if len(self._partial_line) > LINE_BYTES_MAX:
             raise NotAPeer(f"a line has more than {LINE_BYTES_MAX} bytes", self._address)
 
     def end(self) -> Generator[T, None, None]:
         """Yield the item in an unterminated last line, if any."""
-        if self._begun:
+        if self._partial_line:
             yield from self.feed(b"\n")
 
 
-class Calls(Generic[ModeT]):
+class ResourceApi(Generic[ModeT]):
     """The base class for the client methods of one API resource."""
 
     def __init__(self, client: Any) -> None:
@@ -139,7 +139,7 @@ class BoundCall(Generic[P, T, PlanT]):
 
     def dry_run(self, *args: P.args, **kwargs: P.kwargs) -> PlanT:
         """Return the plan for the change without applying it."""
-        return self._plan(self._make(*args, **kwargs).planned())
+        return self._plan(self._make(*args, **kwargs).as_dry_run())
 
 
 class call(Generic[P, T]):  # noqa: N801  (a decorator, like `property`)
@@ -149,10 +149,10 @@ class call(Generic[P, T]):  # noqa: N801  (a decorator, like `property`)
         self._make = make
 
     @overload
-    def __get__(self, calls: "Calls[ApiClient]", owner: type) -> "BoundCall[P, T, PlanView]": ...
+    def __get__(self, calls: "ResourceApi[ApiClient]", owner: type) -> "BoundCall[P, T, PlanView]": ...
     @overload
     def __get__(
-        self, calls: "Calls[AsyncApiClient]", owner: type
+        self, calls: "ResourceApi[AsyncApiClient]", owner: type
     ) -> "BoundCall[P, Coroutine[Any, Any, T], Coroutine[Any, Any, PlanView]]": ...
     def __get__(self, calls: Any, owner: type) -> Any:
         return self._make if calls is None else BoundCall(calls._client.send, self._make.__get__(calls))
@@ -165,9 +165,9 @@ class stream(Generic[P, T]):  # noqa: N801  (a decorator, like `property`)
         self._make = make
 
     @overload
-    def __get__(self, calls: "Calls[ApiClient]", owner: type) -> Callable[P, Generator[T, None, None]]: ...
+    def __get__(self, calls: "ResourceApi[ApiClient]", owner: type) -> Callable[P, Generator[T, None, None]]: ...
     @overload
-    def __get__(self, calls: "Calls[AsyncApiClient]", owner: type) -> Callable[P, AsyncGenerator[T, None]]: ...
+    def __get__(self, calls: "ResourceApi[AsyncApiClient]", owner: type) -> Callable[P, AsyncGenerator[T, None]]: ...
     def __get__(self, calls: Any, owner: type) -> Any:
         if calls is None:
             return self._make
@@ -177,16 +177,18 @@ class stream(Generic[P, T]):  # noqa: N801  (a decorator, like `property`)
 
 def get(path: str, kind: type[ModelT], /, **query: QueryValue) -> Call[ModelT]:
     """Describe a GET request whose response is a `kind`."""
-    return Call(ApiRequest("GET", path, query), partial(parsed, kind))
+    return Call(ApiRequest("GET", path, query), partial(parse_response, kind))
 
 
-def items(path: str, kind: type[ModelT], /, **query: QueryValue) -> Call[Sequence[ModelT]]:
+def list_call(path: str, kind: type[ModelT], /, **query: QueryValue) -> Call[Sequence[ModelT]]:
     """Describe a GET request whose response is a list of `kind`."""
     listing: Any = Listing
-    return Call(ApiRequest("GET", path, query), lambda body, address: parsed(listing[kind], body, address).items)
+    return Call(
+        ApiRequest("GET", path, query), lambda body, address: parse_response(listing[kind], body, address).items
+    )
 
 
-def change(
+def write_call(
     method: str,
     path: str,
     kind: type[ModelT],
@@ -203,28 +205,30 @@ def change(
     try:
         content = None if body is None else body.model_dump_json().encode()
     except ValueError as error:
-        raise Failed("NotText", "what is to be sent is no text: write names and values in UTF-8") from error
+        raise ActionFailed("NotText", "what is to be sent is no text: write names and values in UTF-8") from error
     request = ApiRequest(method, path, query, content, JSON_HEADERS if content else {}, shown_by)
-    return Call(request, partial(parsed, kind))
+    return Call(request, partial(parse_response, kind))
 
 
-def json_lines(path: str, kind: type[ModelT], /, silence_s: float | None, **query: QueryValue) -> CallStream[ModelT]:
+def json_lines_call(
+    path: str, kind: type[ModelT], /, silence_s: float | None, **query: QueryValue
+) -> CallStream[ModelT]:
     """Describe a GET request that streams JSON lines. Empty lines are keep-alives."""
     request = ApiRequest("GET", path, query, silence_s=silence_s)
-    return CallStream(request, lambda line, address: parsed(kind, line, address) if line else None, JSON_LINES)
+    return CallStream(request, lambda line, address: parse_response(kind, line, address) if line else None, JSON_LINES)
 
 
-def wall_time(at: float | None) -> str | None:
+def format_timestamp(at: float | None) -> str | None:
     """Format a Unix time as a query parameter."""
     return None if at is None else f"{max(at, 0):.9f}"
 
 
-def path_to(*parts: str) -> str:
+def api_path(*parts: str) -> str:
     """Build a path under `/v1`, percent-encoding each segment."""
     return ROOT + "/".join(quote(part, safe="", errors="surrogateescape") for part in parts)
 
 
-def parsed(kind: type[ModelT], text: str | bytes, address: str = "") -> ModelT:
+def parse_response(kind: type[ModelT], text: str | bytes, address: str = "") -> ModelT:
     """Parse a JSON response into a model. Raises `NotAPeer` if it does not match."""
     try:
         return kind.model_validate_json(text)

@@ -17,18 +17,18 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from swarmlet._util.atomic_file import write_atomically
-from swarmlet.api.schema import Schema
-from swarmlet.errors import Failed, SwarmletError
+from swarmlet.api.schema import ApiModel
+from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.model.oidc import OidcClient
 
 CONTEXT_VARIABLE = "SWARMLET_CONTEXT"
 LOCAL = "local"
 """The context name that means the agent on this host."""
-RENEWED_AFTER = 0.75
+REFRESH_AT_FRACTION = 0.75
 """The fraction of an ID token's lifetime after which it is refreshed."""
 
 
-class SavedLogin(Schema):
+class SavedLogin(ApiModel):
     """The tokens of an OIDC login."""
 
     client: OidcClient
@@ -39,13 +39,13 @@ class SavedLogin(Schema):
     lifetime_s: float
 
     @classmethod
-    def received(cls, client: OidcClient, id_token: str, refresh_token: str) -> "SavedLogin":
+    def from_tokens(cls, client: OidcClient, id_token: str, refresh_token: str) -> "SavedLogin":
         """Create a login from fresh tokens. The lifetime counts from now, which tolerates clock skew."""
         try:
             claims = json.loads(base64.urlsafe_b64decode(id_token.split(".")[1] + "=="))
             lifetime_s = float(claims["exp"] - claims["iat"])
         except (ValueError, LookupError, TypeError) as error:
-            raise Failed("BadIdToken", f"{client.issuer} has sent no signed ID token with iat and exp") from error
+            raise ActionFailed("BadIdToken", f"{client.issuer} has sent no signed ID token with iat and exp") from error
         return cls(
             client=client,
             id_token=id_token,
@@ -54,12 +54,12 @@ class SavedLogin(Schema):
             lifetime_s=lifetime_s,
         )
 
-    def has_lived(self, fraction: float) -> bool:
+    def is_past_lifetime_fraction(self, fraction: float) -> bool:
         """Return True if the given fraction of the ID token's lifetime has elapsed."""
         return time.time() >= self.received_at + fraction * self.lifetime_s
 
 
-class SavedContext(Schema):
+class SavedContext(ApiModel):
     """The addresses and credential of one cluster."""
 
     addresses: tuple[str, ...]
@@ -70,37 +70,37 @@ class SavedContext(Schema):
     login: SavedLogin | None = None
 
 
-class SavedContexts(Schema):
+class SavedContexts(ApiModel):
     """The contents of the contexts file."""
 
     current: str = LOCAL
     contexts: dict[str, SavedContext]
 
-    def named(self, name: str) -> SavedContext:
-        """Return the context with this name. Raises `Failed` if there is none."""
+    def get_context(self, name: str) -> SavedContext:
+        """Return the context with this name. Raises `ActionFailed` if there is none."""
         if name not in self.contexts:
-            raise Failed("NoSuchContext", f"no context is called {name!r}: see 'swarmlet context ls'")
+            raise ActionFailed("NoSuchContext", f"no context is called {name!r}: see 'swarmlet context ls'")
         return self.contexts[name]
 
 
 def read_contexts() -> SavedContexts:
-    """Read the contexts file. Raises `Failed` if it is invalid or accessible to other users."""
+    """Read the contexts file. Raises `ActionFailed` if it is invalid or accessible to other users."""
     path = contexts_path()
     try:
         with path.open("rb") as file:
             stat = os.fstat(file.fileno())
             if stat.st_mode & 0o077 or stat.st_uid != os.geteuid():
                 message = f"{path} holds credentials, so it must be yours and closed to others: chmod 600 {path}"
-                raise Failed("OpenContexts", message)
+                raise ActionFailed("OpenContexts", message)
             return SavedContexts.model_validate_json(file.read())
     except FileNotFoundError:
         return SavedContexts(contexts={})
     except ValidationError as error:
-        raise Failed("BadContexts", f"{path}: {error.errors()[0]['msg']}: mend the file or delete it") from None
+        raise ActionFailed("BadContexts", f"{path}: {error.errors()[0]['msg']}: mend the file or delete it") from None
 
 
 @contextmanager
-def changing_contexts() -> Iterator[SavedContexts]:
+def edit_contexts() -> Iterator[SavedContexts]:
     """Yield the contexts for editing under a lock, and save them if the block succeeds."""
     path = contexts_path()
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -110,25 +110,25 @@ def changing_contexts() -> Iterator[SavedContexts]:
         write_atomically(path, saved.model_dump_json(indent=2, exclude_none=True).encode() + b"\n")
 
 
-def present_token(name: str, context: SavedContext) -> str | None:
+def get_bearer_token(name: str, context: SavedContext) -> str | None:
     """Return the bearer token for the next request, refreshing an OIDC login if due.
 
-    A refresh updates both the file and `context`. Raises `Failed`.
+    A refresh updates both the file and `context`. Raises `ActionFailed`.
     """
     if context.login is None:
         return context.token
-    if context.login.refresh_token and context.login.has_lived(RENEWED_AFTER):
-        with changing_contexts() as saved:
-            latest = saved.named(name)
+    if context.login.refresh_token and context.login.is_past_lifetime_fraction(REFRESH_AT_FRACTION):
+        with edit_contexts() as saved:
+            latest = saved.get_context(name)
             if latest.login is None or latest.addresses != context.addresses:
-                raise Failed("LoginEnded", f"the context {name!r} has changed meanwhile: run the command again")
-            if latest.login.has_lived(RENEWED_AFTER):
-                latest.login = _refreshed(latest.login)
+                raise ActionFailed("LoginEnded", f"the context {name!r} has changed meanwhile: run the command again")
+            if latest.login.is_past_lifetime_fraction(REFRESH_AT_FRACTION):
+                latest.login = _refresh_login(latest.login)
             context.login = latest.login
     return context.login.id_token
 
 
-def _refreshed(login: SavedLogin) -> SavedLogin:
+def _refresh_login(login: SavedLogin) -> SavedLogin:
     import asyncio
 
     from swarmlet.api.oidc.device_flow import refresh
@@ -136,10 +136,10 @@ def _refreshed(login: SavedLogin) -> SavedLogin:
     try:
         issued = asyncio.run(refresh(login.client, login.refresh_token))
     except SwarmletError as error:
-        if not login.has_lived(1):
+        if not login.is_past_lifetime_fraction(1):
             return login  # the provider may recover before the token expires
-        raise Failed("LoginEnded", f"your login can't be renewed ({error}): run 'swarmlet auth login'") from error
-    return SavedLogin.received(login.client, issued.id_token, issued.refresh_token)
+        raise ActionFailed("LoginEnded", f"your login can't be renewed ({error}): run 'swarmlet auth login'") from error
+    return SavedLogin.from_tokens(login.client, issued.id_token, issued.refresh_token)
 
 
 def contexts_path() -> Path:
@@ -148,8 +148,8 @@ def contexts_path() -> Path:
     return Path(home, "swarmlet", "contexts.json")
 
 
-def chosen_context(named: str | None) -> str | None:
-    """Return the name of the context to use, or None. Raises `Failed` if environment variables conflict."""
+def select_context(named: str | None) -> str | None:
+    """Return the name of the context to use, or None. Raises `ActionFailed` if environment variables conflict."""
     if named is not None:
         return named
     name = os.environ.get(CONTEXT_VARIABLE) or None
@@ -158,5 +158,5 @@ def chosen_context(named: str | None) -> str | None:
     for variable in ("SWARMLET_ADDR", "SWARMLET_TOKEN", "SWARMLET_CERT_FILE"):
         if name is not None and os.environ.get(variable):
             message = f"{variable} is set, and so is the context {name!r}: unset one, or decide by --context"
-            raise Failed("AmbiguousContext", message)
+            raise ActionFailed("AmbiguousContext", message)
     return name

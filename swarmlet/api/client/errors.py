@@ -6,7 +6,7 @@ from swarmlet.api.schema import Problem
 from swarmlet.errors import SwarmletError
 
 ADDRESS_VARIABLE = "SWARMLET_ADDR"
-PASSING = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
+TRANSIENT_STATUSES = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
 """Statuses that mean the leader or a task's node is temporarily unavailable."""
 
 
@@ -48,9 +48,11 @@ class BrokenOff(SwarmletError):
         self.address = address
 
 
-def may_pass(error: SwarmletError) -> bool:
+def is_transient_error(error: SwarmletError) -> bool:
     """Return True if a retry may succeed soon, for example after an agent restart or a leader election."""
-    return isinstance(error, NoPeer | BrokenOff) or (isinstance(error, ApiError) and error.problem.status in PASSING)
+    return isinstance(error, NoPeer | BrokenOff) or (
+        isinstance(error, ApiError) and error.problem.status in TRANSIENT_STATUSES
+    )
 
 
 class NotAPeer(SwarmletError):

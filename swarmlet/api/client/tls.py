@@ -13,8 +13,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
-from swarmlet.errors import Failed
-from swarmlet.model.token_forms import ISSUED_TOKEN
+from swarmlet.errors import ActionFailed
+from swarmlet.model.token_formats import ISSUED_TOKEN
 
 VARIABLES = ("SWARMLET_CA_FILE", "SWARMLET_CERT_FILE", "SWARMLET_KEY_FILE")
 ROOTS_BYTES_MAX = 64 * 1024
@@ -37,13 +37,13 @@ class TlsFiles(NamedTuple):
         """Read the paths from the `SWARMLET_*_FILE` environment variables."""
         return cls(*(Path(path) if (path := os.environ.get(name)) else None for name in VARIABLES))
 
-    def loaded(self, root: bytes | None = None) -> ssl.SSLContext:
-        """Create a TLS context from the files, also trusting `root` (DER). Raises `Failed`."""
+    def create_context(self, root: bytes | None = None) -> ssl.SSLContext:
+        """Create a TLS context from the files, also trusting `root` (DER). Raises `ActionFailed`."""
         try:
             context = ssl.create_default_context(cafile=self.ca, cadata=root)
         except OSError as error:
             why = "it has no whole certificate in PEM" if isinstance(error, ssl.SSLError) else error.strerror
-            raise Failed("BadTlsFiles", f"{self.ca}: {why}: give what 'swarmlet auth roots' prints") from error
+            raise ActionFailed("BadTlsFiles", f"{self.ca}: {why}: give what 'swarmlet auth roots' prints") from error
         try:
             if self.certificate is not None:
                 context.load_cert_chain(self.certificate, self.key)
@@ -51,7 +51,7 @@ class TlsFiles(NamedTuple):
             named = ", ".join(str(path) for path in (self.certificate, self.key) if path)
             why = "that is no certificate with its key in PEM" if isinstance(error, ssl.SSLError) else error.strerror
             remedy = "give what 'swarmlet auth certificate' prints, and the key of its signing request"
-            raise Failed("BadTlsFiles", f"{named}: {why}: {remedy}") from error
+            raise ActionFailed("BadTlsFiles", f"{named}: {why}: {remedy}") from error
         # A node chooses its certificate's common name itself, so that name proves nothing.
         context.hostname_checks_common_name = False
         return context
@@ -64,7 +64,7 @@ class ClientTls:
         self._files, self._issued = files, ISSUED_TOKEN.fullmatch(token or "")
         self._context: ssl.SSLContext | None = None
 
-    def is_meant(self, address: str, host: str) -> bool:
+    def should_use_tls(self, address: str, host: str) -> bool:
         """Return True if the address should be reached over TLS.
 
         Without a scheme, TLS is used if TLS files are configured or an issued token would leave this host.
@@ -77,15 +77,15 @@ class ClientTls:
     def context(self, host: str, port: int, timeout_s: float) -> ssl.SSLContext:
         """Return the TLS context, first fetching the pinned root if needed (blocking).
 
-        Raises `Failed` for unusable files, and `OSError` or `HTTPException` if the fetch fails.
+        Raises `ActionFailed` for unusable files, and `OSError` or `HTTPException` if the fetch fails.
         """
         if self._context is None:
             pin = self._issued["pin"] if self._issued and self._files.ca is None else None
-            self._context = self._files.loaded(_pinned_root(host, port, pin, timeout_s) if pin else None)
+            self._context = self._files.create_context(_pinned_root(host, port, pin, timeout_s) if pin else None)
         return self._context
 
 
-def explained(error: ssl.SSLError) -> str:
+def describe_tls_error(error: ssl.SSLError) -> str:
     """Describe a TLS error together with its remedy."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return (

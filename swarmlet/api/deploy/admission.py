@@ -23,18 +23,20 @@ class DeployAdmission:
         self._pins: Mapping[str, Mapping[str, str]] = {}
         self._unverified: Mapping[str, str] = {}
 
-    async def deploy(self, state: ClusterState, spec: StackSpec, context: AdmissionContext, salt: str) -> Transaction:
+    async def build_transaction(
+        self, state: ClusterState, spec: StackSpec, context: AdmissionContext, salt: str
+    ) -> Transaction:
         """Verify image signatures and policy rules, and return the deploy's transaction. Raises `Refused`."""
         policy = effective_policy(state, spec.name)
         if not policy.signers and not policy.rules:
-            return stacks.deploy(state, spec, time.time(), context, salt)
+            return stacks.build_deploy(state, spec, time.time(), context, salt)
         state = state.copy()  # the live state keeps changing
         if policy.signers:
-            spec = await self._pinned(spec, policy)
+            spec = await self._pin_images(spec, policy)
             context = replace(context, unverified=self._unverified)
-        return await asyncio.to_thread(stacks.deploy, state, spec, time.time(), context, salt)
+        return await asyncio.to_thread(stacks.build_deploy, state, spec, time.time(), context, salt)
 
-    async def _pinned(self, spec: StackSpec, policy: SecurityPolicy) -> StackSpec:
+    async def _pin_images(self, spec: StackSpec, policy: SecurityPolicy) -> StackSpec:
         from swarmlet.images.signing.verifier import verify_images
 
         if policy != self._verified_under:

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from swarmlet.api.schema.stacks import DeployRequest
-from swarmlet.cluster.pki.envelope import Envelope
+from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.host_certificates import CertificateRefused
 from swarmlet.model.objects import SERVICES, STACKS
-from swarmlet.network.certificates.imports import CheckedCertificate
+from swarmlet.network.certificates.imports import ValidatedCertificate
 from swarmlet.workloads.admission import AdmissionRefusal, Refused
 
 if TYPE_CHECKING:
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 
 
 def parse_request(
-    stack: str, request: DeployRequest, secrets: Mapping[str, Envelope], own_name: str, proxy: str
+    stack: str, request: DeployRequest, secrets: Mapping[str, SecretEnvelope], own_name: str, proxy: str
 ) -> "ParsedStack":
     """Parse the request's Compose files. A large file is slow, so call this in a thread. Raises `Refused`."""
     # Imported here to save memory on agents that never receive a deploy.
-    from swarmlet.workloads.compose import ComposeError, ComposeSource, Given, Unbuilt, parse_stack
+    from swarmlet.workloads.compose import ComposeError, ComposeInputs, ComposeSource, UnbuiltImagePolicy, parse_stack
 
-    given = Given(
+    given = ComposeInputs(
         sources=(
             ComposeSource(request.filename, request.compose),
             *(ComposeSource(override.filename, override.compose) for override in request.overrides),
@@ -34,7 +34,7 @@ def parse_request(
         profiles=frozenset(request.profiles),
         folder=request.folder,
         node=own_name if os.path.isdir(request.folder) else "",  # noqa: PTH112  (`Path.is_dir` may raise)
-        unbuilt=Unbuilt(request.unbuilt),
+        unbuilt=UnbuiltImagePolicy(request.unbuilt),
         proxy=proxy,
         sealed={id_: envelope.size_bytes for id_, envelope in secrets.items()},
     )
@@ -44,19 +44,21 @@ def parse_request(
         raise Refused(*(_file_refusal(stack, problem) for problem in (error, *error.others))) from error
 
 
-def check_stack_certificates(parsed: "ParsedStack") -> list[CheckedCertificate]:
+def check_stack_certificates(parsed: "ParsedStack") -> list[ValidatedCertificate]:
     """Validate the certificates that the stack supplies for its ingress routes. Raises `Refused`."""
-    from swarmlet.workloads.compose.reading import refused
+    from swarmlet.workloads.compose.parse_context import compose_error_at
 
-    by_host: dict[str, CheckedCertificate] = {}
+    by_host: dict[str, ValidatedCertificate] = {}
     for certificate in parsed.certificates:
         try:
-            checked = CheckedCertificate.of(certificate.hosts, certificate.chain_pem, certificate.key_pem, time.time())
+            checked = ValidatedCertificate.from_pem(
+                certificate.hosts, certificate.chain_pem, certificate.key_pem, time.time()
+            )
         except CertificateRefused as error:
-            raise Refused(_file_refusal(parsed.name, refused(certificate.node, str(error)))) from error
+            raise Refused(_file_refusal(parsed.name, compose_error_at(certificate.node, str(error)))) from error
         if by_host.setdefault(checked.host, checked).chain != checked.chain:
             message = f"another route has another certificate for {checked.host}, write the same secrets in both"
-            raise Refused(_file_refusal(parsed.name, refused(certificate.node, message)))
+            raise Refused(_file_refusal(parsed.name, compose_error_at(certificate.node, message)))
     return list(by_host.values())
 
 
@@ -67,11 +69,11 @@ def with_locations(refused: Refused, parsed: "ParsedStack") -> Refused:
 
 
 def _with_location(refusal: AdmissionRefusal, parsed: "ParsedStack") -> AdmissionRefusal:
-    place = parsed.place_of(refusal.object.removeprefix(f"{SERVICES}{parsed.spec.name}."), refusal.key)
-    return refusal.at(place.filename, place.line, place.column) if place else refusal
+    place = parsed.source_location_of(refusal.object.removeprefix(f"{SERVICES}{parsed.spec.name}."), refusal.key)
+    return refusal.with_position(place.filename, place.line, place.column) if place else refusal
 
 
 def _file_refusal(stack: str, error: "ComposeError") -> AdmissionRefusal:
     message = f"{error.key_path}: {error.message}" if error.key_path else error.message
     refusal = AdmissionRefusal("compose-file", STACKS + stack, message, key=error.key_path)
-    return refusal.at(error.place.filename, error.place.line, error.place.column)
+    return refusal.with_position(error.place.filename, error.place.line, error.place.column)

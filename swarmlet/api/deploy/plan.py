@@ -4,22 +4,22 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from swarmlet.api.peer import Moment
+from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.schema.stacks import ImagePlanView, PlanView, ServicePlanView, TaskPlanView
-from swarmlet.api.service_views import job_progress, mode_text, port_views
+from swarmlet.api.service_views import format_service_mode, job_progress, port_views
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
-from swarmlet.model.objects import SERVICES, Desired, Service, Task
+from swarmlet.model.objects import SERVICES, DesiredTaskState, Service, Task
 from swarmlet.model.observed import Phase
 from swarmlet.model.service.container import PullPolicy
-from swarmlet.model.spec import Mode
+from swarmlet.model.spec import ServiceMode
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
-from swarmlet.workloads.controllers.stacks.commands import services_of
-from swarmlet.workloads.controllers.stacks.differences import ServiceChange, service_changes
-from swarmlet.workloads.controllers.stacks.dry_run import DryRun, simulate
+from swarmlet.workloads.controllers.stacks.commands import services_of_stack
+from swarmlet.workloads.controllers.stacks.diff import ServiceChange, diff_services
+from swarmlet.workloads.controllers.stacks.dry_run import DryRun, simulate_deploy
 from swarmlet.workloads.controllers.view.task import SlotKey, slot_key
-from swarmlet.workloads.secrets.templates import opened_spec
+from swarmlet.workloads.secrets.templates import decrypt_spec
 
 if TYPE_CHECKING:
     from swarmlet.workloads.compose import ParsedStack
@@ -27,7 +27,9 @@ if TYPE_CHECKING:
 HAS_ITS_IMAGE = frozenset(Phase) - {Phase.PENDING, Phase.PULLING}
 
 
-def plan_change(snapshot: Moment, vault: Vault, transaction: Transaction, parsed: "ParsedStack | None") -> PlanView:
+def plan_change(
+    snapshot: ClusterSnapshot, vault: Vault, transaction: Transaction, parsed: "ParsedStack | None"
+) -> PlanView:
     """Simulate a transaction and describe its effects. This can take seconds, so call it in a thread.
 
     `parsed` is the stack, if the change is a deploy.
@@ -36,16 +38,16 @@ def plan_change(snapshot: Moment, vault: Vault, transaction: Transaction, parsed
     written = {ServiceId(key.removeprefix(SERVICES)) for key in keys if key.startswith(SERVICES)}
     stacks = {parsed.spec.name} if parsed else {service.partition(".")[0] for service in written}
     stack = StackName(min(stacks) if len(stacks) == 1 else "")  # a rotated secret may affect several stacks
-    own = written | services_of(state, stack).keys()
-    simulation = simulate(state, snapshot.observed, transaction, own, snapshot.now, snapshot.voters)
-    is_wider = bool(simulation.problems) or any(task.service not in own for task in simulation.moved.values())
-    baseline = simulate(state, snapshot.observed, None, (), snapshot.now, snapshot.voters) if is_wider else None
+    own = written | services_of_stack(state, stack).keys()
+    simulation = simulate_deploy(state, snapshot.observed, transaction, own, snapshot.now, snapshot.voters)
+    is_wider = bool(simulation.problems) or any(task.service not in own for task in simulation.changed_tasks.values())
+    baseline = simulate_deploy(state, snapshot.observed, None, (), snapshot.now, snapshot.voters) if is_wider else None
     settled = simulation.settled
     if not stack:
-        own = written | _concerned(simulation, baseline)
+        own = written | _affected_services(simulation, baseline)
         settled = settled and not own & simulation.problems.keys()
     before, after = (
-        {id_: _opened(version, vault, id_) for id_ in own & version.services.keys()}
+        {id_: _decrypt_service(version, vault, id_) for id_ in own & version.services.keys()}
         for version in (state, simulation.after)
     )
     return PlanView(
@@ -55,28 +57,28 @@ def plan_change(snapshot: Moment, vault: Vault, transaction: Transaction, parsed
         summary=transaction.reason,
         settled=settled,
         cut_short=simulation.cut_short,
-        services=[_service(simulation, change) for change in service_changes(before, after)],
+        services=[_service(simulation, change) for change in diff_services(before, after)],
         tasks=_tasks(snapshot, simulation, own),
-        elsewhere=_elsewhere(snapshot, simulation, baseline, own),
+        elsewhere=_changes_in_other_stacks(snapshot, simulation, baseline, own),
         images=_images(
             snapshot,
-            [task for task in simulation.staying.values() if task.service in own],
+            [task for task in simulation.surviving_tasks.values() if task.service in own],
             parsed.unbuilt.values() if parsed else (),
         ),
         warnings=[str(warning) for warning in parsed.warnings] if parsed else [],
     )
 
 
-def _opened(state: ClusterState, vault: Vault, id_: ServiceId) -> Versioned[Service]:
+def _decrypt_service(state: ClusterState, vault: Vault, id_: ServiceId) -> Versioned[Service]:
     stored = state.services[id_]
-    spec = opened_spec(state, vault, id_, stored.value.spec)
+    spec = decrypt_spec(state, vault, id_, stored.value.spec)
     return Versioned(stored.value.model_copy(update={"spec": spec}), stored.revision, stored.created)
 
 
-def _concerned(simulation: DryRun, baseline: DryRun | None) -> set[ServiceId]:
+def _affected_services(simulation: DryRun, baseline: DryRun | None) -> set[ServiceId]:
     """Return the services whose tasks start or stop, or that gain a problem, because of the change alone."""
-    usual, existing_problems = (baseline.moved, baseline.problems) if baseline else ({}, {})
-    moved = {task.service for id_, task in simulation.moved.items() if id_ not in usual}
+    usual, existing_problems = (baseline.changed_tasks, baseline.problems) if baseline else ({}, {})
+    moved = {task.service for id_, task in simulation.changed_tasks.items() if id_ not in usual}
     return moved | (simulation.problems.keys() - existing_problems.keys())
 
 
@@ -84,15 +86,15 @@ def _service(simulation: DryRun, change: ServiceChange) -> ServicePlanView:
     shown = change.after or change.before
     assert shown is not None, "a change is about a service that was or will be"
     problem = simulation.problems.get(change.service)
-    before, _ = _standing(simulation.before, change.before)
-    after, wanted = _standing(simulation.after, change.after)
-    return ServicePlanView.of(
+    before, _ = _task_counts(simulation.before, change.before)
+    after, wanted = _task_counts(simulation.after, change.after)
+    return ServicePlanView.from_sources(
         change,
         shown.spec,
         problem,
         id=change.service,
         image=shown.spec.template.image,
-        mode=mode_text(shown.spec),
+        mode=format_service_mode(shown.spec),
         tasks_before=before,
         tasks_after=after,
         wanted=wanted,
@@ -101,24 +103,24 @@ def _service(simulation: DryRun, change: ServiceChange) -> ServicePlanView:
     )
 
 
-def _standing(state: ClusterState, service: Service | None) -> tuple[int, int]:
+def _task_counts(state: ClusterState, service: Service | None) -> tuple[int, int]:
     """Return a service's current and desired task count, or for a job its completion counts."""
     if service is None:
         return 0, 0
     if service.spec.job is not None:
         progress = job_progress(state, service)
         return progress.ready, progress.wanted
-    running = sum(task.value.desired is Desired.RUN for task in state.tasks_of(service.id))
-    return running, running if service.spec.mode is Mode.GLOBAL else state.replicas_of(service)
+    running = sum(task.value.desired is DesiredTaskState.RUN for task in state.tasks_of(service.id))
+    return running, running if service.spec.mode is ServiceMode.GLOBAL else state.desired_replicas_of(service)
 
 
-def _tasks(snapshot: Moment, simulation: DryRun, own: Collection[ServiceId]) -> list[TaskPlanView]:
+def _tasks(snapshot: ClusterSnapshot, simulation: DryRun, own: Collection[ServiceId]) -> list[TaskPlanView]:
     """List the tasks that stop or that start and remain, pairing each replacement with the task it replaces."""
     stopped = [task for task in simulation.stopped.values() if task.service in own]
     leaving = {(task.service, _slot(simulation, task)): task for task in stopped}
     views: list[TaskPlanView] = []
     paired: set[TaskId] = set()
-    for task in simulation.staying.values():
+    for task in simulation.surviving_tasks.values():
         if task.service in own:
             outdated = leaving.get((task.service, _slot(simulation, task)))
             paired |= {outdated.id} if outdated else set()
@@ -136,34 +138,36 @@ def _slot(simulation: DryRun, task: Task) -> SlotKey:
         ),
         None,
     )
-    return slot_key(task, service.spec.mode if service else Mode.REPLICATED)
+    return slot_key(task, service.spec.mode if service else ServiceMode.REPLICATED)
 
 
-def _starting(snapshot: Moment, task: Task, outdated: Task | None) -> TaskPlanView:
+def _starting(snapshot: ClusterSnapshot, task: Task, outdated: Task | None) -> TaskPlanView:
     if outdated is None:
-        return _move(snapshot, task, action="create")
-    return _move(snapshot, task, action="replace", replaces=outdated.id, reason=outdated.stop_reason)
+        return _task_plan(snapshot, task, action="create")
+    return _task_plan(snapshot, task, action="replace", replaces=outdated.id, reason=outdated.stop_reason)
 
 
-def _stopping(snapshot: Moment, task: Task) -> TaskPlanView:
-    return _move(snapshot, task, action="stop", task=task.id, reason=task.stop_reason)
+def _stopping(snapshot: ClusterSnapshot, task: Task) -> TaskPlanView:
+    return _task_plan(snapshot, task, action="stop", task=task.id, reason=task.stop_reason)
 
 
-def _move(snapshot: Moment, moved: Task, **fields: str) -> TaskPlanView:
-    return TaskPlanView.of(moved, node=snapshot.node_name(moved.node), image=moved.template.image, **fields)
+def _task_plan(snapshot: ClusterSnapshot, moved: Task, **fields: str) -> TaskPlanView:
+    return TaskPlanView.from_sources(moved, node=snapshot.node_name(moved.node), image=moved.template.image, **fields)
 
 
-def _elsewhere(
-    snapshot: Moment, simulation: DryRun, baseline: DryRun | None, own: Collection[ServiceId]
+def _changes_in_other_stacks(
+    snapshot: ClusterSnapshot, simulation: DryRun, baseline: DryRun | None, own: Collection[ServiceId]
 ) -> list[TaskPlanView]:
     """List task changes in other stacks, excluding those that would happen without the deploy."""
-    usual = baseline.moved if baseline else {}
+    usual = baseline.changed_tasks if baseline else {}
     stopping = [task for id_, task in simulation.stopped.items() if task.service not in own and id_ not in usual]
-    starting = [task for id_, task in simulation.staying.items() if task.service not in own and id_ not in usual]
+    starting = [
+        task for id_, task in simulation.surviving_tasks.items() if task.service not in own and id_ not in usual
+    ]
     return [_stopping(snapshot, task) for task in stopping] + [_starting(snapshot, task, None) for task in starting]
 
 
-def _images(snapshot: Moment, tasks: Iterable[Task], unbuilt: Collection[str]) -> list[ImagePlanView]:
+def _images(snapshot: ClusterSnapshot, tasks: Iterable[Task], unbuilt: Collection[str]) -> list[ImagePlanView]:
     present = _known_images(snapshot)
     wanted: dict[tuple[str, PullPolicy], set[NodeId]] = defaultdict(set)
     for task in tasks:
@@ -181,11 +185,11 @@ def _images(snapshot: Moment, tasks: Iterable[Task], unbuilt: Collection[str]) -
     ]
 
 
-def _known_images(snapshot: Moment) -> Mapping[NodeId, set[str]]:
+def _known_images(snapshot: ClusterSnapshot) -> Mapping[NodeId, set[str]]:
     """Return the images presumed present on each node, because it runs or ran a task with them."""
     images: dict[NodeId, set[str]] = defaultdict(set)
     for versioned in snapshot.state.tasks.values():
-        status = snapshot.status(versioned.value)
+        status = snapshot.task_status(versioned.value)
         if status is not None and status.phase in HAS_ITS_IMAGE:
             images[versioned.value.node].add(versioned.value.template.image)
     return images

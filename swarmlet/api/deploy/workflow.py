@@ -17,29 +17,29 @@ from typing import TYPE_CHECKING, Self
 
 import structlog
 
+from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.deploy.admission import DeployAdmission
 from swarmlet.api.deploy.compose_files import check_stack_certificates, parse_request, with_locations
-from swarmlet.api.peer import Peer
 from swarmlet.api.schema.stacks import DeployReply, DeployRequest
-from swarmlet.api.service_views import closed_ports, kept_by_data
+from swarmlet.api.service_views import describe_closed_ports, describe_data_pinning
 from swarmlet.api.transactions import commit_change, new_salt, preview_change
-from swarmlet.cluster.pki.envelope import Envelope
+from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.errors import SwarmletError
 from swarmlet.model.access import Principal
+from swarmlet.model.encrypted_fields import get_plaintext_fields
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName
 from swarmlet.model.objects import SERVICES, Task
-from swarmlet.model.sealed_fields import to_be_sealed
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.network.certificates.imports import CheckedCertificate
+from swarmlet.network.certificates.imports import ValidatedCertificate
 from swarmlet.workloads.admission import Refused
 from swarmlet.workloads.admission.policies import notices
-from swarmlet.workloads.admission.ports import who_answers_http
-from swarmlet.workloads.admission.tenancy import check_certificates, within_own_stacks
+from swarmlet.workloads.admission.ports import find_http_port_owner
+from swarmlet.workloads.admission.tenancy import check_certificate_hosts, check_tenant_isolation
 from swarmlet.workloads.controllers.stacks import commands as stacks
-from swarmlet.workloads.secrets.changes import SecretWrites, sealed_stack
-from swarmlet.workloads.secrets.templates import key_to_write_with, sealed_templates
+from swarmlet.workloads.secrets.changes import SecretWrites, encrypt_stack_files
+from swarmlet.workloads.secrets.templates import encrypt_templates, ensure_state_key
 
 if TYPE_CHECKING:
     from swarmlet.workloads.compose import ParsedStack
@@ -52,11 +52,11 @@ class Deployment:
 
     def __init__(
         self,
-        peer: Peer,
+        peer: AgentContext,
         principal: Principal,
         parsed: "ParsedStack",
-        secrets: Mapping[str, Envelope],
-        certificates: Sequence[CheckedCertificate],
+        secrets: Mapping[str, SecretEnvelope],
+        certificates: Sequence[ValidatedCertificate],
     ) -> None:
         self.parsed = parsed
         self._peer, self._principal = peer, principal
@@ -68,7 +68,12 @@ class Deployment:
 
     @classmethod
     async def load(
-        cls, peer: Peer, principal: Principal, stack: StackName, request: DeployRequest, secrets: Mapping[str, Envelope]
+        cls,
+        peer: AgentContext,
+        principal: Principal,
+        stack: StackName,
+        request: DeployRequest,
+        secrets: Mapping[str, SecretEnvelope],
     ) -> Self:
         """Parse and validate a request.
 
@@ -76,7 +81,7 @@ class Deployment:
             principal: The caller, who is already authorized to deploy this stack.
             secrets: The values that the client sent encrypted, by secret id.
         """
-        proxy = who_answers_http(peer.consensus.replica.state, peer.admission_context(), besides=stack)
+        proxy = find_http_port_owner(peer.consensus.replica.state, peer.admission_context(), besides=stack)
         parsed = await asyncio.to_thread(parse_request, stack, request, secrets, peer.name, proxy)
         certificates = await asyncio.to_thread(check_stack_certificates, parsed)
         return cls(peer, principal, parsed, secrets, certificates)
@@ -92,7 +97,7 @@ class Deployment:
         imported = await self._import_certificates()
         await self._retry_parked_tasks()
         keys = (operation.key for operation in transaction.operations)
-        return DeployReply.of(
+        return DeployReply.from_sources(
             self.parsed,
             revision=revision,
             changed=[key.removeprefix(SERVICES) for key in keys if key.startswith(SERVICES)],
@@ -104,40 +109,44 @@ class Deployment:
     async def _build_transaction(self, state: ClusterState, *, is_dry_run: bool) -> Transaction:
         spec, secret_writes = await self._encrypt_secrets(state, is_dry_run=is_dry_run)
         transaction = await self._admit(state, spec)
-        self._revisions = stacks.revisions_after(state, self._stack, transaction)
-        return secret_writes.beside(transaction)
+        self._revisions = stacks.revisions_after_deploy(state, self._stack, transaction)
+        return secret_writes.merge_into(transaction)
 
     async def _encrypt_secrets(self, state: ClusterState, *, is_dry_run: bool) -> tuple[StackSpec, SecretWrites]:
         """Return the spec with its private values encrypted, and the writes that store its secrets."""
         peer, spec = self._peer, self.parsed.spec
-        has_private_fields = any(to_be_sealed(service.template) for service in spec.services.values())
+        has_private_fields = any(get_plaintext_fields(service.template) for service in spec.services.values())
         # Getting the key may commit a new one, which a dry run must not do.
-        key = await key_to_write_with(peer.consensus, peer.vault) if has_private_fields and not is_dry_run else None
+        key = await ensure_state_key(peer.consensus, peer.vault) if has_private_fields and not is_dry_run else None
         writes = SecretWrites(state, peer.vault, time.time())
-        return sealed_templates(state, peer.vault, key, sealed_stack(state, writes, spec, self._secrets)), writes
+        return encrypt_templates(
+            state, peer.vault, key, encrypt_stack_files(state, writes, spec, self._secrets)
+        ), writes
 
     async def _admit(self, state: ClusterState, spec: StackSpec) -> Transaction:
         """Check the spec against the cluster's policies and the caller's permissions."""
         hosts = [name for certificate in self._certificates for name in certificate.chain.names]
         try:
-            transaction = await self._admission.deploy(state, spec, self._peer.admission_context(), self._salt)
-            within_own_stacks(state, self._principal, transaction)
-            check_certificates(state, self._principal, self.parsed.spec, hosts)
+            transaction = await self._admission.build_transaction(
+                state, spec, self._peer.admission_context(), self._salt
+            )
+            check_tenant_isolation(state, self._principal, transaction)
+            check_certificate_hosts(state, self._principal, self.parsed.spec, hosts)
         except Refused as refused:
             raise with_locations(refused, self.parsed) from refused
         return transaction
 
     async def _import_certificates(self) -> list[str]:
         """Store the stack's certificates, and return the hosts whose certificate changed."""
-        imports = self._peer.imports
-        return [certificate.host for certificate in self._certificates if await imports.take_if_changed(certificate)]
+        imports = self._peer.certificate_imports
+        return [certificate.host for certificate in self._certificates if await imports.import_if_changed(certificate)]
 
     async def _retry_parked_tasks(self) -> None:
         """Retry tasks that wait after repeated failures. Users expect this even if the file has not changed."""
-        snapshot = self._peer.moment()
-        services = stacks.services_of(snapshot.state, self._stack)
+        snapshot = self._peer.take_snapshot()
+        services = stacks.services_of_stack(snapshot.state, self._stack)
         tasks = (task.value for service in services for task in snapshot.state.tasks_of(service))
-        parked = [task for task in tasks if (status := snapshot.status(task)) is not None and status.parked]
+        parked = [task for task in tasks if (status := snapshot.task_status(task)) is not None and status.parked]
         await asyncio.gather(*map(self._retry_task, parked))
 
     async def _retry_task(self, task: Task) -> None:
@@ -147,11 +156,14 @@ class Deployment:
             log.info("task_not_retried", task=task.id, reason=str(error))
 
     def _collect_warnings(self) -> list[str]:
-        snapshot, stack = self._peer.moment(), self._stack
+        snapshot, stack = self._peer.take_snapshot(), self._stack
         warnings = [str(warning) for warning in self.parsed.warnings]
-        for id_, stored in stacks.services_of(snapshot.state, stack).items():
+        for id_, stored in stacks.services_of_stack(snapshot.state, stack).items():
             service = stored.value
-            problems = *closed_ports(snapshot.observed, service, snapshot.http_ports), kept_by_data(snapshot, service)
+            problems = (
+                *describe_closed_ports(snapshot.observed, service, snapshot.http_ports),
+                describe_data_pinning(snapshot, service),
+            )
             warnings += [f"{id_}: {problem}" for problem in problems if problem]
-        warnings += notices.ending_exceptions(snapshot.state, stack, snapshot.now)
+        warnings += notices.expiring_exception_warnings(snapshot.state, stack, snapshot.now)
         return warnings

@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable
 from msgspec import Struct
 
 from swarmlet._util.https import HttpsFailed, https_request
-from swarmlet.api.oidc.discovery import discover, document
-from swarmlet.errors import SwarmletError, one_line
+from swarmlet.api.oidc.discovery import decode_provider_response, discover_provider
+from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.model.oidc import OidcClient
 
 DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
@@ -49,7 +49,7 @@ class GrantRefused(SwarmletError):
     """The provider returned an OAuth error."""
 
     def __init__(self, code: str, description: str = "") -> None:
-        super().__init__(one_line(f"the provider refuses: {code} {description}".strip()[:500]))
+        super().__init__(escape_unprintable(f"the provider refuses: {code} {description}".strip()[:500]))
         self.code = code
 
 
@@ -57,10 +57,10 @@ async def log_in(
     client: OidcClient, show: Callable[[DeviceCode], None], sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
 ) -> IssuedTokens:
     """Run the device flow and return the tokens. `show` tells the user where to confirm the code."""
-    provider = await discover(client)
+    provider = await discover_provider(client)
     if not (url := provider.device_authorization_endpoint):
         raise HttpsFailed(client.issuer, "the provider offers no device flow (RFC 8628); turn it on there")
-    code = document(url, *await _post(client, url, scope=" ".join(client.scopes)), DeviceCode)
+    code = decode_provider_response(url, *await _post(client, url, scope=" ".join(client.scopes)), DeviceCode)
     show(code)
     url, interval_s, failures = provider.token_endpoint, max(code.interval, INTERVAL_S_MIN), 0
     deadline = time.monotonic() + min(code.expires_in, WAIT_S_MAX)
@@ -77,21 +77,21 @@ async def log_in(
             if failures >= FAILURES_MAX:
                 raise
         else:
-            return document(url, *response, IssuedTokens)
+            return decode_provider_response(url, *response, IssuedTokens)
     raise GrantRefused("expired_token", "(nobody has confirmed the code in time)")
 
 
 async def refresh(client: OidcClient, refresh_token: str) -> IssuedTokens:
     """Exchange a refresh token for new tokens."""
-    url = (await discover(client)).token_endpoint
+    url = (await discover_provider(client)).token_endpoint
     response = await _post(client, url, grant_type="refresh_token", refresh_token=refresh_token)
-    issued = document(url, *response, IssuedTokens)
+    issued = decode_provider_response(url, *response, IssuedTokens)
     return IssuedTokens(issued.id_token, issued.refresh_token or refresh_token)
 
 
 async def revoke(client: OidcClient, refresh_token: str) -> None:
     """Revoke a refresh token at the provider."""
-    if not (url := (await discover(client)).revocation_endpoint):
+    if not (url := (await discover_provider(client)).revocation_endpoint):
         raise HttpsFailed(client.issuer, "the provider offers no revocation (RFC 7009)")
     await _post(client, url, token=refresh_token)
 
@@ -99,7 +99,7 @@ async def revoke(client: OidcClient, refresh_token: str) -> None:
 async def _post(client: OidcClient, url: str, **form: str) -> tuple[int, bytes]:
     status, body = await https_request(url, client.ca, {"client_id": client.client_id, **form})
     if 400 <= status < 500:
-        error = document(url, 200, body, _Error)
+        error = decode_provider_response(url, 200, body, _Error)
         raise GrantRefused(error.error, error.error_description)
     if status != 200:
         raise HttpsFailed(url, f"it answers with status {status}")

@@ -21,16 +21,16 @@ class ProviderMetadata(Struct, frozen=True):
     revocation_endpoint: str = ""
 
 
-async def discover(client: OidcClient) -> ProviderMetadata:
+async def discover_provider(client: OidcClient) -> ProviderMetadata:
     """Fetch and validate the provider's discovery document. Raises `HttpsFailed`."""
     url = client.issuer.removesuffix("/") + "/.well-known/openid-configuration"
-    metadata = document(url, *await https_request(url, client.ca), ProviderMetadata)
+    metadata = decode_provider_response(url, *await https_request(url, client.ca), ProviderMetadata)
     if metadata.issuer != client.issuer:
         raise HttpsFailed(url, f"the provider calls itself {metadata.issuer[:500]!r}; write the issuer exactly so")
     return metadata
 
 
-def document(url: str, status: int, body: bytes, kind: type[T]) -> T:
+def decode_provider_response(url: str, status: int, body: bytes, kind: type[T]) -> T:
     """Decode a provider's JSON response. Raises `HttpsFailed`."""
     if status != 200:
         raise HttpsFailed(url, f"it answers with status {status}")

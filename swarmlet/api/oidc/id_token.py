@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from swarmlet.errors import SwarmletError
 from swarmlet.model.access import Principal
-from swarmlet.model.oidc import OidcProvider, claim_of
+from swarmlet.model.oidc import OidcProvider, get_claim
 
 ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512")
 REGISTRY = jws.JWSRegistry(algorithms=ALGORITHMS, strict_check_header=False)
@@ -89,11 +89,11 @@ class IdToken:
             raise IdTokenRefused("it has expired; run 'swarmlet auth login'")
         if max(claims.iat, claims.nbf) > now + CLOCK_SKEW_S:
             raise IdTokenRefused("it is not valid yet; compare the clocks of this node and of the provider")
-        name = claim_of(self._all, provider.username_claim)
+        name = get_claim(self._all, provider.username_claim)
         if not (isinstance(name, str) and 0 < len(name) <= NAME_LENGTH_MAX and name.isprintable()):
             wanted = "verified email" if provider.username_claim == "email" else f"'{provider.username_claim}'"
             raise IdTokenRefused(f"it has no {wanted}; an admin can name people by another claim (--username-claim)")
-        grants = tuple(mapping.grant for mapping in provider.mappings if mapping.holds_for(self._all))
+        grants = tuple(mapping.grant for mapping in provider.mappings if mapping.matches_claims(self._all))
         return Principal(f"oidc:{name}", grants, claims.exp)
 
     def _verifies(self, key: ProviderKey) -> bool:

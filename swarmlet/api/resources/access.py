@@ -8,12 +8,20 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from swarmlet.api.access.gate import GATE, digest_of
+from swarmlet.api.access.authentication import AUTHENTICATOR, credential_digest
 from swarmlet.api.access.tls import outdated_credentials, roots_in_use
-from swarmlet.api.peer import Moment
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.authorization import Permission, PermissionScope, allow_anonymous, principal_of, requires_permission
 from swarmlet.api.queries import Query
-from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, query, write
-from swarmlet.api.rights import Right, Scope, needs, principal_of, public
+from swarmlet.api.requests import (
+    PEER,
+    ApiRoutes,
+    commit_and_respond,
+    commit_or_plan,
+    json_response,
+    parse_body,
+    parse_query,
+)
 from swarmlet.api.schema.access import (
     ROOTS_PATH,
     ApiRootsView,
@@ -24,13 +32,13 @@ from swarmlet.api.schema.access import (
     WhoAmIView,
 )
 from swarmlet.cluster.pki.authority import fingerprint
-from swarmlet.cluster.pki.roots import roots_of
+from swarmlet.cluster.pki.roots import list_root_cas
 from swarmlet.model.access import CREDENTIALS, AccessGrant, Credential, CredentialKind
 from swarmlet.model.state import ClusterState
-from swarmlet.model.token_forms import API_TOKEN_PREFIX
+from swarmlet.model.token_formats import API_TOKEN_PREFIX
 from swarmlet.model.transaction import Transaction
-from swarmlet.model.transaction import write as written
-from swarmlet.workloads.admission import AdmissionRefusal, RefusalKind, Refused, unknown
+from swarmlet.model.transaction import build_write as written
+from swarmlet.workloads.admission import AdmissionRefusal, RefusalKind, Refused, not_found_error
 
 SECRET_BYTES = 32
 CREDENTIALS_MAX = 1_000
@@ -45,63 +53,63 @@ class RootsQuery(Query):
     pin: str | None = None
 
 
-@routes.shows("/v1/whoami")
-@needs(Right.READ, Scope.FILTERED)
-def whoami(_snapshot: Moment, request: web.Request) -> WhoAmIView:
+@routes.get_view("/v1/whoami")
+@requires_permission(Permission.READ, PermissionScope.FILTERED)
+def whoami(_snapshot: ClusterSnapshot, request: web.Request) -> WhoAmIView:
     """Return the caller's name and roles."""
-    return WhoAmIView.of(principal_of(request))
+    return WhoAmIView.from_sources(principal_of(request))
 
 
 @routes.get(ROOTS_PATH, query=RootsQuery, returns=ApiRootsView)
-@public
+@allow_anonymous
 async def show_roots(request: web.Request) -> web.Response:
     """Return the CA roots that verify the API's certificate.
 
     With `pin=SHA256`, return the root that a token pins, even if it is retired.
     """
-    state, pin = request.app[PEER].consensus.replica.state, query(request, RootsQuery).pin
-    roots = [root.value.certificate for root in roots_of(state)]
+    state, pin = request.app[PEER].consensus.replica.state, parse_query(request, RootsQuery).pin
+    roots = [root.value.certificate for root in list_root_cas(state)]
     if pin is not None:
         roots = [root for root in roots_in_use(state) if fingerprint(root).hex() == pin]
-    return answer(ApiRootsView(certificates=roots), 0)  # hide the revision from unauthenticated clients
+    return json_response(ApiRootsView(certificates=roots), 0)  # hide the revision from unauthenticated clients
 
 
-@routes.shows("/v1/access/credentials")
-@needs(Right.ADMINISTER)
-def list_credentials(snapshot: Moment, _request: web.Request) -> list[CredentialView]:
+@routes.get_view("/v1/access/credentials")
+@requires_permission(Permission.ADMINISTER)
+def list_credentials(snapshot: ClusterSnapshot, _request: web.Request) -> list[CredentialView]:
     """List API tokens and client certificates, without their digests."""
     credentials = sorted(snapshot.state.tables[CREDENTIALS].objects.items())
     outdated = outdated_credentials(snapshot.state)
     return [
-        CredentialView.of(stored.value, stored.value.grant, is_outdated=name in outdated)
+        CredentialView.from_sources(stored.value, stored.value.grant, is_outdated=name in outdated)
         for name, stored in credentials
     ]
 
 
 @routes.post("/v1/access/tokens", body=CredentialRequest, returns=IssuedCredential)
-@needs(Right.ADMINISTER)
+@requires_permission(Permission.ADMINISTER)
 async def issue_token(request: web.Request) -> web.Response:
     """Issue an API token. Its value appears only in this response."""
-    wanted, root = await body(request, CredentialRequest), request.app[GATE].tls.vouching_root
+    wanted, root = await parse_body(request, CredentialRequest), request.app[AUTHENTICATOR].tls.issuing_root
     token = API_TOKEN_PREFIX + secrets.token_hex(SECRET_BYTES) + (f"_{fingerprint(root).hex()}" if root else "")
-    credential, revision = await _store(request, wanted, CredentialKind.TOKEN, digest_of(token.encode()), root)
-    return answer(IssuedCredential.of(credential, credential.grant, credential=token), revision)
+    credential, revision = await _store(request, wanted, CredentialKind.TOKEN, credential_digest(token.encode()), root)
+    return json_response(IssuedCredential.from_sources(credential, credential.grant, credential=token), revision)
 
 
 @routes.post("/v1/access/certificates", body=ClientCertificateRequest, returns=IssuedCredential)
-@needs(Right.ADMINISTER)
+@requires_permission(Permission.ADMINISTER)
 async def issue_certificate(request: web.Request) -> web.Response:
     """Issue a client certificate for a certificate signing request."""
-    wanted = await body(request, ClientCertificateRequest)
-    key, authority = _requested_key(wanted.csr), request.app[GATE].tls.authority()
+    wanted = await parse_body(request, ClientCertificateRequest)
+    key, authority = _requested_key(wanted.csr), request.app[AUTHENTICATOR].tls.authority()
     chain = authority.sign_client(key, wanted.name, time.time(), wanted.ttl_s)
     digest = fingerprint(chain).hex()
     credential, revision = await _store(request, wanted, CredentialKind.CERTIFICATE, digest, authority.certificate)
-    return answer(IssuedCredential.of(credential, credential.grant, credential=chain), revision)
+    return json_response(IssuedCredential.from_sources(credential, credential.grant, credential=chain), revision)
 
 
 @routes.delete("/v1/access/credentials/{name}")
-@needs(Right.ADMINISTER)
+@requires_permission(Permission.ADMINISTER)
 async def revoke_credential(request: web.Request) -> web.Response:
     """Revoke an API token or client certificate, and close its open streams."""
     name = request.match_info["name"]
@@ -109,10 +117,10 @@ async def revoke_credential(request: web.Request) -> web.Response:
     def make(state: ClusterState) -> Transaction:
         credentials = state.tables[CREDENTIALS].objects
         if name not in credentials:
-            raise unknown("credential", CREDENTIALS + name, name, sorted(credentials))
-        return credentials[name].deleted(f"revoke the credential {name}")
+            raise not_found_error("credential", CREDENTIALS + name, name, sorted(credentials))
+        return credentials[name].build_delete(f"revoke the credential {name}")
 
-    return await write(request, make)
+    return await commit_and_respond(request, make)
 
 
 async def _store(
@@ -124,16 +132,16 @@ async def _store(
         kind=kind,
         digest=digest,
         root=root,
-        grant=AccessGrant(role=wanted.role, stacks=tuple(wanted.stacks), rights=tuple(map(Right, wanted.rights))),
+        grant=AccessGrant(role=wanted.role, stacks=tuple(wanted.stacks), rights=tuple(map(Permission, wanted.rights))),
         created_by=principal_of(request).name,
         created_at=now,
         expires_at=now + wanted.ttl_s,
     )
-    revision, _ = await commit(request, lambda state: _added(state, credential))
+    revision, _ = await commit_or_plan(request, lambda state: _add_credential(state, credential))
     return credential, revision
 
 
-def _added(state: ClusterState, new: Credential) -> Transaction:
+def _add_credential(state: ClusterState, new: Credential) -> Transaction:
     credentials = state.tables[CREDENTIALS].objects
     valid = {name for name, stored in credentials.items() if stored.value.expires_at > new.created_at}
     if new.name in valid:
@@ -144,7 +152,7 @@ def _added(state: ClusterState, new: Credential) -> Transaction:
         raise Refused(AdmissionRefusal("too-many", new.key, message, RefusalKind.IN_THE_WAY))
     transaction = written(new, credentials.get(new.name), f"issue the {new.kind} {new.name}")
     for name in sorted(credentials.keys() - valid - {new.name})[:PRUNED_MAX]:
-        transaction = transaction.plus(credentials[name].deleted())
+        transaction = transaction.merge(credentials[name].build_delete())
     return transaction
 
 

@@ -7,13 +7,13 @@ from typing import Annotated, get_args
 from aiohttp import web
 from msgspec.structs import replace
 
-from swarmlet.api.peer import Peer
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.authorization import Permission, requires_permission
 from swarmlet.api.problems import NotFound
-from swarmlet.api.queries import Flag, Query, UnixTime, WholeNumber, parsed_by
-from swarmlet.api.requests import PEER, ApiRoutes, answer, query, streamed
-from swarmlet.api.rights import Right, needs
+from swarmlet.api.queries import Flag, Query, UnixTime, WholeNumber, query_validator
+from swarmlet.api.requests import PEER, ApiRoutes, json_response, parse_query, stream_response
 from swarmlet.api.schema.audit import AUDIT_LINES_TYPE, AuditRecordView, AuditView
-from swarmlet.cluster.audit.gathering import GatheredRecords
+from swarmlet.cluster.audit.gathering import MergedAuditRecords
 from swarmlet.cluster.audit.records import PAGE_MAX, TEXT_LENGTH_MAX, AuditOutcome, AuditQuery
 from swarmlet.model.ids import NodeId
 
@@ -35,7 +35,7 @@ def _outcome(text: str, name: str) -> str | None:
     return text or None
 
 
-FilterText = Annotated[str, parsed_by(_text)]
+FilterText = Annotated[str, query_validator(_text)]
 
 
 class AuditLogQuery(Query):
@@ -46,7 +46,7 @@ class AuditLogQuery(Query):
     target: FilterText = ""
     source: FilterText = ""
     node: FilterText | None = None
-    outcome: Annotated[AuditOutcome | None, parsed_by(_outcome)] = None
+    outcome: Annotated[AuditOutcome | None, query_validator(_outcome)] = None
     since: UnixTime | None = None
     until: UnixTime | None = None
     limit: WholeNumber = 100
@@ -54,23 +54,25 @@ class AuditLogQuery(Query):
 
 
 @routes.get("/v1/audit", query=AuditLogQuery, returns=(AuditView, AUDIT_LINES_TYPE))
-@needs(Right.OPERATE, by_voter=True)
+@requires_permission(Permission.OPERATE, by_voter=True)
 async def read_audit(request: web.Request) -> web.StreamResponse:
     """Return the last `limit` audit records.
 
     With `follow`, stream all records from `since` (by default from now) as they are written.
     """
-    options = query(request, AuditLogQuery)
-    peer, audit_query, only = request.app[PEER], _wanted(options), options.node
-    if not (names := _names(peer, only)):
+    options = parse_query(request, AuditLogQuery)
+    peer, audit_query, only = request.app[PEER], _build_audit_query(options), options.node
+    if not (names := _node_names(peer, only)):
         raise NotFound(f"no node is called {only!r}: see 'swarmlet node ls'")
     if not options.follow:
-        return answer(_view(await peer.audit_calls.gather(names, audit_query), names), peer.consensus.store.revision)
+        return json_response(
+            _view(await peer.audit_calls.gather(names, audit_query), names), peer.consensus.store.revision
+        )
     cursors: dict[NodeId, int] = {}
     if options.since is None:
         cursors = (await peer.audit_calls.gather(names, AuditQuery(limit=0))).cursors
-    async with streamed(request, {"Content-Type": AUDIT_LINES_TYPE, "Cache-Control": "no-store"}) as response:
-        while names := _names(peer, only):
+    async with stream_response(request, {"Content-Type": AUDIT_LINES_TYPE, "Cache-Control": "no-store"}) as response:
+        while names := _node_names(peer, only):
             limit = min(FOLLOWED_MAX // len(names) + 1, PAGE_MAX)
             gathered = await peer.audit_calls.gather(names, replace(audit_query, limit=limit), cursors)
             cursors |= gathered.cursors
@@ -80,7 +82,7 @@ async def read_audit(request: web.Request) -> web.StreamResponse:
     return response
 
 
-def _wanted(options: AuditLogQuery) -> AuditQuery:
+def _build_audit_query(options: AuditLogQuery) -> AuditQuery:
     return AuditQuery(
         who=options.who,
         action=options.action,
@@ -93,11 +95,11 @@ def _wanted(options: AuditLogQuery) -> AuditQuery:
     )
 
 
-def _names(peer: Peer, only: str | None) -> dict[NodeId, str]:
+def _node_names(peer: AgentContext, only: str | None) -> dict[NodeId, str]:
     names = {node: stored.value.name for node, stored in peer.consensus.replica.state.nodes.items()}
     return {node: name for node, name in (names | {peer.node_id: peer.name}).items() if only in (None, node, name)}
 
 
-def _view(gathered: GatheredRecords, names: Mapping[NodeId, str]) -> AuditView:
+def _view(gathered: MergedAuditRecords, names: Mapping[NodeId, str]) -> AuditView:
     missing = {names[node]: why for node, why in gathered.missing.items()}
     return AuditView(items=[AuditRecordView.model_validate(record) for record in gathered.records], missing=missing)

@@ -4,28 +4,42 @@ import time
 
 from aiohttp import web
 
-from swarmlet.api.peer import Moment
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.authorization import Permission, PermissionScope, requires_permission
 from swarmlet.api.problems import NotFound
-from swarmlet.api.requests import PEER, ApiRoutes, answer, body, is_dry_run, read, would, write
-from swarmlet.api.rights import Right, Scope, needs
+from swarmlet.api.requests import (
+    PEER,
+    ApiRoutes,
+    commit_and_respond,
+    dry_run_response,
+    is_dry_run,
+    json_response,
+    parse_body,
+    read_cluster_snapshot,
+)
 from swarmlet.api.schema import WriteReply
-from swarmlet.api.schema.certificates import AuthorityView, CertificateImport, CertificateView
-from swarmlet.api.transactions import level_settled
-from swarmlet.model.certificates import ACCOUNTS, ORDERS, Certificate, CertificateOrder, Source
+from swarmlet.api.schema.certificates import CertificateImport, CertificateView, IngressCaView
+from swarmlet.api.transactions import wait_for_feature_level
+from swarmlet.model.certificates import ACCOUNTS, ORDERS, Certificate, CertificateOrder, CertificateSource
 from swarmlet.model.state import ClusterState
 from swarmlet.network.certificates.core import commands
-from swarmlet.network.certificates.core.hosts import hosts_of, own_authority, served, why_not_public
-from swarmlet.network.certificates.imports import CheckedCertificate
+from swarmlet.network.certificates.core.hosts import (
+    explain_not_certifiable,
+    find_internal_ca,
+    list_ingress_hosts,
+    select_certificates,
+)
+from swarmlet.network.certificates.imports import ValidatedCertificate
 
 routes = ApiRoutes()
 
 
-@routes.shows("/v1/certificates")
-@needs(Right.READ)
-def list_certificates(snapshot: Moment, _request: web.Request) -> list[CertificateView]:
+@routes.get_view("/v1/certificates")
+@requires_permission(Permission.READ)
+def list_certificates(snapshot: ClusterSnapshot, _request: web.Request) -> list[CertificateView]:
     """List the certificate status of each host that a route or certificate names."""
-    state, hosts = snapshot.state, hosts_of(snapshot.state)
-    by_host = served(state, hosts, snapshot.now)
+    state, hosts = snapshot.state, list_ingress_hosts(snapshot.state)
+    by_host = select_certificates(state, hosts, snapshot.now)
     orders = {name: order.value for order in state.tables[ORDERS].objects.values() for name in order.value.names}
     return [_view(state, host, by_host.get(host), orders.get(host)) for host in sorted({*hosts, *by_host})]
 
@@ -40,7 +54,7 @@ def _view(
         problem = _why_none(state, host) if certificate is None else ""
     return CertificateView(
         host=host,
-        source=certificate.source if certificate is not None else Source.AUTHORITY,
+        source=certificate.source if certificate is not None else CertificateSource.AUTHORITY,
         issuer=certificate.issuer if certificate is not None else "",
         valid_until=certificate.ends_at if certificate is not None else None,
         renewal_at=renewal_at or None,
@@ -50,47 +64,47 @@ def _view(
 
 def _why_none(state: ClusterState, host: str) -> str:
     """Explain why a host has neither a certificate nor a pending order."""
-    reason = why_not_public(host, by_dns=False)
+    reason = explain_not_certifiable(host, by_dns=False)
     return reason or ("" if state.tables[ACCOUNTS].objects else "no authority is asked: see ingress.acme")
 
 
 @routes.put("/v1/certificates/{host}", body=CertificateImport)
-@needs(Right.OPERATE)
+@requires_permission(Permission.OPERATE)
 async def import_certificate(request: web.Request) -> web.Response:
     """Import a certificate and private key for a host."""
-    peer, wanted = request.app[PEER], await body(request, CertificateImport)
+    peer, wanted = request.app[PEER], await parse_body(request, CertificateImport)
     host = request.match_info["host"].lower()
     if is_dry_run(request):
-        CheckedCertificate.of((host,), wanted.certificate.encode(), wanted.key.encode(), time.time())
-        await read(request)  # like other dry runs, this one honours `?consistency`
-        return would(request, f"import a certificate for {host}")
-    await level_settled(peer)
-    await peer.imports.take(host, wanted.certificate.encode(), wanted.key.encode(), time.time())
+        ValidatedCertificate.from_pem((host,), wanted.certificate.encode(), wanted.key.encode(), time.time())
+        await read_cluster_snapshot(request)  # like other dry runs, this one honours `?consistency`
+        return dry_run_response(request, f"import a certificate for {host}")
+    await wait_for_feature_level(peer)
+    await peer.certificate_imports.take(host, wanted.certificate.encode(), wanted.key.encode(), time.time())
     revision = peer.consensus.store.revision
-    return answer(WriteReply(revision=revision), revision)
+    return json_response(WriteReply(revision=revision), revision)
 
 
 @routes.delete("/v1/certificates/{host}")
-@needs(Right.OPERATE)
+@requires_permission(Permission.OPERATE)
 async def remove_certificate(request: web.Request) -> web.Response:
     """Remove a host's imported certificate. The host falls back to the next best one."""
     host = request.match_info["host"]
-    return await write(request, lambda state: commands.removed(state, host))
+    return await commit_and_respond(request, lambda state: commands.plan_certificate_removal(state, host))
 
 
 @routes.post("/v1/certificates/{host}/renew")
-@needs(Right.OPERATE)
+@requires_permission(Permission.OPERATE)
 async def renew_certificate(request: web.Request) -> web.Response:
     """Request renewal of a host's certificate."""
     host = request.match_info["host"]
-    return await write(request, lambda state: commands.renewed(state, host))
+    return await commit_and_respond(request, lambda state: commands.plan_certificate_renewal(state, host))
 
 
-@routes.shows("/v1/certificate-authority")
-@needs(Right.READ, Scope.FILTERED)
-def show_authority(snapshot: Moment, _request: web.Request) -> AuthorityView:
+@routes.get_view("/v1/certificate-authority")
+@requires_permission(Permission.READ, PermissionScope.FILTERED)
+def show_authority(snapshot: ClusterSnapshot, _request: web.Request) -> IngressCaView:
     """Return the certificate of the cluster's internal ingress CA."""
-    authority = own_authority(snapshot.state)
+    authority = find_internal_ca(snapshot.state)
     if authority is None:
         raise NotFound("the cluster makes its own authority with the first ingress: no service has one yet")
-    return AuthorityView(certificate=authority.chain)
+    return IngressCaView(certificate=authority.chain)

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 import swarmlet
-from swarmlet._util.side_threads import to_side_thread
-from swarmlet.api.peer import Moment, Peer
+from swarmlet._util.diagnostic_threads import run_in_diagnostic_thread
+from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
+from swarmlet.api.authorization import Permission, PermissionScope, check_permission, principal_of, requires_permission
 from swarmlet.api.problems import NotFound
 from swarmlet.api.queries import Query, ReadQuery
-from swarmlet.api.requests import PEER, ApiRoutes, answer, query, read
-from swarmlet.api.rights import Right, Scope, check_right, needs, principal_of
-from swarmlet.api.schema.diagnose import CauseView, DiagnosisBundle, DiagnosisView
-from swarmlet.errors import shown
+from swarmlet.api.requests import PEER, ApiRoutes, json_response, parse_query, read_cluster_snapshot
+from swarmlet.api.schema.diagnose import DiagnosisBundle, DiagnosisView, FailureCauseView
+from swarmlet.errors import quote_for_message
 from swarmlet.model.access import AccessGrant, AccessRole, Principal
 from swarmlet.model.ids import ServiceId, TaskId
 
@@ -33,63 +33,75 @@ class TargetQuery(Query):
 
 
 @routes.get("/v1/diagnose", query=(ReadQuery, TargetQuery), returns=DiagnosisView)
-@needs(Right.READ, Scope.FILTERED, by_voter=True)
+@requires_permission(Permission.READ, PermissionScope.FILTERED, by_voter=True)
 async def diagnose(request: web.Request) -> web.Response:
     """Diagnose `target`: a stack, STACK.SERVICE, task or node. The default is everything the caller may read."""
-    revision, _, diagnosis = await _diagnosed(request)
-    return answer(DiagnosisView.of(diagnosis), revision)
+    revision, _, diagnosis = await _run_diagnosis(request)
+    return json_response(DiagnosisView.from_sources(diagnosis), revision)
 
 
 @routes.get("/v1/diagnose/bundle", query=(ReadQuery, TargetQuery), returns=DiagnosisBundle)
-@needs(Right.READ, Scope.FILTERED, by_voter=True)
+@requires_permission(Permission.READ, PermissionScope.FILTERED, by_voter=True)
 async def diagnose_with_facts(request: web.Request) -> web.Response:
     """Diagnose `target` and include all underlying facts, such as the tasks' last log lines."""
-    revision, facts, diagnosis = await _diagnosed(request)
-    plain = await to_side_thread(facts.model_dump, mode="json", exclude_defaults=True)
-    bundle = DiagnosisBundle.of(diagnosis, version=swarmlet.__version__, facts=plain)
-    return answer(bundle, revision)
+    revision, facts, diagnosis = await _run_diagnosis(request)
+    plain = await run_in_diagnostic_thread(facts.model_dump, mode="json", exclude_defaults=True)
+    bundle = DiagnosisBundle.from_sources(diagnosis, version=swarmlet.__version__, facts=plain)
+    return json_response(bundle, revision)
 
 
-async def verdict_of(peer: Peer, service: ServiceId) -> str:
+async def summarize_diagnosis(peer: AgentContext, service: ServiceId) -> str:
     """Return a one-line diagnosis of a service, or an empty string if no cause is found.
 
     It quotes no logs and examines no other stack.
     """
-    from swarmlet.api.diagnosing.asking import gather_facts
+    from swarmlet.api.diagnosing.node_evidence import gather_diagnosis_facts
     from swarmlet.monitoring.diagnosis.facts import DiagnosisScope
-    from swarmlet.monitoring.diagnosis.findings import findings_of
+    from swarmlet.monitoring.diagnosis.findings import find_root_causes
 
     viewer = Principal("diagnosis", (AccessGrant(role=AccessRole.VIEWER, stacks=(service.partition(".")[0],)),))
-    facts = await gather_facts(peer, peer.moment(), DiagnosisScope(services=(service,)), viewer)
+    facts = await gather_diagnosis_facts(peer, peer.take_snapshot(), DiagnosisScope(services=(service,)), viewer)
     return next(
-        (finding.summary for finding in await to_side_thread(findings_of, facts) if finding.cause != "unknown"), ""
+        (
+            finding.summary
+            for finding in await run_in_diagnostic_thread(find_root_causes, facts)
+            if finding.cause != "unknown"
+        ),
+        "",
     )
 
 
-async def _diagnosed(request: web.Request) -> "tuple[int, DiagnosisFacts, DiagnosisView]":
-    from swarmlet.api.diagnosing.asking import gather_facts
-    from swarmlet.monitoring.diagnosis.findings import findings_of
-    from swarmlet.monitoring.diagnosis.remarks import remarks_of
+async def _run_diagnosis(request: web.Request) -> "tuple[int, DiagnosisFacts, DiagnosisView]":
+    from swarmlet.api.diagnosing.node_evidence import gather_diagnosis_facts
+    from swarmlet.monitoring.diagnosis.findings import find_root_causes
+    from swarmlet.monitoring.diagnosis.remarks import find_performance_remarks
 
     async with request.app[DIAGNOSES]:
-        snapshot, principal = await read(request), principal_of(request)
-        revision, scope = snapshot.state.revision, _scope(snapshot, principal, query(request, TargetQuery).target)
-        facts = await gather_facts(request.app[PEER], snapshot, scope, principal)
-        findings = [CauseView.of(finding) for finding in await to_side_thread(findings_of, facts)]
-    return revision, facts, DiagnosisView(findings=findings, remarks=remarks_of(facts), missing=list(facts.missing))
+        snapshot, principal = await read_cluster_snapshot(request), principal_of(request)
+        revision, scope = snapshot.state.revision, _scope(snapshot, principal, parse_query(request, TargetQuery).target)
+        facts = await gather_diagnosis_facts(request.app[PEER], snapshot, scope, principal)
+        findings = [
+            FailureCauseView.from_sources(finding)
+            for finding in await run_in_diagnostic_thread(find_root_causes, facts)
+        ]
+    return (
+        revision,
+        facts,
+        DiagnosisView(findings=findings, remarks=find_performance_remarks(facts), missing=list(facts.missing)),
+    )
 
 
-def _scope(snapshot: Moment, principal: Principal, target: str) -> "DiagnosisScope":
+def _scope(snapshot: ClusterSnapshot, principal: Principal, target: str) -> "DiagnosisScope":
     """Resolve a target to a scope; a stack wins over a node of the same name. Raises if unknown or forbidden."""
     from swarmlet.monitoring.diagnosis.facts import DiagnosisScope
 
     state = snapshot.state
-    nodes = {node: snapshot.node_name(node) for node in state.nodes if principal.may(Right.READ)}
+    nodes = {node: snapshot.node_name(node) for node in state.nodes if principal.has_permission(Permission.READ)}
     if not target:
         return DiagnosisScope(services=tuple(state.services), hosts=tuple(sorted(set(nodes.values()))))
-    if (task := state.tasks.get(TaskId(target))) is not None and principal.sees(task.value.service):
+    if (task := state.tasks.get(TaskId(target))) is not None and principal.can_read(task.value.service):
         return DiagnosisScope(services=(task.value.service,), tasks=(target,))
-    check_right(principal, Right.READ, target.partition(".")[0])
+    check_permission(principal, Permission.READ, target.partition(".")[0])
     if target in state.stacks:
         return DiagnosisScope(services=tuple(id_ for id_ in state.services if id_.startswith(f"{target}.")))
     if matching := [node for node, name in nodes.items() if target in (node, name)]:
@@ -105,4 +117,4 @@ def _scope(snapshot: Moment, principal: Principal, target: str) -> "DiagnosisSco
         placed.value.id for placed in state.tasks_of(ServiceId(service)) if str(placed.value.slot) == slot
     ):
         return DiagnosisScope(services=(service,), tasks=in_slot)
-    raise NotFound(f"no stack, service, task or node is called {shown(target)}: see 'swarmlet service ls'")
+    raise NotFound(f"no stack, service, task or node is called {quote_for_message(target)}: see 'swarmlet service ls'")

@@ -4,49 +4,51 @@ import asyncio
 
 from aiohttp import web
 
-from swarmlet.api.peer import Moment, Peer
-from swarmlet.api.requests import PEER, ApiRoutes, answer
+from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
+from swarmlet.api.authorization import Permission, requires_permission
+from swarmlet.api.requests import PEER, ApiRoutes, json_response
 from swarmlet.api.resources.voters import voters_view
-from swarmlet.api.rights import Right, needs
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema.cluster import VoterView
 from swarmlet.api.schema.doctor import CheckResultView
-from swarmlet.cluster.pki.authority import ALARM_AFTER_S, LIFE_S
+from swarmlet.cluster.pki.authority import ALARM_AFTER_S, CERTIFICATE_LIFETIME_S
 from swarmlet.machines.doctor.cluster.checks import check_cluster
-from swarmlet.machines.doctor.cluster.facts import ExaminedCluster, ExaminedNode, NodeSurvey
+from swarmlet.machines.doctor.cluster.facts import ExaminedCluster, ExaminedNode, NodeProbeResult
 from swarmlet.model.authority import NODE_CERTIFICATES
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
-from swarmlet.network.certificates.core.problems import problems_of_certificates
+from swarmlet.network.certificates.core.problems import list_certificate_problems
 
 routes = ApiRoutes()
 
 
 @routes.get("/v1/doctor", returns=Listing[CheckResultView])
-@needs(Right.OPERATE, by_voter=True)
+@requires_permission(Permission.OPERATE, by_voter=True)
 async def examine_cluster(request: web.Request) -> web.Response:
     """Check quorum, nodes, replication lag, versions, clocks and certificates, and probe the links between nodes."""
     peer = request.app[PEER]
-    items = [CheckResultView.of(result, scope="cluster") for result in check_cluster(await _facts(peer))]
+    items = [CheckResultView.from_sources(result, scope="cluster") for result in check_cluster(await _facts(peer))]
     revision = peer.consensus.replica.state.revision
-    return answer(Listing[CheckResultView](revision=revision, items=items), revision)
+    return json_response(Listing[CheckResultView](revision=revision, items=items), revision)
 
 
-async def _facts(peer: Peer) -> ExaminedCluster:
-    snapshot, raft = peer.moment(), peer.consensus.raft
+async def _facts(peer: AgentContext) -> ExaminedCluster:
+    snapshot, raft = peer.take_snapshot(), peer.consensus.raft
     members = sorted({peer.node_id, *snapshot.state.nodes, *snapshot.voters}, key=snapshot.node_name)
     alive = [node for node in members if snapshot.observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT)]
-    positions, surveys = await asyncio.gather(peer.log_positions.ask(), peer.surveyor.survey(alive))
+    positions, surveys = await asyncio.gather(peer.log_positions.fetch(), peer.surveyor.probe_nodes(alive))
     logs = {voter.id: voter for voter in voters_view(snapshot, raft.membership, raft.term, positions).items}
     return ExaminedCluster(
         nodes=tuple(_node(snapshot, node, logs.get(node), surveys.get(node)) for node in members),
         leader=snapshot.node_name(snapshot.leader) if snapshot.leader else None,
-        certificate_alarm_s=LIFE_S - ALARM_AFTER_S,
-        certificate_problems=tuple(problems_of_certificates(snapshot.state, snapshot.now)),
+        certificate_alarm_s=CERTIFICATE_LIFETIME_S - ALARM_AFTER_S,
+        certificate_problems=tuple(list_certificate_problems(snapshot.state, snapshot.now)),
     )
 
 
-def _node(snapshot: Moment, node: NodeId, log: VoterView | None, survey: NodeSurvey | None) -> ExaminedNode:
+def _node(
+    snapshot: ClusterSnapshot, node: NodeId, log: VoterView | None, survey: NodeProbeResult | None
+) -> ExaminedNode:
     seen, certificate = snapshot.observed.nodes.get(node), snapshot.state.tables[NODE_CERTIFICATES].objects.get(node)
     return ExaminedNode(
         id=node,
@@ -59,6 +61,6 @@ def _node(snapshot: Moment, node: NodeId, log: VoterView | None, survey: NodeSur
         health=log.health if log else "unknown",
         lag=log.lag if log else None,
         certificate_left_s=certificate.value.ends_at - snapshot.now if certificate else None,
-        problems=seen.own_problems.messages if seen else (),
-        survey=survey or NodeSurvey(),
+        problems=seen.node_problems.messages if seen else (),
+        survey=survey or NodeProbeResult(),
     )

@@ -14,17 +14,17 @@ from itertools import pairwise
 
 from aiohttp import web
 
-from swarmlet._util.waiting import listening, wait_at_most
-from swarmlet.api.peer import Peer
-from swarmlet.api.queries import Query, WholeNumber, whole_number
-from swarmlet.api.requests import PEER, ApiRoutes, query, streamed
-from swarmlet.api.rights import Right, Scope, needs, principal_of
+from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.authorization import Permission, PermissionScope, principal_of, requires_permission
+from swarmlet.api.queries import Query, WholeNumber, parse_whole_number
+from swarmlet.api.requests import PEER, ApiRoutes, parse_query, stream_response
 from swarmlet.api.schema.cluster import EVENTS_TYPE, EventView
-from swarmlet.cluster.store import Change, Compacted
+from swarmlet.cluster.store import Change, RevisionCompacted
 from swarmlet.model.access import Principal
 from swarmlet.model.objects import ASLEEP, SERVICES, STACKS, TASKS, TEMPLATES
 from swarmlet.model.observed import Health, ObservedState
-from swarmlet.model.releases.reading import text_field
+from swarmlet.model.releases.tolerant_decoding import extract_string_field
 from swarmlet.model.revisions import HISTORY, ROLLOUTS
 from swarmlet.model.service.autoscale import AUTOSCALING
 from swarmlet.model.service.job import JOB_RUNS, JOBS, ONE_OFF_RUNS
@@ -42,27 +42,27 @@ class EventsQuery(Query):
 
 
 @routes.get("/v1/events", query=EventsQuery, returns=EVENTS_TYPE)
-@needs(Right.READ, Scope.FILTERED)
+@requires_permission(Permission.READ, PermissionScope.FILTERED)
 async def stream_events(request: web.Request) -> web.StreamResponse:
     """Stream state changes and task and node status changes as server-sent events."""
     peer = request.app[PEER]
     last = await _start_revision(request, peer)
-    async with streamed(request, {"Content-Type": EVENTS_TYPE, "Cache-Control": "no-store"}) as response:
+    async with stream_response(request, {"Content-Type": EVENTS_TYPE, "Cache-Control": "no-store"}) as response:
         await _follow(peer, principal_of(request), last, response)
     return response
 
 
-async def _follow(peer: Peer, principal: Principal, last: int, response: web.StreamResponse) -> None:
+async def _follow(peer: AgentContext, principal: Principal, last: int, response: web.StreamResponse) -> None:
     """Write events until the client falls behind the retained history."""
     await response.write(f"id: {last}\n: follow\n\n".encode())
     observed, epoch = peer.membership.observed(), peer.consensus.machine.epoch
     alive_at = time.monotonic() + KEEPALIVE_S
-    with listening(peer.consensus.applied, peer.membership.changed) as woken:
+    with subscribe_to_signals(peer.consensus.applied, peer.membership.changed) as woken:
         while True:
             woken.clear()
             try:
                 changes = _changes_after(peer, last, epoch)
-            except Compacted as error:
+            except RevisionCompacted as error:
                 last_event = EventView(
                     revision=peer.consensus.store.revision, kind="compacted", key="", message=str(error), at=time.time()
                 )
@@ -73,15 +73,17 @@ async def _follow(peer: Peer, principal: Principal, last: int, response: web.Str
             for change, following in pairwise((*shown, None)):
                 assert change is not None, "only the end has nothing"
                 kind = "put" if change.value is not None else "delete"
-                event = EventView.of(change, kind=kind, message=change.reason, at=time.time())
+                event = EventView.from_sources(change, kind=kind, message=change.reason, at=time.time())
                 is_last = following is None or following.revision != change.revision
                 await response.write(_frame(event, event_id=change.revision if is_last else None))
             now_observed = peer.membership.observed()
-            for event in observed_events(observed, now_observed, peer.consensus.replica.state, last, principal.sees):
+            for event in diff_observed_state(
+                observed, now_observed, peer.consensus.replica.state, last, principal.can_read
+            ):
                 await response.write(_frame(event))
             observed = now_observed
             # Send keep-alives even when busy: all changes may be in stacks that this client cannot see.
-            if time.monotonic() >= alive_at or not await wait_at_most(woken, alive_at - time.monotonic()):
+            if time.monotonic() >= alive_at or not await wait_for_event(woken, alive_at - time.monotonic()):
                 await response.write(b": alive\n\n")
                 alive_at = time.monotonic() + KEEPALIVE_S
 
@@ -92,37 +94,40 @@ def _may_see(principal: Principal, change: Change) -> bool:
     The deletion of a task or run names no stack, so it requires cluster-wide read permission.
     """
     if change.key.startswith(TEMPLATES):
-        return principal.may(Right.INSPECT)  # template names are digests of configured values
-    if principal.may(Right.READ):
+        return principal.has_permission(Permission.INSPECT)  # template names are digests of configured values
+    if principal.has_permission(Permission.READ):
         return True
     if change.key.startswith(NAMED_BY_STACK):
-        return principal.sees(change.key.partition("/")[2])
+        return principal.can_read(change.key.partition("/")[2])
     if change.key.startswith((TASKS, JOB_RUNS, ONE_OFF_RUNS)) and change.value is not None:
-        return principal.sees(text_field(change.value, "service"))
+        return principal.can_read(extract_string_field(change.value, "service"))
     return False
 
 
-def _changes_after(peer: Peer, revision: int, epoch: int) -> list[Change]:
-    """Return the changes after a revision. Raises `Compacted`, also if the store was replaced by an older one."""
+def _changes_after(peer: AgentContext, revision: int, epoch: int) -> list[Change]:
+    """Return the changes after a revision.
+
+    Raises `RevisionCompacted`, also if the store was replaced by an older one.
+    """
     store = peer.consensus.store
     if peer.consensus.machine.epoch != epoch and revision > store.revision:
-        raise Compacted(revision, store.revision)
+        raise RevisionCompacted(revision, store.revision)
     return store.changes_since(revision)
 
 
-async def _start_revision(request: web.Request, peer: Peer) -> int:
+async def _start_revision(request: web.Request, peer: AgentContext) -> int:
     """Return the revision to stream from. Raises 400 if it is malformed and 410 if it is unavailable."""
-    revision = query(request, EventsQuery).from_
+    revision = parse_query(request, EventsQuery).from_
     if last_event := request.headers.get("Last-Event-ID"):
-        revision = whole_number(last_event, "from")
+        revision = parse_whole_number(last_event, "from")
     if revision is None:
         return peer.consensus.store.revision
     if revision > peer.consensus.store.revision:
         # This node may be lagging. If the revision is still ahead after a barrier, it belongs to another history.
-        await peer.consensus.barrier()
+        await peer.consensus.read_barrier()
     try:
         _changes_after(peer, revision, epoch=-1)
-    except Compacted as error:
+    except RevisionCompacted as error:
         raise web.HTTPGone(text=f"{error}; read the present state and follow from its revision") from error
     return revision
 
@@ -133,7 +138,7 @@ def _frame(event: EventView, event_id: int | None = None) -> bytes:
     return ("\n".join(lines) + "\n\n").encode()
 
 
-def observed_events(
+def diff_observed_state(
     before: ObservedState, after: ObservedState, state: ClusterState, revision: int, sees: Callable[[str], bool] = bool
 ) -> Iterator[EventView]:
     """Yield an event for each node and task whose observed status changed. `sees` filters by service id."""

@@ -2,31 +2,31 @@
 
 from aiohttp import web
 
-from swarmlet.api.peer import Moment
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.authorization import Permission, PermissionScope, requires_permission
 from swarmlet.api.requests import ApiRoutes
-from swarmlet.api.resources.services import named_service
-from swarmlet.api.resources.tasks import named_task, task_view
-from swarmlet.api.rights import Right, Scope, needs
-from swarmlet.api.schema.services import NodeVerdictView, PlacementExplanation, RecommendationView, ScalingView
+from swarmlet.api.resources.services import service_from_path
+from swarmlet.api.resources.tasks import task_from_path, task_view
+from swarmlet.api.schema.services import NodeVerdictView, PlacementExplanation, ScalingRecommendationView, ScalingView
 from swarmlet.api.service_views import unplaceable_views
-from swarmlet.model.objects import Desired
-from swarmlet.model.spec import autoscaled
-from swarmlet.workloads.controllers.placement.allocations import PlacementVerdicts, explain_place
-from swarmlet.workloads.controllers.scaling.autoscale import assess
+from swarmlet.model.objects import DesiredTaskState
+from swarmlet.model.spec import get_autoscale_settings
+from swarmlet.workloads.controllers.placement.allocations import PlacementVerdicts, explain_task_placement
+from swarmlet.workloads.controllers.scaling.autoscale import assess_autoscaling
 
 routes = ApiRoutes()
 
 
-@routes.shows("/v1/explain/tasks/{task}", takes_long=True)
-@needs(Right.READ, Scope.STACK)
-def explain_one_task(snapshot: Moment, request: web.Request) -> PlacementExplanation:
+@routes.get_view("/v1/explain/tasks/{task}", takes_long=True)
+@requires_permission(Permission.READ, PermissionScope.STACK)
+def explain_one_task(snapshot: ClusterSnapshot, request: web.Request) -> PlacementExplanation:
     """Explain a task's placement, with each scheduling rule's verdict on each node."""
-    task = named_task(request, snapshot.state)
-    verdicts = explain_place(snapshot.situation, task.service, task.template, task.id)
+    task = task_from_path(request, snapshot.state)
+    verdicts = explain_task_placement(snapshot.situation, task.service, task.template, task.id)
     shown = task_view(snapshot, task)
     service = snapshot.state.services.get(task.service)
-    desired = "is to run" if task.desired is Desired.RUN else f"was told to stop ({task.stop_reason})"
-    return PlacementExplanation.of(
+    desired = "is to run" if task.desired is DesiredTaskState.RUN else f"was told to stop ({task.stop_reason})"
+    return PlacementExplanation.from_sources(
         shown,
         task=task.id,
         state=f"{desired}; {shown.phase}, {shown.health}{f': {shown.message}' if shown.message else ''}",
@@ -36,13 +36,13 @@ def explain_one_task(snapshot: Moment, request: web.Request) -> PlacementExplana
     )
 
 
-@routes.shows("/v1/explain/services/{service}", takes_long=True)
-@needs(Right.READ, Scope.STACK)
-def explain_one_service(snapshot: Moment, request: web.Request) -> PlacementExplanation:
+@routes.get_view("/v1/explain/services/{service}", takes_long=True)
+@requires_permission(Permission.READ, PermissionScope.STACK)
+def explain_one_service(snapshot: ClusterSnapshot, request: web.Request) -> PlacementExplanation:
     """Explain where the scheduler would place one more task of a service."""
-    service = named_service(request, snapshot.state)
-    nodes = _nodes(explain_place(snapshot.situation, service.id, service.spec.template))
-    problem = snapshot.problem(service.id)
+    service = service_from_path(request, snapshot.state)
+    nodes = _nodes(explain_task_placement(snapshot.situation, service.id, service.spec.template))
+    problem = snapshot.service_problem(service.id)
     return PlacementExplanation(
         service=service.id,
         state=problem.message,
@@ -53,21 +53,23 @@ def explain_one_service(snapshot: Moment, request: web.Request) -> PlacementExpl
 
 
 def _nodes(verdicts: PlacementVerdicts) -> list[NodeVerdictView]:
-    return [NodeVerdictView.of(verdict, node=verdict.name, node_id=verdict.node) for verdict in verdicts.nodes]
+    return [
+        NodeVerdictView.from_sources(verdict, node=verdict.name, node_id=verdict.node) for verdict in verdicts.nodes
+    ]
 
 
-@routes.shows("/v1/services/{service}/scaling")
-@needs(Right.READ, Scope.STACK)
-def explain_scaling(snapshot: Moment, request: web.Request) -> ScalingView:
+@routes.get_view("/v1/services/{service}/scaling")
+@requires_permission(Permission.READ, PermissionScope.STACK)
+def explain_scaling(snapshot: ClusterSnapshot, request: web.Request) -> ScalingView:
     """Explain a service's replica count and the autoscaler's recommendations."""
-    service = named_service(request, snapshot.state)
-    scaling = autoscaled(service.spec)
+    service = service_from_path(request, snapshot.state)
+    scaling = get_autoscale_settings(service.spec)
     if scaling is None:
         return ScalingView(service=service.id, replicas=service.spec.replicas, autoscaled=False)
     stored = snapshot.state.autoscaling.get(service.id)
     tasks = [task.value for task in snapshot.state.tasks_of(service.id)]
-    assessment = assess(service, tasks, stored.value if stored else None, snapshot.observed, snapshot.now)
-    return ScalingView.of(
+    assessment = assess_autoscaling(service, tasks, stored.value if stored else None, snapshot.observed, snapshot.now)
+    return ScalingView.from_sources(
         assessment,
         service=service.id,
         replicas=assessment.current,
@@ -76,7 +78,7 @@ def explain_scaling(snapshot: Moment, request: web.Request) -> ScalingView:
         replicas_max=scaling.replicas_max,
         changes_at=assessment.wake_at,
         recommendations=[
-            RecommendationView(since=level.since, replicas=level.high) for level in assessment.record.levels
+            ScalingRecommendationView(since=level.since, replicas=level.high) for level in assessment.record.levels
         ],
         changes=assessment.record.changes[::-1],
     )

@@ -4,17 +4,17 @@ from collections.abc import Iterator, Mapping
 
 from aiohttp import web
 
-from swarmlet.api.peer import Moment
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.authorization import Permission, PermissionScope, principal_of, requires_permission
 from swarmlet.api.queries import Query, ReadQuery
-from swarmlet.api.requests import PEER, ApiRoutes, answer, aside, query
-from swarmlet.api.rights import Right, Scope, needs, principal_of
-from swarmlet.api.schema.ingress import AnsweredPlace, AnsweringNode, FloatingAddress, IngressView, RequestTrace
+from swarmlet.api.requests import PEER, ApiRoutes, json_response, parse_query, run_view_in_thread
+from swarmlet.api.schema.ingress import FloatingIpView, IngressNodeView, IngressRouteView, IngressView, RequestTrace
 from swarmlet.api.schema.services import TraceStep
-from swarmlet.api.service_views import why_closed
+from swarmlet.api.service_views import port_closed_reason
 from swarmlet.model.certificates import Certificate
-from swarmlet.model.objects import Desired, Service
+from swarmlet.model.objects import DesiredTaskState, Service
 from swarmlet.model.observed import Liveness, ObservedNode, VipStatus
-from swarmlet.network.certificates.core.hosts import hosts_of, served
+from swarmlet.network.certificates.core.hosts import list_ingress_hosts, select_certificates
 from swarmlet.network.ingress.rules import ANY_HOST
 
 NOT_CONFIGURED = VipStatus(problem="its ingress.vip lacks the address")
@@ -28,52 +28,57 @@ class UrlQuery(Query):
     url: str = ""
 
 
-@routes.shows("/v1/ingress")
-@needs(Right.READ, Scope.FILTERED)
-def show_ingress(snapshot: Moment, request: web.Request) -> IngressView:
+@routes.get_view("/v1/ingress")
+@requires_permission(Permission.READ, PermissionScope.FILTERED)
+def show_ingress(snapshot: ClusterSnapshot, request: web.Request) -> IngressView:
     """Return the ingress routes, the nodes that serve them, and the floating IPs."""
     services = (
-        stored.value for id_, stored in sorted(snapshot.state.services.items()) if principal_of(request).sees(id_)
+        stored.value for id_, stored in sorted(snapshot.state.services.items()) if principal_of(request).can_read(id_)
     )
-    certificates = served(snapshot.state, hosts_of(snapshot.state), snapshot.now)
-    places = [place for service in services for place in _places(snapshot, service, certificates)]
+    certificates = select_certificates(snapshot.state, list_ingress_hosts(snapshot.state), snapshot.now)
+    places = [place for service in services for place in _route_views(snapshot, service, certificates)]
     nodes = _ingress_nodes(snapshot)
     drained = {id_ for id_, node in snapshot.state.nodes.items() if node.value.drain}
     return IngressView(
         revision=snapshot.state.revision,
         places=sorted(places, key=lambda place: (place.host, place.path, not place.exact)),
         nodes=[
-            AnsweringNode(node=node.name, address=node.address.host, problems=_closed(snapshot, node)) for node in nodes
+            IngressNodeView(node=node.name, address=node.address.host, problems=_port_problems(snapshot, node))
+            for node in nodes
         ],
         round_robin=tuple(
-            node.address.host for node in nodes if node.id not in drained and not _closed(snapshot, node)
+            node.address.host for node in nodes if node.id not in drained and not _port_problems(snapshot, node)
         ),
-        vips=tuple(_vips(nodes)),
+        vips=tuple(_floating_ip_views(nodes)),
     )
 
 
 @routes.get("/v1/ingress/trace", query=(ReadQuery, UrlQuery), returns=RequestTrace)
-@needs(Right.READ)
+@requires_permission(Permission.READ)
 async def trace(request: web.Request) -> web.Response:
     """Trace how the ingress would route a request for `url`."""
     # Imported lazily to save memory on agents that never trace.
     from swarmlet.network.routing.ingress_tracing import TracedRequest, trace_request
 
-    url, node = query(request, UrlQuery).url, request.app[PEER].node_id
+    url, node = parse_query(request, UrlQuery).url, request.app[PEER].node_id
     try:
-        traced = TracedRequest.of(url)
+        traced = TracedRequest.from_url(url)
     except ValueError as error:
         raise web.HTTPBadRequest(text=str(error)) from None
-    snapshot, steps = await aside(request, lambda at: trace_request(at.state, at.observed, node, traced, at.now))
+    snapshot, steps = await run_view_in_thread(
+        request, lambda at: trace_request(at.state, at.observed, node, traced, at.now)
+    )
     step_views = [TraceStep(**step._asdict()) for step in steps]
     view = RequestTrace(url=url, arrives=all(step.passes for step in steps), steps=step_views)
-    return answer(view, snapshot.state.revision)
+    return json_response(view, snapshot.state.revision)
 
 
-def _places(snapshot: Moment, service: Service, certificates: Mapping[str, Certificate]) -> Iterator[AnsweredPlace]:
-    running = [task.value for task in snapshot.state.tasks_of(service.id) if task.value.desired is Desired.RUN]
-    for route, policy in service.spec.answered:
-        yield AnsweredPlace(
+def _route_views(
+    snapshot: ClusterSnapshot, service: Service, certificates: Mapping[str, Certificate]
+) -> Iterator[IngressRouteView]:
+    running = [task.value for task in snapshot.state.tasks_of(service.id) if task.value.desired is DesiredTaskState.RUN]
+    for route, policy in service.spec.served_routes:
+        yield IngressRouteView(
             host=route.host or ANY_HOST,
             path=route.path,
             exact=policy.is_exact,
@@ -89,20 +94,20 @@ def _places(snapshot: Moment, service: Service, certificates: Mapping[str, Certi
         )
 
 
-def _ingress_nodes(snapshot: Moment) -> list[ObservedNode]:
+def _ingress_nodes(snapshot: ClusterSnapshot) -> list[ObservedNode]:
     alive = (node for node in snapshot.observed.nodes.values() if node.liveness is Liveness.ALIVE)
     return sorted((node for node in alive if node.takes_ingress), key=lambda node: node.name)
 
 
-def _closed(snapshot: Moment, node: ObservedNode) -> list[str]:
-    return [f"port {port}: {why}" for port in snapshot.http_ports if (why := why_closed(node, port))]
+def _port_problems(snapshot: ClusterSnapshot, node: ObservedNode) -> list[str]:
+    return [f"port {port}: {why}" for port in snapshot.http_ports if (why := port_closed_reason(node, port))]
 
 
-def _vips(nodes: list[ObservedNode]) -> Iterator[FloatingAddress]:
+def _floating_ip_views(nodes: list[ObservedNode]) -> Iterator[FloatingIpView]:
     vips_by_node = {node.name: node.facts.vips for node in nodes if node.facts}
     for address in sorted({address for vips in vips_by_node.values() for address in vips}):
         statuses = {name: vips.get(address, NOT_CONFIGURED) for name, vips in vips_by_node.items()}
-        yield FloatingAddress(
+        yield FloatingIpView(
             address=address,
             holder=next((name for name, status in statuses.items() if status.is_held), None),
             standby=[name for name, status in statuses.items() if not status.is_held and not status.problem],

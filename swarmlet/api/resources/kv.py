@@ -18,19 +18,19 @@ from collections.abc import Mapping
 from aiohttp import web
 
 import swarmlet
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.authorization import Permission, requires_permission
 from swarmlet.api.contracts import BYTES
-from swarmlet.api.peer import Peer
 from swarmlet.api.problems import CompareFailed, NotFound, Superseded
-from swarmlet.api.queries import Query, ReadQuery, WholeNumber, whole_number
-from swarmlet.api.requests import PEER, ApiRoutes, answer, ensure_consistency, query, streamed
-from swarmlet.api.rights import Right, needs
+from swarmlet.api.queries import Query, ReadQuery, WholeNumber, parse_whole_number
+from swarmlet.api.requests import PEER, ApiRoutes, ensure_consistency, json_response, parse_query, stream_response
 from swarmlet.api.schema import REVISION_HEADER, KeyListing, KeyView, WriteReply
-from swarmlet.cluster.recovery.backup_file import MEDIA_TYPE, BackupHead, backup_parts
+from swarmlet.cluster.recovery.backup_file import MEDIA_TYPE, BackupHeader, encode_backup
 from swarmlet.errors import SwarmletError
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.transaction import Compare, Delete, Put, RequestId, Transaction
 from swarmlet.workloads.secrets import state_keys
-from swarmlet.workloads.secrets.templates import key_to_write_with
+from swarmlet.workloads.secrets.templates import ensure_state_key
 
 ROOT = "/v1/kv/"
 PREFIX = "kv/"
@@ -60,14 +60,14 @@ class RevisionQuery(Query):
 
 
 @routes.get("/v1/kv", query=(ReadQuery, PageQuery), returns=KeyListing)
-@needs(Right.READ)
+@requires_permission(Permission.READ)
 async def list_keys(request: web.Request) -> web.Response:
     """List the keys of the key-value store, one page at a time."""
     return await _listing(request, PREFIX)
 
 
 @routes.get("/v1/objects/{kind}", query=(ReadQuery, PageQuery), returns=KeyListing)
-@needs(Right.OPERATE)
+@requires_permission(Permission.OPERATE)
 async def list_objects(request: web.Request) -> web.Response:
     """List the names of the cluster's objects of one kind, without their contents."""
     kind = request.match_info["kind"]
@@ -79,29 +79,29 @@ async def list_objects(request: web.Request) -> web.Response:
 async def _listing(request: web.Request, namespace: str) -> web.Response:
     """Respond with one page of keys. Values are omitted, since a page of them could be a gigabyte."""
     peer = request.app[PEER]
-    await ensure_consistency(query(request, ReadQuery), peer)
-    page = query(request, PageQuery)
+    await ensure_consistency(parse_query(request, ReadQuery), peer)
+    page = parse_query(request, PageQuery)
     limit, after = min(max(page.limit, 1), PAGE_MAX), page.after
     entries = peer.consensus.store.scan(
         namespace + page.prefix, after=None if after is None else namespace + after, limit=limit + 1
     )
     state = peer.consensus.replica.state
-    lost = peer.vault.lost_keys(state)
+    lost = peer.vault.find_lost_data_keys(state)
     items = [
-        KeyView.of(
+        KeyView.from_sources(
             entry,
             key=entry.key.removeprefix(namespace),
             size_bytes=_size_bytes(peer, entry.value),
             revision=entry.modified_revision,
-            is_lost=(key := state_keys.key_of(state, entry.value)) is not None and key.secret.by in lost,
+            is_lost=(key := state_keys.state_key_of(state, entry.value)) is not None and key.secret.by in lost,
         )
         for entry in entries[:limit]
     ]
     revision = peer.consensus.store.revision
-    return answer(KeyListing(revision=revision, items=items, more=len(entries) > limit), revision)
+    return json_response(KeyListing(revision=revision, items=items, more=len(entries) > limit), revision)
 
 
-class StateInDoubt(SwarmletError):
+class StateDiverged(SwarmletError):
     """This node's state has diverged from the majority's and is being repaired."""
 
     def __init__(self) -> None:
@@ -109,19 +109,19 @@ class StateInDoubt(SwarmletError):
 
 
 @routes.get("/v1/backup", query=ReadQuery, returns=MEDIA_TYPE)
-@needs(Right.ADMINISTER, by_voter=True)
+@requires_permission(Permission.ADMINISTER, by_voter=True)
 async def backup(request: web.Request) -> web.StreamResponse:
     """Stream a backup that includes every write acknowledged before the request.
 
     With `consistency=local`, back up this node's current state instead.
     """
     peer = request.app[PEER]
-    await ensure_consistency(query(request, ReadQuery), peer, default="linearizable")
+    await ensure_consistency(parse_query(request, ReadQuery), peer, default="linearizable")
     consensus = peer.consensus
-    if consensus.machine.distrusted:
-        raise StateInDoubt
+    if consensus.machine.is_diverged:
+        raise StateDiverged
     view = consensus.store.view()
-    head = BackupHead(
+    head = BackupHeader(
         cluster=peer.cluster,
         node=peer.name,
         revision=view.revision,
@@ -131,40 +131,40 @@ async def backup(request: web.Request) -> web.StreamResponse:
         version=swarmlet.__version__,
         state_keys=state_keys.keys_for_backup(consensus.replica.state, peer.vault),
     )
-    async with streamed(request, {"Content-Type": MEDIA_TYPE, REVISION_HEADER: str(view.revision)}) as response:
-        for part in backup_parts(head, view.pieces()):
+    async with stream_response(request, {"Content-Type": MEDIA_TYPE, REVISION_HEADER: str(view.revision)}) as response:
+        for part in encode_backup(head, view.snapshot_chunks()):
             await response.write(part)
             await asyncio.sleep(0)  # yield to other tasks: with a fast reader the write never blocks
     return response
 
 
 @routes.get(ROOT + "{key:.+}", query=ReadQuery, returns=BYTES)
-@needs(Right.INSPECT, by_voter=True)
+@requires_permission(Permission.INSPECT, by_voter=True)
 async def read_object(request: web.Request) -> web.Response:
     """Return a key's value. The `ETag` is the revision of its last write."""
     peer, name = request.app[PEER], request.match_info["key"]
-    await ensure_consistency(query(request, ReadQuery), peer)
+    await ensure_consistency(parse_query(request, ReadQuery), peer)
     store = peer.consensus.store
     entry = store.get(PREFIX + name)
     if entry is None:
         message = f"no object has the key '{name}': see 'swarmlet cluster kv ls'"
         raise NotFound(message, headers={REVISION_HEADER: str(store.revision)})
     headers = {REVISION_HEADER: str(store.revision), "Content-Type": BYTES, "ETag": f'"{entry.modified_revision}"'}
-    return web.Response(body=_opened(peer, entry.key, entry.value), headers=headers)
+    return web.Response(body=_decrypt_value(peer, entry.key, entry.value), headers=headers)
 
 
 @routes.put(ROOT + "{key:.+}", body=BYTES, query=RevisionQuery)
 @routes.delete(ROOT + "{key:.+}", query=RevisionQuery)
-@needs(Right.DEPLOY)
+@requires_permission(Permission.DEPLOY)
 async def write_object(request: web.Request) -> web.Response:
     """Write or delete a key, optionally on condition of its revision. Deleting a missing key succeeds."""
     peer, name = request.app[PEER], request.match_info["key"]
     key, is_put = PREFIX + name, request.method == "PUT"
-    expected = wanted_revision(request.headers, query(request, RevisionQuery).revision)
+    expected = parse_expected_revision(request.headers, parse_query(request, RevisionQuery).revision)
     transaction = Transaction(
         compares=() if expected is None else (Compare(key, expected),),
-        operations=(Put(key, await _sealed(peer, key, await request.read())) if is_put else Delete(key),),
-        request=request_id(request.headers),
+        operations=(Put(key, await _encrypt_value(peer, key, await request.read())) if is_put else Delete(key),),
+        request=parse_request_id(request.headers),
     )
     result = await peer.consensus.submit(transaction)
     if not result.succeeded:
@@ -172,31 +172,31 @@ async def write_object(request: web.Request) -> web.Response:
             raise Superseded(request.headers[REQUEST_HEADER])
         entry = peer.consensus.store.get(key)
         raise CompareFailed(name, expected or 0, entry.modified_revision if entry else 0)
-    response = answer(WriteReply(revision=result.revision), result.revision)
+    response = json_response(WriteReply(revision=result.revision), result.revision)
     if is_put:
         response.headers["ETag"] = f'"{result.revision}"'
     return response
 
 
-async def _sealed(peer: Peer, key: str, value: bytes) -> bytes:
-    state_key = await key_to_write_with(peer.consensus, peer.vault)
+async def _encrypt_value(peer: AgentContext, key: str, value: bytes) -> bytes:
+    state_key = await ensure_state_key(peer.consensus, peer.vault)
     state = peer.consensus.replica.state
     return state_keys.encrypt(state, peer.vault, state_key, key, secrets.token_bytes(NONCE_BYTES) + value)
 
 
-def _opened(peer: Peer, key: str, stored: bytes) -> bytes:
+def _decrypt_value(peer: AgentContext, key: str, stored: bytes) -> bytes:
     state = peer.consensus.replica.state
-    if state_keys.key_of(state, stored) is None:
+    if state_keys.state_key_of(state, stored) is None:
         return stored
     return state_keys.decrypt(state, peer.vault, key, stored)[NONCE_BYTES:]
 
 
-def _size_bytes(peer: Peer, stored: bytes) -> int:
-    is_clear = state_keys.key_of(peer.consensus.replica.state, stored) is None
+def _size_bytes(peer: AgentContext, stored: bytes) -> int:
+    is_clear = state_keys.state_key_of(peer.consensus.replica.state, stored) is None
     return len(stored) if is_clear else len(stored) - state_keys.OVERHEAD_BYTES - NONCE_BYTES
 
 
-def request_id(headers: Mapping[str, str]) -> RequestId | None:
+def parse_request_id(headers: Mapping[str, str]) -> RequestId | None:
     """Parse the `Swarmlet-Request` idempotency header, if present."""
     text = headers.get(REQUEST_HEADER)
     if text is None:
@@ -207,14 +207,14 @@ def request_id(headers: Mapping[str, str]) -> RequestId | None:
             text=f"{REQUEST_HEADER}: write CLIENT:SEQUENCE; a client is one word of 1 to {CLIENT_LENGTH_MAX} "
             "ASCII letters, digits and signs"
         )
-    return RequestId(CLIENT_PREFIX + client, whole_number(sequence, f"{REQUEST_HEADER}: the sequence"))
+    return RequestId(CLIENT_PREFIX + client, parse_whole_number(sequence, f"{REQUEST_HEADER}: the sequence"))
 
 
-def wanted_revision(headers: Mapping[str, str], in_query: int | None) -> int | None:
+def parse_expected_revision(headers: Mapping[str, str], in_query: int | None) -> int | None:
     """Return the revision that a conditional write expects: 0 if the key must not exist, None if unconditional."""
     given: list[int] = []
     if (text := headers.get("If-Match")) is not None:
-        given.append(whole_number(text.strip('"'), "If-Match"))
+        given.append(parse_whole_number(text.strip('"'), "If-Match"))
     if (text := headers.get("If-None-Match")) is not None:
         if text != "*":
             raise web.HTTPBadRequest(text="If-None-Match: write *, for a key that must not exist yet")

@@ -4,20 +4,20 @@ from collections import defaultdict
 
 from aiohttp import web
 
-from swarmlet.api.peer import Moment
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.authorization import Permission, PermissionScope, principal_of, requires_permission
 from swarmlet.api.requests import ApiRoutes
-from swarmlet.api.rights import Right, Scope, needs, principal_of
 from swarmlet.api.schema.services import NetworkMember
 from swarmlet.model.state import ClusterState
 
 routes = ApiRoutes()
 
 
-@routes.shows("/v1/networks")
-@needs(Right.READ, Scope.FILTERED)
-def list_networks(snapshot: Moment, request: web.Request) -> list[NetworkMember]:
+@routes.get_view("/v1/networks")
+@requires_permission(Permission.READ, PermissionScope.FILTERED)
+def list_networks(snapshot: ClusterSnapshot, request: web.Request) -> list[NetworkMember]:
     """List the services in each network, with their addresses and DNS names."""
-    sees = principal_of(request).sees
+    sees = principal_of(request).can_read
     return [member for member in network_members(snapshot.state) if sees(member.service)]
 
 
@@ -26,7 +26,7 @@ def network_members(state: ClusterState) -> list[NetworkMember]:
     by_network: dict[str, list[NetworkMember]] = defaultdict(list)
     for id_, stored in sorted(state.services.items()):
         service = stored.value
-        address = state.address_of(id_) or ""
+        address = state.service_ip_of(id_) or ""
         for network, aliases in service.networks.items():
             fixed = service.spec.fixed_addresses.get(network, "")
             names = list(dict.fromkeys((service.spec.name, *aliases)))

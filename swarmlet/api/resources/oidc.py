@@ -2,12 +2,12 @@
 
 from aiohttp import web
 
-from swarmlet.api.access.id_tokens import provider_of
-from swarmlet.api.oidc.discovery import discover
-from swarmlet.api.peer import Moment
-from swarmlet.api.requests import PEER, ApiRoutes, answer, body, write
-from swarmlet.api.rights import Right, needs, public
-from swarmlet.api.schema.oidc import MappingRequest, ProviderRequest, ProviderView
+from swarmlet.api.access.id_tokens import get_oidc_provider
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.authorization import Permission, allow_anonymous, requires_permission
+from swarmlet.api.oidc.discovery import discover_provider
+from swarmlet.api.requests import PEER, ApiRoutes, commit_and_respond, json_response, parse_body
+from swarmlet.api.schema.oidc import ClaimMappingRequest, OidcProviderRequest, OidcProviderView
 from swarmlet.model import transaction
 from swarmlet.model.oidc import OIDC, PROVIDER, ClaimMapping, OidcClient, OidcProvider
 from swarmlet.model.state import ClusterState
@@ -18,32 +18,32 @@ routes = ApiRoutes()
 
 
 @routes.get("/v1/login", returns=OidcClient)
-@public
+@allow_anonymous
 async def show_login(request: web.Request) -> web.Response:
     """Return the OIDC issuer and client to log in with. No credential is required."""
-    client: OidcClient = _known(request.app[PEER].consensus.replica.state).value.client
-    return answer(client, 0)
+    client: OidcClient = _require_provider(request.app[PEER].consensus.replica.state).value.client
+    return json_response(client, 0)
 
 
-@routes.shows("/v1/oidc")
-@needs(Right.ADMINISTER)
-def show_provider(snapshot: Moment, _request: web.Request) -> ProviderView:
+@routes.get_view("/v1/oidc")
+@requires_permission(Permission.ADMINISTER)
+def show_provider(snapshot: ClusterSnapshot, _request: web.Request) -> OidcProviderView:
     """Return the OIDC provider and its role mappings."""
-    return ProviderView.of(_known(snapshot.state).value)
+    return OidcProviderView.from_sources(_require_provider(snapshot.state).value)
 
 
-@routes.put("/v1/oidc", body=ProviderRequest)
-@needs(Right.ADMINISTER)
+@routes.put("/v1/oidc", body=OidcProviderRequest)
+@requires_permission(Permission.ADMINISTER)
 async def set_provider(request: web.Request) -> web.Response:
     """Configure the OIDC provider, which must be reachable.
 
     The issuer cannot be changed while role mappings exist.
     """
-    wanted = await body(request, ProviderRequest)
-    await discover(wanted.client)
+    wanted = await parse_body(request, OidcProviderRequest)
+    await discover_provider(wanted.client)
 
     def make(state: ClusterState) -> Transaction:
-        before = provider_of(state)
+        before = get_oidc_provider(state)
         mappings = before.value.mappings if before else ()
         if before and mappings and before.value.client.issuer != wanted.client.issuer:
             message = (
@@ -51,36 +51,38 @@ async def set_provider(request: web.Request) -> web.Response:
             )
             raise _refused("other-issuer", message, RefusalKind.IN_THE_WAY)
         after = OidcProvider(client=wanted.client, username_claim=wanted.username_claim, mappings=mappings)
-        return transaction.write(after, before, f"people log in at {wanted.client.issuer}")
+        return transaction.build_write(after, before, f"people log in at {wanted.client.issuer}")
 
-    return await write(request, make)
+    return await commit_and_respond(request, make)
 
 
 @routes.delete("/v1/oidc")
-@needs(Right.ADMINISTER)
+@requires_permission(Permission.ADMINISTER)
 async def unset_provider(request: web.Request) -> web.Response:
     """Remove the OIDC provider and its role mappings, ending all logins."""
-    return await write(request, lambda state: _known(state).deleted("people no longer log in"))
+    return await commit_and_respond(
+        request, lambda state: _require_provider(state).build_delete("people no longer log in")
+    )
 
 
-@routes.put("/v1/oidc/mappings/{mapping}", body=MappingRequest)
-@needs(Right.ADMINISTER)
+@routes.put("/v1/oidc/mappings/{mapping}", body=ClaimMappingRequest)
+@requires_permission(Permission.ADMINISTER)
 async def set_mapping(request: web.Request) -> web.Response:
     """Create or replace a mapping from an OIDC claim to a role."""
-    wanted = await body(request, MappingRequest)
+    wanted = await parse_body(request, ClaimMappingRequest)
     mapping = ClaimMapping(name=request.match_info["mapping"], **dict(wanted))
-    return await write(request, lambda state: _mapped(state, mapping.name, mapping))
+    return await commit_and_respond(request, lambda state: _update_mapping(state, mapping.name, mapping))
 
 
 @routes.delete("/v1/oidc/mappings/{mapping}")
-@needs(Right.ADMINISTER)
+@requires_permission(Permission.ADMINISTER)
 async def remove_mapping(request: web.Request) -> web.Response:
     """Remove a role mapping."""
-    return await write(request, lambda state: _mapped(state, request.match_info["mapping"], None))
+    return await commit_and_respond(request, lambda state: _update_mapping(state, request.match_info["mapping"], None))
 
 
-def _mapped(state: ClusterState, name: str, mapping: ClaimMapping | None) -> Transaction:
-    before = _known(state)
+def _update_mapping(state: ClusterState, name: str, mapping: ClaimMapping | None) -> Transaction:
+    before = _require_provider(state)
     mappings = {existing.name: existing for existing in before.value.mappings}
     if mapping is not None:
         mappings[name], reason = mapping, f"{mapping.claim} {mapping.value!r} makes {mapping.grant}"
@@ -88,11 +90,13 @@ def _mapped(state: ClusterState, name: str, mapping: ClaimMapping | None) -> Tra
         reason = f"mapping {name} is removed"
     else:
         raise _refused("unknown-mapping", f"no mapping is called {name!r}: see 'swarmlet auth oidc inspect'")
-    return transaction.write(OidcProvider(**dict(before.value, mappings=tuple(mappings.values()))), before, reason)
+    return transaction.build_write(
+        OidcProvider(**dict(before.value, mappings=tuple(mappings.values()))), before, reason
+    )
 
 
-def _known(state: ClusterState) -> Versioned[OidcProvider]:
-    if (provider := provider_of(state)) is None:
+def _require_provider(state: ClusterState) -> Versioned[OidcProvider]:
+    if (provider := get_oidc_provider(state)) is None:
         raise _refused(
             "no-provider", "this cluster has no OpenID provider: an admin names one by 'swarmlet auth oidc set'"
         )

@@ -4,64 +4,71 @@ import time
 
 from aiohttp import web
 
-from swarmlet.api.peer import Moment
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.authorization import Permission, PermissionScope, check_permission, principal_of, requires_permission
 from swarmlet.api.problems import NotFound
-from swarmlet.api.requests import PEER, ApiRoutes, body, is_dry_run, write
+from swarmlet.api.requests import PEER, ApiRoutes, commit_and_respond, is_dry_run, parse_body
 from swarmlet.api.resources.tasks import task_view
-from swarmlet.api.rights import Right, Scope, check_right, needs, principal_of
 from swarmlet.api.schema.one_off import OneOffRequest, OneOffView
-from swarmlet.errors import shown
+from swarmlet.errors import quote_for_message
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.controllers.jobs import one_off
-from swarmlet.workloads.secrets.templates import key_to_write_with, sealed_fields
+from swarmlet.workloads.secrets.templates import encrypt_template_fields, ensure_state_key
 
 PATH = "/v1/services/{service}/one-offs/{name}"
 routes = ApiRoutes()
 
 
 @routes.put(PATH, body=OneOffRequest)
-@needs(Right.EXEC, Scope.STACK)
+@requires_permission(Permission.EXEC, PermissionScope.STACK)
 async def start_one_off(request: web.Request) -> web.Response:
     """Run a command once in a new task of the service. Needs the right `deploy` as well as `exec`."""
-    service, name = _named(request)
-    check_right(principal_of(request), Right.DEPLOY, service.partition(".")[0])
-    peer, wanted = request.app[PEER], await body(request, OneOffRequest)
-    key = None if is_dry_run(request) else await key_to_write_with(peer.consensus, peer.vault)
+    service, name = _parse_path(request)
+    check_permission(principal_of(request), Permission.DEPLOY, service.partition(".")[0])
+    peer, wanted = request.app[PEER], await parse_body(request, OneOffRequest)
+    key = None if is_dry_run(request) else await ensure_state_key(peer.consensus, peer.vault)
 
     def make(state: ClusterState) -> Transaction:
         # Commands often contain passwords, so they are encrypted in the log like the service's own.
         holder = TaskTemplate(image="-", command=wanted.command)
-        holder = holder.model_copy(update=sealed_fields(state, peer.vault, key, service, holder) if key else {})
+        holder = holder.model_copy(
+            update=encrypt_template_fields(state, peer.vault, key, service, holder) if key else {}
+        )
         command = holder.command or ()
-        return one_off.start(state, service, name, command, wanted.timeout_s, time.time(), holder.sealed_command)
+        return one_off.start_one_off_run(
+            state, service, name, command, wanted.timeout_s, time.time(), holder.sealed_command
+        )
 
-    return await write(request, make)
+    return await commit_and_respond(request, make)
 
 
-@routes.shows(PATH)
-@needs(Right.READ, Scope.STACK)
-def get_one_off(snapshot: Moment, request: web.Request) -> OneOffView:
+@routes.get_view(PATH)
+@requires_permission(Permission.READ, PermissionScope.STACK)
+def get_one_off(snapshot: ClusterSnapshot, request: web.Request) -> OneOffView:
     """Show a one-off command's state, task and exit code."""
-    service, name = _named(request)
+    service, name = _parse_path(request)
     stored = snapshot.state.one_off_runs.get(one_off.one_off_id(service, name))
     if stored is None:
-        raise NotFound(f"{shown(service)} has no one-off command {shown(name)}: it or its service has been removed")
+        raise NotFound(
+            f"{quote_for_message(service)} has no one-off command {quote_for_message(name)}: "
+            "it or its service has been removed"
+        )
     run = stored.value
     tasks = (
         task_view(snapshot, task.value) for task in snapshot.state.all_tasks_of(service) if task.value.run == run.id
     )
-    return OneOffView.of(run, ended_at=run.ended_at or None, task=next(tasks, None))
+    return OneOffView.from_sources(run, ended_at=run.ended_at or None, task=next(tasks, None))
 
 
 @routes.delete(PATH)
-@needs(Right.EXEC, Scope.STACK)
+@requires_permission(Permission.EXEC, PermissionScope.STACK)
 async def remove_one_off(request: web.Request) -> web.Response:
     """Stop a one-off command if it still runs, and delete its task and output."""
-    return await write(request, lambda state: one_off.remove(state, *_named(request)))
+    return await commit_and_respond(request, lambda state: one_off.remove_one_off_run(state, *_parse_path(request)))
 
 
-def _named(request: web.Request) -> tuple[ServiceId, str]:
+def _parse_path(request: web.Request) -> tuple[ServiceId, str]:
     return ServiceId(request.match_info["service"]), request.match_info["name"]

@@ -4,19 +4,19 @@ from functools import lru_cache
 
 from aiohttp import web
 
+from swarmlet.api.authorization import Permission, PermissionScope, requires_permission
 from swarmlet.api.contracts import JSON
 from swarmlet.api.queries import ReadQuery
-from swarmlet.api.requests import ApiRoutes, aside
-from swarmlet.api.rights import Right, Scope, needs
+from swarmlet.api.requests import ApiRoutes, run_view_in_thread
 
 routes = ApiRoutes()
 
 
 @routes.get("/v1/openapi.json", query=ReadQuery, returns=JSON)
-@needs(Right.READ, Scope.FILTERED)
+@requires_permission(Permission.READ, PermissionScope.FILTERED)
 async def describe_api(request: web.Request) -> web.Response:
     """Return this API's OpenAPI document."""
-    _, document = await aside(request, lambda _: _document(tuple(request.app.router.routes())))
+    _, document = await run_view_in_thread(request, lambda _: _document(tuple(request.app.router.routes())))
     return web.Response(body=document, content_type="application/json")
 
 

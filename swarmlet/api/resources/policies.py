@@ -10,27 +10,35 @@ from collections.abc import Callable, Iterator
 
 from aiohttp import web
 
-from swarmlet.api.peer import Moment
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.authorization import Permission, PermissionScope, principal_of, requires_permission
 from swarmlet.api.queries import Query, ReadQuery
-from swarmlet.api.requests import ApiRoutes, answer, aside, body, commit, query, read
-from swarmlet.api.rights import Right, Scope, needs, principal_of
-from swarmlet.api.schema import DRY_RUNS
+from swarmlet.api.requests import (
+    ApiRoutes,
+    commit_or_plan,
+    json_response,
+    parse_body,
+    parse_query,
+    read_cluster_snapshot,
+    run_view_in_thread,
+)
+from swarmlet.api.schema import DRY_RUN_PREFIX
 from swarmlet.api.schema.policies import (
     CelRuleRequest,
-    ExceptionRequest,
+    ImageSignerRequest,
+    PolicyExceptionRequest,
     PolicyFindingView,
     PolicyReport,
     PolicySettings,
     PolicyView,
-    SignerRequest,
 )
-from swarmlet.errors import shown
-from swarmlet.images.signing.signatures import ImageUnverified, canonical_key
+from swarmlet.errors import quote_for_message
+from swarmlet.images.signing.signatures import ImageUnverified, normalize_public_key
 from swarmlet.model.ids import NAME_PATTERN
 from swarmlet.model.policy import CLUSTER_SCOPE, POLICIES, CelRule, ImageSigner, PolicyException
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.workloads.admission.change import FREE_PORTS, AdmissionContext
+from swarmlet.workloads.admission.change import DYNAMIC_PORT_RANGE, AdmissionContext
 from swarmlet.workloads.admission.policies import commands, notices
 from swarmlet.workloads.admission.policies.enforcement import PolicyChecker, effective_policy
 
@@ -43,37 +51,39 @@ class ServiceQuery(Query):
     service: str = ""
 
 
-@routes.shows("/v1/policies")
-@needs(Right.READ, Scope.FILTERED)
-def list_policies(snapshot: Moment, request: web.Request) -> list[PolicyView]:
+@routes.get_view("/v1/policies")
+@requires_permission(Permission.READ, PermissionScope.FILTERED)
+def list_policies(snapshot: ClusterSnapshot, request: web.Request) -> list[PolicyView]:
     """List the cluster's security policy, followed by those of stacks that have their own."""
     state = snapshot.state
     stacks = state.tables[POLICIES].objects.keys() - {CLUSTER_SCOPE}
-    scopes = (CLUSTER_SCOPE, *filter(principal_of(request).sees, sorted(stacks)))
-    return [PolicyView.of(effective_policy(state, scope), notes=[*_notes(snapshot, scope)]) for scope in scopes]
+    scopes = (CLUSTER_SCOPE, *filter(principal_of(request).can_read, sorted(stacks)))
+    return [
+        PolicyView.from_sources(effective_policy(state, scope), notes=[*_notes(snapshot, scope)]) for scope in scopes
+    ]
 
 
-def _notes(snapshot: Moment, scope: str) -> Iterator[str]:
+def _notes(snapshot: ClusterSnapshot, scope: str) -> Iterator[str]:
     if scope == CLUSTER_SCOPE:
-        yield from notices.gaps(snapshot.observed)
+        yield from notices.unconfined_node_warnings(snapshot.observed)
 
 
-@routes.shows("/v1/policy-findings", takes_long=True)
-@needs(Right.INSPECT, Scope.FILTERED, by_voter=True)
-def check_policies(snapshot: Moment, request: web.Request) -> PolicyReport:
+@routes.get_view("/v1/policy-findings", takes_long=True)
+@requires_permission(Permission.INSPECT, PermissionScope.FILTERED, by_voter=True)
+def check_policies(snapshot: ClusterSnapshot, request: web.Request) -> PolicyReport:
     """List the running workloads that would be rejected if they were deployed now."""
-    return _report(snapshot, lambda stack: principal_of(request).may(Right.INSPECT, stack))
+    return _report(snapshot, lambda stack: principal_of(request).has_permission(Permission.INSPECT, stack))
 
 
 @routes.patch(
     "/v1/policies/{scope}", body=PolicySettings, query=ReadQuery, returns=PolicyReport, dry_run_returns=PolicyReport
 )
-@needs(Right.ADMINISTER)
+@requires_permission(Permission.ADMINISTER)
 async def configure_policy(request: web.Request) -> web.Response:
     """Update a security policy's settings. The scope is a stack name or `_cluster`."""
-    wanted = await body(request, PolicySettings)
+    wanted = await parse_body(request, PolicySettings)
     settings = wanted.model_dump(exclude={"reset"}, exclude_none=not wanted.reset)
-    return await _change(request, lambda state, scope: commands.configure(state, scope, **settings))
+    return await _change(request, lambda state, scope: commands.configure_policy(state, scope, **settings))
 
 
 @routes.put(
@@ -83,16 +93,16 @@ async def configure_policy(request: web.Request) -> web.Response:
     returns=PolicyReport,
     dry_run_returns=PolicyReport,
 )
-@needs(Right.ADMINISTER)
+@requires_permission(Permission.ADMINISTER)
 async def add_policy_rule(request: web.Request) -> web.Response:
     """Create or replace a custom CEL rule in a policy."""
-    wanted = await body(request, CelRuleRequest)
+    wanted = await parse_body(request, CelRuleRequest)
     rule = CelRule(name=_name(request, "name"), expression=wanted.expression, message=wanted.message)
     return await _change(request, lambda state, scope: commands.add_rule(state, scope, rule))
 
 
 @routes.delete("/v1/policies/{scope}/rules/{name}", query=ReadQuery, returns=PolicyReport, dry_run_returns=PolicyReport)
-@needs(Right.ADMINISTER)
+@requires_permission(Permission.ADMINISTER)
 async def remove_policy_rule(request: web.Request) -> web.Response:
     """Remove a custom CEL rule from a policy."""
     name = _name(request, "name")
@@ -101,17 +111,17 @@ async def remove_policy_rule(request: web.Request) -> web.Response:
 
 @routes.put(
     "/v1/policies/{scope}/signers/{name}",
-    body=SignerRequest,
+    body=ImageSignerRequest,
     query=ReadQuery,
     returns=PolicyReport,
     dry_run_returns=PolicyReport,
 )
-@needs(Right.ADMINISTER)
+@requires_permission(Permission.ADMINISTER)
 async def add_image_signer(request: web.Request) -> web.Response:
     """Add a trusted image signer to a policy."""
-    wanted = await body(request, SignerRequest)
+    wanted = await parse_body(request, ImageSignerRequest)
     try:
-        key = canonical_key(wanted.public_key)
+        key = normalize_public_key(wanted.public_key)
     except ImageUnverified as error:
         raise web.HTTPBadRequest(text=f"public_key: {error}") from error
     signer = ImageSigner(name=_name(request, "name"), public_key=key, images=wanted.images)
@@ -121,7 +131,7 @@ async def add_image_signer(request: web.Request) -> web.Response:
 @routes.delete(
     "/v1/policies/{scope}/signers/{name}", query=ReadQuery, returns=PolicyReport, dry_run_returns=PolicyReport
 )
-@needs(Right.ADMINISTER)
+@requires_permission(Permission.ADMINISTER)
 async def remove_image_signer(request: web.Request) -> web.Response:
     """Remove a trusted image signer from a policy."""
     name = _name(request, "name")
@@ -130,18 +140,18 @@ async def remove_image_signer(request: web.Request) -> web.Response:
 
 @routes.put(
     "/v1/policies/{scope}/exceptions/{rule}",
-    body=ExceptionRequest,
+    body=PolicyExceptionRequest,
     query=ReadQuery,
     returns=PolicyReport,
     dry_run_returns=PolicyReport,
 )
-@needs(Right.ADMINISTER)
+@requires_permission(Permission.ADMINISTER)
 async def grant_policy_exception(request: web.Request) -> web.Response:
     """Exempt a stack or service from a policy rule for a period."""
-    wanted = await body(request, ExceptionRequest)
+    wanted = await parse_body(request, PolicyExceptionRequest)
     fields = wanted.model_dump(exclude={"duration_s"})
     exception = PolicyException(rule=_name(request, "rule"), ends_at=time.time() + wanted.duration_s, **fields)
-    return await _change(request, lambda state, scope: commands.allow(state, scope, exception))
+    return await _change(request, lambda state, scope: commands.grant_policy_exception(state, scope, exception))
 
 
 @routes.delete(
@@ -150,17 +160,19 @@ async def grant_policy_exception(request: web.Request) -> web.Response:
     returns=PolicyReport,
     dry_run_returns=PolicyReport,
 )
-@needs(Right.ADMINISTER)
+@requires_permission(Permission.ADMINISTER)
 async def revoke_policy_exception(request: web.Request) -> web.Response:
     """Revoke an exemption from a policy rule."""
-    service, rule = query(request, ServiceQuery).service, _name(request, "rule")
-    return await _change(request, lambda state, scope: commands.revoke(state, scope, service, rule))
+    service, rule = parse_query(request, ServiceQuery).service, _name(request, "rule")
+    return await _change(request, lambda state, scope: commands.revoke_policy_exception(state, scope, service, rule))
 
 
 def _name(request: web.Request, part: str) -> str:
     name = request.match_info[part]
     if not re.fullmatch(NAME_PATTERN, name):
-        raise web.HTTPBadRequest(text=f"{shown(name)} is no name; write up to 63 lower-case letters, digits, - and _")
+        raise web.HTTPBadRequest(
+            text=f"{quote_for_message(name)} is no name; write up to 63 lower-case letters, digits, - and _"
+        )
     return name
 
 
@@ -170,12 +182,12 @@ async def _change(request: web.Request, command: Callable[[ClusterState, str], T
     async def make(state: ClusterState) -> Transaction:
         return await asyncio.to_thread(command, state.copy(), scope)  # it may compile rules
 
-    if request.path.startswith(DRY_RUNS):
-        revision, change = 0, await make((await read(request)).state)
+    if request.path.startswith(DRY_RUN_PREFIX):
+        revision, change = 0, await make((await read_cluster_snapshot(request)).state)
     else:
-        revision, change = await commit(request, make)
+        revision, change = await commit_or_plan(request, make)
 
-    def after(snapshot: Moment) -> PolicyReport:
+    def after(snapshot: ClusterSnapshot) -> PolicyReport:
         for key, value in change.written().items():
             if value is None:
                 snapshot.state.delete(key, revision)
@@ -183,11 +195,13 @@ async def _change(request: web.Request, command: Callable[[ClusterState, str], T
                 snapshot.state.put(key, value, revision)
         return _report(snapshot, lambda stack: scope in (CLUSTER_SCOPE, stack))
 
-    report: PolicyReport = (await aside(request, after))[1]
-    return answer(report, revision or report.revision)
+    report: PolicyReport = (await run_view_in_thread(request, after))[1]
+    return json_response(report, revision or report.revision)
 
 
-def _report(snapshot: Moment, is_wanted: Callable[[str], bool]) -> PolicyReport:
-    findings = PolicyChecker(snapshot.state, AdmissionContext.of(snapshot.observed, FREE_PORTS)).of_running(is_wanted)
-    views = [PolicyFindingView.of(finding, allowed=finding.is_allowed(snapshot.now)) for finding in findings]
+def _report(snapshot: ClusterSnapshot, is_wanted: Callable[[str], bool]) -> PolicyReport:
+    findings = PolicyChecker(
+        snapshot.state, AdmissionContext.of(snapshot.observed, DYNAMIC_PORT_RANGE)
+    ).audit_running_services(is_wanted)
+    views = [PolicyFindingView.from_sources(finding, allowed=finding.is_allowed(snapshot.now)) for finding in findings]
     return PolicyReport(revision=snapshot.state.revision, findings=views)

@@ -11,26 +11,33 @@ from collections.abc import Awaitable, Callable
 from aiohttp import web
 
 from swarmlet._util.channel import Channel
-from swarmlet._util.waiting import listening, wait_at_most
+from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
 from swarmlet.api import contracts
-from swarmlet.api.access.auditing import IS_RECORDED, record_request
+from swarmlet.api.access.auditing import ALREADY_AUDITED, record_request
 from swarmlet.api.access.callers import CALLER
 from swarmlet.api.access.forwarding import NETWORK
-from swarmlet.api.requests import PEER, ApiRoutes, body
-from swarmlet.api.resources.tasks import named_task
-from swarmlet.api.rights import Right, Scope, catch_up, check_right, needs, principal_of
-from swarmlet.api.sessions.policy import admit_debug, admit_user
-from swarmlet.api.sessions.upgrade import check_upgrade, upgraded
+from swarmlet.api.authorization import (
+    Permission,
+    PermissionScope,
+    catch_up_with_leader,
+    check_permission,
+    principal_of,
+    requires_permission,
+)
+from swarmlet.api.requests import PEER, ApiRoutes, parse_body
+from swarmlet.api.resources.tasks import task_from_path
+from swarmlet.api.sessions.policy import admit_debug_container, admit_exec_user
+from swarmlet.api.sessions.upgrade import check_upgrade, run_upgraded_session
 from swarmlet.cluster.audit.records import AuditOutcome
 from swarmlet.cluster.transport import PeerTimeout, RemoteError
-from swarmlet.errors import SwarmletError, one_line
+from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import ServiceId
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
+from swarmlet.node.exec.authorized import SESSION_RPC, AuthorizedDebugRequest, AuthorizedSessionRequest
 from swarmlet.node.exec.frames import FrameType, SessionFailed
-from swarmlet.node.exec.orders import SESSION, DebugOrder, SessionOrder
 from swarmlet.node.exec.requests import (
-    IMAGE_WITHIN_S,
+    DEBUG_PULL_TIMEOUT_S,
     AttachRequest,
     DebugRequest,
     DownloadRequest,
@@ -38,17 +45,17 @@ from swarmlet.node.exec.requests import (
     ForwardRequest,
     UploadRequest,
 )
-from swarmlet.workloads.admission.refusals import known_service
+from swarmlet.workloads.admission.refusals import require_service
 
-ACCEPTED_WITHIN_S = 60.0
-FORWARDED_WITHIN_S, FORWARD_ATTEMPTS_MAX = 5.0, 3
-READY_WITHIN_S = 10.0
+ACCEPT_TIMEOUT_S = 60.0
+FORWARD_TIMEOUT_S, FORWARD_ATTEMPTS_MAX = 5.0, 3
+READY_TIMEOUT_S = 10.0
 """How long a forwarded connection waits for a ready task, for example during a stop-first rollout."""
 
 routes = ApiRoutes()
 
 
-class TaskSession:
+class SessionRelay:
     """Relays a client's session channel to a task's node, and tracks acceptance and the exit code."""
 
     def __init__(self, request: web.Request, client: Channel) -> None:
@@ -56,16 +63,16 @@ class TaskSession:
         self.accepted_by = ""
         self.exit_code: int | None = None
 
-    async def run(self, task: Task, order: SessionOrder, within_s: float) -> None:
+    async def run(self, task: Task, order: AuthorizedSessionRequest, within_s: float) -> None:
         """Relay the session until it ends. The node must accept it within `within_s`."""
-        self._task, node = task, self._request.app[PEER].moment().node_name(task.node)
+        self._task, node = task, self._request.app[PEER].take_snapshot().node_name(task.node)
         try:
             async with asyncio.timeout(within_s) as self._deadline:
-                await self._request.app[NETWORK].duplex(task.node, SESSION, encode(order), self)
+                await self._request.app[NETWORK].duplex(task.node, SESSION_RPC, encode(order), self)
         except TimeoutError:
             raise PeerTimeout(task.node, "the request for a session", within_s) from None
         except RemoteError as error:
-            raise SessionFailed(f"{node}: {one_line(str(error))}") from None
+            raise SessionFailed(f"{node}: {escape_unprintable(str(error))}") from None
         if self.exit_code is None:
             raise SessionFailed(f"{node} ended the session without an exit code")
 
@@ -88,21 +95,23 @@ class TaskSession:
 
 
 @routes.post("/v1/tasks/{task}/exec", body=ExecRequest, returns=contracts.SESSION)
-@needs(Right.EXEC, Scope.STACK)
+@requires_permission(Permission.EXEC, PermissionScope.STACK)
 async def execute(request: web.Request) -> web.Response:
     """Run a command in the task's container. A different `user` must be allowed by the stack's security policy."""
-    task, wanted = await _task(request), await body(request, ExecRequest)
+    task, wanted = await _task(request), await parse_body(request, ExecRequest)
     if wanted.user:
-        await catch_up(request.app[PEER])
-        await admit_user(request.app[PEER].consensus.replica.state, task, wanted.user)
-    return await _with_task(request, task, SessionOrder(task=task.id, execute=wanted), _program(wanted))
+        await catch_up_with_leader(request.app[PEER])
+        await admit_exec_user(request.app[PEER].consensus.replica.state, task, wanted.user)
+    return await _run_task_session(
+        request, task, AuthorizedSessionRequest(task=task.id, execute=wanted), _program(wanted)
+    )
 
 
 @routes.post("/v1/tasks/{task}/attach", body=AttachRequest, returns=contracts.SESSION)
-@needs(Right.EXEC, Scope.STACK)
+@requires_permission(Permission.EXEC, PermissionScope.STACK)
 async def attach(request: web.Request) -> web.Response:
     """Attach to the input and output of the task's main process."""
-    task, wanted = await _task(request), await body(request, AttachRequest)
+    task, wanted = await _task(request), await parse_body(request, AttachRequest)
     options = task.template.options
     if wanted.stdin and not options.stdin_open:
         raise SessionFailed(f"{task.service} takes no input: leave out -i, or deploy it with 'stdin_open: true'")
@@ -111,59 +120,61 @@ async def attach(request: web.Request) -> web.Response:
     if options.stdin_open and not options.tty and not wanted.stdin:
         why = f"{task.service} has no terminal, so its input is closed when you leave"
         raise SessionFailed(f"{why}: give -i if you mean that, or use 'swarmlet logs -f {task.id}'")
-    order = SessionOrder(task=task.id, attach=wanted.model_copy(update={"tty": options.tty}))
-    return await _with_task(request, task, order, "input and output" if wanted.stdin else "output")
+    order = AuthorizedSessionRequest(task=task.id, attach=wanted.model_copy(update={"tty": options.tty}))
+    return await _run_task_session(request, task, order, "input and output" if wanted.stdin else "output")
 
 
 @routes.post("/v1/tasks/{task}/debug", body=DebugRequest, returns=contracts.SESSION)
-@needs(Right.EXEC, Scope.STACK)
+@requires_permission(Permission.EXEC, PermissionScope.STACK)
 async def debug(request: web.Request) -> web.Response:
     """Run a debug container in the task's network and PID namespaces. Also requires the `deploy` permission."""
-    task, wanted = await _task(request), await body(request, DebugRequest)
-    check_right(principal_of(request), Right.DEPLOY, task.service.partition(".")[0])
-    await catch_up(request.app[PEER])
-    template = await admit_debug(request.app[PEER].consensus.replica.state, task, wanted)
+    task, wanted = await _task(request), await parse_body(request, DebugRequest)
+    check_permission(principal_of(request), Permission.DEPLOY, task.service.partition(".")[0])
+    await catch_up_with_leader(request.app[PEER])
+    template = await admit_debug_container(request.app[PEER].consensus.replica.state, task, wanted)
     terminal = AttachRequest(stdin=wanted.stdin, tty=wanted.tty, rows=wanted.rows, columns=wanted.columns)
-    order = SessionOrder(task=task.id, debug=DebugOrder(terminal=terminal, template=template))
-    return await _with_task(request, task, order, " ".join((template.image, *wanted.cap_add, _program(wanted))))
+    order = AuthorizedSessionRequest(task=task.id, debug=AuthorizedDebugRequest(terminal=terminal, template=template))
+    return await _run_task_session(request, task, order, " ".join((template.image, *wanted.cap_add, _program(wanted))))
 
 
 @routes.post("/v1/tasks/{task}/download", body=DownloadRequest, returns=contracts.SESSION)
-@needs(Right.EXEC, Scope.STACK)
+@requires_permission(Permission.EXEC, PermissionScope.STACK)
 async def download(request: web.Request) -> web.Response:
     """Copy files out of the task's container as a tar archive."""
-    task, wanted = await _task(request), await body(request, DownloadRequest)
-    return await _with_task(request, task, SessionOrder(task=task.id, download=wanted), wanted.path)
+    task, wanted = await _task(request), await parse_body(request, DownloadRequest)
+    return await _run_task_session(request, task, AuthorizedSessionRequest(task=task.id, download=wanted), wanted.path)
 
 
 @routes.post("/v1/tasks/{task}/upload", body=UploadRequest, returns=contracts.SESSION)
-@needs(Right.EXEC, Scope.STACK)
+@requires_permission(Permission.EXEC, PermissionScope.STACK)
 async def upload(request: web.Request) -> web.Response:
     """Copy a tar archive of files into the task's container."""
-    task, wanted = await _task(request), await body(request, UploadRequest)
-    return await _with_task(request, task, SessionOrder(task=task.id, upload=wanted), wanted.path)
+    task, wanted = await _task(request), await parse_body(request, UploadRequest)
+    return await _run_task_session(request, task, AuthorizedSessionRequest(task=task.id, upload=wanted), wanted.path)
 
 
 @routes.post("/v1/tasks/{task}/forward", body=ForwardRequest, returns=contracts.SESSION)
-@needs(Right.EXEC, Scope.STACK)
+@requires_permission(Permission.EXEC, PermissionScope.STACK)
 async def forward_to_task(request: web.Request) -> web.Response:
     """Forward one TCP connection to a port of the task."""
-    task, wanted = await _task(request), await body(request, ForwardRequest)
-    return await _with_task(request, task, SessionOrder(task=task.id, forward=wanted), f"port {wanted.port}")
+    task, wanted = await _task(request), await parse_body(request, ForwardRequest)
+    return await _run_task_session(
+        request, task, AuthorizedSessionRequest(task=task.id, forward=wanted), f"port {wanted.port}"
+    )
 
 
 @routes.post("/v1/services/{service}/forward", body=ForwardRequest, returns=contracts.SESSION)
-@needs(Right.EXEC, Scope.STACK)
+@requires_permission(Permission.EXEC, PermissionScope.STACK)
 async def forward_to_service(request: web.Request) -> web.Response:
     """Forward one TCP connection to a ready task of the service, trying others if it fails to connect."""
     check_upgrade(request)
     peer, service = request.app[PEER], ServiceId(request.match_info["service"])
-    wanted = await body(request, ForwardRequest)
-    known_service(peer.consensus.replica.state, service)
+    wanted = await parse_body(request, ForwardRequest)
+    require_service(peer.consensus.replica.state, service)
 
-    async def to_a_ready_task(session: TaskSession) -> None:
+    async def to_a_ready_task(session: SessionRelay) -> None:
         failures: dict[str, SwarmletError] = {}
-        deadline = time.monotonic() + READY_WITHIN_S
+        deadline = time.monotonic() + READY_TIMEOUT_S
         while len(failures) < FORWARD_ATTEMPTS_MAX:
             ready = [
                 candidate
@@ -174,7 +185,9 @@ async def forward_to_service(request: web.Request) -> web.Response:
                 break
             task = max(ready, key=lambda candidate: (candidate.id == wanted.prefer, candidate.created_at))
             try:
-                return await session.run(task, SessionOrder(task=task.id, forward=wanted), FORWARDED_WITHIN_S)
+                return await session.run(
+                    task, AuthorizedSessionRequest(task=task.id, forward=wanted), FORWARD_TIMEOUT_S
+                )
             except SwarmletError as error:
                 if session.accepted_by:
                     raise
@@ -182,28 +195,28 @@ async def forward_to_service(request: web.Request) -> web.Response:
         none_ready = SessionFailed(f"{service} has no ready task: see 'swarmlet diagnose {service}'")
         raise next(iter(failures.values()), none_ready)
 
-    return await _audited(request, f"port {wanted.port}", to_a_ready_task)
+    return await _run_audited_session(request, f"port {wanted.port}", to_a_ready_task)
 
 
 async def _ready_tasks(request: web.Request, service: ServiceId, deadline: float) -> list[Task]:
     peer = request.app[PEER]
-    with listening(peer.consensus.replica.changed, peer.membership.changed) as changed:
+    with subscribe_to_signals(peer.consensus.replica.changed, peer.membership.changed) as changed:
         while True:
             changed.clear()
-            snapshot = peer.moment()
+            snapshot = peer.take_snapshot()
             tasks = (task.value for task in snapshot.state.tasks_of(service))
-            ready = [task for task in tasks if task.desired is Desired.RUN and snapshot.is_ready(task)]
+            ready = [task for task in tasks if task.desired is DesiredTaskState.RUN and snapshot.is_ready(task)]
             if ready or time.monotonic() >= deadline:
                 return ready
-            await wait_at_most(changed, deadline - time.monotonic())
+            await wait_for_event(changed, deadline - time.monotonic())
 
 
 async def _task(request: web.Request) -> Task:
     check_upgrade(request)
     peer = request.app[PEER]
     if request.match_info["task"] not in peer.consensus.replica.state.tasks:
-        await catch_up(peer)
-    return named_task(request, peer.consensus.replica.state)
+        await catch_up_with_leader(peer)
+    return task_from_path(request, peer.consensus.replica.state)
 
 
 def _program(wanted: ExecRequest) -> str:
@@ -211,13 +224,17 @@ def _program(wanted: ExecRequest) -> str:
     return wanted.command[0].partition(" ")[0].partition("=")[0] + (f" as {wanted.user}" if wanted.user else "")
 
 
-async def _with_task(request: web.Request, task: Task, order: SessionOrder, description: str) -> web.Response:
-    within_s = ACCEPTED_WITHIN_S + (IMAGE_WITHIN_S if order.debug else 0)
-    return await _audited(request, f"{task.service}: {description}", lambda session: session.run(task, order, within_s))
+async def _run_task_session(
+    request: web.Request, task: Task, order: AuthorizedSessionRequest, description: str
+) -> web.Response:
+    within_s = ACCEPT_TIMEOUT_S + (DEBUG_PULL_TIMEOUT_S if order.debug else 0)
+    return await _run_audited_session(
+        request, f"{task.service}: {description}", lambda session: session.run(task, order, within_s)
+    )
 
 
-async def _audited(
-    request: web.Request, description: str, run: Callable[[TaskSession], Awaitable[None]]
+async def _run_audited_session(
+    request: web.Request, description: str, run: Callable[[SessionRelay], Awaitable[None]]
 ) -> web.Response:
     audit = request.app[PEER].audit
 
@@ -226,15 +243,15 @@ async def _audited(
         record_request(audit, principal_of(request), source, request.method, request.path, outcome, reason=reason)
 
     async def converse(client: Channel) -> None:
-        session, began = TaskSession(request, client), time.monotonic()
+        session, began = SessionRelay(request, client), time.monotonic()
         record("done", f"session begins: {description}")
         await audit.flush()
         try:
             await run(session)
         finally:
             if session.accepted_by:
-                request[IS_RECORDED] = True
+                request[ALREADY_AUDITED] = True
                 end = "cut off" if session.exit_code is None else f"exit code {session.exit_code}"
                 record("done", f"session with {session.accepted_by} ends after {time.monotonic() - began:.0f} s: {end}")
 
-    return await upgraded(request, converse)
+    return await run_upgraded_session(request, converse)

@@ -3,35 +3,35 @@
 from aiohttp import web
 
 import swarmlet
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.authorization import Permission, PermissionScope, allow_anonymous, principal_of, requires_permission
 from swarmlet.api.contracts import JSON
-from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes
 from swarmlet.api.resources.nodes import node_views
-from swarmlet.api.rights import Right, Scope, needs, principal_of, public
-from swarmlet.api.schema.cluster import LinkView, RaftRole, StatusView
+from swarmlet.api.schema.cluster import NodeLinkView, RaftRole, StatusView
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.service_views import service_views
 from swarmlet.model.observed import Liveness
-from swarmlet.network.links.offers import way_to
-from swarmlet.workloads.admission.policies.notices import ending_exceptions
+from swarmlet.network.links.roster import describe_peer_transport
+from swarmlet.workloads.admission.policies.notices import expiring_exception_warnings
 
 routes = ApiRoutes()
 
 
 @routes.get("/healthz", returns=JSON)
-@public
+@allow_anonymous
 async def healthz(request: web.Request) -> web.Response:
     """Return 200 while this agent is running. The body names the leader, if one is known."""
     leader = request.app[PEER].consensus.leader_id
     return web.json_response({"status": "ok", "leader": leader})
 
 
-@routes.shows("/v1/status")
-@needs(Right.READ, Scope.FILTERED)
-def status(snapshot: Moment, request: web.Request) -> StatusView:
+@routes.get_view("/v1/status")
+@requires_permission(Permission.READ, PermissionScope.FILTERED)
+def status(snapshot: ClusterSnapshot, request: web.Request) -> StatusView:
     """Return a summary of the cluster and its problems, as seen by this node."""
     peer, principal = request.app[PEER], principal_of(request)
-    services = [view for view in service_views(snapshot) if principal.sees(view.stack)]
+    services = [view for view in service_views(snapshot) if principal.can_read(view.stack)]
     nodes = [node for id_, node in snapshot.observed.nodes.items() if snapshot.is_member(id_)]
     others = [view for view in node_views(snapshot) if view.id != peer.node_id]
     node_problems = [f"{view.name}: {problem}" for view in others for problem in view.problems]
@@ -44,9 +44,9 @@ def status(snapshot: Moment, request: web.Request) -> StatusView:
         and (view.state is not ServiceState.CONVERGED or view.crash_looping or view.mode.endswith("-job"))
     ]
     service_problems = [f"{view.id}: {view.problem}" for view in with_problems]
-    for stack in filter(principal.sees, sorted(snapshot.state.stacks)):
-        service_problems += ending_exceptions(snapshot.state, stack, snapshot.now)
-    return StatusView.of(
+    for stack in filter(principal.can_read, sorted(snapshot.state.stacks)):
+        service_problems += expiring_exception_warnings(snapshot.state, stack, snapshot.now)
+    return StatusView.from_sources(
         peer,
         node=peer.name,
         version=swarmlet.__version__,
@@ -62,11 +62,14 @@ def status(snapshot: Moment, request: web.Request) -> StatusView:
         tasks_ready=sum(service.ready for service in services),
         feature_level=snapshot.state.level,
         links=[
-            LinkView(node=node.name, **way_to(snapshot.observed, peer.node_id, node.id, peer.links())._asdict())
+            NodeLinkView(
+                node=node.name,
+                **describe_peer_transport(snapshot.observed, peer.node_id, node.id, peer.links())._asdict(),
+            )
             for node in sorted(nodes, key=lambda node: node.name)
             if node.id != peer.node_id
         ],
         problems=[*peer.problems(), *node_problems, *service_problems]
-        if principal.may(Right.READ)
+        if principal.has_permission(Permission.READ)
         else service_problems,
     )

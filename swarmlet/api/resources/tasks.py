@@ -5,23 +5,31 @@ from contextlib import aclosing
 
 from aiohttp import web
 
-from swarmlet.api.peer import Moment
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.authorization import Permission, PermissionScope, principal_of, requires_permission
 from swarmlet.api.problems import NotFound
 from swarmlet.api.queries import Flag, Query, UnixTime, WholeNumber
-from swarmlet.api.requests import PEER, ApiRoutes, answer, is_dry_run, query, streamed, would
-from swarmlet.api.resources.nodes import nodes_called
-from swarmlet.api.rights import Right, Scope, needs, principal_of
+from swarmlet.api.requests import (
+    PEER,
+    ApiRoutes,
+    dry_run_response,
+    is_dry_run,
+    json_response,
+    parse_query,
+    stream_response,
+)
+from swarmlet.api.resources.nodes import find_nodes
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.services import GAP, LOG_LINES_TYPE, LogLineView, TaskView, TraceStep, TraceView
 from swarmlet.cluster.transport import PeerUnavailable
 from swarmlet.model.ids import ServiceId, StackName, TaskId
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.state import ClusterState
-from swarmlet.network.routing.tracing import Destination, trace
-from swarmlet.node.loop import WAITING, NothingToRetry, UnknownTask
+from swarmlet.network.routing.tracing import TraceDestination, trace_task_connection
+from swarmlet.node.loop import RETRYABLE_PHASES, NothingToRetry, UnknownTask
 from swarmlet.node.runtime.interface import LogLine
-from swarmlet.workloads.admission.refusals import known_service, known_stack
+from swarmlet.workloads.admission.refusals import require_service, require_stack
 
 routes = ApiRoutes()
 
@@ -50,19 +58,19 @@ class LogsQuery(Query):
     gaps: Flag = False
 
 
-@routes.shows("/v1/tasks", query=TasksQuery)
-@needs(Right.READ, Scope.FILTERED)
-def list_tasks(snapshot: Moment, request: web.Request) -> list[TaskView]:
+@routes.get_view("/v1/tasks", query=TasksQuery)
+@requires_permission(Permission.READ, PermissionScope.FILTERED)
+def list_tasks(snapshot: ClusterSnapshot, request: web.Request) -> list[TaskView]:
     """List the tasks that should be running. `all=1` includes stopped tasks and one-off commands.
 
     Stopped tasks of deleted nodes are omitted, since their exit will never be reported.
     """
-    filters = query(request, TasksQuery)
-    sees = principal_of(request).sees
+    filters = parse_query(request, TasksQuery)
+    sees = principal_of(request).can_read
     chosen = [
         task.value
         for task in snapshot.state.tasks.values()
-        if (task.value.desired is Desired.RUN or (filters.all and snapshot.is_member(task.value.node)))
+        if (task.value.desired is DesiredTaskState.RUN or (filters.all and snapshot.is_member(task.value.node)))
         and (filters.all or not task.value.is_one_off)
         and filters.service in (None, task.value.service)
         and filters.stack in (None, task.value.service.partition(".")[0])
@@ -74,21 +82,21 @@ def list_tasks(snapshot: Moment, request: web.Request) -> list[TaskView]:
     return task_views(snapshot, chosen)
 
 
-def _check_names(snapshot: Moment, filters: TasksQuery) -> None:
+def _check_names(snapshot: ClusterSnapshot, filters: TasksQuery) -> None:
     """Raise if a filter names an unknown object. Only for empty listings, since tasks outlive their service."""
     if (stack := filters.stack) is not None:
-        known_stack(snapshot.state, StackName(stack))
+        require_stack(snapshot.state, StackName(stack))
     if (service := filters.service) is not None:
-        known_service(snapshot.state, ServiceId(service))
+        require_service(snapshot.state, ServiceId(service))
     if (node := filters.node) is not None:
-        nodes_called(snapshot, node)
+        find_nodes(snapshot, node)
 
 
-@routes.shows("/v1/tasks/{task}")
-@needs(Right.READ, Scope.STACK)
-def get_task(snapshot: Moment, request: web.Request) -> TaskView:
+@routes.get_view("/v1/tasks/{task}")
+@requires_permission(Permission.READ, PermissionScope.STACK)
+def get_task(snapshot: ClusterSnapshot, request: web.Request) -> TaskView:
     """Return a task and its status."""
-    return task_view(snapshot, named_task(request, snapshot.state))
+    return task_view(snapshot, task_from_path(request, snapshot.state))
 
 
 def _runs_elsewhere(request: web.Request) -> bool:
@@ -97,13 +105,15 @@ def _runs_elsewhere(request: web.Request) -> bool:
     return task is not None and task.value.node != peer.node_id
 
 
-@routes.shows("/v1/tasks/{task}/trace", query=DestinationQuery, takes_long=True)
-@needs(Right.READ, Scope.STACK)
-def trace_connection(snapshot: Moment, request: web.Request) -> TraceView:
+@routes.get_view("/v1/tasks/{task}/trace", query=DestinationQuery, takes_long=True)
+@requires_permission(Permission.READ, PermissionScope.STACK)
+def trace_connection(snapshot: ClusterSnapshot, request: web.Request) -> TraceView:
     """Trace a task's connection to `to=HOST[:PORT]` through DNS, network policy and load balancing."""
-    task, to = named_task(request, snapshot.state), query(request, DestinationQuery).to
+    task, to = task_from_path(request, snapshot.state), parse_query(request, DestinationQuery).to
     try:
-        steps = trace(snapshot.state, snapshot.observed, task, Destination.of(to), snapshot.http_ports)
+        steps = trace_task_connection(
+            snapshot.state, snapshot.observed, task, TraceDestination.parse(to), snapshot.http_ports
+        )
     except ValueError as error:
         raise web.HTTPBadRequest(text=str(error)) from None
     arrives = all(step.passes for step in steps)
@@ -113,31 +123,33 @@ def trace_connection(snapshot: Moment, request: web.Request) -> TraceView:
 
 
 @routes.post("/v1/tasks/{task}/retry")
-@needs(Right.DEPLOY, Scope.STACK)
+@requires_permission(Permission.DEPLOY, PermissionScope.STACK)
 async def retry_task(request: web.Request) -> web.Response:
     """Retry a failing task now instead of waiting for its backoff."""
     peer = request.app[PEER]
     state = peer.consensus.replica.state
-    task = named_task(request, state)
+    task = task_from_path(request, state)
     if is_dry_run(request):
-        snapshot = peer.moment()
+        snapshot = peer.take_snapshot()
         _check_waiting(snapshot, task)
-        return would(request, f"try task {task.id} of {task.service} again now, on {snapshot.node_name(task.node)}")
+        return dry_run_response(
+            request, f"try task {task.id} of {task.service} again now, on {snapshot.node_name(task.node)}"
+        )
     await peer.retry(task)
-    return answer(WriteReply(revision=state.revision), state.revision)
+    return json_response(WriteReply(revision=state.revision), state.revision)
 
 
-def _check_waiting(snapshot: Moment, task: Task) -> None:
+def _check_waiting(snapshot: ClusterSnapshot, task: Task) -> None:
     """Raise the error that a retry would raise, judging by the node's last report."""
     if snapshot.observed.liveness(task.node) not in (Liveness.ALIVE, Liveness.SUSPECT):
         raise PeerUnavailable(task.node, "it is down")
-    if (status := snapshot.status(task)) is None:
+    if (status := snapshot.task_status(task)) is None:
         raise UnknownTask(task.id)
-    if status.phase not in WAITING:
+    if status.phase not in RETRYABLE_PHASES:
         raise NothingToRetry(task.id, status.phase.value)
 
 
-def named_task(request: web.Request, state: ClusterState) -> Task:
+def task_from_path(request: web.Request, state: ClusterState) -> Task:
     """Return the task named in the request's path. Raises `NotFound`."""
     task = state.tasks.get(TaskId(request.match_info["task"]))
     if task is None:
@@ -145,13 +157,13 @@ def named_task(request: web.Request, state: ClusterState) -> Task:
     return task.value
 
 
-def task_view(snapshot: Moment, task: Task) -> TaskView:
+def task_view(snapshot: ClusterSnapshot, task: Task) -> TaskView:
     """Build the API representation of a task."""
-    status = snapshot.status(task)
+    status = snapshot.task_status(task)
     usage = snapshot.observed.usage_of(task.node, task.id)
     alive = snapshot.observed.liveness(task.node) in (Liveness.ALIVE, Liveness.SUSPECT)
     phase = (status.phase if status else Phase.PENDING) if alive else "unknown"
-    return TaskView.of(
+    return TaskView.from_sources(
         task,
         status,
         node=snapshot.node_name(task.node),
@@ -161,7 +173,7 @@ def task_view(snapshot: Moment, task: Task) -> TaskView:
         health=status.health if status and alive else "unknown",
         ready=snapshot.is_ready(task),
         message=(status.message if status else "") or task.stop_reason,
-        stop_grace_s=task.template.stops_within_s,
+        stop_grace_s=task.template.stop_timeout_s,
         cpus_used=usage.cpu_milli / 1000 if usage else None,
         memory_used_bytes=usage.memory_bytes if usage else None,
         cpus_limit=task.template.limits.cpus or None,
@@ -169,14 +181,14 @@ def task_view(snapshot: Moment, task: Task) -> TaskView:
     )
 
 
-def task_views(snapshot: Moment, tasks: Iterable[Task]) -> list[TaskView]:
+def task_views(snapshot: ClusterSnapshot, tasks: Iterable[Task]) -> list[TaskView]:
     """Build the API representations of tasks, sorted by service, slot and age."""
     views = [task_view(snapshot, task) for task in tasks]
     return sorted(views, key=lambda view: (view.service, view.slot, view.created_at, view.id))
 
 
 @routes.get("/v1/tasks/{task}/logs", query=LogsQuery, returns=LOG_LINES_TYPE)
-@needs(Right.READ, Scope.STACK, by_voter=_runs_elsewhere)
+@requires_permission(Permission.READ, PermissionScope.STACK, by_voter=_runs_elsewhere)
 async def stream_logs(request: web.Request) -> web.StreamResponse:
     """Stream a task's log as JSON lines.
 
@@ -184,14 +196,14 @@ async def stream_logs(request: web.Request) -> web.StreamResponse:
     With `gaps=1`, a line with the stream `gap` marks missing lines.
     """
     peer = request.app[PEER]
-    task = named_task(request, peer.consensus.replica.state)
-    node = peer.moment().node_name(task.node)
-    options, has_begun = query(request, LogsQuery), False
+    task = task_from_path(request, peer.consensus.replica.state)
+    node = peer.take_snapshot().node_name(task.node)
+    options, has_begun = parse_query(request, LogsQuery), False
     async with aclosing(peer.logs(task, options.tail, options.follow)) as lines:
         # Await the first line before responding, so that an error becomes a problem document instead of a truncated
         # body.
         line = await anext(lines, None)
-        async with streamed(request, {"Content-Type": LOG_LINES_TYPE}) as response:
+        async with stream_response(request, {"Content-Type": LOG_LINES_TYPE}) as response:
             while line is not None:
                 has_begun |= line.at > options.since  # latched: the node's clock may step back
                 if has_begun and (options.gaps or line.stream != GAP):
@@ -201,5 +213,5 @@ async def stream_logs(request: web.Request) -> web.StreamResponse:
 
 
 def _encode(task: str, node: str, line: LogLine) -> bytes:
-    view = LogLineView.of(line, task=task, node=node)
+    view = LogLineView.from_sources(line, task=task, node=node)
     return view.model_dump_json().encode() + b"\n"

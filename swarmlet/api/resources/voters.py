@@ -2,10 +2,10 @@
 
 from aiohttp import web
 
-from swarmlet.api.peer import Moment
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.authorization import Permission, requires_permission
 from swarmlet.api.queries import ReadQuery
-from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, read
-from swarmlet.api.rights import Right, needs
+from swarmlet.api.requests import PEER, ApiRoutes, commit_or_plan, json_response, parse_body, read_cluster_snapshot
 from swarmlet.api.schema.cluster import RaftRole, VotersReply, VotersRequest, VotersView, VoterView
 from swarmlet.cluster.raft.core.durable import Membership
 from swarmlet.cluster.raft.log_positions import LogPositions
@@ -21,36 +21,38 @@ routes = ApiRoutes()
 
 
 @routes.get("/v1/voters", query=ReadQuery, returns=VotersView)
-@needs(Right.READ)
+@requires_permission(Permission.READ)
 async def get_voters(request: web.Request) -> web.Response:
     """List the Raft members with their health and replication lag. The lag is null if the leader does not respond."""
     peer = request.app[PEER]
-    positions = await peer.log_positions.ask()
-    snapshot = await read(request)
+    positions = await peer.log_positions.fetch()
+    snapshot = await read_cluster_snapshot(request)
     view = voters_view(snapshot, peer.consensus.raft.membership, peer.consensus.raft.term, positions)
-    return answer(view, snapshot.state.revision)
+    return json_response(view, snapshot.state.revision)
 
 
 @routes.put("/v1/voters", body=VotersRequest, returns=VotersReply)
-@needs(Right.ADMINISTER)
+@requires_permission(Permission.ADMINISTER)
 async def put_voters(request: web.Request) -> web.Response:
     """Set the Raft voters, or let the leader choose them."""
     peer = request.app[PEER]
-    wanted = await body(request, VotersRequest)
+    wanted = await parse_body(request, VotersRequest)
     names = wanted.voters
 
     def make(state: ClusterState) -> Transaction:
         if names is None:
-            return voter_commands.release(state)
+            return voter_commands.unpin_voters(state)
         membership = peer.consensus.raft.membership
-        return voter_commands.choose(state, peer.membership.observed(), membership.voters, names)
+        return voter_commands.pin_voters(state, peer.membership.observed(), membership.voters, names)
 
-    revision, _ = await commit(request, make)
-    warnings = [] if names is None else voter_commands.warnings(len(set(names)))
-    return answer(VotersReply(revision=revision, warnings=warnings), revision)
+    revision, _ = await commit_or_plan(request, make)
+    warnings = [] if names is None else voter_commands.voter_count_warnings(len(set(names)))
+    return json_response(VotersReply(revision=revision, warnings=warnings), revision)
 
 
-def voters_view(snapshot: Moment, membership: Membership, term: int, positions: LogPositions | None) -> VotersView:
+def voters_view(
+    snapshot: ClusterSnapshot, membership: Membership, term: int, positions: LogPositions | None
+) -> VotersView:
     """Build the API representation of the Raft membership."""
     stored = snapshot.state.voter_list
     listed = frozenset(stored.value.nodes) if stored else None
@@ -69,7 +71,7 @@ def voters_view(snapshot: Moment, membership: Membership, term: int, positions: 
 
 
 def _voter(
-    snapshot: Moment,
+    snapshot: ClusterSnapshot,
     node: NodeId,
     membership: Membership,
     listed: frozenset[NodeId] | None,
@@ -96,7 +98,7 @@ def _voter(
     )
 
 
-def _problem(snapshot: Moment, membership: Membership, listed: frozenset[NodeId] | None) -> str:
+def _problem(snapshot: ClusterSnapshot, membership: Membership, listed: frozenset[NodeId] | None) -> str:
     if snapshot.leader is None:
         return "no leader: nothing can be changed until a majority of voters is back"
     if membership.is_joint:

@@ -6,7 +6,7 @@ from typing import Any, Generic, Self, TypeVar
 from pydantic import BaseModel, ConfigDict
 
 ROOT = "/v1/"
-DRY_RUNS = ROOT + "dry-run/"
+DRY_RUN_PREFIX = ROOT + "dry-run/"
 """The prefix under which most write routes have a dry-run twin: see `requests.ApiRoutes.definitions`."""
 REVISION_HEADER = "Swarmlet-Revision"
 """The header that gives the store revision that a `/v1` response read or created."""
@@ -14,49 +14,49 @@ PROBLEM_TYPE = "application/problem+json"
 T = TypeVar("T")
 
 
-class Schema(BaseModel):
+class ApiModel(BaseModel):
     """The base class of API models. Unknown fields are ignored."""
 
     model_config = ConfigDict(extra="ignore", defer_build=True, from_attributes=True)
 
     @classmethod
-    def of(cls, *sources: object, **given: Any) -> Self:
+    def from_sources(cls, *sources: object, **given: Any) -> Self:
         """Build the model from keyword arguments, taking each other field from the first source that has it."""
         for source in sources:
             kind: type = type(source)
-            missing = (name for name in _possible(cls, kind) if name not in given and hasattr(source, name))
+            missing = (name for name in _candidate_fields(cls, kind) if name not in given and hasattr(source, name))
             given |= {name: getattr(source, name) for name in missing}
         return cls(**given)
 
 
 @cache
-def _possible(view: type[BaseModel], source: type) -> tuple[str, ...]:
+def _candidate_fields(view: type[BaseModel], source: type) -> tuple[str, ...]:
     """Return the view's fields that a source type may have. Probing models for missing attributes is slow."""
     if not issubclass(source, BaseModel):
         return tuple(view.model_fields)
     return tuple(name for name in view.model_fields if name in source.model_fields or hasattr(source, name))
 
 
-class Request(Schema):
+class RequestModel(ApiModel):
     """The base class of request bodies. Unknown fields are rejected."""
 
     model_config = ConfigDict(extra="forbid")
 
 
-class Listing(Schema, Generic[T]):
+class Listing(ApiModel, Generic[T]):
     """A list of objects and the store revision at which they were read."""
 
     revision: int
     items: list[T]
 
 
-class WriteReply(Schema):
+class WriteReply(ApiModel):
     """The store revision after a write."""
 
     revision: int
 
 
-class KeyView(Schema):
+class KeyView(ApiModel):
     """The metadata of a key in the store."""
 
     key: str
@@ -68,7 +68,7 @@ class KeyView(Schema):
     """True if no node can decrypt the value, for example after `cluster restore --without-secrets`."""
 
 
-class KeyListing(Schema):
+class KeyListing(ApiModel):
     """One page of keys."""
 
     revision: int
@@ -77,7 +77,7 @@ class KeyListing(Schema):
     """True if there are more keys: request again with this page's last key as `after`."""
 
 
-class RefusalView(Schema):
+class RefusalView(ApiModel):
     """One reason why a change was rejected."""
 
     rule: str
@@ -93,7 +93,7 @@ class RefusalView(Schema):
     column: int | None = None
 
 
-class Problem(Schema):
+class Problem(ApiModel):
     """An error response (RFC 9457). `line` and `column` are set if the error has a location in a file."""
 
     type: str = "about:blank"

@@ -8,14 +8,14 @@ from typing import Literal
 
 from pydantic import Field
 
-from swarmlet.api.schema import Request, Schema
-from swarmlet.model.access import STACK_PATTERNS_MAX, AccessRole, CredentialKind, Right, StackPattern
+from swarmlet.api.schema import ApiModel, RequestModel
+from swarmlet.model.access import STACK_PATTERNS_MAX, AccessRole, CredentialKind, Permission, StackPattern
 
 ROOTS_PATH = "/v1/access/roots"
 TTL_S, TTL_S_MAX = 30 * 86_400, 365 * 86_400
 
 
-class CredentialRequest(Request):
+class CredentialRequest(RequestModel):
     """A request to issue an API token."""
 
     name: str = Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.@-]{0,62}$")
@@ -33,12 +33,12 @@ class ClientCertificateRequest(CredentialRequest):
     """A PKCS #10 request in PEM for a P-256 key. Only its public key is used."""
 
 
-class GrantView(Schema):
+class GrantView(ApiModel):
     """A role, the stacks to which it applies, and additional permissions."""
 
     role: AccessRole
     stacks: list[str]
-    rights: list[Right]
+    rights: list[Permission]
 
 
 class CredentialView(GrantView):
@@ -60,7 +60,7 @@ class IssuedCredential(CredentialView):
     """The token, or the certificate in PEM. The cluster stores only its digest."""
 
 
-class WhoAmIView(Schema):
+class WhoAmIView(ApiModel):
     """The caller's name, roles and credential expiry."""
 
     name: str
@@ -68,7 +68,7 @@ class WhoAmIView(Schema):
     expires_at: float | None
 
 
-class ApiRootsView(Schema):
+class ApiRootsView(ApiModel):
     """The CA roots that verify the API's certificate."""
 
     certificates: list[str]

@@ -2,13 +2,13 @@
 
 from pydantic import Field
 
-from swarmlet.api.schema import Request, Schema
+from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.model.alerts import AlertRule, ReceiverAddress
 
 SILENCE_S_MAX = 366 * 86_400
 
 
-class IncidentView(Schema):
+class IncidentView(ApiModel):
     """An alert that is firing, silenced or resolved."""
 
     id: str
@@ -28,7 +28,7 @@ class IncidentView(Schema):
     """The delivery status by receiver: `sent`, or the reason why not."""
 
 
-class ReceiverRequest(Request):
+class ReceiverRequest(RequestModel):
     """A request to create or replace an alert receiver."""
 
     address: ReceiverAddress
@@ -36,7 +36,7 @@ class ReceiverRequest(Request):
     send_resolved: bool = False
 
 
-class ReceiverView(Schema):
+class ReceiverView(ApiModel):
     """An alert receiver, without its credentials."""
 
     name: str
@@ -46,7 +46,7 @@ class ReceiverView(Schema):
     send_resolved: bool
 
 
-class SilenceRequest(Request):
+class SilenceRequest(RequestModel):
     """A request to mute matching alerts for a period."""
 
     subject: str = Field(default="", pattern=r"^[A-Za-z0-9*._:-]*$", max_length=253)
@@ -56,7 +56,7 @@ class SilenceRequest(Request):
     reason: str = Field(default="", max_length=200)
 
 
-class SilenceView(Schema):
+class SilenceView(ApiModel):
     """A silence that mutes matching alerts until it ends."""
 
     id: str

@@ -1,12 +1,12 @@
 """Models for audit log records gathered from the nodes."""
 
-from swarmlet.api.schema import Schema
+from swarmlet.api.schema import ApiModel
 
 AUDIT_LINES_TYPE = "application/x-ndjson"
 """The content type with `follow`: one `AuditView` per line."""
 
 
-class AuditRecordView(Schema):
+class AuditRecordView(ApiModel):
     """One record of the audit log."""
 
     sequence: int
@@ -24,7 +24,7 @@ class AuditRecordView(Schema):
     reason: str
 
 
-class AuditView(Schema):
+class AuditView(ApiModel):
     """Audit records gathered from all nodes."""
 
     items: list[AuditRecordView]

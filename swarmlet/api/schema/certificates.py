@@ -1,9 +1,9 @@
 """Models for ingress TLS certificates. Responses never contain a private key."""
 
-from swarmlet.api.schema import Request, Schema
+from swarmlet.api.schema import ApiModel, RequestModel
 
 
-class CertificateView(Schema):
+class CertificateView(ApiModel):
     """The status of the TLS certificate served for a host."""
 
     host: str
@@ -19,7 +19,7 @@ class CertificateView(Schema):
     """Why no better certificate could be obtained."""
 
 
-class CertificateImport(Request):
+class CertificateImport(RequestModel):
     """A certificate and private key to import for a host."""
 
     certificate: str
@@ -28,7 +28,7 @@ class CertificateImport(Request):
     """The private key in PEM, without a passphrase."""
 
 
-class AuthorityView(Schema):
+class IngressCaView(ApiModel):
     """The cluster's internal ingress CA."""
 
     certificate: str

@@ -5,7 +5,7 @@ from typing import Literal
 
 from pydantic import Field
 
-from swarmlet.api.schema import Request, Schema
+from swarmlet.api.schema import ApiModel, RequestModel
 
 
 class RaftRole(StrEnum):
@@ -18,7 +18,7 @@ class RaftRole(StrEnum):
     """Not, or not yet, in the Raft configuration."""
 
 
-class LinkView(Schema):
+class NodeLinkView(ApiModel):
     """The network path from this node's tasks to those of another node."""
 
     node: str
@@ -30,7 +30,7 @@ class LinkView(Schema):
     """Why traffic is relayed although this node has `proxy.direct` enabled."""
 
 
-class StatusView(Schema):
+class StatusView(ApiModel):
     """A summary of the cluster as seen by the responding node."""
 
     cluster: str
@@ -50,7 +50,7 @@ class StatusView(Schema):
     tasks_ready: int
     feature_level: int = 1
     """The feature level that all members support. It rises when the last member is upgraded."""
-    links: list[LinkView] = Field(default_factory=list)
+    links: list[NodeLinkView] = Field(default_factory=list)
     problems: list[str]
     """The current problems of this node and the cluster, one line each."""
 
@@ -58,7 +58,7 @@ class StatusView(Schema):
 EVENTS_TYPE = "text/event-stream"
 
 
-class EventView(Schema):
+class EventView(ApiModel):
     """One cluster event. `revision` is the one that a committed change created, or else the current one."""
 
     revision: int
@@ -69,7 +69,7 @@ class EventView(Schema):
     at: float
 
 
-class TaintView(Schema):
+class TaintView(ApiModel):
     """A node taint, which repels tasks that do not tolerate it."""
 
     key: str
@@ -77,7 +77,7 @@ class TaintView(Schema):
     effect: Literal["no-schedule", "no-execute"] = "no-schedule"
 
 
-class DrainView(Schema):
+class DrainView(ApiModel):
     """The progress of a node's drain."""
 
     since: float
@@ -95,7 +95,7 @@ class DrainView(Schema):
     """True if all movable tasks have left and the drain cannot finish without a deadline."""
 
 
-class NodeView(Schema):
+class NodeView(ApiModel):
     """A node and its status."""
 
     id: str
@@ -129,20 +129,20 @@ class NodeView(Schema):
     """The node's current problems. Empty if it is healthy."""
 
 
-class RoleChange(Schema):
+class RoleChange(ApiModel):
     """A request to promote or demote a node."""
 
     role: Literal["node", "voter"]
 
 
-class RightsReply(Schema):
+class RoleChangeReply(ApiModel):
     """The result of changing a node's role or removing it."""
 
     revision: int
     warnings: list[str] = Field(default_factory=list)
 
 
-class CarriedView(Schema):
+class ProxyTrafficView(ApiModel):
     """Traffic statistics for one proxied port and one of its backend tasks."""
 
     port: str
@@ -170,7 +170,7 @@ class CarriedView(Schema):
     """
 
 
-class UnwantedTaintView(Request):
+class TaintRemoval(RequestModel):
     """A taint to remove from a node."""
 
     key: str
@@ -178,7 +178,7 @@ class UnwantedTaintView(Request):
     """Null means every effect."""
 
 
-class NodeChange(Request):
+class NodeChange(RequestModel):
     """A partial update of a node. Omitted fields are unchanged."""
 
     cordoned: bool | None = None
@@ -187,10 +187,10 @@ class NodeChange(Request):
     """Labels to set. A null value removes the label."""
     taints: list[TaintView] = Field(default_factory=list)
     """Taints to add. Each replaces an existing taint with the same key and effect."""
-    untaint: list[UnwantedTaintView] = Field(default_factory=list)
+    untaint: list[TaintRemoval] = Field(default_factory=list)
 
 
-class DrainRequest(Request):
+class DrainRequest(RequestModel):
     """A request to drain a node."""
 
     deadline_s: float | None = Field(default=None, ge=0, allow_inf_nan=False)
@@ -200,7 +200,7 @@ class DrainRequest(Request):
 MOVES_MAX = 50
 
 
-class RebalanceRequest(Request):
+class RebalanceRequest(RequestModel):
     """A request to rebalance tasks across nodes."""
 
     dry_run: bool = False
@@ -208,7 +208,7 @@ class RebalanceRequest(Request):
     moves_max: int = Field(default=MOVES_MAX, ge=1, le=MOVES_MAX)
 
 
-class MoveView(Schema):
+class TaskMoveView(ApiModel):
     """The move of one task to another node."""
 
     task: str
@@ -218,14 +218,14 @@ class MoveView(Schema):
     why: str
 
 
-class RebalanceReply(Schema):
+class RebalanceReply(ApiModel):
     """The task moves of a rebalance."""
 
     revision: int
-    moves: list[MoveView]
+    moves: list[TaskMoveView]
 
 
-class VoterView(Schema):
+class VoterView(ApiModel):
     """A Raft member, or a node that is listed as a voter but is not a member yet."""
 
     id: str
@@ -246,7 +246,7 @@ class VoterView(Schema):
     """The number of entries by which its log trails the leader's."""
 
 
-class VotersView(Schema):
+class VotersView(ApiModel):
     """The Raft membership and its status."""
 
     automatic: bool
@@ -262,14 +262,14 @@ class VotersView(Schema):
     items: list[VoterView]
 
 
-class VotersRequest(Request):
+class VotersRequest(RequestModel):
     """A request to set the Raft voters."""
 
     voters: list[str] | None
     """The names or ids of the voters. Null lets the leader choose."""
 
 
-class VotersReply(Schema):
+class VotersReply(ApiModel):
     """The result of setting the Raft voters."""
 
     revision: int

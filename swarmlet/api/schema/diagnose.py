@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from swarmlet.api.schema import Schema
+from swarmlet.api.schema import ApiModel
 
 
-class CauseView(Schema):
+class FailureCauseView(ApiModel):
     """One diagnosed cause of a failure, with evidence and advice."""
 
     subject: str
@@ -25,10 +25,10 @@ class CauseView(Schema):
     command: str
 
 
-class DiagnosisView(Schema):
+class DiagnosisView(ApiModel):
     """The result of a diagnosis."""
 
-    findings: list[CauseView]
+    findings: list[FailureCauseView]
     """The causes, most severe first. Empty if nothing is wrong."""
     remarks: list[str]
     """Possible reasons for slowness that are not failures, such as resource limits and busy nodes."""

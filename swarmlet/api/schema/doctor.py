@@ -1,9 +1,9 @@
 """Models for the results of `swarmlet doctor`."""
 
-from swarmlet.api.schema import Schema
+from swarmlet.api.schema import ApiModel
 
 
-class CheckResultView(Schema):
+class CheckResultView(ApiModel):
     """The result of one `swarmlet doctor` check."""
 
     scope: str

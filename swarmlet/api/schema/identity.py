@@ -4,7 +4,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from swarmlet.api.schema import Request, Schema
+from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.model.identity import NodeRole
 
 HOUR_S, DAY_S = 3_600.0, 86_400.0
@@ -12,7 +12,7 @@ LabelName = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._/-]{0,127}$")
 LabelValue = Annotated[str, Field(max_length=256)]
 
 
-class JoinTokenRequest(Request):
+class JoinTokenRequest(RequestModel):
     """A request to create a join token."""
 
     role: NodeRole = NodeRole.NODE
@@ -21,7 +21,7 @@ class JoinTokenRequest(Request):
     labels: dict[LabelName, LabelValue] = Field(default_factory=dict, max_length=32)
 
 
-class JoinTokenView(Schema):
+class JoinTokenView(ApiModel):
     """A join token, without its secret."""
 
     id: str
@@ -35,7 +35,7 @@ class JoinTokenView(Schema):
     """`valid`, or the reason why it is not."""
 
 
-class NewJoinToken(Schema):
+class NewJoinToken(ApiModel):
     """A newly created join token, including its secret."""
 
     id: str
@@ -45,13 +45,13 @@ class NewJoinToken(Schema):
     """The addresses of voters to join through."""
 
 
-class RotationRequest(Request):
+class CaRotationRequest(RequestModel):
     """A request to rotate the cluster CA."""
 
     overlap_s: float = Field(default=DAY_S, ge=0, le=30 * DAY_S)
 
 
-class RootView(Schema):
+class CaRootView(ApiModel):
     """A root certificate of the cluster CA."""
 
     id: str
@@ -61,7 +61,7 @@ class RootView(Schema):
     """Null for the current signing root."""
 
 
-class NodeCertificateView(Schema):
+class NodeCertificateView(ApiModel):
     """The CA root and expiry of a node's certificate."""
 
     name: str
@@ -70,10 +70,10 @@ class NodeCertificateView(Schema):
     ends_at: float | None = None
 
 
-class CaView(Schema):
+class CaView(ApiModel):
     """The cluster CA's roots and the nodes' certificates."""
 
-    roots: list[RootView]
+    roots: list[CaRootView]
     nodes: list[NodeCertificateView]
     outdated_credentials: list[str] = Field(default_factory=list)
     """API credentials whose root no longer verifies the API. Set only in the response to a rotation."""

@@ -1,10 +1,10 @@
 """Models for ingress routes, ingress nodes and floating IPs."""
 
-from swarmlet.api.schema import Schema
+from swarmlet.api.schema import ApiModel
 from swarmlet.api.schema.services import TraceStep
 
 
-class AnsweredPlace(Schema):
+class IngressRouteView(ApiModel):
     """An ingress route: a host and path, and the service behind them."""
 
     host: str
@@ -29,7 +29,7 @@ class AnsweredPlace(Schema):
     """The issuer of the host's certificate. Empty for the cluster's internal CA."""
 
 
-class AnsweringNode(Schema):
+class IngressNodeView(ApiModel):
     """A node that serves ingress traffic."""
 
     node: str
@@ -39,7 +39,7 @@ class AnsweringNode(Schema):
     """The ports that it does not serve, and why."""
 
 
-class FloatingAddress(Schema):
+class FloatingIpView(ApiModel):
     """A floating IP and the nodes that can hold it."""
 
     address: str
@@ -50,19 +50,19 @@ class FloatingAddress(Schema):
     """Why a node cannot hold it, by node name."""
 
 
-class IngressView(Schema):
+class IngressView(ApiModel):
     """The ingress's routes, nodes and floating IPs."""
 
     revision: int
-    places: list[AnsweredPlace]
-    nodes: list[AnsweringNode]
+    places: list[IngressRouteView]
+    nodes: list[IngressNodeView]
     """The nodes to which DNS records may point."""
     round_robin: tuple[str, ...] = ()
     """Addresses for round-robin DNS: the nodes that serve ingress and are not drained."""
-    vips: tuple[FloatingAddress, ...] = ()
+    vips: tuple[FloatingIpView, ...] = ()
 
 
-class RequestTrace(Schema):
+class RequestTrace(ApiModel):
     """The steps by which the ingress would route an external request."""
 
     url: str

@@ -1,26 +1,26 @@
 """Models for the cluster's OIDC provider and its role mappings."""
 
-from swarmlet.api.schema import Request, Schema
+from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.model.access import AccessGrant
-from swarmlet.model.oidc import ClaimMapping, OidcClient, Word
+from swarmlet.model.oidc import ClaimMapping, OidcClient, PrintableToken
 
 
-class ProviderRequest(Request):
+class OidcProviderRequest(RequestModel):
     """A request to configure the OIDC provider."""
 
     client: OidcClient
-    username_claim: Word = "email"
+    username_claim: PrintableToken = "email"
 
 
-class MappingRequest(Request):
+class ClaimMappingRequest(RequestModel):
     """A request to grant a role to users whose ID token has a given claim value."""
 
-    claim: Word
+    claim: PrintableToken
     value: str
     grant: AccessGrant
 
 
-class ProviderView(Schema):
+class OidcProviderView(ApiModel):
     """The OIDC provider and its role mappings."""
 
     client: OidcClient

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from swarmlet.api.schema import Request, Schema
+from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.api.schema.services import TaskView
 
 TIMEOUT_S = 3_600.0
@@ -12,7 +12,7 @@ TIMEOUT_S_MAX = 7 * 86_400.0
 Argument = Annotated[str, Field(pattern=r"^[^\x00]*$", max_length=65_536)]
 
 
-class OneOffRequest(Request):
+class OneOffRequest(RequestModel):
     """A request to run a command once in a new task of a service."""
 
     command: tuple[Argument, ...] = Field(min_length=1, max_length=4096)
@@ -21,7 +21,7 @@ class OneOffRequest(Request):
     """The command is stopped after this long, including any time that it waited for a node."""
 
 
-class OneOffView(Schema):
+class OneOffView(ApiModel):
     """The status of a one-off command."""
 
     id: str

@@ -2,7 +2,7 @@
 
 from pydantic import Field
 
-from swarmlet.api.schema import Request, Schema
+from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.model.policy import (
     ENTRIES_MAX,
     EXPRESSION_CHARS_MAX,
@@ -11,14 +11,14 @@ from swarmlet.model.policy import (
     ImageSigner,
     PolicyException,
     PolicyRequirement,
-    Remark,
     SecurityLevel,
+    SingleLineText,
 )
 
 EXCEPTION_S_MAX = 366 * 24 * 3600
 
 
-class PolicyView(Schema):
+class PolicyView(ApiModel):
     """The effective security policy of the cluster or a stack, including inherited settings."""
 
     scope: str
@@ -31,7 +31,7 @@ class PolicyView(Schema):
     notes: list[str]
 
 
-class PolicySettings(Request):
+class PolicySettings(RequestModel):
     """A partial policy update. Null fields are unchanged, or with `reset` revert to the inherited value."""
 
     level: SecurityLevel | None = None
@@ -40,30 +40,30 @@ class PolicySettings(Request):
     reset: bool = False
 
 
-class CelRuleRequest(Request):
+class CelRuleRequest(RequestModel):
     """A request to add a custom CEL rule to a policy."""
 
     expression: str = Field(min_length=1, max_length=EXPRESSION_CHARS_MAX)
-    message: Remark = ""
+    message: SingleLineText = ""
 
 
-class SignerRequest(Request):
+class ImageSignerRequest(RequestModel):
     """A request to trust an image signing key."""
 
     public_key: str = Field(max_length=1_000)
     images: ImageScope | None = None
 
 
-class ExceptionRequest(Request):
+class PolicyExceptionRequest(RequestModel):
     """A request for a temporary exemption from a policy rule."""
 
-    service: Remark = ""
-    owner: Remark = Field(min_length=1)
-    reason: Remark = ""
+    service: SingleLineText = ""
+    owner: SingleLineText = Field(min_length=1)
+    reason: SingleLineText = ""
     duration_s: float = Field(gt=0, le=EXCEPTION_S_MAX)
 
 
-class PolicyFindingView(Schema):
+class PolicyFindingView(ApiModel):
     """One violation of a policy rule by a running service."""
 
     service: str
@@ -74,7 +74,7 @@ class PolicyFindingView(Schema):
     exception: PolicyException | None
 
 
-class PolicyReport(Schema):
+class PolicyReport(ApiModel):
     """The policy violations of running services. These services are not stopped."""
 
     revision: int

@@ -4,21 +4,21 @@ from typing import Annotated
 
 from pydantic import Field
 
-from swarmlet.api.schema import Request, Schema
+from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.model.access import STACK_PATTERNS_MAX, StackPattern
 
 RECIPIENTS_MAX = 16
 StackPatterns = Annotated[list[StackPattern], Field(max_length=STACK_PATTERNS_MAX)]
 
 
-class SealingKeysView(Schema):
+class EncryptionKeysView(ApiModel):
     """The public keys for which clients encrypt secret values."""
 
     keys: list[str]
     """X25519 public keys in base64."""
 
 
-class SealedValue(Request):
+class EncryptedSecretValue(RequestModel):
     """An envelope-encrypted secret value."""
 
     text: str = Field(repr=False)
@@ -27,30 +27,30 @@ class SealedValue(Request):
     """The data key, wrapped for each public key, in base64."""
 
 
-class SecretCreation(Request):
+class SecretCreation(RequestModel):
     """A request to create a secret or config."""
 
-    value: SealedValue | str = Field(repr=False)
+    value: EncryptedSecretValue | str = Field(repr=False)
     """The encrypted value, or plaintext in base64, which the voter can see."""
     stacks: StackPatterns = Field(default_factory=list)
     """The stacks that may mount it."""
 
 
-class SecretRotation(Request):
+class SecretRotation(RequestModel):
     """A request to replace the value of a secret or config."""
 
-    value: SealedValue | str = Field(repr=False)
+    value: EncryptedSecretValue | str = Field(repr=False)
     signal: int = Field(default=0, ge=0, le=64)
     """The signal that running tasks receive after the file is updated. With 0, a rollout replaces them."""
 
 
-class SecretGrant(Request):
+class SecretGrant(RequestModel):
     """The stacks that may mount a secret or config."""
 
     stacks: StackPatterns
 
 
-class RotationReply(Schema):
+class SecretRotationReply(ApiModel):
     """The result of rotating a secret or config."""
 
     revision: int
@@ -59,7 +59,7 @@ class RotationReply(Schema):
     """The new revision of each service that is rolled out."""
 
 
-class SecretVersionView(Schema):
+class SecretVersionView(ApiModel):
     """One version of a secret or config, without its value."""
 
     version: int
@@ -71,7 +71,7 @@ class SecretVersionView(Schema):
     """True if no node can decrypt the value, for example after `cluster restore --without-secrets`."""
 
 
-class SecretView(Schema):
+class SecretView(ApiModel):
     """A secret or config and its versions, without their values."""
 
     name: str
@@ -80,13 +80,13 @@ class SecretView(Schema):
     """The versions, newest first."""
 
 
-class RecipientsRequest(Request):
+class BackupRecipientsRequest(RequestModel):
     """A request to set the age public keys that can decrypt backups."""
 
     recipients: list[str] = Field(max_length=RECIPIENTS_MAX, repr=False)
 
 
-class RecipientsView(Schema):
+class BackupRecipientsView(ApiModel):
     """The recipients that can decrypt the secrets in backups."""
 
     recipients: list[str]

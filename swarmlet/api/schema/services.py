@@ -4,10 +4,10 @@ from enum import StrEnum
 
 from pydantic import Field
 
-from swarmlet.api.schema import Request, Schema
+from swarmlet.api.schema import ApiModel, RequestModel
 
 
-class RolloutView(Schema):
+class RolloutView(ApiModel):
     """A service's current or most recent rollout."""
 
     number: int
@@ -29,7 +29,7 @@ class RolloutView(Schema):
     """True if the service rolls back automatically when the new tasks fail."""
 
 
-class RevisionView(Schema):
+class RevisionView(ApiModel):
     """One revision in a service's history."""
 
     service: str
@@ -48,14 +48,14 @@ class RevisionView(Schema):
     """The keys that differ from the previous revision, if it is retained. Values are omitted, as they may be secret."""
 
 
-class RestartRequest(Request):
+class RestartRequest(RequestModel):
     """A request to restart a service's tasks."""
 
     rolling: bool = False
     """Restart one task at a time, regardless of the service's `update_config`."""
 
 
-class RollbackRequest(Request):
+class RollbackRequest(RequestModel):
     """A request to roll a service back."""
 
     to: int | None = Field(default=None, ge=1)
@@ -70,7 +70,7 @@ class RolloutAction(StrEnum):
     ABORT = "abort"
 
 
-class RolloutRequest(Request):
+class RolloutRequest(RequestModel):
     """A request to pause, resume or abort a rollout."""
 
     action: RolloutAction
@@ -86,7 +86,7 @@ class ServiceState(StrEnum):
     """The service cannot make progress; `problem` gives the reason. Retries continue."""
 
 
-class PortView(Schema):
+class PortView(ApiModel):
     """A published port and its container port."""
 
     published: int
@@ -98,7 +98,7 @@ class PortView(Schema):
         return f"{self.published}->{self.target}" + ("" if self.protocol == "tcp" else f"/{self.protocol}")
 
 
-class NetworkMember(Schema):
+class NetworkMember(ApiModel):
     """A service's membership in a network."""
 
     network: str
@@ -111,7 +111,7 @@ class NetworkMember(Schema):
     """The service's `ipv4_address` in this network."""
 
 
-class TraceStep(Schema):
+class TraceStep(ApiModel):
     """One step of a connection or request trace."""
 
     what: str
@@ -121,7 +121,7 @@ class TraceStep(Schema):
     """False if the connection stops at this step."""
 
 
-class TraceView(Schema):
+class TraceView(ApiModel):
     """The steps by which a task's connection would be routed."""
 
     task: str
@@ -130,7 +130,7 @@ class TraceView(Schema):
     steps: list[TraceStep]
 
 
-class UnplaceableView(Schema):
+class UnplaceableTasksView(ApiModel):
     """A group of identical tasks that no node can accept."""
 
     count: int
@@ -144,7 +144,7 @@ class UnplaceableView(Schema):
     platform: str = ""
 
 
-class ServiceView(Schema):
+class ServiceView(ApiModel):
     """A service and its status."""
 
     id: str
@@ -172,19 +172,19 @@ class ServiceView(Schema):
     verdict: str = ""
     """The most frequent failure cause among its tasks."""
     per_node: dict[str, str] = Field(default_factory=dict)
-    unplaceable: list[UnplaceableView] = Field(default_factory=list)
+    unplaceable: list[UnplaceableTasksView] = Field(default_factory=list)
     rollout: RolloutView | None = None
     """Null between a deploy and the leader's first reconcile pass."""
 
 
-class DeclaredService(Schema):
+class ServiceConfigView(ApiModel):
     """A service's deployed configuration, by Compose key. Sensitive values are hidden."""
 
     id: str
     fields: dict[str, str]
 
 
-class ScaleRequest(Request):
+class ScaleRequest(RequestModel):
     """A request to set a service's replica count."""
 
     replicas: int = Field(ge=0)
@@ -195,7 +195,7 @@ GAP = "gap"
 LOG_LINES_TYPE = "application/x-ndjson"
 
 
-class LastDeathView(Schema):
+class LastCrashView(ApiModel):
     """A summary of a task's last crash."""
 
     at: float
@@ -205,7 +205,7 @@ class LastDeathView(Schema):
     memory_peak_bytes: int | None = None
 
 
-class TaskView(Schema):
+class TaskView(ApiModel):
     """A task and its status."""
 
     id: str
@@ -227,7 +227,7 @@ class TaskView(Schema):
     parked: bool = False
     """True if it has failed so often that it is retried only rarely."""
     exit_code: int | None = None
-    last_death: LastDeathView | None = None
+    last_death: LastCrashView | None = None
     stop_grace_s: float = 0.0
     """The time that it is given to exit when stopped."""
     created_at: float
@@ -242,7 +242,7 @@ class TaskView(Schema):
     """The ids of the devices allocated to it, by kind."""
 
 
-class LogLineView(Schema):
+class LogLineView(ApiModel):
     """One line of a task's log."""
 
     task: str
@@ -252,7 +252,7 @@ class LogLineView(Schema):
     text: str
 
 
-class RunView(Schema):
+class JobRunView(ApiModel):
     """One run of a job."""
 
     id: str
@@ -283,14 +283,14 @@ class RunView(Schema):
     revision: str
 
 
-class RunDetailView(RunView):
+class JobRunDetailView(JobRunView):
     """A job run and its tasks."""
 
     tasks: list[TaskView]
     """The retained tasks, whose logs are still available."""
 
 
-class JobView(Schema):
+class JobView(ApiModel):
     """A job and its status."""
 
     id: str
@@ -318,32 +318,32 @@ class JobView(Schema):
     skipped_last: float | None = None
     active: int = 0
     """Runs that have not finished."""
-    last: RunView | None = None
+    last: JobRunView | None = None
     problem: str = ""
 
 
 class JobDetailView(JobView):
     """A job and its runs."""
 
-    runs: list[RunView]
+    runs: list[JobRunView]
     """The retained runs, newest first."""
 
 
-class RunRequest(Request):
+class JobRunRequest(RequestModel):
     """A request to run a job now."""
 
     token: str = Field(default="", max_length=100)
     """An idempotency key. Repeating the request with it returns the same run."""
 
 
-class RunReply(Schema):
+class JobRunReply(ApiModel):
     """The id of the job run that was started."""
 
     revision: int
     run: str
 
 
-class RuleVerdictView(Schema):
+class RuleVerdictView(ApiModel):
     """The result of one scheduler filter or score for one node."""
 
     rule: str
@@ -353,7 +353,7 @@ class RuleVerdictView(Schema):
     """The score, where lower is better. Null for a filter."""
 
 
-class NodeVerdictView(Schema):
+class NodeVerdictView(ApiModel):
     """The scheduler's evaluation of one node for a task."""
 
     node: str
@@ -362,7 +362,7 @@ class NodeVerdictView(Schema):
     rules: list[RuleVerdictView]
 
 
-class PlacementExplanation(Schema):
+class PlacementExplanation(ApiModel):
     """Why a task is on its node, or where a service's next task would be placed."""
 
     service: str
@@ -378,11 +378,11 @@ class PlacementExplanation(Schema):
     priority: int = 0
     nodes: list[NodeVerdictView] = Field(default_factory=list)
     """The nodes as if the task were placed now: best first, rejected ones last."""
-    unplaceable: list[UnplaceableView] = Field(default_factory=list)
+    unplaceable: list[UnplaceableTasksView] = Field(default_factory=list)
     """The service's tasks that are waiting for a node."""
 
 
-class MetricProposal(Schema):
+class MetricProposal(ApiModel):
     """The replica count that one autoscaling metric recommends."""
 
     metric: str
@@ -391,14 +391,14 @@ class MetricProposal(Schema):
     why: str
 
 
-class RecommendationView(Schema):
+class ScalingRecommendationView(ApiModel):
     """A past autoscaling recommendation."""
 
     since: float
     replicas: int
 
 
-class ScaleChangeView(Schema):
+class ScaleChangeView(ApiModel):
     """A past change of the replica count by the autoscaler."""
 
     at: float
@@ -407,7 +407,7 @@ class ScaleChangeView(Schema):
     why: str
 
 
-class ScalingView(Schema):
+class ScalingView(ApiModel):
     """The autoscaler's assessment of a service, computed on request with the leader's rules."""
 
     service: str
@@ -425,7 +425,7 @@ class ScalingView(Schema):
     """Why the count differs from the recommendation."""
     changes_at: float | None = None
     """When the count may change even if the metrics do not."""
-    recommendations: list[RecommendationView] = Field(default_factory=list)
+    recommendations: list[ScalingRecommendationView] = Field(default_factory=list)
     """The recommendations in the window, oldest first. Each applied until the next."""
     changes: list[ScaleChangeView] = Field(default_factory=list)
     """The most recent changes, newest first."""

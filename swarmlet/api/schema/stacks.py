@@ -4,12 +4,12 @@ from typing import Any, Literal
 
 from pydantic import Field
 
-from swarmlet.api.schema import Request, Schema
-from swarmlet.api.schema.secrets import SealedValue
+from swarmlet.api.schema import ApiModel, RequestModel
+from swarmlet.api.schema.secrets import EncryptedSecretValue
 from swarmlet.api.schema.services import PortView, ServiceState, ServiceView
 
 
-class StackView(Schema):
+class StackView(ApiModel):
     """A stack and the status of its services."""
 
     name: str
@@ -19,7 +19,7 @@ class StackView(Schema):
     services: list[ServiceView]
 
 
-class ComposeFileText(Request):
+class ComposeFileText(RequestModel):
     """The name and text of one Compose file."""
 
     filename: str
@@ -27,7 +27,7 @@ class ComposeFileText(Request):
     compose: str
 
 
-class DeployRequest(Request):
+class DeployRequest(RequestModel):
     """A request to deploy a stack: its Compose files and everything that they reference."""
 
     compose: str
@@ -47,11 +47,11 @@ class DeployRequest(Request):
     """The Compose file's absolute directory on the client, against which relative mount paths are resolved."""
     unbuilt: Literal["refuse", "expect", "skip"] = "refuse"
     """How to treat services with `build` but no `image`: `refuse` them, `expect` their images, or `skip` them."""
-    sealed: dict[str, SealedValue] = Field(default_factory=dict, max_length=1_000, repr=False)
+    sealed: dict[str, EncryptedSecretValue] = Field(default_factory=dict, max_length=1_000, repr=False)
     """Encrypted values that replace `contents` and `variables`, by `secret/STACK:NAME` or `config/STACK:NAME`."""
 
 
-class DeployReply(Schema):
+class DeployReply(ApiModel):
     """The result of a committed deploy."""
 
     revision: int
@@ -66,7 +66,7 @@ class DeployReply(Schema):
     """Hosts whose certificate was updated from the stack's secrets."""
 
 
-class NoteView(Schema):
+class ExportNoteView(ApiModel):
     """A setting that could not be expressed in the export format."""
 
     service: str
@@ -75,17 +75,17 @@ class NoteView(Schema):
     message: str
 
 
-class ExportView(Schema):
+class ExportView(ApiModel):
     """A stack exported to another format."""
 
     stack: str
     text: str
     """All documents as one YAML text, preceded by the notes as comments."""
     documents: list[dict[str, Any]]
-    notes: list[NoteView]
+    notes: list[ExportNoteView]
 
 
-class FieldChangeView(Schema):
+class FieldChangeView(ApiModel):
     """The change of one setting of a service."""
 
     key: str
@@ -95,7 +95,7 @@ class FieldChangeView(Schema):
     after: str | None
 
 
-class ServicePlanView(Schema):
+class ServicePlanView(ApiModel):
     """The planned change to one service."""
 
     id: str
@@ -120,7 +120,7 @@ class ServicePlanView(Schema):
     """Why each node cannot accept the unplaced tasks, by node name."""
 
 
-class TaskPlanView(Schema):
+class TaskPlanView(ApiModel):
     """The planned creation, replacement or stop of one task."""
 
     service: str
@@ -136,7 +136,7 @@ class TaskPlanView(Schema):
     reason: str = ""
 
 
-class ImagePlanView(Schema):
+class ImagePlanView(ApiModel):
     """An image that nodes would need for a planned change."""
 
     image: str
@@ -147,7 +147,7 @@ class ImagePlanView(Schema):
     """True if the image has to be built, because no registry is known to have it."""
 
 
-class PlanView(Schema):
+class PlanView(ApiModel):
     """The simulated effects of a change: the response to a dry run."""
 
     stack: str

@@ -8,11 +8,11 @@ import asyncio
 import time
 from collections.abc import Mapping
 
-from swarmlet.errors import shown
+from swarmlet.errors import quote_for_message
+from swarmlet.model.encrypted_fields import SensitiveField, build_decrypted_update
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.objects import Task
 from swarmlet.model.policy import POLICIES
-from swarmlet.model.sealed_fields import PrivateField, as_opened
 from swarmlet.model.service.container import ContainerOptions, Logging, PullPolicy
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
@@ -20,12 +20,12 @@ from swarmlet.node.exec.frames import SessionFailed
 from swarmlet.node.exec.requests import DebugRequest
 from swarmlet.workloads.admission import AdmissionContext, Refused
 from swarmlet.workloads.admission.policies.enforcement import PolicyChecker, PolicyFinding, effective_policy
-from swarmlet.workloads.admission.refusals import known_service
+from swarmlet.workloads.admission.refusals import require_service
 
 KEPT_FIELDS = ("image", "signed_by", "entrypoint", "command", "user", "read_only", "cap_add", "cap_drop", "limits")
 
 
-async def admit_user(state: ClusterState, task: Task, user: str) -> None:
+async def admit_exec_user(state: ClusterState, task: Task, user: str) -> None:
     """Check that the policy allows exec as `user`, ignoring the task's existing violations. Raises `Refused`."""
     before = await _findings(state, task, task.template, {})
     after = await _findings(state, task, task.template.model_copy(update={"user": user}), {})
@@ -34,17 +34,17 @@ async def admit_user(state: ClusterState, task: Task, user: str) -> None:
     )
 
 
-async def admit_debug(state: ClusterState, task: Task, wanted: DebugRequest) -> TaskTemplate:
+async def admit_debug_container(state: ClusterState, task: Task, wanted: DebugRequest) -> TaskTemplate:
     """Check a debug container against the policy and return its task template. Raises `Refused`."""
     if ImageReference.parse(wanted.image) is None:
-        raise SessionFailed(f"{shown(wanted.image)} is no image of a registry; write REGISTRY/NAME:TAG")
+        raise SessionFailed(f"{quote_for_message(wanted.image)} is no image of a registry; write REGISTRY/NAME:TAG")
     own, policy = task.template, effective_policy(state, task.service.partition(".")[0])
     added = [capability.removeprefix("CAP_") for capability in wanted.cap_add]  # the form that policy rules use
     changes = {
         "image": wanted.image,
         "signed_by": "",
         "pull_policy": PullPolicy.MISSING,
-        **as_opened({PrivateField.ENTRYPOINT: wanted.command, PrivateField.COMMAND: ()}),
+        **build_decrypted_update({SensitiveField.ENTRYPOINT: wanted.command, SensitiveField.COMMAND: ()}),
         "environment": own.environment | wanted.environment,
         "user": wanted.user or own.user,
         "cap_add": tuple(dict.fromkeys((*own.cap_add, *added))),
@@ -74,12 +74,12 @@ async def _findings(
 ) -> list[PolicyFinding]:
     if any(key.startswith(POLICIES) for key in state.unreadable):
         raise SessionFailed("a newer release wrote a security policy: upgrade this node, or ask another one")
-    spec = known_service(state, task.service).value.spec.model_copy(update={"template": template})
+    spec = require_service(state, task.service).value.spec.model_copy(update={"template": template})
     # CEL rules are slow, and the live state keeps changing.
     checker = PolicyChecker(state.copy(), AdmissionContext(unverified=unverified))
     return await asyncio.to_thread(lambda: list(checker.findings(task.service, spec)))
 
 
 def _refuse(findings: list[PolicyFinding]) -> None:
-    if refusals := [finding.refusal() for finding in findings if not finding.is_allowed(time.time())]:
+    if refusals := [finding.to_refusal() for finding in findings if not finding.is_allowed(time.time())]:
         raise Refused(*refusals)

@@ -13,41 +13,41 @@ from typing import Any
 
 from aiohttp import web
 
-from swarmlet._util.channel import Channel, alongside
+from swarmlet._util.channel import Channel, run_with_background
 from swarmlet.api.contracts import PAYLOAD, SESSION
-from swarmlet.cluster.transport.sockets import is_lost
+from swarmlet.cluster.transport.sockets import is_connection_lost
 from swarmlet.errors import SwarmletError
 from swarmlet.node.exec.frames import (
     LENGTH,
     PAYLOAD_BYTES_MAX,
-    PING_EVERY_S,
+    PING_INTERVAL_S,
     UPGRADE,
     FrameType,
     SessionFailed,
-    length_of,
-    with_length,
+    add_length_prefix,
+    parse_frame_length,
 )
 
 SWITCHING = f"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: {UPGRADE}\r\n\r\n".encode()
-FRAMES_A_TURN = 64
+FRAMES_PER_YIELD = 64
 """Frames received before yielding, so that a flood of small frames cannot starve the event loop."""
-Conversation = Callable[[Channel], Coroutine[Any, Any, None]]
+SessionHandler = Callable[[Channel], Coroutine[Any, Any, None]]
 
 
-def wants_session(request: web.Request) -> bool:
+def is_session_upgrade(request: web.Request) -> bool:
     """Return True if the request asks for a session upgrade."""
     return request.headers.get("Upgrade") == UPGRADE
 
 
 def check_upgrade(request: web.Request) -> None:
     """Raise `HTTPUpgradeRequired` unless the request asks for a session, directly or through a worker."""
-    if not wants_session(request) and request.get_extra_info("channel") is None:
+    if not is_session_upgrade(request) and request.get_extra_info("channel") is None:
         raise web.HTTPUpgradeRequired(
             text=f"this opens a session: send 'Connection: Upgrade' and 'Upgrade: {UPGRADE}', through proxies too"
         )
 
 
-async def upgraded(request: web.Request, converse: Conversation) -> web.Response:
+async def run_upgraded_session(request: web.Request, converse: SessionHandler) -> web.Response:
     """Upgrade the connection and run `converse` on it until the session ends.
 
     The returned response is read only by a forwarding worker.
@@ -73,15 +73,15 @@ class UpgradedConnection(asyncio.Protocol):
         self._is_accepted = self._is_over = False
         self._received = 0
 
-    async def run(self, converse: Conversation) -> None:
+    async def run(self, converse: SessionHandler) -> None:
         """Run the session handler while pinging the client, then close the connection."""
         try:
-            await alongside(self._run(converse), self._keep_pinging())
+            await run_with_background(self._run(converse), self._keep_pinging())
         finally:
             if self._is_accepted:
                 self._transport.abort()
 
-    async def _run(self, converse: Conversation) -> None:
+    async def _run(self, converse: SessionHandler) -> None:
         try:
             await converse(self)
             if not self._is_accepted:
@@ -97,17 +97,17 @@ class UpgradedConnection(asyncio.Protocol):
     async def _keep_pinging(self) -> None:
         connected = self._transport.get_extra_info("socket")
         while True:
-            await asyncio.sleep(PING_EVERY_S)
+            await asyncio.sleep(PING_INTERVAL_S)
             if self._transport.is_closing():
                 return
-            if connected.family != socket.AF_UNIX and is_lost(connected):
+            if connected.family != socket.AF_UNIX and is_connection_lost(connected):
                 self._transport.abort()
             elif self._is_writable.is_set():
                 self._write(FrameType.PING.frame())
 
     def _write(self, frame: bytes) -> None:
         if not self._transport.is_closing():
-            self._transport.write(with_length(frame))
+            self._transport.write(add_length_prefix(frame))
 
     # Channel interface
 
@@ -129,9 +129,9 @@ class UpgradedConnection(asyncio.Protocol):
     async def receive(self) -> bytes:
         """Return the client's next frame."""
         self._received += 1
-        if not self._received % FRAMES_A_TURN:
+        if not self._received % FRAMES_PER_YIELD:
             await asyncio.sleep(0)
-        return await self._reader.readexactly(length_of(await self._reader.readexactly(LENGTH.size)))
+        return await self._reader.readexactly(parse_frame_length(await self._reader.readexactly(LENGTH.size)))
 
     # Protocol callbacks
 

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from swarmlet.cli.config_options import SettingsOption
-from swarmlet.cli.output import is_for_programs, print_record
+from swarmlet.cli.output import is_machine_readable, print_record
 
 app = typer.Typer(name="agent", subcommand_metavar="[COMMAND]")
 
@@ -41,13 +41,13 @@ def check_config(
     file: Annotated[Path, typer.Argument(help="The configuration file.")], settings: SettingsOption = None
 ) -> None:
     """Check that an agent could start on this host with a configuration file."""
-    from swarmlet.node.config import Config, check_engine, check_host, is_running, load_secrets
+    from swarmlet.node.config import Config, check_engine, check_host, is_agent_running, load_secrets
 
     loaded = Config.load(file, settings or [])
-    running = is_running(loaded)
+    running = is_agent_running(loaded)
     load_secrets(loaded) if running else check_host(loaded)
     engine = check_engine(loaded)
-    if is_for_programs():
+    if is_machine_readable():
         node = {"name": loaded.name, "cluster": loaded.cluster}
         print_record({"file": str(file), **node, "running": running, "runtime": engine})
         return
@@ -58,6 +58,6 @@ def check_config(
 @app.command()
 def example_config() -> None:
     """Print a commented configuration file with every key."""
-    from swarmlet.node.config import example
+    from swarmlet.node.config import render_example_config
 
-    print(example(), end="")
+    print(render_example_config(), end="")

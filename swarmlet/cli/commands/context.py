@@ -8,21 +8,23 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.client import ApiClient
-from swarmlet.api.client.contexts import LOCAL, SavedContext, SavedContexts, changing_contexts, read_contexts
+from swarmlet.api.client.contexts import LOCAL, SavedContext, SavedContexts, edit_contexts, read_contexts
 from swarmlet.api.client.tls import TlsFiles
-from swarmlet.api.schema import Schema
-from swarmlet.cli.completion import context_names
+from swarmlet.api.schema import ApiModel
+from swarmlet.cli.completion import complete_context_names
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import YesOption, confirm
-from swarmlet.cli.output import print_document, report
-from swarmlet.errors import Failed
-from swarmlet.model.token_forms import mistaken_for_api_token
+from swarmlet.cli.output import print_document, print_result
+from swarmlet.errors import ActionFailed
+from swarmlet.model.token_formats import describe_invalid_api_token
 
 app = typer.Typer(name="context", no_args_is_help=True, help="Switch between clusters.")
-NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The context's name.", autocompletion=context_names)]
+NameArgument = Annotated[
+    str, typer.Argument(metavar="NAME", help="The context's name.", autocompletion=complete_context_names)
+]
 
 
-class ContextView(Schema):
+class ContextView(ApiModel):
     """A saved CLI context as it is displayed, without its credential."""
 
     name: str
@@ -66,7 +68,7 @@ def create(
 ) -> None:
     """Save a cluster's addresses and credentials under a name."""
     if not re.fullmatch(r"[\w.@-]{1,63}", name, re.ASCII):
-        raise Failed("BadContext", f"{name!r} is no name for a context: write letters, digits, '.', '_' and '-'")
+        raise ActionFailed("BadContext", f"{name!r} is no name for a context: write letters, digits, '.', '_' and '-'")
     addresses = [part for address in addresses for part in address.split(",")]  # as in SWARMLET_ADDR
     context = SavedContext(
         addresses=tuple(
@@ -78,24 +80,28 @@ def create(
         key_file=key_file and key_file.absolute(),
         token=sys.stdin.read().strip() if token_stdin else None,
     )
-    if context.token is not None and (problem := mistaken_for_api_token(context.token)):
-        raise Failed("BadToken", f"standard input holds {problem}: give the word that 'swarmlet auth token' prints")
-    TlsFiles(context.ca_file, context.cert_file, context.key_file).loaded()
-    ApiClient.of_context(name, context)  # validates the addresses
-    with changing_contexts() as saved:
+    if context.token is not None and (problem := describe_invalid_api_token(context.token)):
+        raise ActionFailed(
+            "BadToken", f"standard input holds {problem}: give the word that 'swarmlet auth token' prints"
+        )
+    TlsFiles(context.ca_file, context.cert_file, context.key_file).create_context()
+    ApiClient.from_context(name, context)  # validates the addresses
+    with edit_contexts() as saved:
         if name == LOCAL or name in saved.contexts:
-            raise Failed("ContextExists", f"there is a context {name!r} already: choose another name, or remove it")
+            raise ActionFailed(
+                "ContextExists", f"there is a context {name!r} already: choose another name, or remove it"
+            )
         saved.contexts[name] = context
-    report(context_view(saved, name), f"context {name} is added\nnext: swarmlet context use {name}")
+    print_result(context_view(saved, name), f"context {name} is added\nnext: swarmlet context use {name}")
 
 
 @app.command()
 def use(name: NameArgument) -> None:
     """Set the current context. 'local' is the agent on this host."""
-    with changing_contexts() as saved:
+    with edit_contexts() as saved:
         saved.current = name
         view = context_view(saved, name)
-    report(view, f"context {name} is in use")
+    print_result(view, f"context {name} is in use")
 
 
 @app.command("rm")
@@ -105,20 +111,22 @@ def remove(name: NameArgument, yes: YesOption = False) -> None:
     If it is the current context, commands fail until you choose another.
     """
     if name == LOCAL:
-        raise Failed("BadContext", f"{LOCAL!r} stands for the agent on this host, and can't be removed")
+        raise ActionFailed("BadContext", f"{LOCAL!r} stands for the agent on this host, and can't be removed")
     confirm(f"Forget the context {name} and its credential?", yes, in_cluster=False)
-    with changing_contexts() as saved:
-        if saved.named(name).login is not None:
-            raise Failed("LoggedIn", f"you are logged in there: run 'swarmlet auth logout --context {name}' first")
+    with edit_contexts() as saved:
+        if saved.get_context(name).login is not None:
+            raise ActionFailed(
+                "LoggedIn", f"you are logged in there: run 'swarmlet auth logout --context {name}' first"
+            )
         view = context_view(saved, name)
         del saved.contexts[name]
-    report(view, f"context {name} is removed" + (f"\nnext: swarmlet context use {LOCAL}" if view.current else ""))
+    print_result(view, f"context {name} is removed" + (f"\nnext: swarmlet context use {LOCAL}" if view.current else ""))
 
 
 def context_view(saved: SavedContexts, name: str) -> ContextView:
     """Describe a saved context for display, omitting its credential."""
     if name == LOCAL:
         return ContextView(name=name, current=name == saved.current)
-    context = saved.named(name)
+    context = saved.get_context(name)
     kind = "login" if context.login else "token" if context.token else "certificate" if context.cert_file else None
     return ContextView(name=name, current=name == saved.current, addresses=context.addresses, credential=kind)

@@ -10,15 +10,15 @@ from swarmlet.cli.compose_files import (
     ProfilesOption,
     ProjectArgument,
     UnbuiltOption,
-    default_files,
+    build_encrypted_deploy_request,
+    find_default_compose_files,
     read_compose_files,
-    sealed_request,
 )
 from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DryRunOption
-from swarmlet.cli.output import ProgressLines, report
-from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, diagnosed_on_failure, wait_converged
-from swarmlet.workloads.compose import Unbuilt
+from swarmlet.cli.output import ProgressPrinter, print_result
+from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, diagnose_on_failure, wait_converged
+from swarmlet.workloads.compose import UnbuiltImagePolicy
 
 app = typer.Typer()
 
@@ -28,7 +28,7 @@ def deploy(
     stack: ProjectArgument = None,
     files: FilesOption = None,
     profile: ProfilesOption = None,
-    unbuilt: UnbuiltOption = Unbuilt.REFUSE,
+    unbuilt: UnbuiltOption = UnbuiltImagePolicy.REFUSE,
     detach: DetachOption = False,
     timeout: TimeoutOption = TIMEOUT_S,
     _dry_run: DryRunOption = False,
@@ -38,19 +38,19 @@ def deploy(
     Changes only the services that differ, and waits until they are healthy. Without arguments it deploys ./compose.yaml
     under Compose's project name.
     """
-    stack, given = read_compose_files(files or default_files(), profile or [], unbuilt, stack=stack)
+    stack, given = read_compose_files(files or find_default_compose_files(), profile or [], unbuilt, stack=stack)
     client = connect()
-    request = sealed_request(client, stack, given)
-    progress = ProgressLines()
+    request = build_encrypted_deploy_request(client, stack, given)
+    progress = ProgressPrinter()
     reply = client.stacks.deploy(stack, request)
     for warning in reply.warnings:
         print(f"warning: {warning}", file=sys.stderr)
     changes = [*reply.changed, *(f"the certificate of {host}" for host in reply.imported)]
     changed = f"changed: {', '.join(changes)}" if changes else "nothing changed"
     if detach:
-        report(reply, f"{stack}: committed, {changed}")
+        print_result(reply, f"{stack}: committed, {changed}")
         return
     poll = partial(client.latest.stacks.get, stack)
-    with diagnosed_on_failure(client, stack):
+    with diagnose_on_failure(client, stack):
         view = wait_converged(poll, timeout, progress, reply.revisions)
-    report(view, f"{stack}: healthy after {progress.passed_s:.1f} s, {changed}")
+    print_result(view, f"{stack}: healthy after {progress.elapsed_s:.1f} s, {changed}")

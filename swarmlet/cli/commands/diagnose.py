@@ -8,11 +8,11 @@ from typing import Annotated
 import typer
 
 from swarmlet._util.atomic_file import write_atomically
-from swarmlet.api.schema.diagnose import CauseView, DiagnosisView
-from swarmlet.cli.completion import names_of
+from swarmlet.api.schema.diagnose import DiagnosisView, FailureCauseView
+from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
-from swarmlet.cli.output import report
-from swarmlet.errors import Failed
+from swarmlet.cli.output import print_result
+from swarmlet.errors import ActionFailed
 
 app = typer.Typer()
 TargetArgument = Annotated[
@@ -20,7 +20,7 @@ TargetArgument = Annotated[
     typer.Argument(
         metavar="[STACK[.SERVICE]|TASK|NODE]",
         help="The stack, service, task or node to examine. Default: all.",
-        autocompletion=names_of("stacks", "services", "tasks", "nodes"),
+        autocompletion=complete_names("stacks", "services", "tasks", "nodes"),
     ),
 ]
 BundleOption = Annotated[
@@ -31,25 +31,27 @@ BundleOption = Annotated[
 @app.command()
 def diagnose(target: TargetArgument = None, bundle: BundleOption = None) -> None:
     """Find the cause of a failure, with evidence and a fix."""
-    diagnosis = connect().diagnosis.get(target) if bundle is None else _bundled(target, bundle)
-    report(diagnosis, _lines(diagnosis, target))
+    diagnosis = connect().diagnosis.get(target) if bundle is None else _write_support_bundle(target, bundle)
+    print_result(diagnosis, _format_diagnosis(diagnosis, target))
 
 
-def _bundled(target: str | None, file: Path) -> DiagnosisView:
+def _write_support_bundle(target: str | None, file: Path) -> DiagnosisView:
     if file.is_symlink() or (file.exists() and not file.is_file()):
-        raise Failed("BundleNotWritten", f"{file} is not a regular file: name one")
+        raise ActionFailed("BundleNotWritten", f"{file} is not a regular file: name one")
     whole = connect().diagnosis.bundle(target)
     try:
         write_atomically(file, whole.model_dump_json(indent=2).encode())
     except OSError as error:
-        raise Failed("BundleNotWritten", f"{file} can't be written ({error.strerror}): name another file") from None
+        raise ActionFailed(
+            "BundleNotWritten", f"{file} can't be written ({error.strerror}): name another file"
+        ) from None
     print(f"wrote {file}; it holds the tasks' last log lines, so read it before you share it", file=sys.stderr)
-    return DiagnosisView.of(whole)
+    return DiagnosisView.from_sources(whole)
 
 
-def _lines(diagnosis: DiagnosisView, target: str | None) -> Iterator[str]:
+def _format_diagnosis(diagnosis: DiagnosisView, target: str | None) -> Iterator[str]:
     if diagnosis.findings:
-        yield "\n\n".join("\n".join(_finding_lines(finding)) for finding in diagnosis.findings)
+        yield "\n\n".join("\n".join(_format_finding(finding)) for finding in diagnosis.findings)
     else:
         where = "what could be examined" if diagnosis.missing else target or "any service or node"
         yield f"no fault found in {where}; if something is slow, 'swarmlet top' shows the load"
@@ -57,7 +59,7 @@ def _lines(diagnosis: DiagnosisView, target: str | None) -> Iterator[str]:
     yield from (f"incomplete: {source}" for source in diagnosis.missing)
 
 
-def _finding_lines(finding: CauseView) -> Iterator[str]:
+def _format_finding(finding: FailureCauseView) -> Iterator[str]:
     yield finding.verdict
     others = ", ".join(subject for subject in finding.affects if subject != finding.subject)
     parts = {

@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from swarmlet.api.client import ApiClient, NoPeer
-from swarmlet.api.client.contexts import LOCAL, chosen_context
+from swarmlet.api.client.contexts import LOCAL, select_context
 from swarmlet.api.client.errors import ADDRESS_VARIABLE
 from swarmlet.api.schema.doctor import CheckResultView
 from swarmlet.cli.config_options import SettingsOption
 from swarmlet.cli.connection import connect
 from swarmlet.cli.failures import FAILURE_STATUS
 from swarmlet.cli.options import CONTEXT
-from swarmlet.cli.output import counted, report
-from swarmlet.errors import SwarmletError, one_line
+from swarmlet.cli.output import format_count, print_result
+from swarmlet.errors import SwarmletError, escape_unprintable
 
 if TYPE_CHECKING:
     from swarmlet.node.config import Config
@@ -57,11 +57,11 @@ def doctor(
         only, fix = DoctorScope.CLUSTER, "run `swarmlet doctor host` on a node, or on a host that is to become one"
         message = "it has no node's configuration"
         results.append(CheckResultView(scope="host", check="host", grade="skipped", message=message, fix=fix))
-    own = _config(config, settings or []) if config or only is not DoctorScope.CLUSTER else None
+    own = _load_config(config, settings or []) if config or only is not DoctorScope.CLUSTER else None
     if own and only is not DoctorScope.CLUSTER:
-        from swarmlet.machines.doctor.host.examination import examine_host
+        from swarmlet.machines.doctor.host.examination import run_host_checks
 
-        results += [CheckResultView.of(result, scope="host") for result in examine_host(own)]
+        results += [CheckResultView.from_sources(result, scope="host") for result in run_host_checks(own)]
     if only is not DoctorScope.HOST:
         socket = own.api.unix if own and config and not CONTEXT.get() else None
         try:
@@ -69,47 +69,47 @@ def doctor(
         except SwarmletError as error:
             if only:
                 raise
-            results.append(_not_examined(error))
-    report(results, _lines(results))
+            results.append(_skipped_cluster_result(error))
+    print_result(results, _format_results(results))
     if any(result.grade == "failure" for result in results):
         raise SystemExit(FAILURE_STATUS)
 
 
 def _is_only_a_client() -> bool:
     """Return whether this host only connects to a remote cluster, like a workstation, and so needs no Podman."""
-    from swarmlet.machines.install.config_file import usual_path
+    from swarmlet.machines.install.config_file import default_config_path
 
-    names_a_cluster = bool(os.environ.get(ADDRESS_VARIABLE)) or chosen_context(CONTEXT.get()) not in (None, LOCAL)
-    return names_a_cluster and not usual_path().exists()
+    names_a_cluster = bool(os.environ.get(ADDRESS_VARIABLE)) or select_context(CONTEXT.get()) not in (None, LOCAL)
+    return names_a_cluster and not default_config_path().exists()
 
 
-def _config(file: Path | None, settings: list[str]) -> "Config":
+def _load_config(file: Path | None, settings: list[str]) -> "Config":
     """Load the node's configuration, or without a file the defaults that `swarmlet init` would write."""
-    from swarmlet.machines.install.config_file import PlannedConfig, usual_path
+    from swarmlet.machines.install.config_file import PlannedConfig, default_config_path
     from swarmlet.node.config import Config
 
-    if file or usual_path().exists():
-        return Config.load(file or usual_path(), settings)
-    return PlannedConfig(usual_path(), ["address=0.0.0.0", *settings]).config
+    if file or default_config_path().exists():
+        return Config.load(file or default_config_path(), settings)
+    return PlannedConfig(default_config_path(), ["address=0.0.0.0", *settings]).config
 
 
-def _not_examined(error: SwarmletError) -> CheckResultView:
+def _skipped_cluster_result(error: SwarmletError) -> CheckResultView:
     message, fix = str(error), "run `swarmlet doctor cluster` on a voter"
     if isinstance(error, NoPeer):
         message, fix = "no agent answers", f"start one (a new host: `swarmlet init` or `swarmlet join`), or {fix}"
     return CheckResultView(scope="cluster", check="cluster", grade="skipped", message=message, fix=fix)
 
 
-def _lines(results: Sequence[CheckResultView]) -> Iterator[str]:
+def _format_results(results: Sequence[CheckResultView]) -> Iterator[str]:
     width = max(len(result.check) for result in results)
     for scope, group in groupby(results, lambda result: result.scope):
         yield "This host" if scope == DoctorScope.HOST else "The cluster"
         for result in group:
             grade = f"{result.grade:7}"
             shown = typer.style(grade, COLOURS.get(result.grade)) if sys.stdout.isatty() else grade
-            yield f"  {shown}  {result.check:{width}}  {one_line(result.message)}"
+            yield f"  {shown}  {result.check:{width}}  {escape_unprintable(result.message)}"
             if result.fix:
-                yield f"  {'':7}  {'':{width}}  fix: {one_line(result.fix)}"
+                yield f"  {'':7}  {'':{width}}  fix: {escape_unprintable(result.fix)}"
     grades = Counter(result.grade for result in results)
     skipped = f", {grades['skipped']} skipped" if grades["skipped"] else ""
-    yield f"{counted(grades['failure'], 'failure')}, {counted(grades['warning'], 'warning')}{skipped}"
+    yield f"{format_count(grades['failure'], 'failure')}, {format_count(grades['warning'], 'warning')}{skipped}"

@@ -4,18 +4,18 @@ import typer
 
 from swarmlet.cli.connection import connect
 from swarmlet.cli.sessions import (
-    Command,
-    Directory,
-    Interactive,
-    Target,
-    Terminal,
-    User,
-    Variables,
-    command_request,
+    CommandArgument,
+    EnvOption,
+    InteractiveOption,
+    TaskTargetArgument,
+    TtyOption,
+    UserOption,
+    WorkdirOption,
+    build_command_request,
     resolve_task,
 )
-from swarmlet.cli.terminal import converse
-from swarmlet.errors import Failed, shown
+from swarmlet.cli.terminal import relay_session
+from swarmlet.errors import ActionFailed, quote_for_message
 from swarmlet.node.exec.requests import ExecRequest
 
 app = typer.Typer()
@@ -23,13 +23,13 @@ app = typer.Typer()
 
 @app.command("exec", context_settings={"allow_interspersed_args": False})
 def exec_(
-    target: Target,
-    command: Command = None,
-    interactive: Interactive = False,
-    tty: Terminal = False,
-    env: Variables = None,
-    user: User = "",
-    workdir: Directory = None,
+    target: TaskTargetArgument,
+    command: CommandArgument = None,
+    interactive: InteractiveOption = False,
+    tty: TtyOption = False,
+    env: EnvOption = None,
+    user: UserOption = "",
+    workdir: WorkdirOption = None,
 ) -> None:
     """Run a command in a running task.
 
@@ -41,7 +41,7 @@ def exec_(
     if words[:1] == ["--"]:
         words = words[1:]
     elif words and words[0].startswith("-"):
-        raise Failed("BadCommand", f"{shown(words[0])} is no program: write options before {target}")
-    wanted = command_request(ExecRequest, words, interactive, tty, env, user=user, working_dir=workdir)
+        raise ActionFailed("BadCommand", f"{quote_for_message(words[0])} is no program: write options before {target}")
+    wanted = build_command_request(ExecRequest, words, interactive, tty, env, user=user, working_dir=workdir)
     client = connect()
-    raise typer.Exit(converse(client.sessions.execute(resolve_task(client, target), wanted), wanted))
+    raise typer.Exit(relay_session(client.sessions.execute(resolve_task(client, target), wanted), wanted))

@@ -11,7 +11,7 @@ from swarmlet.cli.installation import (
     finish_installation,
     merge_settings,
 )
-from swarmlet.cli.output import is_for_programs
+from swarmlet.cli.output import is_machine_readable
 
 app = typer.Typer()
 
@@ -25,20 +25,20 @@ def init(
     start: StartOption = True,
 ) -> None:
     """Create a cluster on this host and print the join command."""
-    from swarmlet.cluster.identity.founding import FIRST_TOKEN, AlreadyMember, found_cluster
-    from swarmlet.machines.install.config_file import PlannedConfig, usual_path
-    from swarmlet.node.config import advertised_address, check_host, is_running
+    from swarmlet.cluster.identity.bootstrap import FIRST_TOKEN, AlreadyMember, bootstrap_cluster
+    from swarmlet.machines.install.config_file import PlannedConfig, default_config_path
+    from swarmlet.node.config import advertised_address, check_host, is_agent_running
 
-    planned = PlannedConfig(config or usual_path(), merge_settings(settings, name=name, address=address))
+    planned = PlannedConfig(config or default_config_path(), merge_settings(settings, name=name, address=address))
     own = planned.config
-    if is_running(own):
+    if is_agent_running(own):
         raise AlreadyMember(own.data_dir)
     check_host(own, is_joining=True)
     planned.write()
-    (token,) = found_cluster(own.data_dir, own.cluster, own.name, [FIRST_TOKEN])
+    (token,) = bootstrap_cluster(own.data_dir, own.cluster, own.name, [FIRST_TOKEN])
     at = str(advertised_address(own))
     finish_installation(own, start, f"{own.name} is the first node of a new cluster", token=token, address=at)
-    if not is_for_programs():
+    if not is_machine_readable():
         hours = FIRST_TOKEN.ttl_s // 3_600
         print(f"\nRun this on the next {FIRST_TOKEN.uses} hosts within {hours:g} hours, and keep it secret:")
         print(

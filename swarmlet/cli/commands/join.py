@@ -14,7 +14,7 @@ from swarmlet.cli.installation import (
     finish_installation,
     merge_settings,
 )
-from swarmlet.errors import Failed
+from swarmlet.errors import ActionFailed
 
 app = typer.Typer()
 
@@ -37,25 +37,27 @@ def join(
     """
     import asyncio
 
-    from swarmlet.cluster.pki.join_tokens import TokenText
-    from swarmlet.machines.install.config_file import PlannedConfig, usual_path
-    from swarmlet.machines.install.joining import cluster_name, join_cluster
+    from swarmlet.cluster.pki.join_tokens import ParsedJoinToken
+    from swarmlet.machines.install.config_file import PlannedConfig, default_config_path
+    from swarmlet.machines.install.joining import fetch_cluster_name, join_cluster
     from swarmlet.model.ids import PEER_PORT
-    from swarmlet.node.config import check_host, is_running
+    from swarmlet.node.config import check_host, is_agent_running
     from swarmlet.node.config.values import parse_address
 
-    parsed = TokenText.parse(sys.stdin.readline() if token == "-" else token)
+    parsed = ParsedJoinToken.parse(sys.stdin.readline() if token == "-" else token)
     try:
         peers = [parse_address(peer, PEER_PORT) for peer in addresses]
     except ValueError as error:
-        raise Failed("BadAddress", f"ADDRESS {error}") from error
-    cluster = asyncio.run(cluster_name(parsed, peers))
+        raise ActionFailed("BadAddress", f"ADDRESS {error}") from error
+    cluster = asyncio.run(fetch_cluster_name(parsed, peers))
     planned = PlannedConfig(
-        config or usual_path(), merge_settings(settings, name=name, address=address), cluster, peers
+        config or default_config_path(), merge_settings(settings, name=name, address=address), cluster, peers
     )
     own = planned.config
-    if is_running(own):
-        raise Failed("AgentRuns", "this host's agent runs already (`swarmlet status`): to join again, stop it first")
+    if is_agent_running(own):
+        raise ActionFailed(
+            "AgentRuns", "this host's agent runs already (`swarmlet status`): to join again, stop it first"
+        )
     check_host(own, is_joining=True)
     role = asyncio.run(join_cluster(own, parsed, peers)).role
     planned.write()

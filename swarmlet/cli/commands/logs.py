@@ -13,14 +13,14 @@ import typer
 
 from swarmlet.api.client import ApiClient, ApiError
 from swarmlet.api.schema.services import TaskView
-from swarmlet.cli.completion import names_of
+from swarmlet.cli.arguments import TASK_ID, list_target_tasks, no_such_tasks_error, parse_timestamp
+from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
-from swarmlet.cli.crash_records import deaths_of
-from swarmlet.cli.log_streams.following import follow_tasks
-from swarmlet.cli.log_streams.printing import printer
-from swarmlet.cli.log_streams.reading import LogOptions, last_runs, read_back, read_runs
-from swarmlet.cli.words import TASK_ID, moment, no_such_tasks, tasks_of
-from swarmlet.errors import Failed
+from swarmlet.cli.crash_records import fetch_crash_records
+from swarmlet.cli.log_streams.following import follow_task_logs
+from swarmlet.cli.log_streams.printing import make_log_printer
+from swarmlet.cli.log_streams.reading import LogOptions, print_run_logs, print_task_logs, select_previous_runs
+from swarmlet.errors import ActionFailed
 
 app = typer.Typer()
 
@@ -32,7 +32,7 @@ def logs(
         typer.Argument(
             metavar="TASK|STACK|STACK.SERVICE",
             help="A task ID, a service or a stack.",
-            autocompletion=names_of("stacks", "services", "tasks"),
+            autocompletion=complete_names("stacks", "services", "tasks"),
         ),
     ],
     follow: Annotated[
@@ -57,25 +57,31 @@ def logs(
 ) -> None:
     """Print the logs of a task, service or stack."""
     if previous and follow:
-        raise Failed("NothingToFollow", "a run that has ended writes no more lines: leave out --follow or --previous")
+        raise ActionFailed(
+            "NothingToFollow", "a run that has ended writes no more lines: leave out --follow or --previous"
+        )
     now = time.time()
     wanted = LogOptions(
-        follow, tail, moment(since, now) if since else None, moment(until, now) if until else float("inf"), _regex(grep)
+        follow,
+        tail,
+        parse_timestamp(since, now) if since else None,
+        parse_timestamp(until, now) if until else float("inf"),
+        _compile_grep(grep),
     )
     if (wanted.since or 0.0) > wanted.until:
-        raise Failed("NoSuchTime", f"--since {since} is later than --until {until}: swap them")
+        raise ActionFailed("NoSuchTime", f"--since {since} is later than --until {until}: swap them")
     client, names, is_one = connect(), dict[str, str](), TASK_ID.fullmatch(target) is not None
-    say = printer(timestamps, {} if is_one else names, color)
+    say = make_log_printer(timestamps, {} if is_one else names, color)
     if previous:
-        if not (runs := last_runs(deaths_of(client, target, everything=True))):
-            raise Failed("NoPreviousRun", f"no run of '{target}' is known to have ended: leave out --previous")
+        if not (runs := select_previous_runs(fetch_crash_records(client, target, everything=True))):
+            raise ActionFailed("NoPreviousRun", f"no run of '{target}' is known to have ended: leave out --previous")
         names |= {death.task: f"{death.service}.{death.slot}" for death, _ in runs}
-        read_runs(client, runs, wanted, say)
+        print_run_logs(client, runs, wanted, say)
         return
-    known = tasks_of(client, target, everything=True)
+    known = list_target_tasks(client, target, everything=True)
     if not known and not follow:
-        raise no_such_tasks(target)
-    chosen = choose(known, all_tasks or bool(since or until))
+        raise no_such_tasks_error(target)
+    chosen = select_log_tasks(known, all_tasks or bool(since or until))
     left_out = {task.id for task in known} - {task.id for task in chosen}
 
     def named(tasks: Iterable[TaskView]) -> Sequence[TaskView]:
@@ -84,29 +90,31 @@ def logs(
         return meant
 
     if follow and wanted.until > now:
-        follow_tasks(client, named(chosen), wanted, say, None if is_one else lambda: named(_tasks_now(client, target)))
+        follow_task_logs(
+            client, named(chosen), wanted, say, None if is_one else lambda: named(_list_current_tasks(client, target))
+        )
     else:
-        read_back(client, named(chosen), wanted, say)
+        print_task_logs(client, named(chosen), wanted, say)
 
 
-def choose(tasks: list[TaskView], everything: bool) -> list[TaskView]:
+def select_log_tasks(tasks: list[TaskView], everything: bool) -> list[TaskView]:
     """Select the tasks whose logs are shown: those that should run, or all if there are none or `everything` is set."""
     running = [task for task in tasks if task.desired == "run"]
     return tasks if everything or not running else running
 
 
-def _tasks_now(client: ApiClient, target: str) -> list[TaskView]:
+def _list_current_tasks(client: ApiClient, target: str) -> list[TaskView]:
     """List the target's tasks, including stopped ones, because a task may start and end between two polls."""
     try:
-        return tasks_of(client, target, everything=True)
-    except (ApiError, Failed):
+        return list_target_tasks(client, target, everything=True)
+    except (ApiError, ActionFailed):
         # A node that has just restarted knows no services. Only in that case does following logs need a leader.
-        return tasks_of(client, target, everything=True, latest=True)
+        return list_target_tasks(client, target, everything=True, latest=True)
 
 
-def _regex(pattern: str | None) -> re.Pattern[str] | None:
+def _compile_grep(pattern: str | None) -> re.Pattern[str] | None:
     try:
         return None if pattern is None else re.compile(pattern)
     except re.error as error:
         message = f"--grep takes a regular expression ({error}): for this very text write '{re.escape(pattern or '')}'"
-        raise Failed("BadPattern", message) from None
+        raise ActionFailed("BadPattern", message) from None

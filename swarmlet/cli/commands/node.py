@@ -7,24 +7,24 @@ import typer
 
 from swarmlet.api.client import ApiClient
 from swarmlet.api.schema import cluster as schema
-from swarmlet.cli.completion import names_of
+from swarmlet.cli.arguments import InvalidArgument, parse_duration_s
+from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
-from swarmlet.cli.output import ProgressLines, print_document, report, tasks_counted
-from swarmlet.cli.waiting import polls
-from swarmlet.cli.words import BadWord, duration_s
-from swarmlet.errors import Failed
+from swarmlet.cli.output import ProgressPrinter, format_task_count, print_document, print_result
+from swarmlet.cli.waiting import poll_until_timeout
+from swarmlet.errors import ActionFailed
 
-DEADLINE_PATIENCE_S = 60.0
+DRAIN_DEADLINE_MARGIN_S = 60.0
 """Time allowed beyond a drain's deadline and the longest grace period, for the engine and status reports."""
-EFFECTS = {"noschedule": "no-schedule", "noexecute": "no-execute"}
+TAINT_EFFECTS = {"noschedule": "no-schedule", "noexecute": "no-execute"}
 """Taint effects by their lowercase name without hyphens, so that the Kubernetes spelling works too."""
 
 app = typer.Typer(name="node", no_args_is_help=True, help="Manage nodes.")
 NodeArgument = Annotated[
     str,
-    typer.Argument(metavar="NODE", help="A node's name or ID.", autocompletion=names_of("nodes")),
+    typer.Argument(metavar="NODE", help="A node's name or ID.", autocompletion=complete_names("nodes")),
 ]
 
 
@@ -40,13 +40,13 @@ def list_nodes() -> None:
         cpus=lambda node: f"{node.cpus:g}",
         memory=lambda node: f"{node.memory_bytes / 1024**3:.1f} GiB",
         devices=lambda node: " ".join(f"{kind}:{count}" for kind, count in sorted(node.devices.items())),
-        scheduling=_scheduling,
+        scheduling=_format_scheduling_state,
         taints=lambda node: " ".join(map(_taint_text, node.taints)),
         problems=lambda node: "; ".join(node.problems),
     )
 
 
-def _scheduling(node: schema.NodeView) -> str:
+def _format_scheduling_state(node: schema.NodeView) -> str:
     if node.drain is not None:
         left = sum(node.drain.left.values())
         return f"draining ({left} left)" if left else "drained"
@@ -67,13 +67,13 @@ def inspect(node: NodeArgument) -> None:
 @app.command()
 def cordon(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
     """Stop scheduling new tasks on a node. Running tasks stay."""
-    _change(node, schema.NodeChange(cordoned=True), "cordoned")
+    _update_node(node, schema.NodeChange(cordoned=True), "cordoned")
 
 
 @app.command()
 def uncordon(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
     """Resume scheduling on a node, and end its drain."""
-    _change(node, schema.NodeChange(cordoned=False), "uncordoned")
+    _update_node(node, schema.NodeChange(cordoned=False), "uncordoned")
 
 
 @app.command()
@@ -100,16 +100,16 @@ def drain(
     --deadline stops them. 'swarmlet node uncordon' ends the drain.
     """
     client = connect()
-    deadline_s = None if deadline is None else duration_s(deadline)
+    deadline_s = None if deadline is None else parse_duration_s(deadline)
     if deadline is not None:
         confirm(f"Stop all that is left on {node} after {deadline}, also without a replacement?", yes)
     reply = client.nodes.drain(node, deadline_s)
     if not wait:
-        report(reply, f"{node}: drains")
+        print_result(reply, f"{node}: drains")
         return
-    progress = ProgressLines()
+    progress = ProgressPrinter()
     _wait_drained(client, node, timeout, deadline_s, progress)
-    report(reply, f"{node}: drained after {progress.passed_s:.1f} s")
+    print_result(reply, f"{node}: drained after {progress.elapsed_s:.1f} s")
 
 
 @app.command()
@@ -129,8 +129,8 @@ def label(
         elif word.endswith("-"):
             wanted[word[:-1]] = None
         else:
-            raise BadWord(word, "KEY=VALUE to set a label, KEY- to remove it")
-    _change(node, schema.NodeChange(labels=wanted), "labelled")
+            raise InvalidArgument(word, "KEY=VALUE to set a label, KEY- to remove it")
+    _update_node(node, schema.NodeChange(labels=wanted), "labelled")
 
 
 @app.command()
@@ -150,20 +150,20 @@ def taint(
     for word in taints:
         named, _, effect = word.removesuffix("-").partition(":")
         if word.endswith("-"):
-            unwanted = {"key": named.partition("=")[0], "effect": _effect(word, effect) if effect else None}
-            wanted.untaint.append(schema.UnwantedTaintView.model_validate(unwanted))
+            unwanted = {"key": named.partition("=")[0], "effect": _parse_taint_effect(word, effect) if effect else None}
+            wanted.untaint.append(schema.TaintRemoval.model_validate(unwanted))
         else:
             key, _, value = named.partition("=")
-            added = {"key": key, "value": value, "effect": _effect(word, effect)}
+            added = {"key": key, "value": value, "effect": _parse_taint_effect(word, effect)}
             wanted.taints.append(schema.TaintView.model_validate(added))
-    _change(node, wanted, "tainted" if wanted.taints else "untainted")
+    _update_node(node, wanted, "tainted" if wanted.taints else "untainted")
 
 
-def _effect(word: str, effect: str) -> str:
+def _parse_taint_effect(word: str, effect: str) -> str:
     plain = effect.lower().replace("-", "")
-    if plain not in EFFECTS:
-        raise BadWord(word, "KEY:no-schedule or KEY=VALUE:no-execute, and KEY- to remove it")
-    return EFFECTS[plain]
+    if plain not in TAINT_EFFECTS:
+        raise InvalidArgument(word, "KEY:no-schedule or KEY=VALUE:no-execute, and KEY- to remove it")
+    return TAINT_EFFECTS[plain]
 
 
 @app.command()
@@ -182,28 +182,30 @@ def demote(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
 def remove(node: NodeArgument, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
     """Remove a node and revoke its certificate immediately. Drain a healthy node first."""
     client = connect()
-    loss = _data_loss(client, node)
+    loss = _data_loss_warning(client, node)
     confirm(" ".join([*loss, f"Cut the node {node} off for good?"]), yes)
     reply = client.nodes.remove(node)
-    report(reply, [f"{node}: removed; its certificate and its join token are useless now", *loss, *reply.warnings])
+    print_result(
+        reply, [f"{node}: removed; its certificate and its join token are useless now", *loss, *reply.warnings]
+    )
 
 
 @app.command()
 def forget(node: NodeArgument, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
     """Delete the record of a host that is gone. It must be down and have no tasks."""
     client = connect()
-    loss = _data_loss(client, node)
+    loss = _data_loss_warning(client, node)
     confirm(" ".join([*loss, f"Forget the node {node}, with its labels and taints?"]), yes)
     reply = client.nodes.forget(node)
-    report(reply, [f"{node}: forgotten", *loss])
+    print_result(reply, [f"{node}: forgotten", *loss])
 
 
 def _set_role(node: str, role: Literal["node", "voter"]) -> None:
     reply = connect().nodes.set_role(node, role)
-    report(reply, [f"{node}: has the role {role}", *reply.warnings])
+    print_result(reply, [f"{node}: has the role {role}", *reply.warnings])
 
 
-def _data_loss(client: ApiClient, node: str) -> list[str]:
+def _data_loss_warning(client: ApiClient, node: str) -> list[str]:
     """Return a warning that names the data which removing the node gives up; empty if it holds none."""
     data = client.nodes.get(node).data
     return (
@@ -211,12 +213,12 @@ def _data_loss(client: ApiClient, node: str) -> list[str]:
     )
 
 
-def _change(node: str, change: schema.NodeChange, outcome: str) -> None:
-    report(connect().nodes.update(node, change), f"{node}: {outcome}")
+def _update_node(node: str, change: schema.NodeChange, outcome: str) -> None:
+    print_result(connect().nodes.update(node, change), f"{node}: {outcome}")
 
 
 def _wait_drained(
-    client: ApiClient, node: str, timeout_s: float | None, deadline_s: float | None, progress: ProgressLines
+    client: ApiClient, node: str, timeout_s: float | None, deadline_s: float | None, progress: ProgressPrinter
 ) -> None:
     """Wait until the node has no tasks left.
 
@@ -224,27 +226,27 @@ def _wait_drained(
     deadline.
     """
     grace_s, left = 0.0, ""
-    for view in polls(lambda: client.latest.nodes.get(node), timeout_s, progress):
+    for view in poll_until_timeout(lambda: client.latest.nodes.get(node), timeout_s, progress):
         if view.drain is None:
-            raise Failed("DrainEnded", f"{node}: the drain was ended, somebody has uncordoned the node")
+            raise ActionFailed("DrainEnded", f"{node}: the drain was ended, somebody has uncordoned the node")
         if not view.drain.left:
             return
-        left = _left(view.drain)
+        left = _format_remaining_tasks(view.drain)
         if view.drain.is_blocked:
-            raise Failed(
+            raise ActionFailed(
                 "DataOnNode",
                 f"{node} is not drained: {', '.join(view.drain.held_by_data)} cannot move, because the data is there. "
                 f"'swarmlet node drain {node} --deadline 0' stops the tasks until 'swarmlet node uncordon {node}'",
             )
-        progress.say(f"left: {left}")
+        progress.update(f"left: {left}")
         grace_s = max(grace_s, view.drain.stop_grace_s)
-        ended_by_s = math.inf if deadline_s is None else deadline_s + grace_s + DEADLINE_PATIENCE_S
-        if timeout_s is None and progress.passed_s > ended_by_s:
+        ended_by_s = math.inf if deadline_s is None else deadline_s + grace_s + DRAIN_DEADLINE_MARGIN_S
+        if timeout_s is None and progress.elapsed_s > ended_by_s:
             break
-    raise Failed("NotDrained", f"{node} is not drained after {progress.passed_s:.0f} s, left there: {left}")
+    raise ActionFailed("NotDrained", f"{node} is not drained after {progress.elapsed_s:.0f} s, left there: {left}")
 
 
-def _left(drain: schema.DrainView) -> str:
+def _format_remaining_tasks(drain: schema.DrainView) -> str:
     reasons = {service: f" ({why})" for service, why in drain.waits_for.items()}
     left = sorted(drain.left.items())
-    return ", ".join(tasks_counted(count, service) + reasons.get(service, "") for service, count in left)
+    return ", ".join(format_task_count(count, service) + reasons.get(service, "") for service, count in left)

@@ -9,13 +9,13 @@ from swarmlet.cli.compose_files import (
     ProfilesOption,
     ProjectArgument,
     UnbuiltOption,
-    default_files,
+    build_encrypted_deploy_request,
+    find_default_compose_files,
     read_compose_files,
-    sealed_request,
 )
 from swarmlet.cli.connection import connect
 from swarmlet.cli.plan_output import print_plan
-from swarmlet.workloads.compose import Unbuilt
+from swarmlet.workloads.compose import UnbuiltImagePolicy
 
 CHANGES_STATUS = 2
 
@@ -27,7 +27,7 @@ def plan(
     stack: ProjectArgument = None,
     files: FilesOption = None,
     profile: ProfilesOption = None,
-    unbuilt: UnbuiltOption = Unbuilt.REFUSE,
+    unbuilt: UnbuiltOption = UnbuiltImagePolicy.REFUSE,
     detailed_exitcode: Annotated[
         bool, typer.Option("--detailed-exitcode", help="Exit with 2 if there are changes.")
     ] = False,
@@ -37,9 +37,9 @@ def plan(
     Shows the affected services, tasks, nodes and images. Exits with 1 if the deployment would be rejected or would not
     converge.
     """
-    stack, given = read_compose_files(files or default_files(), profile or [], unbuilt, stack=stack)
+    stack, given = read_compose_files(files or find_default_compose_files(), profile or [], unbuilt, stack=stack)
     client = connect()
-    request = sealed_request(client, stack, given)
+    request = build_encrypted_deploy_request(client, stack, given)
     view = print_plan(client.stacks.plan(stack, request))
     if detailed_exitcode and view.changes:
         raise typer.Exit(CHANGES_STATUS)

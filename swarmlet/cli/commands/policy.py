@@ -13,19 +13,19 @@ import typer
 
 from swarmlet.api.schema.policies import (
     CelRuleRequest,
-    ExceptionRequest,
+    ImageSignerRequest,
+    PolicyExceptionRequest,
     PolicyReport,
     PolicySettings,
     PolicyView,
-    SignerRequest,
 )
-from swarmlet.cli.completion import names_of
+from swarmlet.cli.arguments import InvalidArgument, parse_duration_s
+from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.failures import FAILURE_STATUS
 from swarmlet.cli.options import YesOption, confirm
-from swarmlet.cli.output import report
-from swarmlet.cli.words import BadWord, duration_s
-from swarmlet.errors import Failed
+from swarmlet.cli.output import print_result
+from swarmlet.errors import ActionFailed
 from swarmlet.model.policy import CLUSTER_SCOPE, PolicyException, PolicyRequirement, SecurityLevel
 
 app = typer.Typer(name="policy", no_args_is_help=True, help="Manage security policies and image signers.")
@@ -35,16 +35,18 @@ ScopeOption = Annotated[
         "--stack",
         show_default=False,
         help="Apply to this stack instead of the cluster.",
-        autocompletion=names_of("stacks"),
+        autocompletion=complete_names("stacks"),
     ),
 ]
-OnlyTell = Annotated[bool, typer.Option("--dry-run", help="Only list the running services that would be rejected.")]
+PolicyDryRunOption = Annotated[
+    bool, typer.Option("--dry-run", help="Only list the running services that would be rejected.")
+]
 TargetArgument = Annotated[
     str,
     typer.Argument(
         metavar="STACK[.SERVICE]",
         help="The stack or service. It need not be deployed yet.",
-        autocompletion=names_of("stacks", "services"),
+        autocompletion=complete_names("stacks", "services"),
     ),
 ]
 RuleArgument = Annotated[
@@ -58,14 +60,14 @@ REQUIREMENTS = ", ".join(PolicyRequirement)
 def inspect() -> None:
     """Show the cluster's policy and each stack's overrides."""
     policies = connect().policies.list()
-    report(policies, (line for policy in policies for line in _described(policy)))
+    print_result(policies, (line for policy in policies for line in _format_policy(policy)))
 
 
 @app.command()
 def check() -> None:
     """List running services that violate the policy. Exits with 1 if there are any."""
     policy_report = connect().policies.findings()
-    report(policy_report, _findings(policy_report))
+    print_result(policy_report, _format_violations(policy_report))
     if not all(finding.allowed for finding in policy_report.findings):
         raise typer.Exit(FAILURE_STATUS)
 
@@ -83,11 +85,11 @@ def configure(
         bool, typer.Option("--reset", help="Reset the settings not given here to their inherited values.")
     ] = False,
     stack: ScopeOption = CLUSTER_SCOPE,
-    dry_run: OnlyTell = False,
+    dry_run: PolicyDryRunOption = False,
 ) -> None:
     """Set the security level, allowed registries and required settings."""
     if not (level or registry or require or reset):
-        raise Failed("NothingToSet", "say what to set: --level, --registry, --require or --reset")
+        raise ActionFailed("NothingToSet", "say what to set: --level, --registry, --require or --reset")
     wanted = PolicySettings.model_construct(
         level=level,
         registries=None
@@ -95,10 +97,10 @@ def configure(
         else ()
         if registry == ["any"]
         else tuple(prefix.rstrip("/") for prefix in registry),
-        required=None if not require else () if require == ["none"] else tuple(map(_requirement, require)),
+        required=None if not require else () if require == ["none"] else tuple(map(_parse_requirement, require)),
         reset=reset,
     )
-    _report(connect().policies.set(stack, wanted, dry_run=dry_run), dry_run)
+    _print_policy_report(connect().policies.set(stack, wanted, dry_run=dry_run), dry_run)
 
 
 @app.command()
@@ -110,20 +112,24 @@ def allow(
         str, typer.Option("--for", metavar="DURATION", help="Duration, such as 12h or 30d; at most a year.")
     ],
     reason: Annotated[str, typer.Option(help="The reason for the exception.")] = "",
-    dry_run: OnlyTell = False,
+    dry_run: PolicyDryRunOption = False,
 ) -> None:
     """Grant or renew a temporary exception to a rule."""
     stack, _, service = target.partition(".")
-    wanted = ExceptionRequest.model_construct(service=service, owner=owner, reason=reason, duration_s=duration_s(lasts))
-    _report(connect().policies.allow(stack, rule, wanted, dry_run=dry_run), dry_run)
+    wanted = PolicyExceptionRequest.model_construct(
+        service=service, owner=owner, reason=reason, duration_s=parse_duration_s(lasts)
+    )
+    _print_policy_report(connect().policies.allow(stack, rule, wanted, dry_run=dry_run), dry_run)
 
 
 @app.command()
-def revoke(target: TargetArgument, rule: RuleArgument, dry_run: OnlyTell = False, yes: YesOption = False) -> None:
+def revoke(
+    target: TargetArgument, rule: RuleArgument, dry_run: PolicyDryRunOption = False, yes: YesOption = False
+) -> None:
     """Revoke an exception. Running tasks are not stopped."""
     confirm(f"End the exception of {target} from {rule}?", yes or dry_run)
     stack, _, service = target.partition(".")
-    _report(connect().policies.revoke(stack, rule, service, dry_run=dry_run), dry_run)
+    _print_policy_report(connect().policies.revoke(stack, rule, service, dry_run=dry_run), dry_run)
 
 
 @app.command()
@@ -132,20 +138,20 @@ def add_rule(
     expression: Annotated[str, typer.Argument(help="A CEL expression, such as 'service.replicas <= 10'.")],
     message: Annotated[str, typer.Option(help="The message shown when the rule rejects a service.")] = "",
     stack: ScopeOption = CLUSTER_SCOPE,
-    dry_run: OnlyTell = False,
+    dry_run: PolicyDryRunOption = False,
 ) -> None:
     """Add or replace a CEL rule that every service must satisfy."""
     wanted = CelRuleRequest.model_construct(expression=expression, message=message)
-    _report(connect().policies.add_rule(stack, name, wanted, dry_run=dry_run), dry_run)
+    _print_policy_report(connect().policies.add_rule(stack, name, wanted, dry_run=dry_run), dry_run)
 
 
 @app.command("rm-rule")
 def remove_rule(
-    name: NameArgument, stack: ScopeOption = CLUSTER_SCOPE, dry_run: OnlyTell = False, yes: YesOption = False
+    name: NameArgument, stack: ScopeOption = CLUSTER_SCOPE, dry_run: PolicyDryRunOption = False, yes: YesOption = False
 ) -> None:
     """Remove a CEL rule."""
     confirm(f"Remove the rule {name}?", yes or dry_run)
-    _report(connect().policies.remove_rule(stack, name, dry_run=dry_run), dry_run)
+    _print_policy_report(connect().policies.remove_rule(stack, name, dry_run=dry_run), dry_run)
 
 
 @app.command()
@@ -154,41 +160,44 @@ def add_signer(
     key: Annotated[Path, typer.Option(exists=True, dir_okay=False, help="The public key, such as cosign.pub.")],
     images: Annotated[str | None, typer.Option(help="Apply only to images under this registry or path.")] = None,
     stack: ScopeOption = CLUSTER_SCOPE,
-    dry_run: OnlyTell = False,
+    dry_run: PolicyDryRunOption = False,
 ) -> None:
     """Require images to be signed by this key or another trusted one."""
     pem = key.read_text(errors="replace")
     if "PRIVATE KEY" in pem:
-        raise Failed("PrivateKey", f"{key} is a private key and was not sent: give the public one, like cosign.pub")
-    wanted = SignerRequest.model_construct(public_key=pem, images=images)
-    _report(connect().policies.add_signer(stack, name, wanted, dry_run=dry_run), dry_run)
+        raise ActionFailed(
+            "PrivateKey", f"{key} is a private key and was not sent: give the public one, like cosign.pub"
+        )
+    wanted = ImageSignerRequest.model_construct(public_key=pem, images=images)
+    _print_policy_report(connect().policies.add_signer(stack, name, wanted, dry_run=dry_run), dry_run)
 
 
 @app.command("rm-signer")
 def remove_signer(
-    name: NameArgument, stack: ScopeOption = CLUSTER_SCOPE, dry_run: OnlyTell = False, yes: YesOption = False
+    name: NameArgument, stack: ScopeOption = CLUSTER_SCOPE, dry_run: PolicyDryRunOption = False, yes: YesOption = False
 ) -> None:
     """Stop trusting a key. Images with no signer left need no signature."""
     confirm(f"Remove the signer {name}?", yes or dry_run)
-    _report(connect().policies.remove_signer(stack, name, dry_run=dry_run), dry_run)
+    _print_policy_report(connect().policies.remove_signer(stack, name, dry_run=dry_run), dry_run)
 
 
-def _requirement(word: str) -> PolicyRequirement:
+def _parse_requirement(word: str) -> PolicyRequirement:
     try:
         return PolicyRequirement(word)
     except ValueError as error:
-        raise BadWord(word, f"one of {REQUIREMENTS}") from error
+        raise InvalidArgument(word, f"one of {REQUIREMENTS}") from error
 
 
-def _report(policy_report: PolicyReport, dry_run: bool) -> None:
-    report(
-        policy_report, ["dry run: nothing was changed" if dry_run else "the policy is set", *_findings(policy_report)]
+def _print_policy_report(policy_report: PolicyReport, dry_run: bool) -> None:
+    print_result(
+        policy_report,
+        ["dry run: nothing was changed" if dry_run else "the policy is set", *_format_violations(policy_report)],
     )
 
 
-def _findings(policy_report: PolicyReport) -> Iterator[str]:
+def _format_violations(policy_report: PolicyReport) -> Iterator[str]:
     for finding in policy_report.findings:
-        exception = f" (exception: {_terms(finding.exception)})" if finding.exception else ""
+        exception = f" (exception: {_format_exception_terms(finding.exception)})" if finding.exception else ""
         yield f"{finding.service}: {finding.rule}: {finding.message}{exception}"
     if refused := dict.fromkeys(finding.service for finding in policy_report.findings if not finding.allowed):
         yield f"these run on, but a change or more replicas would be refused: {', '.join(refused)}"
@@ -196,7 +205,7 @@ def _findings(policy_report: PolicyReport) -> Iterator[str]:
         yield "nothing that runs would be refused"
 
 
-def _described(policy: PolicyView) -> Iterator[str]:
+def _format_policy(policy: PolicyView) -> Iterator[str]:
     yield f"{'cluster' if policy.scope == CLUSTER_SCOPE else f'stack {policy.scope}'}: {policy.level}"
     for title, words in (("registries", policy.registries), ("required", policy.required)):
         if words:
@@ -204,11 +213,14 @@ def _described(policy: PolicyView) -> Iterator[str]:
     yield from (f"  signer {signer.name}: {signer.images or 'all images'}" for signer in policy.signers)
     yield from (f"  rule {rule.name}: {rule.expression}" for rule in policy.rules)
     for exception in policy.exceptions:
-        yield f"  exception from {exception.rule} for {exception.service or 'all services'}: {_terms(exception)}"
+        yield (
+            f"  exception from {exception.rule} for {exception.service or 'all services'}: "
+            f"{_format_exception_terms(exception)}"
+        )
     yield from (f"  note: {note}" for note in policy.notes)
 
 
-def _terms(exception: PolicyException) -> str:
+def _format_exception_terms(exception: PolicyException) -> str:
     end = datetime.fromtimestamp(exception.ends_at).astimezone()
     terms = f"{exception.owner}, {'until' if time.time() < exception.ends_at else 'ended'} {end:%F %R}"
     return f"{terms}, {exception.reason}" if exception.reason else terms

@@ -9,12 +9,12 @@ import typer
 
 from swarmlet.api.client import ApiClient
 from swarmlet.api.schema import services as schema
+from swarmlet.cli.arguments import list_target_tasks
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
-from swarmlet.cli.output import age, is_for_programs
-from swarmlet.cli.task_tables import TASK_COLUMNS, NodeOption, TargetArgument, with_verdict
-from swarmlet.cli.words import tasks_of
-from swarmlet.errors import SwarmletError, one_line
+from swarmlet.cli.output import format_age, is_machine_readable
+from swarmlet.cli.task_tables import TASK_COLUMNS, NodeOption, TargetArgument, prefix_with_diagnosis
+from swarmlet.errors import SwarmletError, escape_unprintable
 
 STOP_STATUSES = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
 
@@ -31,17 +31,17 @@ def ps(
     """List tasks with their node, state and health."""
     client = connect()
     show_table(
-        tasks_of(client, target, node=node, everything=all_tasks),
+        list_target_tasks(client, target, node=node, everything=all_tasks),
         "task=id service node phase health restarts cpu=cpus_used memory=memory_used_bytes exit=exit_code "
         "changed=changed_at message | desired image revision",
         empty="there is no such task: see 'swarmlet service ls'"
         + ("" if all_tasks else ", or add --all for stopped ones"),
         **TASK_COLUMNS,
         exit=_exit_text,
-        message=lambda task: with_verdict(task.verdict, task.message),
-        changed=lambda task: age(task.changed_at),
+        message=lambda task: prefix_with_diagnosis(task.verdict, task.message),
+        changed=lambda task: format_age(task.changed_at),
     )
-    if node is None and not is_for_programs():
+    if node is None and not is_machine_readable():
         _note_waiting_replicas(client, target)
 
 
@@ -50,7 +50,7 @@ def _note_waiting_replicas(client: ApiClient, target: str | None) -> None:
     with suppress(SwarmletError):  # only a hint: the table has been printed
         for service in client.services.list():
             if service.unplaceable and target in (None, service.stack, service.id):
-                print(one_line(f"note: {service.id}: {service.problem}"), file=sys.stderr)
+                print(escape_unprintable(f"note: {service.id}: {service.problem}"), file=sys.stderr)
 
 
 def _exit_text(task: schema.TaskView) -> str:

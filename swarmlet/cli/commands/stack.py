@@ -9,29 +9,43 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.schema import Schema
+from swarmlet.api.schema import ApiModel
 from swarmlet.api.schema.stacks import ExportView
-from swarmlet.cli.completion import names_of
+from swarmlet.cli.completion import complete_names
 from swarmlet.cli.compose_files import (
     FilesOption,
     ProfilesOption,
     ProjectArgument,
     UnreadableFile,
-    default_files,
+    find_default_compose_files,
     read_compose_files,
 )
 from swarmlet.cli.connection import connect
+from swarmlet.cli.deployed_settings import DeployedSettingsOption, fetch_deployed_settings, show_settings
 from swarmlet.cli.failures import FAILURE_STATUS, USAGE_STATUS
-from swarmlet.cli.inspection import DeployedSettingsOption, declared_settings, show_settings
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
-from swarmlet.cli.output import ProgressLines, age, counted, print_document, report, told_programs
+from swarmlet.cli.output import (
+    ProgressPrinter,
+    format_age,
+    format_count,
+    print_document,
+    print_if_machine_readable,
+    print_result,
+)
 from swarmlet.cli.waiting import DetachOption, wait_removed
-from swarmlet.workloads.compose import ComposeError, ComposeSource, ComposeWarning, Unbuilt, check_stack, parse_stack
+from swarmlet.workloads.compose import (
+    ComposeError,
+    ComposeSource,
+    ComposeWarning,
+    UnbuiltImagePolicy,
+    check_stack,
+    parse_stack,
+)
 
 app = typer.Typer(name="stack", no_args_is_help=True, help="Manage stacks: applications deployed from Compose files.")
 StackArgument = Annotated[
-    str, typer.Argument(metavar="STACK", help="The stack's name.", autocompletion=names_of("stacks"))
+    str, typer.Argument(metavar="STACK", help="The stack's name.", autocompletion=complete_names("stacks"))
 ]
 
 
@@ -42,7 +56,7 @@ class Severity(StrEnum):
     WARNING = "warning"
 
 
-class FindingView(Schema):
+class FindingView(ApiModel):
     """An error or warning in a Compose file, with its location."""
 
     severity: Severity
@@ -53,7 +67,7 @@ class FindingView(Schema):
     message: str
 
 
-class CheckView(Schema):
+class ComposeCheckView(ApiModel):
     """The result of validating one stack's Compose files."""
 
     files: list[str]
@@ -73,7 +87,7 @@ def list_stacks() -> None:
         "name state services deployed=deployed_at | revision",
         empty="no stack is deployed: 'swarmlet deploy STACK -f compose.yaml' makes one",
         services=lambda stack: len(stack.services),
-        deployed=lambda stack: age(stack.deployed_at),
+        deployed=lambda stack: format_age(stack.deployed_at),
     )
 
 
@@ -82,7 +96,7 @@ def inspect(stack: StackArgument, settings: DeployedSettingsOption = False) -> N
     """Print a stack's state and deployed settings as JSON."""
     client = connect()
     view = client.stacks.get(stack)
-    declared = declared_settings(client, view.services)
+    declared = fetch_deployed_settings(client, view.services)
     if settings:
         show_settings(stack, declared)
     else:
@@ -101,11 +115,11 @@ def remove(
 ) -> None:
     """Remove a stack and wait for its tasks to stop. Named volumes are kept."""
     confirm(f"Remove the stack {stack} and stop all its tasks?", yes)
-    client, progress = connect(), ProgressLines()
+    client, progress = connect(), ProgressPrinter()
     reply = client.stacks.remove(stack)
     if not detach:
         wait_removed(client, stack, timeout, progress)
-    report(reply, f"{stack}: removed")
+    print_result(reply, f"{stack}: removed")
 
 
 @app.command()
@@ -115,32 +129,34 @@ def check(stack: ProjectArgument = None, files: FilesOption = None, profile: Pro
     Reports all errors and warnings with their line and column. Exits with 1 if there are errors.
     """
     try:
-        view = _check_files(stack, files or default_files(), profile or [])
+        view = _check_files(stack, files or find_default_compose_files(), profile or [])
     except UnreadableFile as error:
         print(f"swarmlet: {error}", file=sys.stderr)
         raise typer.Exit(USAGE_STATUS) from error
-    if not told_programs(view):
+    if not print_if_machine_readable(view):
         _print_findings(view)
     if not view.accepted:
         raise typer.Exit(FAILURE_STATUS)
 
 
-def _check_files(stack: str | None, paths: Sequence[Path], profiles: Sequence[str]) -> CheckView:
+def _check_files(stack: str | None, paths: Sequence[Path], profiles: Sequence[str]) -> ComposeCheckView:
     """Validate Compose files as one stack. Raises `UnreadableFile` if a file cannot be read."""
     names = [str(path) for path in paths]
     try:
         stack, given = read_compose_files(paths, profiles, stack=stack)
     except ComposeError as error:
-        return CheckView(files=names, accepted=False, findings=[_finding(Severity.ERROR, error)], unbuilt={})
+        return ComposeCheckView(
+            files=names, accepted=False, findings=[_make_finding(Severity.ERROR, error)], unbuilt={}
+        )
     first, *others = given.sources
     named = replace(given, sources=(ComposeSource(names[0], first.text), *others))
     checked = check_stack(stack, named)
-    findings = [_finding(Severity.ERROR, error) for error in checked.errors]
-    findings += [_finding(Severity.WARNING, warning) for warning in checked.warnings]
-    return CheckView(files=names, accepted=not checked.errors, findings=findings, unbuilt=checked.unbuilt)
+    findings = [_make_finding(Severity.ERROR, error) for error in checked.errors]
+    findings += [_make_finding(Severity.WARNING, warning) for warning in checked.warnings]
+    return ComposeCheckView(files=names, accepted=not checked.errors, findings=findings, unbuilt=checked.unbuilt)
 
 
-def _print_findings(view: CheckView) -> None:
+def _print_findings(view: ComposeCheckView) -> None:
     for finding in view.findings:
         place = f"{finding.file}:{finding.line}:{finding.column}"
         key = f"{finding.key}: " if finding.key else ""
@@ -149,12 +165,14 @@ def _print_findings(view: CheckView) -> None:
         print(f"{view.files[0]}: {service} needs the image {image}, which is not built here")
     warnings = sum(finding.severity is Severity.WARNING for finding in view.findings)
     errors = len(view.findings) - warnings
-    verdict = "accepted" if view.accepted else f"refused, {counted(errors, 'error')}"
-    print(f"{' + '.join(view.files)}: {verdict}, {counted(warnings, 'warning')}")
+    verdict = "accepted" if view.accepted else f"refused, {format_count(errors, 'error')}"
+    print(f"{' + '.join(view.files)}: {verdict}, {format_count(warnings, 'warning')}")
 
 
-def _finding(severity: Severity, problem: ComposeError | ComposeWarning) -> FindingView:
-    return FindingView.of(problem.place, problem, severity=severity, file=problem.place.filename, key=problem.key_path)
+def _make_finding(severity: Severity, problem: ComposeError | ComposeWarning) -> FindingView:
+    return FindingView.from_sources(
+        problem.place, problem, severity=severity, file=problem.place.filename, key=problem.key_path
+    )
 
 
 @app.command()
@@ -164,14 +182,15 @@ def export(
         typer.Argument(
             metavar="STACK",
             help="A deployed stack, or with -f the name to export the files under.",
-            autocompletion=names_of("stacks"),
+            autocompletion=complete_names("stacks"),
         ),
     ] = None,
     files: FilesOption = None,
     profile: ProfilesOption = None,
     unbuilt: Annotated[
-        Unbuilt, typer.Option("--unbuilt", help="For Compose files: how to treat services with 'build' but no 'image'.")
-    ] = Unbuilt.EXPECT,
+        UnbuiltImagePolicy,
+        typer.Option("--unbuilt", help="For Compose files: how to treat services with 'build' but no 'image'."),
+    ] = UnbuiltImagePolicy.EXPECT,
 ) -> None:
     """Export a stack as Kubernetes manifests.
 
@@ -181,8 +200,8 @@ def export(
     if stack is not None and not files:
         view = connect().stacks.export_kubernetes(stack)
     else:
-        view = _of_files(stack, files or default_files(), profile or [], unbuilt)
-    if told_programs(view):
+        view = _export_compose_files(stack, files or find_default_compose_files(), profile or [], unbuilt)
+    if print_if_machine_readable(view):
         return
     for note in view.notes:
         place = f"{note.service}: {note.key}" if note.service and note.key else note.service or note.key
@@ -190,13 +209,15 @@ def export(
     print(view.text, end="")
 
 
-def _of_files(stack: str | None, paths: list[Path], profiles: list[str], unbuilt: Unbuilt) -> ExportView:
-    from swarmlet.model.bonds import as_stored
-    from swarmlet.workloads.kubernetes import as_yaml, to_kubernetes
+def _export_compose_files(
+    stack: str | None, paths: list[Path], profiles: list[str], unbuilt: UnbuiltImagePolicy
+) -> ExportView:
+    from swarmlet.model.revision_links import link_service_revisions
+    from swarmlet.workloads.kubernetes import export_to_kubernetes, render_export_yaml
 
     stack, given = read_compose_files(paths, profiles, unbuilt, stack=stack)
     parsed = parse_stack(stack, given)
     for warning in parsed.warnings:
         print(f"warning: {warning}", file=sys.stderr)
-    exported = to_kubernetes(as_stored(parsed.spec), reveal=True)
-    return ExportView.of(exported, stack=parsed.spec.name, text=as_yaml(exported))
+    exported = export_to_kubernetes(link_service_revisions(parsed.spec), reveal=True)
+    return ExportView.from_sources(exported, stack=parsed.spec.name, text=render_export_yaml(exported))

@@ -4,9 +4,9 @@ from collections.abc import Iterable, Iterator
 
 import typer
 
-from swarmlet.api.schema.cluster import LinkView
+from swarmlet.api.schema.cluster import NodeLinkView
 from swarmlet.cli.connection import connect
-from swarmlet.cli.output import told_programs
+from swarmlet.cli.output import print_if_machine_readable
 
 NODES_NAMED_MAX = 5
 
@@ -17,7 +17,7 @@ app = typer.Typer()
 def status() -> None:
     """Show the cluster's leader, nodes, tasks and problems."""
     view = connect().cluster.status()
-    if told_programs(view):
+    if print_if_machine_readable(view):
         return
     print(f"cluster   {view.cluster}, store revision {view.revision}, term {view.term}")
     print(f"peer      {view.node} ({view.role}), version {view.version}, feature level {view.feature_level}")
@@ -25,13 +25,13 @@ def status() -> None:
     print(f"voters    {', '.join(view.voters) or 'none'}")
     print(f"nodes     {view.nodes_alive} of {view.nodes_total} alive")
     print(f"services  {view.services}, tasks {view.tasks_ready} of {view.tasks_wanted} ready")
-    for line in link_lines(view.links):
+    for line in format_node_links(view.links):
         print(f"links     {line}")
     for problem in view.problems:
         print(f"problem   {problem}")
 
 
-def link_lines(links: Iterable[LinkView]) -> Iterator[str]:
+def format_node_links(links: Iterable[NodeLinkView]) -> Iterator[str]:
     """Format the network links to other nodes, one line per group with the same transport and MTU."""
     groups: dict[tuple[str, int | None, str], list[str]] = {}
     for link in links:

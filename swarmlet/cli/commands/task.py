@@ -10,42 +10,48 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.client import ApiError
-from swarmlet.api.client.peers import PORT_MAX
-from swarmlet.cli.completion import names_of
+from swarmlet.api.client.failover import PORT_MAX
+from swarmlet.cli.arguments import TASK_ID, require_single_task
+from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
-from swarmlet.cli.crash_records import LISTED, RECORDS_MAX, deaths_of, described, run_time
-from swarmlet.cli.explanations import placement_lines
+from swarmlet.cli.crash_records import (
+    DEFAULT_RECORD_LIMIT,
+    RECORDS_MAX,
+    fetch_crash_records,
+    format_crash_record,
+    format_run_time,
+)
+from swarmlet.cli.explanations import format_placement_explanation
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption
-from swarmlet.cli.output import age, counted, is_for_programs, print_document, report
+from swarmlet.cli.output import format_age, format_count, is_machine_readable, print_document, print_result
 from swarmlet.cli.sessions import (
-    Command,
-    Interactive,
-    Target,
-    Terminal,
-    User,
-    Variables,
-    command_request,
+    CommandArgument,
+    EnvOption,
+    InteractiveOption,
+    TaskTargetArgument,
+    TtyOption,
+    UserOption,
+    build_command_request,
+    build_session_request,
     print_notice,
     resolve_task,
-    session_request,
 )
-from swarmlet.cli.terminal import converse
-from swarmlet.cli.words import TASK_ID, the_task
-from swarmlet.errors import Failed, shown
-from swarmlet.model.evidence import TaskEnd
-from swarmlet.model.quantities import size_bytes
-from swarmlet.node.exec.requests import COPY_BYTES_USUAL_MAX, AttachRequest, DebugRequest
+from swarmlet.cli.terminal import relay_session
+from swarmlet.errors import ActionFailed, quote_for_message
+from swarmlet.model.evidence import TaskTermination
+from swarmlet.model.quantities import parse_size_bytes
+from swarmlet.node.exec.requests import DEFAULT_COPY_BYTES_MAX, AttachRequest, DebugRequest
 
 DEBUG_IMAGE = "docker.io/library/busybox:1.37"
-IN_A_TASK = re.compile(rf"({TASK_ID.pattern}|[\w-]+\.[\w.-]+):(.+)", re.DOTALL)
+TASK_PATH = re.compile(rf"({TASK_ID.pattern}|[\w-]+\.[\w.-]+):(.+)", re.DOTALL)
 PORTS = re.compile(r"(?:([0-9]{0,5}):)?([0-9]{1,5})")
 
 app = typer.Typer(name="task", no_args_is_help=True, help="Inspect and debug tasks ('swarmlet ps' lists them).")
 TaskArgument = Annotated[
     str,
     typer.Argument(
-        metavar="TASK", help="A task's ID or name, as 'swarmlet ps' shows it.", autocompletion=names_of("tasks")
+        metavar="TASK", help="A task's ID or name, as 'swarmlet ps' shows it.", autocompletion=complete_names("tasks")
     ),
 ]
 
@@ -54,7 +60,7 @@ TaskArgument = Annotated[
 def inspect(task: TaskArgument) -> None:
     """Print a task's state, and live details from its node, as JSON."""
     client = connect()
-    view = the_task(client, task)
+    view = require_single_task(client, task)
     details = view.model_dump(exclude_none=True)
     try:
         details["on_its_node"] = client.deaths.snapshot(view.id).record.model_dump(exclude_none=True)
@@ -67,8 +73,8 @@ def inspect(task: TaskArgument) -> None:
 def explain(task: TaskArgument) -> None:
     """Explain a task's placement, with each scheduling rule's verdict on each node."""
     client = connect()
-    placement = client.tasks.explain(the_task(client, task).id)
-    report(placement, placement_lines(placement))
+    placement = client.tasks.explain(require_single_task(client, task).id)
+    print_result(placement, format_placement_explanation(placement))
 
 
 @app.command()
@@ -79,14 +85,16 @@ def crashes(
         typer.Argument(
             metavar="[TASK|STACK|STACK.SERVICE]",
             help="Removed ones work too. A task ID shows its latest record in full.",
-            autocompletion=names_of("stacks", "services", "tasks"),
+            autocompletion=complete_names("stacks", "services", "tasks"),
         ),
     ] = None,
     everything: Annotated[bool, typer.Option("--all", "-a", help="Include normal stops and successful exits.")] = False,
     full: Annotated[bool, typer.Option("--full", help="Show the latest record in full.")] = False,
     limit: Annotated[
         int | None,
-        typer.Option(min=1, max=RECORDS_MAX, help=f"Number of records. Default: {LISTED}, or 1 with --full."),
+        typer.Option(
+            min=1, max=RECORDS_MAX, help=f"Number of records. Default: {DEFAULT_RECORD_LIMIT}, or 1 with --full."
+        ),
     ] = None,
     now: Annotated[bool, typer.Option("--now", help="Show the same details for a running task.")] = False,
 ) -> None:
@@ -97,14 +105,16 @@ def crashes(
     client = connect()
     if now:
         if target is None:
-            raise Failed("NoTaskNamed", "--now shows one task: name it, as in 'swarmlet task crashes shop.web.1 --now'")
-        present = client.deaths.snapshot(the_task(client, target).id)
-        report(present, described(present))
+            raise ActionFailed(
+                "NoTaskNamed", "--now shows one task: name it, as in 'swarmlet task crashes shop.web.1 --now'"
+            )
+        present = client.deaths.snapshot(require_single_task(client, target).id)
+        print_result(present, format_crash_record(present))
         return
     is_task = TASK_ID.fullmatch(target or "") is not None
-    records = deaths_of(client, target, everything or is_task, limit or LISTED)
-    if records and (full or is_task) and not is_for_programs():
-        print("\n\n".join("\n".join(described(crash)) for crash in records[: limit or 1]))
+    records = fetch_crash_records(client, target, everything or is_task, limit or DEFAULT_RECORD_LIMIT)
+    if records and (full or is_task) and not is_machine_readable():
+        print("\n\n".join("\n".join(format_crash_record(crash)) for crash in records[: limit or 1]))
         return
     of = f" of '{target}'" if target else ""
     show_table(
@@ -113,15 +123,15 @@ def crashes(
         empty=f"no node has recorded an end{of}"
         if everything or is_task
         else f"no node has recorded a failure{of}; --all shows ordinary ends, too",
-        ago=lambda crash: age(crash.record.at),
-        ran=lambda crash: run_time(crash.record),
+        ago=lambda crash: format_age(crash.record.at),
+        ran=lambda crash: format_run_time(crash.record),
         by=lambda crash: crash.record.end.by.value if crash.record.end else "",
-        why=lambda crash: _why(crash.record.end) if crash.record.end else "",
+        why=lambda crash: _format_exit_reason(crash.record.end) if crash.record.end else "",
         last_line=lambda crash: crash.record.lines[-1].text if crash.record.lines else "",
     )
 
 
-def _why(end: TaskEnd) -> str:
+def _format_exit_reason(end: TaskTermination) -> str:
     return f"{end.signal} from {end.sender}" if end.sender else end.reason
 
 
@@ -129,34 +139,34 @@ def _why(end: TaskEnd) -> str:
 def retry(task: TaskArgument, _dry_run: DryRunOption = False) -> None:
     """Restart a failing task now, skipping its back-off."""
     client = connect()
-    reply = client.tasks.retry(the_task(client, task).id)
-    report(reply, f"{task}: tried again; see 'swarmlet ps'")
+    reply = client.tasks.retry(require_single_task(client, task).id)
+    print_result(reply, f"{task}: tried again; see 'swarmlet ps'")
 
 
 @app.command()
-def attach(target: Target, interactive: Interactive = False, tty: Terminal = False) -> None:
+def attach(target: TaskTargetArgument, interactive: InteractiveOption = False, tty: TtyOption = False) -> None:
     """Attach to the output, and with -i the input, of a task's main process.
 
     Ctrl-C detaches and leaves it running. With -it, Ctrl-C goes to the process: detach with Ctrl-P, Ctrl-Q.
     """
-    client, wanted = connect(), session_request(AttachRequest, interactive, tty)
+    client, wanted = connect(), build_session_request(AttachRequest, interactive, tty)
     session = client.sessions.attach(resolve_task(client, target), wanted)
     if sys.stderr.isatty():
         print_notice(f"attached; leave with {'Ctrl-P, Ctrl-Q' if interactive and tty else 'Ctrl-C'}")
-    raise typer.Exit(converse(session, wanted, may_detach=True))
+    raise typer.Exit(relay_session(session, wanted, may_detach=True))
 
 
 @app.command()
 def debug(
-    target: Target,
-    command: Command = None,
+    target: TaskTargetArgument,
+    command: CommandArgument = None,
     image: Annotated[
         str, typer.Option(envvar="SWARMLET_DEBUG_IMAGE", help="The debug container's image.")
     ] = DEBUG_IMAGE,
-    interactive: Interactive = False,
-    tty: Terminal = False,
-    env: Variables = None,
-    user: User = "",
+    interactive: InteractiveOption = False,
+    tty: TtyOption = False,
+    env: EnvOption = None,
+    user: UserOption = "",
     cap_add: Annotated[list[str] | None, typer.Option(help="Add a capability, such as NET_RAW or SYS_PTRACE.")] = None,
 ) -> None:
     """Run a debug container in a task's network and process namespaces.
@@ -166,9 +176,11 @@ def debug(
     The task's files are in /proc/1/root. The stack's security policy applies. The container is removed on exit.
     """
     added = [capability.upper() for capability in cap_add or ()]
-    wanted = command_request(DebugRequest, command or (), interactive, tty, env, user=user, image=image, cap_add=added)
+    wanted = build_command_request(
+        DebugRequest, command or (), interactive, tty, env, user=user, image=image, cap_add=added
+    )
     client = connect()
-    raise typer.Exit(converse(client.sessions.debug(resolve_task(client, target), wanted), wanted))
+    raise typer.Exit(relay_session(client.sessions.debug(resolve_task(client, target), wanted), wanted))
 
 
 @app.command()
@@ -177,7 +189,7 @@ def cp(
     destination: Annotated[str, typer.Argument(help="Same forms as SOURCE. Exactly one of the two must be in a task.")],
     max_size: Annotated[
         str, typer.Option(help="Abort if the copy exceeds this size.")
-    ] = f"{COPY_BYTES_USUAL_MAX >> 30}g",
+    ] = f"{DEFAULT_COPY_BYTES_MAX >> 30}g",
 ) -> None:
     """Copy files to or from a task.
 
@@ -185,12 +197,12 @@ def cp(
 
     DIRECTORY/. copies only the directory's contents. The image does not need tar.
     """
-    inside = [found for each in (source, destination) if (found := IN_A_TASK.fullmatch(each))]
+    inside = [found for each in (source, destination) if (found := TASK_PATH.fullmatch(each))]
     if len(inside) != 1 or not inside[0][2].isprintable():
         message = "exactly one side must be TASK:/PATH or STACK.SERVICE:/PATH"
-        raise Failed("BadCopy", f"{message}: write ./ before a local name with a colon")
-    client, limit, path = connect(), size_bytes(max_size), posixpath.join("/", inside[0][2])
-    task = client.sessions.task_of(inside[0][1])
+        raise ActionFailed("BadCopy", f"{message}: write ./ before a local name with a colon")
+    client, limit, path = connect(), parse_size_bytes(max_size), posixpath.join("/", inside[0][2])
+    task = client.sessions.resolve_task(inside[0][1])
     if inside[0][0] == source:
         copied, direction = client.sessions.download(task, path, destination, limit), "from"
     else:
@@ -198,14 +210,15 @@ def cp(
     for each in copied.skipped_because:
         print_notice(f"skipped: {each}")
     skipped = f"; {copied.skipped} skipped" if copied.skipped else ""
-    report(
-        copied, f"copied {counted(copied.files, 'file')} ({copied.size_bytes:,} bytes) {direction} task {task}{skipped}"
+    print_result(
+        copied,
+        f"copied {format_count(copied.files, 'file')} ({copied.size_bytes:,} bytes) {direction} task {task}{skipped}",
     )
 
 
 @app.command()
 def port_forward(
-    target: Target,
+    target: TaskTargetArgument,
     ports: Annotated[
         list[str], typer.Argument(metavar="[LOCAL:]PORT...", help="TCP ports. :PORT picks a free local port.")
     ],
@@ -219,7 +232,7 @@ def port_forward(
 
     If the task stops, new connections go to another ready task.
     """
-    client, pairs = connect(), [_port_pair(mapping) for mapping in ports]
+    client, pairs = connect(), [_parse_port_pair(mapping) for mapping in ports]
     # Fail early on an unknown name. A service may temporarily have no task.
     _ = client.services.get(target) if target.count(".") == 1 else client.tasks.get(resolve_task(client, target))
     with ExitStack() as listening:
@@ -230,9 +243,9 @@ def port_forward(
         signal.pause()
 
 
-def _port_pair(text: str) -> tuple[int, int]:
+def _parse_port_pair(text: str) -> tuple[int, int]:
     if found := PORTS.fullmatch(text):
         local, port = int(found[2] if found[1] is None else found[1] or 0), int(found[2])
         if local <= PORT_MAX and 0 < port <= PORT_MAX:
             return local, port
-    raise Failed("BadPort", f"{shown(text)} names no port: write 80, 8080:80 or :80")
+    raise ActionFailed("BadPort", f"{quote_for_message(text)} names no port: write 80, 8080:80 or :80")

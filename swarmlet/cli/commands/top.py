@@ -4,11 +4,11 @@ import sys
 
 import typer
 
+from swarmlet.cli.arguments import list_target_tasks
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table, wants_full_screen
 from swarmlet.cli.options import CONTEXT
 from swarmlet.cli.task_tables import TASK_COLUMNS, NodeOption, TargetArgument
-from swarmlet.cli.words import tasks_of
 
 app = typer.Typer()
 
@@ -20,13 +20,13 @@ def top(target: TargetArgument = None, node: NodeOption = None) -> None:
 
     On a terminal this is an interactive view that updates continuously.
     """
-    from swarmlet.cli.top.rows import filter_for, limits_in_reach
+    from swarmlet.cli.top.rows import build_initial_filter, format_limit_warnings
 
-    found = tasks_of(connect(), target, node=node)
+    found = list_target_tasks(connect(), target, node=node)
     if wants_full_screen():
         from swarmlet.cli.top.app import TopApp
 
-        screen = TopApp(CONTEXT.get(), filter_for(target, node, found))
+        screen = TopApp(CONTEXT.get(), build_initial_filter(target, node, found))
         screen.run()
         sys.exit(screen.return_code)
     measured = [task for task in found if task.cpus_used is not None]
@@ -34,7 +34,7 @@ def top(target: TargetArgument = None, node: NodeOption = None) -> None:
     show_table(
         measured,
         "cpu=cpus_used memory=memory_used_bytes service node *task=id problem | restarts image",
-        problem=limits_in_reach,
+        problem=format_limit_warnings,
         empty="no task is measured yet: see 'swarmlet ps'",
         **TASK_COLUMNS,
     )

@@ -13,59 +13,66 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 
-from swarmlet.api.client import ApiClient, ApiError, may_pass
+from swarmlet.api.client import ApiClient, ApiError, is_transient_error
 from swarmlet.api.schema.services import LogLineView, TaskView
-from swarmlet.cli.log_streams.order import HOLD_S, LineMerger, LogCursor
-from swarmlet.cli.log_streams.reading import TASKS_MAX, LogOptions, Say, check_number, gap, has_no_log_yet
-from swarmlet.cli.waiting import ENDED
+from swarmlet.cli.log_streams.order import REORDER_WINDOW_S, LineMerger, LogCursor
+from swarmlet.cli.log_streams.reading import (
+    TASKS_MAX,
+    LogLineHandler,
+    LogOptions,
+    check_log_count,
+    has_no_log_yet,
+    make_gap_line,
+)
+from swarmlet.cli.waiting import TERMINAL_PHASES
 from swarmlet.errors import SwarmletError
 
 RECONNECT_S = 0.5
-NEW_TASKS_EVERY_S = 0.5
+NEW_TASK_POLL_S = 0.5
 FAILURES_MAX = 120
 """Consecutive failed reads after which a task that should stop is abandoned."""
-LINES_WAITING_MAX = 10_000
+BUFFERED_LINES_MAX = 10_000
 """Lines buffered ahead of the terminal, over all tasks. Readers block beyond this limit."""
-LATE_S = 2.0
+LATE_LINE_GRACE_S = 2.0
 """How long after `until` to wait for lines that were written before it."""
-NOT_NOW = (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatus.TOO_MANY_REQUESTS)
+RETRYABLE_STATUSES = (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatus.TOO_MANY_REQUESTS)
 
-Arrival = LogLineView | list[TaskView] | Exception | None
+ReaderMessage = LogLineView | list[TaskView] | Exception | None
 """A reader thread's message: a log line, new tasks, a fatal error, or None when the thread ends."""
 
 
-def follow_tasks(
+def follow_task_logs(
     client: ApiClient,
     tasks: Sequence[TaskView],
     options: LogOptions,
-    print_line: Say,
+    print_line: LogLineHandler,
     others: Callable[[], Sequence[TaskView]] | None = None,
 ) -> None:
     """Stream the tasks' logs, merged by timestamp, until all tasks have ended.
 
     If `others` is given, it is polled for the current tasks and new ones are followed indefinitely.
     """
-    check_number(tasks)
+    check_log_count(tasks)
     threads, merger = _ReaderThreads(), LineMerger()
     for task in tasks:
         threads.start(_FollowedLog(client, task, LogCursor(options.tail, options.since), threads.over).lines())
     if others is not None:
-        threads.start(_new_tasks(others, tasks, threads.over))
+        threads.start(_poll_new_tasks(others, tasks, threads.over))
     try:
-        while threads.running and time.time() < options.until + LATE_S:
+        while threads.running and time.time() < options.until + LATE_LINE_GRACE_S:
             arrived = threads.take()
-            if isinstance(arrived, LogLineView) and options.shows(arrived):
+            if isinstance(arrived, LogLineView) and options.matches(arrived):
                 merger.add(arrived, time.monotonic())
             for task in arrived if isinstance(arrived, list) else ():
                 if threads.running > TASKS_MAX:
-                    print_line(gap(task, f"it is not followed: {TASKS_MAX} logs are open already"))
+                    print_line(make_gap_line(task, f"it is not followed: {TASKS_MAX} logs are open already"))
                 else:
                     threads.start(_FollowedLog(client, task, LogCursor(None, options.since), threads.over).lines())
-            for line in merger.due(time.monotonic()):
+            for line in merger.pop_ready_lines(time.monotonic()):
                 print_line(line)
     finally:
         threads.over.set()
-        for line in merger.due(float("inf")):
+        for line in merger.pop_ready_lines(float("inf")):
             print_line(line)
 
 
@@ -74,23 +81,23 @@ class _ReaderThreads:
 
     def __init__(self) -> None:
         self.running, self.over = 0, threading.Event()
-        self._arriving: queue.Queue[Arrival] = queue.Queue(LINES_WAITING_MAX)
+        self._arriving: queue.Queue[ReaderMessage] = queue.Queue(BUFFERED_LINES_MAX)
 
-    def start(self, source: Iterator[Arrival]) -> None:
+    def start(self, source: Iterator[ReaderMessage]) -> None:
         self.running += 1
-        threading.Thread(target=self._pass_on, args=(source,), daemon=True).start()
+        threading.Thread(target=self._enqueue_all, args=(source,), daemon=True).start()
 
     def take(self) -> LogLineView | list[TaskView] | None:
         """Return the next message, or None after a short timeout. Re-raises a reader thread's exception."""
         with suppress(queue.Empty):
-            arrived = self._arriving.get(timeout=HOLD_S / 3)
+            arrived = self._arriving.get(timeout=REORDER_WINDOW_S / 3)
             if isinstance(arrived, Exception):
                 raise arrived
             self.running -= arrived is None
             return arrived
         return None
 
-    def _pass_on(self, source: Iterator[Arrival]) -> None:
+    def _enqueue_all(self, source: Iterator[ReaderMessage]) -> None:
         try:
             for message in source:
                 self._arriving.put(message)
@@ -99,15 +106,15 @@ class _ReaderThreads:
         self._arriving.put(None)
 
 
-def _new_tasks(
+def _poll_new_tasks(
     listed: Callable[[], Sequence[TaskView]], first: Sequence[TaskView], over: threading.Event
 ) -> Iterator[list[TaskView]]:
     seen = {(task.id, task.created_at) for task in first}
-    while not over.wait(NEW_TASKS_EVERY_S):
+    while not over.wait(NEW_TASK_POLL_S):
         try:
             new = [task for task in listed() if (task.id, task.created_at) not in seen]
         except SwarmletError as error:
-            if not may_pass(error) and _status(error) != HTTPStatus.TOO_MANY_REQUESTS:
+            if not is_transient_error(error) and _http_status(error) != HTTPStatus.TOO_MANY_REQUESTS:
                 raise
         else:
             seen |= {(task.id, task.created_at) for task in new}
@@ -130,29 +137,29 @@ class _FollowedLog:
             is_idle = read is not None and task.phase == read.phase == "backoff" and task.restarts == read.restarts
             try:
                 if not is_idle:
-                    yield from self._one_stream()
+                    yield from self._read_stream()
                 read, self._failures = task, 0
-                if task.phase in ENDED:
+                if task.phase in TERMINAL_PHASES:
                     return
             except SwarmletError as error:
                 read = None
-                yield from self._failed(error)
+                yield from self._handle_error(error)
             if self._over.wait(RECONNECT_S):
                 return
             if not self._is_still_known() or (self._failures > FAILURES_MAX and task.desired != "run"):
                 if read is None:
-                    yield gap(task, "the rest of its log is missing: the task is gone")
+                    yield make_gap_line(task, "the rest of its log is missing: the task is gone")
                 return
 
-    def _one_stream(self) -> Iterator[LogLineView]:
+    def _read_stream(self) -> Iterator[LogLineView]:
         cursor = self._cursor
         lines = self._client.tasks.logs(self._task.id, follow=True, tail=cursor.tail, since=cursor.since, gaps=True)
         if cursor.tail == 0:
             cursor.tail, cursor.since = None, self._began_at
         try:
-            for line in cursor.unseen(lines):
+            for line in cursor.filter_new_lines(lines):
                 if self._is_interrupted:
-                    yield gap(self._task, "its log goes on").model_copy(update={"at": line.at})
+                    yield make_gap_line(self._task, "its log goes on").model_copy(update={"at": line.at})
                 self._failures, self._is_interrupted = 0, False
                 yield line
         except ApiError as error:
@@ -160,14 +167,14 @@ class _FollowedLog:
                 raise
         cursor.tail = None
 
-    def _failed(self, error: SwarmletError) -> Iterator[LogLineView]:
-        if not may_pass(error) and _status(error) not in NOT_NOW:
+    def _handle_error(self, error: SwarmletError) -> Iterator[LogLineView]:
+        if not is_transient_error(error) and _http_status(error) not in RETRYABLE_STATUSES:
             raise error
         self._failures += 1
-        is_unknown_to_node = _status(error) == HTTPStatus.NOT_FOUND and self._task.phase == "pending"
+        is_unknown_to_node = _http_status(error) == HTTPStatus.NOT_FOUND and self._task.phase == "pending"
         if self._failures > 1 and not self._is_interrupted and not is_unknown_to_node:
             self._is_interrupted = True
-            yield gap(self._task, f"its log is interrupted, and is asked for again: {error}")
+            yield make_gap_line(self._task, f"its log is interrupted, and is asked for again: {error}")
 
     def _is_still_known(self) -> bool:
         """Refresh the task and return whether it still exists.
@@ -178,11 +185,11 @@ class _FollowedLog:
             try:
                 self._task = client.tasks.get(self._task.id)
             except SwarmletError as error:
-                if _status(error) == HTTPStatus.NOT_FOUND:
+                if _http_status(error) == HTTPStatus.NOT_FOUND:
                     continue
             return True
         return False
 
 
-def _status(error: SwarmletError) -> int | None:
+def _http_status(error: SwarmletError) -> int | None:
     return error.problem.status if isinstance(error, ApiError) else None

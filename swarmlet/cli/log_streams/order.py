@@ -1,7 +1,8 @@
 """Deduplicate and order log lines: a resume cursor for one log, and a merger for several. No I/O.
 
 - All lines of one write share a timestamp, so a position is a timestamp plus the lines already seen at it.
-- A followed line is held for `HOLD_S` in case other tasks have earlier lines. One task's lines are never reordered.
+- A followed line is held for `REORDER_WINDOW_S` in case other tasks have earlier lines. One task's lines are never
+  reordered.
 """
 
 import heapq
@@ -10,9 +11,9 @@ from collections.abc import Iterable, Iterator
 
 from swarmlet.api.schema.services import GAP, LogLineView
 
-HOLD_S = 0.3
+REORDER_WINDOW_S = 0.3
 LINES_HELD_MAX = 10_000
-JUST_BEFORE_S = 5e-7
+TIMESTAMP_EPSILON_S = 5e-7
 """Half a microsecond. Log timestamps have microsecond resolution."""
 
 
@@ -25,7 +26,7 @@ class LogCursor:
         self.at: float | None = None
         self._seen = Counter[tuple[str, str]]()
 
-    def unseen(self, lines: Iterable[LogLineView]) -> Iterator[LogLineView]:
+    def filter_new_lines(self, lines: Iterable[LogLineView]) -> Iterator[LogLineView]:
         """Yield the lines not seen before and advance the cursor.
 
         `lines` is the response to a request with this cursor's `tail` and `since`.
@@ -35,7 +36,7 @@ class LogCursor:
             key = line.stream, line.text
             if line.at != self.at or not repeated:
                 repeated.clear()
-                yield from map(self._passed, (*held, line))
+                yield from map(self._advance, (*held, line))
                 held.clear()
             elif key in repeated:
                 repeated[key] -= 1
@@ -43,16 +44,16 @@ class LogCursor:
                     del repeated[key]
                 held.clear()  # these precede a line already seen, so `tail` had excluded them
             elif self._seen.total() > repeated.total() and line.stream != GAP:
-                yield self._passed(line)
+                yield self._advance(line)
             else:
                 held.append(line)
-        yield from map(self._passed, held)
+        yield from map(self._advance, held)
 
-    def _passed(self, line: LogLineView) -> LogLineView:
+    def _advance(self, line: LogLineView) -> LogLineView:
         if line.at != self.at:
             self._seen.clear()
         self._seen[line.stream, line.text] += 1
-        self.tail, self.since, self.at = None, max(0.0, line.at - JUST_BEFORE_S), line.at
+        self.tail, self.since, self.at = None, max(0.0, line.at - TIMESTAMP_EPSILON_S), line.at
         return line
 
 
@@ -72,15 +73,15 @@ class LineMerger:
         self._waiting.setdefault(line.task, deque()).append((now, line))
         self._arrivals.append((now, line.task))
 
-    def due(self, now: float) -> Iterator[LogLineView]:
-        """Yield the lines that have been buffered for `HOLD_S`, and all lines with earlier timestamps."""
+    def pop_ready_lines(self, now: float) -> Iterator[LogLineView]:
+        """Yield the lines that have been buffered for `REORDER_WINDOW_S`, and all lines with earlier timestamps."""
         arrivals = self._arrivals
-        while arrivals and (arrivals[0][0] + HOLD_S <= now or len(arrivals) > LINES_HELD_MAX):
+        while arrivals and (arrivals[0][0] + REORDER_WINDOW_S <= now or len(arrivals) > LINES_HELD_MAX):
             arrived_at, task = arrivals.popleft()
             while task in self._waiting and self._waiting[task][0][0] <= arrived_at:
-                yield self._earliest()
+                yield self._pop_earliest()
 
-    def _earliest(self) -> LogLineView:
+    def _pop_earliest(self) -> LogLineView:
         _, task = heapq.heappop(self._heads)
         _, line = self._waiting[task].popleft()
         if self._waiting[task]:

@@ -10,17 +10,17 @@ import time
 from collections.abc import Mapping
 
 from swarmlet.api.schema.services import GAP, LogLineView
-from swarmlet.cli.log_streams.reading import Say
-from swarmlet.cli.output import is_for_programs, print_record
-from swarmlet.errors import one_line
-from swarmlet.model.evidence import printable
+from swarmlet.cli.log_streams.reading import LogLineHandler
+from swarmlet.cli.output import is_machine_readable, print_record
+from swarmlet.errors import escape_unprintable
+from swarmlet.model.evidence import strip_terminal_escapes
 
 COLOURS = (36, 32, 33, 35, 34, 96, 92, 93, 95, 94)
 """No red: it would look like an error."""
-STYLE, PLAIN = re.compile(r"(\x1b\[[0-9;]*m)"), "\x1b[0m"
+STYLE, RESET_STYLE = re.compile(r"(\x1b\[[0-9;]*m)"), "\x1b[0m"
 
 
-def printer(timestamps: bool, names: Mapping[str, str], color: bool | None = None) -> Say:
+def make_log_printer(timestamps: bool, names: Mapping[str, str], color: bool | None = None) -> LogLineHandler:
     """Return a function that prints one log line.
 
     `names` maps task IDs to line prefixes. Lines of other tasks get no prefix.
@@ -28,29 +28,31 @@ def printer(timestamps: bool, names: Mapping[str, str], color: bool | None = Non
     colours: dict[str, int] = {}
 
     def say(line: LogLineView) -> None:
-        prefix = one_line(f"{names.get(line.task, line.task)}@{line.node}")
-        if is_for_programs():
+        prefix = escape_unprintable(f"{names.get(line.task, line.task)}@{line.node}")
+        if is_machine_readable():
             print_record(line)
         elif line.stream == GAP:
-            print(f"swarmlet: {prefix}: {one_line(line.text)}", file=sys.stderr, flush=True)
+            print(f"swarmlet: {prefix}: {escape_unprintable(line.text)}", file=sys.stderr, flush=True)
         else:
             file = sys.stderr if line.stream == "stderr" else sys.stdout
             if color or (color is None and file.isatty() and not os.environ.get("NO_COLOR")):
-                prefix = f"\x1b[{colours.setdefault(line.task, COLOURS[len(colours) % len(COLOURS)])}m{prefix}{PLAIN}"
-                text = _with_styles_only(line.text)
+                prefix = (
+                    f"\x1b[{colours.setdefault(line.task, COLOURS[len(colours) % len(COLOURS)])}m{prefix}{RESET_STYLE}"
+                )
+                text = _strip_non_style_escapes(line.text)
             else:
-                text = printable(line.text) if file.isatty() else line.text
-            at = f"{_iso(line.at)}  " if timestamps else ""
+                text = strip_terminal_escapes(line.text) if file.isatty() else line.text
+            at = f"{_format_iso_timestamp(line.at)}  " if timestamps else ""
             print(f"{at}{prefix}  {text}" if line.task in names else at + text, file=file, flush=True)
 
     return say
 
 
-def _with_styles_only(text: str) -> str:
+def _strip_non_style_escapes(text: str) -> str:
     parts = STYLE.split(text)
-    parts[::2] = map(printable, parts[::2])
-    return "".join(parts) + (PLAIN if len(parts) > 1 else "")
+    parts[::2] = map(strip_terminal_escapes, parts[::2])
+    return "".join(parts) + (RESET_STYLE if len(parts) > 1 else "")
 
 
-def _iso(at: float) -> str:
+def _format_iso_timestamp(at: float) -> str:
     return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.localtime(at))}.{int(at * 1000) % 1000:03}"

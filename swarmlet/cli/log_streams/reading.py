@@ -1,8 +1,8 @@
 """Read existing task logs: entire logs, or each replica's previous run.
 
 - The lines of all tasks are merged by timestamp.
-- Missing output is reported as a line in the `gap` stream. A missing log is an error only if the task should be
-  running.
+- Missing output is reported as a line in the `make_gap_line` stream. A missing log is an error only if the task should
+  be running.
 - If a run's container is gone, its last lines come from the crash record.
 """
 
@@ -17,14 +17,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.api.client import ApiClient, ApiError
-from swarmlet.api.schema.deaths import SnapshotView
+from swarmlet.api.schema.crashes import TaskSnapshotView
 from swarmlet.api.schema.services import GAP, LogLineView, TaskView
-from swarmlet.errors import Failed, SwarmletError
+from swarmlet.errors import ActionFailed, SwarmletError
 
 TASKS_MAX = 200
 """Maximum number of logs read at once. Each needs a client connection and a stream from its node."""
 
-Say = Callable[[LogLineView], None]
+LogLineHandler = Callable[[LogLineView], None]
 
 
 class LogOptions(Struct, frozen=True):
@@ -37,36 +37,38 @@ class LogOptions(Struct, frozen=True):
     until: float = float("inf")
     grep: re.Pattern[str] | None = None
 
-    def shows(self, line: LogLineView) -> bool:
+    def matches(self, line: LogLineView) -> bool:
         """Return whether a line passes `until` and `grep`. Gap notices always pass."""
         return line.stream == GAP or (line.at <= self.until and (not self.grep or bool(self.grep.search(line.text))))
 
 
-def read_back(client: ApiClient, tasks: Sequence[TaskView], options: LogOptions, print_line: Say) -> None:
+def print_task_logs(
+    client: ApiClient, tasks: Sequence[TaskView], options: LogOptions, print_line: LogLineHandler
+) -> None:
     """Print the tasks' existing logs, merged by timestamp. Read errors are raised at the end."""
-    check_number(tasks)
+    check_log_count(tasks)
     failures: list[str] = []
 
     def lines(task: TaskView) -> Iterator[LogLineView]:
         try:
-            yield from _lines(client, task.id, options)
+            yield from _fetch_lines(client, task.id, options)
         except SwarmletError as error:
             if task.desired == "run" and not has_no_log_yet(error):
                 failures.append(f"{task.id}: {error}")
             else:
-                yield gap(task, f"its log can't be read: {error}")
+                yield make_gap_line(task, f"its log can't be read: {error}")
 
     for line in heapq.merge(*map(lines, tasks), key=lambda line: line.at):
         print_line(line)
-    check_failures(failures)
+    raise_if_logs_unread(failures)
 
 
-def last_runs(deaths: Sequence[SnapshotView]) -> list[tuple[SnapshotView, float]]:
+def select_previous_runs(deaths: Sequence[TaskSnapshotView]) -> list[tuple[TaskSnapshotView, float]]:
     """Return each replica's latest ended run, with the time at which that task's preceding run ended.
 
     `deaths` must be ordered newest first.
     """
-    runs: dict[tuple[str, int | str], tuple[SnapshotView, float]] = {}
+    runs: dict[tuple[str, int | str], tuple[TaskSnapshotView, float]] = {}
     for number, death in enumerate(deaths):
         if death.record.started_at is not None:
             before = next((earlier.record.at for earlier in deaths[number + 1 :] if earlier.task == death.task), 0.0)
@@ -74,17 +76,17 @@ def last_runs(deaths: Sequence[SnapshotView]) -> list[tuple[SnapshotView, float]
     return list(runs.values())
 
 
-def read_runs(
-    client: ApiClient, runs: Sequence[tuple[SnapshotView, float]], options: LogOptions, print_line: Say
+def print_run_logs(
+    client: ApiClient, runs: Sequence[tuple[TaskSnapshotView, float]], options: LogOptions, print_line: LogLineHandler
 ) -> None:
     """Print the logs of ended runs, falling back to the last lines in their crash records."""
-    check_number(runs)
+    check_log_count(runs)
 
-    def lines(death: SnapshotView, after: float) -> Iterator[LogLineView]:
+    def lines(death: TaskSnapshotView, after: float) -> Iterator[LogLineView]:
         after, why = max(after, options.since or 0.0), "it was rotated"
         during = replace(options, since=after, until=min(options.until, death.record.at))
         try:
-            for line in _lines(client, death.task, during):
+            for line in _fetch_lines(client, death.task, during):
                 if line.at > death.record.at:
                     break
                 after = line.at
@@ -94,26 +96,28 @@ def read_runs(
         except SwarmletError as error:
             why = str(error)
         message = f"only the last lines of this run are left, from the record of its death ({why})"
-        yield LogLineView.of(death, at=after, stream=GAP, text=message)
-        yield from _chosen((LogLineView.of(line, death) for line in death.record.lines if line.at > after), during)
+        yield LogLineView.from_sources(death, at=after, stream=GAP, text=message)
+        yield from _filter_lines(
+            (LogLineView.from_sources(line, death) for line in death.record.lines if line.at > after), during
+        )
 
     for line in heapq.merge(*(lines(*run) for run in runs), key=lambda line: line.at):
         print_line(line)
 
 
-def _lines(client: ApiClient, task: str, wanted: LogOptions) -> Iterable[LogLineView]:
+def _fetch_lines(client: ApiClient, task: str, wanted: LogOptions) -> Iterable[LogLineView]:
     if wanted.grep is None and wanted.until == float("inf"):
         return client.tasks.logs(task, tail=wanted.tail, since=wanted.since, gaps=True)
-    return _chosen(client.tasks.logs(task, since=wanted.since, gaps=True), wanted)
+    return _filter_lines(client.tasks.logs(task, since=wanted.since, gaps=True), wanted)
 
 
-def _chosen(lines: Iterable[LogLineView], wanted: LogOptions) -> Iterable[LogLineView]:
+def _filter_lines(lines: Iterable[LogLineView], wanted: LogOptions) -> Iterable[LogLineView]:
     """Filter lines by `until` and `grep`, then apply `tail` to the matches."""
-    shown = filter(wanted.shows, takewhile(lambda line: line.at <= wanted.until or line.stream == GAP, lines))
+    shown = filter(wanted.matches, takewhile(lambda line: line.at <= wanted.until or line.stream == GAP, lines))
     return shown if wanted.tail is None else deque(shown, maxlen=wanted.tail)
 
 
-def gap(task: TaskView, text: str) -> LogLineView:
+def make_gap_line(task: TaskView, text: str) -> LogLineView:
     """Create a log line that reports missing output of a task."""
     return LogLineView(task=task.id, node=task.node, at=time.time(), stream=GAP, text=text)
 
@@ -123,14 +127,14 @@ def has_no_log_yet(error: SwarmletError) -> bool:
     return isinstance(error, ApiError) and error.problem.title == "No log yet"
 
 
-def check_failures(failures: Sequence[str]) -> None:
-    """Raise `Failed` if any log could not be read."""
+def raise_if_logs_unread(failures: Sequence[str]) -> None:
+    """Raise `ActionFailed` if any log could not be read."""
     if failures:
-        raise Failed("NotAllRead", f"not all logs could be read: {'; '.join(failures)}")
+        raise ActionFailed("NotAllRead", f"not all logs could be read: {'; '.join(failures)}")
 
 
-def check_number(tasks: Sequence[object]) -> None:
-    """Raise `Failed` if there are more than `TASKS_MAX` logs to read."""
+def check_log_count(tasks: Sequence[object]) -> None:
+    """Raise `ActionFailed` if there are more than `TASKS_MAX` logs to read."""
     if len(tasks) > TASKS_MAX:
         message = f"that would be the logs of {len(tasks)} tasks, at most {TASKS_MAX} are read at once: name a service"
-        raise Failed("TooManyLogs", message)
+        raise ActionFailed("TooManyLogs", message)

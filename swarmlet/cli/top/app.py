@@ -15,8 +15,8 @@ from textual.screen import Screen
 from textual.widgets import DataTable, Footer, Input, Static, Tab, Tabs
 
 from swarmlet.api.client import AsyncApiClient
-from swarmlet.cli.listing import STYLES
-from swarmlet.cli.output import age
+from swarmlet.cli.listing import STATE_STYLES
+from swarmlet.cli.output import format_age
 from swarmlet.cli.top.command_screen import CommandScreen
 from swarmlet.cli.top.rows import (
     COLUMNS,
@@ -25,17 +25,17 @@ from swarmlet.cli.top.rows import (
     SERVICES,
     TASKS,
     TopRow,
-    chosen,
+    filter_and_sort_rows,
     node_rows,
     service_rows,
     task_rows,
 )
-from swarmlet.errors import Failed, SwarmletError, one_line
+from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 
 REFRESH_S = 2.0
 ROWS_MAX = 300
 """Maximum rows drawn. Drawing thousands on each refresh would delay key handling."""
-ORDERS = "-cpu", "-memory", "-restarts", "name"
+SORT_ORDERS = "-cpu", "-memory", "-restarts", "name"
 
 
 class TopScreen(Screen[None]):
@@ -59,8 +59,8 @@ class TopScreen(Screen[None]):
         self._client = AsyncApiClient.from_environment(context)
         self._options = ("--context", context) if context else ()
         self._rows: dict[str, list[TopRow]] = {kind: [] for kind in KINDS}
-        self._typed = dict.fromkeys(KINDS, "") | {TASKS: typed}
-        self._kind, self._order = TASKS, ORDERS[0]
+        self._filter_texts = dict.fromkeys(KINDS, "") | {TASKS: typed}
+        self._kind, self._order = TASKS, SORT_ORDERS[0]
         self._shown: list[TopRow] = []
         self._is_stale = asyncio.Event()
         self._summary, self._remark = Static(id="summary"), Static(id="remark")
@@ -74,12 +74,12 @@ class TopScreen(Screen[None]):
 
     def on_mount(self) -> None:
         """Show the initial filter and start the refresh loop."""
-        self._filter.value = self._typed[self._kind]
-        self.run_worker(self._keep_fresh())
+        self._filter.value = self._filter_texts[self._kind]
+        self.run_worker(self._refresh_loop())
 
     # Fetching and drawing
 
-    async def _keep_fresh(self) -> None:
+    async def _refresh_loop(self) -> None:
         answered_at = 0.0
         while True:
             self._is_stale.clear()
@@ -87,8 +87,8 @@ class TopScreen(Screen[None]):
                 self._summary.update(await self._fetch())
                 answered_at = time.time()
             except SwarmletError as error:
-                old = f"these figures are {age(answered_at)} old: " if answered_at else ""
-                self._summary.update(Text(one_line(f"{old}{error}"), "red"))
+                old = f"these figures are {format_age(answered_at)} old: " if answered_at else ""
+                self._summary.update(Text(escape_unprintable(f"{old}{error}"), "red"))
             self._draw()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._is_stale.wait(), REFRESH_S)
@@ -112,23 +112,23 @@ class TopScreen(Screen[None]):
 
     def _draw(self) -> None:
         rows, columns, table = self._rows[self._kind], COLUMNS[self._kind], self._table
-        selected, scrolled = self._selected(), table.scroll_offset
+        selected, scrolled = self._selected_row(), table.scroll_offset
         try:
-            self._shown = chosen(rows, columns, self._typed[self._kind], self._order)[:ROWS_MAX]
+            self._shown = filter_and_sort_rows(rows, columns, self._filter_texts[self._kind], self._order)[:ROWS_MAX]
             self._remark.update(Text(f"{len(self._shown)} of {len(rows)}, by {self._order.lstrip('-')}", "dim"))
-        except Failed as error:
+        except ActionFailed as error:
             self._shown = []
             self._remark.update(Text(str(error), "red"))
         table.clear(columns=True).add_columns(*(column.title.upper() for column in columns))
         for row in self._shown:
-            cells = (one_line(column.cell(row)) for column in columns)
-            table.add_row(*(Text(cell, STYLES.get(cell, "")) for cell in cells))
+            cells = (escape_unprintable(column.cell(row)) for column in columns)
+            table.add_row(*(Text(cell, STATE_STYLES.get(cell, "")) for cell in cells))
         # Keep the cursor on the same item, so that a key press never acts on a row that has just moved there.
         at = next((at for at, row in enumerate(self._shown) if selected and row.id == selected.id), 0)
         table.move_cursor(row=at, scroll=False)
         table.scroll_to(*scrolled, animate=False)
 
-    def _selected(self) -> TopRow | None:
+    def _selected_row(self) -> TopRow | None:
         return self._shown[self._table.cursor_row] if self._shown else None
 
     # Keys
@@ -140,20 +140,20 @@ class TopScreen(Screen[None]):
     def on_tabs_tab_activated(self) -> None:
         """Restore the new tab's filter, redraw the table and request a refresh."""
         self._kind = self._tabs.active
-        self._filter.value = self._typed[self._kind]
+        self._filter.value = self._filter_texts[self._kind]
         self._is_stale.set()
         self._table.focus()
         self._draw()
 
     def on_data_table_row_selected(self) -> None:
         """Show the tasks of the selected service or node."""
-        if (row := self._selected()) and self._kind != TASKS:
-            self._typed[TASKS] = f"node={row.node}" if self._kind == NODES else f"service={row.service}"
+        if (row := self._selected_row()) and self._kind != TASKS:
+            self._filter_texts[TASKS] = f"node={row.node}" if self._kind == NODES else f"service={row.service}"
             self.action_switch(TASKS)
 
     def on_input_changed(self) -> None:
         """Apply the filter as the user types."""
-        self._typed[self._kind] = self._filter.value
+        self._filter_texts[self._kind] = self._filter.value
         self._draw()
 
     def on_input_submitted(self) -> None:
@@ -167,7 +167,7 @@ class TopScreen(Screen[None]):
 
     def action_sort(self) -> None:
         """Cycle to the next sort order."""
-        self._order = ORDERS[(ORDERS.index(self._order) + 1) % len(ORDERS)]
+        self._order = SORT_ORDERS[(SORT_ORDERS.index(self._order) + 1) % len(SORT_ORDERS)]
         self._draw()
 
     def action_run(self, command: str) -> None:
@@ -177,7 +177,7 @@ class TopScreen(Screen[None]):
             words.insert(0, self._kind.removesuffix("s"))
         if words[0] == "logs" and self._kind == NODES:
             self.notify("A node has no logs here: Enter shows its tasks.")
-        elif row := self._selected():
+        elif row := self._selected_row():
             self.app.push_screen(CommandScreen([*self._options, *words, row.id]))
 
 

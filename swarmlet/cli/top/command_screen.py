@@ -13,7 +13,7 @@ from textual.binding import BindingType
 from textual.screen import Screen
 from textual.widgets import Footer, RichLog, Static
 
-from swarmlet.errors import one_line
+from swarmlet.errors import escape_unprintable
 
 SWARMLET = sys.executable, "-Puc", "from swarmlet.cli.entry import main; main()"
 LINES_MAX = 5_000
@@ -31,7 +31,7 @@ class CommandScreen(Screen[None]):
 
     def compose(self) -> ComposeResult:
         """Yield the command line, the output pane and the footer."""
-        yield Static(Text(one_line(f"$ swarmlet {' '.join(self._words)}"), "bold"))
+        yield Static(Text(escape_unprintable(f"$ swarmlet {' '.join(self._words)}"), "bold"))
         yield self._lines
         yield Footer()
 
@@ -44,7 +44,7 @@ class CommandScreen(Screen[None]):
         assert child.stdout is not None, "it is a pipe"
         try:
             while line := await _next_line(child.stdout):
-                text = one_line(line.decode(errors="replace").rstrip().expandtabs())
+                text = escape_unprintable(line.decode(errors="replace").rstrip().expandtabs())
                 follows = "--follow" in self._words and self._lines.is_vertical_scroll_end
                 self._lines.write(Text(text), scroll_end=follows)
                 await asyncio.sleep(0)  # a flood of lines must not delay key handling

@@ -8,10 +8,10 @@ from pydantic import BaseModel
 
 from swarmlet.api.schema.cluster import NodeView
 from swarmlet.api.schema.services import ServiceView, TaskView
-from swarmlet.cli.output import megabytes
+from swarmlet.cli.output import format_mib
 from swarmlet.cli.selection import CONDITION, RowFilter, RowSelection, TableColumn
 
-NEAR_LIMIT = 0.8
+NEAR_LIMIT_FRACTION = 0.8
 """The fraction of a resource limit that triggers a warning. A throttled task averages slightly below its limit."""
 KINDS = TASKS, SERVICES, NODES = "tasks", "services", "nodes"
 
@@ -37,7 +37,7 @@ class TopRow(BaseModel):
 
 _CELLS: dict[str, Callable[[TopRow], str]] = {
     "cpu": lambda row: "-" if row.cpu is None else f"{row.cpu:.2f}",
-    "memory": lambda row: megabytes(row.memory),
+    "memory": lambda row: format_mib(row.memory),
 }
 COLUMNS = {
     kind: [TableColumn(title, title, _CELLS.get(title)) for title in titles.split()]
@@ -53,27 +53,27 @@ def task_rows(tasks: Sequence[TaskView]) -> Iterator[TopRow]:
     """Yield one table row per task."""
     for task in tasks:
         name, state = f"{task.service}.{task.slot}", task.health if task.health == "unhealthy" else task.phase
-        problem = "; ".join(filter(None, (task.verdict, task.message, limits_in_reach(task))))
+        problem = "; ".join(filter(None, (task.verdict, task.message, format_limit_warnings(task))))
         row = TopRow(id=task.id, name=name, state=state, problem=problem, service=task.service, node=task.node)
         yield _with_usage(row, [task])
 
 
-def limits_in_reach(task: TaskView) -> str:
+def format_limit_warnings(task: TaskView) -> str:
     """Return a warning if a task is near its CPU or memory limit, or else an empty string.
 
     Low usage looks idle even when it is all that the task is allowed.
     """
     near = []
-    if task.cpus_limit and (task.cpus_used or 0) >= NEAR_LIMIT * task.cpus_limit:
+    if task.cpus_limit and (task.cpus_used or 0) >= NEAR_LIMIT_FRACTION * task.cpus_limit:
         near.append(f"near its CPU limit of {task.cpus_limit:g}")
-    if task.memory_limit_bytes and (task.memory_used_bytes or 0) >= NEAR_LIMIT * task.memory_limit_bytes:
-        near.append(f"near its memory limit of {megabytes(task.memory_limit_bytes)}")
+    if task.memory_limit_bytes and (task.memory_used_bytes or 0) >= NEAR_LIMIT_FRACTION * task.memory_limit_bytes:
+        near.append(f"near its memory limit of {format_mib(task.memory_limit_bytes)}")
     return "; ".join(near)
 
 
 def service_rows(services: Sequence[ServiceView], tasks: Sequence[TaskView]) -> Iterator[TopRow]:
     """Yield one table row per service, with the total usage of its tasks."""
-    tasks_of = _grouped(tasks, attrgetter("service"))
+    tasks_of = _group_tasks(tasks, attrgetter("service"))
     for service in services:
         ready = f"{service.ready}/{service.wanted}"
         row = TopRow(
@@ -89,7 +89,7 @@ def service_rows(services: Sequence[ServiceView], tasks: Sequence[TaskView]) -> 
 
 def node_rows(nodes: Sequence[NodeView], tasks: Sequence[TaskView]) -> Iterator[TopRow]:
     """Yield one table row per node, with the total usage of its tasks."""
-    tasks_on = _grouped(tasks, attrgetter("node_id"))
+    tasks_on = _group_tasks(tasks, attrgetter("node_id"))
     for node in nodes:
         problem, capacity = "; ".join(node.problems), f"{node.cpus:g} CPUs, {node.memory_bytes / 1024**3:.1f} GiB"
         row = TopRow(
@@ -98,7 +98,7 @@ def node_rows(nodes: Sequence[NodeView], tasks: Sequence[TaskView]) -> Iterator[
         yield _with_usage(row, tasks_on[node.id])
 
 
-def filter_for(target: str | None, node: str | None, found: Sequence[TaskView]) -> str:
+def build_initial_filter(target: str | None, node: str | None, found: Sequence[TaskView]) -> str:
     """Translate the command's arguments into the initial filter text. `found` holds the tasks they match."""
     words = [f"node={found[0].node if found else node}"] if node else []
     if target:
@@ -107,21 +107,21 @@ def filter_for(target: str | None, node: str | None, found: Sequence[TaskView]) 
     return " ".join(words)
 
 
-def chosen(rows: Sequence[TopRow], columns: Sequence[TableColumn], typed: str, sort: str) -> list[TopRow]:
+def filter_and_sort_rows(rows: Sequence[TopRow], columns: Sequence[TableColumn], typed: str, sort: str) -> list[TopRow]:
     """Filter and sort rows.
 
-    Each word of `typed` is a `--filter` condition, or else text that some cell must contain. Raises `Failed` for an
-    invalid condition.
+    Each word of `typed` is a `--filter` condition, or else text that some cell must contain. Raises `ActionFailed` for
+    an invalid condition.
     """
     filters = [RowFilter.parse(word) for word in typed.split() if CONDITION.fullmatch(word)]
     texts = [word.lower() for word in typed.split() if not CONDITION.fullmatch(word)]
     matching = [
         row for row in rows if all(any(text in column.cell(row).lower() for column in columns) for text in texts)
     ]
-    return RowSelection(filters, [sort, "name"]).of(matching, columns)
+    return RowSelection(filters, [sort, "name"]).apply(matching, columns)
 
 
-def _grouped(tasks: Sequence[TaskView], key: Callable[[TaskView], str]) -> dict[str, list[TaskView]]:
+def _group_tasks(tasks: Sequence[TaskView], key: Callable[[TaskView], str]) -> dict[str, list[TaskView]]:
     groups = defaultdict(list)
     for task in tasks:
         groups[key(task)].append(task)

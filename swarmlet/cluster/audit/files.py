@@ -14,7 +14,7 @@ import msgspec
 import structlog
 
 from swarmlet._util.atomic_file import sync_directory
-from swarmlet.cluster.audit.records import AuditRecord, Trail
+from swarmlet.cluster.audit.records import AuditRecord, AuditTrail
 
 SEGMENT_BYTES_MAX = 512 * 1024
 """A reader holds one segment per trail in memory."""
@@ -23,10 +23,10 @@ ENCODER, DECODER = msgspec.json.Encoder(), msgspec.json.Decoder(AuditRecord)
 log = structlog.get_logger()
 
 
-class TrailFiles:
+class AuditTrailFiles:
     """The segment files of one audit trail, limited in total size."""
 
-    def __init__(self, directory: Path, trail: Trail, size_bytes_max: int) -> None:
+    def __init__(self, directory: Path, trail: AuditTrail, size_bytes_max: int) -> None:
         """Scan the existing segments. Nothing is written, so that the agent can start on a full disk."""
         self._directory, self._trail, self._size_bytes_max = directory, trail, size_bytes_max
         self._segment_bytes = min(SEGMENT_BYTES_MAX, size_bytes_max // SEGMENTS_MIN)
@@ -41,7 +41,7 @@ class TrailFiles:
             self.last = max((record.sequence for record in self._read(newest)), default=newest)
 
     @property
-    def dropped_through(self) -> int:
+    def last_deleted_sequence(self) -> int:
         """The sequence number of the last record that was deleted by rotation."""
         return min(self._sizes.copy(), default=0)
 
@@ -68,14 +68,14 @@ class TrailFiles:
             sync_directory(self._directory.parent)
         self._sizes[segment], self.last = size_bytes + len(lines), records[-1].sequence
 
-    def forward(self, after: int) -> Iterator[AuditRecord]:
+    def read_forward(self, after: int) -> Iterator[AuditRecord]:
         """Yield records in order, starting with the segment that holds the first record after `after`."""
         segments = list(self._sizes)
         for segment, last in zip(segments, [*segments[1:], self.last], strict=False):
             if last > after:
                 yield from self._read(segment)
 
-    def backward(self) -> Iterator[AuditRecord]:
+    def read_backward(self) -> Iterator[AuditRecord]:
         """Yield all records, newest first."""
         for segment in reversed(list(self._sizes)):
             yield from reversed(self._read(segment))
@@ -89,13 +89,13 @@ class TrailFiles:
             lines = path.read_bytes()[:size_bytes].splitlines()
         except FileNotFoundError:
             return []  # deleted by rotation in the meantime
-        records = [record for line in lines if (record := _decoded(line)) is not None]
+        records = [record for line in lines if (record := _decode_line(line)) is not None]
         if len(records) < len(lines):
             log.warning("audit_lines_damaged", file=str(path), lines=len(lines) - len(records))
         return records
 
 
-def _decoded(line: bytes) -> AuditRecord | None:
+def _decode_line(line: bytes) -> AuditRecord | None:
     try:
         return DECODER.decode(line)
     except (msgspec.DecodeError, UnicodeError):

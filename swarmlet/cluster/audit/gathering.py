@@ -17,12 +17,12 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 
 FIND = "audit.find"
-GATHER_WITHIN_S = 8.0
+GATHER_TIMEOUT_S = 8.0
 """Searching a full log takes seconds."""
-CALLS_AT_ONCE = 32
+CONCURRENT_CALLS_MAX = 32
 
 
-class GatheredRecords(Struct):
+class MergedAuditRecords(Struct):
     """Merged audit records from several nodes, with per-node cursors and errors."""
 
     records: list[AuditRecord] = []
@@ -32,7 +32,7 @@ class GatheredRecords(Struct):
     """Why records of a node are missing."""
 
 
-class AuditCalls:
+class AuditAggregator:
     """Queries the audit logs of other nodes and serves their queries."""
 
     def __init__(self, audit: AuditLog, network: PeerNetwork) -> None:
@@ -41,14 +41,14 @@ class AuditCalls:
 
     async def gather(
         self, names: Mapping[NodeId, str], query: AuditQuery, cursors: Mapping[NodeId, int] | None = None
-    ) -> GatheredRecords:
+    ) -> MergedAuditRecords:
         """Return the latest records across the given nodes, or with `cursors`, each node's next records."""
-        gathered, semaphore = GatheredRecords(), asyncio.Semaphore(CALLS_AT_ONCE)
+        gathered, semaphore = MergedAuditRecords(), asyncio.Semaphore(CONCURRENT_CALLS_MAX)
 
         async def ask(node: NodeId) -> None:
             node_query = query if cursors is None else replace(query, after=cursors.get(node, 0))
             try:
-                async with asyncio.timeout(GATHER_WITHIN_S), semaphore:
+                async with asyncio.timeout(GATHER_TIMEOUT_S), semaphore:
                     page = await self._find(node, node_query)
             except (SwarmletError, msgspec.DecodeError, UnicodeError, RecursionError, OSError) as error:
                 gathered.missing[node] = str(error)[:TEXT_LENGTH_MAX] or "it did not answer in time"
@@ -69,7 +69,7 @@ class AuditCalls:
     async def _find(self, node: NodeId, query: AuditQuery) -> AuditPage:
         if node == self._network.node_id:
             return await self._audit.find(query)
-        response = await self._network.call(node, FIND, msgspec.msgpack.encode(query), GATHER_WITHIN_S)
+        response = await self._network.call(node, FIND, msgspec.msgpack.encode(query), GATHER_TIMEOUT_S)
         return msgspec.msgpack.decode(response, type=AuditPage)
 
     async def _on_find(self, _sender: NodeId, body: bytes) -> bytes:

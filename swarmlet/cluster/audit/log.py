@@ -2,7 +2,7 @@
 
 - `record` never blocks or fails. A record is on disk after `BATCH_S`, or when `flush` returns.
 - A failing disk blocks no changes, since a change may be needed to free space. Records then stay in memory and remain
-  searchable. Those beyond `WAITING_MAX` are dropped and counted in an `audit.lost` record.
+  searchable. Those beyond `BUFFERED_RECORDS_MAX` are dropped and counted in an `audit.lost` record.
 - Sequence numbers start at the current time in microseconds, so none is reused after a crash that loses records.
 """
 
@@ -17,8 +17,8 @@ from pathlib import Path
 
 import structlog
 
-from swarmlet._util.waiting import Signal, Watermark, wait_at_most
-from swarmlet.cluster.audit.files import TrailFiles
+from swarmlet._util.waiting import ChangeSignal, Watermark, wait_for_event
+from swarmlet.cluster.audit.files import AuditTrailFiles
 from swarmlet.cluster.audit.records import (
     TEXT_LENGTH_MAX,
     TRAILS,
@@ -26,15 +26,15 @@ from swarmlet.cluster.audit.records import (
     AuditPage,
     AuditQuery,
     AuditRecord,
-    Trail,
+    AuditTrail,
 )
-from swarmlet.errors import one_line
+from swarmlet.errors import escape_unprintable
 
 SIZE_BYTES_MAX = 160 * 1024 * 1024
 BATCH_S = 0.2
 RETRY_S = 1.0
 FLUSH_WITHIN_S = 1.0
-WAITING_MAX = 20_000
+BUFFERED_RECORDS_MAX = 20_000
 """Maximum buffered records per trail: about one second at the peak write rate."""
 log = structlog.get_logger()
 
@@ -44,15 +44,15 @@ class AuditLog:
 
     def __init__(self, data_dir: Path, node: str, size_bytes_max: int = SIZE_BYTES_MAX) -> None:
         self.directory, self.node = data_dir / "audit", node
-        self.written = Signal()
+        self.written = ChangeSignal()
         """Set after each attempt to write a batch."""
-        self._files = {trail: TrailFiles(self.directory, trail, size_bytes_max // len(TRAILS)) for trail in TRAILS}
+        self._files = {trail: AuditTrailFiles(self.directory, trail, size_bytes_max // len(TRAILS)) for trail in TRAILS}
         self._sequence = max(time.time_ns() // 1_000, *(files.last for files in self._files.values()))
-        self._waiting: dict[Trail, list[AuditRecord]] = {trail: [] for trail in TRAILS}
-        self._lost = Counter[Trail]()
-        self._tried = Watermark(self._sequence)
-        self._has_news, self._is_urgent = asyncio.Event(), asyncio.Event()
-        self._one_reader = asyncio.Lock()
+        self._buffered: dict[AuditTrail, list[AuditRecord]] = {trail: [] for trail in TRAILS}
+        self._lost = Counter[AuditTrail]()
+        self._attempted = Watermark(self._sequence)
+        self._has_pending, self._is_urgent = asyncio.Event(), asyncio.Event()
+        self._read_lock = asyncio.Lock()
         self._failure = ""
 
     def record(
@@ -68,38 +68,38 @@ class AuditLog:
         """Buffer an audit record. `who` is empty for an unauthenticated client. No field may contain a secret."""
         texts = f"{who}{action}{target}{source}{reason}"
         if len(texts) > TEXT_LENGTH_MAX or not texts.isprintable():
-            who, action, target, source, reason = map(_tamed, (who, action, target, source, reason))
+            who, action, target, source, reason = map(_sanitize, (who, action, target, source, reason))
         self._sequence += 1
         entry = AuditRecord(
             self._sequence, time.time(), self.node, who, action, target, outcome, source, revision, reason
         )
-        waiting = self._waiting[entry.trail]
-        if len(waiting) < WAITING_MAX:
+        waiting = self._buffered[entry.trail]
+        if len(waiting) < BUFFERED_RECORDS_MAX:
             waiting.append(entry)
         else:
             self._lost[entry.trail] += 1
-        self._has_news.set()
+        self._has_pending.set()
 
     async def flush(self) -> None:
         """Wait until all records are on disk, unless the disk fails or stalls."""
         if not self._failure:
             self._is_urgent.set()
-            await self._tried.reach(self._sequence, FLUSH_WITHIN_S)
+            await self._attempted.wait_until_reached(self._sequence, FLUSH_WITHIN_S)
 
     async def find(self, query: AuditQuery) -> AuditPage:
         """Return a page of the records that match a query, from disk and memory."""
-        await self._one_reader.acquire()
-        waiting = {trail: list(records) for trail, records in self._waiting.items()}
+        await self._read_lock.acquire()
+        waiting = {trail: list(records) for trail, records in self._buffered.items()}
         reading = asyncio.get_running_loop().run_in_executor(None, self._find, query, waiting, self._sequence)
         # A thread cannot be cancelled, so the next reader waits for it even if this caller is gone.
-        reading.add_done_callback(lambda _: self._one_reader.release())
+        reading.add_done_callback(lambda _: self._read_lock.release())
         return await asyncio.shield(reading)
 
     def problems(self) -> list[str]:
         """Return a status message if the log cannot be written."""
         if not self._failure:
             return []
-        waiting, lost = sum(map(len, self._waiting.values())), self._lost.total()
+        waiting, lost = sum(map(len, self._buffered.values())), self._lost.total()
         return [
             f"the audit log can't be written to {self.directory} ({self._failure}): "
             f"{waiting} records wait in memory, {lost} are lost; make room on that disk"
@@ -110,8 +110,8 @@ class AuditLog:
         writing: asyncio.Task[None] | None = None
         try:
             while True:
-                await self._has_news.wait()
-                await wait_at_most(self._is_urgent, RETRY_S if self._failure else BATCH_S)
+                await self._has_pending.wait()
+                await wait_for_event(self._is_urgent, RETRY_S if self._failure else BATCH_S)
                 await asyncio.shield(writing := asyncio.create_task(self._write()))
         finally:
             if writing is not None:
@@ -119,17 +119,17 @@ class AuditLog:
             await self._write()
 
     async def _write(self) -> None:
-        self._has_news.clear()
+        self._has_pending.clear()
         self._is_urgent.clear()
         through, failure = self._sequence, ""
-        for trail, waiting in self._waiting.items():
+        for trail, waiting in self._buffered.items():
             if batch := list(waiting):
                 try:
                     await asyncio.to_thread(self._files[trail].append, batch)
                     del waiting[: len(batch)]
                 except OSError as error:
                     failure = error.strerror or str(error)
-                    self._has_news.set()
+                    self._has_pending.set()
         if failure and not self._failure:
             log.warning("audit_log_not_written", error=failure)
         self._failure = failure
@@ -137,26 +137,26 @@ class AuditLog:
             lost, self._lost = self._lost, Counter()
             for trail, count in lost.items():
                 self.record(f"node:{self.node}", "audit.lost", trail, "unknown", reason=f"{count} records")
-        self._tried.advance(through)
+        self._attempted.advance(through)
         self.written.set()
 
-    def _find(self, query: AuditQuery, waiting: Mapping[Trail, list[AuditRecord]], last: int) -> AuditPage:
+    def _find(self, query: AuditQuery, waiting: Mapping[AuditTrail, list[AuditRecord]], last: int) -> AuditPage:
         """Search the records up to sequence number `last`, ignoring concurrent writes."""
 
-        def of(trail: Trail) -> Iterator[AuditRecord]:
+        def of(trail: AuditTrail) -> Iterator[AuditRecord]:
             files, in_memory = self._files[trail], waiting[trail]
             end = in_memory[0].sequence if in_memory else last + 1
             if query.after is None:
-                return chain(reversed(in_memory), (record for record in files.backward() if record.sequence < end))
-            return chain((record for record in files.forward(query.after) if record.sequence < end), in_memory)
+                return chain(reversed(in_memory), (record for record in files.read_backward() if record.sequence < end))
+            return chain((record for record in files.read_forward(query.after) if record.sequence < end), in_memory)
 
         merged = heapq.merge(*map(of, TRAILS), key=attrgetter("sequence"), reverse=query.after is None)
         matches = list(islice(filter(query.matches, merged), query.limit))
         if query.after is None:
             return AuditPage(matches[::-1], last)
-        has_gap = 0 < query.after < max(files.dropped_through for files in self._files.values())
+        has_gap = 0 < query.after < max(files.last_deleted_sequence for files in self._files.values())
         return AuditPage(matches, matches[-1].sequence if matches and len(matches) == query.limit else last, has_gap)
 
 
-def _tamed(text: str) -> str:
-    return one_line(text[:TEXT_LENGTH_MAX])[:TEXT_LENGTH_MAX]
+def _sanitize(text: str) -> str:
+    return escape_unprintable(text[:TEXT_LENGTH_MAX])[:TEXT_LENGTH_MAX]

@@ -17,8 +17,8 @@ AuditOutcome = Literal["done", "read", "denied", "refused", "unknown"]
 `read`: a secret was disclosed. `denied`: the caller lacks a credential or permission. `refused`: rejected for another
 reason. `unknown`: the change was started, but the caller was not told whether it took effect.
 """
-Trail = Literal["changes", "kv", "reads", "refusals", "strangers"]
-TRAILS: tuple[Trail, ...] = get_args(Trail)
+AuditTrail = Literal["changes", "kv", "reads", "refusals", "strangers"]
+TRAILS: tuple[AuditTrail, ...] = get_args(AuditTrail)
 KV_TARGETS = "/v1/kv/"
 TEXT_LENGTH_MAX = 300
 """Limit per field, since much of the text is caller-controlled."""
@@ -42,7 +42,7 @@ class AuditRecord(Struct, frozen=True, omit_defaults=True, gc=False):
     reason: Text = ""
 
     @property
-    def trail(self) -> Trail:
+    def trail(self) -> AuditTrail:
         """The trail (storage category) that the record belongs to."""
         if self.outcome in ("denied", "refused"):
             return "refusals" if self.who else "strangers"

@@ -12,12 +12,12 @@ import structlog
 from swarmlet._util.atomic_file import write_atomically
 from swarmlet._util.backoff import Backoff
 from swarmlet._util.https import HttpsFailed, https_request
-from swarmlet._util.waiting import listening
+from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.cluster.audit.files import ENCODER
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.audit.records import PAGE_MAX, AuditPage, AuditQuery
 
-BACKOFF = Backoff(first_s=0.5, longest_s=30.0)
+BACKOFF = Backoff(initial_s=0.5, max_s=30.0)
 log = structlog.get_logger()
 
 
@@ -37,7 +37,7 @@ class AuditSink:
     async def run(self) -> None:
         """Send new records, retrying with backoff, until cancelled."""
         cursor, failures, had_gap = await asyncio.to_thread(self._saved_cursor), 0, False
-        with listening(self._audit.written) as written:
+        with subscribe_to_signals(self._audit.written) as written:
             while True:
                 written.clear()
                 try:

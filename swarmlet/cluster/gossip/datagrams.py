@@ -19,8 +19,8 @@ from typing import Final, Protocol, Self
 
 from msgspec import Struct
 
-from swarmlet.cluster.gossip.encryption.pair_seal import OVERHEAD_BYTES
-from swarmlet.cluster.pki.seal import Opened
+from swarmlet.cluster.gossip.encryption.pairwise_cipher import OVERHEAD_BYTES
+from swarmlet.cluster.pki.datagram_security import DatagramDecryptResult
 from swarmlet.cluster.transport.errors import CannotListen
 from swarmlet.model.ids import Address, NodeId
 
@@ -41,13 +41,13 @@ EXTENDED_ERROR = struct.Struct("=IBBBxII")
 ANCILLARY_SIZE_BYTES = 512
 
 
-class Sealing(Protocol):
+class DatagramCipher(Protocol):
     """The encryption layer of a datagram endpoint."""
 
     def datagrams(self, payload: bytes, address: Address, now: float) -> tuple[bytes, ...]:
         """Return the packets to send for a payload: its ciphertext, a handshake message or nothing."""
 
-    def open(self, sealed: bytes, address: Address, now: float) -> Opened:
+    def open(self, sealed: bytes, address: Address, now: float) -> DatagramDecryptResult:
         """Authenticate and decrypt a received packet."""
 
 
@@ -84,8 +84,8 @@ class DatagramCounters(Struct):
 class DatagramEndpoint:
     """An encrypted UDP socket with non-blocking `on_datagram` and `on_unreachable` callbacks."""
 
-    def __init__(self, listen: Address, sealer: Sealing) -> None:
-        self._listen, self._sealer = listen, sealer
+    def __init__(self, listen: Address, sealer: DatagramCipher) -> None:
+        self._listen, self._cipher = listen, sealer
         self.on_datagram: Callable[[Address, bytes, NodeId | None], object] = lambda *_: None
         """Called with the source address, the payload and the authenticated sender, if any."""
         self.on_unreachable: Callable[[Address], object] = lambda _address: None
@@ -124,7 +124,7 @@ class DatagramEndpoint:
         if len(payload) > PAYLOAD_SIZE_BYTES_MAX:
             self.counters.dropped_send_oversized += 1
             return False
-        packets = self._sealer.datagrams(payload, address, asyncio.get_running_loop().time())
+        packets = self._cipher.datagrams(payload, address, asyncio.get_running_loop().time())
         sent = [self._send(self._socket, address, packet) for packet in packets]
         return all(sent)
 
@@ -157,15 +157,15 @@ class DatagramEndpoint:
             self.counters.dropped_oversized += 1
             return True
         sender = Address(source[0], source[1])
-        result = self._sealer.open(packet, sender, asyncio.get_running_loop().time())
+        result = self._cipher.open(packet, sender, asyncio.get_running_loop().time())
         self._count(result)
         for response in result.answers:
-            self._send(udp, result.answers_to or sender, response)
+            self._send(udp, result.reply_address or sender, response)
         if result.payload is not None:
             self.on_datagram(sender, result.payload, result.sender)
         return True
 
-    def _count(self, opened: Opened) -> None:
+    def _count(self, opened: DatagramDecryptResult) -> None:
         """Count a received packet. Each drop reason has a counter named after it."""
         if opened.refusal is not None:
             counter = f"dropped_{opened.refusal}"
@@ -178,13 +178,13 @@ class DatagramEndpoint:
             _, ancillary, _, destination = udp.recvmsg(1, ANCILLARY_SIZE_BYTES, socket.MSG_ERRQUEUE)
         except OSError:
             return False
-        if any(_says_port_unreachable(level, kind, data) for level, kind, data in ancillary) and destination:
+        if any(_is_port_unreachable(level, kind, data) for level, kind, data in ancillary) and destination:
             self.counters.unreachable += 1
             self.on_unreachable(Address(destination[0], destination[1]))
         return True
 
 
-def _says_port_unreachable(level: int, kind: int, data: bytes) -> bool:
+def _is_port_unreachable(level: int, kind: int, data: bytes) -> bool:
     if (level, kind) not in ((socket.IPPROTO_IP, IP_RECVERR), (socket.IPPROTO_IPV6, IPV6_RECVERR)):
         return False
     if len(data) < EXTENDED_ERROR.size:

@@ -12,31 +12,31 @@ import structlog
 from msgspec.structs import replace
 
 from swarmlet._util.task_scope import TaskScope
-from swarmlet._util.waiting import Alarm, Signal, listening
+from swarmlet._util.waiting import ChangeSignal, DeadlineTimer, subscribe_to_signals
 from swarmlet.cluster.gossip.core import events
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.shared import GossipCounters
 from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
-from swarmlet.cluster.gossip.plausibility import implausible_field
+from swarmlet.cluster.gossip.record_validation import find_invalid_field
 from swarmlet.cluster.gossip.stream_probes import StreamProbes
 from swarmlet.cluster.transport import CallFailed, PeerNetwork
 from swarmlet.model import observed as records
 from swarmlet.model.frozen import Frozen, encode
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.observed import Address, ObservedNode, ObservedState
-from swarmlet.model.releases.features import FeatureLevel, at_level
-from swarmlet.model.releases.reading import Reading, read
-from swarmlet.model.releases.versions import FIRST_LEVEL, LEVEL
-from swarmlet.model.voting import SMALL_CLUSTER
+from swarmlet.model.releases.features import FeatureLevel, downgrade_to_level
+from swarmlet.model.releases.tolerant_decoding import DecodeResult, decode_tolerantly
+from swarmlet.model.releases.versions import FIRST_LEVEL, SUPPORTED_LEVEL
+from swarmlet.model.voting import SMALL_CLUSTER_NODES_MAX
 
 EXCHANGE = "gossip.exchange"
 EXCHANGE_TIMEOUT_S = 10.0
 """Timeout of an exchange. Generous, since a seed node may serve a hundred at once."""
 EXCHANGES_MAX = 16
 """Maximum number of concurrent exchanges, one per address. The core retries skipped ones later."""
-FIRST_STEPS = (records.Phase.PULLING, records.Phase.STARTING)
-FIRST_STEPS_HELD_S = 1.0
+STARTUP_PHASES = (records.Phase.PULLING, records.Phase.STARTING)
+STARTUP_STATUS_DELAY_S = 1.0
 FAULTS_MAX = 32
 """Maximum number of unknown parts that are tolerated in a record."""
 
@@ -48,35 +48,35 @@ class Memberlist:
     """The gossip service: runs the gossip core on the network and exposes the observed cluster state."""
 
     def __init__(self, gossip: Gossip, datagrams: DatagramEndpoint, network: PeerNetwork) -> None:
-        self.changed = Signal()
-        self.liveness_changed = Signal()
-        self.state_hashes_changed = Signal()
+        self.changed = ChangeSignal()
+        self.liveness_changed = ChangeSignal()
+        self.state_hashes_changed = ChangeSignal()
         self.state_hashes: dict[NodeId, records.StateHashes] = {}
         """Kept out of `observed`, since they change constantly and don't concern its consumers."""
-        self.twin_seen = Signal()
+        self.duplicate_node_seen = ChangeSignal()
         """Set when gossip detects another agent with this node's ID."""
-        self.twin_address: Address | None = None
+        self.duplicate_node_address: Address | None = None
         """The address of that duplicate agent."""
         self.undecodable = 0
         self.unpublishable = 0
         self._gossip, self._datagrams, self._network = gossip, datagrams, network
         self._nodes: dict[NodeId, ObservedNode] = {}
         self._usage: dict[NodeId, records.NodeUsage] = {}
-        self._uses: dict[NodeId, records.NodeUses] = {}
+        self._uses: dict[NodeId, records.ServiceUseCounts] = {}
         self._observed: ObservedState | None = None
         self._own: dict[str, Frozen] = {}
         """This node's records, before they are downgraded to the cluster's feature level."""
-        self._held: dict[str, Frozen] = {}
+        self._delayed_statuses: dict[str, Frozen] = {}
         """Task statuses whose publication is delayed."""
         self._level = FIRST_LEVEL
         self._exchanges = TaskScope("gossip")
-        self._asked: set[Address] = set()
+        self._exchanging_with: set[Address] = set()
         self._stream_probes = StreamProbes(network, self._step)
-        self._alarm = Alarm()
+        self._alarm = DeadlineTimer()
         datagrams.on_datagram = lambda *received: self._step(events.DatagramReceived(*received))
         datagrams.on_unreachable = lambda address: self._step(events.PortUnreachable(address))
         network.on_call(EXCHANGE, self._on_exchange)
-        self.publish(records.LEVEL_KEY, FeatureLevel(level=LEVEL))
+        self.publish(records.LEVEL_KEY, FeatureLevel(level=SUPPORTED_LEVEL))
 
     # Public interface
 
@@ -100,27 +100,27 @@ class Memberlist:
         member = self._gossip.members().get(node)
         return member.address if member else None
 
-    def heard_at(self, node: NodeId) -> float:
+    def last_heard_at(self, node: NodeId) -> float:
         """Return the monotonic time of the last datagram received directly from a node."""
-        return self._gossip.heard_at(node)
+        return self._gossip.last_heard_at(node)
 
     def join(self, addresses: tuple[Address, ...]) -> None:
         """Start joining the cluster through the seed addresses."""
         self._step(events.Join(addresses))
 
-    def move(self, address: Address) -> None:
+    def change_address(self, address: Address) -> None:
         """Announce a new address for this agent."""
-        self._step(events.Moved(address))
+        self._step(events.AddressChanged(address))
 
-    def miss(self, node: NodeId) -> None:
+    def probe_now(self, node: NodeId) -> None:
         """Probe an unresponsive node now instead of waiting for its regular probe."""
-        self._step(events.Missed(node))
+        self._step(events.PeerUnresponsive(node))
 
     def leave(self) -> None:
         """Announce a graceful shutdown. The datagrams have been sent when this returns."""
         self._step(events.Leave())
 
-    def reached(self, level: int) -> None:
+    def set_feature_level(self, level: int) -> None:
         """Set the feature level that all members support, and republish this node's records at that level."""
         if level != self._level:
             self._level = level
@@ -135,7 +135,7 @@ class Memberlist:
             return
         self._own[key] = value
         try:
-            self._step(events.SetRecord(key, encode(at_level(value, self._level))))
+            self._step(events.SetRecord(key, encode(downgrade_to_level(value, self._level))))
         except events.RecordRefused as error:
             # The record exceeds a limit: the task runs, but other nodes won't learn of it.
             self.unpublishable += 1
@@ -148,17 +148,22 @@ class Memberlist:
         sent.
         """
         key = records.TASK_KEY_PREFIX + task
-        if status and status.phase in FIRST_STEPS and key not in self._own and len(self.members()) > SMALL_CLUSTER:
-            if key not in self._held:
-                asyncio.get_running_loop().call_later(FIRST_STEPS_HELD_S, self._publish_held, key)
-            self._held[key] = status
+        if (
+            status
+            and status.phase in STARTUP_PHASES
+            and key not in self._own
+            and len(self.members()) > SMALL_CLUSTER_NODES_MAX
+        ):
+            if key not in self._delayed_statuses:
+                asyncio.get_running_loop().call_later(STARTUP_STATUS_DELAY_S, self._publish_held, key)
+            self._delayed_statuses[key] = status
         else:
-            self._held.pop(key, None)
+            self._delayed_statuses.pop(key, None)
             self.publish(key, status)
 
     def _publish_held(self, key: str) -> None:
-        if key in self._held:
-            self.publish(key, self._held.pop(key))
+        if key in self._delayed_statuses:
+            self.publish(key, self._delayed_statuses.pop(key))
 
     def publish_problem(self, service: ServiceId, problem: records.ServiceProblem | None) -> None:
         """Publish this node's problem with a service, or clear it with None."""
@@ -175,12 +180,12 @@ class Memberlist:
                 self._step(events.GossipTick())
                 await self._alarm.wait()
         finally:
-            self._held.clear()
+            self._delayed_statuses.clear()
             await asyncio.gather(self._exchanges.close(), self._stream_probes.tasks.close())
 
-    async def follow_trust(self, trust_changed: Signal) -> None:
+    async def watch_trust_changes(self, trust_changed: ChangeSignal) -> None:
         """Notify the gossip core of every trust store change, until cancelled."""
-        with listening(trust_changed) as changed:
+        with subscribe_to_signals(trust_changed) as changed:
             while True:
                 changed.clear()
                 self._step(events.TrustChanged())
@@ -193,11 +198,11 @@ class Memberlist:
         now = time.monotonic()
         effects = self._gossip.step(event, now)
         for effect in effects:
-            self._carry_out(effect)
+            self._execute(effect)
         self._alarm.set(self._gossip.next_deadline(now))
         return effects
 
-    def _carry_out(self, effect: events.Effect) -> None:
+    def _execute(self, effect: events.Effect) -> None:
         match effect:
             case events.SendDatagram(address, payload):
                 self._datagrams.send(address, payload)
@@ -206,10 +211,10 @@ class Memberlist:
             case events.Exchange(address, payload):
                 self._begin_exchange(address, payload)
             case events.LivenessChanged(member):
-                self._take_member(member)
+                self._apply_member(member)
             case events.RecordChanged(node_id, key, value):
-                self._take_record(node_id, key, value)
-            case events.Forgotten(node_id):
+                self._apply_record(node_id, key, value)
+            case events.MemberForgotten(node_id):
                 self._nodes.pop(node_id, None)
                 self.state_hashes.pop(node_id, None)
                 self._usage.pop(node_id, None)
@@ -218,28 +223,28 @@ class Memberlist:
                 self.changed.set()
             case events.Conflict():
                 log.error("node_conflict", conflict=str(effect))
-            case events.TwinSeen(address):
-                self.twin_address = address
-                self.twin_seen.set()
-            case events.Incompatible():
+            case events.DuplicateNodeSeen(address):
+                self.duplicate_node_address = address
+                self.duplicate_node_seen.set()
+            case events.IncompatiblePeer():
                 log.error("node_incompatible", problem=str(effect))
 
     def _begin_exchange(self, address: Address, payload: bytes) -> None:
-        if len(self._asked) >= EXCHANGES_MAX or address in self._asked:
+        if len(self._exchanging_with) >= EXCHANGES_MAX or address in self._exchanging_with:
             self._step(events.ExchangeFailed(address))
         else:
-            self._asked.add(address)
+            self._exchanging_with.add(address)
             self._exchanges.spawn(self._exchange(address, payload))
 
     async def _exchange(self, address: Address, payload: bytes) -> None:
         outcome: events.Event = events.ExchangeFailed(address)
         try:
             sender, response = await self._network.call_at(address, EXCHANGE, payload, EXCHANGE_TIMEOUT_S)
-            outcome = events.ExchangeAnswered(response, sender)
+            outcome = events.ExchangeResponseReceived(response, sender)
         except CallFailed as error:
             log.debug("gossip_exchange_failed", address=str(address), error=str(error))
         finally:
-            self._asked.remove(address)
+            self._exchanging_with.remove(address)
         self._step(outcome)
 
     async def _on_exchange(self, sender: NodeId, payload: bytes) -> bytes:
@@ -248,7 +253,7 @@ class Memberlist:
 
     # Observed state
 
-    def _take_member(self, member: Member) -> None:
+    def _apply_member(self, member: Member) -> None:
         before = self._nodes.get(member.node_id)
         node = before or ObservedNode(member.node_id, member.name, member.address, member.liveness)
         self._replace(replace(node, name=member.name, address=member.address, liveness=member.liveness))
@@ -256,41 +261,43 @@ class Memberlist:
             log.info("node_liveness_changed", node=member.node_id, name=member.name, liveness=member.liveness)
         self.liveness_changed.set()
 
-    def _take_record(self, node_id: NodeId, key: str, value: bytes | None) -> None:
+    def _apply_record(self, node_id: NodeId, key: str, value: bytes | None) -> None:
         if key == records.STATE_HASHES_KEY:
-            _set(self.state_hashes, node_id, self._decoded(records.StateHashes, value))
+            _set(self.state_hashes, node_id, self._decode_record(records.StateHashes, value))
             self.state_hashes_changed.set()
         elif key == records.USAGE_KEY:
             # Don't signal `changed`, since metrics change constantly.
-            _set(self._usage, node_id, self._decoded(records.NodeUsage, value))
+            _set(self._usage, node_id, self._decode_record(records.NodeUsage, value))
             self._observed = None
         elif key == records.USES_KEY:
-            _set(self._uses, node_id, self._decoded(records.NodeUses, value))
+            _set(self._uses, node_id, self._decode_record(records.ServiceUseCounts, value))
             self._observed = None
         elif (node := self._nodes.get(node_id)) is not None:
             self._replace(self._with_record(node, key, value))
 
     def _with_record(self, node: ObservedNode, key: str, value: bytes | None) -> ObservedNode:
         if key == records.FACTS_KEY:
-            return replace(node, facts=self._decoded(records.NodeFacts, value))
+            return replace(node, facts=self._decode_record(records.NodeFacts, value))
         if key == records.LEVEL_KEY:
-            feature_level = self._decoded(FeatureLevel, value)
+            feature_level = self._decode_record(FeatureLevel, value)
             return replace(node, level=feature_level.level if feature_level else FIRST_LEVEL)
         if key == records.HOST_PORTS_KEY:
-            return replace(node, ports=self._decoded(records.HostPorts, value) or records.HostPorts())
+            return replace(node, ports=self._decode_record(records.HostPorts, value) or records.HostPorts())
         if key == records.NODE_PROBLEMS_KEY:
-            return replace(node, own_problems=self._decoded(records.NodeProblems, value) or records.NodeProblems())
+            return replace(
+                node, node_problems=self._decode_record(records.NodeProblems, value) or records.NodeProblems()
+            )
         if key.startswith(records.TASK_KEY_PREFIX):
             task, tasks = TaskId(key.removeprefix(records.TASK_KEY_PREFIX)), dict(node.tasks)
-            _set(tasks, task, self._decoded(records.TaskStatus, value))
+            _set(tasks, task, self._decode_record(records.TaskStatus, value))
             return replace(node, tasks=tasks)
         if key.startswith(records.PROBLEM_KEY_PREFIX):
             service, problems = ServiceId(key.removeprefix(records.PROBLEM_KEY_PREFIX)), dict(node.problems)
-            _set(problems, service, self._decoded(records.ServiceProblem, value))
+            _set(problems, service, self._decode_record(records.ServiceProblem, value))
             return replace(node, problems=problems)
         if key.startswith(records.CANARY_KEY_PREFIX):
             service, canaries = ServiceId(key.removeprefix(records.CANARY_KEY_PREFIX)), dict(node.canaries)
-            _set(canaries, service, self._decoded(records.CanaryCounts, value))
+            _set(canaries, service, self._decode_record(records.CanaryCounts, value))
             return replace(node, canaries=canaries)
         return node
 
@@ -299,13 +306,13 @@ class Memberlist:
         self._observed = None
         self.changed.set()
 
-    def _decoded(self, kind: type[RecordT], value: bytes | None) -> RecordT | None:
+    def _decode_record(self, kind: type[RecordT], value: bytes | None) -> RecordT | None:
         """Decode as much as possible of a record that a newer agent may have written."""
         if value is None:
             return None
-        reading = read(kind, value, faults_max=FAULTS_MAX)
-        if reading.value is not None and (field := implausible_field(reading.value)):
-            reading = Reading(None, f"{field}: no agent writes such a value")
+        reading = decode_tolerantly(kind, value, faults_max=FAULTS_MAX)
+        if reading.value is not None and (field := find_invalid_field(reading.value)):
+            reading = DecodeResult(None, f"{field}: no agent writes such a value")
         if reading.problem:
             self.undecodable += 1
             log.warning("gossip_record_undecodable", kind=kind.__name__, error=reading.problem)

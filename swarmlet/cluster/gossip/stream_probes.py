@@ -12,8 +12,8 @@ import structlog
 
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.cluster.gossip.core.events import ProbeStream, StreamOutcome, StreamProbed
-from swarmlet.cluster.transport import PeerNetwork, PeerTimeout, PeerUnavailable, RemoteError, lacks_resources
-from swarmlet.cluster.transport.sockets import takes_connections
+from swarmlet.cluster.transport import PeerNetwork, PeerTimeout, PeerUnavailable, RemoteError, is_resource_exhaustion
+from swarmlet.cluster.transport.sockets import accepts_connections
 from swarmlet.model.ids import NodeId
 
 PROBE = "gossip.probe"
@@ -27,33 +27,33 @@ class StreamProbes:
     """Executor of the gossip core's TCP fallback probes."""
 
     def __init__(self, network: PeerNetwork, tell: Callable[[StreamProbed], object]) -> None:
-        self._network, self._tell = network, tell
+        self._network, self._report = network, tell
         self.tasks = TaskScope("gossip probes")
         network.on_call(PROBE, self._on_probe)
 
     def begin(self, probe: ProbeStream) -> None:
         """Start a probe in the background. Its outcome is passed to the callback."""
         if len(self.tasks) >= PROBES_MAX:
-            self._tell(StreamProbed(probe.probe, StreamOutcome.SILENT))
+            self._report(StreamProbed(probe.probe, StreamOutcome.SILENT))
         else:
-            self.tasks.spawn(self._probe(probe) if probe.asks_agent else self._probe_host(probe))
+            self.tasks.spawn(self._probe(probe) if probe.ping_agent else self._probe_host(probe))
 
     async def _probe(self, probe: ProbeStream) -> None:
         connecting = asyncio.create_task(self._probe_host(probe))
         try:
-            outcome = await self._ask(probe)
-            self._tell(StreamProbed(probe.probe, outcome))
+            outcome = await self._ping_agent(probe)
+            self._report(StreamProbed(probe.probe, outcome))
             if outcome is StreamOutcome.SILENT:
                 await connecting
         finally:
             connecting.cancel()
             await asyncio.gather(connecting, return_exceptions=True)
 
-    async def _ask(self, probe: ProbeStream) -> StreamOutcome:
+    async def _ping_agent(self, probe: ProbeStream) -> StreamOutcome:
         try:
             await self._network.call(probe.node_id, PROBE, b"", probe.timeout_s)
         except PeerUnavailable as error:
-            if lacks_resources(error):
+            if is_resource_exhaustion(error):
                 return StreamOutcome.ACCEPTED
             refused = isinstance(error.__cause__, ConnectionRefusedError)
             return StreamOutcome.REFUSED if refused else StreamOutcome.SILENT
@@ -67,14 +67,14 @@ class StreamProbes:
 
     async def _probe_host(self, probe: ProbeStream) -> None:
         try:
-            is_accepted = await takes_connections(probe.address, probe.timeout_s)
+            is_accepted = await accepts_connections(probe.address, probe.timeout_s)
         except ConnectionRefusedError:
-            self._tell(StreamProbed(probe.probe, StreamOutcome.REFUSED))
+            self._report(StreamProbed(probe.probe, StreamOutcome.REFUSED))
             return
         except OSError:
             is_accepted = True
         if is_accepted:
-            self._tell(StreamProbed(probe.probe, StreamOutcome.ACCEPTED))
+            self._report(StreamProbed(probe.probe, StreamOutcome.ACCEPTED))
 
     async def _on_probe(self, _sender: NodeId, _payload: bytes) -> bytes:
         return b""

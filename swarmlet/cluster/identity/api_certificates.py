@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from swarmlet.cluster.identity.trust_store import TrustStore
 from swarmlet.cluster.pki.authority import ClusterCa
 from swarmlet.cluster.pki.node_key import CURVE
-from swarmlet.cluster.pki.roots import AuthorityRefused, signer_of
+from swarmlet.cluster.pki.roots import CaOperationRefused, load_signing_ca
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import CallFailed, PeerNetwork
@@ -40,22 +40,22 @@ class ApiCertificates:
     ) -> None:
         self._consensus, self._network, self._trust, self._vault = consensus, network, trust, vault
         self._own_names, self._address_of = own_names, address_of
-        network.on_call(API_CERTIFICATE, self._on_asked)
+        network.on_call(API_CERTIFICATE, self._on_certificate_request)
 
     @property
     def root(self) -> str:
         """The signing root certificate in PEM, or an empty string if the cluster has no CA."""
         return "".join(self._trust.roots[:1])
 
-    def authority(self) -> ClusterCa:
-        """Return the signing CA. Raises `AuthorityRefused`, or `SecretLost` on a worker."""
-        return signer_of(self._consensus.replica.state, self._vault)
+    def load_ca(self) -> ClusterCa:
+        """Return the signing CA. Raises `CaOperationRefused`, or `SecretLost` on a worker."""
+        return load_signing_ca(self._consensus.replica.state, self._vault)
 
     async def obtain(self, key: ec.EllipticCurvePublicKey) -> tuple[str, str]:
         """Get an API certificate for a public key, and return (root, chain). Raises `SwarmletError`."""
         consensus = self._consensus
         if self._trust.current.role_of(consensus.node_id) is NodeRole.VOTER:
-            await consensus.recall()
+            await consensus.catch_up_after_restart()
             return self._sign(key, self._own_names())
         point, problem = key.public_bytes(Encoding.X962, PublicFormat.CompressedPoint), "no voter is known"
         for voter in sorted(consensus.raft.membership.voters, key=lambda node: node != consensus.leader_id):
@@ -64,13 +64,13 @@ class ApiCertificates:
                 return msgspec.msgpack.decode(response, type=tuple[str, str])
             except CallFailed as error:
                 problem = str(error)
-        raise AuthorityRefused(problem)
+        raise CaOperationRefused(problem)
 
-    async def _on_asked(self, worker: NodeId, point: bytes) -> bytes:
+    async def _on_certificate_request(self, worker: NodeId, point: bytes) -> bytes:
         try:
             key = ec.EllipticCurvePublicKey.from_encoded_point(CURVE, point)
         except ValueError as error:
-            raise AuthorityRefused("that is no key of P-256") from error
+            raise CaOperationRefused("that is no key of P-256") from error
         others = (
             id_ for id_, identity in self._trust.current.identities.items() if id_ != worker and not identity.is_removed
         )
@@ -79,12 +79,12 @@ class ApiCertificates:
             connection.handshake.host for connection in self._network.inbound.connections if connection.peer == worker
         }
         if not seen - taken:
-            raise AuthorityRefused(
+            raise CaOperationRefused(
                 f"this worker connects from {', '.join(sorted(seen))}, which is another node's address, too: remove "
                 "that node if it is gone, or set api.cert_file"
             )
         return msgspec.msgpack.encode(self._sign(key, sorted(seen - taken)))
 
     def _sign(self, key: ec.EllipticCurvePublicKey, names: Sequence[str]) -> tuple[str, str]:
-        authority = self.authority()
+        authority = self.load_ca()
         return authority.certificate, authority.sign_server(key, names, time.time())

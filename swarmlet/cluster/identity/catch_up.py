@@ -20,9 +20,9 @@ from swarmlet.cluster.transport.errors import REMOVED
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
 
-TRUSTED = "identity.trusted"
-ASK_EVERY_S = 1.0
-ANSWER_WITHIN_S = 2.0
+FETCH_TRUST = "identity.trusted"
+POLL_INTERVAL_S = 1.0
+RESPONSE_TIMEOUT_S = 2.0
 
 log = structlog.get_logger()
 
@@ -35,19 +35,19 @@ class TrustCatchUp:
     ) -> None:
         self._trust, self._consensus, self._network, self._lineage = trust, consensus, network, lineage
         self._is_refused = False
-        network.on_call(TRUSTED, self._tell)
+        network.on_call(FETCH_TRUST, self._on_trust_request)
 
     async def run(self) -> None:
         """Query the voters in turn while no leader is reachable, until cancelled."""
         for attempt in count():
-            await asyncio.sleep(ASK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
             trusted = self._trust.current
             if self._consensus.hears_leader:
                 self._is_refused = False
             elif not self._is_removed:
                 others = sorted(trusted.identities.keys() - {self._network.node_id})
                 if voters := [node for node in others if trusted.role_of(node) is NodeRole.VOTER]:
-                    await self._ask(voters[attempt % len(voters)])
+                    await self._fetch_from(voters[attempt % len(voters)])
 
     def problems(self) -> list[str]:
         """Return a status message if this node was removed from the cluster."""
@@ -63,10 +63,10 @@ class TrustCatchUp:
         own = self._trust.current.identities.get(self._network.node_id)
         return self._is_refused or (own is not None and own.is_removed)
 
-    async def _ask(self, voter: NodeId) -> None:
+    async def _fetch_from(self, voter: NodeId) -> None:
         request = msgpack.encode((self._lineage(), max(self._trust.bundle.revision, self._consensus.store.revision)))
         try:
-            response = await self._network.call(voter, TRUSTED, request, ANSWER_WITHIN_S)
+            response = await self._network.call(voter, FETCH_TRUST, request, RESPONSE_TIMEOUT_S)
             if response and self._trust.current.role_of(voter) is NodeRole.VOTER:
                 self._trust.learn(TrustBundle.model_validate_json(response))
         except (CallFailed, ValueError) as error:
@@ -76,7 +76,7 @@ class TrustCatchUp:
             else:
                 log.debug("trust_not_fetched", voter=voter, problem=str(error))
 
-    async def _tell(self, _sender: NodeId, body: bytes) -> bytes:
+    async def _on_trust_request(self, _sender: NodeId, body: bytes) -> bytes:
         """Return the trust bundle if it is newer. Revisions from different log lineages are not comparable."""
         lineage, revision = msgpack.decode(body, type=tuple[Lineage, int])
         if lineage not in (NO_LINEAGE, self._lineage()) or revision >= self._trust.bundle.revision:

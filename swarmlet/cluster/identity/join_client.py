@@ -13,19 +13,19 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from swarmlet.cluster.pki.authority import NodeCertificate, fingerprint
-from swarmlet.cluster.pki.join_tokens import TokenText
-from swarmlet.cluster.pki.joining import JoinAnswer, JoinGreeting, JoinRefused, JoinRequest, check_greeting
+from swarmlet.cluster.pki.join_tokens import ParsedJoinToken
+from swarmlet.cluster.pki.joining import JoinGreeting, JoinRefused, JoinRequest, JoinResponse, verify_join_greeting
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.trust_file import TrustBundle
-from swarmlet.cluster.transport.errors import in_words
-from swarmlet.cluster.transport.join_stream import JoinStream, join_context, join_stream
+from swarmlet.cluster.transport.errors import describe_os_error
+from swarmlet.cluster.transport.join_stream import JoinStream, create_join_tls_context, join_stream
 from swarmlet.errors import SwarmletError
 from swarmlet.model.frozen import decode, encode
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import API_PORT, PEER_PORT, Address, NodeId
 
-GREETING_WITHIN_S, ANSWER_WITHIN_S = 3.0, 10.0
-GREETING_BYTES_MAX, ANSWER_BYTES_MAX = 64 * 1024, 8 * 1024 * 1024
+GREETING_TIMEOUT_S, RESPONSE_TIMEOUT_S = 3.0, 10.0
+GREETING_BYTES_MAX, RESPONSE_BYTES_MAX = 64 * 1024, 8 * 1024 * 1024
 REFERRALS_MAX = 7
 T = TypeVar("T")
 
@@ -37,7 +37,7 @@ class JoinUnanswered(SwarmletError):
 class JoinClient:
     """A client that tries a list of addresses until a voter answers its join request."""
 
-    def __init__(self, addresses: Sequence[Address], anchor: TokenText | TrustBundle) -> None:
+    def __init__(self, addresses: Sequence[Address], anchor: ParsedJoinToken | TrustBundle) -> None:
         """Create a client that authenticates the cluster with `anchor`, a join token or a trust bundle."""
         self._addresses, self._anchor = list(dict.fromkeys(addresses)), anchor
         self._addresses_max = len(self._addresses) + REFERRALS_MAX
@@ -46,13 +46,13 @@ class JoinClient:
 
     async def cluster_name(self) -> str:
         """Fetch the cluster's name from a voter. Raises `JoinRefused` or `JoinUnanswered`."""
-        return await self._first(self._name_at)
+        return await self._try_addresses(self._name_at)
 
     async def join(self, cluster: str, request: JoinRequest, key: NodeKey) -> TrustBundle:
         """Send a join request and return the trust bundle. Raises `JoinRefused` or `JoinUnanswered`."""
-        return await self._first(partial(self._join_at, cluster, request, key))
+        return await self._try_addresses(partial(self._join_at, cluster, request, key))
 
-    async def _first(self, ask: Callable[[Address], Awaitable[T]]) -> T:
+    async def _try_addresses(self, ask: Callable[[Address], Awaitable[T]]) -> T:
         refusals, failures = [], []
         for address in self._addresses:  # referrals extend the list during iteration
             try:
@@ -62,7 +62,7 @@ class JoinClient:
             except TimeoutError:
                 failures.append(f"{address}: no answer in time{_port_advice(address)}")
             except OSError as error:
-                failures.append(f"{address}: {in_words(error)}{_port_advice(address)}")
+                failures.append(f"{address}: {describe_os_error(error)}{_port_advice(address)}")
             except JoinUnanswered as error:
                 failures.append(f"{address}: {error}")
             except ValueError:
@@ -72,47 +72,50 @@ class JoinClient:
         raise JoinUnanswered(f"no voter has answered ({'; '.join(failures)})")
 
     async def _name_at(self, address: Address) -> str:
-        async with self._voter_at(address) as (_, greeting):
+        async with self._connect_to_voter(address) as (_, greeting):
             return greeting.cluster
 
     async def _join_at(self, cluster: str, request: JoinRequest, key: NodeKey, address: Address) -> TrustBundle:
-        async with self._voter_at(address) as (stream, greeting):
+        async with self._connect_to_voter(address) as (stream, greeting):
             if greeting.cluster != cluster:
                 raise JoinRefused(f'its cluster has another name: set cluster = "{greeting.cluster}"')
-            stream.send(encode(request.signed(key, greeting.nonce)))
-            response = decode(JoinAnswer, await stream.receive(ANSWER_BYTES_MAX))
+            stream.send(encode(request.sign_with(key, greeting.nonce)))
+            response = decode(JoinResponse, await stream.receive(RESPONSE_BYTES_MAX))
         if response.bundle is None:
             raise (JoinRefused if response.is_final else JoinUnanswered)(response.problem)
         return response.bundle
 
     @asynccontextmanager
-    async def _voter_at(self, address: Address) -> AsyncIterator[tuple[JoinStream, JoinGreeting]]:
-        async with asyncio.timeout(GREETING_WITHIN_S) as deadline, join_stream(address, join_context()) as stream:
+    async def _connect_to_voter(self, address: Address) -> AsyncIterator[tuple[JoinStream, JoinGreeting]]:
+        async with (
+            asyncio.timeout(GREETING_TIMEOUT_S) as deadline,
+            join_stream(address, create_join_tls_context()) as stream,
+        ):
             if stream.is_other_protocol:
                 raise JoinUnanswered(f"it takes no joins{_port_advice(address, speaks_tls=True)}")
             tls_key = stream.server_key
             greeting = decode(JoinGreeting, await stream.receive(GREETING_BYTES_MAX))
-            certificate = self._checked(greeting, tls_key)
+            certificate = self._verify_greeting(greeting, tls_key)
             if certificate.role is not NodeRole.VOTER:
                 referred = [voter for voter in greeting.voters if voter not in self._addresses]
                 self._addresses += referred[: self._addresses_max - len(self._addresses)]
                 raise JoinUnanswered(f"{certificate.name} is no voter")
             self.voters[certificate.node] = address
-            deadline.reschedule(asyncio.get_running_loop().time() + ANSWER_WITHIN_S)
+            deadline.reschedule(asyncio.get_running_loop().time() + RESPONSE_TIMEOUT_S)
             yield stream, greeting
 
-    def _checked(self, greeting: JoinGreeting, tls_key: str) -> NodeCertificate:
+    def _verify_greeting(self, greeting: JoinGreeting, tls_key: str) -> NodeCertificate:
         anchor = self._anchor
-        if isinstance(anchor, TokenText):
+        if isinstance(anchor, ParsedJoinToken):
             roots = [root for root in greeting.roots if fingerprint(root) == anchor.root_hash]
-            return check_greeting(greeting, tls_key, roots, time.time())
-        certificate = check_greeting(greeting, tls_key, anchor.roots, time.time())
-        identity = anchor.trusted.identities.get(certificate.node)
+            return verify_join_greeting(greeting, tls_key, roots, time.time())
+        certificate = verify_join_greeting(greeting, tls_key, anchor.roots, time.time())
+        identity = anchor.trusted_nodes.identities.get(certificate.node)
         if identity is not None and (identity.is_removed or identity.keys.signing != tls_key):
             raise JoinRefused(f"{certificate.name} was removed from the cluster, or has another key")
-        if anchor.trusted.role_of(certificate.node) is not NodeRole.VOTER and anchor.trusted.may_be_forged(
-            anchor.roots
-        ):
+        if anchor.trusted_nodes.role_of(
+            certificate.node
+        ) is not NodeRole.VOTER and anchor.trusted_nodes.has_exposed_root(anchor.roots):
             # Treat it as a worker, because its response would replace this node's whole trust bundle.
             return replace(certificate, role=NodeRole.NODE)
         return certificate

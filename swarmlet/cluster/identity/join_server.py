@@ -13,15 +13,15 @@ from collections.abc import Callable
 from functools import lru_cache
 
 from swarmlet.cluster.audit.log import AuditLog
-from swarmlet.cluster.identity.authority_keeper import AuthorityKeeper
-from swarmlet.cluster.identity.join_client import ANSWER_WITHIN_S, GREETING_WITHIN_S, REFERRALS_MAX
+from swarmlet.cluster.identity.ca_controller import CaController
+from swarmlet.cluster.identity.join_client import GREETING_TIMEOUT_S, REFERRALS_MAX, RESPONSE_TIMEOUT_S
 from swarmlet.cluster.identity.trust_store import TrustStore
-from swarmlet.cluster.pki.authority import ClusterCa, read_node
+from swarmlet.cluster.pki.authority import ClusterCa, parse_node_certificate
 from swarmlet.cluster.pki.host_certificates import key_pem
-from swarmlet.cluster.pki.joining import JoinAnswer, JoinGreeting, JoinRefused, JoinRequest, member_asking
+from swarmlet.cluster.pki.joining import JoinGreeting, JoinRefused, JoinRequest, JoinResponse, find_rejoining_member
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.trust_file import RECOVERY_PURPOSE
-from swarmlet.cluster.transport.join_stream import join_context, join_stream
+from swarmlet.cluster.transport.join_stream import create_join_tls_context, join_stream
 from swarmlet.errors import SwarmletError
 from swarmlet.model.frozen import decode, encode
 from swarmlet.model.identity import NodeRole
@@ -39,18 +39,18 @@ class JoinServer:
         cluster: str,
         key: NodeKey,
         trust: TrustStore,
-        authority: AuthorityKeeper,
+        authority: CaController,
         audit: AuditLog,
         address_of: Callable[[NodeId], Address | None],
     ) -> None:
         self._cluster, self._key, self._trust = cluster, key, trust
         self._authority, self._audit, self._address_of = authority, audit, address_of
-        self._context = lru_cache(maxsize=1)(join_context)
+        self._context = lru_cache(maxsize=1)(create_join_tls_context)
 
     async def serve(self, accepted: socket.socket, source: str) -> None:
         """Run the join protocol on an accepted connection. Raises `OSError`."""
         context = self._context(self._trust.certificate.encode() + key_pem(self._key.signing))
-        async with asyncio.timeout(GREETING_WITHIN_S) as deadline, join_stream(accepted, context) as stream:
+        async with asyncio.timeout(GREETING_TIMEOUT_S) as deadline, join_stream(accepted, context) as stream:
             greeting = self._greeting()
             stream.send(encode(greeting))
             try:
@@ -59,13 +59,13 @@ class JoinServer:
                 return  # the client only wanted the greeting
             except ValueError as error:
                 raise ConnectionError("its request to join is malformed") from error
-            deadline.reschedule(asyncio.get_running_loop().time() + ANSWER_WITHIN_S)
-            stream.send(encode(await self._answer(request, greeting.nonce, source)))
+            deadline.reschedule(asyncio.get_running_loop().time() + RESPONSE_TIMEOUT_S)
+            stream.send(encode(await self._handle_request(request, greeting.nonce, source)))
             await stream.wait_closed()
 
     def _greeting(self) -> JoinGreeting:
         trust, trusted = self._trust, self._trust.current
-        others = () if read_node(trust.certificate).role is NodeRole.VOTER else trusted.identities
+        others = () if parse_node_certificate(trust.certificate).role is NodeRole.VOTER else trusted.identities
         voters = (self._address_of(node) for node in others if trusted.role_of(node) is NodeRole.VOTER)
         return JoinGreeting(
             cluster=self._cluster,
@@ -76,25 +76,25 @@ class JoinServer:
             voters=tuple(filter(None, voters))[:REFERRALS_MAX],
         )
 
-    async def _answer(self, request: JoinRequest, nonce: str, source: str) -> JoinAnswer:
+    async def _handle_request(self, request: JoinRequest, nonce: str, source: str) -> JoinResponse:
         try:
             request.check(nonce)
-            certificate = self._recovered(request) or await self._authority.admit(request)
+            certificate = self._sign_for_recovery(request) or await self._authority.admit_node(request)
         except JoinRefused as error:
             self._audit.record("", "node.join", request.name, "denied", source=source, reason=str(error))
-            return JoinAnswer(problem=str(error), is_final=True)
+            return JoinResponse(problem=str(error), is_final=True)
         except (SwarmletError, TimeoutError) as error:
-            return JoinAnswer(problem=str(error))
+            return JoinResponse(problem=str(error))
         node_fields = {"certificate": certificate, "former_certificate": "", "recovery": None}
         bundle = self._trust.bundle.model_copy(update=node_fields)
         if request.secret:
             actor = f"node:{request.name}"
             self._audit.record(actor, "node.join", request.name, "done", source=source, revision=bundle.revision)
-        return JoinAnswer(bundle=bundle)
+        return JoinResponse(bundle=bundle)
 
-    def _recovered(self, request: JoinRequest) -> str:
+    def _sign_for_recovery(self, request: JoinRequest) -> str:
         """Issue a member's certificate after `cluster ca recover`, however long ago its old one expired."""
-        recovery, member = self._trust.bundle.recovery, member_asking(request, self._trust.current)
+        recovery, member = self._trust.bundle.recovery, find_rejoining_member(request, self._trust.current)
         if member is None or recovery is None or time.time() > recovery.until or recovery.root not in self._trust.roots:
             return ""
         private_key = self._key.unwrap(RECOVERY_PURPOSE, b64decode(recovery.wrapped_key))

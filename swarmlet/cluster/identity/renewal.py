@@ -13,13 +13,13 @@ from random import SystemRandom
 
 import structlog
 
-from swarmlet._util.waiting import next_multiple_of
-from swarmlet.cluster.identity.authority_keeper import LOOK_EVERY_S, RENEW, RenewalRequest
+from swarmlet._util.waiting import sleep_until_next_interval
+from swarmlet.cluster.identity.ca_controller import POLL_INTERVAL_S, RENEW, RenewalRequest
 from swarmlet.cluster.identity.join_client import JoinClient, JoinUnanswered
 from swarmlet.cluster.identity.trust_store import TrustStore
-from swarmlet.cluster.pki.authority import NodeCertificate, read_node, verify_node
+from swarmlet.cluster.pki.authority import NodeCertificate, parse_node_certificate, verify_node_certificate
 from swarmlet.cluster.pki.joining import JoinRefused, JoinRequest
-from swarmlet.cluster.pki.lifecycle import is_due, own_alarm
+from swarmlet.cluster.pki.lifecycle import is_renewal_due, local_certificate_warning
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.roots import signing_root
 from swarmlet.cluster.raft.consensus import Consensus
@@ -32,12 +32,12 @@ from swarmlet.model.ids import Address, NodeId
 CALL_TIMEOUT_S = 5.0
 PAUSE_FIRST_S, PAUSE_MAX_S = 2.0, 15.0
 """Initial and maximum delay between rejoin attempts while there is no leader."""
-ASKED_MAX = 3
+REJOIN_PEERS_MAX = 3
 
 log = structlog.get_logger()
 
 
-class NodeRenewal:
+class CertificateRenewer:
     """The background task that renews this node's certificate."""
 
     def __init__(
@@ -51,12 +51,12 @@ class NodeRenewal:
     ) -> None:
         self._cluster, self._key, self._trust = cluster, key, trust
         self._consensus, self._network, self._peers = consensus, network, peers
-        self._read = lru_cache(maxsize=1)(read_node)
+        self._read = lru_cache(maxsize=1)(parse_node_certificate)
         self._is_certain = False
         self._failure = self._refusal = ""
 
     @property
-    def shown(self) -> NodeCertificate:
+    def current_certificate(self) -> NodeCertificate:
         """The certificate that this node currently presents."""
         return self._read(self._trust.certificate)
 
@@ -64,9 +64,9 @@ class NodeRenewal:
         """Renew the certificate when due, and rejoin when out of contact, until cancelled."""
         asked_at, pause_s = time.monotonic(), PAUSE_FIRST_S
         while True:
-            await next_multiple_of(LOOK_EVERY_S)
+            await sleep_until_next_interval(POLL_INTERVAL_S)
             is_in_touch = await self._renew()
-            certificate = self.shown
+            certificate = self.current_certificate
             if is_in_touch and certificate.is_valid_at(time.time()):
                 asked_at, pause_s, self._refusal = time.monotonic(), PAUSE_FIRST_S, ""
             elif time.monotonic() >= asked_at + pause_s:
@@ -77,7 +77,7 @@ class NodeRenewal:
         """Return status messages about a refused or overdue renewal."""
         if self._refusal:
             return [self._refusal]
-        alarm = own_alarm(self.shown, time.time())
+        alarm = local_certificate_warning(self.current_certificate, time.time())
         if self._failure and alarm:
             return [f"{alarm} ({self._failure})"]
         return [alarm] if alarm else []
@@ -90,11 +90,11 @@ class NodeRenewal:
                 return False
             if not self._is_certain:
                 before = self._trust.bundle
-                await self._consensus.barrier()
+                await self._consensus.read_barrier()
                 self._is_certain = self._trust.bundle is before  # otherwise the bundle may be newer than the barrier
-                self._trust.follow(self._consensus.replica.state, is_certain=self._is_certain)
-            if self._has_to_ask():
-                await self._ask(leader)
+                self._trust.update_from_state(self._consensus.replica.state, is_certain=self._is_certain)
+            if self._needs_request():
+                await self._request_renewal(leader)
         except SwarmletError as error:
             self._failure = str(error)
             log.info("certificate_not_renewed", problem=str(error))
@@ -108,40 +108,42 @@ class NodeRenewal:
         After most clocks were far ahead for a while, all new certificates are not yet valid and no node can connect.
         """
         former, now = self._trust.bundle.former_certificate, time.time()
-        if former and not self.shown.is_valid_at(now) and read_node(former).is_valid_at(now):
-            self._use(former)
+        if former and not self.current_certificate.is_valid_at(now) and parse_node_certificate(former).is_valid_at(now):
+            self._install_certificate(former)
 
-    def _has_to_ask(self) -> bool:
-        state, certificate = self._consensus.replica.state, self.shown
-        if is_due(certificate, self._trust.current, signing_root(state).id, time.time()):
+    def _needs_request(self) -> bool:
+        state, certificate = self._consensus.replica.state, self.current_certificate
+        if is_renewal_due(certificate, self._trust.current, signing_root(state).id, time.time()):
             return True
         recorded = state.tables[NODE_CERTIFICATES].objects.get(certificate.node)
         in_use = CertificateInUse(node=certificate.node, root=certificate.root, ends_at=certificate.ends_at)
         return recorded is None or recorded.value != in_use
 
-    async def _ask(self, leader: NodeId) -> None:
+    async def _request_renewal(self, leader: NodeId) -> None:
         request = RenewalRequest(keys=self._key.public, certificate=self._trust.certificate)
         if response := await self._network.call(leader, RENEW, encode(request), CALL_TIMEOUT_S):
-            self._use(response.decode())
+            self._install_certificate(response.decode())
 
     async def _rejoin(self, certificate: NodeCertificate) -> None:
         peers = list(set(self._peers()))
-        client = JoinClient(SystemRandom().sample(peers, min(len(peers), ASKED_MAX)), self._trust.bundle)
+        client = JoinClient(SystemRandom().sample(peers, min(len(peers), REJOIN_PEERS_MAX)), self._trust.bundle)
         request = JoinRequest(node=certificate.node, name=certificate.name, keys=self._key.public, has_log=True)
         try:
             bundle = await client.join(self._cluster, request, self._key)
             self._refusal, self._is_certain = "", False
             self._trust.learn(bundle)
-            if is_due(certificate, bundle.trusted, read_node(bundle.certificate).root, time.time()):
-                self._use(bundle.certificate)
+            if is_renewal_due(
+                certificate, bundle.trusted_nodes, parse_node_certificate(bundle.certificate).root, time.time()
+            ):
+                self._install_certificate(bundle.certificate)
         except JoinUnanswered as error:
             self._failure, self._refusal = str(error), ""
         except SwarmletError as error:
             self._refusal = f"this node gets no certificate: {error}"
             log.warning("certificate_refused", problem=str(error))
 
-    def _use(self, certificate: str) -> None:
-        new = verify_node(certificate, self._trust.roots)
+    def _install_certificate(self, certificate: str) -> None:
+        new = verify_node_certificate(certificate, self._trust.roots)
         if (new.node, new.signing_key) != (self._consensus.node_id, self._key.public.signing):
             raise JoinRefused("it was given the certificate of another node")
         both = {"certificate": certificate, "former_certificate": self._trust.certificate}

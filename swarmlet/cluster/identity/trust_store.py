@@ -7,9 +7,9 @@
 import asyncio
 from pathlib import Path
 
-from swarmlet._util.waiting import Signal, listening
-from swarmlet.cluster.pki.trust_file import BadTrustFile, TrustBundle, load_trust, save_trust
-from swarmlet.cluster.raft.state_machine import Replica
+from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals
+from swarmlet.cluster.pki.trust_file import BadTrustFile, TrustBundle, load_trust_bundle, save_trust_bundle
+from swarmlet.cluster.raft.state_machine import ClusterStateReplica
 from swarmlet.model.state import ClusterState
 
 SAVE_RETRY_S = 2.0
@@ -21,9 +21,9 @@ class TrustStore:
     def __init__(self, data_dir: Path) -> None:
         """Load the trust file. Raises `BadTrustFile`."""
         self._data_dir = data_dir
-        self.bundle = self._saved = load_trust(data_dir)
-        self.current = self.bundle.trusted
-        self.changed = Signal()
+        self.bundle = self._saved = load_trust_bundle(data_dir)
+        self.current = self.bundle.trusted_nodes
+        self.changed = ChangeSignal()
         """`current`, `roots` or `certificate` has changed."""
         self._failure = ""
 
@@ -39,7 +39,7 @@ class TrustStore:
 
     def take(self, bundle: TrustBundle) -> None:
         """Replace the trust bundle and notify listeners."""
-        self.bundle, self.current = bundle, bundle.trusted
+        self.bundle, self.current = bundle, bundle.trusted_nodes
         self.changed.set()
 
     def learn(self, remote: TrustBundle) -> None:
@@ -50,29 +50,29 @@ class TrustStore:
             }
             self.take(remote.model_copy(update=local_fields))
 
-    def follow(self, state: ClusterState, *, is_certain: bool = False) -> None:
+    def update_from_state(self, state: ClusterState, *, is_certain: bool = False) -> None:
         """Update the bundle from the cluster state, unless that state is older.
 
-        Set `is_certain` if a leader has confirmed the state; after a recovery its revision may be lower than before.
+        Set `is_up_to_date` if a leader has confirmed the state; after a recovery its revision may be lower than before.
         """
         old = self.bundle
         is_behind = state.revision < old.revision
         if is_behind and not is_certain:
             return
-        new = old.following(state)
+        new = old.updated_from_state(state)
         if not new.roots:
             return  # the first snapshot has not arrived
         if is_behind or (new.identities, new.roots) != (old.identities, old.roots):
             self.take(new)
 
-    async def run(self, replica: Replica) -> None:
+    async def run(self, replica: ClusterStateReplica) -> None:
         """Track the replica and save changes to disk, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_saved())
-            with listening(replica.changed) as changed:
+            with subscribe_to_signals(replica.changed) as changed:
                 while True:
                     changed.clear()
-                    self.follow(replica.state)
+                    self.update_from_state(replica.state)
                     await changed.wait()
 
     def problems(self) -> list[str]:
@@ -80,14 +80,14 @@ class TrustStore:
         return [self._failure] if self._failure else []
 
     async def _keep_saved(self) -> None:
-        with listening(self.changed) as changed:
+        with subscribe_to_signals(self.changed) as changed:
             while True:
                 changed.clear()
                 if self.bundle is self._saved:
                     await changed.wait()
                 bundle = self.bundle
                 try:
-                    await asyncio.to_thread(save_trust, self._data_dir, bundle)
+                    await asyncio.to_thread(save_trust_bundle, self._data_dir, bundle)
                     self._saved, self._failure = bundle, ""
                 except BadTrustFile as error:
                     self._failure = str(error)

@@ -17,22 +17,22 @@ class BadAgeKey(SwarmletError):
     """An invalid age key. The message never quotes the input, which may be a private key."""
 
 
-def checked_recipient(text: str) -> str:
+def validate_age_recipient(text: str) -> str:
     """Validate an age recipient and return its canonical form. Raises `BadAgeKey`."""
     try:
         recipient = str(pyrage.x25519.Recipient.from_str(text))
-        wrap_for_person(recipient, b"")
+        wrap_for_age_recipient(recipient, b"")
     except BaseException:  # noqa: BLE001  (a point of small order makes the library panic, which is no `Exception`)
         raise BadAgeKey("that is no recipient of age: write the public key that age-keygen prints, age1…") from None
     return recipient
 
 
-def wrap_for_person(recipient: str, key: bytes) -> str:
+def wrap_for_age_recipient(recipient: str, key: bytes) -> str:
     """Encrypt a key for an age recipient, and return it in base64."""
     return b64encode(pyrage.encrypt(key, [pyrage.x25519.Recipient.from_str(recipient)])).decode()
 
 
-def unwrap_by_person(key_file: str, wrapped: Mapping[str, str]) -> bytes | None:
+def unwrap_with_age_identity(key_file: str, wrapped: Mapping[str, str]) -> bytes | None:
     """Decrypt a wrapped key with the content of an age identity file.
 
     Return None if the file has no identity for any of the recipients. Raises `BadAgeKey`.

@@ -20,9 +20,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec import Struct
 
-from swarmlet.cluster.pki.host_certificates import key_pem, named, read_key
-from swarmlet.cluster.pki.node_key import CURVE, curve_key
-from swarmlet.cluster.pki.peer_tls import NODE_URI_PREFIX, RELAY_ROLE, signing_key_in
+from swarmlet.cluster.pki.host_certificates import build_subject_alt_names, key_pem, parse_private_key
+from swarmlet.cluster.pki.node_key import CURVE, parse_p256_public_key
+from swarmlet.cluster.pki.peer_tls import NODE_URI_PREFIX, RELAY_ROLE, extract_signing_key
 from swarmlet.errors import SwarmletError
 from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId
@@ -32,8 +32,8 @@ VALID_FROM = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 """Start of validity for roots. A host without a hardware clock boots with this date."""
 VALID_UNTIL = datetime.datetime(2120, 1, 1, tzinfo=datetime.UTC)
 DAY_S = 86_400.0
-LIFE_S = 30 * DAY_S
-RENEW_AFTER_S, ALARM_AFTER_S = LIFE_S / 3, 2 * LIFE_S / 3
+CERTIFICATE_LIFETIME_S = 30 * DAY_S
+RENEW_AFTER_S, ALARM_AFTER_S = CERTIFICATE_LIFETIME_S / 3, 2 * CERTIFICATE_LIFETIME_S / 3
 CLOCK_SKEW_S = 2 * DAY_S
 """Certificates are backdated by this much to tolerate clock skew."""
 CLIENT_URI_PREFIX = "swarmlet:client:"
@@ -63,7 +63,7 @@ class NodeCertificate(Struct, frozen=True):
     @property
     def signed_at(self) -> float:
         """The Unix time at which the certificate was issued."""
-        return self.ends_at - LIFE_S
+        return self.ends_at - CERTIFICATE_LIFETIME_S
 
     def is_valid_at(self, now: float) -> bool:
         """Return whether a Unix time is within the certificate's validity period."""
@@ -75,7 +75,7 @@ class ClusterCa:
 
     def __init__(self, certificate: str, private_key: bytes, cross_signed: Sequence[str] = ()) -> None:
         self.certificate, self.private_key, self.cross_signed = certificate, private_key, tuple(cross_signed)
-        self._root, self._key = x509.load_pem_x509_certificate(certificate.encode()), read_key(private_key)
+        self._root, self._key = x509.load_pem_x509_certificate(certificate.encode()), parse_private_key(private_key)
         self.id = _root_id(self._root.subject)
 
     @classmethod
@@ -105,11 +105,13 @@ class ClusterCa:
     def _node_leaf(self, identity: NodeIdentity, role: str, key: str, now: float) -> str:
         name = x509.Name([x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, role), *_name(identity.name)])
         names = x509.SubjectAlternativeName([*_uri(NODE_URI_PREFIX + identity.node), x509.DNSName(NO_HOST)])
-        return self._leaf(name, curve_key(key), names, (SERVER, CLIENT), now, LIFE_S)
+        return self._leaf(name, parse_p256_public_key(key), names, (SERVER, CLIENT), now, CERTIFICATE_LIFETIME_S)
 
     def sign_server(self, key: ec.EllipticCurvePublicKey, hosts: Sequence[str], now: float) -> str:
         """Issue an API server certificate for the given host names and IP addresses."""
-        return self._leaf(_name("swarmlet API"), key, named(hosts), (SERVER,), now, LIFE_S)
+        return self._leaf(
+            _name("swarmlet API"), key, build_subject_alt_names(hosts), (SERVER,), now, CERTIFICATE_LIFETIME_S
+        )
 
     def sign_client(self, key: ec.EllipticCurvePublicKey, name: str, now: float, life_s: float) -> str:
         """Issue an API client certificate, with the name as common name and in a `CLIENT_URI_PREFIX` URI."""
@@ -144,7 +146,7 @@ def fingerprint(certificate: str) -> bytes:
     return x509.load_pem_x509_certificate(certificate.encode()).fingerprint(SHA256())
 
 
-def verify_node(chain: str, roots: Sequence[str]) -> NodeCertificate:
+def verify_node_certificate(chain: str, roots: Sequence[str]) -> NodeCertificate:
     """Verify a node's certificate chain against trusted roots. Raises `UntrustedCertificate`.
 
     The caller checks the validity period (`is_valid_at`), so that it can report a wrong clock.
@@ -158,13 +160,13 @@ def verify_node(chain: str, roots: Sequence[str]) -> NodeCertificate:
                 break
             certificate.verify_directly_issued_by(issuer)
             if certificate.issuer in trusted:
-                return read_node(chain)
+                return parse_node_certificate(chain)
     except _MALFORMED as error:
         raise UntrustedCertificate("the certificate is malformed or forged") from error
     raise UntrustedCertificate("the certificate is of another authority")
 
 
-def read_node(chain: str) -> NodeCertificate:
+def parse_node_certificate(chain: str) -> NodeCertificate:
     """Parse a node certificate without verifying its signature. Raises `UntrustedCertificate`."""
     try:
         leaf = x509.load_pem_x509_certificate(chain.encode())
@@ -175,7 +177,7 @@ def read_node(chain: str) -> NodeCertificate:
             NodeId(node),
             _attribute(leaf.subject, NameOID.COMMON_NAME),
             NodeRole(_attribute(leaf.subject, NameOID.ORGANIZATIONAL_UNIT_NAME)),
-            signing_key_in(leaf.public_bytes(Encoding.DER)),
+            extract_signing_key(leaf.public_bytes(Encoding.DER)),
             _root_id(leaf.issuer),
             leaf.not_valid_after_utc.timestamp(),
         )
@@ -183,7 +185,7 @@ def read_node(chain: str) -> NodeCertificate:
         raise UntrustedCertificate("the certificate is not a node's") from error
 
 
-def split_chain(chain: str) -> tuple[str, str]:
+def split_node_chain(chain: str) -> tuple[str, str]:
     """Split a node's chain into the agent's and the data plane's, which may be empty. Raises `ValueError`."""
     own, *others = x509.load_pem_x509_certificates(chain.encode())
     if not others or x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, RELAY_ROLE) not in others[-1].subject:
@@ -230,7 +232,7 @@ def _pem(certificate: x509.Certificate) -> str:
     return certificate.public_bytes(Encoding.PEM).decode()
 
 
-def roots_out_of_reach(roots: Iterable[str], cross_signed: Sequence[str]) -> list[str]:
+def find_unchained_roots(roots: Iterable[str], cross_signed: Sequence[str]) -> list[str]:
     """Return the old roots from which a chain that ends with `cross_signed` cannot be verified."""
     issuers = {x509.load_pem_x509_certificate(pem.encode()).issuer for pem in cross_signed}
     return [pem for pem in roots if x509.load_pem_x509_certificate(pem.encode()).subject not in issuers]

@@ -3,14 +3,14 @@
 The data plane presents a second certificate, which is valid for relays only.
 """
 
-from swarmlet.cluster.pki.authority import split_chain
+from swarmlet.cluster.pki.authority import split_node_chain
 from swarmlet.cluster.pki.host_certificates import key_pem
 from swarmlet.cluster.pki.node_key import NodeKey
-from swarmlet.cluster.pki.peer_tls import PeerContexts
+from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
 from swarmlet.cluster.pki.trust_file import TrustBundle
 
 
-class NodeCredentials(PeerContexts):
+class NodeCredentials(PeerTlsContexts):
     """The mTLS contexts built from a node's key and trust bundle."""
 
     def __init__(self, key: NodeKey, bundle: TrustBundle) -> None:
@@ -22,7 +22,7 @@ class NodeCredentials(PeerContexts):
         if (bundle.roots, bundle.certificate) == (self._bundle.roots, self._bundle.certificate):
             return False
         self._bundle = bundle
-        self.use(*self._pem())
+        self.load_certificates(*self._pem())
         return True
 
     @property
@@ -31,6 +31,6 @@ class NodeCredentials(PeerContexts):
         return self._pem(for_relays=True)
 
     def _pem(self, *, for_relays: bool = False) -> tuple[bytes, bytes]:
-        agent_chain, relay_chain = split_chain(self._bundle.certificate)
+        agent_chain, relay_chain = split_node_chain(self._bundle.certificate)
         chain, key = (relay_chain, self._key.relay) if for_relays else (agent_chain, self._key.signing)
         return chain.encode() + key_pem(key), "".join(self._bundle.roots).encode()

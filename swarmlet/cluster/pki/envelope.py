@@ -17,7 +17,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from swarmlet.cluster.pki.node_key import WRAPPING
+from swarmlet.cluster.pki.node_key import HPKE_SUITE
 from swarmlet.errors import SwarmletError
 
 KEY_BYTES, NONCE_BYTES, TAG_BYTES, FINGERPRINT_BYTES = 32, 12, 16, 32
@@ -28,7 +28,7 @@ class BadEnvelope(SwarmletError):
 
 
 @dataclass(frozen=True, slots=True)
-class Envelope:
+class SecretEnvelope:
     """An encrypted secret value together with its key and fingerprint."""
 
     text: str = field(repr=False)
@@ -37,16 +37,16 @@ class Envelope:
     """The encryption key, followed by the fingerprint."""
 
     @classmethod
-    def of(cls, value: bytes) -> Self:
+    def encrypt(cls, value: bytes) -> Self:
         """Encrypt a value with a new random key."""
         key = secrets.token_bytes(KEY_BYTES)
-        return cls(encrypted(key, value), key + hmac.digest(b"swarmlet fingerprint", value, "sha256"))
+        return cls(aes_gcm_encrypt(key, value), key + hmac.digest(b"swarmlet fingerprint", value, "sha256"))
 
     @classmethod
-    def unwrapped(cls, text: str, wrapped: str, private: X25519PrivateKey, secret: str) -> Self:
-        """Build an envelope from a ciphertext and a key wrapped by `key_for`. Raises `BadEnvelope`."""
+    def from_wrapped_key(cls, text: str, wrapped: str, private: X25519PrivateKey, secret: str) -> Self:
+        """Build an envelope from a ciphertext and a key wrapped by `wrap_key_for`. Raises `BadEnvelope`."""
         try:
-            value_key = WRAPPING.decrypt(b64decode(wrapped), private, _label(secret))
+            value_key = HPKE_SUITE.decrypt(b64decode(wrapped), private, _label(secret))
             size_bytes = len(b64decode(text, validate=True))
         except (InvalidTag, ValueError):
             raise BadEnvelope(f"the value of {secret} is damaged, or was sealed for something else") from None
@@ -59,39 +59,39 @@ class Envelope:
         """The size of the plaintext."""
         return len(b64decode(self.text)) - NONCE_BYTES - TAG_BYTES
 
-    def has_value_of(self, other: "Envelope") -> bool:
+    def has_same_plaintext(self, other: "SecretEnvelope") -> bool:
         """Return whether two envelopes contain the same plaintext, by comparing fingerprints."""
         return hmac.compare_digest(self.value_key[KEY_BYTES:], other.value_key[KEY_BYTES:])
 
-    def key_for(self, public: str, secret: str) -> str:
+    def wrap_key_for(self, public: str, secret: str) -> str:
         """Wrap the value key for an X25519 public key, bound to a secret ID. Raises `BadEnvelope`."""
         try:
             recipient = X25519PublicKey.from_public_bytes(b64decode(public))
-            return b64encode(WRAPPING.encrypt(self.value_key, recipient, _label(secret))).decode()
+            return b64encode(HPKE_SUITE.encrypt(self.value_key, recipient, _label(secret))).decode()
         except ValueError:
             raise BadEnvelope("that is no public key: write the 32 bytes of an X25519 key in base64") from None
 
-    def opened(self) -> bytes:
+    def decrypt(self) -> bytes:
         """Decrypt the value. Raises `BadEnvelope`."""
         try:
-            return decrypted(self.value_key[:KEY_BYTES], self.text)
+            return aes_gcm_decrypt(self.value_key[:KEY_BYTES], self.text)
         except (InvalidTag, ValueError):
             raise BadEnvelope("its key does not open its value") from None
 
 
-def public_of(private: X25519PrivateKey) -> str:
+def encode_public_key(private: X25519PrivateKey) -> str:
     """Return the public key of an X25519 private key, in base64."""
     return b64encode(private.public_key().public_bytes_raw()).decode()
 
 
-def encrypted(key: bytes, text: bytes) -> str:
+def aes_gcm_encrypt(key: bytes, text: bytes) -> str:
     """Encrypt with AES-GCM and a random nonce, and return nonce and ciphertext in base64."""
     nonce = secrets.token_bytes(NONCE_BYTES)
     return b64encode(nonce + AESGCM(key).encrypt(nonce, text, None)).decode()
 
 
-def decrypted(key: bytes, text: str) -> bytes:
-    """Decrypt the output of `encrypted`."""
+def aes_gcm_decrypt(key: bytes, text: str) -> bytes:
+    """Decrypt the output of `aes_gcm_encrypt`."""
     ciphertext = b64decode(text)
     return AESGCM(key).decrypt(ciphertext[:NONCE_BYTES], ciphertext[NONCE_BYTES:], None)
 

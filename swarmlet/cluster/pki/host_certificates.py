@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import NameOID
 from msgspec import Struct
 
-from swarmlet.cluster.pki.peer_tls import load_chain
+from swarmlet.cluster.pki.peer_tls import load_chain_from_memory
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import is_ip_address
 
@@ -25,7 +25,7 @@ class CertificateRefused(SwarmletError):
     """A certificate or private key is invalid or unusable for TLS."""
 
 
-class Chain(Struct, frozen=True):
+class CertificateChain(Struct, frozen=True):
     """A validated TLS server certificate chain."""
 
     pem: str
@@ -38,7 +38,7 @@ class Chain(Struct, frozen=True):
     ends_at: float
 
 
-def new_key() -> EllipticCurvePrivateKey:
+def generate_server_key() -> EllipticCurvePrivateKey:
     """Generate a P-256 key, whose handshakes cost a tenth as much as RSA's."""
     return generate_private_key(SECP256R1())
 
@@ -48,7 +48,7 @@ def key_pem(key: ServerKey) -> bytes:
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
-def read_key(pem: bytes) -> ServerKey:
+def parse_private_key(pem: bytes) -> ServerKey:
     """Parse an unencrypted RSA or ECDSA private key from PEM. Raises `CertificateRefused`."""
     try:
         key = load_pem_private_key(pem, None)
@@ -61,7 +61,7 @@ def read_key(pem: bytes) -> ServerKey:
     return key
 
 
-def read_chain(certificates_pem: bytes, key: ServerKey) -> Chain:
+def parse_certificate_chain(certificates_pem: bytes, key: ServerKey) -> CertificateChain:
     """Validate PEM certificates against a private key and sort them into a chain. Raises `CertificateRefused`."""
     try:
         certificates = x509.load_pem_x509_certificates(certificates_pem)
@@ -73,13 +73,13 @@ def read_chain(certificates_pem: bytes, key: ServerKey) -> Chain:
     names = _host_names(leaf)
     if not names:
         raise CertificateRefused("the certificate names no host (subjectAltName)")
-    pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in _ordered(leaf, certificates))
+    pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in _sort_chain(leaf, certificates))
     try:
-        load_chain(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pem + key_pem(key))
+        load_chain_from_memory(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pem + key_pem(key))
     except ssl.SSLError as error:
         raise CertificateRefused(f"the certificate can't be served: {error.reason or error}") from error
     begins_at, ends_at = leaf.not_valid_before_utc.timestamp(), leaf.not_valid_after_utc.timestamp()
-    return Chain(pem.decode(), names, _issuer(leaf), begins_at, ends_at)
+    return CertificateChain(pem.decode(), names, _issuer(leaf), begins_at, ends_at)
 
 
 def _host_names(certificate: x509.Certificate) -> tuple[str, ...]:
@@ -90,7 +90,7 @@ def _host_names(certificate: x509.Certificate) -> tuple[str, ...]:
     return tuple(dict.fromkeys(name.lower() for name in alt_names.get_values_for_type(x509.DNSName)))
 
 
-def _ordered(leaf: x509.Certificate, certificates: list[x509.Certificate]) -> list[x509.Certificate]:
+def _sort_chain(leaf: x509.Certificate, certificates: list[x509.Certificate]) -> list[x509.Certificate]:
     """Sort certificates from leaf to issuer, omitting the root, which clients already have."""
     others = {
         certificate.subject: certificate for certificate in certificates if certificate.subject != certificate.issuer
@@ -108,20 +108,24 @@ def _issuer(certificate: x509.Certificate) -> str:
     return " ".join(str(attributes[0].value) for attributes in parts if attributes)
 
 
-def named(hosts: Iterable[str]) -> x509.SubjectAlternativeName:
+def build_subject_alt_names(hosts: Iterable[str]) -> x509.SubjectAlternativeName:
     """Build a subjectAltName extension from host names and IP addresses."""
     return x509.SubjectAlternativeName(
         [x509.IPAddress(ip_address(host)) if is_ip_address(host) else x509.DNSName(host) for host in hosts]
     )
 
 
-def signing_request(hosts: Iterable[str], key: ServerKey) -> bytes:
+def create_signing_request(hosts: Iterable[str], key: ServerKey) -> bytes:
     """Create a PKCS #10 certificate signing request in DER."""
-    request = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).add_extension(named(hosts), False)
+    request = (
+        x509.CertificateSigningRequestBuilder()
+        .subject_name(x509.Name([]))
+        .add_extension(build_subject_alt_names(hosts), False)
+    )
     return request.sign(key, SHA256()).public_bytes(Encoding.DER)
 
 
-def renewal_id(chain_pem: str) -> str:
+def acme_renewal_id(chain_pem: str) -> str:
     """Return a certificate's ID for ACME renewal information (RFC 9773, 4.1), or an empty string if it has none."""
     certificate = x509.load_pem_x509_certificate(chain_pem.encode())
     try:

@@ -14,13 +14,13 @@ from collections.abc import Mapping
 from typing import NamedTuple, Self
 
 from swarmlet.cluster.pki.authority import fingerprint
-from swarmlet.cluster.pki.roots import AuthorityRefused, signing_root
+from swarmlet.cluster.pki.roots import CaOperationRefused, signing_root
 from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.errors import SwarmletError
 from swarmlet.model.authority import JOIN_TOKENS, ROOTS, JoinToken
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.state import ClusterState
-from swarmlet.model.token_forms import JOIN_TOKEN_PREFIX
+from swarmlet.model.token_formats import JOIN_TOKEN_PREFIX
 from swarmlet.model.transaction import Versioned
 
 PREFIX = JOIN_TOKEN_PREFIX + "1"
@@ -37,7 +37,7 @@ class BadJoinToken(SwarmletError):
         )
 
 
-class TokenText(NamedTuple):
+class ParsedJoinToken(NamedTuple):
     """The parts of a join token: root CA hash and secret."""
 
     root_hash: bytes
@@ -51,7 +51,7 @@ class TokenText(NamedTuple):
         return cls(bytes.fromhex(match[1]), match[2])
 
 
-class TokenTerms(NamedTuple):
+class JoinTokenOptions(NamedTuple):
     """The role, lifetime, use limit and node labels for a new join token."""
 
     role: NodeRole
@@ -60,14 +60,14 @@ class TokenTerms(NamedTuple):
     labels: Mapping[str, str] = {}
 
 
-def new_token(state: ClusterState, terms: TokenTerms, now: float) -> tuple[str, JoinToken]:
-    """Create a join token, and return its text and the object to store. Raises `AuthorityRefused`."""
+def create_join_token(state: ClusterState, terms: JoinTokenOptions, now: float) -> tuple[str, JoinToken]:
+    """Create a join token, and return its text and the object to store. Raises `CaOperationRefused`."""
     if len(state.tables[JOIN_TOKENS].objects) >= TOKENS_MAX:
-        raise AuthorityRefused(f"the cluster has {TOKENS_MAX} join tokens: make fewer, with more --uses each")
+        raise CaOperationRefused(f"the cluster has {TOKENS_MAX} join tokens: make fewer, with more --uses each")
     root, secret = signing_root(state), secrets.token_hex(SECRET_BYTES)
     stored = JoinToken(
-        id=_hashed(secret)[:ID_DIGITS],
-        secret_hash=_hashed(secret),
+        id=_hash_secret(secret)[:ID_DIGITS],
+        secret_hash=_hash_secret(secret),
         root=root.id,
         role=terms.role,
         labels=dict(terms.labels),
@@ -77,13 +77,13 @@ def new_token(state: ClusterState, terms: TokenTerms, now: float) -> tuple[str, 
     return f"{PREFIX}-{fingerprint(root.certificate).hex()}-{secret}", stored
 
 
-def find_token(state: ClusterState, secret: str) -> Versioned[JoinToken] | None:
+def find_join_token(state: ClusterState, secret: str) -> Versioned[JoinToken] | None:
     """Return the stored join token that matches a secret, or None."""
-    token = state.tables[JOIN_TOKENS].objects.get(_hashed(secret)[:ID_DIGITS])
-    return token if token and hmac.compare_digest(token.value.secret_hash, _hashed(secret)) else None
+    token = state.tables[JOIN_TOKENS].objects.get(_hash_secret(secret)[:ID_DIGITS])
+    return token if token and hmac.compare_digest(token.value.secret_hash, _hash_secret(secret)) else None
 
 
-def why_invalid(token: JoinToken, state: ClusterState, trusted: TrustedNodes, now: float) -> str:
+def token_rejection_reason(token: JoinToken, state: ClusterState, trusted: TrustedNodes, now: float) -> str:
     """Return why a token is invalid, worded to follow "the token is", or an empty string if it is valid."""
     reasons = {
         "revoked": token.is_revoked,
@@ -95,5 +95,5 @@ def why_invalid(token: JoinToken, state: ClusterState, trusted: TrustedNodes, no
     return next((reason for reason, holds in reasons.items() if holds), "")
 
 
-def _hashed(secret: str) -> str:
+def _hash_secret(secret: str) -> str:
     return hashlib.sha256(secret.encode()).hexdigest()

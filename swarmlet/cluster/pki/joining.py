@@ -16,15 +16,15 @@ from functools import reduce
 from pydantic import Field
 
 from swarmlet.cluster.pki.authority import (
+    CERTIFICATE_LIFETIME_S,
     CLOCK_SKEW_S,
     DAY_S,
-    LIFE_S,
     NodeCertificate,
     UntrustedCertificate,
-    verify_node,
+    verify_node_certificate,
 )
-from swarmlet.cluster.pki.join_tokens import find_token, why_invalid
-from swarmlet.cluster.pki.node_key import NodeKey, curve_key, is_signed_by, wrap_for
+from swarmlet.cluster.pki.join_tokens import find_join_token, token_rejection_reason
+from swarmlet.cluster.pki.node_key import NodeKey, is_signed_by, parse_p256_public_key, wrap_for_node
 from swarmlet.cluster.pki.roots import signing_root
 from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.cluster.pki.trust_file import TrustBundle
@@ -35,13 +35,13 @@ from swarmlet.model.frozen import Frozen, encode
 from swarmlet.model.identity import REGISTRATION_LOCK, NodeIdentity, NodeRole, PublicKeys, RegistrationLock
 from swarmlet.model.ids import NAME_PATTERN, Address, NodeId
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, write
+from swarmlet.model.transaction import Transaction, build_write
 
 PURPOSE = "join"
 POINT_BYTES = 33
-NEW_TOKEN = "`swarmlet cluster join-token create` on a voter makes a new one"
-AS_NEW = "empty its data directory, and it can join as a new node"
-RECOVER = "if all nodes' certificates have ended, run `swarmlet cluster ca recover` on a voter"
+NEW_TOKEN_HINT = "`swarmlet cluster join-token create` on a voter makes a new one"
+REJOIN_HINT = "empty its data directory, and it can join as a new node"
+RECOVER_HINT = "if all nodes' certificates have ended, run `swarmlet cluster ca recover` on a voter"
 
 
 class JoinRefused(SwarmletError):
@@ -72,26 +72,26 @@ class JoinRequest(Frozen):
     relay_key: str = ""
     signature: str = ""
 
-    def signed(self, key: NodeKey, nonce: str) -> "JoinRequest":
+    def sign_with(self, key: NodeKey, nonce: str) -> "JoinRequest":
         """Return the request with the key's relay key and signature."""
         request = self.model_copy(update={"relay_key": key.public_relay})
-        return request.model_copy(update={"signature": key.sign(PURPOSE, request._text(nonce)).hex()})
+        return request.model_copy(update={"signature": key.sign(PURPOSE, request._signed_payload(nonce)).hex()})
 
     def check(self, nonce: str) -> None:
         """Validate the request's keys and signature. Raises `JoinRefused`."""
-        check_keys(self.keys, self.relay_key)
+        validate_public_keys(self.keys, self.relay_key)
         try:
-            is_signed = is_signed_by(self.keys, PURPOSE, self._text(nonce), bytes.fromhex(self.signature))
+            is_signed = is_signed_by(self.keys, PURPOSE, self._signed_payload(nonce), bytes.fromhex(self.signature))
         except ValueError:
             is_signed = False
         if not is_signed:
             raise JoinRefused("the request is not signed by the node's key for this connection")
 
-    def _text(self, nonce: str) -> bytes:
+    def _signed_payload(self, nonce: str) -> bytes:
         return encode(self.model_copy(update={"signature": nonce}))
 
 
-class JoinAnswer(Frozen):
+class JoinResponse(Frozen):
     """The response to a join request: a trust bundle or an error."""
 
     bundle: TrustBundle | None = None
@@ -99,13 +99,13 @@ class JoinAnswer(Frozen):
     is_final: bool = False
 
 
-def check_greeting(greeting: JoinGreeting, tls_key: str, roots: Sequence[str], now: float) -> NodeCertificate:
+def verify_join_greeting(greeting: JoinGreeting, tls_key: str, roots: Sequence[str], now: float) -> NodeCertificate:
     """Verify the server's greeting and return its certificate. Raises `JoinRefused`.
 
     `tls_key` is the key that the server proved possession of in the TLS handshake.
     """
     try:
-        certificate = verify_node(greeting.certificate, roots)
+        certificate = verify_node_certificate(greeting.certificate, roots)
     except UntrustedCertificate as error:
         message = f"it is of another cluster, or the token is older than a rotation of the CA ({error})"
         raise JoinRefused(message) from error
@@ -114,24 +114,24 @@ def check_greeting(greeting: JoinGreeting, tls_key: str, roots: Sequence[str], n
     if abs(ahead_s := now - greeting.now) > CLOCK_SKEW_S:
         raise JoinRefused(
             f"this host's clock is {abs(ahead_s) / DAY_S:.0f} days {'ahead of' if ahead_s > 0 else 'behind'} "
-            f"{certificate.name}'s ({day(now)} here, {day(greeting.now)} there): "
+            f"{certificate.name}'s ({format_date(now)} here, {format_date(greeting.now)} there): "
             "set the wrong one (timedatectl, or chrony)"
         )
     if not certificate.is_valid_at(now):
-        raise JoinRefused(f"the certificate of {certificate.name} is not valid on {day(now)}: {RECOVER}")
+        raise JoinRefused(f"the certificate of {certificate.name} is not valid on {format_date(now)}: {RECOVER_HINT}")
     return certificate
 
 
-def check_keys(keys: PublicKeys, relay_key: str) -> None:
+def validate_public_keys(keys: PublicKeys, relay_key: str) -> None:
     """Validate a node's public keys, since a malformed stored key would break every later use.
 
     Raises `JoinRefused`.
     """
     try:
-        curve_key(keys.signing)
-        curve_key(relay_key)
+        parse_p256_public_key(keys.signing)
+        parse_p256_public_key(relay_key)
         for key in (keys.wrapping, keys.link):
-            wrap_for(keys.model_copy(update={"wrapping": key}), PURPOSE, b"")
+            wrap_for_node(keys.model_copy(update={"wrapping": key}), PURPOSE, b"")
         if any(
             b64encode(b64decode(encoded)[:POINT_BYTES]).decode() != encoded
             for encoded in (*dict(keys).values(), relay_key)
@@ -141,40 +141,40 @@ def check_keys(keys: PublicKeys, relay_key: str) -> None:
         raise JoinRefused("the node's keys are malformed") from error
 
 
-def member_asking(request: JoinRequest, trusted: TrustedNodes) -> NodeIdentity | None:
+def find_rejoining_member(request: JoinRequest, trusted: TrustedNodes) -> NodeIdentity | None:
     """Return the existing identity of the joining node, or None if it is new. Raises `JoinRefused`."""
     identity = trusted.identities.get(request.node)
     if identity is not None and (identity.keys, identity.name) != (request.keys, request.name):
-        raise JoinRefused(f"the id {request.node} belongs to a node with other keys or another name: {AS_NEW}")
+        raise JoinRefused(f"the id {request.node} belongs to a node with other keys or another name: {REJOIN_HINT}")
     if identity is not None and identity.is_removed:
-        raise JoinRefused(f"node {request.name} was removed from the cluster: {AS_NEW}")
+        raise JoinRefused(f"node {request.name} was removed from the cluster: {REJOIN_HINT}")
     return identity
 
 
-def has_certificate(state: ClusterState, node: NodeId, now: float) -> bool:
+def has_valid_certificate(state: ClusterState, node: NodeId, now: float) -> bool:
     """Return whether a node has an unexpired certificate on record."""
     in_use = state.tables[NODE_CERTIFICATES].objects.get(node)
     return in_use is not None and now < in_use.value.ends_at
 
 
-def admission(state: ClusterState, vault: Vault, request: JoinRequest, now: float) -> Transaction:
+def build_join_transaction(state: ClusterState, vault: Vault, request: JoinRequest, now: float) -> Transaction:
     """Build the transaction that spends one token use on a new node or a member with an expired certificate.
 
     Raises `JoinRefused`.
     """
-    trusted = TrustedNodes.of(state)
-    member, token = member_asking(request, trusted), find_token(state, request.secret)
+    trusted = TrustedNodes.from_state(state)
+    member, token = find_rejoining_member(request, trusted), find_join_token(state, request.secret)
     if member is None and request.has_log:
-        raise JoinRefused(f"node {request.name} holds a log and is no member of this cluster: {AS_NEW}")
+        raise JoinRefused(f"node {request.name} holds a log and is no member of this cluster: {REJOIN_HINT}")
     if member is not None and not request.secret:
         raise JoinRefused("this node's certificate has ended: stop its agent and run `swarmlet join` with a new token")
     if token is None:
-        raise JoinRefused(f"the token is unknown: {NEW_TOKEN}")
-    if reason := why_invalid(token.value, state, trusted, now):
-        raise JoinRefused(f"the token is {reason}: {NEW_TOKEN}")
-    in_use = CertificateInUse(node=request.node, root=signing_root(state).id, ends_at=int(now + LIFE_S))
-    transaction = token.changed(f"node {request.name} joins", used_by=(*token.value.used_by, request.node))
-    transaction = transaction.plus(write(in_use, state.tables[NODE_CERTIFICATES].objects.get(request.node)))
+        raise JoinRefused(f"the token is unknown: {NEW_TOKEN_HINT}")
+    if reason := token_rejection_reason(token.value, state, trusted, now):
+        raise JoinRefused(f"the token is {reason}: {NEW_TOKEN_HINT}")
+    in_use = CertificateInUse(node=request.node, root=signing_root(state).id, ends_at=int(now + CERTIFICATE_LIFETIME_S))
+    transaction = token.build_update(f"node {request.name} joins", used_by=(*token.value.used_by, request.node))
+    transaction = transaction.merge(build_write(in_use, state.tables[NODE_CERTIFICATES].objects.get(request.node)))
     if member is None:
         role, labels = token.value.role, token.value.labels
         new = NodeIdentity(
@@ -185,27 +185,27 @@ def admission(state: ClusterState, vault: Vault, request: JoinRequest, now: floa
             labels=labels,
             relay_key=request.relay_key,
         )
-        return transaction.plus(registration(state, vault, new))
+        return transaction.merge(build_node_registration(state, vault, new))
     if member.role is NodeRole.VOTER and token.value.role is not NodeRole.VOTER:
         raise JoinRefused(f"node {request.name} is a voter: it needs a token made with --role voter")
     return transaction
 
 
-def registration(state: ClusterState, vault: Vault, new: NodeIdentity) -> Transaction:
+def build_node_registration(state: ClusterState, vault: Vault, new: NodeIdentity) -> Transaction:
     """Build the transaction that registers a new node's identity. Raises `JoinRefused`."""
-    for other in TrustedNodes.of(state).identities.values():
+    for other in TrustedNodes.from_state(state).identities.values():
         if other.name == new.name and not other.is_removed:
             raise JoinRefused(
                 f"the name {new.name} is taken: choose another one, or run `swarmlet node rm {new.name}` first"
             )
         if not set(other.keys).isdisjoint(new.keys):
-            raise JoinRefused(f"the keys of {new.name} are those of another node: {AS_NEW}")
-    lock = write(RegistrationLock(), state.tables[REGISTRATION_LOCK].objects.get("cluster"))
-    steps = [write(new, None, f"node {new.name} gets its identity"), lock]
+            raise JoinRefused(f"the keys of {new.name} are those of another node: {REJOIN_HINT}")
+    lock = build_write(RegistrationLock(), state.tables[REGISTRATION_LOCK].objects.get("cluster"))
+    steps = [build_write(new, None, f"node {new.name} gets its identity"), lock]
     shared = vault.shared(state, new.keys) if new.role is NodeRole.VOTER else None
-    return reduce(Transaction.plus, [*steps, shared] if shared else steps)
+    return reduce(Transaction.merge, [*steps, shared] if shared else steps)
 
 
-def day(timestamp: float) -> str:
+def format_date(timestamp: float) -> str:
     """Format a Unix time as YYYY-MM-DD in UTC."""
     return time.strftime("%Y-%m-%d", time.gmtime(timestamp))

@@ -2,9 +2,9 @@
 
 from collections.abc import Collection
 
-from swarmlet.cluster.pki.authority import ALARM_AFTER_S, DAY_S, LIFE_S, RENEW_AFTER_S, NodeCertificate
-from swarmlet.cluster.pki.joining import RECOVER, day
-from swarmlet.cluster.pki.roots import is_exposed, new_root, retirement, roots_of
+from swarmlet.cluster.pki.authority import ALARM_AFTER_S, CERTIFICATE_LIFETIME_S, DAY_S, RENEW_AFTER_S, NodeCertificate
+from swarmlet.cluster.pki.joining import RECOVER_HINT, format_date
+from swarmlet.cluster.pki.roots import build_new_root_ca, build_root_retirement, is_root_key_exposed, list_root_cas
 from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES
@@ -12,58 +12,63 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 
-TOKENS_KEPT_S = DAY_S
+TOKEN_RETENTION_S = DAY_S
 """How long an expired token is kept, so that late users get a specific error."""
 
 
-def is_due(certificate: NodeCertificate, trusted: TrustedNodes, signing_root: str, now: float) -> bool:
+def is_renewal_due(certificate: NodeCertificate, trusted: TrustedNodes, signing_root: str, now: float) -> bool:
     """Return whether a node certificate needs renewal because of its age, its root or a changed role."""
     is_old = now >= certificate.signed_at + RENEW_AFTER_S or not certificate.is_valid_at(now)
     return is_old or certificate.root != signing_root or certificate.role is not trusted.role_of(certificate.node)
 
 
-def own_alarm(certificate: NodeCertificate, now: float) -> str:
+def local_certificate_warning(certificate: NodeCertificate, now: float) -> str:
     """Return a warning about this node's certificate validity, or an empty string."""
     if now > certificate.ends_at:
         return (
-            f"this node's certificate ended on {day(certificate.ends_at)} and its clock says {day(now)}: "
-            f"if the clock is wrong, set it; {RECOVER}"
+            f"this node's certificate ended on {format_date(certificate.ends_at)} "
+            f"and its clock says {format_date(now)}: "
+            f"if the clock is wrong, set it; {RECOVER_HINT}"
         )
     if not certificate.is_valid_at(now):
         return (
-            f"this node's clock says {day(now)}, before its certificate of {day(certificate.signed_at)}: set the clock"
+            f"this node's clock says {format_date(now)}, before its certificate of "
+            f"{format_date(certificate.signed_at)}: set the clock"
         )
     if now > certificate.signed_at + ALARM_AFTER_S:
-        return f"this node's certificate was not renewed and ends on {day(certificate.ends_at)}"
+        return f"this node's certificate was not renewed and ends on {format_date(certificate.ends_at)}"
     return ""
 
 
-def alarms(state: ClusterState, trusted: TrustedNodes, local_node: NodeId, now: float) -> list[str]:
+def peer_certificate_warnings(state: ClusterState, trusted: TrustedNodes, local_node: NodeId, now: float) -> list[str]:
     """Return warnings about other nodes, including offline ones, whose certificates are overdue for renewal."""
     in_use = state.tables[NODE_CERTIFICATES].objects
     others = (
         identity for identity in trusted.identities.values() if identity.node != local_node and not identity.is_removed
     )
     return [
-        f"the certificate of {identity.name} was not renewed and is valid until {day(ends_at)}: "
+        f"the certificate of {identity.name} was not renewed and is valid until {format_date(ends_at)}: "
         f"start its agent, or run `swarmlet node rm {identity.name}`"
         for identity in others
-        if identity.node in in_use and now > (ends_at := in_use[identity.node].value.ends_at) - LIFE_S + ALARM_AFTER_S
+        if identity.node in in_use
+        and now > (ends_at := in_use[identity.node].value.ends_at) - CERTIFICATE_LIFETIME_S + ALARM_AFTER_S
     ]
 
 
-def next_change(state: ClusterState, vault: Vault, awaited: Collection[NodeId], now: float) -> Transaction | None:
+def plan_ca_maintenance(
+    state: ClusterState, vault: Vault, awaited: Collection[NodeId], now: float
+) -> Transaction | None:
     """Return the next CA maintenance transaction: rotate an exposed root, retire an old one, or delete a token.
 
     `awaited` holds the nodes that must renew before a root is retired.
     """
-    if not (roots := roots_of(state)):
+    if not (roots := list_root_cas(state)):
         return None
-    if is_exposed(roots[0].value):
-        return new_root(state, vault, now)
+    if is_root_key_exposed(roots[0].value):
+        return build_new_root_ca(state, vault, now)
     expired = (
-        token for token in state.tables[JOIN_TOKENS].objects.values() if now > token.value.ends_at + TOKENS_KEPT_S
+        token for token in state.tables[JOIN_TOKENS].objects.values() if now > token.value.ends_at + TOKEN_RETENTION_S
     )
-    return retirement(state, awaited, now) or next(
-        (token.deleted("forget an old join token") for token in expired), None
+    return build_root_retirement(state, awaited, now) or next(
+        (token.build_delete("forget an old join token") for token in expired), None
     )

@@ -23,14 +23,14 @@ NODE_KEY_FILE = "node.key"
 KEY_BYTES = 32
 CURVE = ec.SECP256R1()
 SIGNATURE = ec.ECDSA(hashes.SHA256())
-WRAPPING = hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
+HPKE_SUITE = hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
 
 
 class BadNodeKey(SwarmletError):
     """The node key file is unreadable, corrupt or accessible to other users."""
 
 
-class NotForThisNode(SwarmletError):
+class KeyUnwrapError(SwarmletError):
     """Wrapped data was encrypted for another key or purpose, or was modified."""
 
 
@@ -46,9 +46,9 @@ class NodeKey:
         seed = hmac.digest(wrapping.private_bytes_raw(), _label("relays"), "sha512")
         self.relay = ec.derive_private_key(int.from_bytes(seed) % (CURVE.group_order - 1) + 1, CURVE)
         """The derived TLS key for relays (FIPS 186-5, A.2.1)."""
-        self.public_relay = _point_of(self.relay)
+        self.public_relay = _encode_public_point(self.relay)
         self.public = PublicKeys(
-            signing=_point_of(signing),
+            signing=_encode_public_point(signing),
             wrapping=b64encode(wrapping.public_key().public_bytes_raw()).decode(),
             link=b64encode(self.link.public_key().public_bytes_raw()).decode(),
         )
@@ -59,7 +59,7 @@ class NodeKey:
         return cls(ec.generate_private_key(CURVE), X25519PrivateKey.generate())
 
     @classmethod
-    def load_or_make(cls, data_dir: Path) -> Self:
+    def load_or_create(cls, data_dir: Path) -> Self:
         """Load the keys from a data directory, generating them if they are missing. Raises `BadNodeKey`."""
         path = data_dir / NODE_KEY_FILE
         try:
@@ -80,18 +80,18 @@ class NodeKey:
         return self.signing.sign(_label(purpose) + message, SIGNATURE)
 
     def unwrap(self, purpose: str, wrapped: bytes) -> bytes:
-        """Decrypt data that was wrapped for this node and purpose. Raises `NotForThisNode`."""
+        """Decrypt data that was wrapped for this node and purpose. Raises `KeyUnwrapError`."""
         try:
-            return WRAPPING.decrypt(wrapped, self.wrapping, _label(purpose))
+            return HPKE_SUITE.decrypt(wrapped, self.wrapping, _label(purpose))
         except (InvalidTag, ValueError) as error:
-            raise NotForThisNode(f"this node's key does not open the {purpose}") from error
+            raise KeyUnwrapError(f"this node's key does not open the {purpose}") from error
 
     def _encoded(self) -> bytes:
         scalar = self.signing.private_numbers().private_value.to_bytes(KEY_BYTES)
         return b64encode(scalar + self.wrapping.private_bytes_raw()) + b"\n"
 
 
-def curve_key(point: str) -> ec.EllipticCurvePublicKey:
+def parse_p256_public_key(point: str) -> ec.EllipticCurvePublicKey:
     """Parse a base64 P-256 point into a public key. Raises `ValueError`."""
     return ec.EllipticCurvePublicKey.from_encoded_point(CURVE, b64decode(point))
 
@@ -99,18 +99,18 @@ def curve_key(point: str) -> ec.EllipticCurvePublicKey:
 def is_signed_by(keys: PublicKeys, purpose: str, message: bytes, signature: bytes) -> bool:
     """Return whether a signature is valid for a node's keys, a purpose and a message."""
     try:
-        curve_key(keys.signing).verify(signature, _label(purpose) + message, SIGNATURE)
+        parse_p256_public_key(keys.signing).verify(signature, _label(purpose) + message, SIGNATURE)
     except InvalidSignature:
         return False
     return True
 
 
-def wrap_for(keys: PublicKeys, purpose: str, secret: bytes) -> bytes:
+def wrap_for_node(keys: PublicKeys, purpose: str, secret: bytes) -> bytes:
     """Encrypt a secret for a node's wrapping key. Raises `ValueError` if the key is malformed."""
-    return WRAPPING.encrypt(secret, X25519PublicKey.from_public_bytes(b64decode(keys.wrapping)), _label(purpose))
+    return HPKE_SUITE.encrypt(secret, X25519PublicKey.from_public_bytes(b64decode(keys.wrapping)), _label(purpose))
 
 
-def _point_of(key: ec.EllipticCurvePrivateKey) -> str:
+def _encode_public_point(key: ec.EllipticCurvePrivateKey) -> str:
     return b64encode(key.public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint)).decode()
 
 

@@ -15,7 +15,7 @@ from swarmlet.model.ids import NodeId
 RELAY_SUFFIX = "/relay"
 
 
-class Barred(StrEnum):
+class PeerRejection(StrEnum):
     """The reason why a peer with a valid certificate is rejected."""
 
     REMOVED = "was removed from the cluster"
@@ -25,29 +25,29 @@ class Barred(StrEnum):
 
 
 def relay_id(node: NodeId) -> NodeId:
-    """Return the entry of `PeerGate.keys` that holds a node's relay key."""
+    """Return the entry of `PeerAuthorizer.keys` that holds a node's relay key."""
     return NodeId(node + RELAY_SUFFIX)
 
 
-class PeerGate(NamedTuple):
+class PeerAuthorizer(NamedTuple):
     """The member keys and removed nodes that decide which peers may connect."""
 
     removed: tuple[NodeId, ...] = ()
     keys: Mapping[NodeId, str] = {}
     """`PublicKeys.signing` of all members, and their relay keys."""
-    takes_unknown: bool = True
+    accepts_unknown: bool = True
 
-    def bars(self, node: NodeId, signing_key: str) -> Barred | None:
+    def check_agent(self, node: NodeId, signing_key: str) -> PeerRejection | None:
         """Return why an agent with this certificate key is rejected, or None if it is allowed."""
         if node in self.removed:
-            return Barred.REMOVED
-        return Barred.UNKNOWN if node.endswith(RELAY_SUFFIX) else self._bars_key(node, signing_key)
+            return PeerRejection.REMOVED
+        return PeerRejection.UNKNOWN if node.endswith(RELAY_SUFFIX) else self._check_key(node, signing_key)
 
-    def bars_relays(self, node: NodeId, relay_key: str) -> Barred | None:
+    def check_relay(self, node: NodeId, relay_key: str) -> PeerRejection | None:
         """Return why a data plane with this relay key is rejected, or None if it is allowed."""
-        return Barred.REMOVED if node in self.removed else self._bars_key(relay_id(node), relay_key)
+        return PeerRejection.REMOVED if node in self.removed else self._check_key(relay_id(node), relay_key)
 
-    def _bars_key(self, node: NodeId, signing_key: str) -> Barred | None:
+    def _check_key(self, node: NodeId, signing_key: str) -> PeerRejection | None:
         if node in self.keys:
-            return None if signing_key == self.keys[node] else Barred.OTHER_KEY
-        return None if self.takes_unknown and signing_key else Barred.UNKNOWN
+            return None if signing_key == self.keys[node] else PeerRejection.OTHER_KEY
+        return None if self.accepts_unknown and signing_key else PeerRejection.UNKNOWN

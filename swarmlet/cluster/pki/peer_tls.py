@@ -11,13 +11,13 @@ import ssl
 from base64 import b64encode
 from typing import NamedTuple
 
-from swarmlet.cluster.pki.peer_gate import Barred, PeerGate
+from swarmlet.cluster.pki.peer_gate import PeerAuthorizer, PeerRejection
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 
-CALLS, RELAYS = "swarmlet-calls", "swarmlet-relays"
+ALPN_RPC, ALPN_RELAY = "swarmlet-calls", "swarmlet-relays"
 """ALPN protocol names (RFC 7301). The `mux` handshake then negotiates a version."""
-JOIN = "swarmlet-join"
+ALPN_JOIN = "swarmlet-join"
 """ALPN name used by a host that has no certificate yet (`transport.join_stream`)."""
 RELAY_ROLE = "relay"
 """The role in a data plane certificate, which is valid for relays only."""
@@ -32,7 +32,7 @@ class UnknownPeer(SwarmletError):
     """The peer presented no node certificate or negotiated no supported protocol."""
 
 
-class Proof(NamedTuple):
+class AuthenticatedPeer(NamedTuple):
     """The identity and protocol that a peer established in the TLS handshake."""
 
     node: NodeId
@@ -44,50 +44,54 @@ class Proof(NamedTuple):
     """The certificate's public key, in the format of `PublicKeys.signing`."""
 
 
-class PeerContexts:
+class PeerTlsContexts:
     """The SSL contexts for peer connections. Read them for each connection, because renewal replaces them."""
 
-    gate = PeerGate()
+    gate = PeerAuthorizer()
 
     def __init__(self, chain_pem: bytes, trusted_pem: bytes) -> None:
         """Build contexts from a certificate chain with its key, and the trusted CA certificates."""
-        self.use(chain_pem, trusted_pem)
+        self.load_certificates(chain_pem, trusted_pem)
 
-    def bars(self, proof: Proof) -> Barred | None:
+    def check_peer(self, proof: AuthenticatedPeer) -> PeerRejection | None:
         """Return why a peer is rejected for its negotiated protocol, or None if it is allowed."""
         if proof.role != RELAY_ROLE:
-            return self.gate.bars(proof.node, proof.signing_key)
-        return Barred.RELAYS_ONLY if proof.protocol == CALLS else self.gate.bars_relays(proof.node, proof.signing_key)
+            return self.gate.check_agent(proof.node, proof.signing_key)
+        return (
+            PeerRejection.RELAYS_ONLY
+            if proof.protocol == ALPN_RPC
+            else self.gate.check_relay(proof.node, proof.signing_key)
+        )
 
-    def bars_calls(self, proof: Proof) -> Barred | None:
+    def check_rpc_peer(self, proof: AuthenticatedPeer) -> PeerRejection | None:
         """Return why a peer is rejected for RPC, or None if it is allowed.
 
         The negotiated protocol is ignored, because older OpenSSL versions accept one that the client did not offer.
         """
-        return self.bars(proof._replace(protocol=CALLS))
+        return self.check_peer(proof._replace(protocol=ALPN_RPC))
 
     @property
     def relay_pem(self) -> tuple[bytes, bytes]:
         """The data plane's (certificate chain with key, trusted roots) in PEM."""
         return self.pem
 
-    def use(self, chain_pem: bytes, trusted_pem: bytes) -> None:
+    def load_certificates(self, chain_pem: bytes, trusted_pem: bytes) -> None:
         """Replace the certificate and trusted roots for future connections."""
         self.pem = chain_pem, trusted_pem
         self.server_context = _context(ssl.PROTOCOL_TLS_SERVER, chain_pem, trusted_pem)
         self.client_context = _context(ssl.PROTOCOL_TLS_CLIENT, chain_pem, trusted_pem)
         self.relay_context = _context(ssl.PROTOCOL_TLS_CLIENT, chain_pem, trusted_pem)
-        self.server_context.set_alpn_protocols([CALLS, RELAYS])
-        self.client_context.set_alpn_protocols([CALLS])
-        self.relay_context.set_alpn_protocols([RELAYS])
+        self.server_context.set_alpn_protocols([ALPN_RPC, ALPN_RELAY])
+        self.client_context.set_alpn_protocols([ALPN_RPC])
+        self.relay_context.set_alpn_protocols([ALPN_RELAY])
 
 
-def proof_of(connection: ssl.SSLObject | ssl.SSLSocket) -> Proof:
+def identify_peer(connection: ssl.SSLObject | ssl.SSLSocket) -> AuthenticatedPeer:
     """Extract the peer's identity and protocol from a TLS connection. Raises `UnknownPeer`."""
     node = peer_node_id(connection)
     role = _subject_attribute(connection, "organizationalUnitName")
-    signing_key = signing_key_in(connection.getpeercert(binary_form=True) or b"")
-    return Proof(node, spoken_protocol(connection), role, signing_key)
+    signing_key = extract_signing_key(connection.getpeercert(binary_form=True) or b"")
+    return AuthenticatedPeer(node, negotiated_protocol(connection), role, signing_key)
 
 
 def peer_node_id(connection: ssl.SSLObject | ssl.SSLSocket) -> NodeId:
@@ -100,15 +104,15 @@ def peer_node_id(connection: ssl.SSLObject | ssl.SSLSocket) -> NodeId:
     raise UnknownPeer("the peer's certificate names no node")
 
 
-def spoken_protocol(connection: ssl.SSLObject | ssl.SSLSocket) -> str:
-    """Return the negotiated ALPN protocol, `CALLS` or `RELAYS`. Raises `UnknownPeer`."""
+def negotiated_protocol(connection: ssl.SSLObject | ssl.SSLSocket) -> str:
+    """Return the negotiated ALPN protocol, `ALPN_RPC` or `ALPN_RELAY`. Raises `UnknownPeer`."""
     protocol = connection.selected_alpn_protocol()
     if protocol is None:
         raise UnknownPeer("the peer speaks no protocol of this release")
     return protocol
 
 
-def signing_key_in(certificate_der: bytes) -> str:
+def extract_signing_key(certificate_der: bytes) -> str:
     """Extract a well-formed certificate's key as a compressed point in base64; empty if it is not P-256."""
     fields, _ = _der_value(_der_value(certificate_der)[0])
     for _field in range(FIELDS_BEFORE_KEY):
@@ -143,11 +147,11 @@ def _context(protocol: int, chain_pem: bytes, trusted_pem: bytes) -> ssl.SSLCont
     if protocol == ssl.PROTOCOL_TLS_SERVER:
         # Connections are never resumed, so tickets would be two useless messages per connection.
         context.num_tickets = 0
-    load_chain(context, chain_pem)
+    load_chain_from_memory(context, chain_pem)
     return context
 
 
-def load_chain(context: ssl.SSLContext, chain_pem: bytes) -> None:
+def load_chain_from_memory(context: ssl.SSLContext, chain_pem: bytes) -> None:
     """Load a PEM chain and key into an SSL context. `ssl` only reads files, so a memfd keeps the key off the disk."""
     descriptor = os.memfd_create("leaf")
     try:

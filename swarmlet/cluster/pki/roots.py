@@ -14,42 +14,42 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.authority import NODE_CERTIFICATES, ROOTS, RootCa
 from swarmlet.model.ids import NodeId
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, Versioned, write
+from swarmlet.model.transaction import Transaction, Versioned, build_write
 
 
-class AuthorityRefused(SwarmletError):
+class CaOperationRefused(SwarmletError):
     """The cluster CA cannot perform the operation in its current state."""
 
 
-def roots_of(state: ClusterState) -> list[Versioned[RootCa]]:
+def list_root_cas(state: ClusterState) -> list[Versioned[RootCa]]:
     """Return the cluster's root CAs, newest first. The first one signs."""
     return sorted(state.tables[ROOTS].objects.values(), key=lambda root: -root.value.number)
 
 
 def signing_root(state: ClusterState) -> RootCa:
-    """Return the root CA that signs new certificates. Raises `AuthorityRefused`."""
-    if not (roots := roots_of(state)):
-        raise AuthorityRefused("this node has not received the cluster's CA yet: try again")
+    """Return the root CA that signs new certificates. Raises `CaOperationRefused`."""
+    if not (roots := list_root_cas(state)):
+        raise CaOperationRefused("this node has not received the cluster's CA yet: try again")
     return roots[0].value
 
 
-def signer_of(state: ClusterState, vault: Vault) -> ClusterCa:
+def load_signing_ca(state: ClusterState, vault: Vault) -> ClusterCa:
     """Decrypt the signing root's key and return the CA.
 
-    Raises `AuthorityRefused`, or `SecretLost` on a node without the data key.
+    Raises `CaOperationRefused`, or `SecretLost` on a node without the data key.
     """
     root = signing_root(state)
     return ClusterCa(root.certificate, vault.open(state, root.private_key), root.cross_signed)
 
 
-def new_root(state: ClusterState, vault: Vault, now: float, overlap_s: float = 0.0) -> Transaction:
+def build_new_root_ca(state: ClusterState, vault: Vault, now: float, overlap_s: float = 0.0) -> Transaction:
     """Build the transaction that creates a root CA and schedules the retirement of older ones.
 
-    The vault must have a usable data key (`Vault.needs`).
+    The vault must have a usable data key (`Vault.plan_missing_data_key`).
     """
-    older = roots_of(state)
-    authority = ClusterCa.generate(signer_of(state, vault) if older else None)
-    encrypted_key = vault.seal(state, authority.private_key)
+    older = list_root_cas(state)
+    authority = ClusterCa.generate(load_signing_ca(state, vault) if older else None)
+    encrypted_key = vault.encrypt(state, authority.private_key)
     root = RootCa(
         id=authority.id,
         number=older[0].value.number + 1 if older else 1,
@@ -60,21 +60,23 @@ def new_root(state: ClusterState, vault: Vault, now: float, overlap_s: float = 0
         made_at=now,
     )
     end = now + overlap_s
-    retiring = (old_root.changed(retires_at=min(old_root.value.retires_at or end, end)) for old_root in older)
-    return reduce(Transaction.plus, retiring, write(root, None, f"make root {root.id} of the certificate authority"))
+    retiring = (old_root.build_update(retires_at=min(old_root.value.retires_at or end, end)) for old_root in older)
+    return reduce(
+        Transaction.merge, retiring, build_write(root, None, f"make root {root.id} of the certificate authority")
+    )
 
 
-def is_exposed(root: RootCa) -> bool:
+def is_root_key_exposed(root: RootCa) -> bool:
     """Return whether a former holder of the data key may know this root's private key."""
     return root.private_key.by != root.first_sealed_by
 
 
-def retirement(state: ClusterState, live: Collection[NodeId], now: float) -> Transaction | None:
+def build_root_retirement(state: ClusterState, live: Collection[NodeId], now: float) -> Transaction | None:
     """Build the transaction that deletes an old root that is due and unused, or return None."""
     roots_in_use = {
         record.value.root for node, record in state.tables[NODE_CERTIFICATES].objects.items() if node in live
     }
-    for root in roots_of(state)[1:]:
+    for root in list_root_cas(state)[1:]:
         if (root.value.retires_at or now) <= now and root.value.id not in roots_in_use:
-            return root.deleted(f"retire root {root.value.id} of the certificate authority")
+            return root.build_delete(f"retire root {root.value.id} of the certificate authority")
     return None

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
 
-from swarmlet.cluster.pki.peer_gate import PeerGate, relay_id
+from swarmlet.cluster.pki.peer_gate import PeerAuthorizer, relay_id
 from swarmlet.model.identity import IDENTITIES, NodeIdentity, NodeRole, root_digest
 from swarmlet.model.ids import NodeId
 from swarmlet.model.state import ClusterState
@@ -19,19 +19,19 @@ class TrustedNodes(Struct, frozen=True):
     identities: Mapping[NodeId, NodeIdentity] = {}
 
     @classmethod
-    def of(cls, state: ClusterState) -> "TrustedNodes":
+    def from_state(cls, state: ClusterState) -> "TrustedNodes":
         """Collect the node identities from the cluster state."""
         identities = {stored.value.node: stored.value for stored in state.tables[IDENTITIES].objects.values()}
         return cls(identities)
 
-    def gate(self, roots: Iterable[str]) -> PeerGate:
+    def build_authorizer(self, roots: Iterable[str]) -> PeerAuthorizer:
         """Build the peer authorizer for these identities and the roots that this node trusts."""
         removed = tuple(node for node, identity in self.identities.items() if identity.is_removed)
         keys = {node: identity.keys.signing for node, identity in self.identities.items() if not identity.is_removed}
         keys |= {relay_id(node): key for node in keys if (key := self.identities[node].relay_key)}
-        return PeerGate(removed, keys, takes_unknown=not self.may_be_forged(roots))
+        return PeerAuthorizer(removed, keys, accepts_unknown=not self.has_exposed_root(roots))
 
-    def may_be_forged(self, roots: Iterable[str]) -> bool:
+    def has_exposed_root(self, roots: Iterable[str]) -> bool:
         """Return whether a former voter can sign certificates with one of these roots.
 
         If so, only the registered keys prove a node's identity.

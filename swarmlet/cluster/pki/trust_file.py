@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Self
 
 from swarmlet._util.atomic_file import write_atomically
-from swarmlet.cluster.pki.roots import roots_of
+from swarmlet.cluster.pki.roots import list_root_cas
 from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.errors import SwarmletError
 from swarmlet.model.frozen import Frozen
@@ -48,24 +48,24 @@ class TrustBundle(Frozen):
     former_certificate: str = ""
     recovery: CaRecovery | None = None
 
-    def following(self, state: ClusterState) -> Self:
+    def updated_from_state(self, state: ClusterState) -> Self:
         """Return a copy with the revision, identities and roots of a cluster state."""
-        trusted = TrustedNodes.of(state)
+        trusted = TrustedNodes.from_state(state)
         return self.model_copy(
             update={
                 "revision": state.revision,
                 "identities": tuple(trusted.identities.values()),
-                "roots": tuple(root.value.certificate for root in roots_of(state)),
+                "roots": tuple(root.value.certificate for root in list_root_cas(state)),
             }
         )
 
     @property
-    def trusted(self) -> TrustedNodes:
+    def trusted_nodes(self) -> TrustedNodes:
         """The bundle's node identities, indexed by node ID."""
         return TrustedNodes({identity.node: identity for identity in self.identities})
 
 
-def load_trust(data_dir: Path) -> TrustBundle:
+def load_trust_bundle(data_dir: Path) -> TrustBundle:
     """Read the bundle, which is empty on a host that is not a member. Raises `BadTrustFile`."""
     path = data_dir / TRUST_FILE
     try:
@@ -78,7 +78,7 @@ def load_trust(data_dir: Path) -> TrustBundle:
         raise BadTrustFile(f"{path} is damaged: delete it and run `swarmlet join` with a new token") from error
 
 
-def save_trust(data_dir: Path, bundle: TrustBundle) -> None:
+def save_trust_bundle(data_dir: Path, bundle: TrustBundle) -> None:
     """Write the trust bundle atomically. Raises `BadTrustFile`."""
     try:
         write_atomically(data_dir / TRUST_FILE, bundle.model_dump_json(exclude_defaults=True).encode())

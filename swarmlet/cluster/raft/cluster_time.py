@@ -2,15 +2,15 @@
 
 - Deadlines, monitoring and schedules use wall time. A clock that jumps ahead makes every task overdue, and the
   consequences remain after the clock is corrected.
-- So the leader compares its clock with the other voters' at the start of its term, every `COMPARED_EVERY_S`, and as
+- So the leader compares its clock with the other voters' at the start of its term, every `COMPARE_INTERVAL_S`, and as
   soon as its own clock jumps. Differences up to `TOLERANCE_S` are ignored. While it applies a correction it compares
-  every `OUTVOTED_EVERY_S`, since nothing signals when the other clocks change.
+  every `CORRECTED_COMPARE_INTERVAL_S`, since nothing signals when the other clocks change.
 - The time shown by most clocks wins. Ties go to the time that continues the previous one, which reveals whose clock
   jumped, and then to the leader's.
-- Nothing is decided until a majority has responded, since nothing could be committed either. After `HEARD_WITHIN_S` the
-  previous time is extrapolated.
-- The cluster time itself may jump when most clocks are changed. Controllers see this in `leapt_at`, since the skipped
-  time must not count toward their timeouts.
+- Nothing is decided until a majority has responded, since nothing could be committed either. After `MAJORITY_TIMEOUT_S`
+  the previous time is extrapolated.
+- The cluster time itself may jump when most clocks are changed. Controllers see this in `clock_jumped_at`, since the
+  skipped time must not count toward their timeouts.
 """
 
 from collections.abc import Collection
@@ -18,10 +18,10 @@ from math import inf
 
 from swarmlet.model.voting import majority
 
-COMPARED_EVERY_S = 60.0
-OUTVOTED_EVERY_S = 4.0
+COMPARE_INTERVAL_S = 60.0
+CORRECTED_COMPARE_INTERVAL_S = 4.0
 TOLERANCE_S = 60.0
-HEARD_WITHIN_S = 10.0
+MAJORITY_TIMEOUT_S = 10.0
 """How long to wait for a majority. A voter that serves Raft this long but not the clock request never will."""
 
 
@@ -34,20 +34,20 @@ class ClusterTime:
     def __init__(self, wall: float, monotonic: float) -> None:
         self.correction_s = 0.0
         """Seconds to add to the local wall clock."""
-        self.leapt_at = 0.0
+        self.clock_jumped_at = 0.0
         """The cluster time just after the last detected jump, or 0 if there was none."""
         self._epoch = wall - monotonic
         """The cluster time at which the monotonic clock was 0."""
         self._compare_at = -inf
         self._unheard_since: float | None = None
 
-    def at(self, wall: float) -> float:
+    def from_local_time(self, wall: float) -> float:
         """Convert a local wall clock reading to cluster time."""
         return wall + self.correction_s
 
-    def is_to_compare(self, wall: float, monotonic: float) -> bool:
+    def is_comparison_due(self, wall: float, monotonic: float) -> bool:
         """Return whether a clock comparison is due or the local clock has jumped."""
-        has_jumped = not _agree(self.at(wall), self._epoch + monotonic)
+        has_jumped = not _agree(self.from_local_time(wall), self._epoch + monotonic)
         return has_jumped or monotonic >= self._compare_at
 
     def begin_term(self) -> None:
@@ -73,18 +73,18 @@ class ClusterTime:
             chosen_s, self._unheard_since = max(clocks, key=weight), None
         else:
             self._unheard_since = monotonic if self._unheard_since is None else self._unheard_since
-            if monotonic - self._unheard_since < HEARD_WITHIN_S:
+            if monotonic - self._unheard_since < MAJORITY_TIMEOUT_S:
                 return False
             chosen_s = extrapolated_s
         self.correction_s = 0.0 if _agree(chosen_s, 0.0) else chosen_s
         if not _agree(self.correction_s, extrapolated_s):
-            self.leapt_at = self.at(wall)
-        self._epoch = self.at(wall) - monotonic
-        self._compare_at = monotonic + (OUTVOTED_EVERY_S if self.correction_s else COMPARED_EVERY_S)
+            self.clock_jumped_at = self.from_local_time(wall)
+        self._epoch = self.from_local_time(wall) - monotonic
+        self._compare_at = monotonic + (CORRECTED_COMPARE_INTERVAL_S if self.correction_s else COMPARE_INTERVAL_S)
         return True
 
 
-def is_confirmed(others_ahead_s: Collection[float], voters: int) -> bool:
+def majority_confirms_clock(others_ahead_s: Collection[float], voters: int) -> bool:
     """Return whether a majority of voters, including this node, already agrees with the local clock."""
     return 1 + sum(_agree(offset_s, 0.0) for offset_s in others_ahead_s) >= majority(voters)
 

@@ -18,22 +18,22 @@ from random import Random
 
 import structlog
 
-from swarmlet._util.waiting import Alarm, Signal, Watermark
+from swarmlet._util.waiting import ChangeSignal, DeadlineTimer, Watermark
 from swarmlet.cluster.raft.core import events
-from swarmlet.cluster.raft.core.codec import VersionUnknown
+from swarmlet.cluster.raft.core.codec import UnsupportedMessageVersion
 from swarmlet.cluster.raft.core.durable import RestoredState
-from swarmlet.cluster.raft.core.messages import Heartbeat, HeartbeatAnswer
+from swarmlet.cluster.raft.core.messages import Heartbeat, HeartbeatResponse
 from swarmlet.cluster.raft.core.raft import Raft
 from swarmlet.cluster.raft.core.settings import RaftSettings
-from swarmlet.cluster.raft.leader_calls import LeaderCalls, NoLeader, NotTaken, Sessions
-from swarmlet.cluster.raft.log_filter import LogFilter, LogSuperseded
-from swarmlet.cluster.raft.requests import Requests
-from swarmlet.cluster.raft.snapshots import SnapshotKeeper
+from swarmlet.cluster.raft.leader_calls import ClientSessionPool, LeaderClient, NoLeader, RaftRequestRejected
+from swarmlet.cluster.raft.log_filter import LogSuperseded, RaftMessageFilter
+from swarmlet.cluster.raft.requests import PendingRaftRequests
+from swarmlet.cluster.raft.snapshots import SnapshotManager
 from swarmlet.cluster.raft.state_machine import StateMachine
 from swarmlet.cluster.raft.storage import RaftStorage, StorageFailed
 from swarmlet.cluster.raft.storage.raft_storage import OnDone
-from swarmlet.cluster.raft.write_gate import WorkerCannotWrite, only_the_leader_writes, passed
-from swarmlet.cluster.store import STORE_SIZE_BYTES_MAX, Quota, Store, TransactionResult, check_transaction
+from swarmlet.cluster.raft.write_gate import WorkerCannotWrite, is_leader_only, prepare_transaction
+from swarmlet.cluster.store import STORE_SIZE_BYTES_MAX, Store, StoreQuota, TransactionResult, check_transaction
 from swarmlet.cluster.store.codec import decode_result, decode_transaction, encode_transaction
 from swarmlet.cluster.transport import PeerNetwork, RemoteError
 from swarmlet.cluster.transport.mux import Urgency
@@ -41,7 +41,7 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.voting import MembershipChange
 
-RECALL_S = 3.0
+STARTUP_CATCH_UP_S = 3.0
 """How long after a start reads wait for a leader; longer than an election. Without a quorum no more can be learned."""
 FIRST_PAUSE_S, PAUSE_MAX_S = 0.25, 5.0
 """Bounds of the exponential backoff between attempts to reopen a failed disk."""
@@ -64,31 +64,31 @@ class Consensus:
         store_size_bytes_max: int = STORE_SIZE_BYTES_MAX,
     ) -> None:
         self.node_id = node_id
-        self.role_changed = Signal()
-        self.on_silent: Callable[[NodeId], object] = lambda _: None
+        self.role_changed = ChangeSignal()
+        self.on_follower_silent: Callable[[NodeId], object] = lambda _: None
         """Called on the leader with a follower that has just stopped responding."""
         self.may_lead: Callable[[NodeId], bool] = lambda _: True
-        self.quota = Quota(store_size_bytes_max)
+        self.quota = StoreQuota(store_size_bytes_max)
         self._settings, self._storage, self._network, self._rng = settings, storage, network, rng
         self._failure: BaseException | None = None
         """The error that has stopped, or is about to stop, the core."""
-        self._alarm = Alarm()
+        self._alarm = DeadlineTimer()
         """Fires when the core needs a tick or has failed."""
-        self._writes_under_way = 0
-        self._rests = False
+        self._pending_writes = 0
+        self._is_suspended = False
         self.disk_failures = 0
-        self._not_understood: set[NodeId] = set()
-        self._sessions = Sessions(f"{node_id}-{time.time_ns():x}")
+        self._unknown_version_peers: set[NodeId] = set()
+        self._sessions = ClientSessionPool(f"{node_id}-{time.time_ns():x}")
         self._inbox: list[events.Event] = []
-        self._requests = Requests(lambda: self.leader_id)
+        self._requests = PendingRaftRequests(lambda: self.leader_id)
         restored = storage.load()
-        self._recalls_until = time.monotonic() + RECALL_S if restored.entries else 0.0
+        self._catching_up_until = time.monotonic() + STARTUP_CATCH_UP_S if restored.entries else 0.0
         """Until this time the local state may be older than before the restart. 0 if it is known not to be."""
-        self._logs = LogFilter(storage)
-        self.machine = StateMachine(restored.snapshot, self._requests.applied)
+        self._logs = RaftMessageFilter(storage)
+        self.machine = StateMachine(restored.snapshot, self._requests.on_applied)
         self.replica, self.applied = self.machine.replica, self.machine.applied
-        self.snapshots = SnapshotKeeper(self.machine, snapshot_every, self._stage, self._compact)
-        self.leader_calls = LeaderCalls(node_id, network, lambda: self.leader_id)
+        self.snapshots = SnapshotManager(self.machine, snapshot_every, self._stage, self._compact)
+        self.leader_calls = LeaderClient(node_id, network, lambda: self.leader_id)
         self.raft = Raft(node_id, settings, restored, rng, time.monotonic())
         network.on_notify(RAFT, self._on_raft_message)
         network.on_refused(lambda peer: self._post(events.LeaderUnreachable(peer)))
@@ -108,7 +108,7 @@ class Consensus:
         return self.machine.applied_index
 
     @property
-    def formed(self) -> bool:
+    def is_cluster_formed(self) -> bool:
         """Whether this node belongs to a cluster, meaning that it has seen a configuration with voters."""
         return bool(self.raft.membership.voters)
 
@@ -125,12 +125,12 @@ class Consensus:
     @property
     def leader_id(self) -> NodeId | None:
         """The current leader's node ID, if known."""
-        return self._logs.leader_heard() if self._rests else self.raft.leader_id
+        return self._logs.recent_leader() if self._is_suspended else self.raft.leader_id
 
     @property
     def hears_leader(self) -> bool:
         """Whether this node is the leader or has recently received a message from one."""
-        return self.is_leader or self._logs.leader_heard() is not None
+        return self.is_leader or self._logs.recent_leader() is not None
 
     @property
     def counters(self) -> dict[str, int]:
@@ -142,7 +142,7 @@ class Consensus:
         }
 
     @property
-    def takes_part(self) -> bool:
+    def is_participating(self) -> bool:
         """Whether this node participates in Raft; False while its disk rejects writes."""
         return self._failure is None
 
@@ -183,24 +183,24 @@ class Consensus:
                     await self._alarm.wait()
                 if not isinstance(self._failure, StorageFailed):
                     raise self._failure
-                await self._rest(self._failure)
+                await self._recover_from_disk_failure(self._failure)
 
-    async def _rest(self, failure: StorageFailed) -> None:
+    async def _recover_from_disk_failure(self, failure: StorageFailed) -> None:
         """Suspend Raft after a disk failure and restart it once the disk works. Raises `DamagedLog`."""
         self.disk_failures += 1
         log.error("disk_failed", error=str(failure), role=self.raft.role)
-        if self._decides_alone:
+        if self._is_sole_voter:
             await self._apply_own_log()
         for effect in self.raft.step(events.DiskFailed(), time.monotonic()):
-            self._carry_out(effect)
-        self._rests = True
+            self._execute(effect)
+        self._is_suspended = True
         self._inbox.clear()
-        self._requests.refuse_all()
-        self._tell_role()
-        self._begin_anew(await self._reopened())
+        self._requests.reject_all()
+        self._notify_role_change()
+        self._restart_core(await self._reopen_storage())
 
     @property
-    def _decides_alone(self) -> bool:
+    def _is_sole_voter(self) -> bool:
         """Whether this node is the only voter, so that exactly the entries on its disk are committed."""
         members = self.raft.membership
         return members.voters == {self.node_id} and not members.outgoing and self.raft.lost_tail is None
@@ -212,12 +212,12 @@ class Consensus:
             self.machine.apply(log.slice(first, min(first + step - 1, log.persisted_index)))
             await asyncio.sleep(0)
 
-    async def _reopened(self) -> RestoredState:
+    async def _reopen_storage(self) -> RestoredState:
         pause_s = FIRST_PAUSE_S
         while True:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
-            if self._writes_under_way:
+            if self._pending_writes:
                 continue  # wait until all pending writes are reported
             try:
                 return await asyncio.to_thread(self._storage.reopen)
@@ -225,17 +225,17 @@ class Consensus:
                 self._failure = error
                 log.info("disk_still_fails", error=str(error), again_in_s=pause_s)
 
-    def _begin_anew(self, restored: RestoredState) -> None:
+    def _restart_core(self, restored: RestoredState) -> None:
         snapshot, machine = restored.snapshot, self.machine
         if snapshot is not None and machine.received is None:
-            machine.receive(snapshot)
-        self._logs.refresh()
+            machine.receive_snapshot(snapshot)
+        self._logs.reload_lineage()
         self.raft = Raft(self.node_id, self._settings, restored, self._rng, time.monotonic())
-        self._failure, self._rests = None, False
+        self._failure, self._is_suspended = None, False
         log.info("disk_works_again", last_index=self.raft.last_index, term=self.raft.term)
-        self._tell_role()
+        self._notify_role_change()
 
-    def _tell_role(self) -> None:
+    def _notify_role_change(self) -> None:
         self.leader_calls.leader_changed()
         self.role_changed.set()
 
@@ -252,7 +252,7 @@ class Consensus:
         if not self.may_lead(self.node_id):
             raise WorkerCannotWrite
         began = time.monotonic()
-        transaction = passed(transaction, self.replica.state, self.store)
+        transaction = prepare_transaction(transaction, self.replica.state, self.store)
         if transaction.request is not None:
             result = await self._submit(transaction, timeout_s)
         else:
@@ -261,7 +261,7 @@ class Consensus:
                 with_request_id = Transaction(transaction.compares, transaction.operations, request, transaction.reason)
                 result = await self._submit(with_request_id, timeout_s)
             finally:
-                self._sessions.give_back(request)
+                self._sessions.release(request)
         await self._wait_applied(self.machine.revision_reached, result.revision, began, timeout_s)
         return result
 
@@ -271,33 +271,33 @@ class Consensus:
         response = await self.leader_calls.call(SUBMIT, body, lambda: self._propose(transaction, body), timeout_s)
         return decode_result(response)
 
-    async def barrier(self, timeout_s: float = 5.0) -> int:
+    async def read_barrier(self, timeout_s: float = 5.0) -> int:
         """Wait until the local store has all writes acknowledged before this call, and return its revision.
 
         This is the ReadIndex protocol (Raft thesis §6.4).
         """
-        if self._rests and self._decides_alone:
+        if self._is_suspended and self._is_sole_voter:
             return self.store.revision
         began = time.monotonic()
         response = await self.leader_calls.call(READ_INDEX, b"", self._read_index, timeout_s)
         await self._wait_applied(self.machine.index_reached, int.from_bytes(response), began, timeout_s)
-        self._recalls_until = 0.0
+        self._catching_up_until = 0.0
         return self.store.revision
 
-    async def recall(self) -> None:
+    async def catch_up_after_restart(self) -> None:
         """Wait briefly after a restart for the local store to catch up, before a local read.
 
         The tail of the log is not applied until a leader reports how much of it is committed.
         """
-        if self._recalls_until and (left_s := self._recalls_until - time.monotonic()) > 0:
+        if self._catching_up_until and (left_s := self._catching_up_until - time.monotonic()) > 0:
             with suppress(NoLeader, RemoteError):
-                await self.barrier(left_s)
+                await self.read_barrier(left_s)
 
     async def change_membership(self, change: MembershipChange, timeout_s: float = 5.0) -> None:
-        """Commit a Raft membership change on the leader. Raises `NotTaken` if the core rejects it."""
+        """Commit a Raft membership change on the leader. Raises `RaftRequestRejected` if the core rejects it."""
         async with asyncio.timeout(timeout_s):
-            self._check_takes_part()
-            request, result = self._requests.propose(None)
+            self._check_participating()
+            request, result = self._requests.add_proposal(None)
             self._post(events.ProposeMembership(request, change))
             await result
 
@@ -311,37 +311,39 @@ class Consensus:
         """Validate and propose a transaction that a peer has forwarded."""
         transaction = decode_transaction(body)
         check_transaction(transaction, len(body))
-        if only_the_leader_writes(transaction):
-            raise NotTaken(events.Refusal.NOT_LEADER, self.leader_id)  # its sender is a former leader
+        if is_leader_only(transaction):
+            raise RaftRequestRejected(
+                events.RejectionReason.NOT_LEADER, self.leader_id
+            )  # its sender is a former leader
         return self._propose(transaction, body)
 
     def _propose(self, transaction: Transaction, body: bytes) -> asyncio.Future[bytes]:
-        """Propose a transaction, encoded as `body`, and return a future for its result or `NotTaken`.
+        """Propose a transaction, encoded as `body`, and return a future for its result or `RaftRequestRejected`.
 
         Raises if the store's quota is exceeded.
         """
-        self._check_takes_part()
+        self._check_participating()
         growth_bytes = self.quota.take(self.store, transaction)
-        request, result = self._requests.propose(transaction)
+        request, result = self._requests.add_proposal(transaction)
         if growth_bytes:
             result.add_done_callback(lambda _: self.quota.release(growth_bytes))
         # Batch proposals while a disk write is in progress. A lone proposal is not delayed.
-        offer = self._requests.gather if self._writes_under_way else self._post
+        offer = self._requests.add_to_batch if self._pending_writes else self._post
         offer(events.Propose(request, body))
         return result
 
-    def _check_takes_part(self) -> None:
+    def _check_participating(self) -> None:
         if self._failure is not None:
-            raise NotTaken(events.Refusal.NOT_LEADER, self.leader_id)
+            raise RaftRequestRejected(events.RejectionReason.NOT_LEADER, self.leader_id)
 
     def _read_index(self) -> asyncio.Future[bytes]:
-        self._check_takes_part()
+        self._check_participating()
         request, ready = self._requests.read()
         self._post(events.ReadRequest(request))
         return ready
 
     async def _wait_applied(self, mark: Watermark, value: int, began: float, timeout_s: float) -> None:
-        if mark.value < value and not await mark.reach(value, began + timeout_s - time.monotonic()):
+        if mark.value < value and not await mark.wait_until_reached(value, began + timeout_s - time.monotonic()):
             raise NoLeader(timeout_s, "the write is committed, but this peer has not caught up with it")
 
     # Events and effects
@@ -349,17 +351,17 @@ class Consensus:
     def _on_raft_message(self, sender: NodeId, body: bytes) -> None:
         try:
             if self.may_lead(sender):
-                message = self._logs.accepted(sender, body, is_new=self.raft.last_index == 0)
+                message = self._logs.decode_message(sender, body, is_new=self.raft.last_index == 0)
             else:
-                message = self._logs.answer_of_worker(sender, body, self.raft.term)
+                message = self._logs.decode_worker_response(sender, body, self.raft.term)
         except LogSuperseded as superseded:
             self._fail(superseded)
             return
-        except VersionUnknown as error:
-            if sender not in self._not_understood:
-                self._not_understood.add(sender)
+        except UnsupportedMessageVersion as error:
+            if sender not in self._unknown_version_peers:
+                self._unknown_version_peers.add(sender)
                 log.warning("raft_version_unknown", peer=sender, error=str(error))
-            self._network.notify(sender, RAFT, self._logs.wire.notice())
+            self._network.notify(sender, RAFT, self._logs.wire.encode_version_notice())
             return
         if message is not None and self._failure is None:
             self._post(events.MessageReceived(sender, message))
@@ -383,67 +385,69 @@ class Consensus:
         posted, self._inbox = self._inbox, []
         if posted and self._failure is None:
             had_lost = self.raft.lost_tail is not None
-            for effect in self.raft.step_all(posted, time.monotonic()):
-                self._carry_out(effect)
+            for effect in self.raft.step_batch(posted, time.monotonic()):
+                self._execute(effect)
             if had_lost and self.raft.lost_tail is None:
                 log.info("lost_tail_regained", index=self.raft.applied_index)
                 self._storage.forget_lost_tail()
-            self._alarm.set(time.monotonic() + self.raft.tick_within_s)
+            self._alarm.set(time.monotonic() + self.raft.next_tick_in_s)
 
     def _fail(self, error: BaseException) -> None:
         self._failure = self._failure or error
-        self._alarm.ring()
+        self._alarm.fire()
 
-    def _carry_out(self, effect: events.Effect) -> None:
+    def _execute(self, effect: events.Effect) -> None:
         match effect:  # most frequent first
             case events.ProposalAccepted(_, index, term):
-                if (transaction := self._requests.accepted(effect)) is not None:
-                    self.machine.expect(index, term, transaction)
-            case events.Send(to, message):
+                if (transaction := self._requests.on_accepted(effect)) is not None:
+                    self.machine.cache_transaction(index, term, transaction)
+            case events.SendMessage(to, message):
                 # Heartbeats need no ordering, so they may overtake entries and snapshots.
-                urgency = Urgency.URGENT if isinstance(message, Heartbeat | HeartbeatAnswer) else Urgency.NORMAL
+                urgency = Urgency.URGENT if isinstance(message, Heartbeat | HeartbeatResponse) else Urgency.NORMAL
                 self._network.notify(to, RAFT, self._logs.wire.encode(to, message), urgency)
             case events.Persist():
                 self._persist(effect)
             case events.ApplyEntries(entries):
                 self.machine.apply(entries)
             case events.ApplySnapshot(snapshot):
-                self.machine.receive(snapshot)
-                self._requests.skipped(snapshot.last_index)
+                self.machine.receive_snapshot(snapshot)
+                self._requests.on_snapshot_installed(snapshot.last_index)
             case events.RequestRefused():
-                self._requests.refused(effect)
+                self._requests.on_rejected(effect)
             case events.ReadReady(request, index):
                 self._requests.read_ready(request, index)
-            case events.FollowerSilent(node_id):
-                self.on_silent(node_id)
+            case events.FollowerUnresponsive(node_id):
+                self.on_follower_silent(node_id)
             case events.RoleChanged(role, term, leader_id):
                 log.info("raft_role_changed", role=role, term=term, leader=leader_id)
-                self._tell_role()
+                self._notify_role_change()
 
     def _persist(self, effect: events.Persist) -> None:
         # Bind everything that the writer thread needs here: a write that it could not report would block all later
         # ones.
         self._storage.write(effect, partial(_report_from_thread, asyncio.get_running_loop(), self._persisted))
-        self._writes_under_way += 1
+        self._pending_writes += 1
 
     def _persisted(self, sequence: int, error: BaseException | None) -> None:
-        self._writes_under_way -= 1
+        self._pending_writes -= 1
         if error is not None:
             self._fail(error)
             return
         self._post(events.PersistDone(sequence))
-        if not self._writes_under_way:
-            for proposal in self._requests.take_gathered():
+        if not self._pending_writes:
+            for proposal in self._requests.take_batch():
                 self._post(proposal)
 
     async def _stage(self, index: int, position: int, pieces: Sequence[bytes]) -> None:
         """Write chunks of a future snapshot to disk. Raises the storage's errors."""
         loop = asyncio.get_running_loop()
         done: asyncio.Future[None] = loop.create_future()
-        self._storage.stage(index, position, pieces, lambda error: loop.call_soon_threadsafe(_settle, done, error))
+        self._storage.stage_snapshot_chunks(
+            index, position, pieces, lambda error: loop.call_soon_threadsafe(_settle, done, error)
+        )
         await done
 
-    def _compact(self, snapshot: events.Compact) -> None:
+    def _compact(self, snapshot: events.CompactLog) -> None:
         """Pass a snapshot to the core, unless a restarted core has not reached its index yet."""
         if snapshot.index <= self.raft.applied_index:
             self._post(snapshot)

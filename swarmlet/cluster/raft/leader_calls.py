@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from swarmlet._util.waiting import Signal, listening, wait_at_most
-from swarmlet.cluster.raft.core.events import Refusal
+from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_for_event
+from swarmlet.cluster.raft.core.events import RejectionReason
 from swarmlet.cluster.transport import BUSY, NOT_PERMITTED, PeerNetwork, PeerUnavailable, RemoteError
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
@@ -26,7 +26,7 @@ class TooManyWrites(SwarmletError):
         super().__init__("too many writes are under way on this peer already: try again in a moment")
 
 
-class Sessions:
+class ClientSessionPool:
     """A pool of client sessions that gives each write a request ID, so that retries are applied only once.
 
     The store remembers only the last sequence number per client, so a client ID can have one request in flight. Each
@@ -46,7 +46,7 @@ class Sessions:
         self._sequence[client] += 1
         return RequestId(client, self._sequence[client])
 
-    def give_back(self, request: RequestId) -> None:
+    def release(self, request: RequestId) -> None:
         """Return a finished request's session to the pool."""
         self._idle.append(request.client)
 
@@ -64,10 +64,10 @@ SWEEP_S = 0.05
 """Interval between checks for expired calls."""
 
 
-class NotTaken(SwarmletError):
+class RaftRequestRejected(SwarmletError):
     """The local Raft rejected a proposal or read, usually because this node is not the leader."""
 
-    def __init__(self, reason: Refusal, leader: NodeId | None) -> None:
+    def __init__(self, reason: RejectionReason, leader: NodeId | None) -> None:
         super().__init__(f"not taken: {reason}; the leader is {leader or 'not known'}")
 
 
@@ -110,7 +110,7 @@ def interruptible(answering: Coroutine[Any, Any, bytes]) -> asyncio.Future[bytes
     return result
 
 
-class LeaderCalls:
+class LeaderClient:
     """A client that sends requests to the current Raft leader and retries when it changes.
 
     `leader` returns the current leader. The owner calls `leader_changed` on every possible change and keeps `run`
@@ -119,15 +119,15 @@ class LeaderCalls:
 
     def __init__(self, node_id: NodeId, network: PeerNetwork, leader: Callable[[], NodeId | None]) -> None:
         self._node_id, self._network, self._leader = node_id, network, leader
-        self._changed = Signal()
-        self._asked: dict[asyncio.Future[bytes], float] = {}
+        self._changed = ChangeSignal()
+        self._pending: dict[asyncio.Future[bytes], float] = {}
         """The attempts in progress and their deadlines."""
         self._begun = asyncio.Event()
         """Set while attempts are in progress, or were at the last sweep."""
 
     def leader_changed(self) -> None:
         """Abandon all attempts in progress, so that they are retried on the new leader."""
-        for response in self._asked:
+        for response in self._pending:
             if not response.done():
                 response.set_exception(_Interrupted("the leader changed"))
         self._changed.set()
@@ -135,14 +135,14 @@ class LeaderCalls:
     async def run(self) -> None:
         """Expire overdue attempts until cancelled. A timer per call would add a tenth to the cost of a write."""
         while True:
-            if not self._asked:
+            if not self._pending:
                 self._begun.clear()
                 await self._begun.wait()
             await asyncio.sleep(SWEEP_S)
             self._expire(time.monotonic())
 
     def _expire(self, now: float) -> None:
-        for response, deadline in self._asked.items():
+        for response, deadline in self._pending.items():
             if now >= deadline and not response.done():
                 response.set_exception(_Interrupted("it did not answer in time"))
 
@@ -161,12 +161,14 @@ class LeaderCalls:
                 await self._wait_for_change(left_s)
                 continue
             try:
-                response = locally() if leader == self._node_id else self._network.begin_call(leader, method, body)
-                return await self._answer(response, deadline)
-            except (NotTaken, PeerUnavailable, _Interrupted) as error:
+                response = (
+                    locally() if leader == self._node_id else self._network.start_batched_call(leader, method, body)
+                )
+                return await self._await_response(response, deadline)
+            except (RaftRequestRejected, PeerUnavailable, _Interrupted) as error:
                 last = str(error)
             except (TooManyWrites, RemoteError) as error:
-                if not _may_pass(error, is_first=not last):
+                if not _is_retryable(error, is_first=not last):
                     raise
                 last = str(error)
             if self._leader() == leader:
@@ -174,26 +176,26 @@ class LeaderCalls:
                 await self._wait_for_change(min(RETRY_PAUSE_S, deadline - time.monotonic()))
         raise NoLeader(timeout_s, last)
 
-    async def _answer(self, response: asyncio.Future[bytes], deadline: float) -> bytes:
-        self._asked[response] = deadline
+    async def _await_response(self, response: asyncio.Future[bytes], deadline: float) -> bytes:
+        self._pending[response] = deadline
         self._begun.set()
         try:
             return await response
         finally:
-            del self._asked[response]
+            del self._pending[response]
 
     async def _wait_for_change(self, timeout_s: float) -> None:
-        with listening(self._changed) as changed:
-            await wait_at_most(changed, timeout_s)
+        with subscribe_to_signals(self._changed) as changed:
+            await wait_for_event(changed, timeout_s)
 
 
-def _may_pass(error: TooManyWrites | RemoteError, is_first: bool) -> bool:
+def _is_retryable(error: TooManyWrites | RemoteError, is_first: bool) -> bool:
     """Return whether an error is transient and the request should be retried.
 
     Overload on the first attempt is passed to the caller, since nothing was executed. A leader that does not know this
     node yet soon will.
     """
     code = error.code if isinstance(error, RemoteError) else type(error).__name__
-    return code in (NotTaken.__name__, NoLeader.__name__, NOT_PERMITTED) or (
+    return code in (RaftRequestRejected.__name__, NoLeader.__name__, NOT_PERMITTED) or (
         code in (TooManyWrites.__name__, BUSY) and not is_first
     )

@@ -6,8 +6,8 @@ sender's lineage.
 - Same lineage: accepted. A node without a log adopts the lineage of the first leader that contacts it.
 - Older epoch: dropped. The sender learns of the new epoch when the leader adds it.
 - Newer epoch, from a leader: a recovery has superseded this node's log, which is archived (`LogSuperseded`).
-- Another cluster's log, or data in a format that needs a newer release (`newer_format`): dropped and listed in
-  `problems`.
+- Another cluster's log, or data in a format that needs a newer release (`describe_unreadable_format`): dropped and
+  listed in `problems`.
 - A worker may only send follower responses, and not with a higher term, which would depose the leader.
 """
 
@@ -17,7 +17,7 @@ import structlog
 from msgspec import MsgspecError
 from msgspec.msgpack import Decoder, encode
 
-from swarmlet.cluster.raft.core.codec import MessageInvalid, Wire
+from swarmlet.cluster.raft.core.codec import InvalidRaftMessage, VersionedMessageCodec
 from swarmlet.cluster.raft.core.durable import EntryKind
 from swarmlet.cluster.raft.core.messages import (
     AppendEntries,
@@ -27,15 +27,15 @@ from swarmlet.cluster.raft.core.messages import (
     InstallSnapshot,
     Message,
 )
-from swarmlet.cluster.raft.storage import NO_LINEAGE, Lineage, RaftStorage, Relation
-from swarmlet.cluster.store import other_format
+from swarmlet.cluster.raft.storage import NO_LINEAGE, Lineage, LineageRelation, RaftStorage
+from swarmlet.cluster.store import detect_foreign_format
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 from swarmlet.model.releases.versions import SNAPSHOT_FORMAT, TRANSACTION_FORMAT
 
-FOREIGN_SHOWN_S = 10.0
+PROBLEM_REPORT_S = 10.0
 FOREIGN_MAX = 100
-LEADER_HEARD_S = 3.0
+LEADER_CONTACT_TIMEOUT_S = 3.0
 
 _LINEAGE = Decoder(Lineage)
 
@@ -50,7 +50,7 @@ class LogSuperseded(SwarmletError):
         self.newer = newer
 
 
-class LogFilter:
+class RaftMessageFilter:
     """The decoder of incoming Raft messages, which drops those of other logs or unauthorized senders."""
 
     def __init__(self, storage: RaftStorage) -> None:
@@ -60,41 +60,42 @@ class LogFilter:
         self._newer: tuple[str, float] | None = None
         """The last problem with a newer format, and when it occurred."""
         self.dropped = self.not_permitted = 0
-        self.refresh()
+        self.reload_lineage()
 
-    def refresh(self) -> None:
+    def reload_lineage(self) -> None:
         """Reload this log's lineage from the storage."""
         self._lineage = self._storage.lineage
         encoded = encode(self._lineage)
         self._envelope = bytes((len(encoded),)) + encoded
-        self.wire = Wire(envelope=self._envelope)
+        self.wire = VersionedMessageCodec(envelope=self._envelope)
 
-    def accepted(self, sender: NodeId, body: bytes, is_new: bool) -> Message | None:
+    def decode_message(self, sender: NodeId, body: bytes, is_new: bool) -> Message | None:
         """Decode a Raft message, or return None if it is a version notice or does not belong to this log.
 
-        `is_new` means that this node has no log yet. Raises `LogSuperseded` and the errors of `Wire.decode`.
+        `is_new` means that this node has no log yet. Raises `LogSuperseded` and the errors of
+        `VersionedMessageCodec.decode`.
         """
         if body.startswith(self._envelope):
             message = self.wire.decode(sender, body[len(self._envelope) :])
             if isinstance(message, AppendEntries | Heartbeat | InstallSnapshot):
                 self._leader = (sender, time.monotonic())
             return self._readable(message)
-        lineage, rest = _opened(body)
+        lineage, rest = _split_envelope(body)
         message = self.wire.decode(sender, rest)
         is_from_leader = isinstance(message, FromLeader)
         if is_new and self._lineage == NO_LINEAGE and is_from_leader:
-            self._storage.adopt(lineage)
-            self.refresh()
+            self._storage.adopt_lineage(lineage)
+            self.reload_lineage()
             return self._readable(message)
         match self._lineage.relation_of(lineage):
-            case Relation.NEWER if is_from_leader:
+            case LineageRelation.NEWER if is_from_leader:
                 raise LogSuperseded(self._lineage, lineage)
-            case Relation.FOREIGN if self._lineage != NO_LINEAGE:
+            case LineageRelation.FOREIGN if self._lineage != NO_LINEAGE:
                 self._note_foreign(sender, lineage)
         self.dropped += 1
         return None
 
-    def answer_of_worker(self, sender: NodeId, body: bytes, term: int) -> Message | None:
+    def decode_worker_response(self, sender: NodeId, body: bytes, term: int) -> Message | None:
         """Decode a worker's message, accepting only follower responses up to this node's `term`."""
         message = self.wire.decode(sender, body[len(self._envelope) :]) if body.startswith(self._envelope) else None
         if isinstance(message, FromFollower) and message.term <= term:
@@ -102,15 +103,15 @@ class LogFilter:
         self.not_permitted += 1
         return None
 
-    def leader_heard(self) -> NodeId | None:
+    def recent_leader(self) -> NodeId | None:
         """Return the node that recently sent a leader's message, if any. Works while the core is suspended."""
-        if self._leader is None or time.monotonic() - self._leader[1] > LEADER_HEARD_S:
+        if self._leader is None or time.monotonic() - self._leader[1] > LEADER_CONTACT_TIMEOUT_S:
             return None
         return self._leader[0]
 
     def problems(self) -> list[str]:
         """Return one line for each recent sender of another cluster's log, and for an unreadable format."""
-        since = time.monotonic() - FOREIGN_SHOWN_S
+        since = time.monotonic() - PROBLEM_REPORT_S
         problems = [
             f"node {node} has the log of another cluster, or of another recovery of this one: they are not mixed; "
             "move the data directory of the one that is to give way"
@@ -122,7 +123,7 @@ class LogFilter:
         return problems
 
     def _readable(self, message: Message | None) -> Message | None:
-        problem = newer_format(message) if message is not None else None
+        problem = describe_unreadable_format(message) if message is not None else None
         if problem is None:
             return message
         if self._newer is None:
@@ -138,28 +139,28 @@ class LogFilter:
             self._foreign[sender] = time.monotonic()
 
 
-def _opened(body: bytes) -> tuple[Lineage, bytes]:
-    """Split a message into its lineage and body. Raises `MessageInvalid`."""
+def _split_envelope(body: bytes) -> tuple[Lineage, bytes]:
+    """Split a message into its lineage and body. Raises `InvalidRaftMessage`."""
     try:
         size = body[0]
         lineage = _LINEAGE.decode(body[1 : 1 + size])
     except (MsgspecError, UnicodeDecodeError, IndexError) as error:
-        raise MessageInvalid(f"it does not say which log it is about ({error})") from error
+        raise InvalidRaftMessage(f"it does not say which log it is about ({error})") from error
     return lineage, body[1 + size :]
 
 
-def newer_format(message: Message) -> str | None:
+def describe_unreadable_format(message: Message) -> str | None:
     """Describe the entry or snapshot in a message whose format this version can't read, if any."""
     match message:
         case AppendEntries(entries=entries):
             for entry in entries:
                 format_version = (
-                    other_format(entry.data, TRANSACTION_FORMAT) if entry.kind is EntryKind.NORMAL else None
+                    detect_foreign_format(entry.data, TRANSACTION_FORMAT) if entry.kind is EntryKind.NORMAL else None
                 )
                 if format_version is not None:
                     return f"entry {entry.index} of the log has format {format_version}"
         case InstallSnapshot(offset=0, data=data) if (
-            format_version := other_format(data, SNAPSHOT_FORMAT)
+            format_version := detect_foreign_format(data, SNAPSHOT_FORMAT)
         ) is not None:
             return f"the snapshot at entry {message.last_index} has format {format_version}"
     return None

@@ -23,14 +23,14 @@ class LogPositions(Struct, frozen=True):
     of: Mapping[NodeId, PeerProgress]
 
 
-class LogPositionCalls:
+class ReplicationProgressRpc:
     """The client and server of the RPC that returns replication progress."""
 
     def __init__(self, consensus: Consensus, network: PeerNetwork) -> None:
         self._consensus, self._network = consensus, network
         network.on_call(LOG_POSITIONS, self._on_call)
 
-    async def ask(self) -> LogPositions | None:
+    async def fetch(self) -> LogPositions | None:
         """Fetch the replication progress from the leader, or return None if no leader responds."""
         leader = self._consensus.leader_id
         if leader is None:
@@ -46,7 +46,10 @@ class LogPositionCalls:
 
     async def _on_call(self, _sender: NodeId, _body: bytes) -> bytes:
         raft = self._consensus.raft
-        rows = [(node, progress.match_index, progress.recently_active) for node, progress in raft.progress().items()]
+        rows = [
+            (node, progress.match_index, progress.recently_active)
+            for node, progress in raft.replication_progress().items()
+        ]
         if self._consensus.is_leader:
             rows.append((self._consensus.node_id, raft.last_index, True))
         return msgpack.packb((raft.last_index, rows))

@@ -10,14 +10,14 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from swarmlet.cluster.raft.core.durable import Entry
-from swarmlet.cluster.raft.core.events import ProposalAccepted, Propose, Refusal, RequestRefused
-from swarmlet.cluster.raft.leader_calls import NotTaken, TooManyWrites
+from swarmlet.cluster.raft.core.events import ProposalAccepted, Propose, RejectionReason, RequestRefused
+from swarmlet.cluster.raft.leader_calls import RaftRequestRejected, TooManyWrites
 from swarmlet.cluster.store import TransactionResult, encode_result
 from swarmlet.model.ids import NodeId
 from swarmlet.model.transaction import Transaction
 
-GATHERED_MAX = 8_192
-GATHERED_BYTES_MAX = 64 * 1024 * 1024
+BATCH_MAX = 8_192
+BATCH_BYTES_MAX = 64 * 1024 * 1024
 
 
 class PendingProposal(Struct):
@@ -29,7 +29,7 @@ class PendingProposal(Struct):
     term: int = 0
 
 
-class Requests:
+class PendingRaftRequests:
     """The table of pending Raft proposals and reads, with the futures that their clients await."""
 
     def __init__(self, leader: Callable[[], NodeId | None]) -> None:
@@ -38,29 +38,29 @@ class Requests:
         self._last = 0
         self._proposed: dict[int, PendingProposal] = {}
         """Proposals not yet in the log, by request number."""
-        self._taken: dict[int, PendingProposal] = {}
+        self._in_log: dict[int, PendingProposal] = {}
         """Proposals in the log, by index."""
         self._reading: dict[int, asyncio.Future[bytes]] = {}
         self._gathered: list[Propose] = []
         self._gathered_bytes = 0
 
-    def propose(self, transaction: Transaction | None) -> tuple[int, asyncio.Future[bytes]]:
+    def add_proposal(self, transaction: Transaction | None) -> tuple[int, asyncio.Future[bytes]]:
         """Register a proposal and return its request number and result future."""
         self._last += 1
         proposal = PendingProposal(asyncio.get_running_loop().create_future(), transaction)
         self._proposed[self._last] = proposal
         return self._last, proposal.result
 
-    def gather(self, proposal: Propose) -> None:
+    def add_to_batch(self, proposal: Propose) -> None:
         """Add a proposal to the batch for the next disk write. Raises `TooManyWrites`."""
         size_bytes = self._gathered_bytes + len(proposal.data)
-        if len(self._gathered) >= GATHERED_MAX or size_bytes > GATHERED_BYTES_MAX:
+        if len(self._gathered) >= BATCH_MAX or size_bytes > BATCH_BYTES_MAX:
             self._proposed.pop(proposal.request).result.cancel()
             raise TooManyWrites
         self._gathered.append(proposal)
         self._gathered_bytes = size_bytes
 
-    def take_gathered(self) -> list[Propose]:
+    def take_batch(self) -> list[Propose]:
         """Empty the batch and return the proposals that are still awaited."""
         gathered, self._gathered, self._gathered_bytes = self._gathered, [], 0
         abandoned = [proposal.request for proposal in gathered if self._proposed[proposal.request].result.done()]
@@ -68,32 +68,32 @@ class Requests:
             del self._proposed[request]
         return [proposal for proposal in gathered if proposal.request in self._proposed] if abandoned else gathered
 
-    def accepted(self, effect: ProposalAccepted) -> Transaction | None:
+    def on_accepted(self, effect: ProposalAccepted) -> Transaction | None:
         """Record a proposal's log index and term, and return its transaction, if any."""
-        proposal = self._taken[effect.index] = self._proposed.pop(effect.request)
+        proposal = self._in_log[effect.index] = self._proposed.pop(effect.request)
         proposal.term = effect.term
         return proposal.transaction
 
-    def applied(self, entry: Entry, result: TransactionResult | None) -> None:
+    def on_applied(self, entry: Entry, result: TransactionResult | None) -> None:
         """Resolve the proposal at an applied entry's index, or fail it if the entry is from another term."""
-        proposal = self._taken.pop(entry.index, None)
+        proposal = self._in_log.pop(entry.index, None)
         if proposal is None or proposal.result.done():
             return
         if proposal.term == entry.term:
             proposal.result.set_result(b"" if result is None else encode_result(result))
         else:
-            proposal.result.set_exception(NotTaken(Refusal.NOT_LEADER, self._leader()))
+            proposal.result.set_exception(RaftRequestRejected(RejectionReason.NOT_LEADER, self._leader()))
 
-    def refused(self, refusal: RequestRefused) -> None:
+    def on_rejected(self, refusal: RequestRefused) -> None:
         """Fail a proposal or read that the core has rejected."""
         proposal = self._proposed.pop(refusal.request, None)
         waiting = proposal.result if proposal else self._reading.pop(refusal.request)
         _refuse(waiting, refusal.reason, refusal.leader_id)
 
-    def skipped(self, last_index: int) -> None:
+    def on_snapshot_installed(self, last_index: int) -> None:
         """Fail the proposals up to `last_index`, whose outcome is unknown because a snapshot replaced them."""
-        for index in [index for index in self._taken if index <= last_index]:
-            _refuse(self._taken.pop(index).result, Refusal.NOT_LEADER, self._leader())
+        for index in [index for index in self._in_log if index <= last_index]:
+            _refuse(self._in_log.pop(index).result, RejectionReason.NOT_LEADER, self._leader())
 
     def read(self) -> tuple[int, asyncio.Future[bytes]]:
         """Register a ReadIndex request and return its request number and result future."""
@@ -107,17 +107,17 @@ class Requests:
         if not ready.done():
             ready.set_result(index.to_bytes(8))
 
-    def refuse_all(self) -> None:
+    def reject_all(self) -> None:
         """Fail all pending requests because the core has stopped."""
-        waiting = [proposal.result for proposal in (*self._proposed.values(), *self._taken.values())]
+        waiting = [proposal.result for proposal in (*self._proposed.values(), *self._in_log.values())]
         waiting += self._reading.values()
         self._gathered, self._gathered_bytes = [], 0
-        for unanswered in (self._proposed, self._taken, self._reading):
+        for unanswered in (self._proposed, self._in_log, self._reading):
             unanswered.clear()
         for result in waiting:
-            _refuse(result, Refusal.NOT_LEADER, None)
+            _refuse(result, RejectionReason.NOT_LEADER, None)
 
 
-def _refuse(waiting: asyncio.Future[bytes], reason: Refusal, leader: NodeId | None) -> None:
+def _refuse(waiting: asyncio.Future[bytes], reason: RejectionReason, leader: NodeId | None) -> None:
     if not waiting.done():
-        waiting.set_exception(NotTaken(reason, leader))
+        waiting.set_exception(RaftRequestRejected(reason, leader))

@@ -13,12 +13,12 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
 
-from swarmlet._util.waiting import listening
-from swarmlet.cluster.raft.core.events import Compact
+from swarmlet._util.waiting import subscribe_to_signals
+from swarmlet.cluster.raft.core.events import CompactLog
 from swarmlet.cluster.raft.state_machine import StateMachine
-from swarmlet.cluster.store import Restoring, Store, StoreView
+from swarmlet.cluster.store import SnapshotLoader, Store, StoreView
 from swarmlet.errors import SwarmletError
-from swarmlet.model.pieces import SnapshotData, joined, pieces_of
+from swarmlet.model.chunked_bytes import SnapshotData, combine_chunks, iter_chunks
 
 SNAPSHOT_AFTER_BYTES = 64 * 1024 * 1024
 STAGE_BYTES = 512 * 1024
@@ -32,14 +32,14 @@ RESTORE_STEP_BYTES = 128 * 1024
 log = structlog.get_logger()
 
 
-class Steps:
+class StepPacer:
     """A pacer for long work on the event loop, which also records the longest step."""
 
     def __init__(self) -> None:
         self.longest_s = 0.0
         self._began_at = time.perf_counter()
 
-    async def give_way(self, share: float = 1.0) -> None:
+    async def yield_to_loop(self, share: float = 1.0) -> None:
         """Yield to the event loop for long enough that this work uses only `share` of the time."""
         took_s = self.end()
         await asyncio.sleep(took_s / share - took_s)
@@ -56,15 +56,17 @@ class Steps:
         return took_s
 
 
-Stage = Callable[[int, int, Sequence[bytes]], Awaitable[None]]
+StageChunks = Callable[[int, int, Sequence[bytes]], Awaitable[None]]
 """Writes chunks of a future snapshot to disk, given its last index, the first chunk's number and the chunks."""
 
 
-async def packed(view: StoreView, index: int, stage: Stage, steps: Steps) -> SnapshotData:
+async def encode_snapshot_incrementally(
+    view: StoreView, index: int, stage: StageChunks, steps: StepPacer
+) -> SnapshotData:
     """Encode a snapshot incrementally, staging it on disk unless it is small. Raises the errors of `stage`."""
     parts: list[bytes] = []
     staged = waiting_bytes = 0
-    for piece in view.pieces():
+    for piece in view.snapshot_chunks():
         parts.append(piece)
         waiting_bytes += len(piece)
         if waiting_bytes >= STAGE_BYTES:
@@ -73,27 +75,29 @@ async def packed(view: StoreView, index: int, stage: Stage, steps: Steps) -> Sna
             steps.begin()
             staged, waiting_bytes = len(parts), 0
         else:
-            await steps.give_way(PACKING_SHARE)
+            await steps.yield_to_loop(PACKING_SHARE)
     if 0 < staged < len(parts):
         steps.end()
         await stage(index, staged, parts[staged:])
         steps.begin()
-    return joined(parts)
+    return combine_chunks(parts)
 
 
-async def restored(data: SnapshotData, steps: Steps) -> Store:
+async def restore_snapshot_incrementally(data: SnapshotData, steps: StepPacer) -> Store:
     """Decode a snapshot into a store incrementally. Raises `UnreadableSnapshot`."""
-    restoring = Restoring()
-    for piece in pieces_of(data, RESTORE_STEP_BYTES):
+    restoring = SnapshotLoader()
+    for piece in iter_chunks(data, RESTORE_STEP_BYTES):
         restoring.feed(piece)
-        await steps.give_way()
+        await steps.yield_to_loop()
     return restoring.finish()
 
 
-class SnapshotKeeper:
+class SnapshotManager:
     """The background task that takes snapshots of the state machine and installs received ones."""
 
-    def __init__(self, machine: StateMachine, every: int, stage: Stage, compact: Callable[[Compact], None]) -> None:
+    def __init__(
+        self, machine: StateMachine, every: int, stage: StageChunks, compact: Callable[[CompactLog], None]
+    ) -> None:
         """Create the manager. A snapshot is due after `every` entries; `compact` hands it to Raft."""
         self._machine, self._every, self._stage, self._compact = machine, every, stage, compact
         self.taken = self.installed = 0
@@ -102,7 +106,7 @@ class SnapshotKeeper:
 
     async def run(self) -> None:
         """Take and install snapshots until cancelled. Raises `UnreadableSnapshot`, which must not be ignored."""
-        with listening(self._machine.applied) as woken:
+        with subscribe_to_signals(self._machine.applied) as woken:
             while True:
                 woken.clear()
                 if self._machine.received is not None:
@@ -120,32 +124,32 @@ class SnapshotKeeper:
     def _is_due(self) -> bool:
         machine = self._machine
         entries = machine.applied_index - machine.snapshot_index
-        if machine.distrusted or entries == 0:
+        if machine.is_diverged or entries == 0:
             return False
         return entries >= self._every or machine.bytes_since_snapshot >= SNAPSHOT_AFTER_BYTES or machine.snapshot_wanted
 
     async def _take(self) -> None:
-        machine, steps = self._machine, Steps()
+        machine, steps = self._machine, StepPacer()
         index, view, epoch = machine.applied_index, machine.store.view(), machine.epoch
-        data = await packed(view, index, self._stage, steps)
+        data = await encode_snapshot_incrementally(view, index, self._stage, steps)
         if machine.epoch != epoch:
             return  # the state was replaced meanwhile, so this snapshot is obsolete
         machine.snapshot_taken(index)
         self.taken += 1
-        self._compact(Compact(index, data))
-        self._ended(steps, "snapshot_taken", index, view.revision, len(data))
+        self._compact(CompactLog(index, data))
+        self._log_completion(steps, "snapshot_taken", index, view.revision, len(data))
 
     async def _install(self) -> None:
         snapshot = self._machine.received
         assert snapshot is not None
-        steps = Steps()
-        store = await restored(snapshot.data, steps)
+        steps = StepPacer()
+        store = await restore_snapshot_incrementally(snapshot.data, steps)
         if self._machine.received is snapshot:
-            self._machine.install(snapshot, store)
+            self._machine.install_snapshot(snapshot, store)
             self.installed += 1
-            self._ended(steps, "snapshot_installed", snapshot.last_index, store.revision, len(snapshot.data))
+            self._log_completion(steps, "snapshot_installed", snapshot.last_index, store.revision, len(snapshot.data))
 
-    def _ended(self, steps: Steps, event: str, index: int, revision: int, size_bytes: int) -> None:
+    def _log_completion(self, steps: StepPacer, event: str, index: int, revision: int, size_bytes: int) -> None:
         steps.end()
         self.longest_step_s = max(self.longest_step_s, steps.longest_s)
         longest_ms = round(steps.longest_s * 1_000, 1)

@@ -14,34 +14,34 @@ import time
 import structlog
 
 from swarmlet._util.backoff import Backoff
-from swarmlet._util.waiting import listening, wait_at_most
+from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
 from swarmlet.cluster.gossip.core.members import LIVE
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
-from swarmlet.cluster.raft.state_transfer import StateNotGiven, StateTransfer
-from swarmlet.cluster.store.agreement import Comparison, Disagreement, compare
+from swarmlet.cluster.raft.state_transfer import StateTransfer, StateTransferFailed
+from swarmlet.cluster.store.divergence import StateDivergence, StateHashComparison, compare_state_hashes
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import STATE_HASHES_KEY, StateHashes
 from swarmlet.model.releases.versions import STATE_HASH_FORMAT
 
-LOOK_INTERVAL_S = 1.0
+CHECK_INTERVAL_S = 1.0
 """Minimum interval between comparisons and between publications of hashes."""
 STEP_DOWN_S = 2.0
-PAUSE = Backoff(first_s=1.0, longest_s=300.0)
+REPAIR_BACKOFF = Backoff(initial_s=1.0, max_s=300.0)
 """Backoff between repair attempts. It is reset after an hour without any."""
-CALM_S = 3600.0
+BACKOFF_RESET_S = 3600.0
 
 log = structlog.get_logger()
 
 
-class StateGuard:
+class StateDivergenceGuard:
     """The background task that detects diverged replicas and repairs this node's state."""
 
     def __init__(self, consensus: Consensus, membership: Memberlist, transfer: StateTransfer) -> None:
         self._consensus, self._membership, self._transfer = consensus, membership, transfer
-        self._comparison = Comparison()
-        self._own: Disagreement | None = None
+        self._comparison = StateHashComparison()
+        self._own: StateDivergence | None = None
         """The last divergence found in this node's own state."""
         self._attempts = 0
         self._next_attempt_at = 0.0
@@ -52,7 +52,7 @@ class StateGuard:
         own = self._consensus.node_id
         problems = []
         wrong = dict(self._comparison.wrong)
-        if self._consensus.machine.distrusted and self._own is not None:
+        if self._consensus.machine.is_diverged and self._own is not None:
             wrong[own] = self._own
         for node, divergence in sorted(wrong.items()):
             subject = "this node's state" if node == own else f"the state of {self._name(node)}"
@@ -77,27 +77,27 @@ class StateGuard:
             membership.state_hashes_changed,
             membership.liveness_changed,
         )
-        with listening(*signals) as woken:
+        with subscribe_to_signals(*signals) as woken:
             while True:
                 woken.clear()
                 self._publish()
-                await self._look()
-                await asyncio.sleep(LOOK_INTERVAL_S)
+                await self._check()
+                await asyncio.sleep(CHECK_INTERVAL_S)
                 pause_s = self._next_attempt_at - time.monotonic()
-                if self._consensus.machine.distrusted:
-                    await wait_at_most(woken, pause_s)
+                if self._consensus.machine.is_diverged:
+                    await wait_for_event(woken, pause_s)
                 else:
                     await woken.wait()
 
     def _publish(self) -> None:
         consensus = self._consensus
-        points = consensus.machine.trail.points()
+        points = consensus.machine.trail.recent_hashes()
         if not points or consensus.node_id not in consensus.raft.membership.voters:
             self._membership.publish(STATE_HASHES_KEY, None)
             return
         self._membership.publish(STATE_HASHES_KEY, StateHashes(format=STATE_HASH_FORMAT, points=points))
 
-    def _compare(self) -> Comparison:
+    def _compare(self) -> StateHashComparison:
         consensus = self._consensus
         voters = consensus.raft.membership.voters
         checkpoints = {
@@ -105,22 +105,22 @@ class StateGuard:
             for node, hashes in self._membership.state_hashes.items()
             if node in voters and hashes.format == STATE_HASH_FORMAT
         }
-        checkpoints[consensus.node_id] = consensus.machine.trail.points()
+        checkpoints[consensus.node_id] = consensus.machine.trail.recent_hashes()
         members = self._membership.members()
         awaited = frozenset(node for node in voters if node in members and members[node].liveness in LIVE)
-        return compare(checkpoints, voters, awaited)
+        return compare_state_hashes(checkpoints, voters, awaited)
 
-    async def _look(self) -> None:
+    async def _check(self) -> None:
         before, self._comparison = self._comparison, self._compare()
         self._report(before)
         machine = self._consensus.machine
         if (divergence := self._comparison.wrong.get(self._consensus.node_id)) is not None:
-            self._own, machine.distrusted = divergence, True
+            self._own, machine.is_diverged = divergence, True
         # A detected divergence stands until the state is replaced, even after its checkpoints expire.
-        if machine.distrusted and self._own is not None and time.monotonic() >= self._next_attempt_at:
+        if machine.is_diverged and self._own is not None and time.monotonic() >= self._next_attempt_at:
             await self._heal(self._own)
 
-    def _report(self, before: Comparison) -> None:
+    def _report(self, before: StateHashComparison) -> None:
         now = self._comparison
         for node in now.wrong.keys() - before.wrong.keys():
             divergence = now.wrong[node]
@@ -135,9 +135,9 @@ class StateGuard:
 
     # Repair
 
-    async def _heal(self, divergence: Disagreement) -> None:
+    async def _heal(self, divergence: StateDivergence) -> None:
         self._plan_next_attempt()
-        if not await self._stepped_down():
+        if not await self._step_down():
             log.error("state_not_healed", error="this node leads, and no other voter took over")
             return
         for peer in sorted(divergence.right):
@@ -153,31 +153,31 @@ class StateGuard:
         machine = self._consensus.machine
         epoch = machine.epoch
         store, index = await self._transfer.fetch(peer, machine.applied_index)
-        await self._transfer.bring_up(store, index)
+        await self._transfer.replay_log(store, index)
         if machine.epoch != epoch or machine.received is not None:
-            raise StateNotGiven("a leader's snapshot replaced the state meanwhile")
-        machine.heal(store)
+            raise StateTransferFailed("a leader's snapshot replaced the state meanwhile")
+        machine.replace_diverged_state(store)
         self.counters["heals"] += 1
-        self._comparison = Comparison()
+        self._comparison = StateHashComparison()
         self._publish()
         log.warning("state_healed", peer=peer, index=machine.applied_index, revision=store.revision)
 
     def _plan_next_attempt(self) -> None:
         now = time.monotonic()
-        if now - self._next_attempt_at > CALM_S:
+        if now - self._next_attempt_at > BACKOFF_RESET_S:
             self._attempts = 0
         self._attempts += 1
-        self._next_attempt_at = now + PAUSE.delay_s(self._attempts)
+        self._next_attempt_at = now + REPAIR_BACKOFF.delay_s(self._attempts)
 
-    async def _stepped_down(self) -> bool:
+    async def _step_down(self) -> bool:
         consensus = self._consensus
-        with listening(consensus.role_changed) as changed:
+        with subscribe_to_signals(consensus.role_changed) as changed:
             if consensus.is_leader:
                 consensus.transfer_leadership()
             deadline = time.monotonic() + STEP_DOWN_S
             while consensus.is_leader and (left_s := deadline - time.monotonic()) > 0:
                 changed.clear()
-                await wait_at_most(changed, left_s)
+                await wait_for_event(changed, left_s)
         return not consensus.is_leader
 
     def _name(self, node: NodeId) -> str:

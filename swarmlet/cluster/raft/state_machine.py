@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterable
 
 import structlog
 
-from swarmlet._util.waiting import Signal, Watermark
+from swarmlet._util.waiting import ChangeSignal, Watermark
 from swarmlet.cluster.raft.core.durable import Entry, EntryKind, Snapshot
 from swarmlet.cluster.store import Change, Store, TransactionResult, decode_transaction
-from swarmlet.cluster.store.agreement import HASH_EVERY, HashTrail
+from swarmlet.cluster.store.divergence import HASH_INTERVAL_ENTRIES, StateHashHistory
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.observed import StateHash
 from swarmlet.model.state import ClusterState
@@ -25,9 +25,9 @@ class StateMachine:
 
     def __init__(self, snapshot: Snapshot | None, on_applied: OnApplied) -> None:
         """Restore the state from a snapshot. `on_applied` gets each applied entry and its transaction result."""
-        self.applied = Signal()
+        self.applied = ChangeSignal()
         self.store = Store.restore(snapshot.data) if snapshot else Store()
-        self.replica = Replica(self.store)
+        self.replica = ClusterStateReplica(self.store)
         self.applied_index = snapshot.last_index if snapshot else 0
         self.index_reached = Watermark(self.applied_index)
         self.revision_reached = Watermark(self.store.revision)
@@ -35,8 +35,8 @@ class StateMachine:
         """A snapshot from the leader that is not installed yet."""
         self.epoch = 0
         """The number of times that the whole state was replaced."""
-        self.trail = HashTrail()
-        self.distrusted = False
+        self.trail = StateHashHistory()
+        self.is_diverged = False
         """Whether the state has diverged from the majority's, and so must not be snapshotted."""
         self.snapshot_index = self.applied_index
         """The index of the last snapshot taken or installed."""
@@ -63,19 +63,19 @@ class StateMachine:
                 changes += self.store.last_changes
                 self.bytes_since_snapshot += len(entry.data)
             self.applied_index = entry.index
-            if entry.index % HASH_EVERY == 0:
-                self.trail.reached(StateHash(index=entry.index, term=entry.term, hash=self.store.state_hash()))
+            if entry.index % HASH_INTERVAL_ENTRIES == 0:
+                self.trail.record(StateHash(index=entry.index, term=entry.term, hash=self.store.state_hash()))
             self._on_applied(entry, result)
         if changes:
             self.replica.take(changes)
-        self._progressed()
+        self._notify_progress()
 
-    def _progressed(self) -> None:
+    def _notify_progress(self) -> None:
         self.index_reached.advance(self.applied_index)
         self.revision_reached.advance(self.store.revision)
         self.applied.set()
 
-    def expect(self, index: int, term: int, transaction: Transaction) -> None:
+    def cache_transaction(self, index: int, term: int, transaction: Transaction) -> None:
         """Cache the decoded transaction of a proposed entry, to avoid decoding it again."""
         self._expected[index] = (term, transaction)
 
@@ -86,15 +86,15 @@ class StateMachine:
 
     # Replacing the whole state
 
-    def receive(self, snapshot: Snapshot) -> None:
-        """Queue a snapshot from the leader for `install`, unless it is already applied."""
+    def receive_snapshot(self, snapshot: Snapshot) -> None:
+        """Queue a snapshot from the leader for `install_snapshot`, unless it is already applied."""
         if snapshot.last_index <= self.applied_index:
             return
         self.received = snapshot
         self._waiting.clear()
         self.applied.set()
 
-    def install(self, snapshot: Snapshot, store: Store) -> None:
+    def install_snapshot(self, snapshot: Snapshot, store: Store) -> None:
         """Replace the state with a decoded snapshot and apply the buffered entries."""
         waiting, self._waiting, self.received = self._waiting, [], None
         self._replace(store, snapshot.last_index)
@@ -102,27 +102,30 @@ class StateMachine:
         self.snapshot_taken(snapshot.last_index)
         self.apply(waiting)
 
-    def heal(self, store: Store) -> None:
+    def replace_diverged_state(self, store: Store) -> None:
         """Replace a diverged state with a correct store at the same index, and request a snapshot."""
         assert self.received is None, "a leader's snapshot comes first"
         self._replace(store, self.applied_index)
         self.replica.reset(store)
         self.snapshot_wanted = True
-        self._progressed()
+        self._notify_progress()
 
     def catch_up(self, store: Store, index: int) -> None:
-        """Advance to a peer's newer state without persisting it. A diverged state is left to `heal`."""
-        if index > self.applied_index and self.received is None and not self.distrusted:
+        """Advance to a peer's newer state without persisting it.
+
+        A diverged state is left to `replace_diverged_state`.
+        """
+        if index > self.applied_index and self.received is None and not self.is_diverged:
             self._replace(store, index)
             self.snapshot_index = index  # don't trigger a snapshot on the failed disk
-            self.replica.follow(store)
-            self._progressed()
+            self.replica.advance_to(store)
+            self._notify_progress()
 
     def _replace(self, store: Store, index: int) -> None:
         self.store, self.applied_index = store, index
         self.epoch += 1
         self.trail.clear()
-        self.distrusted = False
+        self.is_diverged = False
         self._expected.clear()
 
     def snapshot_taken(self, index: int) -> None:
@@ -137,24 +140,24 @@ UNREADABLE_SHOWN_MAX = 10
 log = structlog.get_logger()
 
 
-class Replica:
+class ClusterStateReplica:
     """This node's typed view of the desired state, with a signal for changes."""
 
     def __init__(self, store: Store) -> None:
-        self.changed = Signal()
+        self.changed = ChangeSignal()
         self.state = ClusterState()
         self.reset(store)
 
     def reset(self, store: Store) -> None:
         """Rebuild the view from a store that was replaced entirely."""
-        self.state = ClusterState(self.state.unseal, self.state.local_node_name)
+        self.state = ClusterState(self.state.decrypt_template, self.state.local_node_name)
         for prefix in KINDS:
             for entry in store.scan(prefix):
                 self._put(entry.key, entry.value, entry.modified_revision, entry.created_revision)
         self.state.revision = store.revision
         self.changed.set()
 
-    def follow(self, store: Store) -> None:
+    def advance_to(self, store: Store) -> None:
         """Update the view from a later store of the same history. Unchanged objects keep their identity."""
         state, before = self.state, self.state.revision
         keys = [prefix + name for prefix, table in state.tables.items() for name in table.objects]

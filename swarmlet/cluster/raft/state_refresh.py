@@ -9,7 +9,7 @@ import asyncio
 
 import structlog
 
-from swarmlet._util.waiting import listening
+from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.state_transfer import StateTransfer
 from swarmlet.errors import SwarmletError
@@ -30,10 +30,10 @@ class StateRefresh:
     async def run(self) -> None:
         """Refresh the state whenever this node can't participate in Raft, until cancelled."""
         consensus = self._consensus
-        with listening(consensus.role_changed) as changed:
+        with subscribe_to_signals(consensus.role_changed) as changed:
             while True:
                 changed.clear()
-                if consensus.takes_part:
+                if consensus.is_participating:
                     await changed.wait()
                 else:
                     await self._refresh()

@@ -9,23 +9,23 @@ from contextlib import aclosing
 
 import msgpack
 
-from swarmlet._util.waiting import listening
+from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.core.durable import EntryKind
-from swarmlet.cluster.store import Restoring, Store, decode_transaction
+from swarmlet.cluster.store import SnapshotLoader, Store, decode_transaction
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 
 STATE = "store.state"
-REACH_TIMEOUT_S = 5.0
+APPLY_TIMEOUT_S = 5.0
 """How long to wait for a node to apply the requested index."""
 TRANSFER_TIMEOUT_S = 120.0
 CATCH_UP_STEP = 50
 """Entries applied per loop iteration."""
 
 
-class StateNotGiven(SwarmletError):
+class StateTransferFailed(SwarmletError):
     """A state transfer failed. Another peer or a later attempt may succeed."""
 
     def __init__(self, reason: str) -> None:
@@ -37,34 +37,34 @@ class StateTransfer:
 
     def __init__(self, consensus: Consensus, network: PeerNetwork) -> None:
         self._consensus, self._network = consensus, network
-        network.on_stream(STATE, self._give)
+        network.on_stream(STATE, self._serve_state)
 
     async def fetch(self, peer: NodeId, from_index: int) -> tuple[Store, int]:
         """Fetch a peer's store and its applied index, which is at least `from_index`.
 
-        Raises `StateNotGiven`, `UnreadableSnapshot`, `TimeoutError` or a transport error.
+        Raises `StateTransferFailed`, `UnreadableSnapshot`, `TimeoutError` or a transport error.
         """
         request = msgpack.packb(from_index)
         async with asyncio.timeout(TRANSFER_TIMEOUT_S), aclosing(self._network.stream(peer, STATE, request)) as items:
-            index, state_hash = _head(peer, await anext(items, b""))
-            restoring = Restoring()
+            index, state_hash = _decode_header(peer, await anext(items, b""))
+            restoring = SnapshotLoader()
             async for piece in items:
                 restoring.feed(piece)
                 await asyncio.sleep(0)
         store = restoring.finish()
         if store.state_hash() != state_hash:
-            raise StateNotGiven(f"what {peer} sent is not what it holds")
+            raise StateTransferFailed(f"what {peer} sent is not what it holds")
         return store, index
 
-    async def bring_up(self, store: Store, index: int) -> None:
-        """Apply the log after `index` to a store, up to this node's applied index. Raises `StateNotGiven`."""
+    async def replay_log(self, store: Store, index: int) -> None:
+        """Apply the log after `index` to a store, up to this node's applied index. Raises `StateTransferFailed`."""
         consensus = self._consensus
-        async with asyncio.timeout(REACH_TIMEOUT_S):
-            await self._reach(index)
+        async with asyncio.timeout(APPLY_TIMEOUT_S):
+            await self._wait_applied(index)
         while index < consensus.applied_index:
             entries = consensus.raft.applied_entries(index)
             if entries is None:
-                raise StateNotGiven(f"the log after {index} was compacted meanwhile")
+                raise StateTransferFailed(f"the log after {index} was compacted meanwhile")
             for entry in entries[:CATCH_UP_STEP]:
                 if entry.index <= consensus.applied_index:
                     if entry.kind is EntryKind.NORMAL:
@@ -73,33 +73,33 @@ class StateTransfer:
             if index < consensus.applied_index:
                 await asyncio.sleep(0)
 
-    async def _reach(self, index: int) -> None:
-        with listening(self._consensus.applied) as applied:
+    async def _wait_applied(self, index: int) -> None:
+        with subscribe_to_signals(self._consensus.applied) as applied:
             while self._consensus.applied_index < index:
                 applied.clear()
                 await applied.wait()
 
-    async def _give(self, _sender: NodeId, body: bytes) -> AsyncGenerator[bytes, None]:
+    async def _serve_state(self, _sender: NodeId, body: bytes) -> AsyncGenerator[bytes, None]:
         wanted = int(msgpack.unpackb(body))
         try:
-            async with asyncio.timeout(REACH_TIMEOUT_S):
-                await self._reach(wanted)
+            async with asyncio.timeout(APPLY_TIMEOUT_S):
+                await self._wait_applied(wanted)
         except TimeoutError as error:
-            raise StateNotGiven(f"this peer has not applied entry {wanted} yet") from error
+            raise StateTransferFailed(f"this peer has not applied entry {wanted} yet") from error
         machine = self._consensus.machine
-        if machine.distrusted:
-            raise StateNotGiven("this peer's own state is in doubt")
+        if machine.is_diverged:
+            raise StateTransferFailed("this peer's own state is in doubt")
         view = machine.store.view()
         head = msgpack.packb((machine.applied_index, machine.store.state_hash()))
         yield head
-        for piece in view.pieces():
+        for piece in view.snapshot_chunks():
             yield piece
             await asyncio.sleep(0)
 
 
-def _head(peer: NodeId, item: bytes) -> tuple[int, str]:
+def _decode_header(peer: NodeId, item: bytes) -> tuple[int, str]:
     try:
         index, state_hash = msgpack.unpackb(item)
         return int(index), str(state_hash)
     except (msgpack.UnpackException, ValueError, TypeError) as error:
-        raise StateNotGiven(f"{peer} answers with something else") from error
+        raise StateTransferFailed(f"{peer} answers with something else") from error

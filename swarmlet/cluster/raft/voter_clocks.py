@@ -7,13 +7,13 @@ from collections.abc import Callable
 
 import structlog
 
-from swarmlet.cluster.raft.cluster_time import ClusterTime, is_confirmed
+from swarmlet.cluster.raft.cluster_time import ClusterTime, majority_confirms_clock
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import CallFailed, PeerNetwork
 from swarmlet.model.ids import NodeId
 
 CLOCK = "voters.clock"
-ANSWER_WITHIN_S = 0.5
+RESPONSE_TIMEOUT_S = 0.5
 SECONDS = struct.Struct("!d")
 
 log = structlog.get_logger()
@@ -26,16 +26,16 @@ class VoterClocks:
         """Register the clock RPC. `wall` reads this node's own clock."""
         self._consensus, self._network, self._wall = consensus, network, wall
         self._time = ClusterTime(wall(), time.monotonic())
-        network.on_call(CLOCK, self._tell)
+        network.on_call(CLOCK, self._on_clock_request)
 
     def now(self) -> float:
         """Return the Unix time according to the majority of voters."""
-        return self._time.at(self._wall())
+        return self._time.from_local_time(self._wall())
 
     @property
-    def leapt_at(self) -> float:
+    def clock_jumped_at(self) -> float:
         """The cluster time just after the last detected clock jump, or 0 if there was none."""
-        return self._time.leapt_at
+        return self._time.clock_jumped_at
 
     def begin_term(self) -> None:
         """Force a new comparison because this node has become the leader."""
@@ -47,9 +47,9 @@ class VoterClocks:
         Raises:
             TimeoutError: If too few voters have responded yet.
         """
-        if not self._time.is_to_compare(self._wall(), time.monotonic()):
+        if not self._time.is_comparison_due(self._wall(), time.monotonic()):
             return
-        before_s, ahead_s = self._time.correction_s, await self._others()
+        before_s, ahead_s = self._time.correction_s, await self._poll_offsets_s()
         voters = len(self._consensus.raft.membership.voters)
         if not self._time.compare(ahead_s, voters, self._wall(), time.monotonic()):
             raise TimeoutError("most voters have yet to say what time it is")
@@ -64,25 +64,25 @@ class VoterClocks:
         where = f"{abs(correction_s):.0f} s {'behind' if correction_s > 0 else 'ahead of'} most voters' clocks"
         return f"this node's clock is {where}: theirs is gone by; set it right (timedatectl, or chrony)"
 
-    async def all_ahead_s(self) -> list[float]:
+    async def fetch_clock_offsets_s(self) -> list[float]:
         """Return the clock offsets of the responding voters, or none if this process stalled meanwhile."""
         began, others = time.monotonic(), self._consensus.raft.membership.voters - {self._consensus.node_id}
-        responses = await asyncio.gather(*map(self._ahead_s, others))
+        responses = await asyncio.gather(*map(self._fetch_offset_s, others))
         return (
             [offset_s for response in responses for offset_s in response]
-            if time.monotonic() < began + 4 * ANSWER_WITHIN_S
+            if time.monotonic() < began + 4 * RESPONSE_TIMEOUT_S
             else []
         )
 
-    async def _others(self) -> list[float]:
+    async def _poll_offsets_s(self) -> list[float]:
         """Return the other voters' clock offsets, omitting those that respond slowly."""
         voters = self._consensus.raft.membership.voters
-        requests = [asyncio.create_task(self._ahead_s(voter)) for voter in voters - {self._consensus.node_id}]
+        requests = [asyncio.create_task(self._fetch_offset_s(voter)) for voter in voters - {self._consensus.node_id}]
         offsets_s: list[float] = []
         try:
             for response in asyncio.as_completed(requests):
                 offsets_s += await response
-                if is_confirmed(offsets_s, len(voters)):
+                if majority_confirms_clock(offsets_s, len(voters)):
                     break
         finally:
             for task in requests:
@@ -90,13 +90,13 @@ class VoterClocks:
             await asyncio.gather(*requests, return_exceptions=True)
         return offsets_s
 
-    async def _ahead_s(self, voter: NodeId) -> list[float]:
+    async def _fetch_offset_s(self, voter: NodeId) -> list[float]:
         """Return a voter's clock offset as a one-element list, or an empty list if it does not respond."""
         try:
-            response = await self._network.call(voter, CLOCK, b"", ANSWER_WITHIN_S)
+            response = await self._network.call(voter, CLOCK, b"", RESPONSE_TIMEOUT_S)
             return [SECONDS.unpack(response)[0] - self._wall()]
         except (CallFailed, struct.error):
             return []
 
-    async def _tell(self, _sender: NodeId, _body: bytes) -> bytes:
+    async def _on_clock_request(self, _sender: NodeId, _body: bytes) -> bytes:
         return SECONDS.pack(self._wall())

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from swarmlet.cluster.store import Store
 from swarmlet.errors import SwarmletError
 from swarmlet.model.frozen import encode
-from swarmlet.model.kinds import Kind, Writer, kind_of
-from swarmlet.model.references import referring
-from swarmlet.model.releases.features import NeedsUpgrade, at_level
-from swarmlet.model.releases.reading import carried_over, read
-from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.kinds import AllowedWriter, ObjectKind, kind_of
+from swarmlet.model.references import deduplicate_templates
+from swarmlet.model.releases.features import NeedsUpgrade, downgrade_to_level
+from swarmlet.model.releases.tolerant_decoding import decode_tolerantly, preserve_unknown_fields
+from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Operation, Put, Transaction
 
@@ -27,37 +27,37 @@ class WorkerCannotWrite(SwarmletError):
         super().__init__("this node may not change the cluster's state: do that on a node with the role voter")
 
 
-def passed(transaction: Transaction, state: ClusterState, store: Store) -> Transaction:
+def prepare_transaction(transaction: Transaction, state: ClusterState, store: Store) -> Transaction:
     """Return the transaction adapted to the cluster's feature level, usually unchanged. Raises `NeedsUpgrade`."""
     if not _kinds_written(transaction):
         return transaction  # fast path for users' own keys
-    if state.level < LEVEL or state.unreadable:
-        operations = tuple(_passed(operation, state, store) for operation in transaction.operations)
+    if state.level < SUPPORTED_LEVEL or state.unreadable:
+        operations = tuple(_prepare_operation(operation, state, store) for operation in transaction.operations)
         transaction = replace(transaction, operations=operations)
-    return referring(transaction, state)
+    return deduplicate_templates(transaction, state)
 
 
-def _passed(operation: Operation, state: ClusterState, store: Store) -> Operation:
+def _prepare_operation(operation: Operation, state: ClusterState, store: Store) -> Operation:
     kind = kind_of(operation.key)
     if kind is None or not isinstance(operation, Put):
         return operation
     if kind.since > state.level:
         raise NeedsUpgrade(f"an object under '{kind.prefix}'", kind.since)
-    wanted = read(kind.model, operation.value)
+    wanted = decode_tolerantly(kind.model, operation.value)
     if wanted.value is None or wanted.problem:
         return operation  # not written by this release
-    lowered = at_level(wanted.value, state.level)
+    lowered = downgrade_to_level(wanted.value, state.level)
     value = operation.value if lowered is wanted.value else encode(lowered)
     if operation.key in state.unreadable and (before := store.get(operation.key)) is not None:
-        value = carried_over(kind.model, before.value, value, state.referred)
+        value = preserve_unknown_fields(kind.model, before.value, value, state.resolve_reference)
     return Put(operation.key, value)
 
 
-def only_the_leader_writes(transaction: Transaction) -> bool:
+def is_leader_only(transaction: Transaction) -> bool:
     """Return whether the transaction writes an object kind that only the leader may write."""
     kinds = _kinds_written(transaction)
-    return bool(kinds) and any(kind.writer is Writer.LEADER for kind in kinds)
+    return bool(kinds) and any(kind.writer is AllowedWriter.LEADER for kind in kinds)
 
 
-def _kinds_written(transaction: Transaction) -> list[Kind]:
+def _kinds_written(transaction: Transaction) -> list[ObjectKind]:
     return [kind for operation in transaction.operations if (kind := kind_of(operation.key)) is not None]

@@ -17,7 +17,7 @@ from typing import BinaryIO
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from swarmlet._util.atomic_file import replacing
+from swarmlet._util.atomic_file import open_atomic_replacement
 from swarmlet.errors import SwarmletError
 from swarmlet.model.releases.versions import BACKUP_FORMAT
 
@@ -37,7 +37,7 @@ class BadBackup(SwarmletError):
         super().__init__(f"this backup can't be used: {problem}")
 
 
-class BackupHead(Struct, frozen=True):
+class BackupHeader(Struct, frozen=True):
     """The metadata at the start of a backup file."""
 
     cluster: str
@@ -53,12 +53,12 @@ class BackupHead(Struct, frozen=True):
     state_keys: dict[str, str] = {}
     """Plaintext state keys in hex, by ID (`keys_for_backup`)."""
 
-    def shown(self) -> dict[str, object]:
+    def public_fields(self) -> dict[str, object]:
         """Return the header fields that are safe to display, without the state keys."""
         return {name: value for name, value in asdict(self).items() if name != "state_keys"}
 
 
-def backup_parts(head: BackupHead, pieces: Iterable[bytes]) -> Iterator[bytes]:
+def encode_backup(head: BackupHeader, pieces: Iterable[bytes]) -> Iterator[bytes]:
     """Lazily yield the bytes of a backup file, given its header and state chunks."""
     digest, size_bytes = hashlib.sha256(), 0
     begin = MAGIC + _frame(HEAD, json.dumps({"format": BACKUP_FORMAT, **asdict(head)}).encode())
@@ -69,32 +69,32 @@ def backup_parts(head: BackupHead, pieces: Iterable[bytes]) -> Iterator[bytes]:
         part = _frame(PIECE, piece)
         digest.update(part)
         yield part
-    end = _frame(END, _end(size_bytes))
+    end = _frame(END, _encode_trailer(size_bytes))
     digest.update(end)
     yield end + digest.digest()
 
 
-def read_backup(path: Path) -> tuple[BackupHead, list[bytes]]:
+def read_backup(path: Path) -> tuple[BackupHeader, list[bytes]]:
     """Read and verify a backup, and return its header and state chunks. Raises `BadBackup`, also for I/O errors."""
     pieces: list[bytes] = []
     try:
         with path.open("rb") as file:
-            return _checked(file, pieces.append), pieces
+            return _read_verified(file, pieces.append), pieces
     except OSError as error:
         raise BadBackup(f"{path}: {error.strerror or error}") from error
 
 
-def save(path: Path, parts: Iterable[bytes]) -> BackupHead:
+def save_backup(path: Path, parts: Iterable[bytes]) -> BackupHeader:
     """Write and verify a backup atomically, with mode 0600. Raises `BadBackup` or `OSError`."""
     beside = path.with_name(f".{path.name}.{os.getpid()}.new")
-    with replacing(path, beside) as file:
+    with open_atomic_replacement(path, beside) as file:
         file.writelines(parts)
         file.flush()
         with beside.open("rb") as written:
-            return _checked(written, len)
+            return _read_verified(written, len)
 
 
-def _checked(file: BinaryIO, take: Callable[[bytes], object]) -> BackupHead:
+def _read_verified(file: BinaryIO, take: Callable[[bytes], object]) -> BackupHeader:
     """Read and verify a whole backup, passing each state chunk to `take`. Raises `BadBackup`."""
     if file.read(len(MAGIC)) != MAGIC:
         raise BadBackup("it is no backup of swarmlet")
@@ -102,14 +102,14 @@ def _checked(file: BinaryIO, take: Callable[[bytes], object]) -> BackupHead:
     kind, content = _next_frame(file, digest)
     if kind != HEAD:
         raise BadBackup("it is damaged: its head is missing")
-    head, size_bytes = _head(content), 0
+    head, size_bytes = _parse_header(content), 0
     while (frame := _next_frame(file, digest))[0] == PIECE:
         size_bytes += len(frame[1])
         take(frame[1])
     kind, content = frame
-    if kind != END or content != _end(size_bytes):
+    if kind != END or content != _encode_trailer(size_bytes):
         raise BadBackup("it is damaged: pieces are missing, or there are two heads")
-    if _exactly(file, DIGEST_BYTES) != digest.digest():
+    if _read_exactly(file, DIGEST_BYTES) != digest.digest():
         raise BadBackup("it is damaged: its checksum is another")
     if file.read(1):
         raise BadBackup("something follows its end")
@@ -117,11 +117,11 @@ def _checked(file: BinaryIO, take: Callable[[bytes], object]) -> BackupHead:
 
 
 def _next_frame(file: BinaryIO, digest: "hashlib._Hash") -> tuple[int, bytes]:
-    header = _exactly(file, FRAME.size)
+    header = _read_exactly(file, FRAME.size)
     kind, length, stored = FRAME.unpack(header)
     if kind not in (HEAD, PIECE, END) or length > (PIECE_BYTES_MAX if kind == PIECE else JSON_BYTES_MAX):
         raise BadBackup("it is damaged: what should be a frame is none")
-    content = _exactly(file, length)
+    content = _read_exactly(file, length)
     if _checksum(kind, content) != stored:
         raise BadBackup("it is damaged: a checksum is another")
     digest.update(header)
@@ -129,14 +129,14 @@ def _next_frame(file: BinaryIO, digest: "hashlib._Hash") -> tuple[int, bytes]:
     return kind, content
 
 
-def _exactly(file: BinaryIO, length: int) -> bytes:
+def _read_exactly(file: BinaryIO, length: int) -> bytes:
     content = file.read(length)
     if len(content) < length:
         raise BadBackup("its end is missing: it was not written or copied to the end")
     return content
 
 
-def _head(content: bytes) -> BackupHead:
+def _parse_header(content: bytes) -> BackupHeader:
     try:
         fields = json.loads(content)
         file_format = fields.pop("format")
@@ -145,12 +145,12 @@ def _head(content: bytes) -> BackupHead:
                 f"it was written by {'a newer' if file_format > BACKUP_FORMAT else 'an older'} version of swarmlet "
                 f"(format {file_format}; this version reads format {BACKUP_FORMAT}): use the version that wrote it"
             )
-        return BackupHead(**fields)
+        return BackupHeader(**fields)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise BadBackup(f"its head can't be read ({error})") from error
 
 
-def _end(size_bytes: int) -> bytes:
+def _encode_trailer(size_bytes: int) -> bytes:
     return json.dumps({"size_bytes": size_bytes}).encode()
 
 

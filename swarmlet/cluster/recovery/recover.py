@@ -8,7 +8,7 @@ The node's agent must be stopped.
 - The survivor becomes the only voter in a new log epoch (`storage.lineage`), so no log from an older epoch can override
   it. A manually chosen voter list is cleared.
 - A node that discards its log keeps its ID, term and vote. It does not take part in elections until it has caught up
-  with everything it may have acknowledged (`LostTail`). If that point is unknown, it cannot keep its ID.
+  with everything it may have acknowledged (`LostLogTail`). If that point is unknown, it cannot keep its ID.
 """
 
 import time
@@ -18,12 +18,12 @@ from contextlib import closing
 from pathlib import Path
 from typing import Protocol
 
-from swarmlet.cluster.identity.founding import Founding
-from swarmlet.cluster.pki.node_key import NodeKey, wrap_for
-from swarmlet.cluster.pki.roots import signer_of
+from swarmlet.cluster.identity.bootstrap import ClusterBootstrapper
+from swarmlet.cluster.pki.node_key import NodeKey, wrap_for_node
+from swarmlet.cluster.pki.roots import load_signing_ca
 from swarmlet.cluster.pki.trust import TrustedNodes
-from swarmlet.cluster.pki.trust_file import RECOVERY_PURPOSE, CaRecovery, TrustBundle, save_trust
-from swarmlet.cluster.pki.vault import Vault, recipients_of
+from swarmlet.cluster.pki.trust_file import RECOVERY_PURPOSE, CaRecovery, TrustBundle, save_trust_bundle
+from swarmlet.cluster.pki.vault import Vault, get_backup_recipients
 from swarmlet.cluster.raft.core.durable import (
     Entry,
     EntryKind,
@@ -35,26 +35,31 @@ from swarmlet.cluster.raft.core.durable import (
     encode_membership,
 )
 from swarmlet.cluster.raft.core.events import Persist
-from swarmlet.cluster.raft.state_machine import Replica
-from swarmlet.cluster.raft.storage import DataDirectory, Lineage, finish_setting_aside, new_lineage, set_log_aside
+from swarmlet.cluster.raft.state_machine import ClusterStateReplica
+from swarmlet.cluster.raft.storage import DataDirectory, Lineage, archive_raft_log, finish_log_archiving, new_lineage
 from swarmlet.cluster.raft.storage.errors import REJOIN
 from swarmlet.cluster.raft.storage.identity import check_owner
 from swarmlet.cluster.raft.storage.log_database import LogDatabase, last_known_progress
-from swarmlet.cluster.recovery.backup_file import BackupHead
-from swarmlet.cluster.recovery.sealed import loaded, resealed, state_of, vault_of
+from swarmlet.cluster.recovery.backup_decryption import (
+    build_state_from_store,
+    load_backup,
+    load_vault_from_key_file,
+    reencrypt_state_keys,
+)
+from swarmlet.cluster.recovery.backup_file import BackupHeader
 from swarmlet.cluster.store import Store, decode_transaction, encode_transaction
 from swarmlet.errors import SwarmletError
+from swarmlet.model.chunked_bytes import combine_chunks
 from swarmlet.model.frozen import decode
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import NODES, VOTERS, Node
-from swarmlet.model.pieces import joined
 from swarmlet.model.secrets import SECRETS, STATE_KEYS
 from swarmlet.model.transaction import Delete, Transaction
 
-RENEWS_OTHERS_S = 86_400.0
-Confirmed = Callable[[Sequence[str]], bool]
+CA_RECOVERY_WINDOW_S = 86_400.0
+ConfirmCallback = Callable[[Sequence[str]], bool]
 """Shows lines to the operator and returns whether to proceed."""
 
 
@@ -78,25 +83,25 @@ class NodeLocation(Protocol):
         """The node's name."""
 
 
-def recover_survivor(config: NodeLocation, confirmed: Confirmed) -> None:
+def recover_from_survivor(config: NodeLocation, confirmed: ConfirmCallback) -> None:
     """Make this node the only voter, so that the cluster can continue after losing its quorum.
 
     Raises `RecoveryRefused`, `DamagedLog` or an error from opening the data directory.
     """
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
-        finish_setting_aside(directory.raft_log)
+        finish_log_archiving(directory.raft_log)
         with closing(LogDatabase.open(directory.raft_log)) as database:
             restored, node = database.load(), directory.node_id
             if restored.snapshot is None and not restored.entries:
-                raise _no_state(config)
-            store, voters = _replayed(restored)
-            if Replica(store).state.role_of(node) is not NodeRole.VOTER:
+                raise _no_state_error(config)
+            store, voters = _replay_log(restored)
+            if ClusterStateReplica(store).state.role_of(node) is not NodeRole.VOTER:
                 raise RecoveryRefused(
                     f"node {config.name} does not have the role voter, so no other node would follow it: run this on "
                     "a node with that role; if none is left, `swarmlet cluster restore` a backup"
                 )
             if confirmed(_findings(node, restored, database.lineage, store, voters)):
-                (last_index, _), term = _end(restored), restored.hard_state.term + 1
+                (last_index, _), term = _last_entry(restored), restored.hard_state.term + 1
                 membership = encode_membership(Membership(voters=frozenset({node})))
                 entries = [Entry(last_index + 1, term, EntryKind.MEMBERSHIP, membership)]
                 if listed := tuple(Delete(entry.key) for entry in store.scan(VOTERS)):
@@ -104,24 +109,24 @@ def recover_survivor(config: NodeLocation, confirmed: Confirmed) -> None:
                     data = encode_transaction(Transaction((), listed, reason="voters: chosen by the leader again"))
                     entries.append(Entry(last_index + 2, term, EntryKind.NORMAL, data))
                 change = Persist(0, HardState(term, None), None, tuple(entries), None, None)
-                database.change(change, database.lineage.recovered())
+                database.write_with_lineage(change, database.lineage.next_epoch())
 
 
-def _no_state(config: NodeLocation) -> RecoveryRefused:
+def _no_state_error(config: NodeLocation) -> RecoveryRefused:
     return RecoveryRefused(
         f"data directory {config.data_dir} holds no cluster's state, so there is nothing to go on with: run this on a "
         "node that was part of the cluster, or restore a backup"
     )
 
 
-def _end(restored: RestoredState) -> tuple[int, int]:
+def _last_entry(restored: RestoredState) -> tuple[int, int]:
     """Return the index and term of the last entry, which may exist only in the snapshot."""
     if restored.entries:
         return restored.entries[-1].index, restored.entries[-1].term
     return (restored.snapshot.last_index, restored.snapshot.last_term) if restored.snapshot else (0, 0)
 
 
-def _replayed(restored: RestoredState) -> tuple[Store, Membership]:
+def _replay_log(restored: RestoredState) -> tuple[Store, Membership]:
     """Replay the snapshot and log, and return the resulting store and membership."""
     snapshot = restored.snapshot or Snapshot(0, 0, Membership(), b"")
     store = Store.restore(snapshot.data) if restored.snapshot else Store()
@@ -140,7 +145,7 @@ def _findings(
     names = {found.key.removeprefix(NODES): decode(Node, found.value).name for found in store.scan(NODES)}
     voters = {voter: names.get(voter, voter) for voter in membership.voters | membership.outgoing}
     others = sorted(name for voter, name in voters.items() if voter != node)
-    last_index, last_term = _end(restored)
+    last_index, last_term = _last_entry(restored)
     certain = restored.snapshot.last_index if restored.snapshot else 0
     found = [
         f"this node has the log up to entry {last_index} of term {last_term}, store revision {store.revision}, "
@@ -166,15 +171,15 @@ def _findings(
     return found
 
 
-def recover_discard(config: NodeLocation, confirmed: Confirmed) -> Path | None:
+def discard_damaged_log(config: NodeLocation, confirmed: ConfirmCallback) -> Path | None:
     """Move this node's corrupt Raft log aside, so that it is fetched again from peers.
 
     Return the old log's new path, or None if the operator declined. Raises `RecoveryRefused`.
     """
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
-        finish_setting_aside(directory.raft_log)
+        finish_log_archiving(directory.raft_log)
         if not directory.raft_log.exists():
-            raise _no_state(config)
+            raise _no_state_error(config)
         progress = last_known_progress(directory.raft_log)
         if progress is None:
             raise RecoveryRefused(
@@ -190,10 +195,10 @@ def recover_discard(config: NodeLocation, confirmed: Confirmed) -> Path | None:
         ]
         if not confirmed(findings):
             return None
-        return set_log_aside(directory.raft_log, "damaged", progress._replace(lost_index=last_index, lost_term=term))
+        return archive_raft_log(directory.raft_log, "damaged", progress._replace(lost_index=last_index, lost_term=term))
 
 
-def restore(
+def restore_backup(
     config: NodeLocation,
     file: Path,
     other_cluster: bool = False,
@@ -201,22 +206,22 @@ def restore(
     without_secrets: bool = False,
     *,
     dry_run: bool = False,
-) -> BackupHead:
+) -> BackupHeader:
     """Restore a backup into an empty data directory, as the first node of a new cluster.
 
     Stacks, services and user objects are restored. Nodes and their tasks are omitted, so the new leader schedules all
     tasks immediately instead of waiting for the old hosts. Raises `BadBackup`, `RecoveryRefused` or an error from
     opening the data directory.
     """
-    head, store = loaded(file)
+    head, store = load_backup(file)
     if head.cluster != config.cluster and not other_cluster:
         raise RecoveryRefused(
             f"the backup is of cluster '{head.cluster}', the configuration is of '{config.cluster}': set `cluster` to "
             f"'{head.cluster}', or give --other-cluster to restore it under the configured name"
         )
-    state = state_of(store)
-    vault = vault_of(state, key_file) if key_file is not None else None
-    needs_key = state.tables[SECRETS].objects or (state.tables[STATE_KEYS].objects and recipients_of(state))
+    state = build_state_from_store(store)
+    vault = load_vault_from_key_file(state, key_file) if key_file is not None else None
+    needs_key = state.tables[SECRETS].objects or (state.tables[STATE_KEYS].objects and get_backup_recipients(state))
     if vault is None and needs_key and not without_secrets:
         raise RecoveryRefused(
             "the backup has sealed values: give --identity with a recipient's age key or a voter's "
@@ -226,24 +231,24 @@ def restore(
         _check_restorable(config)
         return head
     index = head.index + 1
-    node_bound_keys = (entry.key for kind in KINDS.values() if kind.of_nodes for entry in store.scan(kind.prefix))
+    node_bound_keys = (entry.key for kind in KINDS.values() if kind.is_node_bound for entry in store.scan(kind.prefix))
     store.apply(index, Transaction((), tuple(map(Delete, node_bound_keys)), reason="restored from a backup"))
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
-        finish_setting_aside(directory.raft_log)
+        finish_log_archiving(directory.raft_log)
         with closing(LogDatabase.open(directory.raft_log)) as database:
             _check_empty(config, database)
-            if vault and (handed := vault.handed_to(state, (NodeKey.load_or_make(directory.path).public,))):
+            if vault and (handed := vault.wrap_data_keys_for(state, (NodeKey.load_or_create(directory.path).public,))):
                 index += 1
                 store.apply(index, handed)
             if vault is None and head.state_keys:
                 index += 1
-                store.apply(index, resealed(state, head, NodeKey.load_or_make(directory.path)))
+                store.apply(index, reencrypt_state_keys(state, head, NodeKey.load_or_create(directory.path)))
             # Create a new CA, so that nodes of the old cluster cannot connect.
-            bootstrapper = Founding(store, index)
-            bootstrapper.make_authority(directory, config.name, time.time())
+            bootstrapper = ClusterBootstrapper(store, index)
+            bootstrapper.create_ca(directory, config.name, time.time())
             index = bootstrapper.index
             membership = Membership(voters=frozenset({directory.node_id}))
-            snapshot = Snapshot(index, head.term, membership, joined(store.view().pieces()))
+            snapshot = Snapshot(index, head.term, membership, combine_chunks(store.view().snapshot_chunks()))
             database.initialize(RestoredState(HardState(head.term, None), snapshot, ()), new_lineage())
     return head
 
@@ -271,23 +276,25 @@ def recover_certificates(config: NodeLocation, now: float) -> float:
     """Reissue this voter's certificate offline with the root CA from its log.
 
     Return the Unix time until which it will also reissue other members' certificates. The log is not changed. Raises
-    `RecoveryRefused`, `AuthorityRefused` or an error from opening the data directory.
+    `RecoveryRefused`, `CaOperationRefused` or an error from opening the data directory.
     """
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
         if not directory.raft_log.exists():
-            raise _no_state(config)
+            raise _no_state_error(config)
         with closing(LogDatabase.open(directory.raft_log)) as database:
-            state = Replica(_replayed(database.load())[0]).state
-        trusted, key = TrustedNodes.of(state), NodeKey.load_or_make(directory.path)
+            state = ClusterStateReplica(_replay_log(database.load())[0]).state
+        trusted, key = TrustedNodes.from_state(state), NodeKey.load_or_create(directory.path)
         if trusted.role_of(directory.node_id) is not NodeRole.VOTER:
             raise RecoveryRefused(f"node {config.name} is no voter, so it has no key to sign with: run this on a voter")
-        signer = signer_of(state, Vault(key))
+        signer = load_signing_ca(state, Vault(key))
         recovery = CaRecovery(
-            until=now + RENEWS_OTHERS_S,
+            until=now + CA_RECOVERY_WINDOW_S,
             root=signer.certificate,
             cross_signed=signer.cross_signed,
-            wrapped_key=b64encode(wrap_for(key.public, RECOVERY_PURPOSE, signer.private_key)).decode(),
+            wrapped_key=b64encode(wrap_for_node(key.public, RECOVERY_PURPOSE, signer.private_key)).decode(),
         )
         certificate = signer.sign_node(trusted.identities[directory.node_id], now)
-        save_trust(directory.path, TrustBundle(certificate=certificate, recovery=recovery).following(state))
+        save_trust_bundle(
+            directory.path, TrustBundle(certificate=certificate, recovery=recovery).updated_from_state(state)
+        )
     return recovery.until

@@ -7,11 +7,17 @@ bytes. The model is that of etcd (keys, revisions, transactions, compaction) and
 from swarmlet.cluster.store.codec import (
     UnreadableSnapshot,
     decode_transaction,
+    detect_foreign_format,
     encode_result,
     encode_transaction,
-    other_format,
 )
-from swarmlet.cluster.store.history import Compacted
-from swarmlet.cluster.store.limits import STORE_SIZE_BYTES_MAX, Quota, StoreFull, TransactionRefused, check_transaction
+from swarmlet.cluster.store.history import RevisionCompacted
+from swarmlet.cluster.store.limits import (
+    STORE_SIZE_BYTES_MAX,
+    StoreFull,
+    StoreQuota,
+    TransactionRefused,
+    check_transaction,
+)
 from swarmlet.cluster.store.objects import Change, StoredObject, TransactionResult
-from swarmlet.cluster.store.store import Restoring, Store, StoreView
+from swarmlet.cluster.store.store import SnapshotLoader, Store, StoreView

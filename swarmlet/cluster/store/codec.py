@@ -5,7 +5,7 @@ first byte starts a msgpack array of fewer than 16 items and the second is the f
 
 Snapshots are used for log compaction, new learners and backups:
 
-- They are written and read in chunks of about `PIECE_SIZE_BYTES`. Each takes about a millisecond, so a caller on an
+- They are written and read in chunks of about `CHUNK_SIZE_BYTES`. Each takes about a millisecond, so a caller on an
   event loop can yield in between.
 - Equal stores produce equal bytes: objects are sorted by key and clients from least to most recently active. The change
   history is omitted, so a restored store has none.
@@ -22,16 +22,16 @@ from msgspec.msgpack import Decoder, encode
 
 from swarmlet.cluster.store.objects import StoredObject, TransactionResult
 from swarmlet.errors import SwarmletError
-from swarmlet.model.pieces import PIECE_SIZE_BYTES
+from swarmlet.model.chunked_bytes import CHUNK_SIZE_BYTES
 from swarmlet.model.releases.versions import SNAPSHOT_FORMAT, TRANSACTION_FORMAT
 from swarmlet.model.transaction import Compare, Delete, Put, RequestId, Transaction
 
 FORMAT: Literal[1] = TRANSACTION_FORMAT
 T = TypeVar("T")
 
-OBJECTS_IN_PIECE_MAX = 500
+OBJECTS_PER_CHUNK_MAX = 500
 """Maximum objects per chunk. Even a tiny one takes about 2 µs to encode and 4 µs to decode."""
-CLIENTS_IN_PIECE = 500
+CLIENTS_PER_CHUNK = 500
 
 ClientRow = tuple[str, int, TransactionResult]
 """A client's id, its last sequence number and the result of that request."""
@@ -54,7 +54,7 @@ class UndecodableTransaction(SwarmletError):
         super().__init__(f"these bytes are no {what} this version can read: {problem}")
 
 
-def other_format(data: bytes, known: int) -> int | None:
+def detect_foreign_format(data: bytes, known: int) -> int | None:
     """Return the format number of encoded data if it differs from `known`. Otherwise, or if absent, return None."""
     has_format = len(data) > 1 and data[0] & 0xF0 == 0x90 and data[1] < 0x80
     return data[1] if has_format and data[1] != known else None
@@ -72,7 +72,7 @@ def encode_transaction(transaction: Transaction) -> bytes:
 
 def decode_transaction(data: bytes) -> Transaction:
     """Deserialize a store transaction. Raises `UndecodableTransaction`."""
-    _, compares, operations, request, reason = _decoded(_TRANSACTION, data, "transaction")
+    _, compares, operations, request, reason = _decode(_TRANSACTION, data, "transaction")
     writes = [
         Delete(operation.key) if operation.value is None else Put(operation.key, operation.value)
         for operation in operations
@@ -87,15 +87,15 @@ def encode_result(result: TransactionResult) -> bytes:
 
 def decode_result(data: bytes) -> TransactionResult:
     """Deserialize a transaction result. Raises `UndecodableTransaction`."""
-    _, succeeded, revision, failed, duplicate = _decoded(_RESULT, data, "transaction result")
+    _, succeeded, revision, failed, duplicate = _decode(_RESULT, data, "transaction result")
     return TransactionResult(succeeded, revision, failed, duplicate)
 
 
-def _decoded(decoder: Decoder[T], data: bytes, description: str) -> T:
+def _decode(decoder: Decoder[T], data: bytes, description: str) -> T:
     try:
         return decoder.decode(data)
     except (MsgspecError, UnicodeDecodeError) as error:
-        other = other_format(data, FORMAT)
+        other = detect_foreign_format(data, FORMAT)
         problem = str(error) if other is None else f"its format is {other}, this version knows {FORMAT}"
         raise UndecodableTransaction(description, problem) from error
 
@@ -107,7 +107,7 @@ class UnreadableSnapshot(SwarmletError):
         super().__init__(f"these bytes are no snapshot of a store this version can read: {problem}")
 
 
-class SnapshotHead(Struct, frozen=True):
+class SnapshotHeader(Struct, frozen=True):
     """The header of a store snapshot: its log index, revision, and numbers of objects and clients."""
 
     applied_index: int
@@ -116,7 +116,9 @@ class SnapshotHead(Struct, frozen=True):
     clients: int
 
 
-def encoded(head: SnapshotHead, objects: Iterable[StoredObject], clients: Iterable[ClientRow]) -> Iterator[bytes]:
+def encode_snapshot_chunks(
+    head: SnapshotHeader, objects: Iterable[StoredObject], clients: Iterable[ClientRow]
+) -> Iterator[bytes]:
     """Lazily yield the chunks of a store snapshot.
 
     `objects` must be sorted by key, and `clients` from least to most recently active.
@@ -127,11 +129,11 @@ def encoded(head: SnapshotHead, objects: Iterable[StoredObject], clients: Iterab
     for stored in objects:
         batch.append(stored)
         size_bytes += len(stored.value)
-        if size_bytes >= PIECE_SIZE_BYTES or len(batch) >= OBJECTS_IN_PIECE_MAX:
+        if size_bytes >= CHUNK_SIZE_BYTES or len(batch) >= OBJECTS_PER_CHUNK_MAX:
             yield encode(batch)
             batch, size_bytes = [], 0
     if batch:
         yield encode(batch)
     remaining = iter(clients)
-    while client_batch := list(islice(remaining, CLIENTS_IN_PIECE)):
+    while client_batch := list(islice(remaining, CLIENTS_PER_CHUNK)):
         yield encode(client_batch)

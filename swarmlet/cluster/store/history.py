@@ -19,7 +19,7 @@ CHANGE_OVERHEAD_BYTES = 200
 """The approximate memory that a change uses in addition to its key, value and reason."""
 
 
-class Compacted(SwarmletError):
+class RevisionCompacted(SwarmletError):
     """The requested changes are no longer kept. The caller must reread the state and resume from its revision."""
 
     def __init__(self, revision: int, floor: int) -> None:
@@ -45,10 +45,10 @@ class ChangeHistory:
         while len(self._changes) > self._changes_max or self._size_bytes > self._size_bytes_max:
             self._drop_oldest_transaction()
 
-    def since(self, revision: int) -> list[Change]:
-        """Return all changes after a revision, in order. Raises `Compacted` if some were dropped."""
+    def changes_since(self, revision: int) -> list[Change]:
+        """Return all changes after a revision, in order. Raises `RevisionCompacted` if some were dropped."""
         if revision < self.floor:
-            raise Compacted(revision, self.floor)
+            raise RevisionCompacted(revision, self.floor)
         newer: list[Change] = []
         for change in reversed(self._changes):
             if change.revision <= revision:

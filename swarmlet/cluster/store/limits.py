@@ -27,13 +27,13 @@ OPERATIONS_MAX = 2_000
 COMPARES_MAX = 10_000
 """Maximum comparisons per transaction. A decision may depend on more objects than it writes."""
 KEY_SIZE_BYTES_MAX = 512
-CLIENT_SIZE_BYTES_MAX = 128
+CLIENT_ID_SIZE_BYTES_MAX = 128
 """Maximum size of a client id. Every replica keeps ten thousand of them."""
 
 MIB = 1024 * 1024
 STORE_SIZE_BYTES_MAX = 512 * MIB
 """The default store quota. A node holds the data in memory twice: as objects and as a snapshot."""
-NEARLY_FULL = 0.8
+NEARLY_FULL_FRACTION = 0.8
 """The fraction of the quota at which operators are warned."""
 
 
@@ -54,7 +54,8 @@ class InvalidRequestId(TransactionRefused):
 
     def __init__(self, client: str, sequence: int) -> None:
         super().__init__(
-            f"request id of sequence {sequence} is refused: a client has 1 to {CLIENT_SIZE_BYTES_MAX} bytes of UTF-8, "
+            f"request id of sequence {sequence} is refused: "
+            f"a client has 1 to {CLIENT_ID_SIZE_BYTES_MAX} bytes of UTF-8, "
             "a sequence 0 to 2^63-1"
         )
 
@@ -65,11 +66,11 @@ def check_transaction(transaction: Transaction, encoded_bytes: int | None = None
     Pass `encoded_bytes` if the encoded size is known. Otherwise the transaction is encoded to measure it.
     """
     if len(transaction.operations) > OPERATIONS_MAX:
-        raise _too_much(len(transaction.operations), "operations", OPERATIONS_MAX)
+        raise _limit_error(len(transaction.operations), "operations", OPERATIONS_MAX)
     if len(transaction.compares) > COMPARES_MAX:
-        raise _too_much(len(transaction.compares), "comparisons", COMPARES_MAX)
+        raise _limit_error(len(transaction.compares), "comparisons", COMPARES_MAX)
     if (request := transaction.request) is not None and not (
-        _fits(request.client, CLIENT_SIZE_BYTES_MAX) and 0 <= request.sequence < 2**63
+        _fits(request.client, CLIENT_ID_SIZE_BYTES_MAX) and 0 <= request.sequence < 2**63
     ):
         raise InvalidRequestId(request.client, request.sequence)
     for step in (*transaction.compares, *transaction.operations):
@@ -80,10 +81,10 @@ def check_transaction(transaction: Transaction, encoded_bytes: int | None = None
             raise TransactionRefused(f"object {step.key} has {size}")
     size_bytes = len(encode_transaction(transaction)) if encoded_bytes is None else encoded_bytes
     if size_bytes > TRANSACTION_SIZE_BYTES_MAX:
-        raise _too_much(size_bytes, "bytes", TRANSACTION_SIZE_BYTES_MAX)
+        raise _limit_error(size_bytes, "bytes", TRANSACTION_SIZE_BYTES_MAX)
 
 
-def _too_much(count: int, unit: str, count_max: int) -> TransactionRefused:
+def _limit_error(count: int, unit: str, count_max: int) -> TransactionRefused:
     return TransactionRefused(f"the transaction has {count} {unit}; {count_max} are allowed: split it")
 
 
@@ -105,31 +106,31 @@ class StoreFull(TransactionRefused):
         )
 
 
-class Quota:
+class StoreQuota:
     """Enforces the store's size limit on the leader, counting transactions that are not yet applied."""
 
     def __init__(self, size_bytes_max: int = STORE_SIZE_BYTES_MAX) -> None:
         self.size_bytes_max = size_bytes_max
-        self._set_aside_bytes = 0
+        self._reserved_bytes = 0
 
     def take(self, store: Store, transaction: Transaction) -> int:
         """Reserve the bytes that a transaction adds and return them for `release`. Raises `StoreFull`."""
-        growth_bytes = growth_of(store, transaction)
+        growth_bytes = store_growth_bytes(store, transaction)
         if growth_bytes <= 0:
             return 0
-        size_bytes = store.size_bytes + self._set_aside_bytes
+        size_bytes = store.size_bytes + self._reserved_bytes
         if size_bytes + growth_bytes > self.size_bytes_max:
             raise StoreFull(size_bytes, growth_bytes, self.size_bytes_max)
-        self._set_aside_bytes += growth_bytes
+        self._reserved_bytes += growth_bytes
         return growth_bytes
 
     def release(self, growth_bytes: int) -> None:
         """Release a reservation after its transaction was applied or abandoned."""
-        self._set_aside_bytes -= growth_bytes
+        self._reserved_bytes -= growth_bytes
 
-    def problem(self, store: Store) -> str | None:
+    def nearly_full_warning(self, store: Store) -> str | None:
         """Return a warning for operators if the store is nearly full, otherwise None."""
-        if store.size_bytes < NEARLY_FULL * self.size_bytes_max:
+        if store.size_bytes < NEARLY_FULL_FRACTION * self.size_bytes_max:
             return None
         return (
             f"the store holds {store.size_bytes // MIB} of {self.size_bytes_max // MIB} MiB: beyond that only writes "
@@ -137,7 +138,7 @@ class Quota:
         )
 
 
-def growth_of(store: Store, transaction: Transaction) -> int:
+def store_growth_bytes(store: Store, transaction: Transaction) -> int:
     """Return by how many bytes a transaction would grow the store if it succeeded. Negative if it shrinks."""
     growth_bytes = 0
     for key, value in transaction.written().items():

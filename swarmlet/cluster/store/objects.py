@@ -55,7 +55,7 @@ class TransactionResult(Struct, frozen=True, array_like=True, forbid_unknown_fie
     revision: int
     """The new revision, or the store's current revision if nothing changed."""
     failed: tuple[Compare, ...] = ()
-    """The comparisons that did not hold, limited to the first `FAILED_MAX`."""
+    """The comparisons that did not hold, limited to the first `FAILED_COMPARES_MAX`."""
     duplicate: bool = False
     """Whether the request was a retry, which returns the earlier result and changes nothing."""
 
@@ -65,12 +65,12 @@ class TransactionResult(Struct, frozen=True, array_like=True, forbid_unknown_fie
         return self.duplicate and not self.succeeded and not self.failed
 
 
-FAILED_MAX = 16
+FAILED_COMPARES_MAX = 16
 """Maximum number of failed comparisons in a result. Results are kept for retries, so they must stay small."""
 
-MODULUS = 1 << 128
-SIZE_BYTES = 16
-_EMPTY = blake2b(digest_size=SIZE_BYTES)
+DIGEST_MODULUS = 1 << 128
+DIGEST_SIZE_BYTES = 16
+_EMPTY_HASHER = blake2b(digest_size=DIGEST_SIZE_BYTES)
 """An empty hasher, which is faster to copy than to create."""
 _OBJECT_HEAD = struct.Struct("<IQQ")
 _STATE = struct.Struct("<Q16s16s")
@@ -79,7 +79,7 @@ _STATE = struct.Struct("<Q16s16s")
 def object_digest(key: str, value: bytes, created_revision: int, modified_revision: int) -> int:
     """Return the 128-bit digest that an object contributes to the state hash."""
     name = key.encode()
-    digest = _EMPTY.copy()
+    digest = _EMPTY_HASHER.copy()
     digest.update(_OBJECT_HEAD.pack(len(name), created_revision, modified_revision) + name)
     digest.update(value)
     return int.from_bytes(digest.digest(), "little")
@@ -87,12 +87,12 @@ def object_digest(key: str, value: bytes, created_revision: int, modified_revisi
 
 def request_digest(client: str, sequence: int, result: TransactionResult) -> int:
     """Return the 128-bit digest that a client's last request contributes to the state hash."""
-    digest = _EMPTY.copy()
+    digest = _EMPTY_HASHER.copy()
     digest.update(encode((client, sequence, result.succeeded, result.revision, result.failed)))
     return int.from_bytes(digest.digest(), "little")
 
 
 def state_digest(revision: int, objects: int, requests: int) -> str:
     """Return the hex hash of the whole store from its revision and its sums of object and request digests."""
-    sums = ((total % MODULUS).to_bytes(SIZE_BYTES, "little") for total in (objects, requests))
-    return blake2b(_STATE.pack(revision, *sums), digest_size=SIZE_BYTES).hexdigest()
+    sums = ((total % DIGEST_MODULUS).to_bytes(DIGEST_SIZE_BYTES, "little") for total in (objects, requests))
+    return blake2b(_STATE.pack(revision, *sums), digest_size=DIGEST_SIZE_BYTES).hexdigest()

@@ -17,27 +17,27 @@ from swarmlet.model.transaction import RequestId
 CLIENTS_MAX = 10_000
 
 
-class _Last(Struct, frozen=True):
+class _LastRequest(Struct, frozen=True):
     sequence: int
     result: TransactionResult
     digest: int
 
 
-class RequestTable:
+class RequestDeduplicationTable:
     """The last request and result of each client, which ensures that a retry is applied at most once."""
 
     def __init__(self, clients: Iterable[tuple[str, int, TransactionResult]] = (), clients_max: int = CLIENTS_MAX):
         """Load (client, last sequence, result) rows, ordered from least to most recently active."""
         self.hash = 0
         """The sum of the digests of all remembered requests (see `objects`)."""
-        self._last: dict[str, _Last] = {}
+        self._last: dict[str, _LastRequest] = {}
         self._clients_max = clients_max
         for client, sequence, result in clients:
             self.remember(RequestId(client, sequence), result)
 
-    def copy(self) -> "RequestTable":
+    def copy(self) -> "RequestDeduplicationTable":
         """Return a shallow copy of the table."""
-        copy = RequestTable(clients_max=self._clients_max)
+        copy = RequestDeduplicationTable(clients_max=self._clients_max)
         copy.hash, copy._last = self.hash, self._last.copy()
         return copy
 
@@ -61,6 +61,6 @@ class RequestTable:
         digest = request_digest(request.client, request.sequence, result)
         earlier = self._last.pop(request.client, None)
         self.hash += digest - (earlier.digest if earlier else 0)
-        self._last[request.client] = _Last(request.sequence, result, digest)
+        self._last[request.client] = _LastRequest(request.sequence, result, digest)
         while len(self._last) > self._clients_max:
             self.hash -= self._last.pop(next(iter(self._last))).digest

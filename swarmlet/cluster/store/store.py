@@ -16,10 +16,10 @@ from typing import Any, TypeVar
 import msgpack
 from msgspec import MsgspecError, Struct, convert
 
-from swarmlet.cluster.store.codec import ClientRow, SnapshotHead, UnreadableSnapshot, encoded
+from swarmlet.cluster.store.codec import ClientRow, SnapshotHeader, UnreadableSnapshot, encode_snapshot_chunks
 from swarmlet.cluster.store.history import ChangeHistory
 from swarmlet.cluster.store.objects import (
-    FAILED_MAX,
+    FAILED_COMPARES_MAX,
     Change,
     StoredObject,
     TransactionResult,
@@ -27,8 +27,8 @@ from swarmlet.cluster.store.objects import (
     object_size_bytes,
     state_digest,
 )
-from swarmlet.cluster.store.requests import RequestTable
-from swarmlet.model.pieces import SnapshotData, pieces_of
+from swarmlet.cluster.store.requests import RequestDeduplicationTable
+from swarmlet.model.chunked_bytes import SnapshotData, iter_chunks
 from swarmlet.model.releases.versions import SNAPSHOT_FORMAT
 from swarmlet.model.transaction import Transaction
 
@@ -47,12 +47,14 @@ class StoreView(Struct, frozen=True):
     revision: int
     _keys: list[str]
     _rows: dict[str, _Row]
-    _requests: RequestTable
+    _requests: RequestDeduplicationTable
 
-    def pieces(self) -> Iterator[bytes]:
+    def snapshot_chunks(self) -> Iterator[bytes]:
         """Lazily yield the view's serialized snapshot in chunks."""
-        head = SnapshotHead(self.applied_index, self.revision, len(self._keys), len(self._requests))
-        return encoded(head, (StoredObject(key, *self._rows[key][:3]) for key in self._keys), self._requests)
+        head = SnapshotHeader(self.applied_index, self.revision, len(self._keys), len(self._requests))
+        return encode_snapshot_chunks(
+            head, (StoredObject(key, *self._rows[key][:3]) for key in self._keys), self._requests
+        )
 
 
 class Store:
@@ -68,7 +70,7 @@ class Store:
         """The total size of all objects, as counted by `object_size_bytes`."""
         self._rows: dict[str, _Row] = {}
         self._sorted_keys: list[str] = []
-        self._requests = RequestTable()
+        self._requests = RequestDeduplicationTable()
         self._history = ChangeHistory()
         self._hash = 0
 
@@ -93,24 +95,28 @@ class Store:
 
     def _execute(self, transaction: Transaction) -> TransactionResult:
         if transaction.compares:
-            failed = [compare for compare in transaction.compares if self._modified(compare.key) != compare.revision]
+            failed = [
+                compare for compare in transaction.compares if self._modified_revision(compare.key) != compare.revision
+            ]
             if failed:
-                return TransactionResult(succeeded=False, revision=self.revision, failed=tuple(failed[:FAILED_MAX]))
+                return TransactionResult(
+                    succeeded=False, revision=self.revision, failed=tuple(failed[:FAILED_COMPARES_MAX])
+                )
         revision, changes = self.revision + 1, []
         for key, value in transaction.written().items():
             if value is not None or key in self._rows:
                 changes.append(Change(revision, key, value, transaction.reason))
-                self._take(key, value, revision)
+                self._write(key, value, revision)
         if changes:
             self.revision, self.last_changes = revision, changes
             self._history.record(changes)
         return TransactionResult(succeeded=True, revision=self.revision)
 
-    def _modified(self, key: str) -> int:
+    def _modified_revision(self, key: str) -> int:
         row = self._rows.get(key)
         return row[2] if row else 0
 
-    def _take(self, key: str, value: bytes | None, revision: int) -> None:
+    def _write(self, key: str, value: bytes | None, revision: int) -> None:
         existing = self._rows.get(key)
         if existing is not None:
             self.size_bytes -= object_size_bytes(key, existing[0])
@@ -121,9 +127,9 @@ class Store:
         else:
             if existing is None:
                 insort(self._sorted_keys, key)
-            self._keep(key, value, existing[1] if existing else revision, revision)
+            self._put_row(key, value, existing[1] if existing else revision, revision)
 
-    def _keep(self, key: str, value: bytes, created: int, modified: int) -> None:
+    def _put_row(self, key: str, value: bytes, created: int, modified: int) -> None:
         digest = object_digest(key, value, created, modified)
         self._rows[key] = (value, created, modified, digest)
         self._hash += digest
@@ -163,7 +169,7 @@ class Store:
         Raises:
             Compacted: If some of the changes are no longer kept.
         """
-        return self._history.since(revision)
+        return self._history.changes_since(revision)
 
     def state_hash(self) -> str:
         """Return a hash of all objects, remembered requests and the revision, for comparing replicas."""
@@ -171,18 +177,18 @@ class Store:
 
     # Snapshots
 
-    def _adopt(self, objects: Iterable[StoredObject]) -> None:
+    def _load_objects(self, objects: Iterable[StoredObject]) -> None:
         """Load objects from a snapshot, which must be in key order."""
         keys = self._sorted_keys
         for stored in objects:
             if keys and stored.key <= keys[-1]:
                 raise UnreadableSnapshot(f"its objects are not in order at {stored.key!r}")
             keys.append(stored.key)
-            self._keep(stored.key, stored.value, stored.created_revision, stored.modified_revision)
+            self._put_row(stored.key, stored.value, stored.created_revision, stored.modified_revision)
 
-    def _complete(self, head: SnapshotHead, clients: Iterable[ClientRow]) -> None:
+    def _finish_restore(self, head: SnapshotHeader, clients: Iterable[ClientRow]) -> None:
         self.revision, self.applied_index = head.revision, head.applied_index
-        self._requests = RequestTable(clients)
+        self._requests = RequestDeduplicationTable(clients)
         self._history = ChangeHistory(floor=head.revision)
 
     def view(self) -> StoreView:
@@ -193,24 +199,24 @@ class Store:
 
     def snapshot(self) -> bytes:
         """Serialize the whole store at once. For a large store, use `view` and its chunks instead."""
-        return b"".join(self.view().pieces())
+        return b"".join(self.view().snapshot_chunks())
 
     @classmethod
     def restore(cls, data: SnapshotData) -> "Store":
         """Create a store from a snapshot. Raises `UnreadableSnapshot`."""
-        loader = Restoring()
-        for chunk in pieces_of(data):
+        loader = SnapshotLoader()
+        for chunk in iter_chunks(data):
             loader.feed(chunk)
         return loader.finish()
 
 
-class Restoring:
+class SnapshotLoader:
     """Builds a store incrementally from snapshot chunks of any size. All errors are `UnreadableSnapshot`."""
 
     def __init__(self) -> None:
         self._store = Store()
         self._clients: list[ClientRow] = []
-        self._head: SnapshotHead | None = None
+        self._head: SnapshotHeader | None = None
         self._unpacker = msgpack.Unpacker(max_buffer_size=0, use_list=False)
         self._objects_left = self._clients_left = 0
 
@@ -219,7 +225,7 @@ class Restoring:
         try:
             self._unpacker.feed(piece)
             for value in self._unpacker:
-                self._take(value)
+                self._load_value(value)
         except (msgpack.UnpackException, MsgspecError, ValueError, TypeError) as error:
             raise UnreadableSnapshot(" ".join(str(error).split()) or type(error).__name__) from error
 
@@ -229,14 +235,14 @@ class Restoring:
             raise UnreadableSnapshot("it has no beginning")
         if self._objects_left or self._clients_left:
             raise UnreadableSnapshot(f"{self._objects_left} objects and {self._clients_left} clients are missing")
-        self._store._complete(self._head, self._clients)
+        self._store._finish_restore(self._head, self._clients)
         return self._store
 
-    def _take(self, value: Any) -> None:
+    def _load_value(self, value: Any) -> None:
         if self._head is None:
-            self._begin(value)
+            self._load_header(value)
         elif self._objects_left:
-            self._store._adopt(_typed(value, tuple[StoredObject, ...]))
+            self._store._load_objects(_typed(value, tuple[StoredObject, ...]))
             self._objects_left -= len(value)
         else:
             self._clients += _typed(value, tuple[ClientRow, ...])
@@ -244,11 +250,11 @@ class Restoring:
         if self._objects_left < 0 or self._clients_left < 0:
             raise UnreadableSnapshot("it holds more than its head says")
 
-    def _begin(self, value: Any) -> None:
+    def _load_header(self, value: Any) -> None:
         version, *fields = value
         if version != SNAPSHOT_FORMAT:
             raise UnreadableSnapshot(f"its format is {version!r}, this version knows {SNAPSHOT_FORMAT}")
-        self._head = SnapshotHead(*fields)
+        self._head = SnapshotHeader(*fields)
         self._objects_left, self._clients_left = self._head.objects, self._head.clients
 
 

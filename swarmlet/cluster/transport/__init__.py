@@ -11,4 +11,4 @@ from swarmlet.cluster.transport.errors import (
     RemoteError,
 )
 from swarmlet.cluster.transport.peers import PeerNetwork
-from swarmlet.cluster.transport.sockets import lacks_resources, takes_connections
+from swarmlet.cluster.transport.sockets import accepts_connections, is_resource_exhaustion

@@ -19,7 +19,7 @@ BATCH_MAX = 64
 COSTLY_BATCH_MAX = 4
 """Batch size where each connection costs a millisecond or more: a TLS handshake, an API request."""
 LOG_INTERVAL_S = 10.0
-NOBODY_THERE = frozenset({errno.EAGAIN, errno.EWOULDBLOCK, errno.EINTR, errno.ECONNABORTED})
+TRANSIENT_ACCEPT_ERRORS = frozenset({errno.EAGAIN, errno.EWOULDBLOCK, errno.EINTR, errno.ECONNABORTED})
 
 log = structlog.get_logger()
 
@@ -57,15 +57,15 @@ class Acceptor:
             try:
                 accepted, source = self._listener.accept()
             except OSError as error:
-                if error.errno not in NOBODY_THERE:
-                    self._rest(error)
+                if error.errno not in TRANSIENT_ACCEPT_ERRORS:
+                    self._back_off(error)
                 return
             accepted.setblocking(False)
             self._on_accepted(accepted, source)
             if self._listener.fileno() < 0:
                 return
 
-    def _rest(self, error: OSError) -> None:
+    def _back_off(self, error: OSError) -> None:
         self._loop.remove_reader(self._listener)
         self._pause = self._loop.call_later(PAUSE_S, self._resume)
         if self._loop.time() - self._logged_at >= LOG_INTERVAL_S:
@@ -73,11 +73,11 @@ class Acceptor:
             log.warning("accept_failed", listener=self._listener.getsockname(), problem=error.strerror)
 
 
-class NothingSaid(OSError):
+class ClosedWithoutData(OSError):
     """The client closed the connection without sending any data."""
 
 
-async def first_bytes(accepted: socket.socket, timeout_s: float) -> bytes:
+async def peek_first_bytes(accepted: socket.socket, timeout_s: float) -> bytes:
     """Wait for the first bytes of a connection and return them without consuming them.
 
     Raises:
@@ -88,7 +88,7 @@ async def first_bytes(accepted: socket.socket, timeout_s: float) -> bytes:
         await _until_readable(accepted)
     data = accepted.recv(FIRST_BYTES_MAX, socket.MSG_PEEK)
     if not data:
-        raise NothingSaid
+        raise ClosedWithoutData
     return data
 
 

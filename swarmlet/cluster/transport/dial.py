@@ -11,9 +11,16 @@ import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager
 
-from swarmlet.cluster.pki.peer_gate import Barred
-from swarmlet.cluster.pki.peer_tls import Proof, proof_of
-from swarmlet.cluster.transport.errors import ForeignPeer, NoConnection, PeerRefused, PeerUnavailable, Target, in_words
+from swarmlet.cluster.pki.peer_gate import PeerRejection
+from swarmlet.cluster.pki.peer_tls import AuthenticatedPeer, identify_peer
+from swarmlet.cluster.transport.errors import (
+    NoConnection,
+    PeerRefused,
+    PeerUnavailable,
+    Target,
+    UntrustedPeer,
+    describe_os_error,
+)
 from swarmlet.cluster.transport.protocol import PeerProtocol
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address
@@ -22,14 +29,14 @@ CONNECT_TIMEOUT_S = 2.0
 HANDSHAKE_TIMEOUT_S = 10.0
 SHUTDOWN_TIMEOUT_S = 1.0
 """How long a closing connection waits for the peer's TLS shutdown."""
-OUT_OF_DATE = (9, 10)
+CERTIFICATE_TIME_ERRORS = (9, 10)
 """OpenSSL's error codes for a certificate that is not yet valid or has expired."""
-DIALS_AT_ONCE = 4
-TURN_S = 0.05
+CONCURRENT_DIALS_MAX = 4
+SLOT_HOLD_MAX_S = 0.05
 """The longest that a dial holds its slot; longer than a handshake on a LAN."""
 
 
-class DialTurns:
+class DialLimiter:
     """A limit on the number of dials that start at the same time.
 
     A new leader dials every node, and a hundred handshakes in one loop iteration would delay its heartbeats. A slow
@@ -37,19 +44,19 @@ class DialTurns:
     """
 
     def __init__(self) -> None:
-        self._free = asyncio.Semaphore(DIALS_AT_ONCE)
+        self._free = asyncio.Semaphore(CONCURRENT_DIALS_MAX)
 
     @asynccontextmanager
-    async def taken(self) -> AsyncIterator[None]:
-        """Hold a dial slot until the block ends or `TURN_S` has passed."""
+    async def acquire_slot(self) -> AsyncIterator[None]:
+        """Hold a dial slot until the block ends or `SLOT_HOLD_MAX_S` has passed."""
         await self._free.acquire()
         with ExitStack() as slot:
             slot.callback(self._free.release)
-            slot.callback(asyncio.get_running_loop().call_later(TURN_S, slot.close).cancel)
+            slot.callback(asyncio.get_running_loop().call_later(SLOT_HOLD_MAX_S, slot.close).cancel)
             yield
 
 
-class _Undecided(asyncio.Protocol):
+class _PendingProtocol(asyncio.Protocol):
     """Placeholder protocol that buffers early data until the peer is authenticated."""
 
     early = b""
@@ -63,7 +70,7 @@ async def dial(
     address: Address,
     context: ssl.SSLContext,
     protocol: PeerProtocol,
-    bars: Callable[[Proof], Barred | None],
+    bars: Callable[[AuthenticatedPeer], PeerRejection | None],
     *,
     is_patient: bool = True,
 ) -> None:
@@ -76,7 +83,7 @@ async def dial(
         PeerUnavailable: On any failure, within the two timeouts.
     """
     handshake_s = HANDSHAKE_TIMEOUT_S if is_patient else CONNECT_TIMEOUT_S
-    undecided = _Undecided()
+    undecided = _PendingProtocol()
     failure: type[PeerUnavailable] = NoConnection
     timeout_message = f"no connection to {address} within {CONNECT_TIMEOUT_S:g} s"
     try:
@@ -90,18 +97,18 @@ async def dial(
             if plain.is_closing():
                 raise ConnectionResetError("it closed the connection at once")
             async with asyncio.timeout(handshake_s):
-                transport, proof = await _shake_hands(plain, context)
+                transport, proof = await _tls_handshake(plain, context)
         except BaseException:
             plain.abort()
             raise
     except TimeoutError as error:
         raise failure(target, timeout_message) from error
     except ssl.SSLCertVerificationError as error:
-        raise ForeignPeer(target, address, is_out_of_date=error.verify_code in OUT_OF_DATE) from error
+        raise UntrustedPeer(target, address, is_out_of_date=error.verify_code in CERTIFICATE_TIME_ERRORS) from error
     except ConnectionRefusedError as error:
-        raise PeerRefused(target, f"{address}: {in_words(error)}") from error
+        raise PeerRefused(target, f"{address}: {describe_os_error(error)}") from error
     except (OSError, SwarmletError) as error:
-        raise failure(target, f"{address}: {in_words(error)}") from error
+        raise failure(target, f"{address}: {describe_os_error(error)}") from error
     if not isinstance(target, Address) and proof.node != target:
         transport.abort()
         raise PeerUnavailable(target, f"{address} belongs to node {proof.node} now")
@@ -118,11 +125,13 @@ async def dial(
     transport.resume_reading()
 
 
-async def _shake_hands(plain: asyncio.Transport, context: ssl.SSLContext) -> tuple[asyncio.Transport, Proof]:
+async def _tls_handshake(
+    plain: asyncio.Transport, context: ssl.SSLContext
+) -> tuple[asyncio.Transport, AuthenticatedPeer]:
     """Perform the TLS handshake and identify the peer. Raises `OSError` or `UnknownPeer`."""
     transport = await asyncio.get_running_loop().start_tls(
         plain, plain.get_protocol(), context, ssl_shutdown_timeout=SHUTDOWN_TIMEOUT_S
     )
     if transport is None or (connection := transport.get_extra_info("ssl_object")) is None:
         raise ConnectionResetError("it closed the connection at once")
-    return transport, proof_of(connection)
+    return transport, identify_peer(connection)

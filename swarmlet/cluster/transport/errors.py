@@ -48,7 +48,7 @@ class PeerBusy(PeerUnavailable):
     """The request was not sent because the queue for this peer is full."""
 
 
-class ForeignPeer(PeerUnavailable):
+class UntrustedPeer(PeerUnavailable):
     """The peer presented a certificate that this node does not trust."""
 
     def __init__(self, target: Target, address: Address, *, is_out_of_date: bool = False) -> None:
@@ -79,7 +79,7 @@ class FrameTooLarge(SwarmletError):
         super().__init__(f"a message of {size_bytes} bytes is over the limit of {limit_bytes}")
 
 
-def in_words(error: Exception) -> str:
+def describe_os_error(error: Exception) -> str:
     """Return a readable message for an error, from its `errno` unless it is a TLS error, whose codes differ."""
     if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
         return os.strerror(error.errno)

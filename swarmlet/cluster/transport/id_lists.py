@@ -13,21 +13,21 @@ _Id = Annotated[str, Meta(min_length=1, max_length=ID_LENGTH_MAX)]
 _IDS = Decoder(Annotated[list[_Id], Meta(max_length=IDS_MAX)])
 
 
-class NotIds(ValueError):
+class InvalidIdList(ValueError):
     """An RPC body that is not a valid list of IDs."""
 
     def __init__(self) -> None:
         super().__init__(f"must be a list of at most {IDS_MAX} ids of 1 to {ID_LENGTH_MAX} characters")
 
 
-def packed_ids(ids: Iterable[str]) -> bytes:
+def encode_ids(ids: Iterable[str]) -> bytes:
     """Encode a list of IDs, truncated to `IDS_MAX`."""
     return encode(list(ids)[:IDS_MAX])
 
 
-def ids_of(body: bytes) -> list[str]:
-    """Decode and validate a list of IDs. Raises `NotIds`."""
+def decode_ids(body: bytes) -> list[str]:
+    """Decode and validate a list of IDs. Raises `InvalidIdList`."""
     try:
         return _IDS.decode(body)
     except (MsgspecError, UnicodeDecodeError):
-        raise NotIds from None
+        raise InvalidIdList from None

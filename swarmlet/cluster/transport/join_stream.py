@@ -11,7 +11,7 @@ import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from swarmlet.cluster.pki.peer_tls import JOIN, load_chain, signing_key_in
+from swarmlet.cluster.pki.peer_tls import ALPN_JOIN, extract_signing_key, load_chain_from_memory
 from swarmlet.model.ids import Address
 
 LENGTH_BYTES = 4
@@ -27,13 +27,13 @@ class JoinStream:
     def server_key(self) -> str:
         """The public key in the server's certificate, in the format of `PublicKeys.signing`."""
         connection = self._transport.get_extra_info("ssl_object")
-        return signing_key_in((connection and connection.getpeercert(binary_form=True)) or b"")
+        return extract_signing_key((connection and connection.getpeercert(binary_form=True)) or b"")
 
     @property
     def is_other_protocol(self) -> bool:
         """Whether the server speaks TLS but not the join protocol, as the API port does."""
         connection = self._transport.get_extra_info("ssl_object")
-        return connection is not None and connection.selected_alpn_protocol() != JOIN
+        return connection is not None and connection.selected_alpn_protocol() != ALPN_JOIN
 
     def send(self, message: bytes) -> None:
         """Send one message."""
@@ -54,16 +54,16 @@ class JoinStream:
         await self._reader.read(1)
 
 
-def join_context(chain_pem: bytes | None = None) -> ssl.SSLContext:
+def create_join_tls_context(chain_pem: bytes | None = None) -> ssl.SSLContext:
     """Create the TLS context for joins: the server's if a chain with key is given, otherwise the client's."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if chain_pem else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    context.set_alpn_protocols([JOIN])
+    context.set_alpn_protocols([ALPN_JOIN])
     if chain_pem:
         context.num_tickets = 0
-        load_chain(context, chain_pem)
+        load_chain_from_memory(context, chain_pem)
     return context
 
 

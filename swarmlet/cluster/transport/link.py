@@ -13,11 +13,11 @@ from random import Random
 import structlog
 
 from swarmlet._util.task_scope import TaskScope
-from swarmlet.cluster.pki.peer_tls import PeerContexts
-from swarmlet.cluster.transport.dial import DialTurns, dial
+from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
+from swarmlet.cluster.transport.dial import DialLimiter, dial
 from swarmlet.cluster.transport.errors import STOPPING, PeerRefused, PeerUnavailable, Target
 from swarmlet.cluster.transport.mux import Urgency
-from swarmlet.cluster.transport.redial import Redial
+from swarmlet.cluster.transport.redial import RedialPolicy
 from swarmlet.cluster.transport.rpc.client import RpcClient
 from swarmlet.model.ids import Address
 
@@ -31,16 +31,16 @@ class PeerLink:
         self,
         target: Target,
         resolve: Callable[[], Address | None],
-        credentials: PeerContexts,
+        credentials: PeerTlsContexts,
         scope: TaskScope,
         rng: Random,
-        turns: DialTurns,
+        turns: DialLimiter,
         on_failed: Callable[[PeerUnavailable], None],
     ) -> None:
         """Create an unconnected link. `on_failed` is called for every failed dial."""
         self._target, self._resolve, self._credentials, self._scope = target, resolve, credentials, scope
-        self._turns, self._report_failed = turns, on_failed
-        self._redial = Redial(rng)
+        self._dial_limiter, self._report_failed = turns, on_failed
+        self._redial = RedialPolicy(rng)
         self._closed = False
         self._loop = asyncio.get_running_loop()
         self._client: RpcClient | None = None
@@ -62,7 +62,7 @@ class PeerLink:
 
     def notify(self, method: str, body: bytes, urgency: Urgency) -> bool:
         """Send a one-way message without blocking. Return False if it was dropped."""
-        if self.connection is None and self._redial.pause_s(self._loop.time()):
+        if self.connection is None and self._redial.remaining_backoff_s(self._loop.time()):
             return False
         return self.client().notify(method, body, urgency)
 
@@ -92,7 +92,7 @@ class PeerLink:
         if address == self._address or self._address is None:
             return address is not None
         self._address = None
-        self._redial.forget()
+        self._redial.reset()
         if self._client is not None:
             self._client.abort()
         if self._dial is None:
@@ -111,14 +111,14 @@ class PeerLink:
             self._dial = self._scope.spawn(self._dial_once(self._client))
 
     async def _dial_once(self, client: RpcClient) -> None:
-        await asyncio.sleep(self._redial.pause_s(self._loop.time()))
+        await asyncio.sleep(self._redial.remaining_backoff_s(self._loop.time()))
         address = self._address = self._resolve()
         try:
             if address is None:
                 raise PeerUnavailable(self._target, "its address is not known")
-            async with self._turns.taken():
+            async with self._dial_limiter.acquire_slot():
                 await dial(
-                    self._target, address, self._credentials.client_context, client, self._credentials.bars_calls
+                    self._target, address, self._credentials.client_context, client, self._credentials.check_rpc_peer
                 )
         except PeerUnavailable as error:
             self._on_failed(client, error)
@@ -129,17 +129,17 @@ class PeerLink:
             self._on_failed(client, PeerUnavailable(self._target, f"{type(error).__name__} while connecting"))
             return
         self._dial = None
-        self._redial.connected(self._loop.time())
+        self._redial.on_connected(self._loop.time())
 
     def _on_failed(self, client: RpcClient, error: PeerUnavailable) -> None:
         self._client = self._dial = self._address = None
         client.end(error)
-        if self._redial.failed(self._loop.time(), refused=isinstance(error, PeerRefused)):
+        if self._redial.on_dial_failed(self._loop.time(), refused=isinstance(error, PeerRefused)):
             self._start_dial()
         self._report_failed(error)
 
     def _on_lost(self, client: RpcClient) -> None:
         if self.connection is client:
             self._client = self._address = None
-            if not self._closed and self._redial.lost(self._loop.time(), answered=client.has_answered):
+            if not self._closed and self._redial.on_connection_lost(self._loop.time(), answered=client.has_responded):
                 self._start_dial()

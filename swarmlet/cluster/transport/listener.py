@@ -18,26 +18,33 @@ from functools import partial
 import structlog
 from msgspec import Struct
 
-from swarmlet._util.connection_budget import ConnectionBudget, Grant
+from swarmlet._util.connection_budget import ConnectionBudget, DescriptorReservation
 from swarmlet._util.task_scope import TaskScope
-from swarmlet.cluster.pki.peer_gate import Barred
-from swarmlet.cluster.pki.peer_tls import CALLS, JOIN, PeerContexts, Proof, UnknownPeer, proof_of
-from swarmlet.cluster.transport.accepting import COSTLY_BATCH_MAX, Acceptor, NothingSaid, first_bytes
+from swarmlet.cluster.pki.peer_gate import PeerRejection
+from swarmlet.cluster.pki.peer_tls import (
+    ALPN_JOIN,
+    ALPN_RPC,
+    AuthenticatedPeer,
+    PeerTlsContexts,
+    UnknownPeer,
+    identify_peer,
+)
+from swarmlet.cluster.transport.accepting import COSTLY_BATCH_MAX, Acceptor, ClosedWithoutData, peek_first_bytes
 from swarmlet.cluster.transport.dial import HANDSHAKE_TIMEOUT_S, SHUTDOWN_TIMEOUT_S
-from swarmlet.cluster.transport.errors import in_words
-from swarmlet.cluster.transport.handshakes import Handshake, Handshakes
+from swarmlet.cluster.transport.errors import describe_os_error
+from swarmlet.cluster.transport.handshake_limiter import Handshake, HandshakeLimiter
 from swarmlet.cluster.transport.protocol import PeerProtocol
-from swarmlet.cluster.transport.relays.server import RelayAnswerer
-from swarmlet.cluster.transport.rpc.handlers import ForTheRemoved, Handlers
+from swarmlet.cluster.transport.relays.server import RelayServer
+from swarmlet.cluster.transport.rpc.handlers import Handlers, RemovedNodeHandlers
 from swarmlet.cluster.transport.rpc.server import RpcServer
-from swarmlet.cluster.transport.sockets import refuse
+from swarmlet.cluster.transport.sockets import reject_connection
 from swarmlet.model.ids import Address, NodeId
 
 FIRST_BYTES_TIMEOUT_S = 2.0
 HELLO_TIMEOUT_S = 2.0
-TELL_REMOVED_S = 1.0
+REMOVED_NOTICE_S = 1.0
 LOG_INTERVAL_S = 10.0
-PROVEN_HOSTS_MAX = 4_096
+AUTHENTICATED_HOSTS_MAX = 4_096
 IPV4_MAPPED = "::ffff:"
 """Prefix of IPv4 addresses on a dual-stack socket."""
 SEGMENT_BYTES_MAX = 1_220
@@ -53,7 +60,7 @@ class ListenerCounters(Struct):
     strangers: int = 0
     """Connections that failed to authenticate as a member."""
     knocks: int = 0
-    """Connections closed without any data: port scans and peers' TCP probes (`takes_connections`)."""
+    """Connections closed without any data: port scans and peers' TCP probes (`accepts_connections`)."""
     barred: int = 0
     """Connections with a valid certificate that the gate refused."""
     over_limit: int = 0
@@ -66,7 +73,7 @@ class InboundConnection(PeerProtocol):
 
     def __init__(self, listener: "PeerListener", accepted: socket.socket, handshake: Handshake) -> None:
         self._listener, self.accepted, self.handshake = listener, accepted, handshake
-        self._relays: RelayAnswerer | None = None
+        self._relays: RelayServer | None = None
 
     @property
     def is_idle(self) -> bool:
@@ -77,22 +84,22 @@ class InboundConnection(PeerProtocol):
         """Authorize the peer and hand the connection to an RPC or relay server."""
         super().connection_made(transport)
         try:
-            self.proof = proof_of(transport.get_extra_info("ssl_object"))
+            self.proof = identify_peer(transport.get_extra_info("ssl_object"))
         except UnknownPeer:
             self.abort()
             return
         self.peer = self.proof.node
-        if (barred := self._listener.bars(self.proof)) is not None:
-            self._turn_away(transport, says_why=barred is Barred.REMOVED and self.proof.protocol == CALLS)
+        if (barred := self._listener.rejection_reason(self.proof)) is not None:
+            self._reject(transport, says_why=barred is PeerRejection.REMOVED and self.proof.protocol == ALPN_RPC)
             return
         self._listener.on_peer(self.peer)
-        self.end_within(HELLO_TIMEOUT_S)
+        self.close_after(HELLO_TIMEOUT_S)
         server_args = self.peer, self._listener.handlers, self._listener.scope, self._on_hello, self.connection_lost
-        server: RpcServer | RelayAnswerer
-        if self.proof.protocol == CALLS:
+        server: RpcServer | RelayServer
+        if self.proof.protocol == ALPN_RPC:
             server = RpcServer(*server_args)
         else:
-            server = self._relays = RelayAnswerer(*server_args)
+            server = self._relays = RelayServer(*server_args)
         transport.set_protocol(server)
         server.connection_made(transport)
 
@@ -101,18 +108,18 @@ class InboundConnection(PeerProtocol):
         super().connection_lost(exc)
         self._listener.forget(self)
 
-    def _turn_away(self, transport: asyncio.BaseTransport, *, says_why: bool) -> None:
+    def _reject(self, transport: asyncio.BaseTransport, *, says_why: bool) -> None:
         if not says_why:
             self.abort()
             return
-        self.timer = asyncio.get_running_loop().call_later(TELL_REMOVED_S, self.abort)
-        server = RpcServer(self.peer, ForTheRemoved(), self._listener.scope, lambda: None, self.connection_lost)
+        self.timer = asyncio.get_running_loop().call_later(REMOVED_NOTICE_S, self.abort)
+        server = RpcServer(self.peer, RemovedNodeHandlers(), self._listener.scope, lambda: None, self.connection_lost)
         transport.set_protocol(server)
         server.connection_made(transport)
 
     def _on_hello(self) -> None:
         if self.timer is not None:
-            self.end_within(None)
+            self.close_after(None)
             self._listener.admit(self, is_relay=self._relays is not None)
 
 
@@ -121,7 +128,7 @@ class PeerListener:
 
     def __init__(
         self,
-        credentials: PeerContexts,
+        credentials: PeerTlsContexts,
         budget: ConnectionBudget,
         handlers: Handlers,
         scope: TaskScope,
@@ -132,8 +139,8 @@ class PeerListener:
         """The listening socket, which the owner binds and sets once."""
         self._credentials, self._budget = credentials, budget
         self.handlers, self.scope, self.on_peer = handlers, scope, on_peer
-        self._handshakes = Handshakes(budget.strangers.limit)
-        self._under_way: dict[Handshake, InboundConnection] = {}
+        self._handshakes = HandshakeLimiter(budget.strangers.limit)
+        self._handshaking: dict[Handshake, InboundConnection] = {}
         self._acceptor: Acceptor | None = None
         self._logged_at = -LOG_INTERVAL_S
         self.on_join: Callable[[socket.socket, str], Awaitable[None]] | None = None
@@ -142,9 +149,9 @@ class PeerListener:
         """Connections accepted per loop iteration."""
         self.member_hosts: Collection[str] = ()
         """Known member addresses, which get handshake slots that unknown hosts can't take."""
-        self._proven_hosts: dict[str, None] = {}
+        self._authenticated_hosts: dict[str, None] = {}
         """Source addresses that members have authenticated from, newest last. May differ from advertised ones."""
-        self.connections: dict[InboundConnection, Grant] = {}
+        self.connections: dict[InboundConnection, DescriptorReservation] = {}
         self.counters = ListenerCounters()
 
     @property
@@ -161,7 +168,7 @@ class PeerListener:
             self.listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES_MAX)
         self._acceptor = Acceptor(self.listener, self._on_accepted, self.batch_max)
 
-    def move(self, listener: socket.socket) -> None:
+    def replace_socket(self, listener: socket.socket) -> None:
         """Switch to another listening socket, keeping open connections."""
         if self._acceptor is not None:
             self._acceptor.close()
@@ -187,9 +194,9 @@ class PeerListener:
         for connection in list(self.connections):
             connection.abort()
 
-    def bars(self, proof: Proof) -> Barred | None:
+    def rejection_reason(self, proof: AuthenticatedPeer) -> PeerRejection | None:
         """Return why an authenticated peer is rejected, or None. Rejections are counted and logged."""
-        barred = self._credentials.bars(proof)
+        barred = self._credentials.check_peer(proof)
         if barred is not None:
             self.counters.barred += 1
             self._log("peer_barred", peer=proof.node, problem=f"it {barred}")
@@ -199,7 +206,7 @@ class PeerListener:
         """Charge a connection to the RPC or relay budget after its hello, and abort it if that is exhausted."""
         account = self._budget.relays if is_relay else self._budget.peers
         grant = self.connections.get(connection)
-        if grant is None or not grant.pay_from(account, asyncio.get_running_loop().time()):
+        if grant is None or not grant.transfer_to(account, asyncio.get_running_loop().time()):
             self.counters.over_limit += 1
             connection.abort()
 
@@ -207,19 +214,19 @@ class PeerListener:
         """Stop tracking a connection and release its share of the budget."""
         grant = self.connections.pop(connection, None)
         if grant is not None:
-            grant.let_go()
+            grant.release()
 
     def _on_accepted(self, accepted: socket.socket, source: tuple[str, int]) -> None:
         now, host = asyncio.get_running_loop().time(), source[0].removeprefix(IPV4_MAPPED)
-        is_member = host in self.member_hosts or host in self._proven_hosts
+        is_member = host in self.member_hosts or host in self._authenticated_hosts
         account = self._budget.peers if is_member else self._budget.strangers
         verdict = self._handshakes.begin(host, is_member, now, has_descriptor=account.used < account.limit)
-        if verdict.ousted is not None:
-            self._oust(verdict.ousted)
+        if verdict.evicted is not None:
+            self._evict(verdict.evicted)
         if verdict.begun is None:
             self._refuse(accepted)
             if is_member:
-                account.refuse(now)
+                account.record_refusal(now)
             else:
                 self._log("too_many_strangers", source=host, refused=self.counters.over_limit)
             return
@@ -230,23 +237,23 @@ class PeerListener:
             return
         connection = InboundConnection(self, accepted, verdict.begun)
         self.connections[connection] = grant
-        self._under_way[verdict.begun] = connection
+        self._handshaking[verdict.begun] = connection
         self.scope.spawn(self._authenticate(connection)).add_done_callback(partial(self._ended, connection))
 
-    def _oust(self, handshake: Handshake) -> None:
+    def _evict(self, handshake: Handshake) -> None:
         """Evict a handshake by shutting down its socket. Its task then closes the connection."""
         self.counters.ousted += 1
-        connection = self._under_way[handshake]
+        connection = self._handshaking[handshake]
         self.forget(connection)
         with suppress(OSError):  # already disconnected
             connection.accepted.shutdown(socket.SHUT_RDWR)
 
     def _refuse(self, accepted: socket.socket) -> None:
         self.counters.over_limit += 1
-        refuse(accepted)
+        reject_connection(accepted)
 
     def _ended(self, connection: InboundConnection, task: asyncio.Task[None]) -> None:
-        del self._under_way[connection.handshake]
+        del self._handshaking[connection.handshake]
         self._handshakes.end(connection.handshake)
         if task.cancelled() or task.exception() is not None:
             # The task may never have started, in which case it closed nothing.
@@ -255,14 +262,14 @@ class PeerListener:
     async def _authenticate(self, connection: InboundConnection) -> None:
         handshake = connection.handshake
         try:
-            hello = await first_bytes(connection.accepted, FIRST_BYTES_TIMEOUT_S)
-            self._handshakes.spoke(handshake)
-            if self.on_join is not None and JOIN.encode() in hello:
+            hello = await peek_first_bytes(connection.accepted, FIRST_BYTES_TIMEOUT_S)
+            self._handshakes.mark_data_received(handshake)
+            if self.on_join is not None and ALPN_JOIN.encode() in hello:
                 await self.on_join(connection.accepted, handshake.host)
                 self._drop(connection)
                 return
             await self._take_over(connection)
-        except NothingSaid:
+        except ClosedWithoutData:
             self.counters.knocks += 1
             self._drop(connection)
         except (OSError, UnknownPeer) as error:
@@ -270,14 +277,17 @@ class PeerListener:
             self.counters.strangers += 1
             self._drop(connection)
             self._log(
-                "stranger_refused", source=handshake.host, problem=in_words(error), strangers=self.counters.strangers
+                "stranger_refused",
+                source=handshake.host,
+                problem=describe_os_error(error),
+                strangers=self.counters.strangers,
             )
         else:
             self.counters.accepted += 1
             if not handshake.is_member:
-                self._proven_hosts[handshake.host] = None
-            if len(self._proven_hosts) > PROVEN_HOSTS_MAX:
-                del self._proven_hosts[next(iter(self._proven_hosts))]
+                self._authenticated_hosts[handshake.host] = None
+            if len(self._authenticated_hosts) > AUTHENTICATED_HOSTS_MAX:
+                del self._authenticated_hosts[next(iter(self._authenticated_hosts))]
 
     async def _take_over(self, connection: InboundConnection) -> None:
         """Run the server side of the mTLS handshake. Raises `OSError` or `UnknownPeer` for non-members."""

@@ -21,17 +21,17 @@ from msgspec import Struct
 from swarmlet._util.channel import Channel
 from swarmlet._util.connection_budget import ConnectionBudget
 from swarmlet._util.task_scope import TaskScope
-from swarmlet.cluster.pki.peer_gate import PeerGate
-from swarmlet.cluster.pki.peer_tls import CALLS, PeerContexts
-from swarmlet.cluster.transport.dial import DialTurns
+from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
+from swarmlet.cluster.pki.peer_tls import ALPN_RPC, PeerTlsContexts
+from swarmlet.cluster.transport.dial import DialLimiter
 from swarmlet.cluster.transport.errors import (
     STOPPING,
-    ForeignPeer,
     FrameTooLarge,
     PeerRefused,
     PeerTimeout,
     PeerUnavailable,
     Target,
+    UntrustedPeer,
 )
 from swarmlet.cluster.transport.link import PeerLink
 from swarmlet.cluster.transport.listener import LOG_INTERVAL_S, ListenerCounters, PeerListener
@@ -40,8 +40,8 @@ from swarmlet.cluster.transport.protocol import PeerProtocol
 from swarmlet.cluster.transport.relays.client import ProtocolFactory, RelayCounters, RelayPool
 from swarmlet.cluster.transport.rpc import handlers
 from swarmlet.cluster.transport.rpc.handlers import Handlers, as_remote_error
-from swarmlet.cluster.transport.rpc.requests import checked
-from swarmlet.cluster.transport.sockets import end_lost, open_listener
+from swarmlet.cluster.transport.rpc.requests import check_message_size
+from swarmlet.cluster.transport.sockets import abort_lost_connections, open_listener
 from swarmlet.model.ids import Address, NodeId
 
 LINKS_MAX = 4096
@@ -49,13 +49,13 @@ LINKS_MAX = 4096
 LINK_IDLE_S = 60.0
 """Idle time after which a link is closed, such as one to a departed peer or a seed address."""
 HOUSEKEEPING_INTERVAL_S = 5.0
-DESCRIPTORS_USUAL = 1_024
-IDLE_RELAYS_PART = 4
+DEFAULT_DESCRIPTOR_LIMIT = 1_024
+IDLE_RELAYS_DIVISOR = 4
 """Divisor of the relay budget that gives the maximum number of idle outgoing relay connections."""
-FOREIGN_SHOWN_S = 30.0
+UNTRUSTED_PEER_REPORT_S = 30.0
 """How long an untrusted peer is reported; longer than the interval between join attempts."""
 SILENT_UNANSWERED_MAX_S = 1.0
-CLOSE_TURNS_MAX = 100
+CLOSE_ITERATIONS_MAX = 100
 """Loop iterations that `close` waits for aborted connections to notify their owners."""
 
 log = structlog.get_logger()
@@ -85,7 +85,7 @@ class PeerNetwork:
     def __init__(
         self,
         node_id: NodeId,
-        credentials: PeerContexts,
+        credentials: PeerTlsContexts,
         listen: Address,
         resolve: Callable[[NodeId], Address | None],
         budget: ConnectionBudget | None = None,
@@ -93,17 +93,17 @@ class PeerNetwork:
         """Create the network. `budget` limits file descriptors and defaults to the usual Linux limit."""
         self.node_id = node_id
         self._credentials, self._listen, self._resolve = credentials, listen, resolve
-        self._budget = budget or ConnectionBudget.of(DESCRIPTORS_USUAL)
+        self._budget = budget or ConnectionBudget.from_descriptor_limit(DEFAULT_DESCRIPTOR_LIMIT)
         self._rng = SystemRandom()
-        self._handlers, self._dial_turns = Handlers(), DialTurns()
+        self._handlers, self._dial_limiter = Handlers(), DialLimiter()
         self._scope = TaskScope("peers")
         self._links: dict[Target, PeerLink] = {}
-        self._relays = RelayPool(credentials, self._scope, self._budget.relays.limit // IDLE_RELAYS_PART)
+        self._relays = RelayPool(credentials, self._scope, self._budget.relays.limit // IDLE_RELAYS_DIVISOR)
         self.inbound = PeerListener(credentials, self._budget, self._handlers, self._scope, self._on_inbound_peer)
         self._on_refused: Callable[[NodeId], None] | None = None
         self._closed = False
         self._counters = PeerCounters(self.inbound.counters, self._relays.counters)
-        self._foreign: tuple[float, ForeignPeer] | None = None
+        self._foreign: tuple[float, UntrustedPeer] | None = None
         self._foreign_logged_at = -LOG_INTERVAL_S
 
     # Lifecycle
@@ -111,7 +111,7 @@ class PeerNetwork:
     async def start(self, listener: socket.socket | None = None) -> None:
         """Bind the port, unless a bound socket is given, and enable outgoing requests. Raises `CannotListen`."""
         self.inbound.listener = listener or open_listener(self._listen)
-        self._scope.spawn(self._keep_house())
+        self._scope.spawn(self._run_cleanup())
 
     async def close(self) -> None:
         """Stop all background tasks and abort all connections."""
@@ -121,7 +121,7 @@ class PeerNetwork:
         for link in self._links.values():
             link.close()
         self._relays.close()
-        for _ in range(CLOSE_TURNS_MAX):
+        for _ in range(CLOSE_ITERATIONS_MAX):
             await asyncio.sleep(0)
             if not self._connections():
                 break
@@ -150,9 +150,9 @@ class PeerNetwork:
 
     # Handlers
 
-    def permit(self, may_ask: Callable[[NodeId, str], bool]) -> None:
+    def set_authorizer(self, may_ask: Callable[[NodeId, str], bool]) -> None:
         """Set the check of whether a node may call a method. By default everything is allowed."""
-        self._handlers.may_ask = may_ask
+        self._handlers.is_authorized = may_ask
 
     def on_notify(self, method: str, handler: handlers.NotifyHandler) -> None:
         """Register the handler for a one-way notification method."""
@@ -202,19 +202,19 @@ class PeerNetwork:
                 if target != self.node_id:
                     return await self._link(target).client().call(method, body)
                 try:
-                    return await self._handlers.of_call(self.node_id, method)(self.node_id, body)
+                    return await self._handlers.get_call_handler(self.node_id, method)(self.node_id, body)
                 except Exception as error:
                     raise as_remote_error(error, method, self.node_id) from error
         except TimeoutError as error:
             raise PeerTimeout(target, method, timeout_s) from error
 
-    def begin_call(self, target: Target, method: str, body: bytes) -> asyncio.Future[bytes]:
+    def start_batched_call(self, target: Target, method: str, body: bytes) -> asyncio.Future[bytes]:
         """Start a small, high-rate call to a remote peer and return a future for the response.
 
         There is no timeout; cancel the future instead. Calls of one method started in the same loop iteration may be
         batched (`rpc.bundles`).
         """
-        return self._link(target).client().call_bundled(method, body)
+        return self._link(target).client().call_batched(method, body)
 
     async def stream(self, target: Target, method: str, body: bytes) -> AsyncGenerator[bytes, None]:
         """Call a streaming method and yield its items. `aclose()` also cancels the peer's handler.
@@ -254,12 +254,12 @@ class PeerNetwork:
         except TimeoutError as error:
             raise PeerTimeout(target, "a relay", timeout_s) from error
 
-    def foreign_peer(self) -> ForeignPeer | None:
+    def foreign_peer(self) -> UntrustedPeer | None:
         """Return the error of a recent dial that reached an agent of another cluster, if any."""
-        found_at, error = self._foreign or (-FOREIGN_SHOWN_S, None)
-        return error if asyncio.get_running_loop().time() - found_at < FOREIGN_SHOWN_S else None
+        found_at, error = self._foreign or (-UNTRUSTED_PEER_REPORT_S, None)
+        return error if asyncio.get_running_loop().time() - found_at < UNTRUSTED_PEER_REPORT_S else None
 
-    def drop(self, peer: NodeId) -> None:
+    def abort_connections(self, peer: NodeId) -> None:
         """Abort all connections with a failed peer, which TCP would take 15 minutes to time out."""
         for connection in self._connections():
             if connection.peer == peer:
@@ -271,11 +271,11 @@ class PeerNetwork:
             if connection.peer == peer:
                 connection.end_if_lost(SILENT_UNANSWERED_MAX_S)
 
-    def set_gate(self, gate: PeerGate) -> None:
+    def set_gate(self, gate: PeerAuthorizer) -> None:
         """Install a new peer authorization gate and abort the connections that it rejects."""
         self._credentials.gate = gate
         for connection in self._connections():
-            if connection.proof is not None and self._credentials.bars(connection.proof):
+            if connection.proof is not None and self._credentials.check_peer(connection.proof):
                 connection.abort()
 
     def certified_roles(self, peer: NodeId) -> set[str]:
@@ -285,7 +285,7 @@ class PeerNetwork:
             for connection in self.inbound.connections
             if connection.peer == peer and connection.is_open
         )
-        return {proof.role for proof in proofs if proof and proof.protocol == CALLS}
+        return {proof.role for proof in proofs if proof and proof.protocol == ALPN_RPC}
 
     async def call_at(self, address: Address, method: str, body: bytes, timeout_s: float) -> tuple[NodeId, bytes]:
         """Call a method at an address, and return the responder's authenticated node ID and the response."""
@@ -312,7 +312,7 @@ class PeerNetwork:
             asyncio.get_running_loop().call_soon(self._handlers.run_notify, self.node_id, method, body)
             return True
         try:
-            return self._link(target).notify(method, checked(body), urgency)
+            return self._link(target).notify(method, check_message_size(body), urgency)
         except (FrameTooLarge, PeerUnavailable):
             return False
 
@@ -333,7 +333,7 @@ class PeerNetwork:
             self._credentials,
             self._scope,
             self._rng,
-            self._dial_turns,
+            self._dial_limiter,
             lambda error: self._on_dial_failed(target, error),
         )
         self._links[target] = link
@@ -343,7 +343,7 @@ class PeerNetwork:
         self._counters.dials_failed += 1
         if isinstance(error, PeerRefused) and self._on_refused is not None and not isinstance(target, Address):
             self._on_refused(target)
-        elif isinstance(error, ForeignPeer):
+        elif isinstance(error, UntrustedPeer):
             self._counters.dials_foreign += 1
             now = asyncio.get_running_loop().time()
             self._foreign = now, error
@@ -365,7 +365,7 @@ class PeerNetwork:
         if link is not None:
             link.reset_backoff()
 
-    async def _keep_house(self) -> None:
+    async def _run_cleanup(self) -> None:
         while True:
             await asyncio.sleep(HOUSEKEEPING_INTERVAL_S)
             try:
@@ -373,12 +373,12 @@ class PeerNetwork:
             except Exception:
                 # Keep the loop alive: the next pass may succeed, and without cleanup connections would pile up.
                 log.exception("housekeeping_failed")
-            await end_lost(self._connections())
+            await abort_lost_connections(self._connections())
 
     def _clean_up(self, now: float) -> None:
         self._relays.expire(now)
         for target, link in list(self._links.items()):
             if link.connection is not None:
-                link.connection.look_after(now)
+                link.connection.check_keepalive(now)
             if not link.is_busy and now - link.used_at > LINK_IDLE_S:
                 self._drop_link(target)

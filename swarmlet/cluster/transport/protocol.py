@@ -6,9 +6,9 @@ The wire protocol is defined in `mux`. A peer that violates it is disconnected.
 import asyncio
 from typing import cast
 
-from swarmlet.cluster.pki.peer_tls import Proof
+from swarmlet.cluster.pki.peer_tls import AuthenticatedPeer
 from swarmlet.cluster.transport.mux import Connection, Event, ProtocolViolation
-from swarmlet.cluster.transport.sockets import UNANSWERED_MAX_S, is_lost, tune_peer_socket
+from swarmlet.cluster.transport.sockets import UNANSWERED_MAX_S, is_connection_lost, tune_peer_socket
 from swarmlet.model.ids import NodeId
 
 
@@ -17,7 +17,7 @@ class PeerProtocol(asyncio.Protocol):
 
     peer = NodeId("")
     """The peer's node ID, once authenticated."""
-    proof: Proof | None = None
+    proof: AuthenticatedPeer | None = None
     wire: asyncio.Transport | None = None
     """The transport, or None while not connected."""
     timer: asyncio.TimerHandle | None = None
@@ -31,7 +31,7 @@ class PeerProtocol(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Drop the transport and cancel the close timer."""
         self.wire = None
-        self.end_within(None)
+        self.close_after(None)
 
     def eof_received(self) -> bool:
         """Close the connection when the peer sends EOF."""
@@ -44,10 +44,10 @@ class PeerProtocol(asyncio.Protocol):
 
     def end_if_lost(self, unanswered_max_s: float = UNANSWERED_MAX_S) -> None:
         """Abort the connection if the kernel's TCP state shows that the peer is gone."""
-        if self.wire is not None and is_lost(self.wire.get_extra_info("socket"), unanswered_max_s):
+        if self.wire is not None and is_connection_lost(self.wire.get_extra_info("socket"), unanswered_max_s):
             self.wire.abort()
 
-    def end_within(self, delay_s: float | None) -> None:
+    def close_after(self, delay_s: float | None) -> None:
         """Schedule the connection to close after a delay, replacing any earlier timer. None cancels it."""
         if self.timer is not None:
             self.timer.cancel()
@@ -67,16 +67,16 @@ class PeerProtocol(asyncio.Protocol):
 class MuxProtocol(PeerProtocol):
     """Base protocol of a peer connection that runs the stream multiplexer."""
 
-    is_for_calls = True
+    is_rpc = True
     """Whether the connection carries RPC rather than one relay at a time."""
 
     def __init__(self, *, has_dialled: bool) -> None:
-        self.mux = Connection(has_dialled=has_dialled, is_shared=self.is_for_calls)
+        self.mux = Connection(has_dialled=has_dialled, is_shared=self.is_rpc)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport and set its socket options."""
         super().connection_made(transport)
-        tune_peer_socket(transport.get_extra_info("socket"), is_rpc=self.is_for_calls)
+        tune_peer_socket(transport.get_extra_info("socket"), is_rpc=self.is_rpc)
 
     def data_received(self, data: bytes) -> None:
         """Feed data to the multiplexer, dispatch its events and flush its output."""
@@ -88,7 +88,7 @@ class MuxProtocol(PeerProtocol):
             self.abort()
             return
         if self.mux.has_output:
-            self.write_out()
+            self.flush_output()
 
     def on_event(self, event: Event) -> None:
         """Handle a multiplexer event."""
@@ -97,6 +97,6 @@ class MuxProtocol(PeerProtocol):
     def on_violation(self, error: ProtocolViolation) -> None:
         """Handle a protocol violation just before the connection is aborted."""
 
-    def write_out(self) -> None:
+    def flush_output(self) -> None:
         """Write the multiplexer's pending output to the transport."""
         raise NotImplementedError

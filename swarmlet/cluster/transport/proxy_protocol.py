@@ -16,11 +16,11 @@ STREAM = 1
 FAMILIES = {socket.AF_INET: 1 << 4, socket.AF_INET6: 2 << 4}
 ADDRESS_BYTES = {socket.AF_INET: 4, socket.AF_INET6: 16}
 PORTS = struct.Struct("!HH")
-OWN = HEAD.pack(SIGNATURE, LOCAL, 0, 0)
+LOCAL_HEADER = HEAD.pack(SIGNATURE, LOCAL, 0, 0)
 """The header for a connection that is not proxied for any client."""
 
 
-def header(client: Address, destination: Address) -> bytes:
+def encode_proxy_header(client: Address, destination: Address) -> bytes:
     """Build the PROXY header for a client and the address that it connected to, both of the same family."""
     family = socket.AF_INET6 if ":" in client.host else socket.AF_INET
     addresses = b"".join(socket.inet_pton(family, address.host) for address in (client, destination))
@@ -28,12 +28,12 @@ def header(client: Address, destination: Address) -> bytes:
     return HEAD.pack(SIGNATURE, PROXIED, FAMILIES[family] | STREAM, len(addresses)) + addresses
 
 
-def rest_bytes(head: bytes) -> int:
+def remaining_header_bytes(head: bytes) -> int:
     """Return the number of header bytes that follow the first `HEAD.size`."""
     return int.from_bytes(head[-2:])
 
 
-def parsed(data: bytes) -> tuple[Address, Address]:
+def parse_proxy_header(data: bytes) -> tuple[Address, Address]:
     """Parse a PROXY header into the client and destination addresses. Raises `ValueError` if it has no TCP client."""
     for family, address_bytes in ADDRESS_BYTES.items():
         rest = struct.Struct(f"!{address_bytes}s{address_bytes}sHH")

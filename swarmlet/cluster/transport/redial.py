@@ -1,7 +1,7 @@
 """The reconnect policy for a peer. Pure: time and randomness are passed in.
 
 - After a failure the next dial backs off from 50 ms, doubling to 1 s, with jitter.
-- A connection that ends before any response and before `PROVEN_AFTER_S` counts as a failed dial, so a peer that accepts
+- A connection that ends before any response and before `STABLE_AFTER_S` counts as a failed dial, so a peer that accepts
   and closes is not dialled more often than one that refuses.
 - A lost connection that had worked is redialled at once, since a refusal then shows that the peer's process is gone. Up
   to `REDIALS_MAX` more dials follow with backoff, until one is refused or works. Later dials are on demand.
@@ -13,14 +13,14 @@ from random import Random
 from swarmlet._util.backoff import Backoff
 
 BACKOFF_MAX_S = 1.0
-BACKOFF = Backoff(first_s=0.05, longest_s=BACKOFF_MAX_S)
-PROVEN_AFTER_S = BACKOFF_MAX_S
+BACKOFF = Backoff(initial_s=0.05, max_s=BACKOFF_MAX_S)
+STABLE_AFTER_S = BACKOFF_MAX_S
 """Lifetime after which a connection counts as successful. This limits reconnects to the backoff rate."""
 REDIALS_MAX = 3
 """Automatic redials. A dying process closes its sockets one by one, so the first may still connect."""
 
 
-class Redial:
+class RedialPolicy:
     """The backoff state that decides when to dial a peer again."""
 
     def __init__(self, rng: Random) -> None:
@@ -31,15 +31,15 @@ class Redial:
         self._reset_at = float("-inf")
         self._redials_left = 0
 
-    def pause_s(self, now: float) -> float:
+    def remaining_backoff_s(self, now: float) -> float:
         """Return the remaining backoff before the next dial."""
         return max(0.0, self._retry_at - now)
 
-    def connected(self, now: float) -> None:
+    def on_connected(self, now: float) -> None:
         """Record a successful dial."""
         self._connected_at = now
 
-    def failed(self, now: float, *, refused: bool) -> bool:
+    def on_dial_failed(self, now: float, *, refused: bool) -> bool:
         """Record a failed dial and return whether to redial automatically."""
         self._failures += 1
         self._retry_at = now + BACKOFF.delay_s(self._failures) * self._rng.uniform(0.5, 1.0)
@@ -49,11 +49,11 @@ class Redial:
         self._redials_left -= 1
         return True
 
-    def lost(self, now: float, *, answered: bool) -> bool:
+    def on_connection_lost(self, now: float, *, answered: bool) -> bool:
         """Record a lost connection and return whether to redial automatically."""
-        if not answered and now - self._connected_at < PROVEN_AFTER_S:
-            return self.failed(now, refused=False)
-        self.forget()
+        if not answered and now - self._connected_at < STABLE_AFTER_S:
+            return self.on_dial_failed(now, refused=False)
+        self.reset()
         self._redials_left = REDIALS_MAX
         return True
 
@@ -64,6 +64,6 @@ class Redial:
         self._reset_at = self._retry_at = now
         return True
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Clear all failure history."""
         self._failures, self._retry_at, self._redials_left = 0, float("-inf"), 0

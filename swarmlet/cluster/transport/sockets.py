@@ -4,7 +4,7 @@
 - Keepalive detects a vanished peer on an idle connection within 3 s for RPC and 10 s for relays. A user's connection is
   never redialled, so two lost probes must not end it.
 - TCP_USER_TIMEOUT detects unacknowledged data within 3 s, on RPC connections only. It also fires when the reader merely
-  stalls, which is legitimate in a relay; there `is_lost` tells the two cases apart.
+  stalls, which is legitimate in a relay; there `is_connection_lost` tells the two cases apart.
 """
 
 import asyncio
@@ -21,18 +21,18 @@ import structlog
 from swarmlet.cluster.transport.errors import CannotListen
 from swarmlet.model.ids import Address
 
-LOSS_NOTICED_S = 3
+RPC_DEAD_PEER_TIMEOUT_S = 3
 UNANSWERED_MAX_S = 10
 TCP_INFO = struct.Struct("=Bx2B4x48xI")
 """Fields of `struct tcp_info` (linux/tcp.h): tcpi_state, tcpi_retransmits, tcpi_probes, tcpi_last_ack_recv."""
 MIN_RTT = struct.Struct("=148xI")
 """The field tcpi_min_rtt of `struct tcp_info`, in microseconds."""
 TCP_CLOSE = 7
-LACKING_HERE = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL})
+RESOURCE_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL})
 ACCEPT_BACKLOG = 1024
 TCP_PROBES = 4
 """Connection attempts per probe. One success suffices; at 10 % loss all fail for one live host in a thousand."""
-LOOKS_A_TURN = 128
+CHECKS_PER_ITERATION = 128
 """Connections checked per loop iteration, about a millisecond of work."""
 
 log = structlog.get_logger()
@@ -69,18 +69,18 @@ class HasDescriptor(Protocol):
 
 def tune_peer_socket(connected: HasDescriptor, *, is_rpc: bool) -> None:
     """Set the no-delay, keepalive and timeout options of a peer connection."""
-    silent_max_s = LOSS_NOTICED_S if is_rpc else UNANSWERED_MAX_S
-    with borrowed(connected) as connection:
+    silent_max_s = RPC_DEAD_PEER_TIMEOUT_S if is_rpc else UNANSWERED_MAX_S
+    with borrow_socket(connected) as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, silent_max_s - 1)
         if is_rpc:
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, LOSS_NOTICED_S * 1000)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, RPC_DEAD_PEER_TIMEOUT_S * 1000)
 
 
-def is_lost(connected: HasDescriptor | None, unanswered_max_s: float = UNANSWERED_MAX_S) -> bool:
+def is_connection_lost(connected: HasDescriptor | None, unanswered_max_s: float = UNANSWERED_MAX_S) -> bool:
     """Return whether the remote end of a TCP connection is gone without the event loop having noticed.
 
     Either it reset a connection that is not being read, or it has not acknowledged retransmissions for a while, which
@@ -88,7 +88,7 @@ def is_lost(connected: HasDescriptor | None, unanswered_max_s: float = UNANSWERE
     """
     if connected is None or connected.fileno() < 0:
         return False  # closed, with the callback still pending
-    with borrowed(connected) as connection:
+    with borrow_socket(connected) as connection:
         tcp_info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size)
     state, retransmits, probes, last_ack_ms = TCP_INFO.unpack(tcp_info)
     is_unanswered = bool(retransmits or probes) and last_ack_ms > unanswered_max_s * 1000
@@ -96,9 +96,9 @@ def is_lost(connected: HasDescriptor | None, unanswered_max_s: float = UNANSWERE
     return is_unanswered or (state == TCP_CLOSE and _has_failed(connected))
 
 
-def least_round_trip_s(connected: HasDescriptor) -> float:
+def min_round_trip_s(connected: HasDescriptor) -> float:
     """Return the kernel's minimum round-trip time, which busy processes don't inflate. Raises `OSError`."""
-    with borrowed(connected) as connection:
+    with borrow_socket(connected) as connection:
         (microseconds,) = MIN_RTT.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, MIN_RTT.size))
     return int(microseconds) / 1e6
 
@@ -110,11 +110,11 @@ def _has_failed(connected: HasDescriptor) -> bool:
     return any(events & select.POLLERR for _, events in failure.poll(0))
 
 
-def is_told_more(connected: HasDescriptor | None) -> bool:
+def has_unread_input(connected: HasDescriptor | None) -> bool:
     """Return whether the socket has data, an EOF or a reset that the event loop has not read yet."""
     if connected is None or connected.fileno() < 0:
         return False
-    with borrowed(connected) as connection:
+    with borrow_socket(connected) as connection:
         try:
             connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         except BlockingIOError:
@@ -124,14 +124,14 @@ def is_told_more(connected: HasDescriptor | None) -> bool:
     return True
 
 
-class MayBeLost(Protocol):
+class CheckableConnection(Protocol):
     """A connection that can check whether its remote end is gone."""
 
     def end_if_lost(self) -> None:
-        """Abort the connection if `is_lost` is true for its socket."""
+        """Abort the connection if `is_connection_lost` is true for its socket."""
 
 
-async def end_lost(connections: Iterable[MayBeLost]) -> None:
+async def abort_lost_connections(connections: Iterable[CheckableConnection]) -> None:
     """Abort all connections whose remote end is gone, yielding to the event loop regularly."""
     for number, connection in enumerate(connections, 1):
         try:
@@ -139,33 +139,33 @@ async def end_lost(connections: Iterable[MayBeLost]) -> None:
         except Exception:
             # One failing check must not stop the others or crash the agent.
             log.exception("connection_not_looked_at")
-        if number % LOOKS_A_TURN == 0:
+        if number % CHECKS_PER_ITERATION == 0:
             await asyncio.sleep(0)
 
 
 def reset_on_close(connected: HasDescriptor) -> None:
     """Make closing this socket send a TCP reset, so that the other end sees an error instead of EOF."""
-    with borrowed(connected) as connection:
+    with borrow_socket(connected) as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
-def lacks_resources(error: BaseException | None) -> bool:
+def is_resource_exhaustion(error: BaseException | None) -> bool:
     """Return whether an error was caused by a local shortage of descriptors, memory or ports."""
     while error is not None:
-        if isinstance(error, OSError) and error.errno in LACKING_HERE:
+        if isinstance(error, OSError) and error.errno in RESOURCE_ERRNOS:
             return True
         error = error.__cause__
     return False
 
 
-def refuse(accepted: socket.socket) -> None:
+def reject_connection(accepted: socket.socket) -> None:
     """Close an accepted connection immediately with a TCP reset."""
     with accepted:
         reset_on_close(accepted)
 
 
 @contextmanager
-def borrowed(connected: HasDescriptor) -> Iterator[socket.socket]:
+def borrow_socket(connected: HasDescriptor) -> Iterator[socket.socket]:
     """Yield a socket object for the same descriptor, since a transport's socket may lack `setsockopt`.
 
     The descriptor is not duplicated, so this works when none are left.
@@ -177,7 +177,7 @@ def borrowed(connected: HasDescriptor) -> Iterator[socket.socket]:
         connection.detach()
 
 
-async def takes_connections(address: Address, within_s: float) -> bool:
+async def accepts_connections(address: Address, within_s: float) -> bool:
     """Return whether a host accepts TCP connections at the address, even if its agent is stalled.
 
     A lost packet would cost TCP a second, so several staggered connections are tried. No data is sent.
@@ -205,7 +205,7 @@ async def _connect_after(address: Address, after_s: float) -> bool:
         try:
             await asyncio.get_running_loop().sock_connect(connecting, address)
         except OSError as error:
-            if isinstance(error, ConnectionRefusedError) or lacks_resources(error):
+            if isinstance(error, ConnectionRefusedError) or is_resource_exhaustion(error):
                 raise
             return False  # no route: treated like a silent host
     return True

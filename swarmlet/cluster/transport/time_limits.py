@@ -5,30 +5,30 @@ import time
 from collections.abc import Awaitable
 from typing import Any, TypeVar
 
-GRAIN_S = 0.1
+RESOLUTION_S = 0.1
 """The timer's resolution: a timeout may fire this much too late."""
 
 T = TypeVar("T")
 
 
-class TimeLimits:
+class CoarseTimeouts:
     """A cheaper, coarser `asyncio.timeout`, limited to one wait per task at a time.
 
     On uvloop, `asyncio.timeout` costs 15 µs for its timer and 4 µs besides, a tenth of a proxied connection's work.
     """
 
     def __init__(self) -> None:
-        self._until: dict[asyncio.Task[Any], float] = {}
+        self._deadlines: dict[asyncio.Task[Any], float] = {}
         self._overdue: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
 
-    async def within(self, limit_s: float, work: Awaitable[T]) -> T:
+    async def wait_for(self, limit_s: float, work: Awaitable[T]) -> T:
         """Await `work`, and raise `TimeoutError` if it takes longer than `limit_s`."""
         task = asyncio.current_task()
-        assert task is not None and task not in self._until
-        self._until[task] = time.monotonic() + limit_s
+        assert task is not None and task not in self._deadlines
+        self._deadlines[task] = time.monotonic() + limit_s
         if self._timer is None:
-            self._look_later()
+            self._schedule_check()
         try:
             return await work
         except asyncio.CancelledError as cancelled:
@@ -36,19 +36,19 @@ class TimeLimits:
                 raise TimeoutError from cancelled
             raise
         finally:
-            self._until.pop(task, None)
+            self._deadlines.pop(task, None)
             if task in self._overdue:
                 self._overdue.remove(task)
                 task.uncancel()
 
-    def _look_later(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(GRAIN_S, self._look)
+    def _schedule_check(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(RESOLUTION_S, self._expire)
 
-    def _look(self) -> None:
+    def _expire(self) -> None:
         now, self._timer = time.monotonic(), None
-        for task in [task for task, until in self._until.items() if until <= now]:
-            del self._until[task]
+        for task in [task for task, until in self._deadlines.items() if until <= now]:
+            del self._deadlines[task]
             self._overdue.add(task)
             task.cancel()
-        if self._until:
-            self._look_later()
+        if self._deadlines:
+            self._schedule_check()

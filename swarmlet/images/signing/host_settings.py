@@ -33,7 +33,7 @@ class RegistryAccess(Struct, frozen=True):
         return "RegistryAccess(…)"
 
 
-def access_to(image: ImageReference) -> RegistryAccess:
+def load_registry_access(image: ImageReference) -> RegistryAccess:
     """Load this host's TLS settings and credentials for an image's registry. Blocks; raises `ImageUnverified`."""
     try:
         return RegistryAccess(None if _is_insecure(image) else _tls(image.registry), _login(image))
@@ -54,7 +54,7 @@ def _parsed(text: str) -> dict[str, Any]:
     return tomllib.loads(text)
 
 
-def registries_conf() -> list[dict[str, Any]]:
+def load_registries_conf() -> list[dict[str, Any]]:
     """Load registries.conf and its drop-ins; later entries win. Blocks; raises `OSError` and `ValueError`."""
     main = _readable(
         os.environ.get("CONTAINERS_REGISTRIES_CONF", ""), *(directory / "registries.conf" for directory in _folders())
@@ -65,7 +65,7 @@ def registries_conf() -> list[dict[str, Any]]:
 
 
 def _is_insecure(image: ImageReference) -> bool:
-    entries = (entry for conf in registries_conf() for entry in conf.get("registry", ()))
+    entries = (entry for conf in load_registries_conf() for entry in conf.get("registry", ()))
     by_prefix = {entry.get("prefix") or entry.get("location", ""): entry.get("insecure") for entry in entries}
     return by_prefix.get(max(filter(image.is_within, by_prefix), key=len, default=None)) is True
 

@@ -23,16 +23,16 @@ from swarmlet.images.signing.host_settings import RegistryAccess
 from swarmlet.images.signing.signatures import ImageUnverified
 from swarmlet.model.image_reference import DOCKER_HUB, ImageReference
 
-ANSWER_BYTES_MAX = 1024 * 1024
+RESPONSE_BYTES_MAX = 1024 * 1024
 REDIRECTS_MAX = 5
 DOCKER_HUB_API = "registry-1.docker.io"
-ACCEPTED = (
+ACCEPTED_MEDIA_TYPES = (
     "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, "
     "application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json"
 )
 
 
-class _RegistryAnswer(NamedTuple):
+class _RegistryResponse(NamedTuple):
     status: int
     challenge: str
     content: bytes
@@ -43,7 +43,7 @@ class _RegistryToken(msgspec.Struct):
     access_token: str = ""
 
 
-def digest_of(content: bytes) -> str:
+def sha256_digest(content: bytes) -> str:
     """Return the `sha256:…` digest of some content."""
     return f"sha256:{hashlib.sha256(content).hexdigest()}"
 
@@ -62,10 +62,10 @@ class RegistryClient:
         """
         registry = self._image.registry
         try:
-            response = await self._ask(f"{kind}/{name}")
+            response = await self._request(f"{kind}/{name}")
             if response.status == HTTPStatus.UNAUTHORIZED:
                 self._authorization = await self._log_in(response.challenge)
-                response = await self._ask(f"{kind}/{name}")
+                response = await self._request(f"{kind}/{name}")
         except aiohttp.ClientSSLError as error:
             where = f"/etc/containers/certs.d/{registry}/ca.crt"
             raise ImageUnverified(f"{registry} shows no trusted certificate (its CA belongs in {where})") from error
@@ -74,18 +74,18 @@ class RegistryClient:
         if response.status == HTTPStatus.NOT_FOUND:
             return None
         content = self._content(response)
-        if name.startswith("sha256:") and digest_of(content) != name:
+        if name.startswith("sha256:") and sha256_digest(content) != name:
             raise ImageUnverified(f"{registry} gives other content than {name}")
         return content
 
-    def _content(self, response: _RegistryAnswer) -> bytes:
+    def _content(self, response: _RegistryResponse) -> bytes:
         if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
             raise ImageUnverified(f"{self._image.registry} denies access (run 'podman login' on the nodes)")
         if response.status != HTTPStatus.OK:
             raise ImageUnverified(f"{self._image.registry} answers with status {response.status}")
         return response.content
 
-    async def _ask(self, path: str) -> _RegistryAnswer:
+    async def _request(self, path: str) -> _RegistryResponse:
         host = DOCKER_HUB_API if self._image.registry == DOCKER_HUB else self._image.registry
         try:
             return await self._get(f"{self._scheme}://{host}/v2/{self._image.path}/{path}", self._authorization)
@@ -93,7 +93,7 @@ class RegistryClient:
             if self._access.tls is not None or self._scheme == "http":
                 raise
         self._scheme = "http"
-        return await self._ask(path)
+        return await self._request(path)
 
     async def _log_in(self, challenge: str) -> str:
         basic = f"Basic {self._access.login_base64}" if self._access.login_base64 else ""
@@ -106,14 +106,14 @@ class RegistryClient:
         tokens = msgspec.json.decode(self._content(response), type=_RegistryToken)
         return f"Bearer {tokens.token or tokens.access_token}"
 
-    async def _get(self, url: str, authorization: str) -> _RegistryAnswer:
+    async def _get(self, url: str, authorization: str) -> _RegistryResponse:
         origin = urlsplit(url)[:2]
         for _ in range(REDIRECTS_MAX + 1):
             scheme, host = urlsplit(url)[:2]
             if scheme != "https" and (scheme != "http" or self._access.tls is not None):
                 raise ImageUnverified(f"{self._image.registry} refers to an address without TLS")
             is_origin = (scheme, host) == origin
-            headers = {"Accept": ACCEPTED, "Accept-Encoding": "identity"}
+            headers = {"Accept": ACCEPTED_MEDIA_TYPES, "Accept-Encoding": "identity"}
             async with self._session.get(
                 url,
                 headers={**headers, "Authorization": authorization} if authorization and is_origin else headers,
@@ -124,7 +124,7 @@ class RegistryClient:
             ) as response:
                 if response.status // 100 != 3:
                     challenge = response.headers.get("WWW-Authenticate", "") if is_origin else ""
-                    return _RegistryAnswer(response.status, challenge, await self._read(response))
+                    return _RegistryResponse(response.status, challenge, await self._read(response))
                 url = urljoin(url, response.headers.get("Location", ""))
         raise ImageUnverified(f"{self._image.registry} redirects more than {REDIRECTS_MAX} times")
 
@@ -132,6 +132,6 @@ class RegistryClient:
         content = bytearray()
         async for chunk in response.content.iter_any():
             content += chunk
-            if len(content) > ANSWER_BYTES_MAX:
-                raise ImageUnverified(f"{self._image.registry} answers with more than {ANSWER_BYTES_MAX:,} bytes")
+            if len(content) > RESPONSE_BYTES_MAX:
+                raise ImageUnverified(f"{self._image.registry} answers with more than {RESPONSE_BYTES_MAX:,} bytes")
         return bytes(content)

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from msgspec import Struct
 
-from swarmlet.errors import SwarmletError, shown
+from swarmlet.errors import SwarmletError, quote_for_message
 from swarmlet.model.image_reference import ImageReference
 
 CURVES = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
@@ -44,7 +44,7 @@ class _SignedPayload(Struct):
     critical: _CriticalClaims
 
 
-def canonical_key(pem: str) -> str:
+def normalize_public_key(pem: str) -> str:
     """Normalize a PEM public key, so that equal keys have equal text. Raises `ImageUnverified`."""
     return _key(pem).public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo).decode()
 
@@ -58,7 +58,7 @@ def is_signed_by(key_pem: str, payload: bytes, signature_base64: str) -> bool:
     return True
 
 
-def mismatch(payload: bytes, image: ImageReference, digest: str) -> str:
+def describe_payload_mismatch(payload: bytes, image: ImageReference, digest: str) -> str:
     """Return why a signed payload does not match this image, or "" if it does."""
     try:
         claims = msgspec.json.decode(payload, type=_SignedPayload).critical
@@ -69,9 +69,9 @@ def mismatch(payload: bytes, image: ImageReference, digest: str) -> str:
     if claims.image.docker_manifest_digest != digest:
         return "the signature is for another digest"
     if signed is None or signed.repository != image.repository:
-        return f"the signature is for another repository, {shown(name)}"
+        return f"the signature is for another repository, {quote_for_message(name)}"
     if signed.tag and image.effective_tag and signed.tag != image.effective_tag:
-        return f"the signature is for another tag, {shown(signed.tag)}"
+        return f"the signature is for another tag, {quote_for_message(signed.tag)}"
     return ""
 
 

@@ -12,16 +12,16 @@ import aiohttp
 import msgspec
 from msgspec import Struct, field
 
-from swarmlet.images.signing.host_settings import access_to
-from swarmlet.images.signing.registry import RegistryClient, digest_of
-from swarmlet.images.signing.signatures import ImageUnverified, is_signed_by, mismatch
+from swarmlet.images.signing.host_settings import load_registry_access
+from swarmlet.images.signing.registry import RegistryClient, sha256_digest
+from swarmlet.images.signing.signatures import ImageUnverified, describe_payload_mismatch, is_signed_by
 from swarmlet.model.image_reference import DIGEST_PATTERN, ImageReference
 from swarmlet.model.policy import SecurityPolicy
-from swarmlet.workloads.admission.policies.requirements import signers_of
+from swarmlet.workloads.admission.policies.requirements import signers_for_image
 
 DEADLINE_S = 10.0
 """Deadline for all images of a deploy. The CLI waits 15 s for the response."""
-IMAGES_AT_ONCE = 8
+CONCURRENT_IMAGES_MAX = 8
 SIGNATURES_MAX = 32
 """Only this many of an image's newest signatures are tried."""
 PLATFORMS_MAX = 64
@@ -57,7 +57,7 @@ class VerifiedImages(NamedTuple):
 async def verify_images(names: Set[str], policy: SecurityPolicy, deadline_s: float = DEADLINE_S) -> VerifiedImages:
     """Verify, concurrently, each image for which the policy requires a signature."""
     pins, unverified = dict[str, dict[str, str]](), dict[str, str]()
-    slots = asyncio.Semaphore(IMAGES_AT_ONCE)
+    slots = asyncio.Semaphore(CONCURRENT_IMAGES_MAX)
 
     async def verify(name: str, image: ImageReference, keys: Sequence[str]) -> None:
         try:
@@ -76,7 +76,7 @@ async def verify_images(names: Set[str], policy: SecurityPolicy, deadline_s: flo
                 continue
             if policy.registries and not any(map(image.is_within, policy.registries)):
                 unverified[name] = "only allowed registries are asked"
-            elif keys := [signer.public_key for signer in signers_of(image, policy.signers)]:
+            elif keys := [signer.public_key for signer in signers_for_image(image, policy.signers)]:
                 group.create_task(verify(name, image, keys))
     return VerifiedImages(pins, unverified)
 
@@ -86,16 +86,16 @@ async def verify_image(image: ImageReference, keys: Sequence[str]) -> tuple[str,
 
     The caller sets the deadline. Raises `ImageUnverified`.
     """
-    access = await asyncio.to_thread(access_to, image)
+    access = await asyncio.to_thread(load_registry_access, image)
     async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:
-        return await _verified(RegistryClient(session, image, access), image, keys)
+        return await _verify_with_client(RegistryClient(session, image, access), image, keys)
 
 
-async def _verified(client: RegistryClient, image: ImageReference, keys: Sequence[str]) -> tuple[str, str]:
+async def _verify_with_client(client: RegistryClient, image: ImageReference, keys: Sequence[str]) -> tuple[str, str]:
     content = await client.fetch("manifests", image.digest or image.effective_tag)
     if content is None:
         raise ImageUnverified("the registry has no such image")
-    digest = digest_of(content)
+    digest = sha256_digest(content)
     keys = await _signing_keys(client, image, digest, keys)
     for platform in _manifest(content).manifests:
         if platform.platform.os == "linux":
@@ -114,7 +114,7 @@ async def _signing_keys(client: RegistryClient, image: ImageReference, digest: s
     for layer in reversed(layers[-SIGNATURES_MAX:]):
         payload = await client.fetch("blobs", layer.digest) or b""
         if key := await asyncio.to_thread(_signer, keys, payload, layer.annotations.get(SIGNATURE_ANNOTATION, "")):
-            if problem := mismatch(payload, image, digest):
+            if problem := describe_payload_mismatch(payload, image, digest):
                 reason = problem
             else:
                 valid_keys.add(key)

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Literal, NamedTuple
 
-Grade = Literal["ok", "skipped", "note", "warning", "failure"]
+CheckSeverity = Literal["ok", "skipped", "note", "warning", "failure"]
 """`note`: affects few hosts. `warning`: a feature is missing or a failure is near. `failure`: the node is impaired."""
 
 
@@ -11,7 +11,7 @@ class CheckResult(NamedTuple):
     """The outcome of a doctor check, with a suggested fix."""
 
     check: str
-    grade: Grade
+    grade: CheckSeverity
     message: str
     fix: str = ""
 
@@ -21,7 +21,7 @@ class CheckResult(NamedTuple):
         return self.grade in ("warning", "failure")
 
 
-class Flaw(NamedTuple):
+class CheckProblem(NamedTuple):
     """A problem found by a doctor check, with its severity and fix."""
 
     grade: Literal["skipped", "note", "warning", "failure"]
@@ -29,6 +29,6 @@ class Flaw(NamedTuple):
     fix: str
 
 
-def judged(check: str, problems: Iterable[Flaw], otherwise: str) -> list[CheckResult]:
+def build_check_results(check: str, problems: Iterable[CheckProblem], otherwise: str) -> list[CheckResult]:
     """Return one result per problem, or a single "ok" result with the message `otherwise`."""
     return [CheckResult(check, *problem) for problem in problems] or [CheckResult(check, "ok", otherwise)]

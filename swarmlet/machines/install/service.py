@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from swarmlet.errors import SwarmletError
-from swarmlet.machines.install.config_file import usual_path
+from swarmlet.machines.install.config_file import default_config_path
 from swarmlet.node.config import Config
 
 SYSTEMCTL_TIMEOUT_S = 30.0
 LOG_FILE = "agent.log"
 
 
-class NotStarted(SwarmletError):
+class AgentNotStarted(SwarmletError):
     """The host joined the cluster, but its agent could not be started."""
 
 
@@ -32,24 +32,24 @@ class StartedAgent(NamedTuple):
     pid: int | None = None
     """Set only for a detached process."""
 
-    def has_ended(self) -> bool:
+    def has_exited(self) -> bool:
         """Return whether the detached agent process has exited."""
         return self.pid is not None and os.waitpid(self.pid, os.WNOHANG)[0] != 0
 
 
 def start_agent(config: Config) -> StartedAgent:
-    """Start the agent as a systemd service or detached process. Raises `NotStarted` or `OSError`."""
+    """Start the agent as a systemd service or detached process. Raises `AgentNotStarted` or `OSError`."""
     argv = [str(Path(sys.argv[0]).absolute()), "agent", "--config", str(config.file.absolute())]
     is_root = os.geteuid() == 0
     sign_of_systemd = Path("/run/systemd/system" if is_root else f"/run/user/{os.geteuid()}/systemd")
-    if config.file.absolute() != usual_path() or not sign_of_systemd.is_dir():
-        return _detached(argv, config.data_dir / LOG_FILE)
+    if config.file.absolute() != default_config_path() or not sign_of_systemd.is_dir():
+        return _start_detached(argv, config.data_dir / LOG_FILE)
     if is_root:
-        return _as_service(argv, "swarmlet.service", Path("/etc/systemd/system"))
-    return _as_service(argv, "swarmlet-user.service", Path.home() / ".config/systemd/user", "--user")
+        return _start_systemd_service(argv, "swarmlet.service", Path("/etc/systemd/system"))
+    return _start_systemd_service(argv, "swarmlet-user.service", Path.home() / ".config/systemd/user", "--user")
 
 
-def _as_service(argv: list[str], template: str, units: Path, *scope: str) -> StartedAgent:
+def _start_systemd_service(argv: list[str], template: str, units: Path, *scope: str) -> StartedAgent:
     unit = units / "swarmlet.service"
     if not unit.exists():
         text = (files("swarmlet.node.config") / "systemd" / template).read_text()
@@ -60,11 +60,11 @@ def _as_service(argv: list[str], template: str, units: Path, *scope: str) -> Sta
     try:
         subprocess.run(enable, check=True, capture_output=True, text=True, timeout=SYSTEMCTL_TIMEOUT_S)
     except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
-        raise NotStarted(f"this host is a member, but `{' '.join(enable)}` failed: {error.stderr!s}") from error
+        raise AgentNotStarted(f"this host is a member, but `{' '.join(enable)}` failed: {error.stderr!s}") from error
     return StartedAgent(" ".join(("journalctl", *scope, "-u", "swarmlet")))
 
 
-def _detached(argv: list[str], log: Path) -> StartedAgent:
+def _start_detached(argv: list[str], log: Path) -> StartedAgent:
     streams = [
         (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
         (os.POSIX_SPAWN_OPEN, 1, str(log), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600),

@@ -1,8 +1,9 @@
 """The cluster feature level, and the downgrading of values so that older members can read them.
 
 The level is stored under `features/level` when the cluster is bootstrapped, and the leader raises it
-(`controllers.nodes.feature_level`). Every object and gossip record passes through `at_level` before it is written,
-which is free once the cluster is at this release's level. `model.releases.versions` lists what each level added.
+(`controllers.nodes.feature_level`). Every object and gossip record passes through `downgrade_to_level` before it is
+written, which is free once the cluster is at this release's level. `model.releases.versions` lists what each level
+added.
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,7 +14,7 @@ from pydantic import Field
 
 from swarmlet.errors import SwarmletError
 from swarmlet.model.frozen import Frozen, Stored
-from swarmlet.model.releases.versions import ADDED, Added, Instead
+from swarmlet.model.releases.versions import VERSIONED_FEATURES, DowngradeAction, VersionedFeature
 
 FEATURES = "features/"
 FEATURE_LEVEL = FEATURES + "level"
@@ -39,51 +40,51 @@ class NeedsUpgrade(SwarmletError):
         self.what = what
         self.level = level
 
-    def naming(self, behind: Sequence[str]) -> "NeedsUpgrade":
+    def with_outdated_nodes(self, behind: Sequence[str]) -> "NeedsUpgrade":
         """Return a copy of the error that lists the nodes still to be upgraded."""
         return NeedsUpgrade(self.what, self.level, behind)
 
 
-def at_level(value: ModelT, level: int, added: Mapping[str, Added] = ADDED) -> ModelT:
+def downgrade_to_level(value: ModelT, level: int, added: Mapping[str, VersionedFeature] = VERSIONED_FEATURES) -> ModelT:
     """Downgrade a value so that members at `level` can read it. Raises `NeedsUpgrade` if that is impossible."""
     newer = {name: row for name, row in added.items() if row.level > level}
-    lowered: ModelT = _lowered(value, newer) if newer else value
+    lowered: ModelT = _downgrade(value, newer) if newer else value
     return lowered
 
 
-def _lowered(value: Any, newer: Mapping[str, Added]) -> Any:
+def _downgrade(value: Any, newer: Mapping[str, VersionedFeature]) -> Any:
     """Downgrade a value recursively. Return the same object if nothing changes."""
     match value:
         case Frozen():
             changes = {name: after for name, before, after in _fields(value, newer) if after is not before}
             return value.model_copy(update=changes) if changes else value
         case Enum() if (row := newer.get(f"{type(value).__name__}.{value.value}")) is not None:
-            return type(value)(_instead(row, None))
+            return type(value)(_fallback_value(row, None))
         case tuple():
-            items = [_lowered(item, newer) for item in value]
+            items = [_downgrade(item, newer) for item in value]
             return value if all(a is b for a, b in zip(items, value, strict=True)) else tuple(items)
         case dict():
-            below = {key: _lowered(item, newer) for key, item in value.items()}
+            below = {key: _downgrade(item, newer) for key, item in value.items()}
             return value if all(below[key] is item for key, item in value.items()) else below
         case _:
             return value
 
 
-def _fields(value: Frozen, newer: Mapping[str, Added]) -> list[tuple[str, Any, Any]]:
+def _fields(value: Frozen, newer: Mapping[str, VersionedFeature]) -> list[tuple[str, Any, Any]]:
     """Return (name, current value, downgraded value) for each field."""
     fields = []
     for name, declared in type(value).model_fields.items():
         before, row = getattr(value, name), newer.get(f"{type(value).__name__}.{name}")
         default = declared.get_default(call_default_factory=True)
         if row is not None and (row.is_new(before) if row.is_new else before != default):
-            after = _instead(row, default)
+            after = _fallback_value(row, default)
         else:
-            after = _lowered(before, newer)
+            after = _downgrade(before, newer)
         fields.append((name, before, after))
     return fields
 
 
-def _instead(row: Added, default: Any) -> Any:
-    if row.instead is Instead.REFUSED:
+def _fallback_value(row: VersionedFeature, default: Any) -> Any:
+    if row.instead is DowngradeAction.REFUSED:
         raise NeedsUpgrade(row.what, row.level)
-    return default if row.instead is Instead.DEFAULT else row.instead
+    return default if row.instead is DowngradeAction.DEFAULT else row.instead

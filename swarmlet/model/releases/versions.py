@@ -4,11 +4,11 @@
 number from here.
 
 **The feature level** covers the fields, values and kinds of objects that a member understands. Each member gossips its
-own (`LEVEL`). The leader commits the minimum over all known members (`releases.features`), which never decreases.
-Anything that belongs to a higher level is not written, because an older node could not read it.
+own (`SUPPORTED_LEVEL`). The leader commits the minimum over all known members (`releases.features`), which never
+decreases. Anything that belongs to a higher level is not written, because an older node could not read it.
 
-Until the first release is tagged, formats and models may change freely: `LEVEL` stays 1 and `ADDED` stays empty.
-docs/guides/upgrading.md has the rules that apply from then on.
+Until the first release is tagged, formats and models may change freely: `SUPPORTED_LEVEL` stays 1 and
+`VERSIONED_FEATURES` stays empty. docs/guides/upgrading.md has the rules that apply from then on.
 """
 
 from collections.abc import Callable, Mapping
@@ -33,7 +33,7 @@ GOSSIP_VERSIONS: Final = (1, 1)
 """Lowest and highest supported gossip version. Nodes send one that all members support (`gossip.messages`)."""
 PEER_STREAM_VERSIONS: Final = (3, 3)
 """Lowest and highest supported version of the peer stream protocol (`mux.frames`)."""
-PAIR_SEAL_VERSION: Final = 3
+GOSSIP_ENCRYPTION_VERSION: Final = 3
 """Version of the gossip encryption envelope (`security.gossip.pair_seal`)."""
 DATA_DIRECTORY_FORMAT: Final = 2
 """Layout version of the data directory, recorded in its identity file (`storage.identity`)."""
@@ -46,11 +46,11 @@ API_VERSION: Final = "v1"
 
 FIRST_LEVEL: Final = 1
 """Assumed for a member that has not announced its level yet."""
-LEVEL: Final = 1
+SUPPORTED_LEVEL: Final = 1
 """The feature level that this release supports."""
 
 
-class Instead(Enum):
+class DowngradeAction(Enum):
     """The handling of a new field or value while the cluster's feature level is too low for it."""
 
     REFUSED = "refused"
@@ -59,14 +59,14 @@ class Instead(Enum):
     """The field is reset to its default, so it is omitted from the encoding."""
 
 
-class Added(Struct, frozen=True):
+class VersionedFeature(Struct, frozen=True):
     """A field or enum value in a stored or gossiped model that members below `level` cannot read."""
 
     level: int
     what: str
     """Human-readable feature name for error messages."""
-    instead: Any = Instead.REFUSED
-    """What to write until the level is reached: an `Instead` member or a substitute value.
+    instead: Any = DowngradeAction.REFUSED
+    """What to write until the level is reached: an `DowngradeAction` member or a substitute value.
 
     Gossip writes cannot be refused.
     """
@@ -74,7 +74,7 @@ class Added(Struct, frozen=True):
     """For an existing field, a test for the values that older releases reject. None if the field itself is new."""
 
 
-ADDED: Mapping[str, Added] = {}
+VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {}
 """Keyed by 'Model.field' or 'Enum.value'.
 
 New kinds, and models reachable only through new fields, need no entry, because older releases never decode them.

@@ -21,7 +21,7 @@ PERIOD_S_MAX = 1_800.0
 AUTOSCALING = "autoscaling/"
 
 
-class Select(StrEnum):
+class SelectPolicy(StrEnum):
     """The choice among several scaling policies, like the HPA's `selectPolicy`."""
 
     MAX = "max"
@@ -45,7 +45,7 @@ class ScalingRules(Frozen):
     stabilization_s: float = Field(default=0.0, ge=0)
     """How long a change must be recommended before it is applied."""
     policies: tuple[ScalePolicy, ...]
-    select: Select = Select.MAX
+    select: SelectPolicy = SelectPolicy.MAX
 
 
 SCALE_UP = ScalingRules(policies=(ScalePolicy(percent=100), ScalePolicy(tasks=4)))
@@ -85,12 +85,12 @@ class Autoscale(Frozen):
     scale_up: ScalingRules = SCALE_UP
     scale_down: ScalingRules = SCALE_DOWN
 
-    def bounded(self, replicas: int) -> int:
+    def clamp_replicas(self, replicas: int) -> int:
         """Clamp a replica count to the configured minimum and maximum."""
         return max(self.replicas_min, min(replicas, self.replicas_max))
 
 
-class Level(Frozen):
+class ReplicaRecommendation(Frozen):
     """The recommended replica count from a point in time until the next recommendation."""
 
     since: float
@@ -108,14 +108,14 @@ class ScaleChange(Frozen):
     why: str
 
 
-class Autoscaling(Stored, key=AUTOSCALING + "{service}"):
+class AutoscalerState(Stored, key=AUTOSCALING + "{service}"):
     """The autoscaler's state for one service, stored so that it survives a leader change.
 
     The chosen replica count itself is in the service's `replicas`.
     """
 
     service: ServiceId
-    levels: tuple[Level, ...]
+    levels: tuple[ReplicaRecommendation, ...]
     """Oldest first, covering the longest stabilization window."""
     seen_at: float = 0.0
     """Time of the last recorded evaluation. Written on each change, and periodically while a scale-down is pending."""

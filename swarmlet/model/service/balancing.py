@@ -7,7 +7,7 @@ from pydantic import Field
 from swarmlet.model.frozen import Frozen
 
 
-class Nearness(StrEnum):
+class Locality(StrEnum):
     """The locality that the load balancer prefers: same node or same zone."""
 
     NODE = "node"
@@ -24,7 +24,7 @@ class BalancingMethod(StrEnum):
 class Balancing(Frozen):
     """A service's load balancing settings. The default is least connections."""
 
-    prefer: Nearness | None = None
+    prefer: Locality | None = None
     """Prefer tasks on the client's node or in its zone while any of them responds."""
     sticky: bool = False
     """Choose the task by client IP address, as long as that task responds."""

@@ -7,7 +7,7 @@ from pydantic import Field
 from swarmlet.model.frozen import Frozen
 
 
-class Caller(Frozen):
+class AllowedSource(Frozen):
     """A source allowed by network policy. Exactly one of service, network and address range is set."""
 
     service: str = ""

@@ -11,12 +11,12 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from swarmlet.model.frozen import Frozen
-from swarmlet.model.secrets import SecretKind, owner_of, secret_id
+from swarmlet.model.secrets import SecretKind, secret_id, secret_owner_stack
 
 HOST_GATEWAY = "host-gateway"
 """Compose's placeholder for the node's own address in `extra_hosts`."""
 UNLIMITED = -1
-Mode = Annotated[int, Field(ge=0, le=0o7777)]
+FileMode = Annotated[int, Field(ge=0, le=0o7777)]
 
 
 class PullPolicy(StrEnum):
@@ -84,7 +84,7 @@ class FileMount(Frozen):
     """As read from a Compose file. It is never stored: a deploy replaces it by a `value`."""
     uid: int = Field(default=0, ge=0)
     gid: int = Field(default=0, ge=0)
-    mode: Mode = 0o444
+    mode: FileMode = 0o444
     secret: bool = False
     source: str = ""
     """The name of the secret or config (`model.secrets`)."""
@@ -104,9 +104,9 @@ class FileMount(Frozen):
     @property
     def is_external(self) -> bool:
         """Whether the secret or config is managed outside any Compose file."""
-        return self.source != "" and owner_of(self.source) is None
+        return self.source != "" and secret_owner_stack(self.source) is None
 
-    def referring(self, source: str, value: str) -> "FileMount":
+    def with_secret_reference(self, source: str, value: str) -> "FileMount":
         """Return a copy that refers to a stored secret value instead of holding the content inline."""
         return self.model_copy(update={"content_base64": "", "source": source, "value": value})
 
@@ -124,7 +124,7 @@ class Logging(Frozen):
     """Size above which the oldest output is dropped. 0 uses the runtime's limit."""
 
 
-class Security(Frozen):
+class SecurityOptions(Frozen):
     """A container's security options: privilege escalation, user namespace, seccomp, AppArmor and SELinux."""
 
     no_new_privileges: bool = False
@@ -161,7 +161,7 @@ class ContainerOptions(Frozen):
     devices: tuple[Device, ...] = ()
     group_add: tuple[str, ...] = ()
     privileged: bool = False
-    security: Security = Security()
+    security: SecurityOptions = SecurityOptions()
     shm_size_bytes: int = Field(default=0, ge=0)
     """Size of /dev/shm. 0 uses the engine's default."""
     cpu_shares: int = Field(default=0, ge=0)

@@ -10,7 +10,7 @@ from swarmlet.model.frozen import Frozen
 Port = Annotated[int, Field(ge=1, le=65535)]
 
 
-class PlainHttp(StrEnum):
+class PlainHttpMode(StrEnum):
     """The handling of requests that arrive without TLS."""
 
     AUTO = "auto"
@@ -19,7 +19,7 @@ class PlainHttp(StrEnum):
     REDIRECT = "redirect"
 
 
-class RequestRate(Frozen):
+class RequestRateLimit(Frozen):
     """A per-client request rate limit."""
 
     requests_per_s: float = Field(gt=0)
@@ -43,7 +43,7 @@ class HttpPolicy(Frozen):
     strips_path: bool = False
     redirect: str = ""
     """Redirect clients to this URL, with the rest of their path appended, instead of proxying."""
-    plain: PlainHttp = PlainHttp.AUTO
+    plain: PlainHttpMode = PlainHttpMode.AUTO
     request_headers: dict[str, str] = Field(default_factory=dict)
     """Headers to override in requests. An empty value removes the header."""
     response_headers: dict[str, str] = Field(default_factory=dict)
@@ -56,7 +56,7 @@ class HttpPolicy(Frozen):
     """0: no limit."""
     answer_within_s: float = Field(default=60.0, gt=0)
     """Timeout until the response begins."""
-    rate: RequestRate | None = None
+    rate: RequestRateLimit | None = None
     is_sticky: bool = False
     """Keep sending a client to the task that served it first."""
     is_http2: bool = False

@@ -23,11 +23,11 @@ RunId = NewType("RunId", str)
 COMPLETIONS_MAX = 10_000
 RETRIES_MAX = 1_000
 HISTORY_MAX = 1_000
-BACKOFF_LONGEST_S = 360.0
+BACKOFF_MAX_S = 360.0
 """Maximum delay between retries, as in Kubernetes."""
 
 
-class Concurrency(StrEnum):
+class ConcurrencyPolicy(StrEnum):
     """The action taken when a scheduled run is due while an earlier run is still active."""
 
     ALLOW = "allow"
@@ -47,25 +47,25 @@ class JobPolicy(Frozen):
     retries: int = Field(default=3, ge=0, le=RETRIES_MAX)
     """Number of retries per completion before the run fails."""
     backoff_s: float = Field(default=10.0, ge=0)
-    """Delay before the first retry. It doubles with each further retry, up to `BACKOFF_LONGEST_S`."""
+    """Delay before the first retry. It doubles with each further retry, up to `BACKOFF_MAX_S`."""
     deadline_s: float = Field(default=0.0, ge=0)
     """A run that takes longer fails, and its tasks are stopped. 0 means no deadline."""
     schedule: str = ""
     """A cron expression with five fields, or six with seconds first. Empty runs once per deployed revision."""
     time_zone: str = "UTC"
-    concurrency: Concurrency = Concurrency.FORBID
+    concurrency: ConcurrencyPolicy = ConcurrencyPolicy.FORBID
     history_succeeded: int = Field(default=10, ge=0, le=HISTORY_MAX)
     """Number of most recent successful runs to keep."""
     history_failed: int = Field(default=10, ge=0, le=HISTORY_MAX)
     """Number of most recent failed or cancelled runs to keep."""
 
-    def at_once(self, completions: int) -> int:
+    def max_parallel_tasks(self, completions: int) -> int:
         """Return how many tasks of a run may be active at the same time."""
         return min(self.parallelism or completions, completions)
 
-    def delay_s(self, failures: int) -> float:
+    def retry_delay_s(self, failures: int) -> float:
         """Return the retry delay after a completion has failed `failures` times (at least 1)."""
-        return Backoff(self.backoff_s, max(BACKOFF_LONGEST_S, self.backoff_s)).delay_s(failures)
+        return Backoff(self.backoff_s, max(BACKOFF_MAX_S, self.backoff_s)).delay_s(failures)
 
 
 class Job(Stored, key=JOBS + "{service}"):
@@ -88,7 +88,7 @@ class Job(Stored, key=JOBS + "{service}"):
     skipped_last: float = 0.0
 
 
-class Cause(StrEnum):
+class RunTrigger(StrEnum):
     """The event that triggered a job run."""
 
     DEPLOY = "deploy"
@@ -122,7 +122,7 @@ class JobRun(Stored, key=JOB_RUNS + "{id}"):
     """Sequence number for display, starting at 1."""
     revision: RevisionHash
     policy: JobPolicy
-    cause: Cause
+    cause: RunTrigger
     moment: float = 0.0
     """The scheduled Unix time, or 0 if the run was not triggered by the schedule."""
     nodes: tuple[NodeId, ...] = ()

@@ -25,7 +25,7 @@ WEIGHT_MAX = 100
 _MACHINES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i686": "386", "i386": "386"}
 
 
-def architecture(machine: str) -> str:
+def normalize_architecture(machine: str) -> str:
     """Convert a kernel machine name (`x86_64`, `aarch64`) to the name that images use (`amd64`, `arm64`)."""
     return _MACHINES.get(machine.lower(), machine.lower())
 
@@ -74,16 +74,16 @@ class Toleration(Frozen):
         return Toleration(key=next(iter(keys), ""), value=next(iter(values), None), effect=next(iter(effects), None))
 
 
-def platforms_agree(first_platform: str, second_platform: str) -> bool:
+def are_platforms_compatible(first_platform: str, second_platform: str) -> bool:
     """Return whether one node can satisfy both platforms. An omitted OS or architecture matches any."""
-    first, second = (platform_parts(platform) for platform in (first_platform, second_platform))
+    first, second = (split_platform(platform) for platform in (first_platform, second_platform))
     return all(not a or not b or a == b for a, b in zip(first, second, strict=True))
 
 
-def platform_parts(platform: str) -> tuple[str, str]:
+def split_platform(platform: str) -> tuple[str, str]:
     """Split a platform into (OS, architecture). The architecture is empty if it is not given."""
     os, _, rest = platform.partition("/")
-    return os, architecture(rest.partition("/")[0])
+    return os, normalize_architecture(rest.partition("/")[0])
 
 
 class Constraint(Frozen):
@@ -93,9 +93,9 @@ class Constraint(Frozen):
     value: str
     equal: bool = True
 
-    def holds(self, found: str) -> bool:
+    def is_satisfied_by(self, found: str) -> bool:
         """Return whether a node's attribute value satisfies the constraint. Architectures use image naming."""
-        wanted = architecture(self.value) if self.attribute == ARCHITECTURE else self.value
+        wanted = normalize_architecture(self.value) if self.attribute == ARCHITECTURE else self.value
         return (found.casefold() == wanted.casefold()) is self.equal
 
     def __str__(self) -> str:
@@ -123,7 +123,7 @@ class NodePreference(Frozen):
     weight: int = Field(default=1, ge=1, le=WEIGHT_MAX)
 
 
-class Strategy(StrEnum):
+class PlacementStrategy(StrEnum):
     """The scheduler's strategy for distributing tasks over nodes."""
 
     SPREAD = "spread"
@@ -145,7 +145,7 @@ class Placement(Frozen):
     tolerations: tuple[Toleration, ...] = ()
     affinities: tuple[ServiceAffinity, ...] = ()
     preferences: tuple[NodePreference, ...] = ()
-    strategy: Strategy = Strategy.SPREAD
+    strategy: PlacementStrategy = PlacementStrategy.SPREAD
 
     def tolerates(self, taint: Taint) -> bool:
         """Return whether any of the tolerations matches a taint."""

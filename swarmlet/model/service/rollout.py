@@ -19,7 +19,7 @@ Percent = Annotated[int, Field(ge=1, le=100)]
 CANARY_STEPS_MAX = 20
 
 
-class Order(StrEnum):
+class UpdateOrder(StrEnum):
     """The order in which old and new tasks are stopped and started during an update."""
 
     START_FIRST = "start-first"
@@ -40,7 +40,7 @@ class FailureAction(StrEnum):
 class UpdatePolicy(Frozen):
     """The pace and failure handling of a rolling update."""
 
-    order: Order = Order.START_FIRST
+    order: UpdateOrder = UpdateOrder.START_FIRST
     parallelism: int | None = Field(default=None, ge=0)
     """Number of replicas updated at a time. None means a third (at least one); 0 means all."""
     delay_s: Seconds = 0.0
@@ -51,7 +51,7 @@ class UpdatePolicy(Frozen):
     """Fraction of tasks that may fail without failing the rollout."""
     failure_action: FailureAction = FailureAction.ROLLBACK
 
-    def at_once(self, wanted: int) -> int:
+    def max_parallel_updates(self, wanted: int) -> int:
         """Return how many of `wanted` replicas may be updated at the same time."""
         if self.parallelism is None:
             return max(1, math.ceil(wanted / 3))
@@ -94,26 +94,26 @@ class RolloutPolicy(Frozen):
     deadline_s: float = Field(default=600.0, gt=0)
     """A new task that is not ready after this time counts as failed."""
 
-    def paced(self, is_rollback: bool) -> UpdatePolicy:
+    def effective_update_policy(self, is_rollback: bool) -> UpdatePolicy:
         """Return the effective policy for an update or rollback. A failed rollback pauses instead of rolling back."""
         chosen = (self.rollback if is_rollback else None) or self.update
         changes: dict[str, object] = {}
         if is_rollback and chosen.failure_action is FailureAction.ROLLBACK:
             changes["failure_action"] = FailureAction.PAUSE
         if self.blue_green:
-            changes["order"] = Order.START_FIRST
+            changes["order"] = UpdateOrder.START_FIRST
         return chosen.model_copy(update=changes)
 
-    def stop_first(self) -> "RolloutPolicy":
+    def with_stop_first_order(self) -> "RolloutPolicy":
         """Return a copy that uses stop-first order for both updates and rollbacks."""
-        wanted = {"order": Order.STOP_FIRST}
+        wanted = {"order": UpdateOrder.STOP_FIRST}
         rollback = self.rollback.model_copy(update=wanted) if self.rollback else None
         return self.model_copy(update={"update": self.update.model_copy(update=wanted), "rollback": rollback})
 
 
-def surge(policy: RolloutPolicy, wanted: int, *, is_rollback: bool = False) -> int:
+def compute_max_surge(policy: RolloutPolicy, wanted: int, *, is_rollback: bool = False) -> int:
     """Return the maximum number of tasks above the desired count during a rollout."""
-    paced = policy.paced(is_rollback)
+    paced = policy.effective_update_policy(is_rollback)
     if policy.blue_green:
         return max(1, wanted)
-    return paced.at_once(wanted) if paced.order is Order.START_FIRST else 0
+    return paced.max_parallel_updates(wanted) if paced.order is UpdateOrder.START_FIRST else 0

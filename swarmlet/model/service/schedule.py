@@ -16,9 +16,9 @@ from msgspec import Struct
 
 from swarmlet.errors import SwarmletError
 
-SHORTEST_S = 5
+INTERVAL_MIN_S = 5
 """Minimum interval between runs, because each run costs several Raft writes."""
-COUNTED_MAX = 1_000
+MISSED_RUNS_MAX = 1_000
 """Missed runs are counted only up to this limit, to bound the work after a long outage."""
 EXPRESSION_CHARS_MAX = 200
 _TIES_MAX = 200
@@ -67,10 +67,10 @@ class Schedule(Struct, frozen=True):
                 return candidate.timestamp()
         return None
 
-    def between(self, after: float, until: float) -> list[float]:
-        """Return the scheduled Unix times in (after, until], at most `COUNTED_MAX` of them."""
+    def times_between(self, after: float, until: float) -> list[float]:
+        """Return the scheduled Unix times in (after, until], at most `MISSED_RUNS_MAX` of them."""
         times: list[float] = []
-        while len(times) < COUNTED_MAX:
+        while len(times) < MISSED_RUNS_MAX:
             timestamp = self.next_after(times[-1] if times else after)
             if timestamp is None or timestamp > until:
                 break
@@ -79,7 +79,7 @@ class Schedule(Struct, frozen=True):
 
 
 @lru_cache(maxsize=256)
-def schedule_of(expression: str, zone: str) -> Schedule:
+def parse_schedule(expression: str, zone: str) -> Schedule:
     """Parse a cron expression and a time zone name. Raises `BadSchedule`."""
     normalized = " ".join(_MACROS.get(expression.strip().lower(), expression).split())
     if len(normalized) > EXPRESSION_CHARS_MAX:
@@ -96,9 +96,10 @@ def schedule_of(expression: str, zone: str) -> Schedule:
         raise BadSchedule(f"'{expression}' never comes, write a day that exists, like '0 0 28 2 *'")
     seconds = sorted(parsed.seconds)
     gaps = [after - before for before, after in zip(seconds, [*seconds[1:], seconds[0] + 60], strict=True)]
-    if min(gaps) < SHORTEST_S:
+    if min(gaps) < INTERVAL_MIN_S:
         raise BadSchedule(
-            f"'{expression}' comes more often than every {SHORTEST_S} s, write at most '*/{SHORTEST_S} * * * * *'"
+            f"'{expression}' comes more often than every {INTERVAL_MIN_S} s, "
+            f"write at most '*/{INTERVAL_MIN_S} * * * * *'"
         )
     return Schedule(" ".join(parsed.parts[1:]), tuple(seconds), _zone(zone))
 

@@ -16,19 +16,19 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.alerts import RECEIVERS, AlertDelivery, Incident
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.state import ClusterState
-from swarmlet.monitoring.alerts.books import IncidentBook
-from swarmlet.monitoring.alerts.core.deliveries import DeliveryAttempt, DeliverySchedule
-from swarmlet.monitoring.alerts.core.incidents import AlertCondition, IncidentTracker, clipped
-from swarmlet.monitoring.alerts.sending import AlertNotification, NotDelivered, notify
+from swarmlet.monitoring.alerts.core.deliveries import DeliveryAttempt, NotificationSchedule
+from swarmlet.monitoring.alerts.core.incidents import AlertCondition, IncidentTracker, truncate_alert_text
+from swarmlet.monitoring.alerts.incident_store import IncidentStore
+from swarmlet.monitoring.alerts.sending import AlertNotification, NotificationNotDelivered, notify_receiver
 
-CHANGES_AT_ONCE = 8
-SENT_AT_ONCE = 4
+CHANGES_PER_PASS_MAX = 8
+CONCURRENT_SENDS_MAX = 4
 """The limit is per receiver, so a slow receiver does not delay the others."""
-VERDICT_WITHIN_S = 2.0
-RECORD_ATTEMPTS_MAX, RECORD_AGAIN_S = 1000, 0.2
+VERDICT_TIMEOUT_S = 2.0
+RECORD_ATTEMPTS_MAX, RECORD_RETRY_S = 1000, 0.2
 """Without a leader each attempt takes five seconds, so an outcome survives an hour without a quorum."""
 
-VerdictOf = Callable[[ServiceId], Awaitable[str]]
+VerdictProvider = Callable[[ServiceId], Awaitable[str]]
 log = structlog.get_logger()
 
 
@@ -36,35 +36,45 @@ class AlertDispatcher:
     """Dispatcher that stores incident changes and delivers notifications to receivers."""
 
     def __init__(
-        self, book: IncidentBook, state: Callable[[], ClusterState], vault: Vault, cluster: str, verdict: VerdictOf
+        self,
+        book: IncidentStore,
+        state: Callable[[], ClusterState],
+        vault: Vault,
+        cluster: str,
+        verdict: VerdictProvider,
     ) -> None:
-        self._book, self._state, self._vault, self._cluster, self._verdict = book, state, vault, cluster, verdict
+        self._store, self._state, self._vault, self._cluster, self._verdict = book, state, vault, cluster, verdict
         self._sending: set[tuple[str, str]] = set()
         self.begin_term()
 
     def begin_term(self) -> None:
         """Reset the hold and retry timers for a new leadership term."""
-        self._tracker, self._schedule = IncidentTracker(), DeliverySchedule()
+        self._tracker, self._schedule = IncidentTracker(), NotificationSchedule()
 
-    async def look(self, conditions: Collection[AlertCondition], wall: float, senders: asyncio.TaskGroup) -> None:
+    async def process_conditions(
+        self, conditions: Collection[AlertCondition], wall: float, senders: asyncio.TaskGroup
+    ) -> None:
         """Update the incidents from the conditions, and start due deliveries in `senders`. Raises `SwarmletError`."""
-        store, before = self._book, {incident.id: incident for incident in self._book.all()}
-        changes = self._tracker.step(conditions, list(before.values()), time.monotonic(), wall)
-        for incident in await asyncio.gather(*map(self._with_verdict, changes.opened[:CHANGES_AT_ONCE])):
-            if await store.swap(None, incident):
+        store, before = self._store, {incident.id: incident for incident in self._store.all()}
+        changes = self._tracker.evaluate(conditions, list(before.values()), time.monotonic(), wall)
+        for incident in await asyncio.gather(*map(self._with_verdict, changes.opened[:CHANGES_PER_PASS_MAX])):
+            if await store.compare_and_swap(None, incident):
                 log.warning(
                     "incident_opened", rule=incident.rule.value, subject=incident.subject, summary=incident.summary
                 )
-        for incident in changes.changed[:CHANGES_AT_ONCE]:
-            await store.swap(before[incident.id], incident)
-        for incident in changes.forgotten[:CHANGES_AT_ONCE]:
-            await store.swap(incident, None)
+        for incident in changes.changed[:CHANGES_PER_PASS_MAX]:
+            await store.compare_and_swap(before[incident.id], incident)
+        for incident in changes.forgotten[:CHANGES_PER_PASS_MAX]:
+            await store.compare_and_swap(incident, None)
         incidents, holding = (
             {incident.id: incident for incident in store.all()},
             {condition.key for condition in conditions},
         )
-        for due in self._schedule.due(self._state(), incidents.values(), holding, time.monotonic(), wall):
-            if due[:2] not in self._sending and sum(to == due.receiver for _, to in self._sending) < SENT_AT_ONCE:
+        for due in self._schedule.due_attempts(self._state(), incidents.values(), holding, time.monotonic(), wall):
+            if (
+                due[:2] not in self._sending
+                and sum(to == due.receiver for _, to in self._sending) < CONCURRENT_SENDS_MAX
+            ):
                 self._sending.add(due[:2])
                 senders.create_task(self._deliver(due, incidents[due.incident]))
 
@@ -72,12 +82,12 @@ class AlertDispatcher:
         if not incident.stack:
             return incident
         try:
-            async with asyncio.timeout(VERDICT_WITHIN_S):
+            async with asyncio.timeout(VERDICT_TIMEOUT_S):
                 verdict = await self._verdict(ServiceId(incident.subject))
         except Exception as error:  # send the alert without a verdict
             log.warning("alert_without_verdict", subject=incident.subject, exc_info=not isinstance(error, TimeoutError))
             return incident
-        return incident.model_copy(update={"verdict": clipped(verdict)})
+        return incident.model_copy(update={"verdict": truncate_alert_text(verdict)})
 
     async def _deliver(self, due: DeliveryAttempt, incident: Incident) -> None:
         try:
@@ -95,26 +105,26 @@ class AlertDispatcher:
         receiver = self._state().tables[RECEIVERS].objects.get(due.receiver)
         if receiver is None:
             return "the receiver was removed"
-        notification = AlertNotification.of(incident, self._cluster, due.delivery.is_resolution)
+        notification = AlertNotification.from_incident(incident, self._cluster, due.delivery.is_resolution)
         try:
-            await notify(self._vault, self._state(), receiver.value, notification)
-        except NotDelivered as error:
+            await notify_receiver(self._vault, self._state(), receiver.value, notification)
+        except NotificationNotDelivered as error:
             log.warning("alert_not_delivered", notification=notification.id, receiver=due.receiver, problem=str(error))
-            return clipped(str(error))
+            return truncate_alert_text(str(error))
         log.info("alert_delivered", notification=notification.id, receiver=due.receiver)
         return ""
 
     async def _record(self, due: DeliveryAttempt, before: AlertDelivery | None, after: AlertDelivery) -> bool:
         """Update a delivery's status by compare-and-swap. Return False if another sender has taken it over."""
         for _ in range(RECORD_ATTEMPTS_MAX):
-            incident = self._book.get(due.incident)
+            incident = self._store.get(due.incident)
             if incident is None or incident.deliveries.get(due.receiver) != before:
                 return False
             changed = incident.model_copy(update={"deliveries": {**incident.deliveries, due.receiver: after}})
             try:
-                if await self._book.swap(incident, changed):
+                if await self._store.compare_and_swap(incident, changed):
                     return True
             except (SwarmletError, TimeoutError) as error:
                 log.info("delivery_not_recorded", incident=due.incident, problem=str(error))
-            await asyncio.sleep(RECORD_AGAIN_S)
+            await asyncio.sleep(RECORD_RETRY_S)
         return False

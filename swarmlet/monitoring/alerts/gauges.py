@@ -14,12 +14,17 @@ from pathlib import Path
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.model.ids import TaskId
-from swarmlet.model.observed import DiskReading, NodeReadings
-from swarmlet.monitoring.alerts.core.readings import CLOCK_OFF_S, DiskTrend, clock_ahead_s, near_limit
-from swarmlet.node.runtime.interface import Runtime, faults_logged
+from swarmlet.model.observed import DiskReading, NodeAlertReadings
+from swarmlet.monitoring.alerts.core.readings import (
+    CLOCK_SKEW_THRESHOLD_S,
+    DiskFullForecast,
+    estimate_clock_skew_s,
+    tasks_near_memory_limit,
+)
+from swarmlet.node.runtime.interface import Runtime, log_and_suppress_errors
 
-RENEWED_EVERY_S = 60.0
-MEMORY_WITHIN_S = 2.0
+REFRESH_INTERVAL_S = 60.0
+MEMORY_TIMEOUT_S = 2.0
 TASKS_MAX = 16
 """The most tasks to report, so that the readings fit into a datagram."""
 
@@ -31,21 +36,21 @@ class NodeGauges:
         self, consensus: Consensus, clocks: VoterClocks, runtime: Runtime, disks: Iterable[Path], horizon_s: float
     ) -> None:
         self._consensus, self._clocks, self._runtime = consensus, clocks, runtime
-        self._trends = {path: DiskTrend(horizon_s) for path in disks}
-        self._renewed_at = self._doubted_until = -inf
+        self._trends = {path: DiskFullForecast(horizon_s) for path in disks}
+        self._renewed_at = self._recheck_clock_until = -inf
         self._epoch = time.time() - time.monotonic()
-        self.readings = NodeReadings()
+        self.readings = NodeAlertReadings()
         self.problems: list[str] = []
 
-    async def look(self) -> None:
+    async def sample(self) -> None:
         """Take new measurements, and update `readings` if a threshold was crossed or they are a minute old."""
-        is_old = time.monotonic() >= self._renewed_at + RENEWED_EVERY_S
-        readings = NodeReadings(
+        is_old = time.monotonic() >= self._renewed_at + REFRESH_INTERVAL_S
+        readings = NodeAlertReadings(
             disk=await asyncio.to_thread(self._disk),
             memory_percent=await self._memory(),
             clock_ahead_s=await self._clock(is_old),
         )
-        if is_old or _outline(readings) != _outline(self.readings):
+        if is_old or _threshold_state(readings) != _threshold_state(self.readings):
             self.readings, self._renewed_at = readings, time.monotonic()
 
     def _disk(self) -> DiskReading | None:
@@ -59,7 +64,9 @@ class NodeGauges:
             except OSError as error:
                 problems.append(f"alerts.disks: {path} can't be measured: {error.strerror}")
                 continue
-            if (full_in_s := trend.full_in_s(usage.free, usage.used + usage.free, time.monotonic())) is not None:
+            if (
+                full_in_s := trend.forecast_full_in_s(usage.free, usage.used + usage.free, time.monotonic())
+            ) is not None:
                 readings.append(DiskReading(path=str(path), free_bytes=usage.free, full_in_s=full_in_s))
         self.problems = problems
         return min(readings, key=lambda reading: reading.full_in_s, default=None)
@@ -68,21 +75,25 @@ class NodeGauges:
         tasks = self._consensus.replica.state.tasks_on(self._consensus.node_id)
         limits = {task.id: limit for task in tasks if (limit := task.template.limits.memory_bytes)}
         percents = self.readings.memory_percent
-        with faults_logged("memory_not_measured"):
-            async with asyncio.timeout(MEMORY_WITHIN_S):
+        with log_and_suppress_errors("memory_not_measured"):
+            async with asyncio.timeout(MEMORY_TIMEOUT_S):
                 used = await self._runtime.usage() if limits else {}
-            percents = near_limit({task: usage.memory_bytes for task, usage in used.items()}, limits, percents)
+            percents = tasks_near_memory_limit(
+                {task: usage.memory_bytes for task, usage in used.items()}, limits, percents
+            )
         return dict(islice(percents.items(), TASKS_MAX))
 
     async def _clock(self, is_old: bool) -> int:
         """Measure clock skew: once a minute, and on every call while it is skewed or for a minute after a jump."""
         before, self._epoch = self._epoch, time.time() - time.monotonic()
-        if abs(self._epoch - before) > CLOCK_OFF_S / 2:
-            self._doubted_until = time.monotonic() + RENEWED_EVERY_S  # a voter may miss the first query
-        if not (is_old or self.readings.clock_ahead_s or time.monotonic() < self._doubted_until):
+        if abs(self._epoch - before) > CLOCK_SKEW_THRESHOLD_S / 2:
+            self._recheck_clock_until = time.monotonic() + REFRESH_INTERVAL_S  # a voter may miss the first query
+        if not (is_old or self.readings.clock_ahead_s or time.monotonic() < self._recheck_clock_until):
             return 0
-        return clock_ahead_s(await self._clocks.all_ahead_s(), len(self._consensus.raft.membership.voters))
+        return estimate_clock_skew_s(
+            await self._clocks.fetch_clock_offsets_s(), len(self._consensus.raft.membership.voters)
+        )
 
 
-def _outline(readings: NodeReadings) -> object:
+def _threshold_state(readings: NodeAlertReadings) -> object:
     return readings.disk is None, set(readings.memory_percent), not readings.clock_ahead_s

@@ -12,20 +12,20 @@ from urllib.parse import urlsplit
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from swarmlet._util.https import HttpsFailed, https_request, trusting
+from swarmlet._util.https import HttpsFailed, create_tls_client_context, https_request
 from swarmlet.cluster.pki.vault import SecretLost, Vault
 from swarmlet.errors import SwarmletError
 from swarmlet.model.alerts import AlertReceiver, AlertSeverity, Incident, ReceiverAddress, ReceiverKind
 from swarmlet.model.frozen import decode
 from swarmlet.model.state import ClusterState
 
-MAIL_WITHIN_S = 15.0
+MAIL_TIMEOUT_S = 15.0
 FIRING, RESOLVED, TEST = "firing", "resolved", "test"
 NTFY_STYLES = {"critical": (5, "rotating_light"), "warning": (3, "warning"), RESOLVED: (2, "white_check_mark")}
 """The ntfy priority and tag for each label."""
 
 
-class NotDelivered(SwarmletError):
+class NotificationNotDelivered(SwarmletError):
     """The receiver has not confirmed the notification."""
 
 
@@ -45,7 +45,7 @@ class AlertNotification(Struct, frozen=True):
     resolved_at: float | None = None
 
     @classmethod
-    def of(cls, incident: Incident, cluster: str, is_resolution: bool) -> "AlertNotification":
+    def from_incident(cls, incident: Incident, cluster: str, is_resolution: bool) -> "AlertNotification":
         """Build the firing or resolved notification for an incident."""
         shared = incident.model_dump(include=set(cls.__struct_fields__))
         return cls(incident.id, RESOLVED if is_resolution else FIRING, cluster, **shared)
@@ -73,17 +73,19 @@ class AlertNotification(Struct, frozen=True):
         return "\n".join((self.summary, *([f"Cause: {self.verdict}"] if self.verdict else []), f"Next: {self.command}"))
 
 
-async def notify(vault: Vault, state: ClusterState, receiver: AlertReceiver, notification: AlertNotification) -> None:
-    """Decrypt a receiver's address and send it a notification. Raises `NotDelivered`."""
+async def notify_receiver(
+    vault: Vault, state: ClusterState, receiver: AlertReceiver, notification: AlertNotification
+) -> None:
+    """Decrypt a receiver's address and send it a notification. Raises `NotificationNotDelivered`."""
     try:
         address = decode(ReceiverAddress, vault.open(state, receiver.address))
     except SecretLost as error:
-        raise NotDelivered(f"{error}: set the receiver again") from None
-    await send(address, notification)
+        raise NotificationNotDelivered(f"{error}: set the receiver again") from None
+    await send_notification(address, notification)
 
 
-async def send(address: ReceiverAddress, notification: AlertNotification) -> None:
-    """Send a notification to a webhook, ntfy or email address. Raises `NotDelivered`."""
+async def send_notification(address: ReceiverAddress, notification: AlertNotification) -> None:
+    """Send a notification to a webhook, ntfy or email address. Raises `NotificationNotDelivered`."""
     title, body = notification.title, notification.body
     match address.kind:
         case ReceiverKind.WEBHOOK:
@@ -107,9 +109,9 @@ async def _post(address: ReceiverAddress, url: str, id_: str, document: object) 
     try:
         status, _ = await https_request(url, address.ca, content, headers, or_plain=address.plaintext)
     except HttpsFailed as error:
-        raise NotDelivered(_cause(error.__cause__) if error.__cause__ else error.cause) from None
+        raise NotificationNotDelivered(_describe_error(error.__cause__) if error.__cause__ else error.cause) from None
     if not 200 <= status < 300:
-        raise NotDelivered(f"the server answered with status {status}")
+        raise NotificationNotDelivered(f"the server answered with status {status}")
 
 
 async def _mail(address: ReceiverAddress, notification: AlertNotification) -> None:
@@ -125,7 +127,7 @@ async def _mail(address: ReceiverAddress, notification: AlertNotification) -> No
     message["Message-ID"] = f"<{notification.id}@{address.sender.partition('@')[2]}>"
     message.set_content(notification.body, cte="quoted-printable")
     try:
-        async with asyncio.timeout(MAIL_WITHIN_S):
+        async with asyncio.timeout(MAIL_TIMEOUT_S):
             refused, _ = await aiosmtplib.send(
                 message,
                 hostname=url.hostname,
@@ -134,21 +136,21 @@ async def _mail(address: ReceiverAddress, notification: AlertNotification) -> No
                 password=address.password or None,
                 use_tls=url.scheme == "smtps",
                 start_tls=url.scheme == "smtp" and not address.plaintext,
-                tls_context=await asyncio.to_thread(trusting, address.ca),
+                tls_context=await asyncio.to_thread(create_tls_client_context, address.ca),
             )
     except aiosmtplib.SMTPResponseException as error:
-        raise NotDelivered(f"the server answered with code {error.code} ({type(error).__name__})") from None
+        raise NotificationNotDelivered(f"the server answered with code {error.code} ({type(error).__name__})") from None
     except aiosmtplib.SMTPRecipientsRefused:
-        raise NotDelivered("the server refused all recipients") from None
+        raise NotificationNotDelivered("the server refused all recipients") from None
     except (OSError, ValueError) as error:
-        raise NotDelivered(_cause(error.__cause__ or error)) from None
+        raise NotificationNotDelivered(_describe_error(error.__cause__ or error)) from None
     except aiosmtplib.SMTPException as error:
-        raise NotDelivered(error.message) from None
+        raise NotificationNotDelivered(error.message) from None
     if refused and notification.status == TEST:  # retrying a real alert would duplicate it for the other recipients
-        raise NotDelivered(f"the server refused {', '.join(refused)}")
+        raise NotificationNotDelivered(f"the server refused {', '.join(refused)}")
 
 
-def _cause(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     if isinstance(error, TimeoutError | asyncio.CancelledError):
         return "the server did not answer in time"
     inner = getattr(error, "certificate_error", None) or getattr(error, "os_error", error)

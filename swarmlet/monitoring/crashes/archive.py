@@ -1,8 +1,9 @@
 """Stores crash records on a node's disk: one file per task, with an index line and a line of records.
 
 - Each task keeps its latest records and its very first, which often caused the others.
-- The node keeps at most `TASKS_MAX` tasks and `BYTES_MAX`, for `KEPT_S`. Eviction takes from the service with the most
-  tasks, and normal exits before failures, so neither a rollout nor a frequently failing job displaces a rare crash.
+- The node keeps at most `TASKS_MAX` tasks and `BYTES_MAX`, for `RETENTION_S`. Eviction takes from the service with the
+  most tasks, and normal exits before failures, so neither a rollout nor a frequently failing job displaces a rare
+  crash.
 - Files are not fsynced, so they never delay the Raft log. A file corrupted by a power failure is dropped.
 - A full disk can itself cause crashes, so up to `UNWRITTEN_MAX` records that cannot be written stay in memory.
 - Records also stay in memory while the task's file is unreadable, since writing it would lose the earlier records.
@@ -20,18 +21,18 @@ from urllib.parse import quote
 import msgspec
 import structlog
 
-from swarmlet.model.evidence import DEATHS_OF_A_TASK_MAX, TaskEvidence, TaskSnapshot
+from swarmlet.model.evidence import CRASHES_PER_TASK_MAX, TaskEvidence, TaskSnapshot
 from swarmlet.model.ids import TaskId
 from swarmlet.model.objects import Task
 
-DEATHS_DIR = "deaths"
-TASKS_MAX, BYTES_MAX, KEPT_S = 500, 16 << 20, 7 * 86_400
+CRASHES_DIR = "deaths"
+TASKS_MAX, BYTES_MAX, RETENTION_S = 500, 16 << 20, 7 * 86_400
 UNWRITTEN_MAX = 16
 
 log = structlog.get_logger()
 
 
-class ArchiveEntry(msgspec.Struct, frozen=True):
+class CrashIndexEntry(msgspec.Struct, frozen=True):
     """The index entry for one task's crash records."""
 
     task: TaskId
@@ -43,11 +44,11 @@ class ArchiveEntry(msgspec.Struct, frozen=True):
     size_bytes: int
 
 
-class DeathArchive:
+class CrashArchive:
     """Size-limited on-disk archive of the crash records of a node's tasks."""
 
     def __init__(self, folder: Path) -> None:
-        self.index: Mapping[TaskId, ArchiveEntry] = {}
+        self.index: Mapping[TaskId, CrashIndexEntry] = {}
         """Replaced on each change rather than mutated, so the event loop may read it."""
         self._folder, self._lock = folder, threading.Lock()
         self._unwritten: dict[TaskId, TaskEvidence] = {}
@@ -59,7 +60,7 @@ class DeathArchive:
             for path in list(self._folder.iterdir()):
                 try:
                     with path.open("rb") as file:
-                        entry = msgspec.json.decode(file.readline(), type=ArchiveEntry)
+                        entry = msgspec.json.decode(file.readline(), type=CrashIndexEntry)
                     index[entry.task] = entry
                 except OSError as error:
                     log.warning("death_record_unreadable", file=path.name, problem=error.strerror)
@@ -70,63 +71,63 @@ class DeathArchive:
 
     def read(self, task: TaskId) -> TaskEvidence | None:
         """Return the crash records for a task id, or None if there are none."""
-        return self._recalled(self.index.get(task))[0]
+        return self._load_records(self.index.get(task))[0]
 
-    def of(self, task: Task) -> TaskEvidence:
+    def records_for_task(self, task: Task) -> TaskEvidence:
         """Return a task's crash records, which are empty if it has never exited."""
-        return self._recalled(self._entry_of(task))[0] or _without_deaths(task)
+        return self._load_records(self._entry_of(task))[0] or _empty_evidence(task)
 
-    def add(self, task: Task, death: TaskSnapshot) -> TaskEvidence:
+    def add_record(self, task: Task, death: TaskSnapshot) -> TaskEvidence:
         """Add a crash record and return all of the task's records.
 
         A run that already has a record keeps it, since a restarted agent finds exited containers again.
         """
         with self._lock:
-            evidence, is_complete = self._recalled(before := self._entry_of(task))
-            evidence = evidence or _without_deaths(task)
+            evidence, is_complete = self._load_records(before := self._entry_of(task))
+            evidence = evidence or _empty_evidence(task)
             if death.started_at is not None and any(
                 record.started_at == death.started_at for record in evidence.deaths
             ):
                 return evidence
-            self._unwritten[task.id] = evidence = _with_later(evidence, [death])
+            self._unwritten[task.id] = evidence = _merge_records(evidence, [death])
             body = evidence.model_dump_json(exclude_defaults=True).encode()
             has_failed_unread = not is_complete and before is not None and before.has_failed
             has_failed = has_failed_unread or any(record.is_failure for record in evidence.deaths)
-            entry = ArchiveEntry(task.id, task.service, task.created_at, death.at, has_failed, len(body))
+            entry = CrashIndexEntry(task.id, task.service, task.created_at, death.at, has_failed, len(body))
             self.index = {**self.index, task.id: entry}
             if is_complete:
                 self._write(entry, body)
-            self._make_room(task.id)
+            self._evict(task.id)
             return evidence
 
     def expire(self, now: float) -> None:
         """Delete the records of tasks whose last exit is older than the retention period."""
         with self._lock:
             for entry in self.index.values():
-                if entry.died_at < now - KEPT_S:
+                if entry.died_at < now - RETENTION_S:
                     self._drop(entry.task)
 
-    def _entry_of(self, task: Task) -> ArchiveEntry | None:
+    def _entry_of(self, task: Task) -> CrashIndexEntry | None:
         entry = self.index.get(task.id)
         return entry if entry is not None and entry.created_at == task.created_at else None
 
-    def _recalled(self, entry: ArchiveEntry | None) -> tuple[TaskEvidence | None, bool]:
+    def _load_records(self, entry: CrashIndexEntry | None) -> tuple[TaskEvidence | None, bool]:
         """Return a task's records from memory and disk, and whether they are complete."""
         if entry is None:
             return None, True
         unwritten = self._unwritten.get(entry.task)
         try:
             head, _, body = self._path(entry.task).read_bytes().partition(b"\n")
-            if msgspec.json.decode(head, type=ArchiveEntry).created_at != entry.created_at:
+            if msgspec.json.decode(head, type=CrashIndexEntry).created_at != entry.created_at:
                 return unwritten, True
-            return _with_later(TaskEvidence.model_validate_json(body), unwritten.deaths if unwritten else ()), True
+            return _merge_records(TaskEvidence.model_validate_json(body), unwritten.deaths if unwritten else ()), True
         except FileNotFoundError:  # it was never written
             return unwritten, True
         except (OSError, ValueError, msgspec.DecodeError) as error:
             log.warning("death_record_unreadable", task=entry.task, problem=type(error).__name__)
             return unwritten, not isinstance(error, OSError)
 
-    def _write(self, entry: ArchiveEntry, body: bytes) -> None:
+    def _write(self, entry: CrashIndexEntry, body: bytes) -> None:
         temporary = self._folder / "new"
         try:
             self._folder.mkdir(mode=0o700, exist_ok=True)
@@ -137,7 +138,7 @@ class DeathArchive:
         except OSError as error:
             log.warning("death_record_not_written", task=entry.task, problem=error.strerror)
 
-    def _make_room(self, newest: TaskId) -> None:
+    def _evict(self, newest: TaskId) -> None:
         if len(self._unwritten) > UNWRITTEN_MAX:
             self._drop(next(iter(self._unwritten)))
         while len(self.index) > TASKS_MAX or sum(entry.size_bytes for entry in self.index.values()) > BYTES_MAX:
@@ -157,12 +158,12 @@ class DeathArchive:
         return self._folder / f"{quote(task, safe='')}.json"
 
 
-def _without_deaths(task: Task) -> TaskEvidence:
+def _empty_evidence(task: Task) -> TaskEvidence:
     return TaskEvidence(task=task.id, service=task.service, revision=task.revision, slot=task.slot)
 
 
-def _with_later(evidence: TaskEvidence, later: Sequence[TaskSnapshot]) -> TaskEvidence:
+def _merge_records(evidence: TaskEvidence, later: Sequence[TaskSnapshot]) -> TaskEvidence:
     """Merge newer records into a task's evidence. `later` is ordered newest first and may contain duplicates."""
     deaths = [*(record for record in later if record not in evidence.deaths), *evidence.deaths]
-    del deaths[DEATHS_OF_A_TASK_MAX - 1 : -1]
+    del deaths[CRASHES_PER_TASK_MAX - 1 : -1]
     return evidence.model_copy(update={"deaths": tuple(deaths)})

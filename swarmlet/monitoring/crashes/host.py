@@ -17,12 +17,12 @@ from pathlib import Path
 
 from swarmlet.model.evidence import DiskSpace, NodePressure
 
-PRESSURE = Path("/proc/pressure")
+PRESSURE_DIR = Path("/proc/pressure")
 DISKS_MAX = 16
-HANGS_AFTER_S = 0.8
+HANG_TIMEOUT_S = 0.8
 
 
-def node_pressure(folder: Path = PRESSURE) -> NodePressure:
+def read_node_pressure(folder: Path = PRESSURE_DIR) -> NodePressure:
     """Read the node's pressure stall information, which never blocks. Empty if the kernel lacks PSI."""
     percents = {}
     for resource in NodePressure.model_fields:
@@ -36,7 +36,7 @@ class DiskMeter:
     """Reader of free disk space that tolerates hanging file systems."""
 
     def __init__(self) -> None:
-        self._asked_at: dict[str, float] = {}
+        self._pending_since: dict[str, float] = {}
 
     async def measure(self, paths: Mapping[str, str]) -> tuple[DiskSpace, ...]:
         """Return the disk space at each host path, given by display name. Missing or hanging paths are omitted."""
@@ -46,17 +46,17 @@ class DiskMeter:
             done.set_running_or_notify_cancel()
             threading.Thread(target=self._measure, args=(paths, disks, done), daemon=True).start()
             with suppress(TimeoutError):
-                await asyncio.wait_for(asyncio.wrap_future(done), HANGS_AFTER_S)
+                await asyncio.wait_for(asyncio.wrap_future(done), HANG_TIMEOUT_S)
         return tuple(disks)
 
     def _measure(self, paths: Mapping[str, str], disks: list[DiskSpace], done: Future[None]) -> None:
         for name, path in islice(paths.items(), DISKS_MAX):
             now = time.monotonic()
-            if now - self._asked_at.setdefault(path, now) < HANGS_AFTER_S:
+            if now - self._pending_since.setdefault(path, now) < HANG_TIMEOUT_S:
                 with suppress(OSError, ValueError):
                     if (disk := os.statvfs(path)).f_blocks:
                         disks.append(_space(name, disk))
-                self._asked_at.pop(path, None)
+                self._pending_since.pop(path, None)
         done.set_result(None)
 
 

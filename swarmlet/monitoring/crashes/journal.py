@@ -8,17 +8,25 @@
 import signal
 from collections import deque
 
-from swarmlet.model.evidence import DiskSpace, EndedBy, MemorySample, ProbeResult, TaskEnd, TaskGauges
-from swarmlet.model.signals import LAST, signal_name
-from swarmlet.monitoring.crashes.masking import Mask
+from swarmlet.model.evidence import DiskSpace, MemorySample, ProbeResult, TaskGauges, TaskTermination, TerminationCause
+from swarmlet.model.signals import SIGNAL_MAX, signal_name
+from swarmlet.monitoring.crashes.masking import SecretRedactor
 from swarmlet.node.runtime.cgroups import OUT_OF_MEMORY
-from swarmlet.node.tasks.events import ProbeAnswered
-from swarmlet.node.tasks.knowledge import RunEnd
-from swarmlet.node.tasks.restarts import SIGNALLED
+from swarmlet.node.tasks.events import ProbeFinished
+from swarmlet.node.tasks.restarts import SIGNAL_EXIT_BASE
+from swarmlet.node.tasks.state import RunOutcome
 
 PROBES_MAX, SAMPLES_MAX = 8, 24
 SAMPLE_EVERY_S_MIN, SAMPLE_EVERY_S_MAX = 1.0, 60.0
-CRASHES = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP, signal.SIGPIPE)
+CRASH_SIGNALS = (
+    signal.SIGSEGV,
+    signal.SIGABRT,
+    signal.SIGBUS,
+    signal.SIGFPE,
+    signal.SIGILL,
+    signal.SIGTRAP,
+    signal.SIGPIPE,
+)
 """Signals that a program causes itself."""
 
 
@@ -39,15 +47,15 @@ class RunJournal:
         self.tmpfs: tuple[DiskSpace, ...] = ()
         self._running_since = 0.0
         self._memory: list[tuple[float, int]] = []
-        self._probes: deque[tuple[ProbeAnswered, float, int]] = deque(maxlen=PROBES_MAX)
+        self._probes: deque[tuple[ProbeFinished, float, int]] = deque(maxlen=PROBES_MAX)
 
-    def plan_sample(self, now: float) -> None:
+    def schedule_sample(self, now: float) -> None:
         """Schedule the next resource sample, at an interval that grows with the run's age."""
         if self.sample_at is None:
             self._running_since = now
         self.sample_at = now + min(max((now - self._running_since) / 4, SAMPLE_EVERY_S_MIN), SAMPLE_EVERY_S_MAX)
 
-    def measured(self, gauges: TaskGauges, at: float) -> None:
+    def record_gauges(self, gauges: TaskGauges, at: float) -> None:
         """Record a sample of the task's resource metrics."""
         self.gauges = self.gauges.model_copy(update=gauges.model_dump(exclude_defaults=True))
         if gauges.memory_bytes is None:
@@ -57,7 +65,7 @@ class RunJournal:
         if len(samples) > SAMPLES_MAX:
             del samples[min(range(1, SAMPLES_MAX), key=lambda index: samples[index + 1][0] - samples[index - 1][0])]
 
-    def probed(self, result: ProbeAnswered, at: float) -> None:
+    def record_probe(self, result: ProbeFinished, at: float) -> None:
         """Record a probe result, counting consecutive identical results as one entry."""
         last = next((entry for entry in reversed(self._probes) if entry[0].readiness == result.readiness), None)
         if last is not None and last[0] == result:
@@ -70,7 +78,7 @@ class RunJournal:
         """Return the memory samples, oldest first."""
         return tuple(MemorySample(at=at, memory_bytes=size) for at, size in self._memory.copy())
 
-    def probes(self, mask: Mask) -> tuple[ProbeResult, ...]:
+    def probe_results(self, mask: SecretRedactor) -> tuple[ProbeResult, ...]:
         """Return the recent probe results, with secrets redacted."""
         return tuple(
             ProbeResult(
@@ -84,23 +92,27 @@ class RunJournal:
             for result, at, count in self._probes.copy()  # copy, since this runs in a thread while probes are added
         )
 
-    def end(self, ended: RunEnd, mask: Mask) -> TaskEnd:
+    def end(self, ended: RunOutcome, mask: SecretRedactor) -> TaskTermination:
         """Describe how the run ended: its cause, exit code and signal."""
-        number = (ended.exit_code or 0) - SIGNALLED
+        number = (ended.exit_code or 0) - SIGNAL_EXIT_BASE
         is_overdue = self.kill_at is not None and ended.at >= self.kill_at
-        return TaskEnd(
+        return TaskTermination(
             by=self._ended_by(ended, number),
             exit_code=ended.exit_code,
-            signal=signal_name(number) if 0 < number <= LAST else "",
+            signal=signal_name(number) if 0 < number <= SIGNAL_MAX else "",
             reason=mask(ended.why),
             ignored_stop_signal=number == signal.SIGKILL and is_overdue,
         )
 
-    def _ended_by(self, ended: RunEnd, number: int) -> EndedBy:
+    def _ended_by(self, ended: RunOutcome, number: int) -> TerminationCause:
         if ended.by is not None:
             return ended.by
         if OUT_OF_MEMORY in ended.why or (number == signal.SIGKILL and self.gauges.memory_events.get("oom_kill")):
-            return EndedBy.OUT_OF_MEMORY
+            return TerminationCause.OUT_OF_MEMORY
         if ended.exit_code is None:
-            return EndedBy.UNKNOWN
-        return EndedBy.SIGNAL if 0 < number <= LAST and number not in CRASHES else EndedBy.ITSELF
+            return TerminationCause.UNKNOWN
+        return (
+            TerminationCause.SIGNAL
+            if 0 < number <= SIGNAL_MAX and number not in CRASH_SIGNALS
+            else TerminationCause.ITSELF
+        )

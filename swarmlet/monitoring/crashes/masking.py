@@ -9,7 +9,7 @@
 import re
 from collections.abc import Iterable, Mapping
 
-from swarmlet.model.evidence import TEXT_CHARS_MAX, printable
+from swarmlet.model.evidence import TEXT_CHARS_MAX, strip_terminal_escapes
 
 SECRET_CHARS_MIN, NAME_CHARS_MAX = 4, 64
 VALUES_MAX = 500
@@ -20,7 +20,7 @@ _ORDINARY = re.compile(r".{0,7}|[a-z]{,12}|[\d.]{,15}")
 _PASSWORD_IN_URL = re.compile(r"://[^/:@\s]{0,200}:([^/@\s]{1,200})@")
 
 
-class Mask:
+class SecretRedactor:
     """A callable that replaces a task's secrets and environment values in text with placeholders."""
 
     def __init__(self, environment: Mapping[str, str], secrets: Iterable[bytes] | None) -> None:
@@ -28,7 +28,7 @@ class Mask:
         named = [*environment.items(), *(("secret", content.decode(errors="replace")) for content in secrets or ())]
         placeholders: dict[str, str] = {}
         for name, value in named:
-            lines = [printable(line).strip() for line in value.splitlines()]
+            lines = [strip_terminal_escapes(line).strip() for line in value.splitlines()]
             hidden = lines if _SENSITIVE.search(name) else [line for line in lines if not _ORDINARY.fullmatch(line)]
             for text in (*hidden, *_PASSWORD_IN_URL.findall(value)):
                 if len(text) >= SECRET_CHARS_MIN:
@@ -39,7 +39,7 @@ class Mask:
 
     def __call__(self, text: str, *, is_lower_case: bool = False) -> str:
         """Redact the text, then truncate it. Truncating first could leave part of a secret."""
-        text, spans = printable(text[: 4 * TEXT_CHARS_MAX + self._longest]), []
+        text, spans = strip_terminal_escapes(text[: 4 * TEXT_CHARS_MAX + self._longest]), []
         for original, name in self._values:
             value, end = original.lower() if is_lower_case else original, 0
             while (start := text.find(value, end, TEXT_CHARS_MAX + len(value))) >= 0:

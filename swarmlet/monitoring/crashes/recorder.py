@@ -12,43 +12,43 @@ from contextlib import suppress
 
 from msgspec import Struct, field
 
-from swarmlet._util.side_threads import to_side_thread
+from swarmlet._util.diagnostic_threads import run_in_diagnostic_thread
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.model.evidence import ITEMS_MAX, EvidenceQuery, NodeEvidence, TaskEvidence
 from swarmlet.model.ids import TaskId
 from swarmlet.model.objects import Task
-from swarmlet.model.observed import VERDICT_CHARS_MAX, LastDeath, TaskStatus
-from swarmlet.monitoring.crashes.archive import DeathArchive
-from swarmlet.monitoring.crashes.host import node_pressure
+from swarmlet.model.observed import VERDICT_CHARS_MAX, LastCrash, TaskStatus
+from swarmlet.monitoring.crashes.archive import CrashArchive
+from swarmlet.monitoring.crashes.host import read_node_pressure
 from swarmlet.monitoring.crashes.journal import RunJournal
-from swarmlet.monitoring.crashes.snapshots import EvidenceSources, SnapshotTaker, sample
-from swarmlet.node.runtime.interface import ContainerState, faults_logged
+from swarmlet.monitoring.crashes.snapshots import EvidenceSources, TaskSnapshotCollector, sample_container
+from swarmlet.node.runtime.interface import ContainerState, log_and_suppress_errors
 from swarmlet.node.tasks import events
-from swarmlet.node.tasks.knowledge import RunEnd, TaskKnowledge
+from swarmlet.node.tasks.state import LocalTaskState, RunOutcome
 
-RECORDED_WITHIN_S, ANSWERED_WITHIN_S = 5.0, 1.2
-REST_S = 0.1
-PORTS_REST_S = 2.0
+RECORD_TIMEOUT_S, QUERY_TIMEOUT_S = 5.0, 1.2
+SAMPLE_PAUSE_S = 0.1
+PORT_SCAN_PAUSE_S = 2.0
 """Listing a task's ports costs the kernel far more than the rest of a sample."""
 EXPIRE_EVERY_S = 3600.0
-ANSWER_BYTES_MAX = 4 << 20
+RESPONSE_BYTES_MAX = 4 << 20
 
 
 class _WatchedTask(Struct):
-    known: TaskKnowledge
+    known: LocalTaskState
     journal: RunJournal = field(default_factory=RunJournal)
     """The journal of the current or the next run."""
     is_ready: bool = False
-    end: RunEnd | None = None
+    end: RunOutcome | None = None
     recording: asyncio.Task[None] | None = None
-    last_death: LastDeath | None = None
+    last_death: LastCrash | None = None
 
 
-class DeathRecorder:
+class CrashRecorder:
     """Recorder that samples a node's running tasks and archives a snapshot whenever one exits."""
 
     def __init__(
-        self, sources: EvidenceSources, archive: DeathArchive, recorded: Callable[[TaskEvidence], None]
+        self, sources: EvidenceSources, archive: CrashArchive, recorded: Callable[[TaskEvidence], None]
     ) -> None:
         """Call `recorded` for each task that has a new record, or records from before the agent started."""
         self._sources, self._archive, self._recorded = sources, archive, recorded
@@ -58,19 +58,19 @@ class DeathRecorder:
 
     async def run(self) -> None:
         """Load the archive, then sample tasks and expire old records until cancelled."""
-        await to_side_thread(self._archive.load)
+        await run_in_diagnostic_thread(self._archive.load)
         self._loaded.set()
-        self._scope.spawn(self._keep_sampling())
+        self._scope.spawn(self._sample_loop())
         try:
             while True:
-                await to_side_thread(self._archive.expire, time.time())
+                await run_in_diagnostic_thread(self._archive.expire, time.time())
                 await asyncio.sleep(EXPIRE_EVERY_S)
         finally:
             await self._scope.close()
 
     # Events from the node loop
 
-    def stepped(self, knowledge: TaskKnowledge, event: events.Event) -> None:
+    def on_task_step(self, knowledge: LocalTaskState, event: events.Event) -> None:
         """Observe a step of a task's state machine, and start a record if its run has ended.
 
         Call before the step's effects are executed, since they may remove the task's secrets and container.
@@ -81,16 +81,16 @@ class DeathRecorder:
         if watched is None:
             watched = self._watched[knowledge.task_id] = _WatchedTask(knowledge)
             if not self._loaded.is_set() or knowledge.task_id in self._archive.index:
-                watched.recording = self._scope.spawn(self._recall(watched, knowledge.task))
+                watched.recording = self._scope.spawn(self._load_earlier_records(watched, knowledge.task))
         watched.known = knowledge
         if knowledge.last_end is not None and knowledge.last_end is not watched.end:
             journal, watched.journal, watched.end = watched.journal, RunJournal(), knowledge.last_end
-            with faults_logged("death_not_recorded"):
-                taker = SnapshotTaker(self._sources, knowledge, journal, knowledge.last_end)
+            with log_and_suppress_errors("death_not_recorded"):
+                taker = TaskSnapshotCollector(self._sources, knowledge, journal, knowledge.last_end)
                 watched.recording = self._scope.spawn(self._record(watched, knowledge.task, taker, watched.recording))
         self._note(watched.journal, knowledge, event)
 
-    def with_last_death(self, task: TaskId, status: TaskStatus | None) -> TaskStatus | None:
+    def attach_last_crash(self, task: TaskId, status: TaskStatus | None) -> TaskStatus | None:
         """Return the status with a summary of the task's last crash. Call for every published status."""
         watched = self._watched.get(task)
         if watched is None or status is None:
@@ -100,38 +100,38 @@ class DeathRecorder:
         watched.journal.was_ready |= status.ready
         return status.model_copy(update={"last_death": watched.last_death}) if watched.last_death else status
 
-    def _note(self, journal: RunJournal, knowledge: TaskKnowledge, event: events.Event) -> None:
+    def _note(self, journal: RunJournal, knowledge: LocalTaskState, event: events.Event) -> None:
         if isinstance(knowledge.busy, events.StartContainer) and journal.asked_at is None:
             journal.asked_at = time.time()
         if knowledge.state is not ContainerState.RUNNING:
             return
         journal.address = knowledge.address or journal.address
         if journal.sample_at is None:
-            journal.plan_sample(time.monotonic())
+            journal.schedule_sample(time.monotonic())
             self._run_began.set()
-        if isinstance(event, events.ProbeAnswered) and event.run == knowledge.run.number:
-            journal.probed(event, time.time())
+        if isinstance(event, events.ProbeFinished) and event.run == knowledge.run.number:
+            journal.record_probe(event, time.time())
         if isinstance(knowledge.busy, events.StopContainer) and knowledge.busy.grace_s and journal.kill_at is None:
             journal.kill_at = time.monotonic() + knowledge.busy.grace_s
 
-    async def _recall(self, watched: _WatchedTask, task: Task) -> None:
+    async def _load_earlier_records(self, watched: _WatchedTask, task: Task) -> None:
         await self._loaded.wait()
-        await self._tell(watched, task, await to_side_thread(self._archive.of, task))
+        await self._publish(watched, task, await run_in_diagnostic_thread(self._archive.records_for_task, task))
 
     async def _record(
-        self, watched: _WatchedTask, task: Task, taker: SnapshotTaker, before: asyncio.Task[None] | None
+        self, watched: _WatchedTask, task: Task, taker: TaskSnapshotCollector, before: asyncio.Task[None] | None
     ) -> None:
-        death = await taker.take(RECORDED_WITHIN_S)
+        death = await taker.take(RECORD_TIMEOUT_S)
         if before is not None:
             await asyncio.wait([before])
-        await self._tell(watched, task, await to_side_thread(self._archive.add, task, death))
+        await self._publish(watched, task, await run_in_diagnostic_thread(self._archive.add_record, task, death))
 
-    async def _tell(self, watched: _WatchedTask, task: Task, evidence: TaskEvidence) -> None:
+    async def _publish(self, watched: _WatchedTask, task: Task, evidence: TaskEvidence) -> None:
         if evidence.deaths:
-            watched.last_death = await to_side_thread(_in_short, task, evidence)
+            watched.last_death = await run_in_diagnostic_thread(_summarize_last_failure, task, evidence)
             self._recorded(evidence)
 
-    async def _keep_sampling(self) -> None:
+    async def _sample_loop(self) -> None:
         ports_at = 0.0
         while True:
             self._run_began.clear()
@@ -146,82 +146,88 @@ class DeathRecorder:
                 continue
             watched = self._watched[task]
             knowledge, journal = watched.known, watched.journal
-            journal.plan_sample(time.monotonic())
+            journal.schedule_sample(time.monotonic())
             if knowledge.task is not None and knowledge.container is not None:
                 if with_ports := not watched.is_ready and time.monotonic() >= ports_at:
-                    ports_at = time.monotonic() + PORTS_REST_S
-                with faults_logged("task_not_sampled"):
-                    await sample(self._sources, knowledge.task, knowledge.container, journal, with_ports=with_ports)
-            await asyncio.sleep(REST_S)
+                    ports_at = time.monotonic() + PORT_SCAN_PAUSE_S
+                with log_and_suppress_errors("task_not_sampled"):
+                    await sample_container(
+                        self._sources, knowledge.task, knowledge.container, journal, with_ports=with_ports
+                    )
+            await asyncio.sleep(SAMPLE_PAUSE_S)
 
     # Queries
 
-    async def answer(self, query: EvidenceQuery) -> NodeEvidence:
+    async def query_evidence(self, query: EvidenceQuery) -> NodeEvidence:
         """Return the crash records, task snapshots and node metrics that a query selects."""
         await self._loaded.wait()
-        chosen = self._chosen(query)
+        chosen = self._select_tasks(query)
         results, disks = await asyncio.gather(
             asyncio.gather(*(self._evidence(task, query) for task in chosen[:ITEMS_MAX])),
             self._sources.disks.measure({"": self._sources.data_dir}),
         )
-        tasks = await to_side_thread(_fitting, [evidence for evidence in results if evidence is not None])
+        tasks = await run_in_diagnostic_thread(
+            _truncate_to_size_limit, [evidence for evidence in results if evidence is not None]
+        )
         return NodeEvidence(
             at=time.time(),
-            pressure=node_pressure(),
+            pressure=read_node_pressure(),
             disk=disks[0] if disks else None,
             tasks=tasks,
             left_out=len(chosen) - len(tasks),
         )
 
-    def _chosen(self, query: EvidenceQuery) -> list[TaskId]:
+    def _select_tasks(self, query: EvidenceQuery) -> list[TaskId]:
         index = self._archive.index
         services = {id_: entry.service for id_, entry in index.items() if entry.has_failed or not query.only_failures}
         for id_, watched in self._watched.items():
             is_recorded_now = watched.recording is not None and not watched.recording.done()
             if watched.known.task is not None and (query.with_present or is_recorded_now):
                 services[id_] = watched.known.task.service
-        others = [id_ for id_, service in services.items() if query.covers(service)]
+        others = [id_ for id_, service in services.items() if query.matches_service(service)]
         others.sort(key=lambda id_: (id_ in self._watched, index[id_].died_at if id_ in index else 0.0), reverse=True)
         return list(dict.fromkeys((*(id_ for id_ in query.tasks if id_ in services), *others)))
 
     async def _evidence(self, task_id: TaskId, query: EvidenceQuery) -> TaskEvidence | None:
         watched, now = self._watched.get(task_id), None
         if watched is None or (task := watched.known.task) is None:
-            evidence = await to_side_thread(self._archive.read, task_id)
+            evidence = await run_in_diagnostic_thread(self._archive.read, task_id)
         else:
-            deadline = time.monotonic() + ANSWERED_WITHIN_S
+            deadline = time.monotonic() + QUERY_TIMEOUT_S
             if query.with_present:
-                now = await SnapshotTaker(self._sources, watched.known, watched.journal, None).take(ANSWERED_WITHIN_S)
+                now = await TaskSnapshotCollector(self._sources, watched.known, watched.journal, None).take(
+                    QUERY_TIMEOUT_S
+                )
             if watched.recording is not None:
                 await asyncio.wait([watched.recording], timeout=deadline - time.monotonic())
-            evidence = await to_side_thread(self._archive.of, task)
+            evidence = await run_in_diagnostic_thread(self._archive.records_for_task, task)
         if evidence is None:
             return None
         deaths = tuple(record for record in evidence.deaths if record.is_failure or not query.only_failures)
         return evidence.model_copy(update={"now": now, "deaths": deaths[: query.deaths_max]})
 
 
-def _in_short(task: Task, evidence: TaskEvidence) -> LastDeath | None:
+def _summarize_last_failure(task: Task, evidence: TaskEvidence) -> LastCrash | None:
     """Summarize the task's most recent failure."""
     for death in evidence.deaths:
         if death.end is not None and death.end.is_failure:
-            from swarmlet.monitoring.diagnosis.rules import verdict_of_death
+            from swarmlet.monitoring.diagnosis.rules import diagnose_crash
 
-            return LastDeath(
+            return LastCrash(
                 at=death.at,
                 by=death.end.by.value,
                 exit_code=death.end.exit_code,
                 ran_s=max(0.0, death.at - (death.started_at or death.at)),
                 memory_peak_bytes=death.gauges.memory_peak_bytes,
-                verdict=verdict_of_death(task, death)[:VERDICT_CHARS_MAX],
+                verdict=diagnose_crash(task, death)[:VERDICT_CHARS_MAX],
             )
     return None
 
 
-def _fitting(results: list[TaskEvidence]) -> tuple[TaskEvidence, ...]:
+def _truncate_to_size_limit(results: list[TaskEvidence]) -> tuple[TaskEvidence, ...]:
     size_bytes = 0
     for number, evidence in enumerate(results):
         size_bytes += len(evidence.model_dump_json(exclude_defaults=True).encode())
-        if size_bytes > ANSWER_BYTES_MAX:
+        if size_bytes > RESPONSE_BYTES_MAX:
             return tuple(results[:number])
     return tuple(results)

@@ -20,20 +20,20 @@ import structlog
 from msgspec import Struct
 
 from swarmlet.model.evidence import SignalSender
-from swarmlet.node.runtime.interface import EndedProcess
+from swarmlet.node.runtime.interface import ExitedProcess
 
-INSTANCE = Path("/sys/kernel/tracing/instances/swarmlet")
+TRACEFS_INSTANCE = Path("/sys/kernel/tracing/instances/swarmlet")
 HOST_PID_NAMESPACE = 0xEFFFFFFC
 """PROC_PID_INIT_INO."""
-SENT_WITHIN_S = 10.0
+SIGNAL_TO_EXIT_MAX_S = 10.0
 """The longest time from signal to exit. A program may clean up first, and take seconds to free its memory."""
-TRACED = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGKILL, signal.SIGTERM)
+TRACED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGKILL, signal.SIGTERM)
 """Programs use the other signals internally, often enough to flood the ring buffer."""
 SENT_BY_A_PROCESS = (0, -1, -6)
 """SI_USER, SI_QUEUE and SI_TKILL. For other codes, the trace names whichever process was on the CPU."""
 NAME_FORGOTTEN = "<...>"
 
-_DELIVERED = f"result == 0 && ({' || '.join(f'sig == {number:d}' for number in TRACED)})"
+_DELIVERED = f"result == 0 && ({' || '.join(f'sig == {number:d}' for number in TRACED_SIGNALS)})"
 _CHILD_KILLED = f"sig == {signal.SIGCHLD:d} && code == {os.CLD_KILLED}"
 _ENABLE = "events/signal/signal_generate/enable"
 SETTINGS = {
@@ -67,7 +67,7 @@ class TracedSignal(Struct, frozen=True):
 class SignalTrace:
     """Reader of the kernel's trace of signals sent between processes. Its methods block."""
 
-    def __init__(self, instance: Path = INSTANCE, pid_namespace: Path = Path("/proc/self/ns/pid")) -> None:
+    def __init__(self, instance: Path = TRACEFS_INSTANCE, pid_namespace: Path = Path("/proc/self/ns/pid")) -> None:
         self._instance, self._pid_namespace = instance, pid_namespace
         self._is_on = False
 
@@ -87,10 +87,10 @@ class SignalTrace:
 
     def read(self) -> list[TracedSignal]:
         """Return the traced signals, or none if tracing is off. Raises `OSError`."""
-        return traced_signals((self._instance / "trace").read_bytes()) if self._is_on else []
+        return parse_signal_trace((self._instance / "trace").read_bytes()) if self._is_on else []
 
 
-def traced_signals(trace: bytes) -> list[TracedSignal]:
+def parse_signal_trace(trace: bytes) -> list[TracedSignal]:
     """Parse the signals from the contents of a tracefs `trace` file."""
     return [
         TracedSignal(
@@ -105,12 +105,14 @@ def traced_signals(trace: bytes) -> list[TracedSignal]:
     ]
 
 
-def sender_of(number: int, ended: EndedProcess, trace: Sequence[TracedSignal], *, is_init: bool) -> SignalSender | None:
+def find_signal_sender(
+    number: int, ended: ExitedProcess, trace: Sequence[TracedSignal], *, is_init: bool
+) -> SignalSender | None:
     """Return the process that sent the fatal signal, or None if that is unknown or ambiguous.
 
     An init process (`is_init`) forwards signals to its child, and exits with 128 + N if signal N killed the child.
     """
-    since = max(ended.seen_at, ended.ended_at - SENT_WITHIN_S)
+    since = max(ended.seen_at, ended.ended_at - SIGNAL_TO_EXIT_MAX_S)
     recent = [event for event in trace if since <= event.at <= ended.ended_at]
     sent = [event for event in recent if event.number == number and event.target == ended.pid]
     if is_init and not (sent and number == signal.SIGKILL):

@@ -13,36 +13,36 @@ from typing import Any
 
 from msgspec import Struct, field
 
-from swarmlet._util.side_threads import to_side_thread
+from swarmlet._util.diagnostic_threads import run_in_diagnostic_thread
 from swarmlet.errors import SwarmletError
 from swarmlet.model.evidence import (
     ITEMS_MAX,
     LINES_MAX,
     DependencyState,
-    EndedBy,
-    NameLookup,
+    DnsLookup,
     OutputLine,
-    RefusedCall,
-    TaskEnd,
+    RefusedConnection,
     TaskSnapshot,
+    TaskTermination,
+    TerminationCause,
 )
 from swarmlet.model.objects import Task
 from swarmlet.model.spec import MountKind
-from swarmlet.monitoring.crashes.host import DiskMeter, node_pressure
+from swarmlet.monitoring.crashes.host import DiskMeter, read_node_pressure
 from swarmlet.monitoring.crashes.journal import RunJournal
-from swarmlet.monitoring.crashes.masking import Mask
-from swarmlet.monitoring.crashes.signal_trace import SignalTrace, sender_of
-from swarmlet.network.proxy.call_notes import Notes
+from swarmlet.monitoring.crashes.masking import SecretRedactor
+from swarmlet.monitoring.crashes.signal_trace import SignalTrace, find_signal_sender
+from swarmlet.network.proxy.call_log import CallRecords
 from swarmlet.node.runtime.gauges import listening_ports
-from swarmlet.node.runtime.interface import ContainerId, LogLine, Runtime, RunVitals
-from swarmlet.node.tasks.knowledge import RunEnd, TaskKnowledge
-from swarmlet.node.tasks.restarts import SIGNALLED
+from swarmlet.node.runtime.interface import ContainerId, LogLine, RunDiagnostics, Runtime
+from swarmlet.node.tasks.restarts import SIGNAL_EXIT_BASE
+from swarmlet.node.tasks.state import LocalTaskState, RunOutcome
 
 LINES_OF_THE_NEXT_RUN_MAX = 200
 """The next run may write lines before the log is read."""
-START_NOTED_WITHIN_S = 0.1
+START_TIME_SLACK_S = 0.1
 """The container engine records the start time slightly after the program starts."""
-UNSEEN = "the node's state, probes and calls at that time: the run ended while the agent was away"
+AGENT_ABSENT_MESSAGE = "the node's state, probes and calls at that time: the run ended while the agent was away"
 
 
 class EvidenceSources(Struct, frozen=True):
@@ -52,33 +52,33 @@ class EvidenceSources(Struct, frozen=True):
     data_dir: str
     dependencies: Callable[[Task], tuple[DependencyState, ...]]
     secrets: Callable[[Task], list[bytes] | None]
-    """Returns the contents of a task's secrets for `Mask`."""
-    notes: Callable[[str, float], Awaitable[Notes | None]]
+    """Returns the contents of a task's secrets for `SecretRedactor`."""
+    notes: Callable[[str, float], Awaitable[CallRecords | None]]
     """Returns the DNS lookups and refused connections of a task IP since a Unix time. None without a data plane."""
     disks: DiskMeter = field(default_factory=DiskMeter)
     signals: SignalTrace = field(default_factory=SignalTrace)
 
 
-async def sample(
+async def sample_container(
     sources: EvidenceSources, task: Task, container: ContainerId, journal: RunJournal, *, with_ports: bool
-) -> RunVitals:
+) -> RunDiagnostics:
     """Sample a container's metrics, tmpfs usage and ports into its journal. Raises `ContainerRuntimeError`."""
     vitals = await sources.runtime.vitals(container)
-    journal.measured(vitals.gauges, time.time())
+    journal.record_gauges(vitals.gauges, time.time())
     if vitals.pid:
         targets = (mount.target for mount in task.template.mounts if mount.kind is MountKind.TMPFS)
         inside = {target: f"/proc/{vitals.pid}/root{target}" for target in targets}
         journal.tmpfs = await sources.disks.measure(inside) or journal.tmpfs
         if with_ports and journal.address:
-            journal.listening_ports = await to_side_thread(listening_ports, vitals.pid)
+            journal.listening_ports = await run_in_diagnostic_thread(listening_ports, vitals.pid)
     return vitals
 
 
-class SnapshotTaker:
+class TaskSnapshotCollector:
     """Collector of one diagnostic snapshot of a task: metrics, log lines, disks and network activity."""
 
     def __init__(
-        self, sources: EvidenceSources, knowledge: TaskKnowledge, journal: RunJournal, end: RunEnd | None
+        self, sources: EvidenceSources, knowledge: LocalTaskState, journal: RunJournal, end: RunOutcome | None
     ) -> None:
         assert knowledge.task is not None
         self._sources, self._task, self._journal, self._end = sources, knowledge.task, journal, end
@@ -86,11 +86,11 @@ class SnapshotTaker:
         has_run = end.has_run if end is not None else journal.sample_at is not None
         self._container = knowledge.container if has_run else None
         self._is_unseen = has_run and journal.asked_at is None and journal.sample_at is None
-        self._vitals = RunVitals(started_at=journal.asked_at if has_run else None)
+        self._vitals = RunDiagnostics(started_at=journal.asked_at if has_run else None)
         self._lines: list[LogLine] = []
-        self._notes: Notes = (), ()
-        self._missing = [UNSEEN] if self._is_unseen else []
-        self._found: dict[str, Any] = {
+        self._notes: CallRecords = (), ()
+        self._missing = [AGENT_ABSENT_MESSAGE] if self._is_unseen else []
+        self._fields: dict[str, Any] = {
             "restarts": knowledge.restarts.count,
             "image": knowledge.task.template.image,
             "image_id": knowledge.image.id,
@@ -114,21 +114,23 @@ class SnapshotTaker:
         deadline = end
         if not self._is_unseen:
             await asyncio.gather(ask("disks", self._read_host), ask("names and connections", self._read_calls))
-        return await to_side_thread(self._snapshot)
+        return await run_in_diagnostic_thread(self._snapshot)
 
-    def _mask(self) -> Mask:
+    def _mask(self) -> SecretRedactor:
         # the template's values may be encrypted
         actual = dict(assignment.partition("=")[::2] for assignment in self._vitals.environment)
         values = {name: actual.get(name, value) for name, value in self._task.template.environment.items()}
-        return Mask(values, self._secrets if actual or not values else None)
+        return SecretRedactor(values, self._secrets if actual or not values else None)
 
     @property
     def _since(self) -> float:
-        return self._journal.asked_at or (self._vitals.started_at or 0.0) - START_NOTED_WITHIN_S
+        return self._journal.asked_at or (self._vitals.started_at or 0.0) - START_TIME_SLACK_S
 
     async def _read_vitals(self) -> None:
         if self._container is not None:
-            self._vitals = await sample(self._sources, self._task, self._container, self._journal, with_ports=True)
+            self._vitals = await sample_container(
+                self._sources, self._task, self._container, self._journal, with_ports=True
+            )
             if self._end is not None and self._vitals.gauges.memory_peak_bytes is None:
                 self._missing.append("its last figures: it had no control group by the time that the agent looked")
 
@@ -140,10 +142,10 @@ class SnapshotTaker:
 
     async def _read_host(self) -> None:
         template = self._task.template
-        self._found["pressure"] = node_pressure()
+        self._fields["pressure"] = read_node_pressure()
         disks = await self._sources.disks.measure({"": self._sources.data_dir, **self._vitals.paths})
         read_only = {"/": template.read_only} | {mount.target: mount.read_only for mount in template.mounts}
-        self._found["disks"] = [
+        self._fields["disks"] = [
             disk.model_copy(update={"read_only": read_only.get(disk.path, False)})
             for disk in (*disks, *self._journal.tmpfs)
         ]
@@ -157,7 +159,7 @@ class SnapshotTaker:
         else:
             self._notes = notes
 
-    def _quoted(self, mask: Mask) -> tuple[OutputLine, ...]:
+    def _redacted_lines(self, mask: SecretRedactor) -> tuple[OutputLine, ...]:
         lines = [line for line in self._lines if line.at >= self._since and (not self._end or line.at <= self._at)]
         if lines and not mask.is_complete:
             self._missing.append("its lines: the node could not take its secrets out of them")
@@ -169,8 +171,8 @@ class SnapshotTaker:
             if line.stream != "gap"
         )
 
-    def _with_sender(self, end: TaskEnd, mask: Mask) -> TaskEnd:
-        if end.by is not EndedBy.SIGNAL or end.exit_code is None or self._vitals.ended is None:
+    def _with_sender(self, end: TaskTermination, mask: SecretRedactor) -> TaskTermination:
+        if end.by is not TerminationCause.SIGNAL or end.exit_code is None or self._vitals.ended is None:
             return end
         try:
             trace = self._sources.signals.read()
@@ -178,7 +180,7 @@ class SnapshotTaker:
             self._missing.append(f"the signal's sender: {error}")
             return end
         is_init = self._task.template.options.init
-        if sender := sender_of(end.exit_code - SIGNALLED, self._vitals.ended, trace, is_init=is_init):
+        if sender := find_signal_sender(end.exit_code - SIGNAL_EXIT_BASE, self._vitals.ended, trace, is_init=is_init):
             sender = sender.model_copy(update={"name": mask(sender.name) if mask.is_complete else ""})
         return end.model_copy(update={"sender": sender})
 
@@ -199,12 +201,12 @@ class SnapshotTaker:
             gauges=journal.gauges.model_copy(update=limits),
             memory_history=journal.memory_history(),
             listening_ports=journal.listening_ports,
-            lines=self._quoted(mask),
+            lines=self._redacted_lines(mask),
             lookups=tuple(
-                NameLookup(**fields | {"name": mask(fields["name"], is_lower_case=True)}) for fields in lookups
+                DnsLookup(**fields | {"name": mask(fields["name"], is_lower_case=True)}) for fields in lookups
             ),
-            refused=tuple(RefusedCall(**fields) for fields in refused),
-            probes=journal.probes(mask),
+            refused=tuple(RefusedConnection(**fields) for fields in refused),
+            probes=journal.probe_results(mask),
             missing=tuple(self._missing),
-            **self._found,
+            **self._fields,
         )

@@ -15,55 +15,55 @@ from functools import cached_property
 
 from msgspec import Struct
 
-from swarmlet.model.evidence import EndedBy, OutputLine, ProbeResult, TaskEnd, TaskSnapshot
+from swarmlet.model.evidence import OutputLine, ProbeResult, TaskSnapshot, TaskTermination, TerminationCause
 from swarmlet.model.observed import Health, Phase
 from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts, HostFacts, RevisionFacts, ServiceFacts, TaskFacts
-from swarmlet.monitoring.diagnosis.hypotheses import Grounds, RootCause
-from swarmlet.monitoring.diagnosis.phrases import meanings
+from swarmlet.monitoring.diagnosis.hypotheses import EvidenceStrength, RootCause
+from swarmlet.monitoring.diagnosis.phrases import classify_log_lines
 
 USUAL_START_S = 5.0
 """A task is not considered late before it has run this long."""
-SINGLE_DEATH_MATTERS_S = 600.0
+SINGLE_CRASH_RELEVANCE_S = 600.0
 LOOP_RESTARTS = 2
 LOOP_RUN_S_MAX = 60.0
 """An exit with status 0 after a longer run is probably intentional."""
-LAST_WORDS_S = 5.0
+FINAL_OUTPUT_WINDOW_S = 5.0
 REPEATS_MIN = 3
 RECENT_S = 60.0
 QUOTE_CHARS_MAX = 240
 SHORTAGES = (RootCause.DISK_FULL, RootCause.OUT_OF_MEMORY, RootCause.OPEN_FILES_LIMIT, RootCause.READ_ONLY_PATH)
-BY_PROBE = "its probe answered"
+PROBE_SOURCE = "its probe answered"
 
 _HARMLESS = re.compile(r"(?i)\b(ignor(ed|ing)|continuing|skipping|falling back|using (the )?defaults?|optional)\b")
 _MINOR = re.compile(r"(?i)\b(warn|warning|info|notice|debug)\b")
 _SUCCESS = re.compile(r"(?i)(?<!not )\b((re)?connected|connection established|listening on|ready to accept)\b")
 
 
-class Symptom(IntEnum):
+class TaskSymptom(IntEnum):
     """The way in which a task misbehaves. Higher values are worse."""
 
     NONE = 0
     KILLED_AT_STOP = 1
     UNREADY = 2
-    DIES = 3
+    CRASHES = 3
     NOT_STARTED = 4
 
 
-class Clue(Struct, frozen=True):
+class DiagnosticClue(Struct, frozen=True):
     """A line of output or a status message that points to a root cause."""
 
     cause: RootCause
     text: str
     source: str
     """Where the text came from, phrased as the start of a sentence."""
-    weight: int = Grounds.SAID
+    weight: int = EvidenceStrength.LOGGED
     is_dominant: bool = True
     """Whether such lines make up most of the task's output."""
 
     @property
     def quote(self) -> str:
         """The clue's text, shortened to one line."""
-        return quoted(self.text)
+        return shorten_quote(self.text)
 
     def __str__(self) -> str:
         return f"{self.source}: {self.quote}"
@@ -75,7 +75,7 @@ class TaskCase(Struct, frozen=True, dict=True):
     facts: DiagnosisFacts
     service: ServiceFacts
     task: TaskFacts
-    symptom: Symptom
+    symptom: TaskSymptom
     run: TaskSnapshot
 
     @property
@@ -89,9 +89,9 @@ class TaskCase(Struct, frozen=True, dict=True):
         return next((revision for revision in self.service.revisions if revision.revision == self.task.revision), None)
 
     @property
-    def fails(self) -> bool:
+    def is_failing(self) -> bool:
         """Whether the task is unready, crashing or unable to start."""
-        return self.symptom >= Symptom.UNREADY
+        return self.symptom >= TaskSymptom.UNREADY
 
     @property
     def ran_s(self) -> float:
@@ -99,7 +99,7 @@ class TaskCase(Struct, frozen=True, dict=True):
         return _ran_s(self.run)
 
     @property
-    def ended_by(self) -> EndedBy | None:
+    def ended_by(self) -> TerminationCause | None:
         """The cause of the run's end, or None if it is still running."""
         return self.run.end.by if self.run.end else None
 
@@ -113,44 +113,52 @@ class TaskCase(Struct, frozen=True, dict=True):
     @property
     def logs_command(self) -> str:
         """The CLI command that shows more details about this task's failure."""
-        if self.symptom is Symptom.NOT_STARTED:
+        if self.symptom is TaskSymptom.NOT_STARTED:
             return f"swarmlet service inspect {self.service.id}"
         return f"swarmlet {'task crashes' if self.run.end else 'logs'} {self.task.id}"
 
     @property
     def failed_probe(self) -> ProbeResult | None:
         """The last failed probe result, if the task is unready or was killed by its health check."""
-        if self.symptom is not Symptom.UNREADY and self.ended_by is not EndedBy.HEALTH_CHECK:
+        if self.symptom is not TaskSymptom.UNREADY and self.ended_by is not TerminationCause.HEALTH_CHECK:
             return None
         return next((probe for probe in reversed(self.run.probes) if probe.verdict == "failed"), None)
 
     @cached_property
-    def clues(self) -> dict[RootCause, Clue]:
+    def clues(self) -> dict[RootCause, DiagnosticClue]:
         """The strongest clue for each root cause."""
-        candidates = [*self._last_words(), *self._words_of_others()] if self.fails else self._complaints()
+        candidates = (
+            [*self._final_output_clues(), *self._probe_and_node_clues()]
+            if self.is_failing
+            else self._repeating_error_clues()
+        )
         return {clue.cause: clue for clue in sorted(candidates, key=lambda clue: clue.weight)}
 
-    def _last_words(self) -> Iterator[Clue]:
+    def _final_output_clues(self) -> Iterator[DiagnosticClue]:
         lines = self.run.lines
-        for distance, (line, cause) in enumerate(reversed(_read(lines))):
+        for distance, (line, cause) in enumerate(reversed(_classify_output(lines))):
             if cause is None and _SUCCESS.search(line.text) and self.run.end is not None and not self.failed_probe:
                 return
-            is_stale = distance >= REPEATS_MIN and lines[-1].at - line.at > LAST_WORDS_S
+            is_stale = distance >= REPEATS_MIN and lines[-1].at - line.at > FINAL_OUTPUT_WINDOW_S
             is_minor = _MINOR.search(line.text[:60]) is not None
             if cause is not None and not is_stale and not (is_minor and distance and not self.failed_probe):
-                yield Clue(cause, line.text, "it printed", Grounds.SAID - min(distance, 10) - 10 * is_minor)
+                yield DiagnosticClue(
+                    cause, line.text, "it printed", EvidenceStrength.LOGGED - min(distance, 10) - 10 * is_minor
+                )
 
-    def _words_of_others(self) -> Iterator[Clue]:
+    def _probe_and_node_clues(self) -> Iterator[DiagnosticClue]:
         if (probe := self.failed_probe) is not None:
             lines = [probe.message, *probe.output.splitlines()[-10:]]
-            for text, cause in zip(lines, meanings(lines), strict=True):
+            for text, cause in zip(lines, classify_log_lines(lines), strict=True):
                 if cause is not None:
-                    yield Clue(cause, text, BY_PROBE, Grounds.SAID - 15)
-        elif self.ended_by not in (None, EndedBy.HEALTH_CHECK) and (cause := meanings([self.reason])[0]):
-            yield Clue(cause, self.reason, "its node says", Grounds.CONFIRMED)
+                    yield DiagnosticClue(cause, text, PROBE_SOURCE, EvidenceStrength.LOGGED - 15)
+        elif self.ended_by not in (None, TerminationCause.HEALTH_CHECK) and (
+            cause := classify_log_lines([self.reason])[0]
+        ):
+            yield DiagnosticClue(cause, self.reason, "its node says", EvidenceStrength.CONFIRMED)
 
-    def _complaints(self) -> Iterator[Clue]:
-        read = _read([line for line in self.run.lines if self.run.at - line.at <= RECENT_S])
+    def _repeating_error_clues(self) -> Iterator[DiagnosticClue]:
+        read = _classify_output([line for line in self.run.lines if self.run.at - line.at <= RECENT_S])
         for cause in sorted({cause for _, cause in read if cause is not None}):
             lines = [line for line, meant in read if meant is cause]
             first, last = lines[0], lines[-1]
@@ -159,22 +167,24 @@ class TaskCase(Struct, frozen=True, dict=True):
             if len(lines) >= REPEATS_MIN and self.run.at - last.at <= 2 * pause_s + 2 and not is_over:
                 since = sum(line.at >= first.at for line, _ in read)
                 is_dominant = 2 * len(lines) + 1 >= since and not _MINOR.search(last.text[:60])
-                yield Clue(cause, last.text, f"it printed {len(lines)} lines like", Grounds.SAID - 10, is_dominant)
+                yield DiagnosticClue(
+                    cause, last.text, f"it printed {len(lines)} lines like", EvidenceStrength.LOGGED - 10, is_dominant
+                )
             elif cause in SHORTAGES and not is_over:
-                yield Clue(cause, last.text, "it printed", Grounds.SAID - 15, is_dominant=False)
+                yield DiagnosticClue(cause, last.text, "it printed", EvidenceStrength.LOGGED - 15, is_dominant=False)
 
 
-def case_of(facts: DiagnosisFacts, service: ServiceFacts, task: TaskFacts) -> TaskCase | None:
+def build_task_case(facts: DiagnosisFacts, service: ServiceFacts, task: TaskFacts) -> TaskCase | None:
     """Determine a task's symptom and the run that shows it. Return None if there is nothing to examine."""
-    symptom_and_run = _of_wanted(task, facts.at) if task.is_wanted else _of_stopped(task)
+    symptom_and_run = _examine_running(task, facts.at) if task.is_wanted else _examine_stopped(task)
     return TaskCase(facts, service, task, *symptom_and_run) if symptom_and_run else None
 
 
-def _symptom_of(end: TaskEnd) -> Symptom:
-    return Symptom.NOT_STARTED if end.by is EndedBy.NOT_STARTED else Symptom.DIES
+def _symptom_of(end: TaskTermination) -> TaskSymptom:
+    return TaskSymptom.NOT_STARTED if end.by is TerminationCause.NOT_STARTED else TaskSymptom.CRASHES
 
 
-def quoted(text: str) -> str:
+def shorten_quote(text: str) -> str:
     """Shorten text to one line, keeping its beginning and end."""
     text, half = " ".join(text.split()), QUOTE_CHARS_MAX // 2
     return text if len(text) <= QUOTE_CHARS_MAX else f"{text[:half]} … {text[-half:]}"
@@ -187,37 +197,37 @@ def failed_runs(task: TaskFacts) -> list[TaskSnapshot]:
         run
         for run in task.deaths
         if run.end is not None
-        and run.end.by not in (EndedBy.STOP, EndedBy.LEASE)
+        and run.end.by not in (TerminationCause.STOP, TerminationCause.LEASE)
         and (run.end.is_failure or (loops and _ran_s(run) < LOOP_RUN_S_MAX))
     ]
 
 
-def _of_wanted(task: TaskFacts, at: float) -> tuple[Symptom, TaskSnapshot] | None:
+def _examine_running(task: TaskFacts, at: float) -> tuple[TaskSymptom, TaskSnapshot] | None:
     status, now = task.status, task.now or TaskSnapshot(at=at)
     if status is None or (status.phase is Phase.EXITED and status.exit_code == 0):
         return None
     if status.waits and status.message and not status.message.startswith("waits for task"):
-        end = TaskEnd(by=EndedBy.NOT_STARTED, reason=status.message)
-        return Symptom.NOT_STARTED, now.model_copy(update={"end": end})
+        end = TaskTermination(by=TerminationCause.NOT_STARTED, reason=status.message)
+        return TaskSymptom.NOT_STARTED, now.model_copy(update={"end": end})
     failed = failed_runs(task)
     if failed and failed[0].end and not _has_outlived(task, now, failed):
-        return _symptom_of(failed[0].end), _clearest(failed)
+        return _symptom_of(failed[0].end), _best_documented_run(failed)
     if status.phase in (Phase.BACKOFF, Phase.EXITED) and status.exit_code != 0:
-        end = TaskEnd(by=EndedBy.UNKNOWN, exit_code=status.exit_code, reason=status.message)
-        return Symptom.DIES, now.model_copy(update={"end": end})
+        end = TaskTermination(by=TerminationCause.UNKNOWN, exit_code=status.exit_code, reason=status.message)
+        return TaskSymptom.CRASHES, now.model_copy(update={"end": end})
     if status.ready:
-        return (Symptom.NONE, now) if task.now else None
+        return (TaskSymptom.NONE, now) if task.now else None
     waited_s = _ran_s(now) if task.now else at - status.changed_at
     is_late = waited_s >= USUAL_START_S or now.was_ready or status.health is Health.UNHEALTHY
-    return (Symptom.UNREADY, now) if status.phase is Phase.RUNNING and is_late else None
+    return (TaskSymptom.UNREADY, now) if status.phase is Phase.RUNNING and is_late else None
 
 
-def _clearest(failed: Sequence[TaskSnapshot]) -> TaskSnapshot:
+def _best_documented_run(failed: Sequence[TaskSnapshot]) -> TaskSnapshot:
     """Return the latest run, or a similar one with a fuller record: a busy node may miss the OOM kill or the log."""
     latest = failed[0]
     alike = [run for run in failed if run.end and latest.end and run.end.exit_code == latest.end.exit_code]
     if "oom_kill" not in latest.gauges.memory_events:
-        latest = next((run for run in alike if run.end and run.end.by is EndedBy.OUT_OF_MEMORY), latest)
+        latest = next((run for run in alike if run.end and run.end.by is TerminationCause.OUT_OF_MEMORY), latest)
     if latest.missing and not latest.lines:
         return next((run for run in alike if run.lines and run.end == latest.end), latest)
     return latest
@@ -231,24 +241,24 @@ def _has_outlived(task: TaskFacts, now: TaskSnapshot, failed: Sequence[TaskSnaps
         return True
     enough_s = 2 * max(map(_ran_s, latest)) + 2
     is_rare = len(failed) == 1 or enough_s > 86_400
-    return _ran_s(now) > (min(enough_s, SINGLE_DEATH_MATTERS_S) if is_rare else enough_s)
+    return _ran_s(now) > (min(enough_s, SINGLE_CRASH_RELEVANCE_S) if is_rare else enough_s)
 
 
-def _of_stopped(task: TaskFacts) -> tuple[Symptom, TaskSnapshot] | None:
+def _examine_stopped(task: TaskFacts) -> tuple[TaskSymptom, TaskSnapshot] | None:
     if task.is_of_failed_attempt and (failed := failed_runs(task)) and failed[0].end:
-        return _symptom_of(failed[0].end), _clearest(failed)
-    if not task.deaths or (end := task.deaths[0].end) is None or end.by is not EndedBy.STOP:
+        return _symptom_of(failed[0].end), _best_documented_run(failed)
+    if not task.deaths or (end := task.deaths[0].end) is None or end.by is not TerminationCause.STOP:
         return None
     last = task.deaths[0]
     if task.is_of_failed_attempt and not last.was_ready:
-        return Symptom.UNREADY, last
-    return (Symptom.KILLED_AT_STOP, last) if end.ignored_stop_signal and last.was_ready else None
+        return TaskSymptom.UNREADY, last
+    return (TaskSymptom.KILLED_AT_STOP, last) if end.ignored_stop_signal and last.was_ready else None
 
 
 def _ran_s(run: TaskSnapshot) -> float:
     return 0.0 if run.started_at is None else run.at - run.started_at
 
 
-def _read(lines: Sequence[OutputLine]) -> list[tuple[OutputLine, RootCause | None]]:
-    read = zip(lines, meanings([line.text for line in lines]), strict=True)
+def _classify_output(lines: Sequence[OutputLine]) -> list[tuple[OutputLine, RootCause | None]]:
+    read = zip(lines, classify_log_lines([line.text for line in lines]), strict=True)
     return [(line, cause if cause and not _HARMLESS.search(line.text) else None) for line, cause in read]

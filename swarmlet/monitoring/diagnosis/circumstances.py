@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from swarmlet.monitoring.diagnosis.cases import Symptom, TaskCase, failed_runs, quoted
+from swarmlet.monitoring.diagnosis.cases import TaskCase, TaskSymptom, failed_runs, shorten_quote
 from swarmlet.monitoring.diagnosis.facts import RevisionFacts, ServiceFacts, TaskFacts
-from swarmlet.monitoring.diagnosis.hypotheses import RootCause, span_in_words
+from swarmlet.monitoring.diagnosis.hypotheses import RootCause, format_duration
 
 COINCIDENCE_S = 120.0
 PRESSURE_PERCENT = 50.0
@@ -18,31 +18,31 @@ MAY_BE_STARVATION = (
 )
 
 
-def circumstances(cases: Sequence[TaskCase], cause: RootCause) -> Iterator[str]:
+def describe_failure_context(cases: Sequence[TaskCase], cause: RootCause) -> Iterator[str]:
     """Yield evidence lines about where and when a failure occurs, and what changed.
 
     `cases` share one service and one cause, and are ordered clearest first.
     """
     first = cases[0]
-    ran = f" after {span_in_words(first.ran_s)}" if first.ran_s else ""
+    ran = f" after {format_duration(first.ran_s)}" if first.ran_s else ""
     restarts = f" (restarts: {first.task.status.restarts})" if first.task.status and first.task.status.restarts else ""
-    yield f"task {first.task.id} on {first.task.node}{ran}: {quoted(first.reason) or 'it runs'}{restarts}"
-    if not first.fails:
+    yield f"task {first.task.id} on {first.task.node}{ran}: {shorten_quote(first.reason) or 'it runs'}{restarts}"
+    if not first.is_failing:
         return
-    yield from _spread(cases)
+    yield from _describe_spread(cases)
     if first.revision is not None:
         yield from _changes(first.revision, first.facts.at)
         yield from _new_nodes(cases, first.revision)
-    if (began_at := onset(cases)) is not None:
-        yield f"it began {span_in_words(first.facts.at - began_at)} ago"
+    if (began_at := first_failure_time(cases)) is not None:
+        yield f"it began {format_duration(first.facts.at - began_at)} ago"
         if events := list(_coincidences(first, began_at)):
-            yield f"shortly before: {_some(events)}"
+            yield f"shortly before: {_format_names(events)}"
     for resource, percent in first.run.pressure if cause in MAY_BE_STARVATION else ():
         if percent is not None and percent >= PRESSURE_PERCENT:
             yield f"processes on {first.task.node} waited for {resource} {percent:.0f}% of the time"
 
 
-def changes_of_service(service: ServiceFacts, cause: RootCause, now: float) -> Iterator[str]:
+def describe_service_changes(service: ServiceFacts, cause: RootCause, now: float) -> Iterator[str]:
     """Yield a service's recent changes when no task shows the failure.
 
     That happens if no task could be scheduled, or a rolled back revision left no records.
@@ -57,7 +57,7 @@ def _changes(revision: RevisionFacts, now: float) -> Iterator[str]:
     if revision.healthy_before is None:
         yield f"revision {revision.number} {'was ready at first' if revision.was_healthy else 'has never been healthy'}"
     else:
-        subject = f"revision {revision.number} ({span_in_words(now - revision.begun_at)} old)"
+        subject = f"revision {revision.number} ({format_duration(now - revision.begun_at)} old)"
         changes = "; ".join(revision.changes) or "at most the value of a variable"
         yield f"{subject} differs from healthy revision {revision.healthy_before}: {changes}"
     if baseline := next((candidate for candidate in revision.baselines if candidate.policy_changes), None):
@@ -65,18 +65,18 @@ def _changes(revision: RevisionFacts, now: float) -> Iterator[str]:
         yield f"its security policy changed since revision {baseline.number} became healthy: {changes}"
 
 
-def onset(cases: Iterable[TaskCase]) -> float | None:
+def first_failure_time(cases: Iterable[TaskCase]) -> float | None:
     """Return the time of the earliest recorded failure, corrected for clock skew."""
     times = []
     for case in cases:
-        if case.symptom >= Symptom.DIES and (runs := failed_runs(case.task)):
+        if case.symptom >= TaskSymptom.CRASHES and (runs := failed_runs(case.task)):
             times.append(runs[-1].at - case.host.clock_ahead_s)
-        elif case.fails and case.task.status and case.task.status.changed_at:
+        elif case.is_failing and case.task.status and case.task.status.changed_at:
             times.append(case.task.status.changed_at - case.host.clock_ahead_s)
     return min(times, default=None)
 
 
-def rollback_command(case: TaskCase) -> str:
+def suggest_rollback_command(case: TaskCase) -> str:
     """Return the rollback command if the current revision was never healthy but an earlier one was, or ""."""
     revision = case.revision
     if revision is None or revision.was_healthy or revision.healthy_before is None:
@@ -84,13 +84,13 @@ def rollback_command(case: TaskCase) -> str:
     return f"swarmlet service rollback {case.service.id}" if revision.revision == case.service.revision else ""
 
 
-def _is_well(task: TaskFacts) -> bool:
+def _is_healthy(task: TaskFacts) -> bool:
     return task.is_wanted and task.is_ready and task.status is not None and not task.status.restarts
 
 
-def _spread(cases: Sequence[TaskCase]) -> Iterator[str]:
+def _describe_spread(cases: Sequence[TaskCase]) -> Iterator[str]:
     first, affected = cases[0], {case.task.id for case in cases}
-    healthy = [task for task in first.service.tasks if task.id not in affected and _is_well(task)]
+    healthy = [task for task in first.service.tasks if task.id not in affected and _is_healthy(task)]
     revisions, nodes = {case.task.revision for case in cases}, {case.task.node for case in cases}
     peers = [task for task in healthy if task.revision in revisions]
     if len(revisions) > 1:
@@ -98,24 +98,33 @@ def _spread(cases: Sequence[TaskCase]) -> Iterator[str]:
     elif healthy and not peers:
         yield "only this revision fails: tasks of another one are healthy"
     if peers and nodes.isdisjoint(task.node for task in peers):
-        yield f"it fails only on {_some(nodes)}: the same revision is healthy on {_some(task.node for task in peers)}"
+        yield (
+            f"it fails only on {_format_names(nodes)}: the same revision is healthy "
+            f"on {_format_names(task.node for task in peers)}"
+        )
         images = {task.status.image_id for task in peers if task.status} - {""}
         if images and first.run.image_id and first.run.image_id not in images:
-            yield f"{first.task.node} has another image under that name: {first.run.image_id}, not {_some(images)}"
+            yield (
+                f"{first.task.node} has another image under that name: "
+                f"{first.run.image_id}, not {_format_names(images)}"
+            )
     elif len(nodes) > 1:
-        yield f"it fails alike on {_some(nodes)}, so no single node is the cause"
+        yield f"it fails alike on {_format_names(nodes)}, so no single node is the cause"
 
 
 def _new_nodes(cases: Sequence[TaskCase], revision: RevisionFacts) -> Iterator[str]:
     nodes = {case.task.node for case in cases}
     for baseline in revision.baselines:
         if baseline.nodes and (new := nodes.difference(baseline.nodes)):
-            yield f"revision {baseline.number} became healthy on {_some(baseline.nodes)}, not on {_some(new)}"
+            yield (
+                f"revision {baseline.number} became healthy on {_format_names(baseline.nodes)}, "
+                f"not on {_format_names(new)}"
+            )
             return
     if not revision.baselines and revision.healthy_before is not None:
         before = {task.node for task in cases[0].service.tasks if task.revision != revision.revision}
         if before and (new := nodes - before):
-            yield f"earlier revisions ran on {_some(before)}, not on {_some(new)}"
+            yield f"earlier revisions ran on {_format_names(before)}, not on {_format_names(new)}"
 
 
 def _coincidences(case: TaskCase, began_at: float) -> Iterator[str]:
@@ -131,7 +140,7 @@ def _coincidences(case: TaskCase, began_at: float) -> Iterator[str]:
             yield f"{host.name} {'came up' if host.is_alive else 'went down'}"
 
 
-def _some(names: Iterable[str]) -> str:
+def _format_names(names: Iterable[str]) -> str:
     ordered = sorted(set(names))
     return ", ".join(ordered[:NAMED_MAX]) + (
         f" and {len(ordered) - NAMED_MAX} more" if len(ordered) > NAMED_MAX else ""

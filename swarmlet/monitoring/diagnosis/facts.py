@@ -10,13 +10,13 @@ from pydantic import Field
 
 from swarmlet.model.evidence import DiskSpace, NodePressure, TaskSnapshot
 from swarmlet.model.frozen import Frozen
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import TaskStatus
-from swarmlet.model.service.callers import Caller
+from swarmlet.model.service.callers import AllowedSource
 from swarmlet.model.spec import CommandProbe, TaskTemplate
 
 ENGINE_DOWN = "nothing can be started"
-"""A phrase in the problem that `node.engine_watch` reports."""
+"""A phrase in the problem that `node.engine_monitor` reports."""
 
 
 class TemplateFacts(Frozen):
@@ -34,7 +34,7 @@ class TemplateFacts(Frozen):
     stop_grace_s: float = 0.0
 
     @classmethod
-    def of(cls, template: TaskTemplate) -> Self:
+    def from_template(cls, template: TaskTemplate) -> Self:
         """Extract the facts for diagnosis from a task template."""
         check = template.health_check or template.readiness
         if check is None:
@@ -72,15 +72,15 @@ class TaskFacts(Frozen):
     """The crash records, newest first."""
 
     @classmethod
-    def of(cls, task: Task, node: str, status: TaskStatus | None, *, is_of_failed_attempt: bool = False) -> Self:
+    def from_task(cls, task: Task, node: str, status: TaskStatus | None, *, is_of_failed_attempt: bool = False) -> Self:
         """Build the facts for a task, without snapshots."""
         return cls(
             id=task.id,
             node=node,
             revision=task.revision,
-            is_wanted=task.desired is Desired.RUN,
+            is_wanted=task.desired is DesiredTaskState.RUN,
             is_of_failed_attempt=is_of_failed_attempt,
-            template=TemplateFacts.of(task.template),
+            template=TemplateFacts.from_template(task.template),
             status=status,
         )
 
@@ -126,7 +126,7 @@ class ServiceFacts(Frozen):
     networks: dict[str, tuple[str, ...]] = Field(default_factory=dict)
     """The service's aliases in each of its networks."""
     is_isolated: bool = False
-    allow_from: tuple[Caller, ...] | None = None
+    allow_from: tuple[AllowedSource, ...] | None = None
     node_ports: tuple[int, ...] = ()
     """Unpublished node ports that the service may connect to."""
     depends_on: tuple[str, ...] = ()
@@ -191,7 +191,7 @@ class DiagnosisFacts(Frozen):
     """Information that could not be collected, with the reason."""
 
     @cached_property
-    def by_name(self) -> dict[str, list[ServiceFacts]]:
+    def services_by_name(self) -> dict[str, list[ServiceFacts]]:
         """The services that each name, alias or address may refer to, for any caller."""
         index: dict[str, list[ServiceFacts]] = {}
         for service in self.services.values():

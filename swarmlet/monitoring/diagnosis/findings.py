@@ -14,18 +14,23 @@ from collections.abc import Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmlet.model.evidence import printable
+from swarmlet.model.evidence import strip_terminal_escapes
 from swarmlet.monitoring.diagnosis import calls
-from swarmlet.monitoring.diagnosis.cases import Symptom, TaskCase, case_of
-from swarmlet.monitoring.diagnosis.circumstances import changes_of_service, circumstances, onset, rollback_command
+from swarmlet.monitoring.diagnosis.cases import TaskCase, TaskSymptom, build_task_case
+from swarmlet.monitoring.diagnosis.circumstances import (
+    describe_failure_context,
+    describe_service_changes,
+    first_failure_time,
+    suggest_rollback_command,
+)
 from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts, DiagnosisScope, ServiceFacts
-from swarmlet.monitoring.diagnosis.hypotheses import Grounds, Hypothesis, RootCause
-from swarmlet.monitoring.diagnosis.rules import explain_host, explain_service, explain_task
+from swarmlet.monitoring.diagnosis.hypotheses import EvidenceStrength, Hypothesis, RootCause
+from swarmlet.monitoring.diagnosis.rules import diagnose_host, diagnose_service, diagnose_task
 
 CHAIN_STEPS_MAX = 8
 
 
-class CauseFinding(Struct, frozen=True):
+class RootCauseFinding(Struct, frozen=True):
     """A diagnosed root cause, with its evidence, affected services and advice."""
 
     subject: str
@@ -44,7 +49,7 @@ class CauseFinding(Struct, frozen=True):
     command: str
 
 
-class _Trouble(Struct, frozen=True, eq=False):
+class _Problem(Struct, frozen=True, eq=False):
     """One diagnosed problem of one service or node."""
 
     owner: str
@@ -56,7 +61,7 @@ class _Trouble(Struct, frozen=True, eq=False):
     @property
     def subject(self) -> str:
         """The service or node in which the cause lies."""
-        return self.hypothesis.lies_in or self.owner
+        return self.hypothesis.origin or self.owner
 
     @property
     def is_over(self) -> bool:
@@ -66,56 +71,59 @@ class _Trouble(Struct, frozen=True, eq=False):
     @property
     def rank(self) -> tuple[bool, bool, bool, int]:
         """A sort key that is higher for more severe problems."""
-        fails = not self.cases or self.cases[0].fails
+        fails = not self.cases or self.cases[0].is_failing
         return not self.hypothesis.is_latent, fails, not self.is_over, self.hypothesis.score
 
 
-def findings_of(facts: DiagnosisFacts) -> list[CauseFinding]:
+def find_root_causes(facts: DiagnosisFacts) -> list[RootCauseFinding]:
     """Diagnose the services and nodes in scope and return their root causes, most severe first."""
-    hosts = {name: hypothesis for name, host in facts.hosts.items() if (hypothesis := explain_host(host))}
-    problems = {id_: _troubles(facts, service, hosts) for id_, service in facts.services.items()}
-    in_scope = [problem for id_ in facts.scope.services for problem in problems[id_] if _is_asked(problem, facts.scope)]
-    in_scope += [_Trouble(name, hosts[name]) for name in facts.scope.hosts if name in hosts]
-    by_root: dict[tuple[str, RootCause], list[list[_Trouble]]] = {}
+    hosts = {name: hypothesis for name, host in facts.hosts.items() if (hypothesis := diagnose_host(host))}
+    problems = {id_: _service_problems(facts, service, hosts) for id_, service in facts.services.items()}
+    in_scope = [
+        problem for id_ in facts.scope.services for problem in problems[id_] if _is_in_scope(problem, facts.scope)
+    ]
+    in_scope += [_Problem(name, hosts[name]) for name in facts.scope.hosts if name in hosts]
+    by_root: dict[tuple[str, RootCause], list[list[_Problem]]] = {}
     for problem in sorted(in_scope, key=lambda problem: problem.rank, reverse=True):
-        chain = _chain(problem, problems)
+        chain = _causal_chain(problem, problems)
         by_root.setdefault((chain[0].subject, chain[0].hypothesis.cause), []).append(chain)
-    return [_finding(facts, chains) for chains in by_root.values()]
+    return [_build_finding(facts, chains) for chains in by_root.values()]
 
 
-def _is_asked(problem: _Trouble, scope: DiagnosisScope) -> bool:
+def _is_in_scope(problem: _Problem, scope: DiagnosisScope) -> bool:
     return not problem.hypothesis.is_latent and (scope.tasks is None or not set(scope.tasks).isdisjoint(problem.tasks))
 
 
-def _troubles(facts: DiagnosisFacts, service: ServiceFacts, hosts: dict[str, Hypothesis]) -> list[_Trouble]:
-    problems: list[_Trouble] = []
-    by_cause: dict[RootCause, list[_Trouble]] = {}
+def _service_problems(facts: DiagnosisFacts, service: ServiceFacts, hosts: dict[str, Hypothesis]) -> list[_Problem]:
+    problems: list[_Problem] = []
+    by_cause: dict[RootCause, list[_Problem]] = {}
     for task in service.tasks:
         host = hosts.get(task.node)
         if host and (host.cause is RootCause.NODE_DOWN or (host.cause is RootCause.ENGINE_DOWN and not task.is_ready)):
             if task.is_wanted:
-                problems.append(_Trouble(service.id, replace(host, lies_in=task.node), tasks=(task.id,)))
-        elif (case := case_of(facts, service, task)) and (best := explain_task(case)):
-            by_cause.setdefault(best.cause, []).append(_Trouble(service.id, best, (case,)))
+                problems.append(_Problem(service.id, replace(host, origin=task.node), tasks=(task.id,)))
+        elif (case := build_task_case(facts, service, task)) and (best := diagnose_task(case)):
+            by_cause.setdefault(best.cause, []).append(_Problem(service.id, best, (case,)))
     for alike in by_cause.values():
         alike.sort(key=lambda problem: problem.rank, reverse=True)
         cases = tuple(problem.cases[0] for problem in alike)
         problems.append(replace(alike[0], cases=cases, tasks=tuple(case.task.id for case in cases)))
-    if whole := explain_service(service):
-        problems.append(_Trouble(service.id, whole))
+    if whole := diagnose_service(service):
+        problems.append(_Problem(service.id, whole))
     if any(
-        problem.cases and problem.cases[0].fails and problem.hypothesis.score > Grounds.NONE for problem in problems
+        problem.cases and problem.cases[0].is_failing and problem.hypothesis.score > EvidenceStrength.NONE
+        for problem in problems
     ):
         problems = [problem for problem in problems if not _is_unexamined(problem)]
     return sorted(problems, key=lambda problem: problem.rank, reverse=True)
 
 
-def _is_unexamined(problem: _Trouble) -> bool:
+def _is_unexamined(problem: _Problem) -> bool:
     """Return whether the tasks were not sampled. In a large service, the examined tasks represent the others."""
-    return problem.hypothesis.score == Grounds.NONE and all(case.task.now is None for case in problem.cases)
+    return problem.hypothesis.score == EvidenceStrength.NONE and all(case.task.now is None for case in problem.cases)
 
 
-def _chain(last: _Trouble, problems: dict[str, list[_Trouble]]) -> list[_Trouble]:
+def _causal_chain(last: _Problem, problems: dict[str, list[_Problem]]) -> list[_Problem]:
     """Follow a problem to its root cause and return the chain, root first."""
     chain = [last]
     while len(chain) < CHAIN_STEPS_MAX:
@@ -129,34 +137,38 @@ def _chain(last: _Trouble, problems: dict[str, list[_Trouble]]) -> list[_Trouble
     return chain
 
 
-def _explanations(problem: _Trouble, problems: dict[str, list[_Trouble]]) -> Iterator[_Trouble]:
+def _explanations(problem: _Problem, problems: dict[str, list[_Problem]]) -> Iterator[_Problem]:
     own = problem.hypothesis
-    is_bare = own.score < Grounds.CIRCUMSTANTIAL
-    for callee in own.callees or (calls.callees(problem.cases[0]) if problem.cases else ()):
+    is_bare = own.score < EvidenceStrength.CIRCUMSTANTIAL
+    for callee in own.callees or (calls.find_called_services(problem.cases[0]) if problem.cases else ()):
         for other in problems.get(callee, ()):
             theirs = other.hypothesis
             if other.is_over or (theirs.cause in (RootCause.UNKNOWN, RootCause.PORT_CLASH) and not other.cases):
                 continue
             if theirs.cause is RootCause.NO_TASKS and not own.callees and not _was_called(problem, callee):
                 continue  # an init service has no tasks either
-            if own.callees or is_bare or (theirs.cause is own.cause and own.quote and own.score <= Grounds.SAID):
+            if (
+                own.callees
+                or is_bare
+                or (theirs.cause is own.cause and own.quote and own.score <= EvidenceStrength.LOGGED)
+            ):
                 yield other
 
 
-def _was_called(problem: _Trouble, callee: str) -> bool:
+def _was_called(problem: _Problem, callee: str) -> bool:
     return any(lookup.service == callee for case in problem.cases for lookup in case.run.lookups)
 
 
-def _finding(facts: DiagnosisFacts, chains: list[list[_Trouble]]) -> CauseFinding:
+def _build_finding(facts: DiagnosisFacts, chains: list[list[_Problem]]) -> RootCauseFinding:
     longest = max(chains, key=len)
     root, hypothesis = longest[0], longest[0].hypothesis
     members = {problem.owner: problem for chain in (*chains, longest) for problem in chain}
-    is_undone = root.is_over and root.cases[0].fails and root.cases[0].service.failure
-    summary = f"{root.subject}{' was rolled back: its new revision' if is_undone and not hypothesis.lies_in else ''}"
+    is_undone = root.is_over and root.cases[0].is_failing and root.cases[0].service.failure
+    summary = f"{root.subject}{' was rolled back: its new revision' if is_undone and not hypothesis.origin else ''}"
     summary += f" {hypothesis.summary}"
-    evidence = [*hypothesis.evidence, *(circumstances(root.cases, hypothesis.cause) if root.cases else ())]
+    evidence = [*hypothesis.evidence, *(describe_failure_context(root.cases, hypothesis.cause) if root.cases else ())]
     if not root.cases and root.subject in facts.services:
-        evidence += changes_of_service(facts.services[root.subject], hypothesis.cause, facts.at)
+        evidence += describe_service_changes(facts.services[root.subject], hypothesis.cause, facts.at)
     if root.cases and root.owner != root.subject:
         evidence = [f"{root.owner}: {line}" for line in evidence]
     victims = [
@@ -165,38 +177,38 @@ def _finding(facts: DiagnosisFacts, chains: list[list[_Trouble]]) -> CauseFindin
     evidence += [
         f"{problem.owner}: {line}" for problem in victims[:CHAIN_STEPS_MAX] for line in problem.hypothesis.evidence[:2]
     ]
-    steps = [_effect(problem) for problem in longest if problem.owner != root.subject]
-    return CauseFinding(
-        subject=_line(root.subject),
+    steps = [_describe_effect(problem) for problem in longest if problem.owner != root.subject]
+    return RootCauseFinding(
+        subject=_sanitize_line(root.subject),
         cause=hypothesis.cause,
-        summary=_line(summary),
-        verdict=_line(f"{summary}: {hypothesis.quote}" if hypothesis.quote else summary),
+        summary=_sanitize_line(summary),
+        verdict=_sanitize_line(f"{summary}: {hypothesis.quote}" if hypothesis.quote else summary),
         confidence=hypothesis.confidence,
-        since=onset(root.cases),
-        evidence=tuple(map(_line, evidence)),
-        chain=tuple(map(_line, (summary, *steps))) if steps else (),
+        since=first_failure_time(root.cases),
+        evidence=tuple(map(_sanitize_line, evidence)),
+        chain=tuple(map(_sanitize_line, (summary, *steps))) if steps else (),
         affects=tuple(sorted(members.keys() & facts.services.keys())),
         advice=hypothesis.advice,
-        command=(rollback_command(root.cases[0]) if _is_own_fault(root) else "") or hypothesis.command,
+        command=(suggest_rollback_command(root.cases[0]) if _is_own_fault(root) else "") or hypothesis.command,
     )
 
 
-def _is_own_fault(root: _Trouble) -> bool:
+def _is_own_fault(root: _Problem) -> bool:
     is_waiting = root.hypothesis.cause is RootCause.SLOW_START
-    return bool(root.cases) and root.cases[0].fails and root.owner == root.subject and not is_waiting
+    return bool(root.cases) and root.cases[0].is_failing and root.owner == root.subject and not is_waiting
 
 
-def _effect(problem: _Trouble) -> str:
+def _describe_effect(problem: _Problem) -> str:
     own, case = problem.hypothesis, problem.cases[0] if problem.cases else None
     if case is None:
-        return f"{problem.owner} {'has a task there' if own.lies_in else own.summary}"
-    effects = [own.summary] if own.callees and not own.lies_in else []
-    if case.fails:
-        ends = "exits" if case.symptom is Symptom.DIES else "is not ready"
+        return f"{problem.owner} {'has a task there' if own.origin else own.summary}"
+    effects = [own.summary] if own.callees and not own.origin else []
+    if case.is_failing:
+        ends = "exits" if case.symptom is TaskSymptom.CRASHES else "is not ready"
         effects.append("fails its probe" if case.failed_probe else ends)
     return f"{problem.owner} {' and '.join(effects) or 'reports errors'}"
 
 
-def _line(text: str) -> str:
+def _sanitize_line(text: str) -> str:
     """Reduce untrusted text from other nodes to one printable line."""
-    return " ".join(printable(text).split())
+    return " ".join(strip_terminal_escapes(text).split())

@@ -46,7 +46,7 @@ class RootCause(StrEnum):
     WRONG_NAME = "wrong-name"
 
 
-class Grounds(IntEnum):
+class EvidenceStrength(IntEnum):
     """The score scale for hypotheses: measurements outrank program output, which outranks a bare symptom."""
 
     NONE = 10
@@ -54,7 +54,7 @@ class Grounds(IntEnum):
     """The evidence only shows how the task fails."""
     CIRCUMSTANTIAL = 45
     """Something related is wrong, but nothing links it to the failure."""
-    SAID = 70
+    LOGGED = 70
     """The program's last line names the cause. Earlier lines score less."""
     CONFIRMED = 90
     """The program's output names the cause, and a fact confirms it."""
@@ -76,7 +76,7 @@ class Hypothesis(Struct, frozen=True):
     """The line of output that best shows the cause."""
     callees: tuple[str, ...] = ()
     """Services whose own problems would explain this one."""
-    lies_in: str = ""
+    origin: str = ""
     """The service or node that the summary is about, if that is not the examined service."""
     is_latent: bool = False
     """Whether it is reported only as the explanation of a caller's failure."""
@@ -84,17 +84,17 @@ class Hypothesis(Struct, frozen=True):
     @property
     def confidence(self) -> str:
         """The score as `high`, `medium` or `low`."""
-        if self.score > Grounds.SAID:
+        if self.score > EvidenceStrength.LOGGED:
             return "high"
-        return "medium" if self.score > Grounds.CIRCUMSTANTIAL else "low"
+        return "medium" if self.score > EvidenceStrength.CIRCUMSTANTIAL else "low"
 
 
-def size_in_words(size_bytes: float) -> str:
+def format_size(size_bytes: float) -> str:
     """Format a byte count in KiB or MiB."""
     return f"{size_bytes / 2**20:.0f} MiB" if size_bytes >= 2**20 else f"{size_bytes / 2**10:.0f} KiB"
 
 
-def span_in_words(span_s: float) -> str:
+def format_duration(span_s: float) -> str:
     """Format a duration in seconds, minutes, hours or days."""
     for unit, unit_s in (("days", 86_400), ("h", 3600), ("min", 60)):
         if span_s >= 2 * unit_s:

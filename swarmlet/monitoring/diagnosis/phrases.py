@@ -14,7 +14,7 @@ from itertools import product
 from swarmlet.monitoring.diagnosis.hypotheses import RootCause
 
 
-def _together(subjects: str, predicates: str) -> str:
+def _combine_phrases(subjects: str, predicates: str) -> str:
     """Build phrases that combine every subject with every predicate, in both orders."""
     return "|".join(f"{a}…{b}|{b}…{a}" for a, b in product(subjects.split("|"), predicates.split("|")))
 
@@ -68,11 +68,12 @@ _TABLE = (
         |authentication failed|access_refused|invalid password|invalid credentials|401 unauthorized"""),
     (RootCause.PERMISSION_DENIED, """permission denied|eacces|eperm|operation not permitted|accessdeniedexception
         |has wrong ownership|has invalid permissions|is not writable"""),
-    (RootCause.MISSING_SECRET, "its secrets and configs (|" + _together(_SECRET_FILES, f"{_ABSENT}|{_UNREADABLE}")),
+    (RootCause.MISSING_SECRET,
+     "its secrets and configs (|" + _combine_phrases(_SECRET_FILES, f"{_ABSENT}|{_UNREADABLE}")),
     (RootCause.MISSING_VARIABLE, """unbound variable|parameter not set|parameter null or not set|you must specify…_
         |could not resolve placeholder|password is not specified|password option is not specified|required key…missing
-        |set the…environment variable|""" + _together("environment variable|env var|env ", _UNSET)),
-    (RootCause.MISSING_SECRET, _together("secret |secret:|secrets |.key|password file|key file", _ABSENT)),
+        |set the…environment variable|""" + _combine_phrases("environment variable|env var|env ", _UNSET)),
+    (RootCause.MISSING_SECRET, _combine_phrases("secret |secret:|secrets |.key|password file|key file", _ABSENT)),
     (RootCause.WRONG_NAME, """no such host|name or service not known|name does not resolve|bad address '|enotfound
         |eai_again|failure in name resolution|unknownhostexception|could not translate host name|could not resolve
         |can't resolve|cannot resolve|unable to resolve|failed to resolve|host not found|unknown…server host|nxdomain
@@ -88,7 +89,7 @@ _TABLE = (
     (RootCause.BAD_CONFIGURATION, """[emerg]|unknown directive|bad directive|config file error|configuration error
         |config error|yaml: line|yaml: unmarshal|yaml.scanner|yaml.parser|yamlexception|tomldecodeerror|toml: line
         |mapping values are not allowed|unknown variable '|improperlyconfigured|failed to bind properties
-        |syntax error on line|""" + _together(_CONFIGS, f"{_MALFORMED}|{_ABSENT}|can't open|cannot open")),
+        |syntax error on line|""" + _combine_phrases(_CONFIGS, f"{_MALFORMED}|{_ABSENT}|can't open|cannot open")),
     (RootCause.WRONG_COMMAND, """executable file…not found|command not found|sh: …: not found|applet not found
         |does not exist in its image|exec…no such file or directory|can't execute|bad interpreter|unknown flag
         |unknown command|unknown option|unrecognized option|unrecognized arguments|invalid option|illegal option
@@ -107,25 +108,27 @@ _UNSET_VARIABLE = re.compile(
     rf"(?:{_UNSET.replace('must be', 'must be (?:set|def|prov|spec)')})"
     rf"|(?i:missing|keyerror|key not found|please set|undefined)\b.{{1,30}}{VARIABLE.pattern}"
 )
-_DEMANDED = re.compile(r"\S{1,200}: (line )?\d{1,5}: (?!ERROR|FATAL|WARN|INFO|DEBUG)[A-Z][A-Z0-9_]{1,60}: ")
+_SHELL_REQUIRED_VARIABLE = re.compile(
+    r"\S{1,200}: (line )?\d{1,5}: (?!ERROR|FATAL|WARN|INFO|DEBUG)[A-Z][A-Z0-9_]{1,60}: "
+)
 """Matches a shell's error for `${NAME:?message}`."""
 _STACK_FRAME = re.compile(r'\s+(at |File "|from |/\S+\.go:)')
 _REQUEST = re.compile(r'"(GET|HEAD|POST|PUT|PATCH|DELETE) [^"]{1,400}"')
 """Matches a request in an access log, whose text any internet client controls."""
 
 
-def meanings(lines: Sequence[str]) -> list[RootCause | None]:
+def classify_log_lines(lines: Sequence[str]) -> list[RootCause | None]:
     """Return the root cause that each log line indicates, or None for lines that match nothing."""
     whole = "\n".join(lines).lower()
     present = {part for part in _PARTS if part in whole}
     candidates = [(cause, parts) for cause, parts in _PHRASES if present.issuperset(parts)]
-    return [None if _STACK_FRAME.match(line) else _meaning(_REQUEST.sub("", line), candidates) for line in lines]
+    return [None if _STACK_FRAME.match(line) else _classify_line(_REQUEST.sub("", line), candidates) for line in lines]
 
 
-def _meaning(line: str, candidates: list[tuple[RootCause, list[str]]]) -> RootCause | None:
+def _classify_line(line: str, candidates: list[tuple[RootCause, list[str]]]) -> RootCause | None:
     text = line.lower()
-    matched = next((cause for cause, parts in candidates if _has(text, parts)), None)
-    if matched is None and _DEMANDED.match(line):
+    matched = next((cause for cause, parts in candidates if _matches_phrase(text, parts)), None)
+    if matched is None and _SHELL_REQUIRED_VARIABLE.match(line):
         return RootCause.MISSING_VARIABLE
     is_vague = matched in (None, RootCause.BAD_CONFIGURATION) or (
         matched is RootCause.MISSING_SECRET and "/" not in line
@@ -133,7 +136,7 @@ def _meaning(line: str, candidates: list[tuple[RootCause, list[str]]]) -> RootCa
     return RootCause.MISSING_VARIABLE if is_vague and "_" in line and _UNSET_VARIABLE.search(line) else matched
 
 
-def _has(text: str, parts: list[str]) -> bool:
+def _matches_phrase(text: str, parts: list[str]) -> bool:
     at = 0
     for part in parts:
         at = text.find(part, at)

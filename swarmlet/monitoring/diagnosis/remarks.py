@@ -4,16 +4,18 @@ from collections.abc import Iterator
 
 from swarmlet.monitoring.diagnosis.circumstances import PRESSURE_PERCENT
 from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts, ServiceFacts
-from swarmlet.monitoring.diagnosis.hypotheses import size_in_words
-from swarmlet.monitoring.diagnosis.rules.resources import is_near, throttling
+from swarmlet.monitoring.diagnosis.hypotheses import format_size
+from swarmlet.monitoring.diagnosis.rules.resources import describe_cpu_throttling, is_near_limit
 
 REMARKS_MAX = 20
 
 
-def remarks_of(facts: DiagnosisFacts) -> list[str]:
+def find_performance_remarks(facts: DiagnosisFacts) -> list[str]:
     """Return remarks on resource limits and busy nodes. They cover whole stacks, since a callee slows its callers."""
     stacks = {facts.services[id_].stack for id_ in facts.scope.services}
-    remarks = [line for service in facts.services.values() if service.stack in stacks for line in _at_limits(service)]
+    remarks = [
+        line for service in facts.services.values() if service.stack in stacks for line in _limit_remarks(service)
+    ]
     for host in facts.hosts.values():
         remarks += [
             f"{host.name} is busy: processes wait for {resource} {percent:.0f}% of the time"
@@ -23,16 +25,16 @@ def remarks_of(facts: DiagnosisFacts) -> list[str]:
     return remarks[:REMARKS_MAX]
 
 
-def _at_limits(service: ServiceFacts) -> Iterator[str]:
+def _limit_remarks(service: ServiceFacts) -> Iterator[str]:
     gauges = [task.now.gauges for task in service.tasks if task.now and task.is_wanted]
-    if throttled := next(filter(None, map(throttling, gauges)), ""):
-        yield f"{service.id}: {throttled}; {_about_limit(service, 'cpus')}"
-    if full := next((usage for usage in gauges if is_near(usage.memory_bytes, usage.memory_limit_bytes)), None):
-        limit = size_in_words(full.memory_limit_bytes or 0)
-        yield f"{service.id}: it uses nearly all of its {limit} of memory; {_about_limit(service, 'memory')}"
+    if throttled := next(filter(None, map(describe_cpu_throttling, gauges)), ""):
+        yield f"{service.id}: {throttled}; {_describe_limit_source(service, 'cpus')}"
+    if full := next((usage for usage in gauges if is_near_limit(usage.memory_bytes, usage.memory_limit_bytes)), None):
+        limit = format_size(full.memory_limit_bytes or 0)
+        yield f"{service.id}: it uses nearly all of its {limit} of memory; {_describe_limit_source(service, 'memory')}"
 
 
-def _about_limit(service: ServiceFacts, resource: str) -> str:
+def _describe_limit_source(service: ServiceFacts, resource: str) -> str:
     key = f"deploy.resources.limits.{resource}"
     changed = (
         f"revision {revision.number} changed {change}"

@@ -26,35 +26,35 @@ from msgspec.json import decode
 
 import swarmlet
 from swarmlet.cluster.pki.host_certificates import base64_url
-from swarmlet.errors import SwarmletError, one_line
-from swarmlet.network.certificates.core.orders import Offer, OrderStatus, Question
+from swarmlet.errors import SwarmletError, escape_unprintable
+from swarmlet.network.certificates.core.orders import AcmeAuthorization, AcmeChallengeOffer, AcmeOrderStatus
 
-ANSWER_WITHIN_S = 30.0
-ANSWER_BYTES_MAX = 1024 * 1024
+REQUEST_TIMEOUT_S = 30.0
+RESPONSE_BYTES_MAX = 1024 * 1024
 ATTEMPTS_MAX = 10
 """The most attempts for one request whose nonce is rejected."""
 NONCES_KEPT_MAX = 20
-PROBLEMS = "urn:ietf:params:acme:error:"
+ERROR_TYPE_PREFIX = "urn:ietf:params:acme:error:"
 NO_ACCOUNT, BAD_NONCE, ALREADY_REPLACED = "accountDoesNotExist", "badNonce", "alreadyReplaced"
 T = TypeVar("T")
 
 
-class AuthorityUnreachable(SwarmletError):
+class CaUnreachable(SwarmletError):
     """The CA did not respond, or its response was unusable."""
 
     def __init__(self, problem: str, not_before_s: float = 0.0) -> None:
-        super().__init__(one_line(problem))
+        super().__init__(escape_unprintable(problem))
         self.not_before_s = not_before_s
 
 
-class AuthorityRefuses(SwarmletError):
+class CaRejectedRequest(SwarmletError):
     """The CA rejected a request.
 
     `names` holds the problem with each domain name, if given. `not_before_s` is the minimum delay before a retry.
     """
 
     def __init__(self, kind: str, detail: str, names: Mapping[str, str], not_before_s: float) -> None:
-        super().__init__(one_line(detail))
+        super().__init__(escape_unprintable(detail))
         self.kind, self.names, self.not_before_s = kind, names, not_before_s
 
 
@@ -114,12 +114,12 @@ class _Renewal(Struct, rename="camel"):
     suggested_window: _Window
 
 
-class Renewal(Struct, frozen=True):
+class RenewalInfo(Struct, frozen=True):
     """The CA's suggested renewal window for a certificate."""
 
     window: tuple[float, float]
     """Start and end as Unix times."""
-    look_again_s: float
+    retry_after_s: float
 
 
 class _Reply(Struct, frozen=True):
@@ -137,15 +137,15 @@ class _Reply(Struct, frozen=True):
             return 0.0
 
     def read(self, kind: type[T]) -> T:
-        """Decode the JSON body. Raises `AuthorityUnreachable`."""
+        """Decode the JSON body. Raises `CaUnreachable`."""
         try:
             return decode(self.body, type=kind)
         except (MsgspecError, UnicodeDecodeError) as error:
-            raise AuthorityUnreachable(f"its answer is not understood: {error}") from error
+            raise CaUnreachable(f"its answer is not understood: {error}") from error
 
 
 class AcmeClient:
-    """Client for one account at an ACME CA. Its requests raise `AuthorityUnreachable` or `AuthorityRefuses`."""
+    """Client for one account at an ACME CA. Its requests raise `CaUnreachable` or `CaRejectedRequest`."""
 
     def __init__(self, directory: str, key: EllipticCurvePrivateKey, account: str, ca_file: Path | None = None) -> None:
         """`account` is the account URL, or empty before registration."""
@@ -164,72 +164,74 @@ class AcmeClient:
         """Register the account and return its URL. A key that is already registered gets the same URL."""
         self.account = ""
         payload = {"termsOfServiceAgreed": True, "contact": [f"mailto:{email}"] if email else []}
-        reply = await self._ask((await self._paths()).new_account, payload)
+        reply = await self._post_signed((await self._fetch_directory()).new_account, payload)
         self.account = reply.headers.get("Location", "")
         return self.account
 
-    async def order(self, names: Sequence[str], replaces: str) -> OrderStatus:
+    async def create_order(self, names: Sequence[str], replaces: str) -> AcmeOrderStatus:
         """Create a certificate order. `replaces` is the id of the certificate being renewed (RFC 9773, 5), or empty."""
-        paths = await self._paths()
+        paths = await self._fetch_directory()
         payload: dict[str, Any] = {"identifiers": [{"type": "dns", "value": name} for name in names]}
         try:
             renewing = {"replaces": replaces} if replaces and paths.renewal_info else {}
-            return _standing(await self._ask(paths.new_order, {**payload, **renewing}))
-        except AuthorityRefuses as error:
+            return _parse_order_status(await self._post_signed(paths.new_order, {**payload, **renewing}))
+        except CaRejectedRequest as error:
             if error.kind != ALREADY_REPLACED:
                 raise
-        return _standing(await self._ask(paths.new_order, payload))
+        return _parse_order_status(await self._post_signed(paths.new_order, payload))
 
-    async def look(self, url: str) -> OrderStatus:
+    async def fetch_order(self, url: str) -> AcmeOrderStatus:
         """Fetch the status of an order and its authorizations."""
-        order = await self._ask(url)
+        order = await self._post_signed(url)
         authorizations = await asyncio.gather(
-            *(self._ask(authorization_url) for authorization_url in order.read(_Order).authorizations)
+            *(self._post_signed(authorization_url) for authorization_url in order.read(_Order).authorizations)
         )
-        return _standing(order, url, [_question(reply.read(_Authorization)) for reply in authorizations])
+        return _parse_order_status(
+            order, url, [_convert_authorization(reply.read(_Authorization)) for reply in authorizations]
+        )
 
-    async def prove(self, url: str) -> None:
+    async def validate_challenge(self, url: str) -> None:
         """Ask the CA to validate a challenge."""
-        await self._ask(url, {})
+        await self._post_signed(url, {})
 
-    async def finish(self, url: str, signing_request: bytes) -> None:
+    async def finalize_order(self, url: str, signing_request: bytes) -> None:
         """Finalize an order by submitting the certificate signing request."""
-        await self._ask(url, {"csr": base64_url(signing_request)})
+        await self._post_signed(url, {"csr": base64_url(signing_request)})
 
     async def take(self, url: str) -> bytes:
         """Download the certificate chain as PEM."""
-        return (await self._ask(url)).body
+        return (await self._post_signed(url)).body
 
-    async def renewal(self, certificate: str) -> Renewal | None:
+    async def fetch_renewal_info(self, certificate: str) -> RenewalInfo | None:
         """Fetch a certificate's suggested renewal window, or return None if the CA offers none."""
-        path = (await self._paths()).renewal_info
+        path = (await self._fetch_directory()).renewal_info
         if not path or not certificate:
             return None
         reply = await self._send("GET", f"{path.rstrip('/')}/{certificate}")
         window = reply.read(_Renewal).suggested_window
-        return Renewal((window.start.timestamp(), window.end.timestamp()), reply.not_before_s)
+        return RenewalInfo((window.start.timestamp(), window.end.timestamp()), reply.not_before_s)
 
     # Requests
 
-    async def _paths(self) -> _Directory:
+    async def _fetch_directory(self) -> _Directory:
         if self._directory is None:
             self._directory = (await self._send("GET", self._url)).read(_Directory)
         return self._directory
 
-    async def _ask(self, url: str, payload: Mapping[str, Any] | None = None) -> _Reply:
+    async def _post_signed(self, url: str, payload: Mapping[str, Any] | None = None) -> _Reply:
         """Send a signed request. Without a payload it is a POST-as-GET (RFC 8555, 6.3)."""
         for _ in range(ATTEMPTS_MAX):
             if not self._nonces:
-                await self._send("HEAD", (await self._paths()).new_nonce)
+                await self._send("HEAD", (await self._fetch_directory()).new_nonce)
             if not self._nonces:
                 break
-            body = signed(self._key, self.account, url, self._nonces.pop(), payload)
+            body = sign_jws(self._key, self.account, url, self._nonces.pop(), payload)
             try:
                 return await self._send("POST", url, body)
-            except AuthorityRefuses as error:
+            except CaRejectedRequest as error:
                 if error.kind != BAD_NONCE:
                     raise
-        raise AuthorityUnreachable("it takes none of its own nonces")
+        raise CaUnreachable("it takes none of its own nonces")
 
     async def _send(self, method: str, url: str, body: bytes = b"") -> _Reply:
         if self._session is None:
@@ -237,7 +239,7 @@ class AcmeClient:
             self._session = aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(ssl=trusted),
                 headers={"User-Agent": f"swarmlet/{swarmlet.__version__}", "Content-Type": "application/jose+json"},
-                timeout=aiohttp.ClientTimeout(ANSWER_WITHIN_S),
+                timeout=aiohttp.ClientTimeout(REQUEST_TIMEOUT_S),
                 trust_env=True,  # the host may need an HTTP proxy
             )
         try:
@@ -245,63 +247,63 @@ class AcmeClient:
                 content = bytearray()
                 async for part in response.content.iter_any():
                     content += part
-                    if len(content) > ANSWER_BYTES_MAX:
-                        raise AuthorityUnreachable("its answer has no end")
+                    if len(content) > RESPONSE_BYTES_MAX:
+                        raise CaUnreachable("its answer has no end")
                 reply = _Reply(response.status, response.headers, bytes(content))
         except aiohttp.ClientConnectorCertificateError as error:
             hint = "install ca-certificates on this node, or set ca_file"
-            raise AuthorityUnreachable(f"its own certificate is not trusted: {hint}") from error
+            raise CaUnreachable(f"its own certificate is not trusted: {hint}") from error
         except (aiohttp.ClientError, TimeoutError, ValueError) as error:
-            raise AuthorityUnreachable(str(error) or "no answer in time") from error
+            raise CaUnreachable(str(error) or "no answer in time") from error
         if nonce := reply.headers.get("Replay-Nonce"):
             self._nonces = [*self._nonces, nonce][-NONCES_KEPT_MAX:]
         if reply.status >= 400:
-            raise _refusal(reply)
+            raise _error_from_reply(reply)
         return reply
 
 
-def _refusal(reply: _Reply) -> SwarmletError:
+def _error_from_reply(reply: _Reply) -> SwarmletError:
     problem = reply.read(_Problem) if "json" in reply.headers.get("Content-Type", "") else _Problem()
     detail = problem.detail or f"it answers with status {reply.status}"
     if reply.status >= 500 or (reply.status == HTTPStatus.TOO_MANY_REQUESTS and not problem.type):
-        return AuthorityUnreachable(detail, reply.not_before_s)
+        return CaUnreachable(detail, reply.not_before_s)
     names = {
         subproblem.identifier.value: subproblem.detail for subproblem in problem.subproblems if subproblem.identifier
     }
-    return AuthorityRefuses(problem.type.removeprefix(PROBLEMS), detail, names, reply.not_before_s)
+    return CaRejectedRequest(problem.type.removeprefix(ERROR_TYPE_PREFIX), detail, names, reply.not_before_s)
 
 
-def _standing(order: _Reply, url: str = "", questions: Sequence[Question] = ()) -> OrderStatus:
+def _parse_order_status(order: _Reply, url: str = "", questions: Sequence[AcmeAuthorization] = ()) -> AcmeOrderStatus:
     parsed = order.read(_Order)
-    return OrderStatus(
+    return AcmeOrderStatus(
         url=url or order.headers.get("Location", ""),
         status=parsed.status,
         questions=tuple(questions),
-        finish_url=parsed.finalize,
+        finalize_url=parsed.finalize,
         certificate_url=parsed.certificate,
         problem=parsed.error.detail if parsed.error else "",
-        look_again_s=order.not_before_s,
+        retry_after_s=order.not_before_s,
     )
 
 
-def _question(authorization: _Authorization) -> Question:
+def _convert_authorization(authorization: _Authorization) -> AcmeAuthorization:
     offers = [
-        Offer(challenge.type, challenge.url, challenge.token, challenge.status == "pending")
+        AcmeChallengeOffer(challenge.type, challenge.url, challenge.token, challenge.status == "pending")
         for challenge in authorization.challenges
     ]
     problems = (challenge.error.detail for challenge in authorization.challenges if challenge.error)
     name = f"*.{authorization.identifier.value}" if authorization.wildcard else authorization.identifier.value
-    return Question(name, authorization.status, tuple(offers), next(problems, ""))
+    return AcmeAuthorization(name, authorization.status, tuple(offers), next(problems, ""))
 
 
 # Signatures (RFC 7515)
 
 
-def signed(
+def sign_jws(
     key: EllipticCurvePrivateKey, account: str, url: str, nonce: str, payload: Mapping[str, Any] | None
 ) -> bytes:
     """Build a signed JWS request body. Without an account URL, it embeds the public key."""
-    key_header = {"kid": account} if account else {"jwk": _public(key)}
+    key_header = {"kid": account} if account else {"jwk": _public_jwk(key)}
     head = base64_url(json.dumps({"alg": "ES256", "nonce": nonce, "url": url, **key_header}).encode())
     body = "" if payload is None else base64_url(json.dumps(payload).encode())
     r, s = decode_dss_signature(key.sign(f"{head}.{body}".encode(), ECDSA(SHA256())))
@@ -309,12 +311,12 @@ def signed(
     return json.dumps({"protected": head, "payload": body, "signature": signature}).encode()
 
 
-def thumbprint_of(key: EllipticCurvePrivateKey) -> str:
+def jwk_thumbprint(key: EllipticCurvePrivateKey) -> str:
     """Return the JWK thumbprint of an account key (RFC 7638)."""
-    return base64_url(sha256(json.dumps(_public(key), sort_keys=True, separators=(",", ":")).encode()).digest())
+    return base64_url(sha256(json.dumps(_public_jwk(key), sort_keys=True, separators=(",", ":")).encode()).digest())
 
 
-def _public(key: EllipticCurvePrivateKey) -> dict[str, str]:
+def _public_jwk(key: EllipticCurvePrivateKey) -> dict[str, str]:
     numbers = key.public_key().public_numbers()
     return {
         "crv": "P-256",

@@ -13,45 +13,45 @@ from pathlib import Path
 import structlog
 
 from swarmlet.cluster.pki.host_certificates import base64_url
-from swarmlet.errors import SwarmletError, one_line
-from swarmlet.model.certificates import Challenge, Method
+from swarmlet.errors import SwarmletError, escape_unprintable
+from swarmlet.model.certificates import Challenge, ChallengeType
 from swarmlet.network.certificates.core.hosts import WILDCARD
 
-ENDS_WITHIN_S = 600.0
+PROGRAM_TIMEOUT_S = 600.0
 """Some zones take minutes to propagate."""
-SAID_MAX = 200
+OUTPUT_CHARS_MAX = 200
 
 log = structlog.get_logger()
 
 
-class DnsFailed(SwarmletError):
+class DnsChallengeFailed(SwarmletError):
     """The DNS challenge program is missing, failed or timed out."""
 
 
-class DnsRecords:
+class DnsChallengeRecords:
     """Runner of the user's program that manages TXT records for DNS-01 challenges."""
 
     def __init__(self, program: Path | None) -> None:
         self._program = program
 
-    async def present(self, challenges: Iterable[Challenge]) -> None:
-        """Create the TXT records for the DNS-01 challenges. Raises `DnsFailed`."""
+    async def create_records(self, challenges: Iterable[Challenge]) -> None:
+        """Create the TXT records for the DNS-01 challenges. Raises `DnsChallengeFailed`."""
         for challenge in challenges:
-            if challenge.method is Method.DNS:
+            if challenge.method is ChallengeType.DNS:
                 await self._call("present", challenge)
 
     async def clean_up(self, challenges: Iterable[Challenge]) -> None:
         """Remove the TXT records. Failures are only logged, since leftover records are harmless."""
         for challenge in challenges:
-            if challenge.method is Method.DNS:
+            if challenge.method is ChallengeType.DNS:
                 try:
                     await self._call("cleanup", challenge)
-                except DnsFailed as error:
+                except DnsChallengeFailed as error:
                     log.warning("dns_record_left", host=challenge.name, problem=str(error))
 
     async def _call(self, action: str, challenge: Challenge) -> None:
         if self._program is None:
-            raise DnsFailed("this node has no ingress.acme.dns_command")
+            raise DnsChallengeFailed("this node has no ingress.acme.dns_command")
         name = f"_acme-challenge.{challenge.name.removeprefix(WILDCARD)}."
         value = base64_url(sha256(challenge.answer.encode()).digest())
         try:
@@ -59,16 +59,16 @@ class DnsRecords:
                 self._program, action, name, value, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT
             )
         except OSError as error:
-            raise DnsFailed(f"{self._program} can't be started: {error.strerror}") from error
+            raise DnsChallengeFailed(f"{self._program} can't be started: {error.strerror}") from error
         try:
-            async with asyncio.timeout(ENDS_WITHIN_S):
+            async with asyncio.timeout(PROGRAM_TIMEOUT_S):
                 output, _ = await process.communicate()
         except TimeoutError:
-            raise DnsFailed(f"{self._program} does not end") from None
+            raise DnsChallengeFailed(f"{self._program} does not end") from None
         finally:
             if process.returncode is None:
                 process.kill()
                 await process.wait()
         if process.returncode:
-            last = one_line(output.decode(errors="replace").strip().rpartition("\n")[2])[:SAID_MAX]
-            raise DnsFailed(f"{self._program} {action} ended with {process.returncode}: {last}")
+            last = escape_unprintable(output.decode(errors="replace").strip().rpartition("\n")[2])[:OUTPUT_CHARS_MAX]
+            raise DnsChallengeFailed(f"{self._program} {action} ended with {process.returncode}: {last}")

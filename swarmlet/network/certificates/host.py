@@ -15,119 +15,137 @@ from msgspec import Struct
 
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.errors import SwarmletError
-from swarmlet.model.certificates import ACCOUNTS, CERTIFICATES, ORDERS, Certificate, Challenge, Method, Source
-from swarmlet.model.dirty import changed
+from swarmlet.model.certificates import (
+    ACCOUNTS,
+    CERTIFICATES,
+    ORDERS,
+    Certificate,
+    CertificateSource,
+    Challenge,
+    ChallengeType,
+)
+from swarmlet.model.change_tracking import diff_keys
 from swarmlet.model.secrets import DATA_KEYS
 from swarmlet.model.state import ClusterState
-from swarmlet.network.certificates.core.hosts import ANY, certificates_of, hosts_of, own_authority, served
-from swarmlet.network.certificates.core.wishes import DAY_S
-from swarmlet.network.certificates.host_authority import HostAuthority, challenge_certificate
+from swarmlet.network.certificates.core.hosts import (
+    ANY_HOST_NAME,
+    certificates_from_sources,
+    find_internal_ca,
+    list_ingress_hosts,
+    select_certificates,
+)
+from swarmlet.network.certificates.core.planning import DAY_S
+from swarmlet.network.certificates.internal_ca import IngressCa, create_alpn_challenge_certificate
 from swarmlet.network.protocol.messages import ControlKind
 
-SIGNED_AGAIN_S = 300 * DAY_S
+REISSUE_AFTER_S = 300 * DAY_S
 """When certificates from the internal CA are reissued. They are valid for a year."""
-LOOK_EVERY_S = 60.0
+REFRESH_INTERVAL_S = 60.0
 """Certificates become valid and expire without any state change."""
-FETCHED_AT_ONCE = 50
+FETCH_BATCH_SIZE = 50
 RETRY_S, RETRY_S_MAX = 0.5, 10.0
-HERE = ("localhost", "127.0.0.1", "::1")
+LOOPBACK_NAMES = ("localhost", "127.0.0.1", "::1")
 
 HostCertificate = tuple[bytes, bool]
 """The PEM chain with its private key, and whether clients trust it."""
-GivenCertificates = dict[str, tuple[HostCertificate, float]]
+FetchedCertificates = dict[str, tuple[HostCertificate, float]]
 """Certificates by host name, each with the seconds until it must be fetched again."""
 Challenges = tuple[Mapping[str, str], Mapping[str, bytes], Mapping[str, str]]
 """HTTP-01 responses by token, TLS-ALPN-01 certificates by name, and account thumbprints by name."""
 
 
-class _Made(Struct, frozen=True):
+class _PreparedCertificate(Struct, frozen=True):
     by: Certificate
     """The stored certificate, or the CA that signed this one."""
     told: HostCertificate
     until: float
 
 
-class HostCertificates:
+class IngressCertificates:
     """This node's ingress certificates by host name, with a record of what its data plane has received."""
 
     def __init__(self, vault: Vault, own_names: Collection[str], clock: Callable[[], float] = time.time) -> None:
         """`own_names` are this node's own host names and addresses."""
         self._vault, self._clock = vault, clock
-        self._own_names = tuple(dict.fromkeys((*HERE, *own_names)))
-        self._made: dict[str, _Made] = {}
-        self._made_from: tuple[object, ...] = ()
-        self._look_at = 0.0
+        self._own_names = tuple(dict.fromkeys((*LOOPBACK_NAMES, *own_names)))
+        self._prepared: dict[str, _PreparedCertificate] = {}
+        self._inputs: tuple[object, ...] = ()
+        self._refresh_at = 0.0
         self._proofs: dict[Challenge, bytes] = {}
-        self._lacking: dict[str, Certificate] = {}
+        self._missing: dict[str, Certificate] = {}
         """Certificates that a worker still has to fetch."""
-        self._lacks, self._failure = asyncio.Event(), ""
-        self.begin()
+        self._needs_fetch, self._failure = asyncio.Event(), ""
+        self.reset_sent_state()
 
-    def begin(self) -> None:
+    def reset_sent_state(self) -> None:
         """Forget what was sent, because a new data plane process has connected."""
-        self._told: dict[str, HostCertificate] = {}
-        self._told_challenges: Challenges | None = None
+        self._sent: dict[str, HostCertificate] = {}
+        self._sent_challenges: Challenges | None = None
         """None forces an update, since the process may still have a previous agent's challenges."""
-        self._is_all_told = False
+        self._has_sent_all = False
 
-    def news(self, state: ClusterState, hosts: Collection[str], is_certain: bool) -> Iterator[tuple[Any, ...]]:
+    def pending_updates(
+        self, state: ClusterState, hosts: Collection[str], is_certain: bool
+    ) -> Iterator[tuple[Any, ...]]:
         """Yield the control messages that bring the data plane's certificates and challenges up to date.
 
-        `hosts` are the host names in ingress rules. `is_certain` means that the agent has caught up.
+        `hosts` are the host names in ingress rules. `is_up_to_date` means that the agent has caught up.
         """
-        self._look(state, hosts)
-        has_all = is_certain and not self._lacking
+        self._refresh(state, hosts)
+        has_all = is_certain and not self._missing
         current, is_whole = (
-            {host: prepared.told for host, prepared in self._made.items()},
-            has_all and not self._is_all_told,
+            {host: prepared.told for host, prepared in self._prepared.items()},
+            has_all and not self._has_sent_all,
         )
-        if changes := {host: current.get(host) for host in (current if is_whole else changed(self._told, current))}:
+        if changes := {host: current.get(host) for host in (current if is_whole else diff_keys(self._sent, current))}:
             yield ControlKind.HOST_CERTIFICATES, changes, is_whole
-        if is_certain and (challenges := self._challenges(state)) != self._told_challenges:
-            self._told_challenges = challenges
+        if is_certain and (challenges := self._challenges(state)) != self._sent_challenges:
+            self._sent_challenges = challenges
             yield ControlKind.CHALLENGES, *challenges
-        self._told, self._is_all_told = current, has_all or (is_certain and self._is_all_told)
+        self._sent, self._has_sent_all = current, has_all or (is_certain and self._has_sent_all)
 
-    def _look(self, state: ClusterState, hosts: Collection[str]) -> None:
+    def _refresh(self, state: ClusterState, hosts: Collection[str]) -> None:
         """Refresh the certificates, keeping the same objects for those that are unchanged."""
         now, tables = self._clock(), state.tables
         made_from = frozenset(hosts), dict(tables[CERTIFICATES].objects), dict(tables[DATA_KEYS].objects)
-        if made_from == self._made_from and now < self._look_at:
+        if made_from == self._inputs and now < self._refresh_at:
             return
-        self._made_from, self._look_at = made_from, now + LOOK_EVERY_S
+        self._inputs, self._refresh_at = made_from, now + REFRESH_INTERVAL_S
         issuers = self._issuers(state, hosts, now)
-        self._lacking = {host: issuer for host, issuer in issuers.items() if self._as_before(host, issuer, now) is None}
-        self._made = {host: prepared for host, prepared in self._made.items() if host in issuers}
+        self._missing = {host: issuer for host, issuer in issuers.items() if self._cached(host, issuer, now) is None}
+        self._prepared = {host: prepared for host, prepared in self._prepared.items() if host in issuers}
         if self._vault.is_ready(state):
-            self._made |= {host: self._make(state, host, issuer, now) for host, issuer in self._lacking.items()}
-            self._lacking = {}
-        elif self._lacking:
-            self._lacks.set()
+            self._prepared |= {host: self._prepare(state, host, issuer, now) for host, issuer in self._missing.items()}
+            self._missing = {}
+        elif self._missing:
+            self._needs_fetch.set()
 
-    def given(self, state: ClusterState, hosts: Collection[str]) -> GivenCertificates:
+    def export_for_worker(self, state: ClusterState, hosts: Collection[str]) -> FetchedCertificates:
         """Return certificates with private keys for a worker, for the hosts that a route or certificate names."""
         now = self._clock()
-        issuers = self._issuers(state, hosts_of(state), now)
-        by_host = {host: self._make(state, host, issuers[host], now) for host in hosts if host in issuers}
+        issuers = self._issuers(state, list_ingress_hosts(state), now)
+        by_host = {host: self._prepare(state, host, issuers[host], now) for host in hosts if host in issuers}
         return {host: (prepared.told, prepared.until - now) for host, prepared in by_host.items()}
 
-    async def keep_fetching(
-        self, fetch: Callable[[Sequence[str]], Awaitable[GivenCertificates]], fetched: Callable[[], None]
+    async def run_fetch_loop(
+        self, fetch: Callable[[Sequence[str]], Awaitable[FetchedCertificates]], fetched: Callable[[], None]
     ) -> None:
         """Fetch missing certificates from a voter with backoff, until cancelled. Calls `fetched` after each success."""
         delay_s = RETRY_S
         while True:
-            await self._lacks.wait()
-            wanted, received = dict(islice(self._lacking.items(), FETCHED_AT_ONCE)), GivenCertificates()
+            await self._needs_fetch.wait()
+            wanted, received = dict(islice(self._missing.items(), FETCH_BATCH_SIZE)), FetchedCertificates()
             try:
                 received, self._failure = await fetch(list(wanted)) if wanted else {}, ""
             except SwarmletError as error:
                 self._failure = str(error)
             for host, (certificate, for_s) in received.items():
-                if host in wanted and self._lacking.get(host) is wanted[host]:
-                    self._made[host] = _Made(self._lacking.pop(host), certificate, self._clock() + for_s)
-            if not self._lacking:
-                self._lacks.clear()
+                if host in wanted and self._missing.get(host) is wanted[host]:
+                    self._prepared[host] = _PreparedCertificate(
+                        self._missing.pop(host), certificate, self._clock() + for_s
+                    )
+            if not self._missing:
+                self._needs_fetch.clear()
             if received:
                 delay_s = RETRY_S
                 fetched()
@@ -141,7 +159,7 @@ class HostCertificates:
             return [f"this node lacks certificates for HTTPS: {self._failure}"] if self._failure else []
         return [
             f"{certificate.name}: its certificate's key is sealed with a data key that is not here: import it again"
-            for certificate in certificates_of(state, Source.IMPORTED)
+            for certificate in certificates_from_sources(state, CertificateSource.IMPORTED)
             if self._vault.is_lost(state, certificate.private_key)
         ]
 
@@ -152,34 +170,37 @@ class HostCertificates:
         def readable(each: Certificate | None) -> Certificate | None:
             return None if each is None or (can_decrypt and self._vault.is_lost(state, each.private_key)) else each
 
-        selected, own = served(state, hosts, now), readable(own_authority(state))
+        selected, own = select_certificates(state, hosts, now), readable(find_internal_ca(state))
         return {
             host: issuer
-            for host in {*hosts, *selected, ANY}
+            for host in {*hosts, *selected, ANY_HOST_NAME}
             if (issuer := readable(selected.get(host)) or own) is not None
         }
 
-    def _as_before(self, host: str, issuer: Certificate, now: float) -> _Made | None:
-        prepared = self._made.get(host)
+    def _cached(self, host: str, issuer: Certificate, now: float) -> _PreparedCertificate | None:
+        prepared = self._prepared.get(host)
         return prepared if prepared is not None and prepared.by is issuer and now < prepared.until else None
 
-    def _make(self, state: ClusterState, host: str, by: Certificate, now: float) -> _Made:
+    def _prepare(self, state: ClusterState, host: str, by: Certificate, now: float) -> _PreparedCertificate:
         key = self._vault.open(state, by.private_key)
-        if by.source is Source.AUTHORITY:
-            names = self._own_names if host == ANY else (host,)
-            return _Made(by, (HostAuthority(by.chain, key).sign(names, now), False), now + SIGNED_AGAIN_S)
+        if by.source is CertificateSource.AUTHORITY:
+            names = self._own_names if host == ANY_HOST_NAME else (host,)
+            return _PreparedCertificate(
+                by, (IngressCa(by.chain, key).issue_certificate(names, now), False), now + REISSUE_AFTER_S
+            )
         changes_at = next((at for at in (by.begins_at, by.ends_at) if now < at), inf)
-        return _Made(by, (by.chain.encode() + key, by.begins_at <= now < by.ends_at), changes_at)
+        return _PreparedCertificate(by, (by.chain.encode() + key, by.begins_at <= now < by.ends_at), changes_at)
 
     def _challenges(self, state: ClusterState) -> Challenges:
         """Return the responses to all pending ACME challenges."""
         open_ = [challenge for order in state.tables[ORDERS].objects.values() for challenge in order.value.challenges]
         self._proofs = {
-            challenge: self._proofs.get(challenge) or challenge_certificate(challenge.name, challenge.answer)
+            challenge: self._proofs.get(challenge)
+            or create_alpn_challenge_certificate(challenge.name, challenge.answer)
             for challenge in open_
-            if challenge.method is Method.TLS
+            if challenge.method is ChallengeType.TLS
         }
-        texts = {challenge.token: challenge.answer for challenge in open_ if challenge.method is Method.HTTP}
+        texts = {challenge.token: challenge.answer for challenge in open_ if challenge.method is ChallengeType.HTTP}
         return texts, {challenge.name: pem for challenge, pem in self._proofs.items()}, self._thumbprints(state)
 
     def _thumbprints(self, state: ClusterState) -> dict[str, str]:

@@ -7,101 +7,110 @@ from typing import NamedTuple
 
 import structlog
 
-from swarmlet.cluster.pki.host_certificates import CertificateRefused, Chain, ServerKey, key_pem, read_chain, read_key
+from swarmlet.cluster.pki.host_certificates import (
+    CertificateChain,
+    CertificateRefused,
+    ServerKey,
+    key_pem,
+    parse_certificate_chain,
+    parse_private_key,
+)
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.errors import SwarmletError
-from swarmlet.model.certificates import CERTIFICATES, Certificate, Source
-from swarmlet.model.transaction import Versioned, write
-from swarmlet.network.certificates.core.hosts import pattern_of
-from swarmlet.network.certificates.records import CertificateRecords
+from swarmlet.model.certificates import CERTIFICATES, Certificate, CertificateSource
+from swarmlet.model.transaction import Versioned, build_write
+from swarmlet.network.certificates.core.hosts import wildcard_for
+from swarmlet.network.certificates.records import CertificateStore
 
 ATTEMPTS_MAX = 5
 """The most attempts when concurrent writes conflict."""
-LOOK_EVERY_S = 10.0
+POLL_INTERVAL_S = 10.0
 FILE_BYTES_MAX = 256 * 1024
 
 log = structlog.get_logger()
 
 
-class CheckedCertificate(NamedTuple):
+class ValidatedCertificate(NamedTuple):
     """A user-supplied certificate chain and private key that have passed validation."""
 
     host: str
     """The host name under which it is stored."""
-    chain: Chain
+    chain: CertificateChain
     key: ServerKey
 
     @classmethod
-    def of(cls, hosts: Sequence[str], certificates: bytes, private_key: bytes, now: float) -> "CheckedCertificate":
+    def from_pem(
+        cls, hosts: Sequence[str], certificates: bytes, private_key: bytes, now: float
+    ) -> "ValidatedCertificate":
         """Parse a PEM chain and key. Raises `CertificateRefused` unless it is unexpired and covers all hosts."""
-        key = read_key(private_key)
-        chain = read_chain(certificates, key)
+        key = parse_private_key(private_key)
+        chain = parse_certificate_chain(certificates, key)
         for host in hosts:
-            if not {host, pattern_of(host)} & set(chain.names):
+            if not {host, wildcard_for(host)} & set(chain.names):
                 raise CertificateRefused(f"the certificate is not for {host}, but for {', '.join(chain.names)}")
         if chain.ends_at <= now:
             raise CertificateRefused("the certificate has ended")
         return cls((hosts or chain.names)[0], chain, key)
 
 
-class Imports:
+class CertificateImporter:
     """Importer that stores user-supplied certificates, with encrypted keys, in the cluster state."""
 
-    def __init__(self, records: CertificateRecords, vault: Vault) -> None:
+    def __init__(self, records: CertificateStore, vault: Vault) -> None:
         self._records, self._vault = records, vault
 
-    async def take(self, host: str, certificates: bytes, private_key: bytes, now: float) -> Chain:
+    async def take(self, host: str, certificates: bytes, private_key: bytes, now: float) -> CertificateChain:
         """Validate and store a certificate for a host. Raises `CertificateRefused`."""
-        checked = CheckedCertificate.of((host,), certificates, private_key, now)
-        await self._keep(*checked)
+        checked = ValidatedCertificate.from_pem((host,), certificates, private_key, now)
+        await self._store(*checked)
         return checked.chain
 
-    async def take_if_changed(self, checked: CheckedCertificate) -> bool:
+    async def import_if_changed(self, checked: ValidatedCertificate) -> bool:
         """Store a certificate unless the same one is already stored. Return whether it was written."""
         before = self._stored(checked.host)
         if before is not None and before.value.chain == checked.chain.pem and not self._is_lost(before.value):
             return False
-        await self._keep(*checked)
+        await self._store(*checked)
         return True
 
-    async def take_if_newer(self, chain: Chain, key: ServerKey) -> None:
+    async def import_if_newer(self, chain: CertificateChain, key: ServerKey) -> None:
         """Store a certificate only if it is newer, so that nodes with different files do not overwrite each other."""
         before = self._stored(chain.names[0])
         if before is None or before.value.begins_at < chain.begins_at or self._is_lost(before.value):
-            await self._keep(chain.names[0], chain, key)
+            await self._store(chain.names[0], chain, key)
 
     def _stored(self, host: str) -> Versioned[Certificate] | None:
-        return self._records.state.tables[CERTIFICATES].objects.get(f"{Source.IMPORTED}/{host}")
+        return self._records.state.tables[CERTIFICATES].objects.get(f"{CertificateSource.IMPORTED}/{host}")
 
     def _is_lost(self, certificate: Certificate) -> bool:
         return self._vault.is_lost(self._records.state, certificate.private_key)
 
-    async def _keep(self, host: str, chain: Chain, key: ServerKey) -> None:
+    async def _store(self, host: str, chain: CertificateChain, key: ServerKey) -> None:
         for _ in range(ATTEMPTS_MAX):
             state = self._records.state
-            if (first := self._vault.needs(state)) is not None:
+            if (first := self._vault.plan_missing_data_key(state)) is not None:
                 await self._records.commit(first)
                 continue
             certificate = Certificate(
-                source=Source.IMPORTED,
+                source=CertificateSource.IMPORTED,
                 name=host,
                 names=chain.names,
                 chain=chain.pem,
-                private_key=self._vault.seal(state, key_pem(key)),
+                private_key=self._vault.encrypt(state, key_pem(key)),
                 issuer=chain.issuer,
                 begins_at=chain.begins_at,
                 ends_at=chain.ends_at,
             )
-            if await self._records.commit(write(certificate, self._stored(host), "a certificate is imported")):
+            if await self._records.commit(build_write(certificate, self._stored(host), "a certificate is imported")):
                 log.info("certificate_imported", hosts=chain.names, issuer=chain.issuer)
                 return
         raise CertificateRefused("others changed the certificate at the same time: try again")
 
 
-class CertificateFilesLoop:
+class CertificateFileWatcher:
     """Watcher that imports the certificate files listed in this node's `ingress.certificates`."""
 
-    def __init__(self, files: Sequence[tuple[Path, Path]], imports: Imports) -> None:
+    def __init__(self, files: Sequence[tuple[Path, Path]], imports: CertificateImporter) -> None:
         """`files` are pairs of certificate path and key path."""
         self._files, self._imports = files, imports
         self._seen: dict[Path, tuple[bytes, bytes]] = {}
@@ -113,29 +122,29 @@ class CertificateFilesLoop:
         while self._files:
             for certificate, key in self._files:
                 try:
-                    await self._look(certificate, key)
+                    await self._import_if_changed(certificate, key)
                     self._problems.pop(certificate, None)
                 except (OSError, SwarmletError) as error:
-                    self._tell(certificate, str(error))
-            await asyncio.sleep(LOOK_EVERY_S)
+                    self._record_problem(certificate, str(error))
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def problems(self) -> list[str]:
         """Return a message for each file that could not be imported."""
         return [f"{path} is not imported: {problem}" for path, problem in self._problems.items()]
 
-    def _tell(self, path: Path, problem: str) -> None:
+    def _record_problem(self, path: Path, problem: str) -> None:
         if self._problems.get(path) != problem:
             log.warning("certificate_not_imported", path=str(path), problem=problem)
         self._problems[path] = problem
 
-    async def _look(self, certificate: Path, key: Path) -> None:
-        contents = await asyncio.to_thread(lambda: (_content(certificate), _content(key)))
+    async def _import_if_changed(self, certificate: Path, key: Path) -> None:
+        contents = await asyncio.to_thread(lambda: (_read_file(certificate), _read_file(key)))
         if contents != self._seen.get(certificate):
-            private = read_key(contents[1])
-            await self._imports.take_if_newer(read_chain(contents[0], private), private)
+            private = parse_private_key(contents[1])
+            await self._imports.import_if_newer(parse_certificate_chain(contents[0], private), private)
             self._seen[certificate] = contents
 
 
-def _content(path: Path) -> bytes:
+def _read_file(path: Path) -> bytes:
     with path.open("rb") as file:
         return file.read(FILE_BYTES_MAX)

@@ -5,28 +5,28 @@ from collections.abc import Callable
 
 import structlog
 
-from swarmlet._util.waiting import listening, wait_at_most
+from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
 from swarmlet.cluster.pki.authority import VALID_FROM, VALID_UNTIL
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
-from swarmlet.cluster.raft.leader_calls import NoLeader, NotTaken
-from swarmlet.model.certificates import CERTIFICATES, Certificate, Source
+from swarmlet.cluster.raft.leader_calls import NoLeader, RaftRequestRejected
+from swarmlet.model.certificates import CERTIFICATES, Certificate, CertificateSource
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, write
-from swarmlet.network.certificates.core.hosts import certificates_of, hosts_of, own_authority
-from swarmlet.network.certificates.host_authority import new_authority
-from swarmlet.network.certificates.ordering import AT_REST_S, Ordering
-from swarmlet.network.certificates.records import AgreedRecords, CertificateRecords
+from swarmlet.model.transaction import Transaction, build_write
+from swarmlet.network.certificates.core.hosts import certificates_from_sources, find_internal_ca, list_ingress_hosts
+from swarmlet.network.certificates.internal_ca import create_ingress_ca
+from swarmlet.network.certificates.ordering import IDLE_INTERVAL_S, AcmeOrderManager
+from swarmlet.network.certificates.records import CertificateStore, RaftCertificateStore
 
-REST_S, STEP_S = 1.0, 0.05
+PASS_INTERVAL_S, FOLLOW_UP_DELAY_S = 1.0, 0.05
 """The minimum pause between two passes, and the shorter pause after a pass that wrote something."""
-OWN = "own"
+INTERNAL_CA_NAME = "own"
 """The name under which the internal CA is stored."""
 
 log = structlog.get_logger()
 
 
-class CertificateKeeper:
+class CertificateController:
     """Controller that, on the leader, maintains data keys, the internal CA and ACME certificates."""
 
     def __init__(
@@ -34,26 +34,26 @@ class CertificateKeeper:
         consensus: Consensus,
         vault: Vault,
         cluster: str,
-        make_ordering: Callable[[CertificateRecords], Ordering] | None,
+        make_ordering: Callable[[CertificateStore], AcmeOrderManager] | None,
         clock: Callable[[], float],
     ) -> None:
         """`make_ordering` is called once per leadership term. It is None if ACME is not configured."""
         self._consensus, self._vault, self._cluster, self._clock = consensus, vault, cluster, clock
         self._make_ordering = make_ordering
-        self._records = AgreedRecords(consensus)
-        self._ordering: Ordering | None = None
+        self._records = RaftCertificateStore(consensus)
+        self._ordering: AcmeOrderManager | None = None
         self._term = 0
         self._failure = ""
 
     async def run(self) -> None:
         """Reconcile certificates whenever this node is the leader, until cancelled."""
         try:
-            with listening(self._consensus.role_changed, self._consensus.replica.changed) as woken:
+            with subscribe_to_signals(self._consensus.role_changed, self._consensus.replica.changed) as woken:
                 while True:
                     woken.clear()
-                    wait_s = await self._round()
-                    await asyncio.sleep(REST_S if wait_s else STEP_S)
-                    await wait_at_most(woken, wait_s)
+                    wait_s = await self._run_pass()
+                    await asyncio.sleep(PASS_INTERVAL_S if wait_s else FOLLOW_UP_DELAY_S)
+                    await wait_for_event(woken, wait_s)
         finally:
             await self._end_term()
 
@@ -70,67 +70,69 @@ class CertificateKeeper:
         state, now = self._records.state, self._clock()
         due = [
             name
-            for certificate in certificates_of(state, Source.ACME)
+            for certificate in certificates_from_sources(state, CertificateSource.ACME)
             if certificate.renew_at < now
             for name in certificate.names
         ]
-        return not hosts_of(state).isdisjoint(due)
+        return not list_ingress_hosts(state).isdisjoint(due)
 
-    async def _round(self) -> float:
+    async def _run_pass(self) -> float:
         """Run one reconcile pass and return the seconds until the next."""
         if not self._consensus.is_leader:
             await self._end_term()
-            return AT_REST_S
+            return IDLE_INTERVAL_S
         try:
-            wait_s = await self._look()
-        except (NoLeader, NotTaken, TimeoutError) as error:
+            wait_s = await self._reconcile()
+        except (NoLeader, RaftRequestRejected, TimeoutError) as error:
             log.info("certificates_interrupted", problem=str(error))
-            return REST_S
+            return PASS_INTERVAL_S
         except Exception as error:
             self._failure = f"{type(error).__name__}: {error}"
             log.error("certificates_failed", exc_info=error)
-            await asyncio.sleep(AT_REST_S)
+            await asyncio.sleep(IDLE_INTERVAL_S)
             return 0.0
         self._failure = ""
         return wait_s
 
-    async def _look(self) -> float:
+    async def _reconcile(self) -> float:
         if self._term != self._consensus.raft.term:
             await self._end_term()
-            await self._consensus.barrier()
+            await self._consensus.read_barrier()
             self._term = self._consensus.raft.term
         state = self._records.state
         can_decrypt = self._vault.is_ready(state)
-        if change := self._vault.tended(state) or (self._own_authority(state) if can_decrypt else None):
+        if change := self._vault.plan_key_maintenance(state) or (
+            self._plan_internal_ca(state) if can_decrypt else None
+        ):
             await self._records.commit(change)
             return 0.0
         if not can_decrypt:
-            return AT_REST_S
+            return IDLE_INTERVAL_S
         if self._ordering is None and self._make_ordering is not None:
             self._ordering = self._make_ordering(self._records)
-        return await self._ordering.look() if self._ordering is not None else AT_REST_S
+        return await self._ordering.reconcile() if self._ordering is not None else IDLE_INTERVAL_S
 
     async def _end_term(self) -> None:
         self._term, ordering, self._ordering = 0, self._ordering, None
         if ordering is not None:
             await ordering.close()
 
-    def _own_authority(self, state: ClusterState) -> Transaction | None:
+    def _plan_internal_ca(self, state: ClusterState) -> Transaction | None:
         """Plan the creation of the internal CA, once the first route exists or if its key is lost."""
-        own = own_authority(state)
-        if (own is not None and not self._vault.is_lost(state, own.private_key)) or not hosts_of(state):
+        own = find_internal_ca(state)
+        if (own is not None and not self._vault.is_lost(state, own.private_key)) or not list_ingress_hosts(state):
             return None
-        if (first := self._vault.needs(state)) is not None:
+        if (first := self._vault.plan_missing_data_key(state)) is not None:
             return first
-        pem, key = new_authority(self._cluster)
+        pem, key = create_ingress_ca(self._cluster)
         certificate = Certificate(
-            source=Source.AUTHORITY,
-            name=OWN,
+            source=CertificateSource.AUTHORITY,
+            name=INTERNAL_CA_NAME,
             chain=pem,
-            private_key=self._vault.seal(state, key),
+            private_key=self._vault.encrypt(state, key),
             issuer=self._cluster,
             begins_at=VALID_FROM.timestamp(),
             ends_at=VALID_UNTIL.timestamp(),
         )
         before = state.tables[CERTIFICATES].objects.get(certificate.key.removeprefix(CERTIFICATES))
-        return write(certificate, before, "make the cluster's own certificate authority")
+        return build_write(certificate, before, "make the cluster's own certificate authority")

@@ -19,12 +19,12 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from swarmlet._util.backoff import Backoff
 from swarmlet.cluster.pki.host_certificates import (
     CertificateRefused,
+    acme_renewal_id,
+    create_signing_request,
+    generate_server_key,
     key_pem,
-    new_key,
-    read_chain,
-    read_key,
-    renewal_id,
-    signing_request,
+    parse_certificate_chain,
+    parse_private_key,
 )
 from swarmlet.cluster.pki.vault import SecretLost, Vault
 from swarmlet.model.certificates import (
@@ -34,89 +34,89 @@ from swarmlet.model.certificates import (
     AcmeAccount,
     Certificate,
     CertificateOrder,
-    Source,
+    CertificateSource,
 )
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, Versioned, write
+from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.network.certificates.acme import (
     NO_ACCOUNT,
-    AuthorityRefuses,
-    AuthorityUnreachable,
-    Renewal,
-    thumbprint_of,
+    CaRejectedRequest,
+    CaUnreachable,
+    RenewalInfo,
+    jwk_thumbprint,
 )
-from swarmlet.network.certificates.core import wishes
-from swarmlet.network.certificates.core.hosts import certificates_of, hosts_of
+from swarmlet.network.certificates.core import planning
+from swarmlet.network.certificates.core.hosts import certificates_from_sources, list_ingress_hosts
 from swarmlet.network.certificates.core.orders import (
-    Finish,
-    GiveUp,
-    OrderStatus,
-    Prove,
+    AbandonOrder,
+    AcmeOrderStatus,
+    DownloadCertificate,
+    FinalizeOrder,
+    OrderStep,
     PublishChallenges,
-    Step,
-    Take,
-    failed,
-    next_step,
+    ValidateChallenges,
+    fit_renewal_into_window,
+    next_order_step,
+    plan_certificate_storage,
+    plan_order_retry,
     renewal_time,
-    succeeded,
-    suggested_time,
 )
-from swarmlet.network.certificates.dns import DnsFailed, DnsRecords
-from swarmlet.network.certificates.records import CertificateRecords
+from swarmlet.network.certificates.dns import DnsChallengeFailed, DnsChallengeRecords
+from swarmlet.network.certificates.records import CertificateStore
 
-AT_REST_S = 30.0
+IDLE_INTERVAL_S = 30.0
 """The longest pause between reconcile passes."""
 POLL_S = 2.0
-SPREAD_S = 2.0
+CHALLENGE_PROPAGATION_S = 2.0
 """The time for committed challenge responses to reach every node. A lagging node costs another attempt."""
 RETRIES = Backoff(10.0, 3600.0)
-TOLD_AFTER = 4
+FAILURES_BEFORE_REPORT = 4
 """The number of consecutive failures, about a minute's worth, after which the problem is reported."""
-RENEWALS_ASKED_EVERY_S = (3600.0, 86_400.0)
+RENEWAL_POLL_BOUNDS_S = (3600.0, 86_400.0)
 """The bounds on the polling interval for renewal information, whatever the CA requests."""
 RENEWALS_AT_ONCE = 5
 
 log = structlog.get_logger()
 
 
-class Authority(Protocol):
+class AcmeCa(Protocol):
     """The ACME operations that ordering needs. Implemented by `acme.AcmeClient`."""
 
     async def register(self, email: str) -> str:
         """Register the account and return its URL."""
 
-    async def order(self, names: Sequence[str], replaces: str) -> OrderStatus:
+    async def create_order(self, names: Sequence[str], replaces: str) -> AcmeOrderStatus:
         """Create a certificate order for the domain names."""
 
-    async def look(self, url: str) -> OrderStatus:
+    async def fetch_order(self, url: str) -> AcmeOrderStatus:
         """Fetch the status of an order."""
 
-    async def prove(self, url: str) -> None:
+    async def validate_challenge(self, url: str) -> None:
         """Ask the CA to validate a challenge."""
 
-    async def finish(self, url: str, signing_request: bytes) -> None:
+    async def finalize_order(self, url: str, signing_request: bytes) -> None:
         """Finalize an order by submitting the certificate signing request."""
 
     async def take(self, url: str) -> bytes:
         """Download the certificate chain as PEM."""
 
-    async def renewal(self, certificate: str) -> Renewal | None:
+    async def fetch_renewal_info(self, certificate: str) -> RenewalInfo | None:
         """Fetch a certificate's suggested renewal window, if the CA offers one."""
 
     async def close(self) -> None:
         """Close the connection to the CA."""
 
 
-class Ordering:
+class AcmeOrderManager:
     """Manager of the ACME account, orders and renewals during one leadership term."""
 
     def __init__(
         self,
-        acme: wishes.Acme,
+        acme: planning.AcmeOptions,
         email: str,
-        connect: Callable[[EllipticCurvePrivateKey, str], Authority],
-        dns: DnsRecords,
-        records: CertificateRecords,
+        connect: Callable[[EllipticCurvePrivateKey, str], AcmeCa],
+        dns: DnsChallengeRecords,
+        records: CertificateStore,
         vault: Vault,
         clock: Callable[[], float],
         rng: Random,
@@ -124,14 +124,14 @@ class Ordering:
         """`connect` creates a CA client from an account's key and URL. `clock` and all times are Unix time."""
         self._acme, self._email, self._connect, self._dns = acme, email, connect, dns
         self._records, self._vault, self._clock, self._rng = records, vault, clock, rng
-        self._authority: Authority | None = None
+        self._authority: AcmeCa | None = None
         self._proved: set[str] = set()
         """URLs of the challenges that the CA was asked to validate."""
-        self._look_at: dict[str, float] = {}
+        self._poll_at: dict[str, float] = {}
         """When each order is next polled."""
         self._renewal_at: dict[str, float] = {}
         """When each certificate's renewal information is next polled."""
-        self._failures, self._quiet_until = 0, 0.0
+        self._failures, self._backoff_until = 0, 0.0
 
     async def close(self) -> None:
         """Close the client for the CA."""
@@ -139,111 +139,115 @@ class Ordering:
         if authority is not None:
             await authority.close()
 
-    async def look(self) -> float:
+    async def reconcile(self) -> float:
         """Advance all due orders and renewals by one step. Return the seconds until the next pass."""
         state, now = self._records.state, self._clock()
-        names = wishes.wanted(state, hosts_of(state), self._acme, now)
+        names = planning.names_needing_acme(state, list_ingress_hosts(state), self._acme, now)
         account: Versioned[AcmeAccount] | None = state.tables[ACCOUNTS].objects.get(self._acme.directory)
-        if changes := self._on_record(state, names, account, now):
+        if changes := self._plan_state_changes(state, names, account, now):
             for change in changes:
                 await self._records.commit(change)
             return 0.0
-        if account is not None and now >= self._quiet_until:
+        if account is not None and now >= self._backoff_until:
             try:
-                return await self._ask(state, names, account, now)
-            except AuthorityUnreachable as error:
-                await self._bear(account, error)
-        return AT_REST_S
+                return await self._send_due_requests(state, names, account, now)
+            except CaUnreachable as error:
+                await self._record_ca_failure(account, error)
+        return IDLE_INTERVAL_S
 
-    def _on_record(
+    def _plan_state_changes(
         self, state: ClusterState, names: Collection[str], account: Versioned[AcmeAccount] | None, now: float
     ) -> list[Transaction]:
         """Return the transactions to commit before any request to the CA."""
-        changes = wishes.given_up(state, names, self._acme, now) + self._lost(state)
-        groups = wishes.due(state, names, self._acme, now)
+        changes = planning.plan_certificate_cleanup(state, names, self._acme, now) + self._plan_lost_key_cleanup(state)
+        groups = planning.plan_due_orders(state, names, self._acme, now)
         if groups or state.tables[ORDERS].objects:
-            if (first := self._vault.needs(state)) is not None:
+            if (first := self._vault.plan_missing_data_key(state)) is not None:
                 return [first]
             if account is None:
-                return [write(self._new_account(state), None, "an account for certificates")]
-        return changes + [write(self._new_order(state, group), None, "a certificate is wanted") for group in groups]
+                return [build_write(self._new_account(state), None, "an account for certificates")]
+        return changes + [
+            build_write(self._new_order(state, group), None, "a certificate is wanted") for group in groups
+        ]
 
-    def _lost(self, state: ClusterState) -> list[Transaction]:
+    def _plan_lost_key_cleanup(self, state: ClusterState) -> list[Transaction]:
         """Plan the deletion of certificates whose keys are lost, so that they are ordered again."""
         return [
-            stored.deleted("the key of a certificate is lost")
+            stored.build_delete("the key of a certificate is lost")
             for stored in state.tables[CERTIFICATES].objects.values()
-            if stored.value.source is Source.ACME and self._vault.is_lost(state, stored.value.private_key)
+            if stored.value.source is CertificateSource.ACME and self._vault.is_lost(state, stored.value.private_key)
         ]
 
     def _new_account(self, state: ClusterState) -> AcmeAccount:
-        key = new_key()
-        encrypted_key, thumbprint = self._vault.seal(state, key_pem(key)), thumbprint_of(key)
+        key = generate_server_key()
+        encrypted_key, thumbprint = self._vault.encrypt(state, key_pem(key)), jwk_thumbprint(key)
         return AcmeAccount(directory=self._acme.directory, private_key=encrypted_key, thumbprint=thumbprint)
 
     def _new_order(self, state: ClusterState, names: tuple[str, ...]) -> CertificateOrder:
-        encrypted_key = self._vault.seal(state, key_pem(new_key()))
+        encrypted_key = self._vault.encrypt(state, key_pem(generate_server_key()))
         return CertificateOrder(name=names[0], names=names, directory=self._acme.directory, private_key=encrypted_key)
 
-    async def _bear(self, account: Versioned[AcmeAccount], error: AuthorityUnreachable) -> None:
+    async def _record_ca_failure(self, account: Versioned[AcmeAccount], error: CaUnreachable) -> None:
         self._failures += 1
-        self._quiet_until = self._clock() + max(RETRIES.delay_s(self._failures), error.not_before_s)
+        self._backoff_until = self._clock() + max(RETRIES.delay_s(self._failures), error.not_before_s)
         log.warning("certificate_authority_unreachable", directory=self._acme.directory, problem=str(error))
-        if self._failures >= TOLD_AFTER and not account.value.problem:
+        if self._failures >= FAILURES_BEFORE_REPORT and not account.value.problem:
             fields = {"problem": str(error), "problem_since": self._clock()}
-            await self._records.commit(account.changed("the authority does not answer", **fields))
+            await self._records.commit(account.build_update("the authority does not answer", **fields))
 
     async def _recover(self, account: Versioned[AcmeAccount]) -> None:
         self._failures = 0
         if account.value.problem:
-            await self._records.commit(account.changed("the authority answers again", problem="", problem_since=0.0))
+            await self._records.commit(
+                account.build_update("the authority answers again", problem="", problem_since=0.0)
+            )
 
     # Requests to the CA
 
-    async def _ask(
+    async def _send_due_requests(
         self, state: ClusterState, names: Collection[str], account: Versioned[AcmeAccount], now: float
     ) -> float:
-        """Send all due requests and return the seconds until the next pass. Raises `AuthorityUnreachable`."""
+        """Send all due requests and return the seconds until the next pass. Raises `CaUnreachable`."""
         orders = [stored for stored in state.tables[ORDERS].objects.values() if stored.value.wait_until <= now]
-        self._look_at = {stored.key: self._look_at.get(stored.key, 0.0) for stored in orders}
+        self._poll_at = {stored.key: self._poll_at.get(stored.key, 0.0) for stored in orders}
         if not orders:
             self._proved.clear()
-        due = [stored for stored in orders if self._look_at[stored.key] <= now]
+        due = [stored for stored in orders if self._poll_at[stored.key] <= now]
         certificates = self._renewals_due(state, names, now)
         if due or certificates:
             authority = await self._connected(state, account)
             if authority is None:
                 return 0.0
-            steps = [self._go_on(authority, state, account, stored) for stored in due]
-            steps += [self._look_at_renewal(authority, stored) for stored in certificates]
+            steps = [self._advance_order(authority, state, account, stored) for stored in due]
+            steps += [self._update_renewal_time(authority, stored) for stored in certificates]
             for outcome in await asyncio.gather(*steps, return_exceptions=True):
                 if outcome is not None:
                     raise outcome
             await self._recover(account)
-        return max(0.0, min([AT_REST_S, *(at - now for at in self._look_at.values())]))
+        return max(0.0, min([IDLE_INTERVAL_S, *(at - now for at in self._poll_at.values())]))
 
-    async def _connected(self, state: ClusterState, account: Versioned[AcmeAccount]) -> Authority | None:
+    async def _connected(self, state: ClusterState, account: Versioned[AcmeAccount]) -> AcmeCa | None:
         """Return the CA client, or None if the stored account has just changed."""
         if self._authority is None:
             try:
-                key = read_key(self._vault.open(state, account.value.private_key))
+                key = parse_private_key(self._vault.open(state, account.value.private_key))
             except SecretLost:
-                await self._records.commit(account.deleted("the account's key is lost"))
+                await self._records.commit(account.build_delete("the account's key is lost"))
                 return None
             assert isinstance(key, EllipticCurvePrivateKey), "as it was made"
             self._authority = self._connect(key, account.value.url)
         if not account.value.url:
             try:
                 url = await self._authority.register(self._email)
-            except AuthorityRefuses as error:
-                raise AuthorityUnreachable(f"it gives no account: {error}", error.not_before_s) from error
-            await self._records.commit(account.changed("the account is registered", url=url))
+            except CaRejectedRequest as error:
+                raise CaUnreachable(f"it gives no account: {error}", error.not_before_s) from error
+            await self._records.commit(account.build_update("the account is registered", url=url))
             return None
         return self._authority
 
-    async def _go_on(
+    async def _advance_order(
         self,
-        authority: Authority,
+        authority: AcmeCa,
         state: ClusterState,
         account: Versioned[AcmeAccount],
         stored: Versioned[CertificateOrder],
@@ -252,58 +256,60 @@ class Ordering:
         order, wait_s = stored.value, 0.0
         try:
             if order.url:
-                status = await authority.look(order.url)
-                step = next_step(
+                status = await authority.fetch_order(order.url)
+                step = next_order_step(
                     order, status, account.value.thumbprint, self._acme.by_dns, self._proved, self._clock()
                 )
-                wait_s = max(await self._take(step, authority, state, stored), status.look_again_s)
+                wait_s = max(await self._execute_step(step, authority, state, stored), status.retry_after_s)
             else:
-                status = await authority.order(order.names, self._replaced(state, order))
+                status = await authority.create_order(order.names, self._replaced_certificate_id(state, order))
                 await self._records.commit(
-                    stored.changed("a certificate is ordered", url=status.url, asked_at=self._clock())
+                    stored.build_update("a certificate is ordered", url=status.url, asked_at=self._clock())
                 )
-        except AuthorityRefuses as error:
+        except CaRejectedRequest as error:
             if error.kind == NO_ACCOUNT:
-                await self._records.commit(account.changed("the authority has forgotten the account", url=""))
+                await self._records.commit(account.build_update("the authority has forgotten the account", url=""))
             else:
-                await self._fail(stored, GiveUp(error.names, str(error)), error.not_before_s)
-        except (CertificateRefused, DnsFailed) as error:
-            await self._fail(stored, GiveUp({}, str(error)))
+                await self._fail(stored, AbandonOrder(error.names, str(error)), error.not_before_s)
+        except (CertificateRefused, DnsChallengeFailed) as error:
+            await self._fail(stored, AbandonOrder({}, str(error)))
         except SecretLost:
-            await self._records.commit(stored.deleted("the key of a certificate is lost"))
-        self._look_at[stored.key] = self._clock() + wait_s
+            await self._records.commit(stored.build_delete("the key of a certificate is lost"))
+        self._poll_at[stored.key] = self._clock() + wait_s
 
-    async def _take(
-        self, step: Step, authority: Authority, state: ClusterState, stored: Versioned[CertificateOrder]
+    async def _execute_step(
+        self, step: OrderStep, authority: AcmeCa, state: ClusterState, stored: Versioned[CertificateOrder]
     ) -> float:
         """Execute an order step and return the seconds to wait afterwards."""
         order = stored.value
         match step:
             case PublishChallenges(challenges):
-                await self._records.commit(stored.changed("a certificate authority is answered", challenges=challenges))
-                return SPREAD_S
-            case Prove(urls):
-                await self._dns.present(order.challenges)
+                await self._records.commit(
+                    stored.build_update("a certificate authority is answered", challenges=challenges)
+                )
+                return CHALLENGE_PROPAGATION_S
+            case ValidateChallenges(urls):
+                await self._dns.create_records(order.challenges)
                 for url in urls:
-                    with suppress(AuthorityRefuses):  # the CA has validated it in the meantime
-                        await authority.prove(url)
+                    with suppress(CaRejectedRequest):  # the CA has validated it in the meantime
+                        await authority.validate_challenge(url)
                 self._proved.update(urls)
-            case Finish(url):
+            case FinalizeOrder(url):
                 await self._dns.clean_up(order.challenges)
-                key = read_key(self._vault.open(state, order.private_key))
-                await authority.finish(url, signing_request(order.names, key))
-            case Take(url):
-                await self._keep(state, stored, await authority.take(url))
+                key = parse_private_key(self._vault.open(state, order.private_key))
+                await authority.finalize_order(url, create_signing_request(order.names, key))
+            case DownloadCertificate(url):
+                await self._store_certificate(state, stored, await authority.take(url))
                 return 0.0
-            case GiveUp():
+            case AbandonOrder():
                 await self._fail(stored, step)
         return POLL_S
 
-    async def _keep(self, state: ClusterState, stored: Versioned[CertificateOrder], pem: bytes) -> None:
+    async def _store_certificate(self, state: ClusterState, stored: Versioned[CertificateOrder], pem: bytes) -> None:
         order = stored.value
-        chain = read_chain(pem, read_key(self._vault.open(state, order.private_key)))
+        chain = parse_certificate_chain(pem, parse_private_key(self._vault.open(state, order.private_key)))
         certificate = Certificate(
-            source=Source.ACME,
+            source=CertificateSource.ACME,
             name=order.name,
             names=order.names,
             chain=chain.pem,
@@ -315,24 +321,33 @@ class Ordering:
             renew_at=renewal_time(chain.begins_at, chain.ends_at, self._rng),
         )
         before = state.tables[CERTIFICATES].objects.get(certificate.key.removeprefix(CERTIFICATES))
-        if await self._records.commit(succeeded(stored, certificate, before)):
+        if await self._records.commit(plan_certificate_storage(stored, certificate, before)):
             log.info("certificate_got", hosts=order.names, issuer=chain.issuer)
 
-    async def _fail(self, stored: Versioned[CertificateOrder], failure: GiveUp, not_before_s: float = 0.0) -> None:
+    async def _fail(
+        self, stored: Versioned[CertificateOrder], failure: AbandonOrder, not_before_s: float = 0.0
+    ) -> None:
         await self._dns.clean_up(stored.value.challenges)
-        await self._records.commit(failed(self._records.state, stored, failure, self._clock(), self._rng, not_before_s))
+        await self._records.commit(
+            plan_order_retry(self._records.state, stored, failure, self._clock(), self._rng, not_before_s)
+        )
         log.warning(
             "certificate_not_got", hosts=stored.value.names, problem=failure.problem, problems=dict(failure.problems)
         )
 
     # Renewals
 
-    def _replaced(self, state: ClusterState, order: CertificateOrder) -> str:
+    def _replaced_certificate_id(self, state: ClusterState, order: CertificateOrder) -> str:
         """Return the CA's id for the certificate that an order renews, or an empty string."""
         before = next(
-            (certificate for certificate in certificates_of(state, Source.ACME) if certificate.name == order.name), None
+            (
+                certificate
+                for certificate in certificates_from_sources(state, CertificateSource.ACME)
+                if certificate.name == order.name
+            ),
+            None,
         )
-        return renewal_id(before.chain) if before and before.directory == order.directory else ""
+        return acme_renewal_id(before.chain) if before and before.directory == order.directory else ""
 
     def _renewals_due(self, state: ClusterState, names: Collection[str], now: float) -> list[Versioned[Certificate]]:
         """Return the certificates whose renewal information is due. A new leader spreads the first polls randomly."""
@@ -341,21 +356,21 @@ class Ordering:
             for stored in state.tables[CERTIFICATES].objects.values()
             if stored.value.directory == self._acme.directory and not set(names).isdisjoint(stored.value.names)
         ]
-        first_s, _ = RENEWALS_ASKED_EVERY_S
+        first_s, _ = RENEWAL_POLL_BOUNDS_S
         at = {stored.key: self._renewal_at.get(stored.key, now + self._rng.uniform(0, first_s)) for stored in issued}
         self._renewal_at = at
         return list(islice((stored for stored in issued if at[stored.key] <= now), RENEWALS_AT_ONCE))
 
-    async def _look_at_renewal(self, authority: Authority, stored: Versioned[Certificate]) -> None:
+    async def _update_renewal_time(self, authority: AcmeCa, stored: Versioned[Certificate]) -> None:
         """Move a renewal into the CA's suggested window, which may be early because of a revocation."""
-        certificate, (least_s, most_s) = stored.value, RENEWALS_ASKED_EVERY_S
+        certificate, (least_s, most_s) = stored.value, RENEWAL_POLL_BOUNDS_S
         info = None
-        with suppress(AuthorityRefuses):  # the CA may no longer know this certificate
-            info = await authority.renewal(renewal_id(certificate.chain))
+        with suppress(CaRejectedRequest):  # the CA may no longer know this certificate
+            info = await authority.fetch_renewal_info(acme_renewal_id(certificate.chain))
         if info is None:
             self._renewal_at[stored.key] = self._clock() + most_s
             return
-        self._renewal_at[stored.key] = self._clock() + min(max(info.look_again_s, least_s), most_s)
-        renew_at = suggested_time(certificate.renew_at, info.window, self._rng)
+        self._renewal_at[stored.key] = self._clock() + min(max(info.retry_after_s, least_s), most_s)
+        renew_at = fit_renewal_into_window(certificate.renew_at, info.window, self._rng)
         if renew_at != certificate.renew_at:
-            await self._records.commit(stored.changed("the authority moves a renewal", renew_at=renew_at))
+            await self._records.commit(stored.build_update("the authority moves a renewal", renew_at=renew_at))

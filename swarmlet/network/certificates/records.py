@@ -7,7 +7,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 
 
-class CertificateRecords(Protocol):
+class CertificateStore(Protocol):
     """Read and write access to the cluster state that holds certificates."""
 
     @property
@@ -18,7 +18,7 @@ class CertificateRecords(Protocol):
         """Commit a transaction and return whether its preconditions held. Raises like `Consensus.submit`."""
 
 
-class AgreedRecords:
+class RaftCertificateStore:
     """Certificate storage backed by Raft."""
 
     def __init__(self, consensus: Consensus) -> None:

@@ -11,23 +11,23 @@ from pathlib import Path
 import uvloop
 
 from swarmlet._util import interpreter
-from swarmlet.network.dataplane.helpers import help_out
-from swarmlet.network.dataplane.process import TrafficProcess
+from swarmlet.network.dataplane.process import DataPlaneProcess
+from swarmlet.network.dataplane.workers import run_worker
 from swarmlet.network.host.privileges import drop_privileges
-from swarmlet.network.protocol.messages import Start
+from swarmlet.network.protocol.messages import StartupState
 
 
 def main() -> None:
     """Read the start parameters from stdin, drop privileges and run the main or a worker process."""
-    start = Start.unpack(sys.stdin.buffer.read())
+    start = StartupState.unpack(sys.stdin.buffer.read())
     directory = drop_privileges(Path(sys.argv[1]), start)
     interpreter.forbid_core_dumps()
     if start.ready >= 0:  # an agent without CAP_SYS_RESOURCE cannot raise the predecessor's limit
         limit = min(start.setup.descriptors, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
-    interpreter.tune()
+    interpreter.tune_interpreter()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run((help_out if start.helps else TrafficProcess.run)(directory, start))
+        runner.run((run_worker if start.helps else DataPlaneProcess.run)(directory, start))
 
 
 if __name__ == "__main__":

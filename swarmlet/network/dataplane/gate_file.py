@@ -1,4 +1,4 @@
-"""Shares the peer admission rules (`PeerGate`) with draining data plane processes through a file.
+"""Shares the peer admission rules (`PeerAuthorizer`) with draining data plane processes through a file.
 
 A draining process keeps connections for up to a day and has no agent, but must still learn of removed nodes. The
 serving process writes every update to the file, and draining processes read it once a second.
@@ -14,26 +14,28 @@ import structlog
 from swarmlet.network.dataplane.plane import DataPlane
 from swarmlet.network.protocol.messages import ControlKind
 
-GATE_NAME = "traffic.gate"
+GATE_FILE_NAME = "traffic.gate"
 
 log = structlog.get_logger()
 
 
-def save_gate(directory: Path, gate: tuple[Any, ...]) -> None:
+def save_peer_gate(directory: Path, gate: tuple[Any, ...]) -> None:
     """Write the peer admission rules atomically. No fsync is needed, since no reader survives a host crash."""
-    temporary = directory / f"{GATE_NAME}.new"
+    temporary = directory / f"{GATE_FILE_NAME}.new"
     try:
         with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
             file.write(msgpack.packb(gate))
-        temporary.replace(directory / GATE_NAME)
+        temporary.replace(directory / GATE_FILE_NAME)
     except OSError as error:
         log.warning("gate_not_saved", problem=str(error))
 
 
-def follow_gate(directory: Path, plane: DataPlane) -> None:
+def reload_peer_gate(directory: Path, plane: DataPlane) -> None:
     """Load the peer admission rules from the file, if it exists, and apply them to the data plane."""
     try:
-        plane.hear(ControlKind.GATE, msgpack.unpackb((directory / GATE_NAME).read_bytes(), use_list=False))
+        plane.apply_message(
+            ControlKind.GATE, msgpack.unpackb((directory / GATE_FILE_NAME).read_bytes(), use_list=False)
+        )
     except FileNotFoundError:
         return
     except (OSError, ValueError) as error:

@@ -16,36 +16,36 @@ from typing import BinaryIO
 
 import swarmlet
 from swarmlet.network.host.privileges import can_start_this_release
-from swarmlet.network.protocol.messages import Start
+from swarmlet.network.protocol.messages import StartupState
 
 MODULE = "swarmlet.network.dataplane"
-PASSED_ON = ("PATH", "PYTHON", "LANG", "LC_", "LD_", "TZ", "MALLOC_", "OPENSSL_", "SSL_CERT_")
+INHERITED_ENV_PREFIXES = ("PATH", "PYTHON", "LANG", "LC_", "LD_", "TZ", "MALLOC_", "OPENSSL_", "SSL_CERT_")
 """Prefixes of the environment variables that the process inherits."""
-OUTPUT_NAME = "traffic.log"
+OUTPUT_FILE_NAME = "traffic.log"
 """The file for output that cannot reach the agent, such as startup errors and fatal interpreter messages."""
-KEPT_SUFFIX = ".before"
+PREVIOUS_OUTPUT_SUFFIX = ".before"
 """Suffix of the previous process's output file, which is kept because a crashed process is replaced at once."""
 
 
-def command(directory: Path) -> list[str]:
+def build_command_line(directory: Path) -> list[str]:
     """Return the command line that starts a data plane process."""
     # -P keeps the agent's working directory off the module search path.
     return [sys.executable, "-P", "-m", MODULE, str(directory)]
 
 
-def environment() -> dict[str, str]:
+def build_environment() -> dict[str, str]:
     """Return the environment of a data plane process, with `PYTHONPATH` set to this release.
 
     The agent's other variables may hold credentials. They are inherited only with `LD_PRELOAD`, since a preloaded
     library may need any of them.
     """
-    prefixes = "" if "LD_PRELOAD" in os.environ else PASSED_ON
+    prefixes = "" if "LD_PRELOAD" in os.environ else INHERITED_ENV_PREFIXES
     passed_on = {name: value for name, value in os.environ.items() if name.startswith(prefixes)}
     return {**passed_on, "PYTHONPATH": str(Path(swarmlet.__file__).parents[1])}
 
 
-def launch(
-    argv: Sequence[str], env: Mapping[str, str], start: Start, output: Path, inherited: Collection[int] = ()
+def launch_process(
+    argv: Sequence[str], env: Mapping[str, str], start: StartupState, output: Path, inherited: Collection[int] = ()
 ) -> subprocess.Popen[bytes]:
     """Start a data plane process with `start` on its stdin. Raises `OSError`."""
     start_fd = os.memfd_create("start")
@@ -53,7 +53,7 @@ def launch(
         with open(start_fd, "wb", closefd=False) as file:
             file.write(start.pack())
         os.lseek(start_fd, 0, os.SEEK_SET)
-        with _opened(output) as log:
+        with _open_output_file(output) as log:
             return subprocess.Popen(
                 argv, stdin=start_fd, stdout=log, stderr=log, env=env, start_new_session=True, pass_fds=inherited
             )
@@ -74,9 +74,9 @@ def prepare_handover(pid: int) -> bool:
     return True
 
 
-def _opened(output: Path) -> BinaryIO:
+def _open_output_file(output: Path) -> BinaryIO:
     with suppress(OSError):  # no previous output file
-        output.rename(f"{output}{KEPT_SUFFIX}")
+        output.rename(f"{output}{PREVIOUS_OUTPUT_SUFFIX}")
     try:
         return output.open("wb")
     except OSError:

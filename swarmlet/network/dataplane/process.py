@@ -1,7 +1,7 @@
 """The main data plane process of a host, which serves published ports and relays to and from other nodes.
 
-User traffic never passes through the agent. The agent sends this process its routing table, and `Life` decides when it
-exits. Log events go to the agent, and are buffered while no agent is connected.
+User traffic never passes through the agent. The agent sends this process its routing table, and `DataPlaneLifecycle`
+decides when it exits. Log events go to the agent, and are buffered while no agent is connected.
 """
 
 import asyncio
@@ -19,61 +19,61 @@ from typing import TYPE_CHECKING, Any
 
 import structlog
 
-from swarmlet.network.dataplane.gate_file import follow_gate, save_gate
-from swarmlet.network.dataplane.helpers import Helpers
-from swarmlet.network.dataplane.launch import OUTPUT_NAME, launch
-from swarmlet.network.dataplane.plane import DataPlane, Report
-from swarmlet.network.host.host_networks import ROUTES, has_links
-from swarmlet.network.host.privileges import excess_rights
-from swarmlet.network.ingress.measures import Measured
-from swarmlet.network.protocol.life import Life, Stage
+from swarmlet.network.dataplane.gate_file import reload_peer_gate, save_peer_gate
+from swarmlet.network.dataplane.launch import OUTPUT_FILE_NAME, launch_process
+from swarmlet.network.dataplane.plane import DataPlane, DataPlaneReport
+from swarmlet.network.dataplane.workers import WorkerPool
+from swarmlet.network.host.host_networks import ROUTES, has_link_routes
+from swarmlet.network.host.privileges import describe_excess_privileges
+from swarmlet.network.ingress.route_metrics import RouteMetrics
+from swarmlet.network.protocol.lifecycle import DataPlaneLifecycle, LifecycleStage
 from swarmlet.network.protocol.messages import (
-    ALIVE_EVERY_S,
+    HEARTBEAT_INTERVAL_S,
     SOCKET_NAME,
     ControlKind,
-    Setup,
-    Start,
-    read_all,
-    short_path,
-    tell_log,
-    write,
+    DataPlaneConfig,
+    StartupState,
+    forward_logs,
+    read_messages,
+    short_socket_path,
+    write_message,
 )
 
 if TYPE_CHECKING:
-    from swarmlet.network.links.keeper import LinkKeeper
+    from swarmlet.network.links.manager import LinkManager
 
 TICK_S = 1.0
-EVENTS_KEPT_MAX = 200
+BUFFERED_EVENTS_MAX = 200
 """The number of recent log events buffered while no agent is connected."""
 
 log = structlog.get_logger()
 
 
-class TrafficProcess:
+class DataPlaneProcess:
     """The main data plane process: it talks to the agent, runs the workers and hands over to a successor."""
 
-    def __init__(self, directory: Path, start: Start) -> None:
+    def __init__(self, directory: Path, start: StartupState) -> None:
         self._directory, self._setup = directory, start.setup
         self._started_in = directory.absolute()
         self._plane = DataPlane(start)
-        self._plane.tell_use = partial(self._tell_agent, ControlKind.USED)
-        self._plane.tell_counted = partial(self._tell_agent, ControlKind.COUNTED)
-        self._helpers = Helpers(directory, start.setup, self._plane)
-        self._life = Life(start.setup.away_max_s, time.monotonic())
+        self._plane.on_service_used = partial(self._send_to_agent, ControlKind.USED)
+        self._plane.on_canary_counts = partial(self._send_to_agent, ControlKind.COUNTED)
+        self._workers = WorkerPool(directory, start.setup, self._plane)
+        self._life = DataPlaneLifecycle(start.setup.agent_timeout_s, time.monotonic())
         self._server: asyncio.Server | None = None
         self._socket_inode = 0
         self._agent: asyncio.StreamWriter | None = None
-        self._events: deque[tuple[str, str, dict[str, str]]] = deque(maxlen=EVENTS_KEPT_MAX)
-        self._reported: Report | None = None
-        self._served: list[Measured] = []
+        self._events: deque[tuple[str, str, dict[str, str]]] = deque(maxlen=BUFFERED_EVENTS_MAX)
+        self._reported: DataPlaneReport | None = None
+        self._served: list[RouteMetrics] = []
         self._alive_at = 0.0
         self._successor: subprocess.Popen[bytes] | None = None
-        tell_log(self._tell_event)
-        self._links = _link_keeper(directory, start.setup, self._plane)
+        forward_logs(self._forward_log_event)
+        self._links = _create_link_manager(directory, start.setup, self._plane)
         self._links_reported: object = None
 
     @classmethod
-    async def run(cls, directory: Path, start: Start) -> None:
+    async def run(cls, directory: Path, start: StartupState) -> None:
         """Serve traffic until the process has drained."""
         if start.ready < 0 and await _is_served(directory):
             return  # a killed agent started another process just before this one
@@ -82,26 +82,26 @@ class TrafficProcess:
         if start.ready >= 0:
             os.write(start.ready, b"1")
             os.close(start.ready)
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, process._let_go)
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, process._drain)
         log.info("traffic_process_started", pid=os.getpid(), version=start.setup.version)
-        if problem := excess_rights():
+        if problem := describe_excess_privileges():
             log.warning("traffic_process_privileged", problem=problem)
-        while process._tick() is not Stage.OVER:
+        while process._tick() is not LifecycleStage.OVER:
             await asyncio.sleep(TICK_S)
             await process._plane.tick(process._agent is not None)
         if process._links is not None:
             await process._links.close()
-        await process._helpers.close()
+        await process._workers.close()
         await process._plane.close()
 
-    async def _open(self, start: Start) -> None:
+    async def _open(self, start: StartupState) -> None:
         await self._plane.open(start)
-        self._helpers.start()
+        self._workers.start()
         if self._links is not None:
             self._links.start()
         name = f"{SOCKET_NAME}.{os.getpid()}"
         control = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        with short_path(self._directory, name) as path:
+        with short_socket_path(self._directory, name) as path:
             control.bind(path)
         self._server = await asyncio.start_unix_server(self._serve_agent, sock=control)
         (self._directory / name).rename(self._directory / SOCKET_NAME)
@@ -109,41 +109,41 @@ class TrafficProcess:
 
     # Lifecycle
 
-    def _tick(self) -> Stage:
+    def _tick(self) -> LifecycleStage:
         has_agent = self._agent is not None
-        is_found = has_agent or self._can_be_found()
+        is_found = has_agent or self._owns_control_socket()
         connections = self._plane.connections
         stage = self._life.tick(time.monotonic(), has_agent=has_agent, can_be_found=is_found, connections=connections)
-        if stage is Stage.SERVING:
-            self._plane.regain_relay_port()
+        if stage is LifecycleStage.SERVING:
+            self._plane.rebind_relay_port()
             self._report()
         else:
-            self._let_go()
+            self._drain()
             self._plane.stop_accepting()
-            follow_gate(self._directory, self._plane)
+            reload_peer_gate(self._directory, self._plane)
         return stage
 
-    def _can_be_found(self) -> bool:
+    def _owns_control_socket(self) -> bool:
         try:
             is_moved = self._directory.absolute() != self._started_in
             return not is_moved and (self._directory / SOCKET_NAME).stat().st_ino == self._socket_inode
         except OSError:
             return False
 
-    def _let_go(self) -> None:
+    def _drain(self) -> None:
         """Stop accepting clients. The agent then connects to a successor or starts a new process."""
-        self._life.let_go(time.monotonic())
+        self._life.start_draining(time.monotonic())
         if self._server is None:
             return
-        if self._can_be_found():
+        if self._owns_control_socket():
             with suppress(OSError):
                 (self._directory / SOCKET_NAME).unlink()
         log.info("traffic_process_drains", pid=os.getpid(), connections=self._plane.connections)
         self._server.close()
         self._server = None
-        self._helpers.let_go()
+        self._workers.drain()
         if self._links is not None:
-            self._links.let_go()
+            self._links.hand_over()
         self._plane.stop_accepting()  # release all ports at once for the next process
         if self._agent is not None:
             self._agent.close()
@@ -158,13 +158,13 @@ class TrafficProcess:
         if previous is not None:
             previous.close()
         self._links_reported = None
-        self._plane.expect_sender()
-        write(writer, ControlKind.SETUP, self._setup, os.getpid())
-        self._plane.when_fenced(partial(write, writer, ControlKind.FENCED))
+        self._plane.expect_new_agent()
+        write_message(writer, ControlKind.SETUP, self._setup, os.getpid())
+        self._plane.on_firewall_installed(partial(write_message, writer, ControlKind.FENCED))
         while self._events:
-            write(writer, ControlKind.LOG, *self._events.popleft())
+            write_message(writer, ControlKind.LOG, *self._events.popleft())
         try:
-            async for kind, fields in read_all(reader):
+            async for kind, fields in read_messages(reader):
                 if self._agent is writer:
                     self._on_message(writer, kind, fields)
         except Exception:
@@ -176,32 +176,38 @@ class TrafficProcess:
 
     def _on_message(self, agent: asyncio.StreamWriter, kind: str, fields: tuple[Any, ...]) -> None:
         if kind == ControlKind.SUCCEED:
-            self._succeed(*fields)
+            self._start_successor(*fields)
         elif kind == ControlKind.SHOW:
-            self._helpers.show(lambda ports: write(agent, ControlKind.SHOWN, ports))
+            self._workers.collect_ports(lambda ports: write_message(agent, ControlKind.SHOWN, ports))
         elif kind == ControlKind.NOTES:
-            write(agent, ControlKind.NOTED, fields[0], self._plane.notes.of(*fields[1:]))
+            write_message(agent, ControlKind.NOTED, fields[0], self._plane.notes.records_since(*fields[1:]))
         elif kind == ControlKind.ROSTER:
             if self._links is not None:
                 self._links.learn(*fields)
-        elif self._plane.hear(kind, fields):
-            self._helpers.tell(kind, fields)
+        elif self._plane.apply_message(kind, fields):
+            self._workers.broadcast(kind, fields)
             if kind == ControlKind.GATE:
-                save_gate(self._directory, fields)
+                save_peer_gate(self._directory, fields)
         else:
-            write(agent, ControlKind.REFUSED)
+            write_message(agent, ControlKind.REFUSED)
 
     # Handover to a successor
 
-    def _succeed(self, setup: Setup, argv: Sequence[str], environment: dict[str, str]) -> None:
+    def _start_successor(self, setup: DataPlaneConfig, argv: Sequence[str], environment: dict[str, str]) -> None:
         if self._successor is not None and self._successor.poll() is None:
             return
         ready, ready_writer = os.pipe()
-        listening = {**self._plane.proxy.listening(), **self._plane.relay_listener(), **self._plane.names_listener()}
-        start = self._plane.start_of(setup, listening, ready=ready_writer, shared=self._plane.share())
+        listening = {
+            **self._plane.proxy.listening_sockets(),
+            **self._plane.relay_listener(),
+            **self._plane.service_ip_listener(),
+        }
+        start = self._plane.build_start_parameters(
+            setup, listening, ready=ready_writer, shared=self._plane.share_udp_ports()
+        )
         inherited = (ready_writer, *(listener.fileno() for listener in listening.values()))
         try:
-            self._successor = launch(argv, environment, start, self._directory / OUTPUT_NAME, inherited)
+            self._successor = launch_process(argv, environment, start, self._directory / OUTPUT_FILE_NAME, inherited)
         except OSError as error:
             os.close(ready)
             log.error("traffic_successor_not_started", problem=str(error))
@@ -215,51 +221,51 @@ class TrafficProcess:
         asyncio.get_running_loop().remove_reader(ready)
         os.close(ready)
         if is_ready:
-            self._let_go()
+            self._drain()
         else:
-            log.error("traffic_successor_failed", hint=f"see {self._started_in / OUTPUT_NAME}")
+            log.error("traffic_successor_failed", hint=f"see {self._started_in / OUTPUT_FILE_NAME}")
 
     # Messages to the agent
 
     def _report(self) -> None:
-        report = self._helpers.with_theirs(self._plane.report())
-        if self._agent is not None and time.monotonic() >= self._alive_at + ALIVE_EVERY_S:
+        report = self._workers.merge_reports(self._plane.report())
+        if self._agent is not None and time.monotonic() >= self._alive_at + HEARTBEAT_INTERVAL_S:
             self._alive_at = time.monotonic()
-            write(self._agent, ControlKind.ALIVE)
-            if (served := self._helpers.with_served(self._plane.measured())) != self._served:
+            write_message(self._agent, ControlKind.ALIVE)
+            if (served := self._workers.merge_ingress_metrics(self._plane.ingress_metrics())) != self._served:
                 self._served = served
-                write(self._agent, ControlKind.SERVED, served)
+                write_message(self._agent, ControlKind.SERVED, served)
         if self._agent is not None and report != self._reported:
             self._reported = report
-            write(self._agent, ControlKind.REPORT, *report)
+            write_message(self._agent, ControlKind.REPORT, *report)
         if self._links is not None and (links := self._links.reports()) != self._links_reported:
             self._links_reported = links
-            self._tell_agent(ControlKind.LINKS, links)
+            self._send_to_agent(ControlKind.LINKS, links)
 
-    def _tell_agent(self, kind: ControlKind, payload: object) -> None:
+    def _send_to_agent(self, kind: ControlKind, payload: object) -> None:
         if self._agent is not None:
-            write(self._agent, kind, payload)
+            write_message(self._agent, kind, payload)
 
-    def _tell_event(self, *event: Any) -> None:
+    def _forward_log_event(self, *event: Any) -> None:
         if self._agent is None:
             self._events.append(event)
         else:
-            write(self._agent, ControlKind.LOG, *event)
+            write_message(self._agent, ControlKind.LOG, *event)
 
 
-def _link_keeper(directory: Path, setup: Setup, plane: DataPlane) -> "LinkKeeper | None":
+def _create_link_manager(directory: Path, setup: DataPlaneConfig, plane: DataPlane) -> "LinkManager | None":
     """Create the link manager if the host needs kernel links or has some to remove."""
-    if not (setup.is_direct and setup.containers) and not has_links(setup.relays.port - 1, ROUTES.read_text()):
+    if not (setup.is_direct and setup.containers) and not has_link_routes(setup.relays.port - 1, ROUTES.read_text()):
         return None
-    from swarmlet.network.links.keeper import LinkKeeper  # lazy: most hosts have no links
+    from swarmlet.network.links.manager import LinkManager  # lazy: most hosts have no links
 
-    return LinkKeeper(directory, setup, plane.learn_links)
+    return LinkManager(directory, setup, plane.update_links)
 
 
 async def _is_served(directory: Path) -> bool:
     """Return whether another process listens on the directory's control socket."""
     try:
-        with short_path(directory, SOCKET_NAME) as path:
+        with short_socket_path(directory, SOCKET_NAME) as path:
             _, writer = await asyncio.open_unix_connection(path)
     except OSError:
         return False

@@ -3,14 +3,14 @@
 from ipaddress import IPv4Network
 
 from swarmlet.model.ids import ServiceId
-from swarmlet.network.protocol.directory import Directory, NamedService
-from swarmlet.network.protocol.table import Stamp, is_not_older, trimmed
+from swarmlet.network.protocol.directory import ServiceDirectory, ServiceEntry
+from swarmlet.network.protocol.table import StateVersion, should_accept_version, trim_default_fields
 
 
 class ReceivedDirectory:
     """The service discovery directory, as assembled from the agent's latest messages."""
 
-    def __init__(self, initial: Directory, ranges: tuple[IPv4Network, ...]) -> None:
+    def __init__(self, initial: ServiceDirectory, ranges: tuple[IPv4Network, ...]) -> None:
         """`ranges` are the cluster's address ranges for services and tasks."""
         self.directory = initial
         self.clients: dict[str, ServiceId] = {}
@@ -19,16 +19,16 @@ class ReceivedDirectory:
         self.subnet = ""
         """The subnet of this node's containers."""
         self._ranges = ranges
-        self._stamp: Stamp | None = None
-        self._services: tuple[NamedService, ...] = ()
+        self._stamp: StateVersion | None = None
+        self._services: tuple[ServiceEntry, ...] = ()
         self._nodes: dict[str, str] = {}
 
-    def set_services(self, stamp: Stamp, is_certain: bool, services: tuple[tuple[object, ...], ...]) -> bool:
+    def set_services(self, stamp: StateVersion, is_certain: bool, services: tuple[tuple[object, ...], ...]) -> bool:
         """Replace the services, unless the message is outdated. Return whether it was accepted."""
-        if not is_not_older(self._stamp, stamp, is_certain):
+        if not should_accept_version(self._stamp, stamp, is_certain):
             return False
         self._stamp = stamp
-        self._services = tuple(NamedService(*fields) for fields in services)  # type: ignore[arg-type]
+        self._services = tuple(ServiceEntry(*fields) for fields in services)  # type: ignore[arg-type]
         self._rebuild()
         return True
 
@@ -44,12 +44,12 @@ class ReceivedDirectory:
         self._nodes = nodes
         self._rebuild()
 
-    def handover(self) -> tuple[tuple[object, ...], ...]:
+    def export_for_successor(self) -> tuple[tuple[object, ...], ...]:
         """Return the arguments with which a successor process repeats the three setters. Empty before any services."""
         if self._stamp is None:
             return ()
-        services = tuple(trimmed(service) for service in self._services)
+        services = tuple(trim_default_fields(service) for service in self._services)
         return (self._stamp, False, services), (self.clients, self.has_all_clients, self.subnet), (self._nodes,)
 
     def _rebuild(self) -> None:
-        self.directory = Directory(self._services, self.clients, self._nodes, self._ranges)
+        self.directory = ServiceDirectory(self._services, self.clients, self._nodes, self._ranges)

@@ -14,23 +14,28 @@ from swarmlet.cluster.transport import CannotListen
 from swarmlet.cluster.transport.sockets import open_listener
 from swarmlet.model.ids import Address, ServiceId
 from swarmlet.network.dataplane.received_directory import ReceivedDirectory
-from swarmlet.network.dns.server import Known, NameServer
+from swarmlet.network.dns.server import DiscoveryState, DnsServer
 from swarmlet.network.dns.upstream import UpstreamResolver
-from swarmlet.network.kernel_path.keeper import KernelPath
-from swarmlet.network.protocol.directory import NamedService
+from swarmlet.network.kernel_path.manager import KernelPathManager
+from swarmlet.network.protocol.directory import ServiceEntry
 from swarmlet.network.protocol.egress import EgressPolicy
-from swarmlet.network.protocol.messages import RULES_MENDED
-from swarmlet.network.protocol.shown import ShownPort
-from swarmlet.network.protocol.table import AllowedCaller, ReceivedTable, Stamp
-from swarmlet.network.service_ips.datagrams import TakeDatagram, VirtualDatagrams
-from swarmlet.network.service_ips.host_rules import NAMES, READ_BACK_EVERY_S, DesiredRules, HostRules
-from swarmlet.network.service_ips.kernel import name_server_of
-from swarmlet.network.service_ips.virtual import VirtualAddresses
+from swarmlet.network.protocol.messages import RULES_RESTORED_EVENT
+from swarmlet.network.protocol.port_stats import PortStats
+from swarmlet.network.protocol.table import AllowedCaller, RoutingTable, StateVersion
+from swarmlet.network.service_ips.host_rules import (
+    DISCOVERY_PROBLEM,
+    VERIFY_INTERVAL_S,
+    DesiredRules,
+    NftablesReconciler,
+)
+from swarmlet.network.service_ips.kernel import dns_server_ip
+from swarmlet.network.service_ips.tcp import ServiceIpTcpListener
+from swarmlet.network.service_ips.udp import ForwardDatagram, ServiceIpUdpListener
 
 ALL_ADDRESSES = "0.0.0.0"
-FIREWALL_EVERY_S = 60.0
-UNLED_S_MAX = 5.0
-FORWARDING_SHUT = (
+FIREWALL_CHECK_INTERVAL_S = 60.0
+AGENT_ABSENCE_MAX_S = 5.0
+FORWARDING_BLOCKED_MESSAGE = (
     "a firewall of this node lets nothing through from one task to another, so they don't reach each other's own "
     "addresses: let it forward from them, as 'ufw route allow from {containers}' does"
 )
@@ -38,7 +43,7 @@ FORWARDING_SHUT = (
 log = structlog.get_logger()
 
 
-class HostNames:
+class TaskNetwork:
     """The DNS server, service IP listeners and firewall rules that serve this host's tasks."""
 
     def __init__(
@@ -46,8 +51,8 @@ class HostNames:
         virtual: str,
         port: int,
         take: Callable[[Address, socket.socket], None],
-        take_datagram: TakeDatagram,
-        table: ReceivedTable,
+        take_datagram: ForwardDatagram,
+        table: RoutingTable,
         *,
         containers: str = "",
         is_direct: bool = False,
@@ -57,10 +62,10 @@ class HostNames:
 
         `virtual` is the service IP range, and `containers` the cluster-wide task IP range. Connections to service IPs
         are redirected to `port`, and datagrams to the next port. With `is_direct`, the kernel may forward connections
-        without this process. For `shared`, see `VirtualDatagrams`.
+        without this process. For `shared`, see `ServiceIpUdpListener`.
         """
         self.at = Address(ALL_ADDRESSES, port)
-        self._known, self._containers = Known(table), containers
+        self._known, self._containers = DiscoveryState(table), containers
         self.notes = self._known.notes
         ranges = tuple(IPv4Network(cidr) for cidr in (virtual, containers) if cidr)
         self._received = ReceivedDirectory(self._known.directory, ranges)
@@ -68,26 +73,28 @@ class HostNames:
 
         It is served only after the firewall admits its tasks, since clients connect as soon as a name resolves.
         """
-        self._led_at = time.monotonic()
+        self._agent_seen_at = time.monotonic()
         """When an agent was last connected."""
-        self._server = NameServer(self._known, UpstreamResolver())
-        self._addresses = VirtualAddresses(self._known, self._server, name_server_of(virtual), take)
-        self._datagrams = VirtualDatagrams(self._known, Address(ALL_ADDRESSES, port + 1), take_datagram, shared=shared)
+        self._server = DnsServer(self._known, UpstreamResolver())
+        self._addresses = ServiceIpTcpListener(self._known, self._server, dns_server_ip(virtual), take)
+        self._datagrams = ServiceIpUdpListener(
+            self._known, Address(ALL_ADDRESSES, port + 1), take_datagram, shared=shared
+        )
         self._listener: socket.socket | None = None
-        self._rules = HostRules(virtual, containers, port, is_direct=is_direct)
-        self._kernel_path = KernelPath(self._rules, table, containers) if is_direct else None
-        self._keeping_path: asyncio.Task[None] | None = None
-        self._mended = 0
+        self._rules = NftablesReconciler(virtual, containers, port, is_direct=is_direct)
+        self._kernel_path = KernelPathManager(self._rules, table, containers) if is_direct else None
+        self._kernel_path_task: asyncio.Task[None] | None = None
+        self._repair_count = 0
         self._scope = TaskScope("names")
         self._changed = asyncio.Event()
-        self._lacking: dict[str, str] = {}
+        self._unavailable: dict[str, str] = {}
         """Features that are unavailable on this host, with the reason."""
         self._has_egress = self._is_egress_certain = False
-        self._held: DesiredRules | None = None
+        self._applied_rules: DesiredRules | None = None
         """The rules that were last applied to the kernel."""
         self._firewall_at = 0.0
-        self._is_over = False
-        self.on_fenced: Callable[[], None] | None = None
+        self._is_draining = False
+        self.on_firewall_installed: Callable[[], None] | None = None
         """Called once, when the firewall rules for this node's subnet are installed."""
 
     async def open(self, inherited: socket.socket | None) -> None:
@@ -96,35 +103,35 @@ class HostNames:
         if inherited is not None:
             self._listen(inherited)
         await self._reconcile()
-        self._scope.spawn(self._keep())
+        self._scope.spawn(self._reconcile_loop())
         if self._kernel_path is not None:
-            self._keeping_path = self._scope.spawn(self._kernel_path.keep())
+            self._kernel_path_task = self._scope.spawn(self._kernel_path.run())
 
-    async def _keep(self) -> None:
+    async def _reconcile_loop(self) -> None:
         """Reconcile twice a second, and immediately when tasks change."""
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(READ_BACK_EVERY_S):
+                async with asyncio.timeout(VERIFY_INTERVAL_S):
                     await self._changed.wait()
             self._changed.clear()
-            if self._is_over:
+            if self._is_draining:
                 continue  # the next process has taken over
             try:
                 await self._reconcile()
                 await self._check_firewall()
-                self._lead_kernel_path()
+                self._update_kernel_path()
             except Exception:  # the next pass may succeed, whatever is wrong with the host's rules
                 log.exception("names_not_looked_after")
 
     async def _reconcile(self) -> None:
         directory = self._received.directory
         try:
-            await self._hold()
+            await self._apply_host_setup()
         finally:
             if directory is not self._known.directory:
                 self._known.learn(directory)
 
-    async def _hold(self) -> None:
+    async def _apply_host_setup(self) -> None:
         """Open the listeners and apply the firewall rules."""
         unavailable = dict[str, str]()
         try:
@@ -133,33 +140,36 @@ class HostNames:
             if not self._server.is_open:
                 self._server.open(*self.at)
         except (CannotListen, OSError) as error:
-            unavailable[NAMES] = str(error)
+            unavailable[DISCOVERY_PROBLEM] = str(error)
         try:
             self._datagrams.open()
         except (CannotListen, OSError) as error:
             unavailable["services can't be reached by UDP at their names on this node"] = str(error)
-        had_tasks, self._held = self._held is not None and bool(self._held.tasks), self._wanted()
-        if self._held.tasks and not had_tasks:
+        had_tasks, self._applied_rules = (
+            self._applied_rules is not None and bool(self._applied_rules.tasks),
+            self._desired_rules(),
+        )
+        if self._applied_rules.tasks and not had_tasks:
             self._firewall_at = 0.0  # the container engine has written its rules by now
-        if await asyncio.to_thread(self._rules.hold, self._held):
-            self._mended += 1
+        if await asyncio.to_thread(self._rules.hold, self._applied_rules):
+            self._repair_count += 1
             self._firewall_at = 0.0  # the firewall may have been reloaded
-            log.warning(RULES_MENDED, hint="somebody had changed the rules for tasks and virtual addresses")
-        if self.on_fenced is not None and self._held.subnet:
-            self.on_fenced()
-            self.on_fenced = None
+            log.warning(RULES_RESTORED_EVENT, hint="somebody had changed the rules for tasks and virtual addresses")
+        if self.on_firewall_installed is not None and self._applied_rules.subnet:
+            self.on_firewall_installed()
+            self.on_firewall_installed = None
         unavailable |= self._rules.problems
         for feature, reason in unavailable.items():
-            if self._lacking.get(feature) != reason:
+            if self._unavailable.get(feature) != reason:
                 log.error("names_lack_something", problem=feature, reason=reason)
-        self._lacking = unavailable
+        self._unavailable = unavailable
 
     async def _check_firewall(self) -> None:
-        if NAMES not in self._lacking and time.monotonic() >= self._firewall_at:
-            self._firewall_at = time.monotonic() + FIREWALL_EVERY_S
+        if DISCOVERY_PROBLEM not in self._unavailable and time.monotonic() >= self._firewall_at:
+            self._firewall_at = time.monotonic() + FIREWALL_CHECK_INTERVAL_S
             await asyncio.to_thread(self._rules.check_firewall)
 
-    def _wanted(self) -> DesiredRules:
+    def _desired_rules(self) -> DesiredRules:
         datagrams = self.at.port + 1 if self._datagrams.is_open else 0
         is_listening, tasks = self._listener is not None, self._received.directory.clients
         egress = self._known.egress if self._has_egress else None
@@ -173,11 +183,13 @@ class HostNames:
             egress,
         )
 
-    def _lead_kernel_path(self) -> None:
+    def _update_kernel_path(self) -> None:
         if self._kernel_path is not None:
             # Without an agent, dead tasks stay in the table. Fall back to the proxy, which tries several.
-            is_on = not self._rules.is_forwarding_shut and time.monotonic() < self._led_at + UNLED_S_MAX
-            self._kernel_path.learn_tasks(
+            is_on = (
+                not self._rules.is_forwarding_blocked and time.monotonic() < self._agent_seen_at + AGENT_ABSENCE_MAX_S
+            )
+            self._kernel_path.update_tasks(
                 self._known.directory if self._received.has_all_clients else None, self._received.subnet, is_on=is_on
             )
 
@@ -187,14 +199,16 @@ class HostNames:
         return {
             id_: callers
             for id_, service in local_services.items()
-            if (callers := self._known.callers_of(service)) is not None
+            if (callers := self._known.allowed_callers(service)) is not None
         }
 
     @property
     def problems(self) -> list[str]:
         """The current problems with listeners, firewall and kernel path."""
-        blocked = FORWARDING_SHUT.format(containers=self._containers) if self._rules.is_forwarding_shut else ""
-        unavailable = (f"{feature}: {reason}" for feature, reason in self._lacking.items())
+        blocked = (
+            FORWARDING_BLOCKED_MESSAGE.format(containers=self._containers) if self._rules.is_forwarding_blocked else ""
+        )
+        unavailable = (f"{feature}: {reason}" for feature, reason in self._unavailable.items())
         path_problem = self._kernel_path.problem if self._kernel_path is not None else ""
         return [*unavailable, *filter(None, [self._rules.firewall_problem, blocked, path_problem])]
 
@@ -202,30 +216,30 @@ class HostNames:
     def counters(self) -> dict[str, int]:
         """Counts of repaired rules and flushed flows, by metric name."""
         path = self._kernel_path
-        of_path = {"direct_rules_mended": path.mended, "direct_flows_flushed": path.flushed} if path else {}
-        return {"rules_mended": self._mended, **of_path}
+        of_path = {"direct_rules_mended": path.mended, "direct_flows_flushed": path.flushed_flow_count} if path else {}
+        return {"rules_mended": self._repair_count, **of_path}
 
-    def show(self) -> list[ShownPort]:
+    def list_kernel_ports(self) -> list[PortStats]:
         """Return the ports that the kernel forwards without the proxy."""
-        return self._kernel_path.show() if self._kernel_path is not None else []
+        return self._kernel_path.list_ports() if self._kernel_path is not None else []
 
     def _listen(self, listener: socket.socket) -> None:
         self._listener = listener
         self._addresses.listen(listener)
 
-    def listening(self) -> dict[Address, socket.socket]:
+    def listening_sockets(self) -> dict[Address, socket.socket]:
         """Return the listening socket for service IPs, by address."""
         return {self.at: self._listener} if self._listener is not None else {}
 
-    def share(self) -> list[Address]:
+    def share_udp_ports(self) -> list[Address]:
         """Share the UDP ports with a successor process, and return their addresses."""
-        return self._datagrams.share()
+        return self._datagrams.share_port()
 
     def stop_accepting(self) -> None:
         """Stop listening and leave the firewall rules to the next process."""
-        self._is_over = True
-        if self._keeping_path is not None:
-            self._keeping_path.cancel()
+        self._is_draining = True
+        if self._kernel_path_task is not None:
+            self._kernel_path_task.cancel()
         self._addresses.stop_accepting()
         self._server.stop_listening()
         self._datagrams.stop_listening()
@@ -238,16 +252,16 @@ class HostNames:
         await self._server.close()
 
     @property
-    def told(self) -> tuple[tuple[object, ...], ...]:
+    def handover_state(self) -> tuple[tuple[object, ...], ...]:
         """The arguments with which another process restores the services, clients, nodes and egress policy."""
-        if not (directory := self._received.handover()):
+        if not (directory := self._received.export_for_successor()):
             return ()
         egress = [(self._known.egress, self._is_egress_certain)] if self._has_egress else []
         return *directory, *egress
 
     # Control messages
 
-    def learn_services(self, stamp: Stamp, is_certain: bool, services: tuple[tuple[object, ...], ...]) -> None:
+    def learn_services(self, stamp: StateVersion, is_certain: bool, services: tuple[tuple[object, ...], ...]) -> None:
         """Replace the known services, unless the message is outdated."""
         if self._received.set_services(stamp, is_certain, services):
             self._changed.set()
@@ -258,43 +272,43 @@ class HostNames:
         `is_whole` is False while a newly started agent does not know all local tasks yet.
         """
         for address, _ in clients.items() - self._received.clients.items():
-            self.notes.begin(address)
+            self.notes.clear_refusals(address)
         self._received.set_clients(clients, is_whole, subnet)
         self._changed.set()
 
-    def learn_nodes(self, nodes: dict[str, str]) -> None:
+    def update_nodes(self, nodes: dict[str, str]) -> None:
         """Replace the mapping of node names to addresses."""
         self._received.set_nodes(nodes)
         self._changed.set()
 
-    def learn_egress(self, policy: tuple[object, ...], is_certain: bool) -> None:
+    def update_egress_policy(self, policy: tuple[object, ...], is_certain: bool) -> None:
         """Replace the egress policy, unless a provisional policy would replace a complete one."""
         if is_certain or not self._is_egress_certain:
             self._known.egress, self._is_egress_certain = EgressPolicy.unpack(policy), is_certain
             self._has_egress = True
             self._changed.set()
 
-    def learn_links(self, agreed: frozenset[str], open_: frozenset[str]) -> None:
-        """Pass the state of the kernel links to `KernelPath.learn_links`."""
+    def update_links(self, agreed: frozenset[str], open_: frozenset[str]) -> None:
+        """Pass the state of the kernel links to `KernelPathManager.update_links`."""
         if self._kernel_path is not None:
-            self._kernel_path.learn_links(agreed, open_)
+            self._kernel_path.update_links(agreed, open_)
 
-    def note_agent(self) -> None:
+    def mark_agent_connected(self) -> None:
         """Record that an agent is connected. Call about once a second."""
-        self._led_at = time.monotonic()
+        self._agent_seen_at = time.monotonic()
 
-    def wake_by(self, wake: Callable[[ServiceId], None]) -> None:
+    def set_wake_callback(self, wake: Callable[[ServiceId], None]) -> None:
         """Register a callback for DNS queries about services that are scaled to zero."""
         self._server.wake = wake
 
-    def client_at(self, address: str) -> NamedService | None:
+    def client_at(self, address: str) -> ServiceEntry | None:
         """Return the service of the local task that has this address."""
         return self._known.directory.client(address)
 
-    def table_changed(self) -> None:
+    def on_table_changed(self) -> None:
         """React to a new routing table, in which allowed callers or tasks may have changed."""
-        self._known.note_change()
-        if self._held is not None and self._wanted() != self._held:
+        self._known.notify_change()
+        if self._applied_rules is not None and self._desired_rules() != self._applied_rules:
             self._changed.set()
         if self._kernel_path is not None:
-            self._kernel_path.table_changed()
+            self._kernel_path.on_table_changed()

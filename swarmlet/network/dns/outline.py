@@ -15,7 +15,7 @@ TYPE_AND_CLASS_BYTES = 4
 POINTER, POINTER_BYTES = 0xC0, 2
 
 
-class MessageOutline(NamedTuple):
+class DnsRecordLayout(NamedTuple):
     """The record offsets and TTLs of a DNS message."""
 
     ends: list[int]
@@ -24,26 +24,26 @@ class MessageOutline(NamedTuple):
     """TTLs of the answer and authority records."""
 
 
-def outline_of(message: bytes) -> MessageOutline | None:
+def scan_dns_records(message: bytes) -> DnsRecordLayout | None:
     """Scan a DNS message for record offsets and TTLs. Returns None if it is cut short."""
     try:
         questions, answers, authorities = COUNTS.unpack_from(message)
         at = COUNTS.size
         for _ in range(questions):
-            at = _after_name(message, at) + TYPE_AND_CLASS_BYTES
+            at = _skip_name(message, at) + TYPE_AND_CLASS_BYTES
         ends, ttls_s = [at], []
         for _ in range(answers + authorities):
-            at = _after_name(message, at)
+            at = _skip_name(message, at)
             ttl_s, size_bytes = RECORD.unpack_from(message, at)
             at += RECORD.size + size_bytes
             ends.append(at)
             ttls_s.append(ttl_s)
     except (IndexError, struct.error):
         return None
-    return MessageOutline(ends[: 1 + answers], ttls_s) if at <= len(message) else None
+    return DnsRecordLayout(ends[: 1 + answers], ttls_s) if at <= len(message) else None
 
 
-def _after_name(message: bytes, at: int) -> int:
+def _skip_name(message: bytes, at: int) -> int:
     while 0 < message[at] < POINTER:
         at += 1 + message[at]
     return at + (POINTER_BYTES if message[at] else 1)

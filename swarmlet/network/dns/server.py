@@ -1,12 +1,12 @@
 """The DNS server for this node's tasks, over UDP and TCP.
 
 - Only local tasks are answered. A query from a new task that the agent has not reported yet waits for up to
-  `INTRODUCED_WITHIN_S`.
+  `NEW_TASK_WAIT_S`.
 - Responses are cached per task and query until a service or task changes.
-- Each task is limited to `STREAMS_OF_A_TASK_MAX` connections and `WAITING_OF_A_TASK_MAX` pending queries, so that it
+- Each task is limited to `CONNECTIONS_PER_TASK_MAX` connections and `PENDING_PER_TASK_MAX` pending queries, so that it
   cannot starve the others (moby/moby#22185).
 - A query for a service that is scaled to zero wakes it, and is not cached. A response that lists tasks waits up to
-  `WOKEN_WITHIN_S` for the first task. Queries do not keep a service awake.
+  `WAKE_WAIT_S` for the first task. Queries do not keep a service awake.
 """
 
 import asyncio
@@ -18,64 +18,64 @@ from contextlib import suppress
 from dnslib import RCODE, DNSRecord
 
 from swarmlet._util.task_scope import TaskScope
-from swarmlet.cluster.transport.sockets import refuse
+from swarmlet.cluster.transport.sockets import reject_connection
 from swarmlet.model.ids import Address, ServiceId
-from swarmlet.network.dns.answers import (
+from swarmlet.network.dns.resolver import (
     DATAGRAM_BYTES,
-    QUESTION_BYTES_MAX,
-    Elsewhere,
-    answer,
-    failed,
-    fitting,
-    subject,
+    QUERY_BYTES_MAX,
+    QueryAction,
+    build_error_response,
+    find_queried_service,
+    resolve_query,
+    truncate_for_udp,
 )
 from swarmlet.network.dns.upstream import LENGTH, UpstreamResolver
-from swarmlet.network.protocol.callers import may_call
-from swarmlet.network.protocol.directory import Directory, NamedService
+from swarmlet.network.protocol.callers import is_caller_allowed
+from swarmlet.network.protocol.directory import ServiceDirectory, ServiceEntry
 from swarmlet.network.protocol.egress import DNS_PORT, EgressPolicy
 from swarmlet.network.protocol.table import (
     ANY_PORT,
     AllowedCaller,
     PublishedAddress,
-    ReceivedTable,
     RoutesByPort,
-    callers_at,
+    RoutingTable,
+    callers_for_ports,
 )
-from swarmlet.network.proxy.call_notes import CallNotes
+from swarmlet.network.proxy.call_log import CallLog
 from swarmlet.network.proxy.udp.sockets import BUFFER_BYTES
 
-INTRODUCED_WITHIN_S = 3.0
-WOKEN_WITHIN_S = 2.0
+NEW_TASK_WAIT_S = 3.0
+WAKE_WAIT_S = 2.0
 """musl retries after 2.5 s, and glibc after 5 s."""
-WAITING_MAX, WAITING_OF_A_TASK_MAX = 1_000, 500
-AT_ONCE = 32
+WAITING_MAX, PENDING_PER_TASK_MAX = 1_000, 500
+READ_BATCH_SIZE = 32
 """Queries to read before yielding to the event loop."""
-ANSWERS_KEPT_MAX = 10_000
+CACHE_SIZE_MAX = 10_000
 STREAM_IDLE_S = 10.0
-STREAMS_OF_A_TASK_MAX = 64
+CONNECTIONS_PER_TASK_MAX = 64
 """Resolvers open one TCP connection per pending query."""
-DOCKERS_NAME_SERVER = "127.0.0.11"
+DOCKER_DNS_ADDRESS = "127.0.0.11"
 """Docker's embedded DNS address, treated as an alias for this server."""
-RECORDS = slice(6, 8)
+ANSWER_COUNT = slice(6, 8)
 """Position of the answer count in a response (RFC 1035, section 4.1.1)."""
 
 
-class Known:
+class DiscoveryState:
     """The data plane's current view of services, their tasks and the egress policy."""
 
-    def __init__(self, table: ReceivedTable) -> None:
-        self.directory = Directory()
+    def __init__(self, table: RoutingTable) -> None:
+        self.directory = ServiceDirectory()
         self.egress = EgressPolicy()
-        self.notes = CallNotes()
+        self.notes = CallLog()
         self._table = table
         self._changed = asyncio.Event()
 
-    def learn(self, directory: Directory) -> None:
+    def learn(self, directory: ServiceDirectory) -> None:
         """Replace the service directory."""
         self.directory = directory
-        self.note_change()
+        self.notify_change()
 
-    def note_change(self) -> None:
+    def notify_change(self) -> None:
         """Wake all coroutines that wait for a change of the directory or routing table."""
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
@@ -85,61 +85,63 @@ class Known:
         """The current routes. Each change creates a new object."""
         return self._table.routes
 
-    def at(self, address: str) -> NamedService | None:
+    def service_at(self, address: str) -> ServiceEntry | None:
         """Return the service that a service IP or task IP belongs to."""
-        owner = self._table.owners.get(address)
-        return self.directory.at(owner.host_address if owner else address)
+        owner = self._table.service_ip_by_task_ip.get(address)
+        return self.directory.service_by_ip(owner.host_address if owner else address)
 
-    def translated(self, destination: Address, client: NamedService | None) -> Address:
+    def translate_static_ip(self, destination: Address, client: ServiceEntry | None) -> Address:
         """Translate a static IP in a destination to the service IP that it represents for this client."""
-        service_ip = self.egress.of(client.id).fixed.get(destination.host) if client is not None else None
+        service_ip = self.egress.for_service(client.id).fixed.get(destination.host) if client is not None else None
         return destination if service_ip is None else Address(service_ip, destination.port)
 
-    def name_servers(self, client: NamedService, at: str) -> list[str]:
+    def name_servers(self, client: ServiceEntry, at: str) -> list[str]:
         """Return a service's `dns` servers as this node must address them.
 
-        Loopback means the task at `at`. Services that the task may not call are omitted, because the node can reach all
-        of them.
+        Loopback means the task at `service_at`. Services that the task may not call are omitted, because the node can
+        reach all of them.
         """
         servers = []
-        for configured in self.egress.of(client.id).name_servers:
-            host = self.translated(Address(configured, DNS_PORT), client).host
-            if (service := self.at(host)) is not None:
+        for configured in self.egress.for_service(client.id).name_servers:
+            host = self.translate_static_ip(Address(configured, DNS_PORT), client).host
+            if (service := self.service_at(host)) is not None:
                 servers += [service.address] if self.may_call(service, DNS_PORT, at, client) else []
-            elif host != DOCKERS_NAME_SERVER and not self.directory.has(host):
+            elif host != DOCKER_DNS_ADDRESS and not self.directory.is_cluster_address(host):
                 is_itself = host.startswith("127.") or host.partition("%")[0] in ("::1", "::", "0.0.0.0")
                 servers.append(at if is_itself else host)
         return servers
 
-    def callers_of(self, service: NamedService) -> tuple[AllowedCaller, ...] | None:
+    def allowed_callers(self, service: ServiceEntry) -> tuple[AllowedCaller, ...] | None:
         """Return a service's `allow_from` entries, or None if it is unrestricted."""
         route = self._table.routes.get(PublishedAddress(service.address, ANY_PORT))
         return route.callers if route else None
 
-    def may_call(self, service: NamedService, port: int, host: str, client: NamedService | None) -> bool:
+    def may_call(self, service: ServiceEntry, port: int, host: str, client: ServiceEntry | None) -> bool:
         """Return whether network policy lets a client at `host` reach a service port.
 
         `client` is the calling service, or None for the node itself.
         """
-        callers = callers_at(self.callers_of(service), port)
-        return client is None or (self.directory.may_reach(client, service) and may_call(callers, host, client))
+        callers = callers_for_ports(self.allowed_callers(service), port)
+        return client is None or (
+            self.directory.may_reach(client, service) and is_caller_allowed(callers, host, client)
+        )
 
-    def is_asleep(self, service: NamedService) -> bool:
+    def is_scaled_to_zero(self, service: ServiceEntry) -> bool:
         """Return whether a service is currently scaled to zero."""
         route = self._table.routes.get(PublishedAddress(service.address, ANY_PORT))
-        return route is not None and route.sleeps and not route.endpoints
+        return route is not None and route.scales_to_zero and not route.endpoints
 
-    async def awake(self, service: NamedService) -> None:
+    async def wait_until_awake(self, service: ServiceEntry) -> None:
         """Wait until a scaled-to-zero service has a task, or the timeout expires."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(WOKEN_WITHIN_S):
-                while self.is_asleep(service):
+            async with asyncio.timeout(WAKE_WAIT_S):
+                while self.is_scaled_to_zero(service):
                     await self._changed.wait()
 
-    async def client(self, address: str) -> NamedService | None:
+    async def client(self, address: str) -> ServiceEntry | None:
         """Return the service of the task at an address, waiting briefly for the agent to report a new task."""
         try:
-            async with asyncio.timeout(INTRODUCED_WITHIN_S):
+            async with asyncio.timeout(NEW_TASK_WAIT_S):
                 while (service := self.directory.client(address)) is None:
                     await self._changed.wait()
         except TimeoutError:
@@ -147,16 +149,16 @@ class Known:
         return service
 
 
-class NameServer:
+class DnsServer:
     """The DNS server that resolves service names for local tasks and forwards other queries."""
 
-    def __init__(self, known: Known, upstream: UpstreamResolver) -> None:
-        self._known, self._upstream = known, upstream
+    def __init__(self, known: DiscoveryState, upstream: UpstreamResolver) -> None:
+        self._discovery, self._upstream = known, upstream
         self._scope = TaskScope("name server")
         self._bound: socket.socket | None = None
         self._answers: dict[tuple[str, bytes], bytes] = {}
         """Cached responses by client IP and query, both without the message ID. Each fits in any datagram."""
-        self._answers_of: tuple[Directory, RoutesByPort] = known.directory, known.routes
+        self._cache_source: tuple[ServiceDirectory, RoutesByPort] = known.directory, known.routes
         self._streams, self._waiting = Counter[str](), Counter[str]()
         """TCP connections and pending queries, by task IP."""
         self.refused = 0
@@ -199,10 +201,10 @@ class NameServer:
 
     def _on_readable(self, bound: socket.socket) -> None:
         """Read a batch of queries. Cached responses are sent together, so a client wakes only once."""
-        cache_get, responses = self._kept_answers().get, []
-        for _ in range(AT_ONCE):
+        cache_get, responses = self._current_cache().get, []
+        for _ in range(READ_BATCH_SIZE):
             try:
-                data, source = bound.recvfrom(QUESTION_BYTES_MAX)
+                data, source = bound.recvfrom(QUERY_BYTES_MAX)
             except BlockingIOError:
                 break
             except OSError:
@@ -210,36 +212,36 @@ class NameServer:
             if (cached := cache_get((source[0], data[2:]))) is not None:
                 responses.append((data[:2] + cached, source))
             else:
-                self._on_question(data, source)
+                self._on_query(data, source)
         for response, source in responses:
             try:
                 bound.sendto(response, source)
             except OSError:
                 continue  # `_send`, inlined for speed
 
-    def _on_question(self, data: bytes, source: tuple[str, int]) -> None:
+    def _on_query(self, data: bytes, source: tuple[str, int]) -> None:
         at = source[0]
-        client = self._known.directory.client(at)
-        result = None if client is None else self._answer(data, client, at)
+        client = self._discovery.directory.client(at)
+        result = None if client is None else self._resolve_locally(data, client, at)
         if isinstance(result, bytes):
-            self._send(fitting(result, data), source)
-        elif len(self._scope) >= WAITING_MAX or self._waiting[at] >= WAITING_OF_A_TASK_MAX:
+            self._send(truncate_for_udp(result, data), source)
+        elif len(self._scope) >= WAITING_MAX or self._waiting[at] >= PENDING_PER_TASK_MAX:
             self.refused += 1
-        elif result is not Elsewhere.IGNORE:
+        elif result is not QueryAction.IGNORE:
             self._waiting[at] += 1
-            self._scope.spawn(self._answer_later(data, source)).add_done_callback(lambda _: self._has_waited(at))
+            self._scope.spawn(self._answer_later(data, source)).add_done_callback(lambda _: self._finish_pending(at))
 
-    def _has_waited(self, at: str) -> None:
+    def _finish_pending(self, at: str) -> None:
         self._waiting[at] -= 1
         if not self._waiting[at]:
             del self._waiting[at]
 
     async def _answer_later(self, data: bytes, source: tuple[str, int]) -> None:
-        client = await self._known.client(source[0])
+        client = await self._discovery.client(source[0])
         if client is None:
             self.refused += 1
-        elif (response := await self._found(data, client, source[0], by_stream=False)) is not None:
-            self._send(fitting(response, data), source)
+        elif (response := await self._resolve(data, client, source[0], by_stream=False)) is not None:
+            self._send(truncate_for_udp(response, data), source)
 
     def _send(self, response: bytes, source: tuple[str, int]) -> None:
         if self._bound is not None:
@@ -248,11 +250,11 @@ class NameServer:
 
     # TCP
 
-    async def serve(self, accepted: socket.socket, client: NamedService, at: str) -> None:
-        """Answer DNS queries on a TCP connection from the task with IP `at`."""
-        if self._streams[at] >= STREAMS_OF_A_TASK_MAX:
+    async def serve_tcp(self, accepted: socket.socket, client: ServiceEntry, at: str) -> None:
+        """Answer DNS queries on a TCP connection from the task with IP `service_at`."""
+        if self._streams[at] >= CONNECTIONS_PER_TASK_MAX:
             self.refused += 1
-            refuse(accepted)
+            reject_connection(accepted)
             return
         self._streams[at] += 1
         try:
@@ -261,14 +263,14 @@ class NameServer:
             self._streams[at] -= 1
             self._streams = +self._streams  # drop zero counts
 
-    async def _answer_stream(self, accepted: socket.socket, client: NamedService, at: str) -> None:
+    async def _answer_stream(self, accepted: socket.socket, client: ServiceEntry, at: str) -> None:
         reader, writer = await asyncio.open_connection(sock=accepted)
         writer.transport.set_write_buffer_limits(0)  # makes `drain` wait until the kernel has the whole response
         try:
             while True:
                 async with asyncio.timeout(STREAM_IDLE_S):
                     (length,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
-                    response = await self._found(await reader.readexactly(length), client, at, by_stream=True)
+                    response = await self._resolve(await reader.readexactly(length), client, at, by_stream=True)
                     if response is None:
                         return
                     writer.write(LENGTH.pack(len(response)) + response)
@@ -280,40 +282,46 @@ class NameServer:
 
     # Shared by UDP and TCP
 
-    async def _found(self, data: bytes, client: NamedService, at: str, *, by_stream: bool) -> bytes | None:
+    async def _resolve(self, data: bytes, client: ServiceEntry, at: str, *, by_stream: bool) -> bytes | None:
         """Resolve a query locally or upstream. Returns None if no response should be sent."""
-        result = self._answer(data, client, at)
-        if isinstance(result, NamedService):
-            await self._known.awake(result)
-            result = answer(data, client, self._known.directory, self._known.routes, at)
-        if result is Elsewhere.FORWARD:
-            response = await self._upstream.ask(data, by_stream=by_stream, servers=self._known.name_servers(client, at))
-            result = response or failed(DNSRecord.parse(data), RCODE.SERVFAIL)
-            self._known.notes.answered(at, data, result)
+        result = self._resolve_locally(data, client, at)
+        if isinstance(result, ServiceEntry):
+            await self._discovery.wait_until_awake(result)
+            result = resolve_query(data, client, self._discovery.directory, self._discovery.routes, at)
+        if result is QueryAction.FORWARD:
+            response = await self._upstream.resolve(
+                data, by_stream=by_stream, servers=self._discovery.name_servers(client, at)
+            )
+            result = response or build_error_response(DNSRecord.parse(data), RCODE.SERVFAIL)
+            self._discovery.notes.record_lookup(at, data, result)
         return result if isinstance(result, bytes) else None
 
-    def _answer(self, data: bytes, client: NamedService, at: str) -> bytes | Elsewhere | NamedService:
+    def _resolve_locally(self, data: bytes, client: ServiceEntry, at: str) -> bytes | QueryAction | ServiceEntry:
         """Resolve a query locally. Returns a service if the response must wait for its first task."""
-        discovery = self._known
-        result = answer(data, client, discovery.directory, discovery.routes, at)
+        discovery = self._discovery
+        result = resolve_query(data, client, discovery.directory, discovery.routes, at)
         if not isinstance(result, bytes):
             return result
-        if int.from_bytes(result[RECORDS]) > 1:  # not cached, so that the record order rotates
-            discovery.notes.answered(at, data, result)
+        if int.from_bytes(result[ANSWER_COUNT]) > 1:  # not cached, so that the record order rotates
+            discovery.notes.record_lookup(at, data, result)
             return result
-        service, lists_tasks = subject(data, client, discovery.directory)
-        discovery.notes.answered(at, data, result, service.id if service else "")
-        if service is not None and discovery.is_asleep(service) and may_call(discovery.callers_of(service), at, client):
+        service, lists_tasks = find_queried_service(data, client, discovery.directory)
+        discovery.notes.record_lookup(at, data, result, service.id if service else "")
+        if (
+            service is not None
+            and discovery.is_scaled_to_zero(service)
+            and is_caller_allowed(discovery.allowed_callers(service), at, client)
+        ):
             self.wake(service.id)
             return service if lists_tasks else result
         # A TCP connection may outlive its task's directory entry.
         if max(len(data), len(result)) <= DATAGRAM_BYTES and discovery.directory.client(at) is client:
-            self._kept_answers()[at, data[2:]] = result[2:]
+            self._current_cache()[at, data[2:]] = result[2:]
         return result
 
-    def _kept_answers(self) -> dict[tuple[str, bytes], bytes]:
-        directory, routes = self._known.directory, self._known.routes
-        of_directory, of_routes = self._answers_of
-        if of_directory is not directory or of_routes is not routes or len(self._answers) > ANSWERS_KEPT_MAX:
-            self._answers, self._answers_of = {}, (directory, routes)
+    def _current_cache(self) -> dict[tuple[str, bytes], bytes]:
+        directory, routes = self._discovery.directory, self._discovery.routes
+        of_directory, of_routes = self._cache_source
+        if of_directory is not directory or of_routes is not routes or len(self._answers) > CACHE_SIZE_MAX:
+            self._answers, self._cache_source = {}, (directory, routes)
         return self._answers

@@ -1,11 +1,11 @@
 """Forwarding of external DNS queries to the host's upstream servers.
 
-- The servers in /etc/resolv.conf are tried in order, each for `ANSWER_WITHIN_S`, for `ROUNDS` rounds.
+- The servers in /etc/resolv.conf are tried in order, each for `QUERY_TIMEOUT_S`, for `ROUNDS` rounds.
 - A service's own `dns` servers replace them. Their responses are cached separately.
 - A server that fails or refuses is skipped like an unresponsive one (moby/libnetwork#1664), and its response is not
   cached.
 - Queries are sent with a random ID, because a task that knew the ID could poison the cache for all tasks (RFC 5452).
-- Identical concurrent queries are coalesced, and responses are cached for up to `KEPT_S_MAX`.
+- Identical concurrent queries are coalesced, and responses are cached for up to `CACHE_TTL_MAX_S`.
 - Truncated responses are passed on unchanged, and the client retries over TCP.
 """
 
@@ -20,15 +20,15 @@ from dnslib import RCODE
 
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.model.ids import is_ip_address
-from swarmlet.network.dns.outline import outline_of
+from swarmlet.network.dns.outline import scan_dns_records
 
 RESOLV_CONF = Path("/etc/resolv.conf")
 PORT = 53
-ANSWER_WITHIN_S = 1.5
+QUERY_TIMEOUT_S = 1.5
 ROUNDS = 2
-KEPT_S_MAX = 5.0
+CACHE_TTL_MAX_S = 5.0
 """Short enough that the TTLs in cached responses need not be decremented."""
-KEPT_MAX, KEPT_BYTES_MAX = 10_000, 2_048
+CACHE_SIZE_MAX, CACHE_ENTRY_BYTES_MAX = 10_000, 2_048
 """Limits on the number of cache entries, and on the size of a response plus its query."""
 WAITING_MAX = 1_000
 HEADER_BYTES = 12
@@ -36,7 +36,7 @@ FAILURES = frozenset({RCODE.SERVFAIL, RCODE.NOTIMP, RCODE.REFUSED})
 LENGTH = struct.Struct("!H")
 
 
-def servers_of(text: str) -> list[str]:
+def parse_resolv_conf(text: str) -> list[str]:
     """Parse the name server addresses from the text of a resolv.conf(5)."""
     lines = (line.split() for line in text.splitlines())
     return [words[1] for words in lines if len(words) > 1 and words[0] == "nameserver" and is_ip_address(words[1])]
@@ -49,47 +49,47 @@ class UpstreamResolver:
         self._config, self._port = config, port
         self._scope = TaskScope("name server")
         self._waiting: dict[bytes, asyncio.Task[bytes | None]] = {}
-        self._kept: dict[bytes, tuple[float, bytes]] = {}
+        self._cache: dict[bytes, tuple[float, bytes]] = {}
         """Cache of (expiry time, response). Queries and responses are stored without their two-byte ID."""
 
     async def close(self) -> None:
         """Cancel all pending queries."""
         await self._scope.close()
 
-    async def ask(self, query: bytes, *, by_stream: bool = False, servers: Sequence[str] = ()) -> bytes | None:
+    async def resolve(self, query: bytes, *, by_stream: bool = False, servers: Sequence[str] = ()) -> bytes | None:
         """Forward a query and return the response, or None if no server responds.
 
         `servers`, if given, replaces the host's servers.
         """
         key = " ".join(servers).encode() + bytes([by_stream]) + query[2:]
-        until, answer = self._kept.get(key, (0.0, b""))
+        until, answer = self._cache.get(key, (0.0, b""))
         if until < time.monotonic():
             pending = self._waiting.get(key)
             if pending is None:
                 if len(self._waiting) >= WAITING_MAX:
                     return None
-                pending = self._waiting[key] = self._scope.spawn(self._ask_all(query, by_stream, servers))
-                pending.add_done_callback(lambda task: self._answered(key, task))
+                pending = self._waiting[key] = self._scope.spawn(self._query_servers(query, by_stream, servers))
+                pending.add_done_callback(lambda task: self._cache_response(key, task))
             answer = await asyncio.shield(pending) or b""  # type: ignore[arg-type]  # typeshed wants no None there
         return query[:2] + answer if answer else None
 
-    def _answered(self, key: bytes, task: "asyncio.Task[bytes | None]") -> None:
+    def _cache_response(self, key: bytes, task: "asyncio.Task[bytes | None]") -> None:
         del self._waiting[key]
         answer = None if task.cancelled() or task.exception() else task.result()
-        if answer and len(key) + len(answer) <= KEPT_BYTES_MAX:
-            self._kept.pop(key, None)
-            self._kept[key] = time.monotonic() + _kept_s(b"\0\0" + answer), answer
-            if len(self._kept) > KEPT_MAX:
-                del self._kept[next(iter(self._kept))]
+        if answer and len(key) + len(answer) <= CACHE_ENTRY_BYTES_MAX:
+            self._cache.pop(key, None)
+            self._cache[key] = time.monotonic() + _cache_ttl_s(b"\0\0" + answer), answer
+            if len(self._cache) > CACHE_SIZE_MAX:
+                del self._cache[next(iter(self._cache))]
 
-    async def _ask_all(self, query: bytes, by_stream: bool, servers: Sequence[str]) -> bytes | None:
-        ask = _ask_by_stream if by_stream else _ask
+    async def _query_servers(self, query: bytes, by_stream: bool, servers: Sequence[str]) -> bytes | None:
+        ask = _query_tcp if by_stream else _query_udp
         failures: dict[str, bytes] = {}
         for server in ([*servers] or self._servers()) * ROUNDS:
             if server in failures:
                 continue
             try:
-                async with asyncio.timeout(ANSWER_WITHIN_S):
+                async with asyncio.timeout(QUERY_TIMEOUT_S):
                     answer = await ask(os.urandom(2) + query[2:], server, self._port)
             except (OSError, asyncio.IncompleteReadError):
                 continue
@@ -102,7 +102,7 @@ class UpstreamResolver:
 
     def _servers(self) -> list[str]:
         try:
-            return servers_of(self._config.read_text())
+            return parse_resolv_conf(self._config.read_text())
         except OSError:
             return []
 
@@ -111,13 +111,13 @@ def _is_failure(answer: bytes) -> bool:
     return answer[3] & 0x0F in FAILURES
 
 
-def _kept_s(answer: bytes) -> float:
+def _cache_ttl_s(answer: bytes) -> float:
     """Return how long to cache a response. Negative responses use the SOA record's TTL (RFC 2308, section 5)."""
-    outline = outline_of(answer)
-    return 0.0 if outline is None or _is_failure(answer) else min([KEPT_S_MAX, *outline.ttls_s])
+    outline = scan_dns_records(answer)
+    return 0.0 if outline is None or _is_failure(answer) else min([CACHE_TTL_MAX_S, *outline.ttls_s])
 
 
-class _Asked(asyncio.DatagramProtocol):
+class _UdpQueryProtocol(asyncio.DatagramProtocol):
     def __init__(self, query: bytes) -> None:
         self._id = query[:2]
         self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -131,10 +131,12 @@ class _Asked(asyncio.DatagramProtocol):
             self.answer.set_exception(error)
 
 
-async def _ask(query: bytes, server: str, port: int) -> bytes:
+async def _query_udp(query: bytes, server: str, port: int) -> bytes:
     loop = asyncio.get_running_loop()
     # A new socket per query gets its own source port, which a spoofer also has to guess.
-    transport, protocol = await loop.create_datagram_endpoint(lambda: _Asked(query), remote_addr=(server, port))
+    transport, protocol = await loop.create_datagram_endpoint(
+        lambda: _UdpQueryProtocol(query), remote_addr=(server, port)
+    )
     try:
         transport.sendto(query)
         return await protocol.answer
@@ -142,7 +144,7 @@ async def _ask(query: bytes, server: str, port: int) -> bytes:
         transport.close()
 
 
-async def _ask_by_stream(query: bytes, server: str, port: int) -> bytes:
+async def _query_tcp(query: bytes, server: str, port: int) -> bytes:
     reader, writer = await asyncio.open_connection(server, port)
     try:
         writer.write(LENGTH.pack(len(query)) + query)

@@ -11,17 +11,17 @@ from functools import cached_property
 from ipaddress import ip_address
 from typing import Protocol
 
-from swarmlet._util.nftables import quickest_nftables
+from swarmlet._util.nftables import open_nftables
 from swarmlet.errors import SwarmletError
 from swarmlet.network.floating_ips import interfaces
-from swarmlet.network.floating_ips.fence import Fence
+from swarmlet.network.floating_ips.fence import FloatingIpFence
 
 
-class CannotHold(SwarmletError):
+class CannotHoldFloatingIp(SwarmletError):
     """This node cannot hold a floating IP at the moment."""
 
 
-class Binding(Protocol):
+class FloatingIpBinding(Protocol):
     """The assignment of a floating IP to this host. Its methods block, and raise `SwarmletError` or `OSError`."""
 
     def check(self) -> None:
@@ -40,25 +40,30 @@ class Binding(Protocol):
         """Remove the floating IP from this host, including leftovers of a previous agent."""
 
 
-class KernelBinding:
+class KernelFloatingIpBinding:
     """A floating IP binding that uses netlink and nftables. Create it before the process accepts connections."""
 
     def __init__(self, address: str) -> None:
         self._address = ip_address(address)
         self._interface = 0
-        self._nftables = quickest_nftables()
+        self._nftables = open_nftables()
 
     def check(self) -> None:
-        """Select the interface for the floating IP. Raises `CannotHold` if there is none or the IP is in use."""
-        own = [assigned for assigned in interfaces.addresses(self._address.version) if not assigned.is_floating]
+        """Select the interface for the floating IP.
+
+        Raises `CannotHoldFloatingIp` if there is none or the IP is in use.
+        """
+        own = [assigned for assigned in interfaces.list_addresses(self._address.version) if not assigned.is_floating]
         if any(assigned.address == self._address for assigned in own):
-            raise CannotHold("something else has given this host that address: remove it there, or choose a free one")
-        same_subnet = [assigned for assigned in own if assigned.is_neighbour_of(self._address)]
+            raise CannotHoldFloatingIp(
+                "something else has given this host that address: remove it there, or choose a free one"
+            )
+        same_subnet = [assigned for assigned in own if assigned.shares_subnet_with(self._address)]
         if not same_subnet:
-            raise CannotHold("no interface has an address in its subnet")
-        usable = [assigned for assigned in same_subnet if interfaces.reaches_neighbours(assigned.interface)]
+            raise CannotHoldFloatingIp("no interface has an address in its subnet")
+        usable = [assigned for assigned in same_subnet if interfaces.has_layer2_link(assigned.interface)]
         if not usable:
-            raise CannotHold(f"the interface with {same_subnet[0].address} is down, or has no layer 2")
+            raise CannotHoldFloatingIp(f"the interface with {same_subnet[0].address} is down, or has no layer 2")
         self._interface = max(usable, key=lambda assigned: assigned.prefix_bits).interface
 
     def start_timer(self, lease_s: float) -> None:
@@ -72,17 +77,17 @@ class KernelBinding:
 
     def announce(self) -> None:
         """Announce the floating IP by gratuitous ARP or neighbor advertisement."""
-        interfaces.announce(self._interface, self._address)
+        interfaces.announce_address(self._interface, self._address)
 
     def unbind(self) -> None:
         """Remove the floating IP and its fence."""
-        for assigned in interfaces.addresses(self._address.version):
+        for assigned in interfaces.list_addresses(self._address.version):
             if assigned.is_floating and assigned.address == self._address:
                 interfaces.delete_address(assigned.interface, assigned.address)
         self._fence.remove()
 
     @cached_property
-    def _fence(self) -> Fence:
+    def _fence(self) -> FloatingIpFence:
         if os.geteuid() != 0:
-            raise CannotHold("the agent does not run as root")
-        return Fence(self._address, self._nftables)
+            raise CannotHoldFloatingIp("the agent does not run as root")
+        return FloatingIpFence(self._address, self._nftables)

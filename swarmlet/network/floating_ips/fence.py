@@ -17,8 +17,8 @@ MATCHES = {
 """The nftables expression that matches the floating IP, by IP version, family and hook."""
 
 
-class Fence:
-    """The nftables rules that block a floating IP when its lease expires. Methods block and raise `CannotProgram`."""
+class FloatingIpFence:
+    """The nftables rules that block a floating IP when its lease expires. Methods block and raise `NftablesError`."""
 
     def __init__(self, address: IPv4Address | IPv6Address, nftables: Nftables) -> None:
         self._address, self._nftables = address, nftables

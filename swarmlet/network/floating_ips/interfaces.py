@@ -37,12 +37,12 @@ class InterfaceAddress(Struct, frozen=True):
     is_floating: bool
     """Whether `add_address` created it."""
 
-    def is_neighbour_of(self, other: Ip) -> bool:
+    def shares_subnet_with(self, other: Ip) -> bool:
         """Return whether `other` is a different address in the same subnet."""
         return other != self.address and other in ip_network((self.address, self.prefix_bits), strict=False)
 
 
-def addresses(version: int) -> Iterator[InterfaceAddress]:
+def list_addresses(version: int) -> Iterator[InterfaceAddress]:
     """Yield this host's interface addresses of one IP version."""
     with _netlink() as kernel:
         messages = list(kernel.addr("dump", family=FAMILIES[version]))
@@ -73,14 +73,14 @@ def delete_address(interface: int, address: Ip) -> None:
         kernel.addr("delete", index=interface, address=str(address), prefixlen=address.max_prefixlen)
 
 
-def reaches_neighbours(interface: int) -> bool:
+def has_layer2_link(interface: int) -> bool:
     """Return whether the interface is up, has a carrier and uses ARP."""
     with _netlink() as kernel:
         (link,) = kernel.link("get", index=interface)
     return bool(link["flags"] & (IFF_RUNNING | IFF_NOARP) == IFF_RUNNING)
 
 
-def announce(interface: int, address: Ip) -> None:
+def announce_address(interface: int, address: Ip) -> None:
     """Announce the address on an interface by gratuitous ARP or an unsolicited neighbor advertisement."""
     name = socket.if_indextoname(interface)
     with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as link:

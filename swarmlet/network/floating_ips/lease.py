@@ -27,7 +27,7 @@ GRANTS_MAX = 256
 """The most floating IPs that a leader tracks at once."""
 
 
-class Verb(StrEnum):
+class LeaseOperation(StrEnum):
     """The operation in a floating IP lease request."""
 
     QUERY = "query"
@@ -43,7 +43,7 @@ class Verb(StrEnum):
 class LeaseRequest(Struct, frozen=True):
     """A node's request to query, acquire, renew or release a floating IP lease."""
 
-    verb: Verb
+    verb: LeaseOperation
     address: str
     session: str
     """Changes with each agent start and each release, so that a delayed release cannot end a later lease."""
@@ -51,7 +51,7 @@ class LeaseRequest(Struct, frozen=True):
     @property
     def wants_grant(self) -> bool:
         """Whether the request acquires or renews a lease."""
-        return self.verb in (Verb.ACQUIRE, Verb.RENEW)
+        return self.verb in (LeaseOperation.ACQUIRE, LeaseOperation.RENEW)
 
 
 class _Grant(Struct, frozen=True):
@@ -59,7 +59,7 @@ class _Grant(Struct, frozen=True):
     ends_at: float
 
 
-class Lessor:
+class LeaseGrantor:
     """The leader's record of floating IP leases during one Raft term."""
 
     def __init__(self, term: int, now: float) -> None:
@@ -69,7 +69,7 @@ class Lessor:
         """When all leases from earlier terms have expired."""
         self._grants: dict[str, _Grant] = {}
 
-    def answer(self, request: LeaseRequest, arrived_at: float) -> float:
+    def handle_request(self, request: LeaseRequest, arrived_at: float) -> float:
         """Process a lease request and return the seconds that the node must wait; 0 means success.
 
         Before a grant, the caller must have confirmed its leadership.
@@ -77,14 +77,14 @@ class Lessor:
         no_grant = _Grant(request.session, -inf)
         grant = self._grants.get(request.address, no_grant)
         is_own = grant.session == request.session
-        if request.verb is Verb.RELEASE:
+        if request.verb is LeaseOperation.RELEASE:
             if is_own:
                 self._grants.pop(request.address, None)
             return 0.0
         if grant is no_grant and len(self._grants) >= GRANTS_MAX:
             return inf
         free_at = -inf if is_own else grant.ends_at
-        if request.verb is not Verb.RENEW:
+        if request.verb is not LeaseOperation.RENEW:
             free_at = max(free_at, self._earlier_end_at)
         if arrived_at < free_at:
             return free_at - arrived_at
@@ -94,45 +94,53 @@ class Lessor:
         return 0.0
 
 
-class Lessee:
+class LeaseClient:
     """A node's side of the lease protocol for one floating IP. At most one request is in flight."""
 
     def __init__(self, address: str, name: str) -> None:
         """`name` must be unique for each start of each agent."""
         self._address, self._name, self._releases = address, name, 0
-        self._asked_at = self._ends_at = -inf
+        self._requested_at = self._ends_at = -inf
         self._is_free = False
-        self.ask_at = -inf
+        self.next_request_at = -inf
         """When the next request is due."""
 
-    def holds(self, now: float) -> bool:
+    def holds_lease(self, now: float) -> bool:
         """Return whether this node holds an unexpired lease."""
         return now < self._ends_at
 
-    def ask(self, now: float) -> LeaseRequest:
+    def next_request(self, now: float) -> LeaseRequest:
         """Build the next request (renew, acquire or query) and schedule the following one."""
-        verb = Verb.RENEW if self.holds(now) else Verb.ACQUIRE if self._is_free else Verb.QUERY
-        self._asked_at, self.ask_at, self._is_free = now, now + RENEW_S, False
+        verb = (
+            LeaseOperation.RENEW
+            if self.holds_lease(now)
+            else LeaseOperation.ACQUIRE
+            if self._is_free
+            else LeaseOperation.QUERY
+        )
+        self._requested_at, self.next_request_at, self._is_free = now, now + RENEW_S, False
         return self._request(verb)
 
-    def answered(self, request: LeaseRequest, wait_s: float, now: float) -> bool:
+    def handle_response(self, request: LeaseRequest, wait_s: float, now: float) -> bool:
         """Process the leader's response.
 
         Return whether it grants a new lease, which counts from the time of the request.
         """
-        is_in_time = self.holds(now) if request.verb is Verb.RENEW else now < self._asked_at + LEASE_S
+        is_in_time = (
+            self.holds_lease(now) if request.verb is LeaseOperation.RENEW else now < self._requested_at + LEASE_S
+        )
         if request.wants_grant and not wait_s and is_in_time:
-            self._ends_at = self._asked_at + LEASE_S
+            self._ends_at = self._requested_at + LEASE_S
             return True
-        self._is_free, self.ask_at = not wait_s, min(self.ask_at, now + wait_s)
+        self._is_free, self.next_request_at = not wait_s, min(self.next_request_at, now + wait_s)
         return False
 
     def release(self) -> LeaseRequest:
         """Give up the lease and return the release request. The caller must have unbound the IP first."""
-        request = self._request(Verb.RELEASE)
+        request = self._request(LeaseOperation.RELEASE)
         self._releases += 1
         self._ends_at, self._is_free = -inf, False
         return request
 
-    def _request(self, verb: Verb) -> LeaseRequest:
+    def _request(self, verb: LeaseOperation) -> LeaseRequest:
         return LeaseRequest(verb, self._address, f"{self._name}/{self._releases}")

@@ -5,7 +5,7 @@ format). All methods raise `OSError`.
 
 pyroute2 does not suit the proxy, where `meant` runs on the event loop for every datagram. Its asyncio API fails on
 uvloop ("invalid family 16"), and its blocking API takes 2 ms instead of 0.04 ms. It also decodes a dump 20 times more
-slowly while holding the GIL, and cannot combine the filters of `tracked`.
+slowly while holding the GIL, and cannot combine the filters of `list_flows`.
 """
 
 import os
@@ -18,7 +18,7 @@ from typing import NamedTuple
 from swarmlet._util.nftables import NETLINK_NETFILTER
 from swarmlet.model.ids import Address
 
-KERNEL_PATH = 0x5379
+KERNEL_PATH_MARK = 0x5379
 """The conntrack mark of connections that the kernel forwards without the proxy."""
 
 GET, DELETE, ERROR, DONE = 1 << 8 | 1, 1 << 8 | 2, 2, 3
@@ -35,18 +35,18 @@ SEEN_REPLY = 1 << 1
 MESSAGE_HEAD, NETFILTER_HEAD, ATTRIBUTE, PORT = (struct.Struct(each) for each in ("IHHII", "BBH", "HH", "!H"))
 ERROR_NUMBER = struct.Struct("i")
 NESTED, KIND_BITS = 0x8000, 0x3FFF
-ANSWER_BYTES_MAX = 8_192
-NUMBERS = {"tcp": bytes([socket.IPPROTO_TCP]), "udp": bytes([socket.IPPROTO_UDP])}
-NOBODY = Address("0.0.0.0", 0)
+RESPONSE_BYTES_MAX = 8_192
+PROTOCOL_NUMBERS = {"tcp": bytes([socket.IPPROTO_TCP]), "udp": bytes([socket.IPPROTO_UDP])}
+NULL_ADDRESS = Address("0.0.0.0", 0)
 
 
-class Tracked(NamedTuple):
+class ConntrackEntry(NamedTuple):
     """One entry of the connection tracking table."""
 
     protocol: str
     client: Address
     asked: Address
-    answerer: Address
+    translated_destination: Address
     """The destination after NAT."""
     is_answered: bool = False
     mark: int = 0
@@ -62,7 +62,7 @@ class Conntrack:
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
         self._socket.setblocking(False)  # the kernel responds before `send` returns
         try:
-            self.meant(NOBODY, NOBODY)
+            self.meant(NULL_ADDRESS, NULL_ADDRESS)
         except OSError:
             self.close()
             raise
@@ -87,12 +87,12 @@ class Conntrack:
         )
         reply_tuple = _attribute(IP | NESTED, addresses) + _protocol("udp", ports)
         try:
-            entry = next(self._ask(GET, 0, _attribute(TUPLE_REPLY | NESTED, reply_tuple)))
+            entry = next(self._request(GET, 0, _attribute(TUPLE_REPLY | NESTED, reply_tuple)))
         except FileNotFoundError:
             return None
-        return _ends(entry[TUPLE_ORIG])[1]
+        return _parse_tuple(entry[TUPLE_ORIG])[1]
 
-    def tracked(self, protocol: str, *, mark: int | None = None, with_answered: bool = True) -> list[Tracked]:
+    def list_flows(self, protocol: str, *, mark: int | None = None, with_answered: bool = True) -> list[ConntrackEntry]:
         """List the tracked flows of a protocol.
 
         Blocks while the kernel scans its whole table. Linux before 5.15 ignores some of the filters.
@@ -104,47 +104,50 @@ class Conntrack:
         if not with_answered:
             conditions += _attribute(STATUS, bytes(4)) + _attribute(STATUS_MASK, SEEN_REPLY.to_bytes(4))
         return [
-            _tracked(protocol, entry)
-            for entry in self._ask(GET, DUMP, conditions)
-            if attributes(attributes(entry[TUPLE_ORIG])[PROTOCOL])[NUMBER] == NUMBERS[protocol]
+            _parse_entry(protocol, entry)
+            for entry in self._request(GET, DUMP, conditions)
+            if parse_netlink_attributes(parse_netlink_attributes(entry[TUPLE_ORIG])[PROTOCOL])[NUMBER]
+            == PROTOCOL_NUMBERS[protocol]
         ]
 
-    def delete(self, flow: Tracked) -> bool:
+    def delete(self, flow: ConntrackEntry) -> bool:
         """Delete a flow. Returns False if it no longer exists."""
         assert flow.key, "without a key the kernel deletes every entry"
         try:
-            list(self._ask(DELETE, ACKNOWLEDGED, flow.key))
+            list(self._request(DELETE, ACKNOWLEDGED, flow.key))
         except FileNotFoundError:
             return False
         return True
 
-    def _ask(self, kind: int, flags: int, payload: bytes) -> Iterator[dict[int, bytes]]:
+    def _request(self, kind: int, flags: int, payload: bytes) -> Iterator[dict[int, bytes]]:
         """Send a netlink request and yield the attributes of each entry in the response."""
         body = NETFILTER_HEAD.pack(socket.AF_INET, 0, 0) + payload
         self._socket.send(MESSAGE_HEAD.pack(MESSAGE_HEAD.size + len(body), kind, REQUEST | flags, 0, 0) + body)
         while True:
-            response, at = self._socket.recv(ANSWER_BYTES_MAX), 0
+            response, at = self._socket.recv(RESPONSE_BYTES_MAX), 0
             while at < len(response):
                 length, kind, *_ = MESSAGE_HEAD.unpack_from(response, at)
                 if kind in (ERROR, DONE):
                     if number := -ERROR_NUMBER.unpack_from(response, at + MESSAGE_HEAD.size)[0]:
                         raise OSError(number, os.strerror(number))
                     return
-                yield attributes(response[at + MESSAGE_HEAD.size + NETFILTER_HEAD.size : at + length])
+                yield parse_netlink_attributes(response[at + MESSAGE_HEAD.size + NETFILTER_HEAD.size : at + length])
                 at += length
 
 
-def _tracked(protocol: str, entry: dict[int, bytes]) -> Tracked:
-    (client, destination), (translated, _) = _ends(entry[TUPLE_ORIG]), _ends(entry[TUPLE_REPLY])
+def _parse_entry(protocol: str, entry: dict[int, bytes]) -> ConntrackEntry:
+    (client, destination), (translated, _) = _parse_tuple(entry[TUPLE_ORIG]), _parse_tuple(entry[TUPLE_REPLY])
     is_answered = bool(int.from_bytes(entry[STATUS]) & SEEN_REPLY)
     key = _attribute(TUPLE_ORIG | NESTED, entry[TUPLE_ORIG]) + _attribute(ID, entry[ID])
-    return Tracked(protocol, client, destination, translated, is_answered, int.from_bytes(entry.get(MARK, b"")), key)
+    return ConntrackEntry(
+        protocol, client, destination, translated, is_answered, int.from_bytes(entry.get(MARK, b"")), key
+    )
 
 
-def _ends(packed: bytes) -> tuple[Address, Address]:
+def _parse_tuple(packed: bytes) -> tuple[Address, Address]:
     """Decode the source and destination of a tuple."""
-    parts = attributes(packed)
-    hosts, ports = attributes(parts[IP]), attributes(parts[PROTOCOL])
+    parts = parse_netlink_attributes(packed)
+    hosts, ports = parse_netlink_attributes(parts[IP]), parse_netlink_attributes(parts[PROTOCOL])
     return (
         Address(socket.inet_ntoa(hosts[SOURCE]), int.from_bytes(ports[SOURCE_PORT])),
         Address(socket.inet_ntoa(hosts[DESTINATION]), int.from_bytes(ports[DESTINATION_PORT])),
@@ -152,7 +155,7 @@ def _ends(packed: bytes) -> tuple[Address, Address]:
 
 
 def _protocol(name: str, ports: bytes = b"") -> bytes:
-    return _attribute(PROTOCOL | NESTED, _attribute(NUMBER, NUMBERS[name]) + ports)
+    return _attribute(PROTOCOL | NESTED, _attribute(NUMBER, PROTOCOL_NUMBERS[name]) + ports)
 
 
 def _attribute(kind: int, data: bytes) -> bytes:
@@ -160,7 +163,7 @@ def _attribute(kind: int, data: bytes) -> bytes:
     return ATTRIBUTE.pack(length, kind) + data + bytes(-length % 4)
 
 
-def attributes(packed: bytes) -> dict[int, bytes]:
+def parse_netlink_attributes(packed: bytes) -> dict[int, bytes]:
     """Parse netlink attributes into a mapping from type to payload."""
     by_type, offset = {}, 0
     while offset < len(packed):

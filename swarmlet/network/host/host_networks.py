@@ -11,7 +11,7 @@ from pathlib import Path
 CATCH_ALL_BITS = 8
 ROUTES = Path("/proc/net/route")
 BRIDGES_FILTERED = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
-OWN = "sw-"
+TASK_BRIDGE_PREFIX = "sw-"
 """Name prefix of task bridges (`runtime.podman.networks`)."""
 SIOCGIFHWADDR, IFREQ, LINK_ADDRESS = 0x8927, struct.Struct("16s24x"), slice(18, 24)
 """See netdevice(7)."""
@@ -19,16 +19,20 @@ LINK_METRICS = range(537_900_000, 537_900_000 + (1 << 16))
 """Metrics of the routes to other nodes' tasks (`links`), indexed by agent port. They are not host networks."""
 
 
-def network_within(virtual: str, routes: str) -> str:
+def find_overlapping_network(virtual: str, routes: str) -> str:
     """Return the first host network that overlaps the range `virtual`, or "".
 
     Routes of /8 or wider are ignored, since they do not show that an address is in use.
     """
-    used = (network for link, network in _networks(routes) if network.prefixlen > CATCH_ALL_BITS and link[:3] != OWN)
+    used = (
+        network
+        for link, network in _networks(routes)
+        if network.prefixlen > CATCH_ALL_BITS and link[:3] != TASK_BRIDGE_PREFIX
+    )
     return str(next((network for network in used if network.overlaps(IPv4Network(virtual))), ""))
 
 
-def network_of(address: str, routes: str) -> IPv4Network | None:
+def find_host_network(address: str, routes: str) -> IPv4Network | None:
     """Return the most specific routed network that contains an address, ignoring the default route."""
     matching = [network for _, network in _networks(routes) if network.prefixlen and IPv4Address(address) in network]
     return max(matching, key=lambda network: network.prefixlen, default=None)
@@ -39,9 +43,9 @@ def are_bridges_filtered() -> bool:
     return BRIDGES_FILTERED.exists() and BRIDGES_FILTERED.read_text().strip() == "1"
 
 
-def link_address_on(subnet: str) -> str:
+def read_mac_address(subnet: str) -> str:
     """Return the MAC address of the host's interface on a subnet, or "". Blocks, and raises `OSError`."""
-    link = _link_to(subnet, ROUTES.read_text())
+    link = _interface_for_subnet(subnet, ROUTES.read_text())
     if not link:
         return ""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as kernel:
@@ -49,11 +53,11 @@ def link_address_on(subnet: str) -> str:
 
 
 @lru_cache(maxsize=1)
-def _link_to(subnet: str, routes: str) -> str:
+def _interface_for_subnet(subnet: str, routes: str) -> str:
     return next((link for link, network in _networks(routes) if str(network) == subnet), "")
 
 
-def has_links(agent_port: int, routes: str) -> bool:
+def has_link_routes(agent_port: int, routes: str) -> bool:
     """Return whether the data plane of the agent on this port has left routes to other nodes."""
     return f"\t{LINK_METRICS[agent_port]}\t" in routes
 

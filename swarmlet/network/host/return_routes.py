@@ -16,15 +16,15 @@ import struct
 import subprocess
 from pathlib import Path
 
-from swarmlet.network.host.conntrack import KERNEL_PATH
+from swarmlet.network.host.conntrack import KERNEL_PATH_MARK
 
-ALIASES = "240"
+ALIAS_FIRST_OCTET = "240"
 """First octet of alias addresses, from a reserved range (RFC 1112, section 4)."""
-MARK, ROUTES = 0x5377, 5377
+MARK, ROUTING_TABLE_ID = 0x5377, 5377
 """The packet mark for replies, and the ID of their routing table."""
-FIRST = "1"
+RULE_PRIORITY = "1"
 """The rule's priority. It precedes other rules, which may match everything, and affects only marked packets."""
-ANYWHERE = "192.0.2.1"
+PROBE_ADDRESS = "192.0.2.1"
 """A documentation address that no host has (RFC 5737)."""
 NEWROUTE, GETROUTE, REQUEST = 24, 26, 1
 DESTINATION_KIND, MARK_KIND = 1, 16
@@ -32,21 +32,21 @@ DESTINATION_KIND, MARK_KIND = 1, 16
 LOCAL = 2
 """RTN_LOCAL: the packet is delivered to this host."""
 HEAD, ROUTE, ADDRESS, WORD = struct.Struct("IHHII"), struct.Struct("8BI"), struct.Struct("HH4s"), struct.Struct("HHI")
-ANSWER_BYTES_MAX = 4_096
+RESPONSE_BYTES_MAX = 4_096
 VALID_MARKS = Path("/proc/sys/net/ipv4/conf/all/src_valid_mark")
-WITHIN_S = 10.0
+TIMEOUT_S = 10.0
 
 
-def alias_of(task: str) -> str:
+def task_ip_alias(task: str) -> str:
     """Map a task IP or range to the alias that transparent sockets bind to instead.
 
     A task's own connections also pass through this host. If a local socket had the same addresses and ports, even in
     TIME_WAIT, the kernel would deliver the replies to that socket and drop them.
     """
-    return f"{ALIASES}.{task.partition('.')[2]}"
+    return f"{ALIAS_FIRST_OCTET}.{task.partition('.')[2]}"
 
 
-def foreign(subnet: str, containers: str) -> str:
+def render_transparent_proxy_rules(subnet: str, containers: str) -> str:
     """Render the nftables chains that mark replies to transparent sockets and SNAT aliases back to task IPs.
 
     `subnet` is this node's task subnet, and `containers` is the cluster's container range.
@@ -55,16 +55,16 @@ def foreign(subnet: str, containers: str) -> str:
     return f"""
   chain calls {{
     type nat hook postrouting priority 89;
-    ip saddr {alias_of(containers)} ip daddr {subnet} snat to {own}
+    ip saddr {task_ip_alias(containers)} ip daddr {subnet} snat to {own}
   }}
   chain answers {{
     type filter hook prerouting priority -90;
-    ip daddr != {subnet} ct mark != {KERNEL_PATH:#x} ip saddr {subnet} socket transparent 1 meta mark set {MARK:#x}
+    ip daddr != {subnet} ct mark != {KERNEL_PATH_MARK:#x} ip saddr {subnet} socket transparent 1 meta mark set {MARK:#x}
   }}
 """
 
 
-def by_way_of_the_host(subnet: str, bridge: str) -> str:
+def render_bridge_redirect(subnet: str, bridge: str) -> str:
     """Render the bridge chain that sends traffic between tasks through the host. `bridge` is its MAC."""
     return f"""
   chain to_the_host {{
@@ -74,22 +74,24 @@ def by_way_of_the_host(subnet: str, bridge: str) -> str:
 """
 
 
-def answers_come_home() -> bool:
+def has_return_route() -> bool:
     """Return whether the kernel delivers marked replies locally. Raises `OSError`."""
     if VALID_MARKS.read_text().strip() != "0":
         return False  # the kernel would drop the replies as spoofed
     body = ROUTE.pack(socket.AF_INET, 32, 0, 0, 0, 0, 0, 0, 0)
-    body += ADDRESS.pack(ADDRESS.size, DESTINATION_KIND, socket.inet_aton(ANYWHERE)) + WORD.pack(8, MARK_KIND, MARK)
+    body += ADDRESS.pack(ADDRESS.size, DESTINATION_KIND, socket.inet_aton(PROBE_ADDRESS)) + WORD.pack(
+        8, MARK_KIND, MARK
+    )
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as netlink:
-        netlink.settimeout(WITHIN_S)
+        netlink.settimeout(TIMEOUT_S)
         netlink.send(HEAD.pack(HEAD.size + len(body), GETROUTE, REQUEST, 1, 0) + body)
-        response = netlink.recv(ANSWER_BYTES_MAX)
+        response = netlink.recv(RESPONSE_BYTES_MAX)
     if HEAD.unpack_from(response)[1] != NEWROUTE:
         return False  # no route at all
     return bool(ROUTE.unpack_from(response, HEAD.size)[7] == LOCAL)
 
 
-def lead_answers_home() -> None:
+def install_return_route() -> None:
     """Install the route and rule that deliver marked replies locally.
 
     Blocks for a few milliseconds. Raises `OSError` if the replies are still not delivered.
@@ -98,13 +100,22 @@ def lead_answers_home() -> None:
         raise OSError("net.ipv4.conf.all.src_valid_mark is set, as wg-quick does")
     problems = []
     for arguments in (
-        ["route", "replace", "local", "default", "dev", "lo", "table", str(ROUTES)],
-        ["rule", "add", "pref", FIRST, "fwmark", hex(MARK), "lookup", str(ROUTES)],  # the kernel rejects a duplicate
+        ["route", "replace", "local", "default", "dev", "lo", "table", str(ROUTING_TABLE_ID)],
+        [
+            "rule",
+            "add",
+            "pref",
+            RULE_PRIORITY,
+            "fwmark",
+            hex(MARK),
+            "lookup",
+            str(ROUTING_TABLE_ID),
+        ],  # the kernel rejects a duplicate
     ):
         try:
-            result = subprocess.run(["ip", *arguments], check=False, capture_output=True, text=True, timeout=WITHIN_S)
+            result = subprocess.run(["ip", *arguments], check=False, capture_output=True, text=True, timeout=TIMEOUT_S)
         except subprocess.TimeoutExpired as error:
             raise OSError(str(error)) from None
         problems += [" ".join(result.stderr.split())] if result.returncode else []
-    if not answers_come_home():
+    if not has_return_route():
         raise OSError("; ".join(problems) or "another rule of this host comes first")

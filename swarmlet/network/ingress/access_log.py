@@ -12,7 +12,7 @@ import structlog
 if TYPE_CHECKING:
     from swarmlet.network.ingress.exchange import HttpExchange
 
-A_SECOND_MAX = 200
+ENTRIES_PER_SECOND_MAX = 200
 """Rate limit for log entries, which the agent has to write in addition to its other work."""
 
 log = structlog.get_logger()
@@ -22,25 +22,25 @@ class AccessLog:
     """Sampler and rate limiter for access log entries."""
 
     def __init__(self, part: float) -> None:
-        self._part = part
-        self._second = self._told = self._left_out = 0
+        self._sample_rate = part
+        self._second = self._logged = self._skipped = 0
 
-    def wants(self) -> bool:
+    def should_log(self) -> bool:
         """Decide whether to log the next request."""
-        if random.random() >= self._part:  # nosec B311 # a sample
+        if random.random() >= self._sample_rate:  # nosec B311 # a sample
             return False
         if (now := int(time.monotonic())) != self._second:
-            if self._left_out:
-                log.warning("requests_not_logged", count=self._left_out)
-            self._second, self._told, self._left_out = now, 0, 0
-        if self._told >= A_SECOND_MAX:
-            self._left_out += 1
+            if self._skipped:
+                log.warning("requests_not_logged", count=self._skipped)
+            self._second, self._logged, self._skipped = now, 0, 0
+        if self._logged >= ENTRIES_PER_SECOND_MAX:
+            self._skipped += 1
             return False
-        self._told += 1
+        self._logged += 1
         return True
 
 
-class LoggedRequest(NamedTuple):
+class AccessLogEntry(NamedTuple):
     """One access log entry."""
 
     id: str
@@ -54,7 +54,7 @@ class LoggedRequest(NamedTuple):
     service: str
 
     @classmethod
-    def of(cls, exchange: "HttpExchange") -> "LoggedRequest":
+    def from_exchange(cls, exchange: "HttpExchange") -> "AccessLogEntry":
         """Build the log entry for a finished request."""
         request = exchange.request
         method, host, path = (value.decode("latin-1") for value in (request.method, request.host, exchange.path))
@@ -63,6 +63,6 @@ class LoggedRequest(NamedTuple):
             *request_fields, exchange.status, round(exchange.took_s * 1000, 1), exchange.sent_bytes, exchange.service
         )
 
-    def tell(self) -> None:
+    def emit(self) -> None:
         """Write this entry to the access log."""
         log.info("request", **self._asdict())

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 import structlog
 
-from swarmlet.cluster.pki.peer_tls import load_chain
-from swarmlet.network.ingress.challenges import ALPN, Challenges
+from swarmlet.cluster.pki.peer_tls import load_chain_from_memory
+from swarmlet.network.ingress.challenges import ALPN, AcmeChallenges
 from swarmlet.network.ingress.rules import ANY_HOST
 
 PROTOCOLS = ["h2", "http/1.1"]
@@ -23,7 +23,7 @@ PROTOCOLS = ["h2", "http/1.1"]
 CONTEXTS_MAX = 1_000
 """Size of the LRU cache of TLS contexts. Each takes 20 KB."""
 HANDSHAKE, CLIENT_HELLO = 22, 1
-_OFFERED = bytes([len(ALPN)]) + ALPN.encode()
+_ACME_ALPN_BYTES = bytes([len(ALPN)]) + ALPN.encode()
 """The ALPN protocol name as encoded in a ClientHello (RFC 7301, 3.1)."""
 
 log = structlog.get_logger()
@@ -45,12 +45,12 @@ class Certificates:
         self._on_change = on_change
         self.told: dict[str, HostCertificate] = {}
         """Certificates by host, written as in ingress rules."""
-        self.challenges = Challenges()
+        self.challenges = AcmeChallenges()
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         """The TLS context that accepts connections."""
-        self.context.sni_callback = self._choose
+        self.context.sni_callback = self._select_certificate
         self._contexts: dict[str, ssl.SSLContext] = {}
-        self._proving: set[int] = set()
+        self._acme_connections: set[int] = set()
         """IDs of connections that offered `acme-tls/1` and have no certificate selected yet."""
 
     def learn(self, changes: Mapping[str, tuple[bytes, bool] | None], is_whole: bool = False) -> None:
@@ -67,22 +67,22 @@ class Certificates:
                 self.told[host] = HostCertificate(*certificate)
         self._on_change()
 
-    def learn_challenges(
+    def set_challenges(
         self, texts: Mapping[str, str], certificates: Mapping[str, bytes], thumbprints: Mapping[str, str] = {}
     ) -> None:
-        """Replace the pending ACME challenges (see `Challenges`)."""
-        self.challenges = challenges = Challenges(texts, certificates, thumbprints)
-        self._proving.clear()
+        """Replace the pending ACME challenges (see `AcmeChallenges`)."""
+        self.challenges = challenges = AcmeChallenges(texts, certificates, thumbprints)
+        self._acme_connections.clear()
         context: Any = self.context  # private CPython attribute, meant for debugging
-        context._msg_callback = self._read_first if challenges.certificates else None
+        context._msg_callback = self._inspect_client_hello if challenges.certificates else None
         self._on_change()
 
-    def for_host(self, name: str) -> ssl.SSLContext | None:
+    def context_for_host(self, name: str) -> ssl.SSLContext | None:
         """Return the TLS context for a lowercase SNI name, which is empty if the client sent none."""
-        host = self.host_for(name)
+        host = self.match_host(name)
         if host is None:
             return None
-        context = self._contexts.pop(host, None) or _made(self.told[host].pem, PROTOCOLS)
+        context = self._contexts.pop(host, None) or _build_context(self.told[host].pem, PROTOCOLS)
         self._contexts[host] = context
         if len(self._contexts) > CONTEXTS_MAX:
             del self._contexts[next(iter(self._contexts))]
@@ -90,28 +90,30 @@ class Certificates:
 
     def is_trusted(self, name: str) -> bool:
         """Return whether clients can be redirected to HTTPS for this name without a certificate warning."""
-        host = self.host_for(name)
+        host = self.match_host(name)
         return host is not None and self.told[host].is_trusted
 
-    def host_for(self, name: str) -> str | None:
+    def match_host(self, name: str) -> str | None:
         """Return the host or wildcard whose certificate serves this name."""
         parent = "*." + name.partition(".")[2]
         return next((host for host in (name, parent, ANY_HOST) if host in self.told), None)
 
-    def _read_first(
+    def _inspect_client_hello(
         self, connection: ssl.SSLObject, direction: str, _version: int, content: int, message: int, data: bytes
     ) -> None:
         if (direction, content, message) == ("read", HANDSHAKE, CLIENT_HELLO):
-            (self._proving.add if _OFFERED in data else self._proving.discard)(id(connection))
+            (self._acme_connections.add if _ACME_ALPN_BYTES in data else self._acme_connections.discard)(id(connection))
 
-    def _choose(self, connection: ssl.SSLObject, server_name: str | None, _context: ssl.SSLContext) -> int | None:
+    def _select_certificate(
+        self, connection: ssl.SSLObject, server_name: str | None, _context: ssl.SSLContext
+    ) -> int | None:
         name = (server_name or "").lower().rstrip(".")
         try:
-            if id(connection) in self._proving:
+            if id(connection) in self._acme_connections:
                 proof = self.challenges.certificates.get(name)
-                chosen = None if proof is None else _made(proof, [ALPN])
+                chosen = None if proof is None else _build_context(proof, [ALPN])
             else:
-                chosen = self.for_host(name)
+                chosen = self.context_for_host(name)
         except ssl.SSLError as error:
             log.error("certificate_unusable", host=name, problem=str(error))
             return ssl.ALERT_DESCRIPTION_INTERNAL_ERROR
@@ -121,9 +123,9 @@ class Certificates:
         return None
 
 
-def _made(pem: bytes, protocols: list[str]) -> ssl.SSLContext:
+def _build_context(pem: bytes, protocols: list[str]) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_alpn_protocols(protocols)
-    load_chain(context, pem)
+    load_chain_from_memory(context, pem)
     return context

@@ -19,7 +19,7 @@ TOKEN = re.compile(r"[A-Za-z0-9_-]{22,256}")
 ALPN = "acme-tls/1"
 
 
-class Challenges(NamedTuple):
+class AcmeChallenges(NamedTuple):
     """All pending ACME challenges."""
 
     texts: Mapping[str, str] = {}
@@ -29,7 +29,7 @@ class Challenges(NamedTuple):
     thumbprints: Mapping[str, str] = {}
     """Thumbprint of the account with a pending order, by host name."""
 
-    def answer(self, path: bytes, host: bytes = b"") -> bytes | None:
+    def http01_response(self, path: bytes, host: bytes = b"") -> bytes | None:
         """Return the HTTP-01 response body (`application/octet-stream`), or None if no challenge matches."""
         if not path.startswith(PATH):
             return None

@@ -4,18 +4,18 @@ import asyncio
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, cast
 
-from swarmlet._util.connection_budget import Grant
-from swarmlet.cluster.transport.sockets import is_told_more
+from swarmlet._util.connection_budget import DescriptorReservation
+from swarmlet.cluster.transport.sockets import has_unread_input
 from swarmlet.errors import SwarmletError
 from swarmlet.network.proxy.balancer import EndpointLoad
 from swarmlet.network.proxy.pipe import WatchedConnection
 
 if TYPE_CHECKING:
     from swarmlet.network.ingress.exchange import Upstream
-    from swarmlet.network.ingress.pools import TaskPool
+    from swarmlet.network.ingress.pools import UpstreamPool
 
 
-class NotUnderstood(SwarmletError):
+class InvalidUpstreamResponse(SwarmletError):
     """A task sent an unsolicited or invalid HTTP response."""
 
 
@@ -37,21 +37,21 @@ class HttpConnection(WatchedConnection):
 class TaskConnection(HttpConnection, ABC):
     """A connection to a task that carries one request at a time and is pooled between requests."""
 
-    def __init__(self, pool: "TaskPool", load: EndpointLoad, grant: Grant, greeting: bytes) -> None:
+    def __init__(self, pool: "UpstreamPool", load: EndpointLoad, grant: DescriptorReservation, greeting: bytes) -> None:
         """Create a connection that first sends `greeting`, a PROXY protocol header for a single client."""
         super().__init__()
-        self.load, self.kept_at = load, 0.0
-        self._pool, self._greeting = pool, greeting
-        self._grant: Grant | None = grant
+        self.load, self.idle_since = load, 0.0
+        self._pool, self._proxy_header = pool, greeting
+        self._grant: DescriptorReservation | None = grant
 
     @abstractmethod
     def upstream(self) -> "Upstream":
         """Return the connection or stream that sends the next request."""
 
     @property
-    def is_for_one(self) -> bool:
+    def is_single_client(self) -> bool:
         """True if the connection is tied to one client and must not be reused."""
-        return bool(self._greeting)
+        return bool(self._proxy_header)
 
     @property
     def is_open(self) -> bool:
@@ -59,25 +59,25 @@ class TaskConnection(HttpConnection, ABC):
         return self.transport is not None and not self.transport.is_closing()
 
     @property
-    def is_told_more(self) -> bool:
+    def has_unread_input(self) -> bool:
         """True if the socket has unread input, such as an EOF that the event loop has not seen yet."""
-        return self.transport is not None and is_told_more(self.transport.get_extra_info("socket"))
+        return self.transport is not None and has_unread_input(self.transport.get_extra_info("socket"))
 
-    def pay_no_more(self) -> None:
+    def release_descriptor(self) -> None:
         """Release the file descriptor reservation of a closed or failed connection."""
         grant, self._grant = self._grant, None
         if grant is not None:
-            grant.let_go()
+            grant.release()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the PROXY protocol header, if there is one."""
         super().connection_made(transport)
-        if self._greeting and self.transport is not None:
-            self.transport.write(self._greeting)
+        if self._proxy_header and self.transport is not None:
+            self.transport.write(self._proxy_header)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Release the descriptor reservation and remove the connection from its pool."""
         self.transport = None
-        self.pay_no_more()
-        self._pool.lost(self)
+        self.release_descriptor()
+        self._pool.remove_connection(self)
         super().connection_lost(exc)

@@ -11,28 +11,28 @@ import time
 from typing import TYPE_CHECKING, Protocol
 
 from swarmlet._util.http_date import http_date
-from swarmlet.network.ingress.forwarding import Asker, Forwarding, forwarding
+from swarmlet.network.ingress.forwarding import ClientInfo, ForwardingInfo, resolve_forwarding
 from swarmlet.network.ingress.heads import Fields, RequestHead, ResponseHead, has_body
-from swarmlet.network.ingress.policies import too_large
-from swarmlet.network.ingress.replies import NO_RESPONSE, TOO_LATE, OwnReply, page
+from swarmlet.network.ingress.policies import body_too_large_reply
+from swarmlet.network.ingress.replies import NO_RESPONSE, RESPONSE_TIMED_OUT, LocalReply, render_reply
 
 if TYPE_CHECKING:
     from swarmlet.model.ids import TaskId
+    from swarmlet.network.ingress.active_rule import ActiveRule
+    from swarmlet.network.ingress.basic_auth import BasicAuth
     from swarmlet.network.ingress.engine import Ingress
-    from swarmlet.network.ingress.passwords import Passwords
-    from swarmlet.network.ingress.serving import ServedRule
     from swarmlet.network.proxy.balancer import EndpointLoad
 
-REPEATABLE = frozenset({b"GET", b"HEAD", b"OPTIONS", b"PUT", b"DELETE", b"TRACE"})
-SENT_MAX = 3
+IDEMPOTENT_METHODS = frozenset({b"GET", b"HEAD", b"OPTIONS", b"PUT", b"DELETE", b"TRACE"})
+ATTEMPTS_MAX = 3
 """Attempts per request, so that a request that crashes tasks cannot crash all of them."""
-CLIENT_GONE = 499
+CLIENT_CLOSED_STATUS = 499
 """nginx's status, for metrics and logs, for a client that disconnected before the response."""
-SWITCHED, FINAL = 101, 200
+SWITCHING_PROTOCOLS, FINAL_STATUS_MIN = 101, 200
 NEVER = float("inf")
 
 
-class Side(Protocol):
+class ExchangeSide(Protocol):
     """One side of an exchange: an HTTP/1 connection or an HTTP/2 stream."""
 
     def write(self, data: bytes) -> None:
@@ -57,27 +57,27 @@ class Side(Protocol):
         """Resume reading from the peer."""
 
 
-class Downstream(Side, Protocol):
+class Downstream(ExchangeSide, Protocol):
     """The client side of an exchange.
 
-    It creates the exchange, calls `start`, and reports the body (`take_body`, `end_request`), backpressure
-    (`hold_response`) and disconnection (`client_lost`).
+    It creates the exchange, calls `start`, and reports the body (`on_request_body`, `end_request`), backpressure
+    (`set_response_backpressure`) and disconnection (`client_lost`).
     """
 
     def respond(self, head: ResponseHead) -> None:
         """Send a response head. Also called for each interim (1xx) response."""
 
 
-class Upstream(Side, Protocol):
+class Upstream(ExchangeSide, Protocol):
     """The task side of an exchange.
 
-    It reports the response (`take_response`, `take_response_body`, `end_response`), backpressure (`hold_request`) and a
-    connection that ends before the response is complete (`upstream_lost`).
+    It reports the response (`on_response_head`, `on_response_body`, `end_response`), backpressure
+    (`set_request_backpressure`) and a connection that ends before the response is complete (`upstream_lost`).
     """
 
     load: "EndpointLoad"
 
-    def ask(self, exchange: "HttpExchange", head: RequestHead) -> None:
+    def send_request(self, exchange: "HttpExchange", head: RequestHead) -> None:
         """Send a request head to the task."""
 
 
@@ -86,19 +86,19 @@ class HttpExchange:
 
     __slots__ = (
         "_body_bytes",
+        "_buffered_body",
+        "_deadline",
         "_downstream",
-        "_early",
         "_has_sent_body",
         "_ingress",
         "_is_complete",
         "_peer",
         "_trailers",
         "_tried",
-        "_until",
         "_upstream",
         "asker",
         "begun_at",
-        "is_over",
+        "is_finished",
         "path",
         "request",
         "request_id",
@@ -110,20 +110,20 @@ class HttpExchange:
         "took_s",
     )
 
-    def __init__(self, ingress: "Ingress", downstream: Downstream, peer: Asker, request: RequestHead) -> None:
+    def __init__(self, ingress: "Ingress", downstream: Downstream, peer: ClientInfo, request: RequestHead) -> None:
         """Create an exchange. `peer` is the directly connected client or proxy."""
         self._ingress, self._downstream, self._peer = ingress, downstream, peer
         self.request, self.asker, self.request_id = request, peer, ""
-        self.rule: ServedRule | None = None
+        self.rule: ActiveRule | None = None
         self.service = ""
         """Display name of the service that handles the request."""
         self.task: TaskId | None = None
-        self.status, self.is_over = 0, False
+        self.status, self.is_finished = 0, False
         """The status sent to the client, and whether the exchange has finished."""
         self._upstream: Upstream | None = None
         self._tried: tuple[EndpointLoad, ...] = ()
         """Endpoints that closed the connection without a response."""
-        self._early = bytearray()
+        self._buffered_body = bytearray()
         """Request body buffered until a task is connected."""
         self._trailers: Fields = []
         self._is_complete = self._has_sent_body = False
@@ -134,7 +134,7 @@ class HttpExchange:
         """Sizes of the request body and the response body so far."""
         self.took_s = 0.0
         """Time until the response started."""
-        self.begun_at, self._until = time.monotonic(), NEVER
+        self.begun_at, self._deadline = time.monotonic(), NEVER
 
     @property
     def wants_http2(self) -> bool:
@@ -146,31 +146,35 @@ class HttpExchange:
     def start(self) -> None:
         """Match the request to a rule, enforce its policies, and forward or reject the request."""
         request, ingress = self.request, self._ingress
-        forwarded = forwarding(self._peer, request.authority, request.apart, ingress.trusted)
+        forwarded = resolve_forwarding(self._peer, request.authority, request.apart, ingress.trusted)
         self.asker, self.request_id = forwarded.asker, forwarded.request_id
         try:
-            self.rule = rule = ingress.find(request, forwarded.asker)
-            rule.judge(request, forwarded.asker, self.begun_at)
-            if rule.takes_less(self._body_bytes):
-                raise too_large(rule.rule)
-        except OwnReply as reply:
-            self.reply(reply)
+            self.rule = rule = ingress.match_rule(request, forwarded.asker)
+            rule.enforce_policies(request, forwarded.asker, self.begun_at)
+            if rule.exceeds_body_limit(self._body_bytes):
+                raise body_too_large_reply(rule.rule)
+        except LocalReply as reply:
+            self.send_local_reply(reply)
             return
-        if rule.passwords is None:
-            self._ask(rule, forwarded)
+        if rule.basic_auth is None:
+            self._forward(rule, forwarded)
         else:
-            ingress.work(self, self._ask_if_known(rule, rule.passwords, forwarded))
+            ingress.spawn_request_step(self, self._authenticate_and_forward(rule, rule.basic_auth, forwarded))
 
-    def take_body(self, data: bytes) -> None:
+    def on_request_body(self, data: bytes) -> None:
         """Forward a chunk of the request body, or buffer it until a task is connected."""
         self._body_bytes += len(data)
-        if self.rule is not None and self.rule.takes_less(self._body_bytes) and self.status != SWITCHED:
-            self.reply(too_large(self.rule.rule))
+        if (
+            self.rule is not None
+            and self.rule.exceeds_body_limit(self._body_bytes)
+            and self.status != SWITCHING_PROTOCOLS
+        ):
+            self.send_local_reply(body_too_large_reply(self.rule.rule))
         if self._upstream is not None:
             self._has_sent_body = True
             self._upstream.write(data)
-        elif not self.is_over:
-            self._early += data
+        elif not self.is_finished:
+            self._buffered_body += data
             self._downstream.pause_reading()
 
     def flush_request(self) -> None:
@@ -184,41 +188,43 @@ class HttpExchange:
         if self._upstream is not None:
             self._end_upstream(self._upstream)
 
-    def hold_response(self, is_full: bool) -> None:
+    def set_response_backpressure(self, is_full: bool) -> None:
         """Pause or resume reading the response, depending on whether the client's buffer is full."""
         if self._upstream is not None:
-            _hold(self._upstream, is_full)
+            _set_backpressure(self._upstream, is_full)
 
     def client_lost(self, error: Exception | None) -> None:
         """Finish the exchange after the client has disconnected."""
-        if self.is_over:
+        if self.is_finished:
             return
         upstream, self._upstream = self._upstream, None
-        self.status = self.status or CLIENT_GONE
+        self.status = self.status or CLIENT_CLOSED_STATUS
         self.took_s = self.took_s or time.monotonic() - self.begun_at
         self._finish()
         if upstream is not None:
-            _end(upstream, is_proper=self.status == SWITCHED and error is None)
+            _close_or_reset(upstream, is_proper=self.status == SWITCHING_PROTOCOLS and error is None)
 
     def tick(self, now: float) -> None:
         """Respond with 504 if the response deadline has passed. Call about once a second."""
-        if now > self._until and self.rule is not None:
-            limit_s = self.rule.rule.answer_within_s
-            self.reply(OwnReply(504, TOO_LATE.format(service=self.service, limit=f"{limit_s:g}")))
+        if now > self._deadline and self.rule is not None:
+            limit_s = self.rule.rule.response_timeout_s
+            self.send_local_reply(
+                LocalReply(504, RESPONSE_TIMED_OUT.format(service=self.service, limit=f"{limit_s:g}"))
+            )
 
     # Events from the task
 
-    def take_response(self, head: ResponseHead) -> None:
+    def on_response_head(self, head: ResponseHead) -> None:
         """Forward a response head to the client, applying the rule's header edits."""
         self.status = head.status
         head.date = head.date or http_date()
         if head.is_final:
-            self._until, self.took_s = NEVER, time.monotonic() - self.begun_at
+            self._deadline, self.took_s = NEVER, time.monotonic() - self.begun_at
             if self.rule is not None and self._upstream is not None:
                 self.rule.edit_response(self, head, self._upstream.load)
         self._downstream.respond(head)
 
-    def take_response_body(self, data: bytes) -> None:
+    def on_response_body(self, data: bytes) -> None:
         """Forward a chunk of the response body to the client."""
         self.sent_bytes += len(data)
         self._downstream.write(data)
@@ -229,22 +235,24 @@ class HttpExchange:
 
     def end_response(self, trailers: Fields) -> None:
         """Finish the response and forward its trailers."""
-        if self.status == SWITCHED:
+        if self.status == SWITCHING_PROTOCOLS:
             self._downstream.end([])  # the client may keep sending
             return
         self._upstream = None
         self._finish()
         self._downstream.end(trailers)
 
-    def hold_request(self, is_full: bool) -> None:
+    def set_request_backpressure(self, is_full: bool) -> None:
         """Pause or resume reading the request, depending on whether the task's buffer is full."""
-        if self.status == SWITCHED:
-            _hold(self._downstream, is_full)  # the request is complete, but the upgraded stream continues
+        if self.status == SWITCHING_PROTOCOLS:
+            _set_backpressure(self._downstream, is_full)  # the request is complete, but the upgraded stream continues
         elif not self._is_complete and self.rule is not None:
-            self._until = (
-                time.monotonic() + self.rule.rule.answer_within_s if is_full and self.status < FINAL else NEVER
+            self._deadline = (
+                time.monotonic() + self.rule.rule.response_timeout_s
+                if is_full and self.status < FINAL_STATUS_MIN
+                else NEVER
             )
-            _hold(self._downstream, is_full)
+            _set_backpressure(self._downstream, is_full)
 
     def upstream_lost(self, error: Exception | None, unprocessed: bytes | None = None) -> None:
         """Retry the request or fail it after the connection to the task was lost.
@@ -253,91 +261,95 @@ class HttpExchange:
         """
         assert self.rule is not None and self._upstream is not None
         self._tried += (self._upstream.load,)
-        if self.status != SWITCHED and unprocessed is None:  # count the failure even if a retry succeeds
+        if self.status != SWITCHING_PROTOCOLS and unprocessed is None:  # count the failure even if a retry succeeds
             self._ingress.canaries.count(self.task, 502, 0.0)
             self.task = None
         self._upstream = None
-        is_repeatable = unprocessed is not None or (self.request.method in REPEATABLE and not self._has_sent_body)
-        if self.status == SWITCHED:
+        is_repeatable = unprocessed is not None or (
+            self.request.method in IDEMPOTENT_METHODS and not self._has_sent_body
+        )
+        if self.status == SWITCHING_PROTOCOLS:
             self._finish()
-            _end(self._downstream, is_proper=error is None)
-        elif self.status or not is_repeatable or len(self._tried) >= SENT_MAX:
-            self.reply(OwnReply(502, NO_RESPONSE.format(service=self.service)))
+            _close_or_reset(self._downstream, is_proper=error is None)
+        elif self.status or not is_repeatable or len(self._tried) >= ATTEMPTS_MAX:
+            self.send_local_reply(LocalReply(502, NO_RESPONSE.format(service=self.service)))
         else:
-            self._early += unprocessed or b""
-            self.rule.serve(self, self._tried)
+            self._buffered_body += unprocessed or b""
+            self.rule.dispatch(self, self._tried)
 
     # Dispatch
 
-    async def _ask_if_known(self, rule: "ServedRule", passwords: "Passwords", forwarded: Forwarding) -> None:
-        """Check the client's password, then forward the request. Raises `OwnReply`."""
+    async def _authenticate_and_forward(
+        self, rule: "ActiveRule", passwords: "BasicAuth", forwarded: ForwardingInfo
+    ) -> None:
+        """Check the client's password, then forward the request. Raises `LocalReply`."""
         await passwords.check(self.request)
-        if not self.is_over:
-            self._ask(rule, forwarded)
+        if not self.is_finished:
+            self._forward(rule, forwarded)
 
-    def _ask(self, rule: "ServedRule", forwarded: Forwarding) -> None:
+    def _forward(self, rule: "ActiveRule", forwarded: ForwardingInfo) -> None:
         rule.edit_request(self.request, forwarded)  # only after authentication, since the edits may remove the password
-        rule.serve(self, ())
+        rule.dispatch(self, ())
 
     def send(self, upstream: Upstream, service: str) -> None:
         """Send the request to the selected task of `service`."""
         self._upstream, self.service, self.task = upstream, service, upstream.load.endpoint.task
         if not self._is_complete:
             self._downstream.resume_reading()  # before writing, which may pause reading again
-        upstream.ask(self, self.request)
-        if self._early:
+        upstream.send_request(self, self.request)
+        if self._buffered_body:
             self._has_sent_body = True
-            upstream.write(bytes(self._early))
-            self._early.clear()
+            upstream.write(bytes(self._buffered_body))
+            self._buffered_body.clear()
         if self._is_complete:
             self._end_upstream(upstream)
         else:
             upstream.flush()
 
     def _end_upstream(self, upstream: Upstream) -> None:
-        if self.rule is not None and self.status < FINAL and self.status != SWITCHED:
-            self._until = time.monotonic() + self.rule.rule.answer_within_s
+        if self.rule is not None and self.status < FINAL_STATUS_MIN and self.status != SWITCHING_PROTOCOLS:
+            self._deadline = time.monotonic() + self.rule.rule.response_timeout_s
         upstream.end(self._trailers)
 
-    def reply(self, reply: OwnReply) -> None:
+    def send_local_reply(self, reply: LocalReply) -> None:
         """Send a response generated by the ingress, or reset the client if the task's response has started."""
-        if self.is_over:
+        if self.is_finished:
             return
-        has_begun = self.status >= FINAL or self.status == SWITCHED
+        has_begun = self.status >= FINAL_STATUS_MIN or self.status == SWITCHING_PROTOCOLS
         if not has_begun:
             self.status, self.took_s = reply.status, time.monotonic() - self.begun_at
-        self._give_up()
+        self._abort_upstream()
         if has_begun:
             self._downstream.reset()
             return
         route = self.rule.name if self.rule is not None else ""
-        head, body = page(reply, route, self.request_id, self.request.get(b"accept"))
+        head, body = render_reply(reply, route, self.request_id, self.request.get(b"accept"))
         head.date = http_date()
         self._downstream.respond(head)
         if has_body(self.request.method, head.status):
             self._downstream.write(body)
         self._downstream.end([])
 
-    def _give_up(self) -> None:
+    def _abort_upstream(self) -> None:
         upstream, self._upstream = self._upstream, None
         self._finish()
         if upstream is not None:
             upstream.reset()
 
     def _finish(self) -> None:
-        self.is_over, self._until = True, NEVER
-        self._early.clear()
-        self._ingress.ended(self)
+        self.is_finished, self._deadline = True, NEVER
+        self._buffered_body.clear()
+        self._ingress.record_finished_request(self)
 
 
-def _end(side: Side, is_proper: bool) -> None:
+def _close_or_reset(side: ExchangeSide, is_proper: bool) -> None:
     if is_proper:
         side.close()
     else:
         side.reset()
 
 
-def _hold(side: Side, is_full: bool) -> None:
+def _set_backpressure(side: ExchangeSide, is_full: bool) -> None:
     if is_full:
         side.pause_reading()
     else:

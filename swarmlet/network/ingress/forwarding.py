@@ -11,9 +11,9 @@ from ipaddress import IPv4Network, IPv6Network
 from itertools import count, takewhile
 from typing import NamedTuple
 
-from swarmlet.network.ingress.heads import FRONT_CLIENT, Apart, Fields
+from swarmlet.network.ingress.heads import ENVOY_CLIENT_HEADER, ControlHeaders, Fields
 from swarmlet.network.ingress.targets import AUTHORITY
-from swarmlet.network.protocol.callers import address_of, plain
+from swarmlet.network.protocol.callers import parse_client_ip, unmap_ipv4
 
 Networks = Collection[IPv4Network | IPv6Network]
 
@@ -21,7 +21,7 @@ _process, _requests = os.urandom(8).hex(), count()
 REQUEST_ID_MAX = 128
 
 
-class Asker(NamedTuple):
+class ClientInfo(NamedTuple):
     """The origin of a request, as far as it can be determined."""
 
     address: str
@@ -31,37 +31,39 @@ class Asker(NamedTuple):
     """The port that the client connected to."""
 
 
-FRONT = Asker("", is_secure=False, port=0)
+ENVOY_PEER = ClientInfo("", is_secure=False, port=0)
 """Placeholder for this node's Envoy, which names the real client in each request."""
 
 
-class Forwarding(NamedTuple):
+class ForwardingInfo(NamedTuple):
     """A request's original client, ID and forwarding headers."""
 
-    asker: Asker
+    asker: ClientInfo
     request_id: str
     fields: Fields
 
 
-def is_in(networks: Networks, address: str) -> bool:
+def is_in_networks(networks: Networks, address: str) -> bool:
     """Return whether an address is in one of the networks."""
-    ip = address_of(address)
+    ip = parse_client_ip(address)
     return any(ip in network for network in networks)
 
 
-def forwarding(peer: Asker, authority: bytes, apart: Apart, trusted: Networks) -> Forwarding:
+def resolve_forwarding(peer: ClientInfo, authority: bytes, apart: ControlHeaders, trusted: Networks) -> ForwardingInfo:
     """Determine a request's client, ID and forwarding headers. `peer` is the directly connected party."""
-    if peer is FRONT:
-        address, scheme, port = apart[FRONT_CLIENT].decode().split()
-        peer = Asker(plain(address.partition("%")[0]), scheme == "https", int(port))
-    if trusted and is_in(trusted, peer.address):
-        return _by_proxy(peer, authority, apart, trusted)
+    if peer is ENVOY_PEER:
+        address, scheme, port = apart[ENVOY_CLIENT_HEADER].decode().split()
+        peer = ClientInfo(unmap_ipv4(address.partition("%")[0]), scheme == "https", int(port))
+    if trusted and is_in_networks(trusted, peer.address):
+        return _resolve_via_proxy(peer, authority, apart, trusted)
     request_id = f"{_process}{next(_requests):08x}"
-    return Forwarding(peer, request_id, [*_told_of(peer, authority), (b"X-Request-Id", request_id.encode())])
+    return ForwardingInfo(
+        peer, request_id, [*_forwarding_headers(peer, authority), (b"X-Request-Id", request_id.encode())]
+    )
 
 
 @lru_cache(maxsize=4096)
-def _told_of(peer: Asker, host: bytes) -> tuple[tuple[bytes, bytes], ...]:
+def _forwarding_headers(peer: ClientInfo, host: bytes) -> tuple[tuple[bytes, bytes], ...]:
     """Build the forwarding headers that are the same for all requests of a connection."""
     proto = b"https" if peer.is_secure else b"http"
     address = peer.address.encode()
@@ -77,17 +79,17 @@ def _told_of(peer: Asker, host: bytes) -> tuple[tuple[bytes, bytes], ...]:
 
 def _forwarded(address: bytes, host: bytes, proto: bytes) -> bytes:
     """Format one `Forwarded` element (RFC 7239, 4). Values with a colon must be quoted."""
-    return b"for=%b;host=%b;proto=%b" % (_node(address), b'"%b"' % host if b":" in host else host, proto)
+    return b"for=%b;host=%b;proto=%b" % (_format_node(address), b'"%b"' % host if b":" in host else host, proto)
 
 
-def _node(address: bytes) -> bytes:
+def _format_node(address: bytes) -> bytes:
     return b'"[%b]"' % address if b":" in address else address
 
 
-def _by_proxy(proxy: Asker, authority: bytes, apart: Apart, trusted: Networks) -> Forwarding:
+def _resolve_via_proxy(proxy: ClientInfo, authority: bytes, apart: ControlHeaders, trusted: Networks) -> ForwardingInfo:
     """Extend the forwarding headers from a trusted proxy. Each proxy appends the address of its peer."""
-    chain = _chain(apart.get(b"x-forwarded-for", b"").decode("latin-1"))
-    client = proxy._replace(address=_client(chain, trusted) or proxy.address)
+    chain = _parse_forwarded_for(apart.get(b"x-forwarded-for", b"").decode("latin-1"))
+    client = proxy._replace(address=_original_client(chain, trusted) or proxy.address)
     proto = apart.get(b"x-forwarded-proto", b"").lower()
     if proto in (b"http", b"https"):
         client = client._replace(is_secure=proto == b"https", port=443 if proto == b"https" else 80)
@@ -99,35 +101,35 @@ def _by_proxy(proxy: Asker, authority: bytes, apart: Apart, trusted: Networks) -
     request_id = apart.get(b"x-request-id", b"").decode("latin-1")
     if not request_id or len(request_id) > REQUEST_ID_MAX:
         request_id = f"{_process}{next(_requests):08x}"
-    fields = dict(_told_of(client, host))
+    fields = dict(_forwarding_headers(client, host))
     fields[b"X-Forwarded-For"] = ", ".join([*chain, proxy.address]).encode()
-    before = apart.get(b"forwarded") or b", ".join([b"for=" + _node(address.encode()) for address in chain])
+    before = apart.get(b"forwarded") or b", ".join([b"for=" + _format_node(address.encode()) for address in chain])
     own = _forwarded(proxy.address.encode(), authority, b"https" if proxy.is_secure else b"http")
     fields[b"Forwarded"] = b", ".join(filter(None, (before, own)))
-    return Forwarding(client, request_id, [*fields.items(), (b"X-Request-Id", request_id.encode("latin-1"))])
+    return ForwardingInfo(client, request_id, [*fields.items(), (b"X-Request-Id", request_id.encode("latin-1"))])
 
 
-def _client(chain: list[str], trusted: Networks) -> str:
+def _original_client(chain: list[str], trusted: Networks) -> str:
     """Return the last address that is not a trusted proxy. Earlier entries could be forged."""
     for address in reversed(chain):
-        if not is_in(trusted, address):
+        if not is_in_networks(trusted, address):
             return address
     return chain[0] if chain else ""
 
 
-def _chain(header: str) -> list[str]:
+def _parse_forwarded_for(header: str) -> list[str]:
     """Parse X-Forwarded-For from the end, stopping at the first invalid entry, before which nothing is reliable."""
-    addresses = list(takewhile(bool, (_address(entry.strip()) for entry in reversed(header.split(",")))))
+    addresses = list(takewhile(bool, (_parse_address(entry.strip()) for entry in reversed(header.split(",")))))
     return addresses[::-1]
 
 
-def _address(entry: str) -> str:
+def _parse_address(entry: str) -> str:
     """Parse an IP address, dropping the port that some proxies add. Returns "" if it is invalid."""
     if entry.startswith("["):
         entry = entry[1:].partition("]")[0]
     elif entry.count(":") == 1:
         entry = entry.partition(":")[0]
     try:
-        return str(address_of(entry))
+        return str(parse_client_ip(entry))
     except ValueError:
         return ""

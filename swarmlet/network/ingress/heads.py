@@ -11,12 +11,12 @@ from msgspec import Struct
 Fields = list[tuple[bytes, bytes]]
 """Headers as (name, value), with the original case of names."""
 
-OF_CONNECTION = frozenset(
+HOP_BY_HOP_HEADERS = frozenset(
     {b"connection", b"keep-alive", b"proxy-connection", b"te", b"transfer-encoding", b"upgrade", b"http2-settings"}
 )
 """Hop-by-hop headers. `Trailer` is not included because trailers are forwarded."""
-OF_FRAMING = frozenset({b"content-length"})
-OF_FORWARDING = frozenset(
+FRAMING_HEADERS = frozenset({b"content-length"})
+FORWARDING_HEADERS = frozenset(
     {
         b"forwarded",
         b"x-forwarded-for",
@@ -30,26 +30,28 @@ OF_FORWARDING = frozenset(
 )
 
 
-def as_cgi_reads(names: frozenset[bytes]) -> frozenset[bytes]:
+def expand_cgi_spellings(names: frozenset[bytes]) -> frozenset[bytes]:
     """Return every spelling of the header names with dashes or underscores, which CGI treats as equal."""
     spellings = (product(*([letter] if letter != "-" else ["-", "_"] for letter in name.decode())) for name in names)
     return frozenset("".join(letters).encode() for variants in spellings for letters in variants)
 
 
-FRONT_CLIENT = b"x-swarmlet-client"
+ENVOY_CLIENT_HEADER = b"x-swarmlet-client"
 """The header in which Envoy passes the client's address, scheme and port."""
-NO_REQUEST_FIELD = as_cgi_reads(OF_FORWARDING) | {b"proxy", b"proxy-authorization"}
+STRIPPED_REQUEST_HEADERS = expand_cgi_spellings(FORWARDING_HEADERS) | {b"proxy", b"proxy-authorization"}
 """Request headers that are never forwarded. `Proxy` would become HTTP_PROXY in CGI (httpoxy.org)."""
-REQUEST_APART = OF_CONNECTION | OF_FRAMING | NO_REQUEST_FIELD | {b"host", b"expect", FRONT_CLIENT}
-RESPONSE_APART = OF_CONNECTION | OF_FRAMING | {b"date"}
+REQUEST_CONTROL_HEADERS = (
+    HOP_BY_HOP_HEADERS | FRAMING_HEADERS | STRIPPED_REQUEST_HEADERS | {b"host", b"expect", ENVOY_CLIENT_HEADER}
+)
+RESPONSE_CONTROL_HEADERS = HOP_BY_HOP_HEADERS | FRAMING_HEADERS | {b"date"}
 
-Apart = dict[bytes, bytes]
+ControlHeaders = dict[bytes, bytes]
 """Headers that the ingress handles itself, by lowercase name. Repeated headers are joined with commas."""
 
 GRPC = b"application/grpc"
 """Content type prefix of gRPC calls."""
 
-UNKNOWN = -1
+UNKNOWN_LENGTH = -1
 """The length of a body whose size is not known in advance."""
 
 
@@ -66,17 +68,17 @@ class RequestHead(Struct, gc=False):
     query: bytes
     """The query string with its question mark, or empty."""
     fields: Fields
-    apart: Apart
+    apart: ControlHeaders
     body_bytes: int = 0
     expects_continue: bool = False
-    takes_trailers: bool = False
+    accepts_trailers: bool = False
     upgrade: bytes = b""
     """The protocol requested in `Upgrade` (RFC 9110, 7.8)."""
 
     @classmethod
-    def unread(cls) -> "RequestHead":
+    def placeholder(cls) -> "RequestHead":
         """Return a placeholder for a request head that was rejected."""
-        return cls(b"GET", b"", b"", b"/", b"", [], {}, UNKNOWN)
+        return cls(b"GET", b"", b"", b"/", b"", [], {}, UNKNOWN_LENGTH)
 
     def get(self, name: bytes) -> bytes:
         """Return a header by lowercase name, or empty if absent. Repeated headers are joined with commas."""
@@ -88,7 +90,7 @@ class ResponseHead(Struct, gc=False):
 
     status: int
     fields: Fields
-    body_bytes: int = UNKNOWN
+    body_bytes: int = UNKNOWN_LENGTH
     """The Content-Length, even if the response cannot have a body (see `has_body`)."""
     upgrade: bytes = b""
     date: bytes = b""
@@ -105,7 +107,7 @@ def has_body(method: bytes, status: int) -> bool:
     return method != b"HEAD" and status >= 200 and status not in (204, 304)
 
 
-def without_named(fields: Fields, connection: bytes) -> Fields:
+def strip_connection_headers(fields: Fields, connection: bytes) -> Fields:
     """Remove the headers that the `Connection` header lists as hop-by-hop."""
     if connection in (b"keep-alive", b"close"):
         return fields

@@ -8,11 +8,11 @@ STREAMS_MAX = 128
 WINDOW_BYTES = 512 << 10
 """Flow control window of an HTTP/2 stream, which allows 10 MB/s at a round-trip time of 50 ms."""
 
-HANDSHAKE_WITHIN_S = 15.0
-HEAD_WITHIN_S = 30.0
-IDLE_MAX_S = 75.0
+HANDSHAKE_TIMEOUT_S = 15.0
+HEAD_TIMEOUT_S = 30.0
+IDLE_TIMEOUT_S = 75.0
 """Keep-alive timeout between two requests."""
-STILL_MAX_S = 60.0
+STALL_TIMEOUT_S = 60.0
 """How long a client may stall while sending its body or reading its response."""
 LINGER_S = 2.0
 """How long a closing connection is still read, because a reset makes the client lose unread data."""

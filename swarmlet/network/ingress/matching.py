@@ -24,7 +24,7 @@ class HasRule(Protocol):
 T = TypeVar("T", bound=HasRule)
 
 
-class _Host(Generic[T]):
+class _HostRules(Generic[T]):
     """The rules of one host or wildcard pattern."""
 
     def __init__(self) -> None:
@@ -58,12 +58,12 @@ class RuleIndex(Generic[T]):
     """An index of ingress rules by host and path."""
 
     def __init__(self, entries: Iterable[T]) -> None:
-        self._hosts: dict[bytes, _Host[T]] = {}
+        self._hosts: dict[bytes, _HostRules[T]] = {}
         for entry in entries:
-            self._hosts.setdefault(entry.rule.host.encode(), _Host()).add(entry)
+            self._hosts.setdefault(entry.rule.host.encode(), _HostRules()).add(entry)
 
     def find(self, host: bytes, path: bytes) -> T | None:
-        """Return the most specific entry for a lowercase host and a path normalized by `targets.judged`."""
+        """Return the most specific entry for a lowercase host and a path normalized by `targets.normalize_path`."""
         for pattern in (host, b"*." + host.partition(b".")[2], ANY):
             rules = self._hosts.get(pattern)
             if rules is not None and (entry := rules.find(path)) is not None:

@@ -8,11 +8,11 @@ from ipaddress import ip_network
 from typing import TypeVar
 from zlib import crc32
 
-from swarmlet.network.ingress.forwarding import Asker, is_in
-from swarmlet.network.ingress.heads import OF_CONNECTION, OF_FRAMING, Fields, RequestHead
-from swarmlet.network.ingress.replies import OwnReply, sent_to
-from swarmlet.network.ingress.rules import Rate, Rule
-from swarmlet.network.ingress.targets import below
+from swarmlet.network.ingress.forwarding import ClientInfo, is_in_networks
+from swarmlet.network.ingress.heads import FRAMING_HEADERS, HOP_BY_HOP_HEADERS, Fields, RequestHead
+from swarmlet.network.ingress.replies import LocalReply, permanent_redirect
+from swarmlet.network.ingress.rules import RateLimit, Rule
+from swarmlet.network.ingress.targets import strip_path_prefix
 
 CLIENTS_MAX = 65_536
 """Number of clients tracked by a rate limiter, which takes a few megabytes per rule."""
@@ -21,50 +21,50 @@ HTTPS_PORT = 443
 T = TypeVar("T")
 
 
-class Policies:
+class RequestPolicies:
     """The checks that one ingress rule applies before it forwards a request."""
 
     def __init__(self, rule: Rule) -> None:
         self._rule = rule
         self._allowed = [ip_network(network, strict=False) for network in rule.allow_from]
-        self._rates = Rates(rule.rate) if rule.rate is not None else None
+        self._rates = RateLimiter(rule.rate) if rule.rate is not None else None
 
-    def judge(self, client: Asker, request: RequestHead, now: float) -> None:
-        """Apply the allowlist, rate limit, size limit and redirect. Raises `OwnReply` to stop the request."""
+    def enforce(self, client: ClientInfo, request: RequestHead, now: float) -> None:
+        """Apply the allowlist, rate limit, size limit and redirect. Raises `LocalReply` to stop the request."""
         rule = self._rule
-        if self._allowed and not is_in(self._allowed, client.address):
-            raise OwnReply(403, "not from this address")
+        if self._allowed and not is_in_networks(self._allowed, client.address):
+            raise LocalReply(403, "not from this address")
         if self._rates is not None and (wait_s := self._rates.take(client.address, now)) > 0:
-            raise OwnReply(429, "too many requests", (b"Retry-After", b"%d" % (wait_s + 1)))
+            raise LocalReply(429, "too many requests", (b"Retry-After", b"%d" % (wait_s + 1)))
         if 0 < rule.body_bytes_max < request.body_bytes:
-            raise too_large(rule)
+            raise body_too_large_reply(rule)
         if rule.redirect:
-            rest = b"" if rule.is_exact else below(request.path, rule.path.rstrip("/").encode())
-            raise sent_to(rule.redirect.rstrip("/").encode() + rest + request.query)
+            rest = b"" if rule.is_exact else strip_path_prefix(request.path, rule.path.rstrip("/").encode())
+            raise permanent_redirect(rule.redirect.rstrip("/").encode() + rest + request.query)
 
 
-def too_large(rule: Rule) -> OwnReply:
+def body_too_large_reply(rule: Rule) -> LocalReply:
     """Build the 413 response for a body that exceeds a rule's limit."""
-    return OwnReply(413, f"at most {rule.body_bytes_max} bytes are taken here")
+    return LocalReply(413, f"at most {rule.body_bytes_max} bytes are taken here")
 
 
-def by_https(request: RequestHead, port: int) -> OwnReply:
+def redirect_to_https(request: RequestHead, port: int) -> LocalReply:
     """Build the redirect from a plain HTTP request to its HTTPS URL."""
     host = request.host if port == HTTPS_PORT else b"%b:%d" % (request.host, port)
-    return sent_to(b"https://" + host + request.path + request.query)
+    return permanent_redirect(b"https://" + host + request.path + request.query)
 
 
-class Rates:
+class RateLimiter:
     """Per-client token buckets, each stored as the time at which it is full again (GCRA)."""
 
-    def __init__(self, rate: Rate) -> None:
+    def __init__(self, rate: RateLimit) -> None:
         self._interval_s = 1 / rate.requests_per_s
         self._ahead_max_s = max(rate.burst - 1, 0) * self._interval_s
         self._full_at: dict[str, float] = {}
 
     def take(self, client: str, now: float) -> float:
         """Take a token for a client. Returns 0 on success, or else the seconds until the next token."""
-        client = _household(client)
+        client = _rate_limit_key(client)
         full_at = max(self._full_at.pop(client, now), now)
         wait_s = full_at - now - self._ahead_max_s
         is_free = wait_s <= 1e-9
@@ -75,14 +75,14 @@ class Rates:
         return 0.0 if is_free else wait_s
 
 
-def _household(address: str) -> str:
+def _rate_limit_key(address: str) -> str:
     """Return the rate limit key for an address. IPv6 clients are grouped by /64, since they control all of it."""
     if ":" not in address:
         return address
     return str(ip_network((address.partition("%")[0], 64), strict=False))
 
 
-def shared_out(backends: Sequence[T], shares: Sequence[int], client: str) -> list[T]:
+def order_backends_for_client(backends: Sequence[T], shares: Sequence[int], client: str) -> list[T]:
     """Order backends with the client's weighted choice first. The choice is stable while the shares are unchanged."""
     drawn, number = crc32(client.encode()) % sum(shares), 0
     while drawn >= shares[number]:
@@ -91,17 +91,17 @@ def shared_out(backends: Sequence[T], shares: Sequence[int], client: str) -> lis
     return [backends[number], *backends[:number], *backends[number + 1 :]]
 
 
-class Edits:
+class HeaderEdits:
     """A set of headers to replace or remove."""
 
     def __init__(self, wanted: Iterable[tuple[str, str]]) -> None:
         """Prepare the edits, ignoring framing and hop-by-hop headers, which cannot be changed."""
         edits = {name.lower().encode("latin-1"): (name, value) for name, value in wanted}
-        for protected in OF_CONNECTION | OF_FRAMING:
+        for protected in HOP_BY_HOP_HEADERS | FRAMING_HEADERS:
             edits.pop(protected, None)
         self.host = edits.pop(b"host", ("", ""))[1].encode("latin-1")
         """The replacement for a request's Host header."""
-        self._names = {_as_read(name) for name in edits}
+        self._names = {_normalize_header_name(name) for name in edits}
         self._added = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in edits.values() if value]
 
     def __bool__(self) -> bool:
@@ -109,9 +109,9 @@ class Edits:
 
     def apply(self, fields: Fields) -> Fields:
         """Return the headers with the edits applied."""
-        return [*(field for field in fields if _as_read(field[0]) not in self._names), *self._added]
+        return [*(field for field in fields if _normalize_header_name(field[0]) not in self._names), *self._added]
 
 
-def _as_read(name: bytes) -> bytes:
+def _normalize_header_name(name: bytes) -> bytes:
     """Normalize a header name like CGI-style servers, which treat `X_User` as `X-User`."""
     return name.lower().replace(b"_", b"-")

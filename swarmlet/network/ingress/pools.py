@@ -13,35 +13,35 @@ import os
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from swarmlet.cluster.transport.proxy_protocol import header
+from swarmlet.cluster.transport.proxy_protocol import encode_proxy_header
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address
 from swarmlet.network.ingress.connection import TaskConnection
-from swarmlet.network.ingress.cookies import token
-from swarmlet.network.ingress.exchange import REPEATABLE, HttpExchange
+from swarmlet.network.ingress.cookies import sticky_token
+from swarmlet.network.ingress.exchange import IDEMPOTENT_METHODS, HttpExchange
 from swarmlet.network.ingress.http1.upstream import Http1Upstream
 from swarmlet.network.ingress.http2.upstream import Http2Upstream
-from swarmlet.network.ingress.replies import NO_CONNECTION, OwnReply
+from swarmlet.network.ingress.replies import NO_CONNECTION, LocalReply
 from swarmlet.network.protocol.table import Route
 from swarmlet.network.proxy.balancer import EndpointLoad
-from swarmlet.network.proxy.endpoints import Endpoints
+from swarmlet.network.proxy.endpoints import EndpointConnector
 
 if TYPE_CHECKING:
     from swarmlet.network.ingress.engine import Ingress
 
-KEPT_MAX = 64
+IDLE_CONNECTIONS_MAX = 64
 """Idle connections per task."""
-KEPT_S, KEPT_JUST_NOW_S = 4.0, 1.0
+POOL_IDLE_TIMEOUT_S, NON_IDEMPOTENT_IDLE_MAX_S = 4.0, 1.0
 
 
-class TaskPool:
+class UpstreamPool:
     """The load balancer and idle HTTP connections for one service port."""
 
     def __init__(self, ingress: "Ingress", service: str, route: Route, first_turn: int) -> None:
         """Create a pool. `service` is the display name."""
         self._ingress, self.service = ingress, service
-        self._endpoints = Endpoints(route, first_turn, ingress.tasks)
-        self._kept: dict[tuple[EndpointLoad, type[TaskConnection]], list[TaskConnection]] = {}
+        self._endpoints = EndpointConnector(route, first_turn, ingress.tasks)
+        self._idle: dict[tuple[EndpointLoad, type[TaskConnection]], list[TaskConnection]] = {}
         """Idle connections by endpoint and protocol, most recently used last."""
 
     @property
@@ -57,45 +57,47 @@ class TaskPool:
     def update(self, route: Route) -> None:
         """Apply a new route, and close idle connections to removed endpoints."""
         self._endpoints.update(route)
-        for key in [(load, kind) for load, kind in self._kept if load not in self._endpoints.balancer]:
-            for connection in self._kept.pop(key):
+        for key in [(load, kind) for load, kind in self._idle if load not in self._endpoints.balancer]:
+            for connection in self._idle.pop(key):
                 connection.close()
 
     def tick(self, now: float) -> None:
         """Close expired idle connections. Call about once a second."""
-        for kept in self._kept.values():
-            while kept and kept[0].kept_at + KEPT_S < now:
+        for kept in self._idle.values():
+            while kept and kept[0].idle_since + POOL_IDLE_TIMEOUT_S < now:
                 kept.pop(0).close()
 
-    def named(self, tokens: Collection[bytes]) -> EndpointLoad | None:
+    def find_sticky_endpoint(self, tokens: Collection[bytes]) -> EndpointLoad | None:
         """Return the usable endpoint that a sticky session cookie refers to, if any."""
-        usable = self._endpoints.balancer.usable(asyncio.get_running_loop().time())
-        return next((load for load in usable if token(load.endpoint.task) in tokens), None)
+        usable = self._endpoints.balancer.usable_endpoints(asyncio.get_running_loop().time())
+        return next((load for load in usable if sticky_token(load.endpoint.task) in tokens), None)
 
-    def serve(self, exchange: HttpExchange, tried: Collection[EndpointLoad], load: EndpointLoad | None = None) -> None:
+    def dispatch(
+        self, exchange: HttpExchange, tried: Collection[EndpointLoad], load: EndpointLoad | None = None
+    ) -> None:
         """Send a request to a task, connecting first if necessary, or respond with an error.
 
         Endpoints in `tried` are avoided, and `load` is tried first.
         """
         now = asyncio.get_running_loop().time()
         if load is None:
-            choose, client = self._endpoints.balancer.choose, exchange.asker.address
+            choose, client = self._endpoints.balancer.select_endpoint, exchange.asker.address
             load = choose(now, tried, client, has_waited=False) or choose(now, (), client, has_waited=False)
-        kept = self._take_kept(load, exchange, now) if load is not None else None
+        kept = self._take_idle(load, exchange, now) if load is not None else None
         if kept is None:
-            self._ingress.work(exchange, self._connect(exchange, tried, load))
+            self._ingress.spawn_request_step(exchange, self._connect(exchange, tried, load))
             return
-        if self.route.sleeps:
+        if self.route.scales_to_zero:
             self._ingress.tasks.on_use(self.route.service)
         exchange.send(kept.upstream(), self.service)
 
-    def _take_kept(self, load: EndpointLoad, exchange: HttpExchange, now: float) -> TaskConnection | None:
-        is_repeatable = exchange.request.method in REPEATABLE
-        limit_s = KEPT_S if is_repeatable else KEPT_JUST_NOW_S
-        idle = self._kept.get((load, _protocol(exchange)))
-        while idle and idle[-1].kept_at + limit_s >= now:
+    def _take_idle(self, load: EndpointLoad, exchange: HttpExchange, now: float) -> TaskConnection | None:
+        is_repeatable = exchange.request.method in IDEMPOTENT_METHODS
+        limit_s = POOL_IDLE_TIMEOUT_S if is_repeatable else NON_IDEMPOTENT_IDLE_MAX_S
+        idle = self._idle.get((load, _connection_class(exchange)))
+        while idle and idle[-1].idle_since + limit_s >= now:
             connection = idle.pop()
-            if connection.is_open and (is_repeatable or not connection.is_told_more):
+            if connection.is_open and (is_repeatable or not connection.has_unread_input):
                 return connection
             connection.close()
         return None
@@ -106,37 +108,37 @@ class TaskPool:
         connections: list[TaskConnection] = []
 
         async def attempt(load: EndpointLoad, timeout_s: float) -> Exception | None:
-            result = await self._connected(load, exchange, timeout_s)
+            result = await self._open_connection(load, exchange, timeout_s)
             if isinstance(result, Exception):
                 return result
             connections.append(result)
             return None
 
         is_served = await self._endpoints.connect(
-            exchange.asker.address, attempt, lambda: not exchange.is_over, passed_over=tried, first=first
+            exchange.asker.address, attempt, lambda: not exchange.is_finished, passed_over=tried, first=first
         )
-        if exchange.is_over:
+        if exchange.is_finished:
             for unused in connections:
-                self.keep(unused)
+                self.release_connection(unused)
         elif connections:
             exchange.send(connections[0].upstream(), self.service)
         elif not is_served:
             has_tasks = bool(self.route.endpoints)
             reason = NO_CONNECTION.format(service=self.service) if has_tasks else f"no healthy task of {self.service}"
-            raise OwnReply(502 if has_tasks else 503, reason)
+            raise LocalReply(502 if has_tasks else 503, reason)
 
-    async def _connected(
+    async def _open_connection(
         self, load: EndpointLoad, exchange: HttpExchange, timeout_s: float
     ) -> TaskConnection | Exception:
         grant = self._ingress.account.take(1, asyncio.get_running_loop().time())
         if grant is None:
             return OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-        upstream = _protocol(exchange)(self, load, grant, _greeting(load, exchange))
+        upstream = _connection_class(exchange)(self, load, grant, _build_proxy_header(load, exchange))
         load.active += 1  # count from the attempt on, so that concurrent requests spread out
         try:
             await self._ingress.tasks.connect(load.endpoint, upstream, "", timeout_s)
         except BaseException as error:
-            upstream.pay_no_more()
+            upstream.release_descriptor()
             if isinstance(error, OSError | SwarmletError):
                 return error
             raise
@@ -149,35 +151,39 @@ class TaskPool:
 
     # Calls from connections
 
-    def keep(self, upstream: TaskConnection) -> None:
+    def release_connection(self, upstream: TaskConnection) -> None:
         """Return a connection to the pool for reuse, or close it if it cannot be pooled."""
-        kept = self._kept.setdefault((upstream.load, type(upstream)), [])
-        if upstream.is_for_one or len(kept) >= KEPT_MAX or upstream.load not in self._endpoints.balancer:
+        kept = self._idle.setdefault((upstream.load, type(upstream)), [])
+        if (
+            upstream.is_single_client
+            or len(kept) >= IDLE_CONNECTIONS_MAX
+            or upstream.load not in self._endpoints.balancer
+        ):
             upstream.close()
             return
-        upstream.kept_at = asyncio.get_running_loop().time()
+        upstream.idle_since = asyncio.get_running_loop().time()
         kept.append(upstream)
 
-    def lost(self, upstream: TaskConnection) -> None:
+    def remove_connection(self, upstream: TaskConnection) -> None:
         """Remove a closed connection from the pool."""
         self._ingress.upstreams.discard(upstream)
-        kept = self._kept.get((upstream.load, type(upstream)), [])
+        kept = self._idle.get((upstream.load, type(upstream)), [])
         if upstream in kept:
             kept.remove(upstream)
 
-    def failed(self, upstream: TaskConnection) -> None:
+    def report_failure(self, upstream: TaskConnection) -> None:
         """Penalize a task that closed a new connection without responding. Failing fast must not attract traffic."""
         self._endpoints.balancer.penalize(upstream.load, asyncio.get_running_loop().time())
 
 
-def _protocol(exchange: HttpExchange) -> type[TaskConnection]:
+def _connection_class(exchange: HttpExchange) -> type[TaskConnection]:
     return Http2Upstream if exchange.wants_http2 else Http1Upstream
 
 
-def _greeting(load: EndpointLoad, exchange: HttpExchange) -> bytes:
+def _build_proxy_header(load: EndpointLoad, exchange: HttpExchange) -> bytes:
     """Build the PROXY protocol header if the task's port expects one."""
-    if load.endpoint.target_port not in load.endpoint.header_ports:
+    if load.endpoint.target_port not in load.endpoint.proxy_protocol_ports:
         return b""
     client = exchange.asker
     family = "::" if ":" in client.address else "0.0.0.0"
-    return header(Address(client.address, 0), Address(family, client.port))
+    return encode_proxy_header(Address(client.address, 0), Address(family, client.port))

@@ -11,23 +11,23 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from swarmlet._util.connection_budget import Grant, buffer_bytes
-from swarmlet.cluster.transport.sockets import LOOKS_A_TURN
+from swarmlet._util.connection_budget import DescriptorReservation, compute_buffer_limit
+from swarmlet.cluster.transport.sockets import CHECKS_PER_ITERATION
 from swarmlet.network.ingress import limits
-from swarmlet.network.ingress.forwarding import Asker
+from swarmlet.network.ingress.forwarding import ClientInfo
 from swarmlet.network.ingress.http1.downstream import Http1Downstream
 from swarmlet.network.ingress.http2.downstream import Http2Downstream
-from swarmlet.network.protocol.callers import plain
-from swarmlet.network.protocol.shown import ShownEndpoint
+from swarmlet.network.protocol.callers import unmap_ipv4
+from swarmlet.network.protocol.port_stats import EndpointStats
 from swarmlet.network.protocol.table import Route
-from swarmlet.network.proxy.connecting import TcpPort
-from swarmlet.network.proxy.proxy import OWN_ROUTE
+from swarmlet.network.proxy.proxy import INGRESS_ROUTE
+from swarmlet.network.proxy.tcp_listener import TcpPort
 
 if TYPE_CHECKING:
     from swarmlet.network.ingress.engine import Ingress
 
 TICK_S = 1.0
-LEFT_PART = 0.25
+RESERVED_FRACTION = 0.25
 """Fraction of the descriptor budget reserved for connections to tasks, so that idle clients cannot exhaust it."""
 
 HttpClient = Http1Downstream | Http2Downstream
@@ -38,14 +38,14 @@ log = structlog.get_logger()
 class IngressPort(TcpPort):
     """A listening HTTP or HTTPS port and its client connections."""
 
-    route = OWN_ROUTE
+    route = INGRESS_ROUTE
 
     def __init__(self, ingress: "Ingress", context: ssl.SSLContext | None) -> None:
         """Create the port. `context` is the TLS context, or None for plain HTTP."""
         super().__init__(ingress.account, ingress.counters)
         self.ingress, self._context = ingress, context
-        self._clients: dict[HttpClient, Grant] = {}
-        self.is_leaving = False
+        self._clients: dict[HttpClient, DescriptorReservation] = {}
+        self.is_draining = False
         """True while draining: connections close after their current response."""
         ingress.scope.spawn(self._tick())
 
@@ -56,9 +56,9 @@ class IngressPort(TcpPort):
 
     def take(self, accepted: socket.socket) -> None:
         """Serve an accepted client, or reset it if the descriptor budget is exhausted."""
-        grant = self._grant_for(accepted, 1, left=int(self._account.limit * LEFT_PART))
+        grant = self._reserve_descriptors(accepted, 1, left=int(self._account.limit * RESERVED_FRACTION))
         if grant is not None:
-            client = Http1Downstream(self, buffer_bytes(self._counters.active))
+            client = Http1Downstream(self, compute_buffer_limit(self._counters.active))
             self._clients[client] = grant
             self.ingress.scope.spawn(self._serve(client, accepted))
 
@@ -71,22 +71,26 @@ class IngressPort(TcpPort):
         finally:
             if client.transport is None:
                 accepted.close()
-                self.lost(client)
+                self.remove_client(client)
 
     async def _connect(self, client: Http1Downstream, accepted: socket.socket) -> None:
         """Attach the socket to its protocol and perform the TLS handshake. Raises `OSError`."""
-        limit_s = None if self._context is None else limits.HANDSHAKE_WITHIN_S
+        limit_s = None if self._context is None else limits.HANDSHAKE_TIMEOUT_S
         await self._loop.connect_accepted_socket(
             lambda: client, accepted, ssl=self._context, ssl_handshake_timeout=limit_s
         )
 
-    def peer_of(self, client: Http1Downstream) -> Asker | None:
+    def identify_client(self, client: Http1Downstream) -> ClientInfo | None:
         """Identify a client during connection setup. Returns None if it has already disconnected."""
         assert client.transport is not None
         peer, own = client.transport.get_extra_info("peername"), client.transport.get_extra_info("sockname")
-        return Asker(plain(peer[0].partition("%")[0]), self._context is not None, own[1]) if peer and own else None
+        return (
+            ClientInfo(unmap_ipv4(peer[0].partition("%")[0]), self._context is not None, own[1])
+            if peer and own
+            else None
+        )
 
-    def switch_to_http2(self, client: Http1Downstream, peer: Asker) -> Http2Downstream:
+    def switch_to_http2(self, client: Http1Downstream, peer: ClientInfo) -> Http2Downstream:
         """Hand a connection over to the HTTP/2 protocol before its first request."""
         assert client.transport is not None
         switched = Http2Downstream(self, peer)
@@ -95,40 +99,40 @@ class IngressPort(TcpPort):
         switched.connection_made(client.transport)
         return switched
 
-    def grant_for_stream(self, *, is_first: bool) -> Grant | None:
+    def reserve_stream(self, *, is_first: bool) -> DescriptorReservation | None:
         """Reserve budget for an HTTP/2 stream, or return None if there is none left.
 
         A client's first stream has priority over new clients, which have priority over additional streams.
         """
-        left_part = LEFT_PART / 2 if is_first else LEFT_PART * 2
+        left_part = RESERVED_FRACTION / 2 if is_first else RESERVED_FRACTION * 2
         if self._account.used < self._account.limit * (1 - left_part):
             return self._account.take(1, self._loop.time())
-        self._account.refuse(self._loop.time())
+        self._account.record_refusal(self._loop.time())
         self._counters.over_limit += 1
         return None
 
-    def lost(self, client: HttpClient) -> None:
+    def remove_client(self, client: HttpClient) -> None:
         """Forget a disconnected client and release its descriptor."""
         grant = self._clients.pop(client, None)
         if grant is not None:
             self._counters.active -= 1
-            grant.let_go()
+            grant.release()
 
     async def _tick(self) -> None:
-        while not self.is_leaving or self._clients:
+        while not self.is_draining or self._clients:
             await asyncio.sleep(TICK_S)
             for number, client in enumerate(list(self._clients), 1):
                 try:
                     client.tick(time.monotonic())
                 except Exception:
                     log.exception("client_not_looked_at")  # continue with the other clients
-                if number % LOOKS_A_TURN == 0:
+                if number % CHECKS_PER_ITERATION == 0:
                     await asyncio.sleep(0)
 
     def stop_accepting(self) -> None:
         """Stop listening, and close each connection once it is idle."""
         super().stop_accepting()
-        self.is_leaving = True
+        self.is_draining = True
         for client in list(self._clients):
             client.close_if_idle()
 
@@ -145,6 +149,6 @@ class IngressPort(TcpPort):
     def update(self, route: Route) -> None:
         """Do nothing, because the ingress routes by rules and not by a single route."""
 
-    def show(self) -> tuple[ShownEndpoint, ...]:
+    def endpoint_stats(self) -> tuple[EndpointStats, ...]:
         """Return no endpoint statistics, because the port has no endpoints of its own."""
         return ()

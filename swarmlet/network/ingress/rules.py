@@ -1,7 +1,7 @@
 """Ingress rules as sent by the agent: which hosts and paths lead to which service, under which policies.
 
 No I/O, and no imports of the model's libraries. An agent of another release may send fewer fields, so new fields go
-last, with a default that preserves the previous behavior (`table.trimmed`).
+last, with a default that preserves the previous behavior (`table.trim_default_fields`).
 """
 
 from typing import NamedTuple
@@ -12,7 +12,10 @@ ANY_HOST = "*"
 
 
 class Backend(NamedTuple):
-    """A service port that receives a rule's requests. Its routing table key is `table.backend(service, port)`."""
+    """A service port that receives a rule's requests.
+
+    Its routing table key is `table.backend_route_key(service, port)`.
+    """
 
     service: ServiceId
     port: int
@@ -21,7 +24,7 @@ class Backend(NamedTuple):
     """Percentage of clients that this backend receives."""
 
 
-class Rate(NamedTuple):
+class RateLimit(NamedTuple):
     """A token bucket rate limit per client address."""
 
     requests_per_s: float
@@ -58,9 +61,9 @@ class Rule(NamedTuple):
     """Allowed client networks. Empty allows all."""
     body_bytes_max: int = 0
     """Request body limit, or 0 for none."""
-    answer_within_s: float = 60.0
+    response_timeout_s: float = 60.0
     """Timeout until the service starts its response."""
-    rate: Rate | None = None
+    rate: RateLimit | None = None
     is_sticky: bool = False
     """Use a cookie to keep each client on the task that served it first."""
     is_http2: bool = False

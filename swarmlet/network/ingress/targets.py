@@ -2,7 +2,7 @@
 
 - A request target is a path, an absolute URI or `*` (RFC 9112, 3.2). A URI's host overrides the Host header (3.2.2).
 - Services interpret paths differently: some decode `%2F`, and some treat `/a;b` as `/a`. Rules are matched against the
-  most aggressive normalization (`judged`), but the client's original path is forwarded.
+  most aggressive normalization (`normalize_path`), but the client's original path is forwarded.
 - Some services resolve `..`, while others treat `/admin/..` as being under `/admin`. Regular clients resolve it
   themselves, so it indicates an attempt to bypass a rule and is rejected.
 """
@@ -11,69 +11,69 @@ import re
 from functools import lru_cache
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
-from swarmlet.network.ingress.replies import OwnReply
+from swarmlet.network.ingress.replies import LocalReply
 
 AUTHORITY = re.compile(rb"([A-Za-z0-9._-]{1,255}|\[[0-9A-Fa-f:.]{2,45}\])(?::([0-9]{0,5}))?")
 URI = re.compile(rb"(?i:https?)://([^/?]*)(.*)", re.DOTALL)
 BAD_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})|%00")
 UNQUOTED = "/:@!$&'()*+,;="
 """RFC 3986, 3.3."""
-ODD = re.compile(rb"[%;\\]|//|/\.")
+AMBIGUOUS_PATH = re.compile(rb"[%;\\]|//|/\.")
 """Matches paths that services could interpret in different ways."""
 SLASH = re.compile(rb"[/\\]")
 """Browsers and many services accept both separators (https://url.spec.whatwg.org)."""
-NOT_PASSED_ON = re.compile(rb"[^!-~]|#")
+INVALID_IN_TARGET = re.compile(rb"[^!-~]|#")
 """Fragments, which clients must not send, and characters that are invalid in a URI."""
 
 
 @lru_cache(maxsize=4096)
-def host_of(authority: bytes) -> bytes:
-    """Extract the lowercase host from an authority, without port or trailing dot. Raises `OwnReply`."""
+def parse_host(authority: bytes) -> bytes:
+    """Extract the lowercase host from an authority, without port or trailing dot. Raises `LocalReply`."""
     match = AUTHORITY.fullmatch(authority)
     if match is None:
-        raise OwnReply(400, "this is no host")
+        raise LocalReply(400, "this is no host")
     return match[1].lower().rstrip(b".")
 
 
-def read_target(method: bytes, target: bytes, host: bytes) -> tuple[bytes, bytes, bytes]:
-    """Split a request target into authority, path and query. `host` is the Host header. Raises `OwnReply`."""
+def parse_request_target(method: bytes, target: bytes, host: bytes) -> tuple[bytes, bytes, bytes]:
+    """Split a request target into authority, path and query. `host` is the Host header. Raises `LocalReply`."""
     if target[:1] != b"/":
         if target == b"*" and method == b"OPTIONS":
             return host, target, b""
         match = URI.fullmatch(target)
         if match is None:
-            raise OwnReply(400, "this is no path")
+            raise LocalReply(400, "this is no path")
         host, target = match[1], match[2]
         if target[:1] != b"/":
             target = b"/" + target
-    if NOT_PASSED_ON.search(target):
-        raise OwnReply(400, "this is no path")
+    if INVALID_IN_TARGET.search(target):
+        raise LocalReply(400, "this is no path")
     path, mark, query = target.partition(b"?")
-    return host, _rooted(path), mark + query
+    return host, _collapse_leading_slashes(path), mark + query
 
 
-def _rooted(path: bytes) -> bytes:
+def _collapse_leading_slashes(path: bytes) -> bytes:
     """Collapse leading slashes, because many services read `//name` as a host."""
     return b"/" + path.lstrip(b"/\\") if path[1:2] in (b"/", b"\\") else path
 
 
-def judged(path: bytes) -> bytes:
-    """Normalize a path for rule matching. Raises `OwnReply` for `..` and invalid escapes."""
-    if ODD.search(path) is None:
+def normalize_path(path: bytes) -> bytes:
+    """Normalize a path for rule matching. Raises `LocalReply` for `..` and invalid escapes."""
+    if AMBIGUOUS_PATH.search(path) is None:
         return path
     if BAD_ESCAPE.search(path):
-        raise OwnReply(400, "the path has a % that nothing follows")
+        raise LocalReply(400, "the path has a % that nothing follows")
     names = [part.partition(b";")[0] for part in SLASH.split(unquote_to_bytes(path))]
     if b".." in names:
-        raise OwnReply(400, "the path has a .. that services would read in different ways")
+        raise LocalReply(400, "the path has a .. that services would read in different ways")
     segments = [name for name in names if name not in (b"", b".")]
     is_directory = names[-1] in (b"", b".")
     return b"/" + b"/".join(segments) + (b"/" if is_directory and segments else b"")
 
 
-def below(path: bytes, prefix: bytes) -> bytes:
+def strip_path_prefix(path: bytes, prefix: bytes) -> bytes:
     """Strip a matched prefix from a path, leaving at least a slash."""
     rest = path[len(prefix) :]
     if not path.startswith(prefix) or rest[:1] not in (b"", b"/"):  # the client encoded the prefix differently
-        rest = quote_from_bytes(judged(path)[len(unquote_to_bytes(prefix)) :], safe=UNQUOTED).encode()
-    return _rooted(rest) or b"/"
+        rest = quote_from_bytes(normalize_path(path)[len(unquote_to_bytes(prefix)) :], safe=UNQUOTED).encode()
+    return _collapse_leading_slashes(rest) or b"/"

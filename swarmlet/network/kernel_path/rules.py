@@ -16,20 +16,20 @@ from collections.abc import Collection, Iterator
 from functools import lru_cache
 from typing import NamedTuple
 
-from swarmlet.network.host.conntrack import KERNEL_PATH
+from swarmlet.network.host.conntrack import KERNEL_PATH_MARK
 
 TASKS_MAX = 128
 """The most tasks per service. Each task count needs its own rule, since the modulus must be a constant."""
 REFUSED_S = 4
 """How long a refused client port is remembered. The client retransmits its SYN after 1 s and after 3 s."""
-COUNTED_FOR, COUNTS_MAX = "10m", 4_096
+COUNTER_TIMEOUT, COUNTS_MAX = "10m", 4_096
 """How long a counter is kept after its last connection."""
-COUNT = re.compile(r"([\d.]+) \. (\w+) \. (\d+) \. ([\d.]+) [^,}]*counter packets (\d+)")
+COUNT_PATTERN = re.compile(r"([\d.]+) \. (\w+) \. (\d+) \. ([\d.]+) [^,}]*counter packets (\d+)")
 PROTOCOLS = {"6": "tcp", "17": "udp"}
 """For hosts without /etc/protocols."""
 
 
-class KernelCount(NamedTuple):
+class KernelConnectionCount(NamedTuple):
     """The number of connections or UDP flows that the kernel has forwarded to one task."""
 
     asked: str
@@ -42,7 +42,7 @@ class KernelCount(NamedTuple):
 
 
 @lru_cache(maxsize=1)
-def outbound(subnet: str, containers: str) -> str:
+def render_outbound_rules(subnet: str, containers: str) -> str:
     """Return the nftables rules for connections from local tasks.
 
     `subnet` is this node's, `containers` the task IP range.
@@ -63,7 +63,7 @@ def outbound(subnet: str, containers: str) -> str:
   set refused {{ type ipv4_addr . inet_service; flags dynamic,timeout; timeout {REFUSED_S}s; size 65535; }}
   set counts {{
     type ipv4_addr . inet_proto . inet_service . ipv4_addr
-    flags dynamic,timeout; timeout {COUNTED_FOR}; size {COUNTS_MAX};
+    flags dynamic,timeout; timeout {COUNTER_TIMEOUT}; size {COUNTS_MAX};
   }}
   chain by_chance {{
     {random_rules}
@@ -73,7 +73,7 @@ def outbound(subnet: str, containers: str) -> str:
     meta mark set 0
     ip saddr . tcp sport @refused return
     ip saddr . ip daddr @hairpins return
-    ct mark set {KERNEL_PATH:#x}
+    ct mark set {KERNEL_PATH_MARK:#x}
     dnat to ip saddr . ip daddr map @sticky
     meta mark set ip daddr map @sizes goto by_chance
     ip daddr {containers} dnat to ip daddr
@@ -90,7 +90,7 @@ def outbound(subnet: str, containers: str) -> str:
     meta l4proto {{ tcp, udp }} meta mark 0 meta mark set ip saddr map @groups jump admit
   }}
   chain refusal {{
-    ct mark {KERNEL_PATH:#x} ct status dnat ct status dying update @refused {{ ip daddr . tcp dport }} drop
+    ct mark {KERNEL_PATH_MARK:#x} ct status dnat ct status dying update @refused {{ ip daddr . tcp dport }} drop
   }}
   chain passing {{
     type filter hook forward priority -20;
@@ -98,7 +98,7 @@ def outbound(subnet: str, containers: str) -> str:
   }}
   chain leaving {{
     type nat hook postrouting priority 90;
-    ct mark != {KERNEL_PATH:#x} return
+    ct mark != {KERNEL_PATH_MARK:#x} return
     ip saddr != {subnet} return
     update @counts {{ ct original ip daddr . meta l4proto . th dport . ip daddr counter }}
     snat to ip saddr comment "before the engine masquerades it"
@@ -106,19 +106,19 @@ def outbound(subnet: str, containers: str) -> str:
 """
 
 
-def inbound(subnet: str, linked: Collection[str]) -> str:
+def render_inbound_rules(subnet: str, linked: Collection[str]) -> str:
     """Return the nftables rules for connections from the `linked` subnets, already admitted by their own nodes."""
     if not linked:
         return ""
     return f"""
   chain arriving {{
     type nat hook prerouting priority -111;
-    ip saddr {{ {", ".join(sorted(linked))} }} ip daddr {subnet} ct mark set {KERNEL_PATH:#x}
+    ip saddr {{ {", ".join(sorted(linked))} }} ip daddr {subnet} ct mark set {KERNEL_PATH_MARK:#x}
   }}
 """
 
 
-def counts_in(listing: str) -> Iterator[KernelCount]:
+def parse_connection_counts(listing: str) -> Iterator[KernelConnectionCount]:
     """Parse the connection counts from the nftables listing of the set `counts`."""
-    for destination, protocol, port, task, connections in COUNT.findall(listing):
-        yield KernelCount(destination, int(port), PROTOCOLS.get(protocol, protocol), task, int(connections))
+    for destination, protocol, port, task, connections in COUNT_PATTERN.findall(listing):
+        yield KernelConnectionCount(destination, int(port), PROTOCOLS.get(protocol, protocol), task, int(connections))

@@ -12,11 +12,11 @@ entry is deleted, the next packet is evaluated again.
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from swarmlet.network.host.conntrack import Tracked
-from swarmlet.network.kernel_path.plan import subnet_of
-from swarmlet.network.protocol.callers import may_call
-from swarmlet.network.protocol.directory import Directory
-from swarmlet.network.protocol.table import ANY_PORT, UDP, PublishedAddress, RoutesByPort, callers_at
+from swarmlet.network.host.conntrack import ConntrackEntry
+from swarmlet.network.kernel_path.plan import subnet_of_task_ip
+from swarmlet.network.protocol.callers import is_caller_allowed
+from swarmlet.network.protocol.directory import ServiceDirectory
+from swarmlet.network.protocol.table import ANY_PORT, UDP, PublishedAddress, RoutesByPort, callers_for_ports
 
 DATAGRAMS_WAIT_S = 3.0
 """How long UDP flows wait for a link to reopen. A link closes but still forwards while a data plane restarts."""
@@ -43,25 +43,28 @@ class LinkHistory(NamedTuple):
         """Return whether the link to a subnet has been closed for at least `for_s`."""
         return subnet not in self.open and self.closed_at.get(subnet, self.began_at) + for_s <= now
 
-    def has_wait_ended(self, wait_s: float, since: float, now: float) -> bool:
+    def has_grace_period_expired(self, wait_s: float, since: float, now: float) -> bool:
         """Return whether any link reached `wait_s` of downtime between `since` and `now`."""
         return any(since < at + wait_s <= now for at in (self.began_at, *self.closed_at.values()))
 
 
-class Ways(NamedTuple):
+class RoutingSnapshot(NamedTuple):
     """A snapshot of the routes, clients and links that determine where connections may go."""
 
     routes: RoutesByPort
     owners: Mapping[str, PublishedAddress]
-    """As in `ReceivedTable`."""
-    directory: Directory
+    """As in `RoutingTable`."""
+    directory: ServiceDirectory
     subnet: str
     links: LinkHistory
 
-    def is_stale(self, flow: Tracked, now: float) -> bool:
+    def is_stale(self, flow: ConntrackEntry, now: float) -> bool:
         """Return whether a conntrack entry leads to a removed task, a forbidden service or a closed link."""
-        client, target_subnet = self.directory.client(flow.client.host), subnet_of(flow.answerer.host)
-        if subnet_of(flow.client.host) != self.subnet:
+        client, target_subnet = (
+            self.directory.client(flow.client.host),
+            subnet_of_task_ip(flow.translated_destination.host),
+        )
+        if subnet_of_task_ip(flow.client.host) != self.subnet:
             return False  # the client's node is responsible
         is_established = flow.protocol != UDP and flow.is_answered
         wait_s = DATAGRAMS_WAIT_S if flow.protocol == UDP else STREAMS_WAIT_S if is_established else 0.0
@@ -70,9 +73,9 @@ class Ways(NamedTuple):
         if is_established:
             return False
         published = self.owners.get(flow.asked.host) or PublishedAddress(flow.asked.host, ANY_PORT)
-        route, service = self.routes.get(published), self.directory.at(published.host_address)
-        if client is None or route is None or service is None or not Directory.may_reach(client, service):
+        route, service = self.routes.get(published), self.directory.service_by_ip(published.host_address)
+        if client is None or route is None or service is None or not ServiceDirectory.may_reach(client, service):
             return True
-        if not may_call(callers_at(route.callers, flow.asked.port), flow.client.host, client):
+        if not is_caller_allowed(callers_for_ports(route.callers, flow.asked.port), flow.client.host, client):
             return True
-        return all(endpoint.own_address != flow.answerer.host for endpoint in route.endpoints)
+        return all(endpoint.own_address != flow.translated_destination.host for endpoint in route.endpoints)

@@ -2,7 +2,7 @@
 
 - Nothing is removed when the process starts or exits, so connections survive restarts.
 - The nftables table is applied first. Without it the host has no links.
-- Devices and routes are read back when the kernel announces a change (rtnetlink(7)), and every `READ_EVERY_S`.
+- Devices and routes are read back when the kernel announces a change (rtnetlink(7)), and every `READ_BACK_INTERVAL_S`.
 - Our routes are identified by their metric, which includes the agent's port.
 
 The netlink socket only shows whether anything has changed. Its messages are never decoded, so pyroute2 is not needed.
@@ -15,25 +15,25 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import NamedTuple
 
-from swarmlet._util.nftables import CannotProgram, quickest_nftables
-from swarmlet.network.host.host_networks import LINK_METRICS, OWN
-from swarmlet.network.links.choice import LinkKind
-from swarmlet.network.links.iproute import change, listed
-from swarmlet.network.links.layout import LinkDevices, LinkLayout, link_routes, link_rules
-from swarmlet.network.links.tunnels import hold_vxlan, hold_wireguard, remove_device
-from swarmlet.network.service_ips.kernel import KernelTable, generation
+from swarmlet._util.nftables import NftablesError, open_nftables
+from swarmlet.network.host.host_networks import LINK_METRICS, TASK_BRIDGE_PREFIX
+from swarmlet.network.links.iproute import query_iproute, run_iproute_batch
+from swarmlet.network.links.layout import LinkDevices, LinkLayout, build_link_routes, render_link_rules
+from swarmlet.network.links.selection import LinkKind
+from swarmlet.network.links.tunnels import reconcile_vxlan, reconcile_wireguard, remove_device
+from swarmlet.network.service_ips.kernel import NftablesTable, read_ruleset_generation
 
-READ_EVERY_S = 10.0
+READ_BACK_INTERVAL_S = 10.0
 RTMGRP_LINK, RTMGRP_IPV4_ROUTE = 0x1, 0x40
-NEWS_AT_ONCE = 4096
+EVENTS_PER_READ_MAX = 4096
 PROBES_QUEUED_MAX = 4096
 """Large enough for 255 peers that search at once."""
-PROTOCOL = 83
+ROUTE_PROTOCOL = 83
 """The protocol number of our routes, as in `ip route show proto 83`. No routing daemon uses it."""
-FORWARDING = Path("/proc/sys/net/ipv4/ip_forward")
+IP_FORWARD_PATH = Path("/proc/sys/net/ipv4/ip_forward")
 
 
-class HostSurvey(NamedTuple):
+class HostNetworkInfo(NamedTuple):
     """The host's directly attached networks, and whether IP forwarding is on."""
 
     networks: dict[IPv4Network, str]
@@ -45,46 +45,46 @@ class HostLinks:
     """The routes, tunnel devices and nftables table of this host's links.
 
     Create it before the process accepts connections. Its methods block, are not thread-safe, and raise `OSError` and
-    `CannotProgram`.
+    `NftablesError`.
     """
 
     def __init__(self, agent_port: int) -> None:
-        self._devices, self._metric = LinkDevices.of(agent_port), LINK_METRICS[agent_port]
-        self._table = KernelTable(quickest_nftables(), "ip", f"swarmlet_{agent_port + 2}_links")
-        self._news = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.NETLINK_ROUTE)
-        self._news.bind((0, RTMGRP_LINK | RTMGRP_IPV4_ROUTE))
+        self._devices, self._metric = LinkDevices.for_agent_port(agent_port), LINK_METRICS[agent_port]
+        self._table = NftablesTable(open_nftables(), "ip", f"swarmlet_{agent_port + 2}_links")
+        self._netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.NETLINK_ROUTE)
+        self._netlink.bind((0, RTMGRP_LINK | RTMGRP_IPV4_ROUTE))
         self._read_at = 0.0
         self._networks: dict[IPv4Network, str] = {}
         self._ruled: tuple[LinkLayout, bytes] | None = None
         self._routed: LinkLayout | None = None
-        self._lacking: dict[LinkKind, str] = {}
+        self._unavailable: dict[LinkKind, str] = {}
 
-    def survey(self) -> HostSurvey:
+    def read_host_networks(self) -> HostNetworkInfo:
         """Read the host's networks and forwarding setting. Call before each `hold`."""
-        if self._has_news() or time.monotonic() >= self._read_at:
+        if self._has_netlink_events() or time.monotonic() >= self._read_at:
             self._routed, self._read_at = None, 0.0
             self._networks = {
                 IPv4Network((address["local"], address["prefixlen"]), strict=False): device["ifname"]
-                for device in listed("ip", "-4 address show up")
-                if "BROADCAST" in device.get("flags", ()) and not device["ifname"].startswith(OWN)
+                for device in query_iproute("ip", "-4 address show up")
+                if "BROADCAST" in device.get("flags", ()) and not device["ifname"].startswith(TASK_BRIDGE_PREFIX)
                 for address in device["addr_info"]
                 if address
             }
-            self._read_at = time.monotonic() + READ_EVERY_S
-        return HostSurvey(self._networks, FORWARDING.read_text().strip() != "0")
+            self._read_at = time.monotonic() + READ_BACK_INTERVAL_S
+        return HostNetworkInfo(self._networks, IP_FORWARD_PATH.read_text().strip() != "0")
 
     def hold(self, layout: LinkLayout) -> dict[LinkKind, str]:
         """Apply the layout to the kernel. Return the link kinds that are unavailable on this host, with the reason."""
-        ruled = layout, generation()
+        ruled = layout, read_ruleset_generation()
         if ruled != self._ruled:
             try:
-                self._table.hold(link_rules(layout))
-            except CannotProgram:
-                self._route(layout._replace(links=()))
+                self._table.hold(render_link_rules(layout))
+            except NftablesError:
+                self._apply_routes(layout._replace(links=()))
                 raise
             self._ruled = ruled
-        self._route(layout)
-        return self._lacking
+        self._apply_routes(layout)
+        return self._unavailable
 
     def remove(self, containers: str) -> None:
         """Remove all links.
@@ -99,36 +99,36 @@ class HostLinks:
 
     def close(self) -> None:
         """Close the netlink socket."""
-        self._news.close()
+        self._netlink.close()
 
-    def _route(self, layout: LinkLayout) -> None:
+    def _apply_routes(self, layout: LinkLayout) -> None:
         if layout == self._routed:
             return
-        self._routed, self._lacking = None, {}
-        for kind, ensure_device in ((LinkKind.VXLAN, hold_vxlan), (LinkKind.WIREGUARD, hold_wireguard)):
+        self._routed, self._unavailable = None, {}
+        for kind, ensure_device in ((LinkKind.VXLAN, reconcile_vxlan), (LinkKind.WIREGUARD, reconcile_wireguard)):
             try:
                 ensure_device(layout)
             except OSError as error:
-                self._lacking[kind] = str(error)
-        wanted = {(to, tos): route for to, tos, route in link_routes(layout, without=self._lacking)}
+                self._unavailable[kind] = str(error)
+        wanted = {(to, tos): route for to, tos, route in build_link_routes(layout, without=self._unavailable)}
         self._delete_routes(self._routes() - wanted.keys())
         # Replacing a route with an identical one causes no netlink event.
-        routes = (f"route replace {route} proto {PROTOCOL} metric {self._metric}" for route in wanted.values())
-        change("ip", [f"link set {self._devices.probes} txqueuelen {PROBES_QUEUED_MAX} up", *routes])
+        routes = (f"route replace {route} proto {ROUTE_PROTOCOL} metric {self._metric}" for route in wanted.values())
+        run_iproute_batch("ip", [f"link set {self._devices.probes} txqueuelen {PROBES_QUEUED_MAX} up", *routes])
         self._routed = layout
 
     def _routes(self) -> set[tuple[str, int]]:
         """Return the destination and type of service of each of our routes."""
-        routes = listed("ip", f"-4 -Numeric route show table all proto {PROTOCOL} metric {self._metric}")
+        routes = query_iproute("ip", f"-4 -Numeric route show table all proto {ROUTE_PROTOCOL} metric {self._metric}")
         return {(route["dst"], int(route.get("tos", "0"), 16)) for route in routes}
 
     def _delete_routes(self, keys: Iterable[tuple[str, int]]) -> None:
-        change("ip", (f"route delete {to} tos {tos:#04x} metric {self._metric}" for to, tos in keys))
+        run_iproute_batch("ip", (f"route delete {to} tos {tos:#04x} metric {self._metric}" for to, tos in keys))
 
-    def _has_news(self) -> bool:
-        for count in range(NEWS_AT_ONCE):
+    def _has_netlink_events(self) -> bool:
+        for count in range(EVENTS_PER_READ_MAX):
             try:
-                self._news.recv(1)
+                self._netlink.recv(1)
             except BlockingIOError:
                 return count > 0
             except OSError:

@@ -8,15 +8,15 @@ from typing import Any
 
 from swarmlet._util.nftables import SYSTEM_PROGRAMS
 
-WITHIN_S = 10.0
+TIMEOUT_S = 10.0
 
 
-def listed(program: str, arguments: str) -> list[dict[str, Any]]:
+def query_iproute(program: str, arguments: str) -> list[dict[str, Any]]:
     """Run an iproute2 query and return its parsed JSON output."""
     return [entry for entry in json.loads(_run([program, "-json", *arguments.split()]) or "[]") if entry]
 
 
-def change(program: str, commands: Iterable[str]) -> None:
+def run_iproute_batch(program: str, commands: Iterable[str]) -> None:
     """Run iproute2 commands as a batch. A failing command does not stop the others."""
     if batch := "".join(f"{line}\n" for line in commands):
         _run([program, "-force", "-batch", "-"], batch)
@@ -26,7 +26,7 @@ def _run(argv: list[str], batch: str = "") -> str:
     path = {"PATH": f"{os.environ.get('PATH', os.defpath)}:{SYSTEM_PROGRAMS}"}
     try:
         result = subprocess.run(
-            argv, input=batch, env=path, capture_output=True, text=True, timeout=WITHIN_S, check=False
+            argv, input=batch, env=path, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
         )
     except subprocess.TimeoutExpired as error:
         raise OSError(str(error)) from None

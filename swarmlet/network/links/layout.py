@@ -15,13 +15,13 @@ The table enforces:
 from collections.abc import Container, Hashable, Iterable, Iterator
 from typing import NamedTuple
 
-from swarmlet.network.host.conntrack import KERNEL_PATH
-from swarmlet.network.host.host_networks import OWN
-from swarmlet.network.links.choice import LinkEnd, LinkKind
+from swarmlet.network.host.conntrack import KERNEL_PATH_MARK
+from swarmlet.network.host.host_networks import TASK_BRIDGE_PREFIX
 from swarmlet.network.links.packets import TOS, probe_address
 from swarmlet.network.links.probing import LinkPath
+from swarmlet.network.links.selection import LinkEndpoint, LinkKind
 
-TCP_HEADS_BYTES = 40
+TCP_IP_HEADER_BYTES = 40
 SIDES = "saddr", "daddr"
 
 
@@ -33,19 +33,19 @@ class LinkDevices(NamedTuple):
     wireguard: str
 
     @classmethod
-    def of(cls, agent_port: int) -> "LinkDevices":
+    def for_agent_port(cls, agent_port: int) -> "LinkDevices":
         """Return the device names for an agent port.
 
         The probe device matches `sw-*` firewall rules, like the task bridge.
         """
-        return cls(f"{OWN}probe{agent_port}", f"swvx{agent_port}", f"swwg{agent_port}")
+        return cls(f"{TASK_BRIDGE_PREFIX}probe{agent_port}", f"swvx{agent_port}", f"swwg{agent_port}")
 
 
 class PlannedLink(NamedTuple):
     """The desired configuration of the link to one peer."""
 
     subnet: str
-    end: LinkEnd
+    end: LinkEndpoint
     public_key: str
     interfaces: dict[LinkKind, str]
     """The interface of each allowed kind. Packets may arrive on any, since the two ends do not switch simultaneously.
@@ -59,21 +59,21 @@ class LinkLayout(NamedTuple):
     containers: str
     """The cluster-wide task IP range."""
     subnet: str
-    end: LinkEnd
+    end: LinkEndpoint
     private_key: str
     links: tuple[PlannedLink, ...]
 
     @property
     def devices(self) -> LinkDevices:
         """The names of this host's link devices."""
-        return LinkDevices.of(self.end.agent_port)
+        return LinkDevices.for_agent_port(self.end.agent_port)
 
-    def by(self, kind: LinkKind) -> list[PlannedLink]:
+    def links_of_kind(self, kind: LinkKind) -> list[PlannedLink]:
         """Return the links that may use the given kind."""
         return [link for link in self.links if kind in link.interfaces]
 
 
-def mac_of(subnet: str) -> str:
+def derive_vxlan_mac(subnet: str) -> str:
     """Return the MAC address of a node's VXLAN device.
 
     It must be set at creation, or udev would choose another (flannel-io/flannel#1155).
@@ -81,7 +81,7 @@ def mac_of(subnet: str) -> str:
     return "0a:76:" + ":".join(f"{int(part):02x}" for part in probe_address(subnet).split("."))
 
 
-def link_routes(layout: LinkLayout, without: Container[LinkKind]) -> Iterator[tuple[str, int, str]]:
+def build_link_routes(layout: LinkLayout, without: Container[LinkKind]) -> Iterator[tuple[str, int, str]]:
     """Yield each route's destination, type of service and ip-route(8) arguments."""
     own = probe_address(layout.subnet)
     yield layout.containers, 0, f"unreachable {layout.containers}"
@@ -98,19 +98,21 @@ def link_routes(layout: LinkLayout, without: Container[LinkKind]) -> Iterator[tu
                 yield link.subnet, 0, f"{link.subnet} {hop} mtu {link.path.mtu}"
 
 
-def link_rules(layout: LinkLayout) -> str:
+def render_link_rules(layout: LinkLayout) -> str:
     """Return the nftables chains that filter traffic on the links."""
     containers, subnet, end, _, links = layout
     own, devices = probe_address(subnet), layout.devices
-    interfaces = _sets((interface, link.subnet) for link in links for interface in link.interfaces.values())
-    sizes = _sets((link.path.mtu - TCP_HEADS_BYTES, link.subnet) for link in links)
-    vxlan_hosts = _sets((link.end.vxlan_port, link.end.host) for link in layout.by(LinkKind.VXLAN))
+    interfaces = _group_into_sets((interface, link.subnet) for link in links for interface in link.interfaces.values())
+    sizes = _group_into_sets((link.path.mtu - TCP_IP_HEADER_BYTES, link.subnet) for link in links)
+    vxlan_hosts = _group_into_sets(
+        (link.end.vxlan_port, link.end.host) for link in layout.links_of_kind(LinkKind.VXLAN)
+    )
     is_foreign = f'iifname != "lo" ip saddr {containers} ip saddr != {subnet} ip daddr {subnet}'
     probes = f'iifname "{devices.probes}"', f"{is_foreign} ip daddr {own}"
     from_tasks = f"ip saddr {subnet} ip saddr != {own}"
     chains = {
         "arriving { type filter hook prerouting priority -300": [
-            f'iifname "{OWN}*" ip saddr {subnet} accept',
+            f'iifname "{TASK_BRIDGE_PREFIX}*" ip saddr {subnet} accept',
             *(f'iifname "{name}" ip saddr {peers} ip daddr {subnet} accept' for name, peers in interfaces),
             f'iifname {{ "{devices.vxlan}", "{devices.wireguard}" }} drop',
             f"{is_foreign} drop",
@@ -120,7 +122,8 @@ def link_rules(layout: LinkLayout) -> str:
         "entering { type filter hook input priority -5": [
             f"{is_foreign} ct state new drop",
             *(
-                f'udp dport {end.vxlan_port} ip saddr {hosts} ip daddr {end.host} iifname != "{OWN}*" accept'
+                f"udp dport {end.vxlan_port} ip saddr {hosts} ip daddr {end.host} "
+                f'iifname != "{TASK_BRIDGE_PREFIX}*" accept'
                 for _, hosts in vxlan_hosts
             ),
             f"udp dport {end.vxlan_port} drop",
@@ -133,7 +136,7 @@ def link_rules(layout: LinkLayout) -> str:
                 for size, peers in sizes
                 for side in SIDES
             ),
-            f"{from_tasks} ip daddr {containers} ct direction original ct mark != {KERNEL_PATH:#x} drop",
+            f"{from_tasks} ip daddr {containers} ct direction original ct mark != {KERNEL_PATH_MARK:#x} drop",
             *(f'oifname "{name}" ip saddr {subnet} ip daddr {peers} accept' for name, peers in interfaces),
             *(f"ip daddr {peers} drop" for _, peers in interfaces),
             f"ip saddr {subnet} ip daddr {containers} drop",
@@ -142,7 +145,7 @@ def link_rules(layout: LinkLayout) -> str:
     return "\n".join(line for head, rules in chains.items() for line in (f"chain {head};", *rules, "}"))
 
 
-def _sets(pairs: Iterable[tuple[Hashable, str]]) -> list[tuple[Hashable, str]]:
+def _group_into_sets(pairs: Iterable[tuple[Hashable, str]]) -> list[tuple[Hashable, str]]:
     """Group addresses by key, and format each group as an nftables set."""
     groups: dict[Hashable, set[str]] = {}
     for key, address in pairs:

@@ -16,7 +16,7 @@ from swarmlet.network.host.privileges import OWN_TUN, TUN
 
 TUNSETIFF, TUNGETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x800454D2, 0x1, 0x1000
 IFREQ = struct.Struct("16sH22x")
-READ_AT_ONCE, READ_BYTES = 64, 128
+PACKETS_PER_READ, READ_BYTES = 64, 128
 """Only `READ_BYTES` of a probe are read; the rest is padding."""
 
 
@@ -24,7 +24,7 @@ class ProbeDevice:
     """The TUN device that sends and receives link probes."""
 
     def __init__(self, name: str, take: Callable[[bytes], None]) -> None:
-        self._name, self._take = name, take
+        self._name, self._on_packet = name, take
         self._descriptor: int | None = None
 
     async def acquire(self) -> bool:
@@ -64,7 +64,7 @@ class ProbeDevice:
                 os.write(self._descriptor, packet)
 
     def _read(self, descriptor: int) -> None:
-        for _ in range(READ_AT_ONCE):
+        for _ in range(PACKETS_PER_READ):
             try:
                 packet = os.read(descriptor, READ_BYTES)
             except BlockingIOError:
@@ -72,4 +72,4 @@ class ProbeDevice:
             except OSError:  # the device was deleted
                 asyncio.get_running_loop().remove_reader(descriptor)
                 return
-            self._take(packet)
+            self._on_packet(packet)

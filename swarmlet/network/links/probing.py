@@ -2,8 +2,8 @@
 
 Time is counted in rounds, so a stalled process does not blame its peers.
 
-- In each round, a heartbeat of the link's full MTU takes the same route as task traffic. `OPENS_AFTER` consecutive
-  responses open the link; `CLOSES_AFTER` rounds without one close it.
+- In each round, a heartbeat of the link's full MTU takes the same route as task traffic. `RESPONSES_TO_OPEN`
+  consecutive responses open the link; `MISSED_ROUNDS_TO_CLOSE` rounds without one close it.
 - A periodic search tries every kind at every common size (RFC 8899, section 5.3), each kind on its own route.
 - An open link only switches to a better path, since a lost probe proves nothing. A closed link takes the best found.
 - Silence changes neither kind nor MTU: the peer's process may be restarting while its kernel still forwards traffic.
@@ -11,10 +11,10 @@ Time is counted in rounds, so a stalled process does not blame its peers.
 
 from typing import NamedTuple
 
-from swarmlet.network.links.choice import LinkKind
+from swarmlet.network.links.selection import LinkKind
 
 ROUND_S = 0.4
-OPENS_AFTER, CLOSES_AFTER = 2, 3
+RESPONSES_TO_OPEN, MISSED_ROUNDS_TO_CLOSE = 2, 3
 SEARCH_ROUNDS = 2
 """How many rounds a search waits for responses."""
 OPEN_PAUSE_ROUNDS_MAX, CLOSED_PAUSE_ROUNDS_MAX = 75, 16
@@ -63,7 +63,7 @@ class LinkProber:
 
         `route_mtu` is the kernel's MTU, which lags behind `path`.
         """
-        if self.is_open and self._round - self._answered >= CLOSES_AFTER:
+        if self.is_open and self._round - self._answered >= MISSED_ROUNDS_TO_CLOSE:
             self.is_open = False
             self._search_soon()
         self._round += 1
@@ -77,15 +77,15 @@ class LinkProber:
             ]
         return probes
 
-    def answered(self, probe: LinkProbe) -> None:
+    def record_response(self, probe: LinkProbe) -> None:
         """Record the response to a probe."""
         if probe.kind is not None:
             if probe.round == self._search_at and probe.kind in self.kinds:
                 self._found.add(LinkPath(probe.kind, probe.size_bytes))
-        elif max(self._answered, self._round - CLOSES_AFTER) < probe.round <= self._round:
+        elif max(self._answered, self._round - MISSED_ROUNDS_TO_CLOSE) < probe.round <= self._round:
             self._in_a_row = self._in_a_row + 1 if probe.round == self._answered + 1 else 1
             self._answered = probe.round
-            if not self.is_open and self._in_a_row >= OPENS_AFTER:
+            if not self.is_open and self._in_a_row >= RESPONSES_TO_OPEN:
                 self.is_open = True
                 self._search_soon()
 

@@ -7,52 +7,54 @@ RFC 7348, ip-link(8), bridge(8), linux/wireguard.h.
 import socket
 from pathlib import Path
 
-from swarmlet.network.links.choice import LinkKind
-from swarmlet.network.links.iproute import change, listed
-from swarmlet.network.links.layout import LinkLayout, mac_of
+from swarmlet.network.links.iproute import query_iproute, run_iproute_batch
+from swarmlet.network.links.layout import LinkLayout, derive_vxlan_mac
 from swarmlet.network.links.packets import probe_address
 from swarmlet.network.links.probing import OVERHEAD_BYTES, PATH_MTUS
+from swarmlet.network.links.selection import LinkKind
 
 VNI = 5379
 
 
-def hold_vxlan(layout: LinkLayout) -> None:
+def reconcile_vxlan(layout: LinkLayout) -> None:
     """Reconcile the VXLAN device, with static neighbour and forwarding entries instead of learning or flooding."""
-    name, end, links = layout.devices.vxlan, layout.end, layout.by(LinkKind.VXLAN)
+    name, end, links = layout.devices.vxlan, layout.end, layout.links_of_kind(LinkKind.VXLAN)
     if not links:
         remove_device(name)
         return
-    mac = mac_of(layout.subnet)
+    mac = derive_vxlan_mac(layout.subnet)
     if _exists(name):
-        (device,) = listed("ip", f"-details link show {name}")
+        (device,) = query_iproute("ip", f"-details link show {name}")
         if (device["address"], device["linkinfo"]["info_data"].get("local")) != (mac, end.host):
             remove_device(name)
     settings = f"id {VNI} local {end.host} dstport {end.vxlan_port} nolearning df set"
     _bring_up(name, LinkKind.VXLAN, f"address {mac} type vxlan {settings}")
 
     entry = f"{{}} dev {name} dst {{}} port {{}} self permanent".format
-    entries = listed("bridge", f"fdb show dev {name}")
+    entries = query_iproute("bridge", f"fdb show dev {name}")
     actual = {entry(row["mac"], row["dst"], row.get("port", end.vxlan_port)) for row in entries if "dst" in row}
-    wanted = {entry(mac_of(link.subnet), link.end.host, link.end.vxlan_port) for link in links}
-    change("bridge", _differences("fdb", actual, wanted))
+    wanted = {entry(derive_vxlan_mac(link.subnet), link.end.host, link.end.vxlan_port) for link in links}
+    run_iproute_batch("bridge", _diff_commands("fdb", actual, wanted))
 
     entry = f"{{}} dev {name} lladdr {{}} nud permanent".format
-    actual = {entry(row["dst"], row["lladdr"]) for row in listed("ip", f"-4 neighbour show dev {name} nud permanent")}
-    wanted = {entry(probe_address(link.subnet), mac_of(link.subnet)) for link in links}
-    change("ip", _differences("neighbour", actual, wanted))
+    actual = {
+        entry(row["dst"], row["lladdr"]) for row in query_iproute("ip", f"-4 neighbour show dev {name} nud permanent")
+    }
+    wanted = {entry(probe_address(link.subnet), derive_vxlan_mac(link.subnet)) for link in links}
+    run_iproute_batch("ip", _diff_commands("neighbour", actual, wanted))
 
 
-def hold_wireguard(layout: LinkLayout) -> None:
+def reconcile_wireguard(layout: LinkLayout) -> None:
     """Reconcile the WireGuard device and its peers with the layout."""
     name = layout.devices.wireguard
-    if not layout.by(LinkKind.WIREGUARD):
+    if not layout.links_of_kind(LinkKind.WIREGUARD):
         remove_device(name)
         return
     _bring_up(name, LinkKind.WIREGUARD, "type wireguard")
 
     from pyroute2 import NetlinkError, WireGuard  # lazy: costs 13 MB of memory
 
-    wanted = {link.public_key: link for link in layout.by(LinkKind.WIREGUARD)}
+    wanted = {link.public_key: link for link in layout.links_of_kind(LinkKind.WIREGUARD)}
     try:
         with WireGuard() as kernel:
             kernel.set(name, private_key=layout.private_key, listen_port=layout.end.wireguard_port)
@@ -75,14 +77,14 @@ def hold_wireguard(layout: LinkLayout) -> None:
 def remove_device(name: str) -> None:
     """Delete a network device if it exists."""
     if _exists(name):
-        change("ip", [f"link delete {name}"])
+        run_iproute_batch("ip", [f"link delete {name}"])
 
 
 def _bring_up(name: str, kind: LinkKind, settings: str) -> None:
     """Create the device if needed and bring it up. IPv6 is disabled, since the rules cover only IPv4."""
     commands = [] if _exists(name) else [f"link add {name} {settings}"]
     try:
-        change("ip", commands)
+        run_iproute_batch("ip", commands)
     except OSError as error:
         if "Unknown device type" in str(error):
             raise OSError("this kernel lacks it") from error
@@ -90,10 +92,10 @@ def _bring_up(name: str, kind: LinkKind, settings: str) -> None:
     without_ipv6 = Path(f"/proc/sys/net/ipv6/conf/{name}/disable_ipv6")
     if without_ipv6.exists():
         without_ipv6.write_text("1")
-    change("ip", [f"link set {name} mtu {PATH_MTUS[0] - OVERHEAD_BYTES[kind]} up"])
+    run_iproute_batch("ip", [f"link set {name} mtu {PATH_MTUS[0] - OVERHEAD_BYTES[kind]} up"])
 
 
-def _differences(table: str, actual: set[str], wanted: set[str]) -> list[str]:
+def _diff_commands(table: str, actual: set[str], wanted: set[str]) -> list[str]:
     return [f"{table} delete {entry}" for entry in actual - wanted] + [
         f"{table} replace {entry}" for entry in wanted - actual
     ]

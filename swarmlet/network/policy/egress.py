@@ -10,14 +10,14 @@
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
-from swarmlet.network.policy.fences import any_of, named_set
-from swarmlet.network.protocol.directory import NamedService
-from swarmlet.network.protocol.egress import ANY_NODE, OWN_NODE, EgressPolicy, OpenPort
+from swarmlet.network.policy.isolation import nft_anonymous_set, nft_named_set
+from swarmlet.network.protocol.directory import ServiceEntry
+from swarmlet.network.protocol.egress import ANY_NODE, OWN_NODE, AllowedNodePort, EgressPolicy
 from swarmlet.network.protocol.table import ANY_PORT, TCP, UDP
 
 
-def egress_rules(
-    policy: EgressPolicy, subnet: str, tasks: Mapping[str, NamedService], port: int, datagrams: int
+def render_egress_rules(
+    policy: EgressPolicy, subnet: str, tasks: Mapping[str, ServiceEntry], port: int, datagrams: int
 ) -> str:
     """Render the egress policy as an nftables table body (family `ip`), or "" if the node has no containers.
 
@@ -25,20 +25,22 @@ def egress_rules(
     ports, or 0 if closed.
     """
     by_task = {
-        address: policy.of(service.id) for address, service in sorted(tasks.items()) if not address.startswith("127.")
+        address: policy.for_service(service.id)
+        for address, service in sorted(tasks.items())
+        if not address.startswith("127.")
     }
     if not subnet and not by_task:
         return ""
     sources = [*([subnet] if subnet else []), "@tasks"]
     fixed = [f"{address} . {static_ip}" for address, egress in by_task.items() for static_ip in egress.fixed]
-    tasks_by_ports: dict[tuple[OpenPort, ...], list[str]] = {}
+    tasks_by_ports: dict[tuple[AllowedNodePort, ...], list[str]] = {}
     for address, egress in by_task.items():
         tasks_by_ports.setdefault(egress.open_ports, []).append(address)
     lines = [
-        named_set("tasks", "ipv4_addr", by_task),
-        named_set("nodes", "ipv4_addr", policy.nodes),
-        named_set("agent_ports", "inet_service", [*map(str, policy.agent_ports)]),
-        named_set("fixed", "ipv4_addr . ipv4_addr", fixed),
+        nft_named_set("tasks", "ipv4_addr", by_task),
+        nft_named_set("nodes", "ipv4_addr", policy.nodes),
+        nft_named_set("agent_ports", "inet_service", [*map(str, policy.agent_ports)]),
+        nft_named_set("fixed", "ipv4_addr . ipv4_addr", fixed),
         "chain to_node {",
         "tcp flags & (syn | ack) != syn accept",
         "ct state established,related accept",
@@ -47,7 +49,7 @@ def egress_rules(
         "ip protocol icmp accept",
         *(f"{match} accept" for match in _matches(policy.public)),
         *(
-            f"ip saddr {any_of(addresses)} {match} accept"
+            f"ip saddr {nft_anonymous_set(addresses)} {match} accept"
             for ports, addresses in tasks_by_ports.items()
             for match in _matches(ports)
         ),
@@ -60,17 +62,17 @@ def egress_rules(
         "ct state established accept",
         *(f"ip saddr {source} ip daddr @nodes goto to_node" for source in sources),
         "}",
-        *_redirects(fixed_addresses(policy), subnet, {TCP: port, UDP: datagrams}),
+        *_redirects(list_static_ips(policy), subnet, {TCP: port, UDP: datagrams}),
     ]
     return "\n".join(lines)
 
 
-def fixed_addresses(policy: EgressPolicy) -> list[str]:
+def list_static_ips(policy: EgressPolicy) -> list[str]:
     """Return all static IPs that are visible to any task on the node."""
     return sorted({address for egress in policy.services.values() for address in egress.fixed})
 
 
-def _matches(ports: Iterable[OpenPort]) -> Iterator[str]:
+def _matches(ports: Iterable[AllowedNodePort]) -> Iterator[str]:
     """Yield nftables match expressions for allowed ports, grouped by host."""
     numbered: dict[str, set[str]] = {}
     for entry in ports:
@@ -81,7 +83,7 @@ def _matches(ports: Iterable[OpenPort]) -> Iterator[str]:
             protocols = [entry.protocol] if entry.protocol else [TCP, UDP]
             numbered.setdefault(host, set()).update(f"{protocol} . {entry.port}" for protocol in protocols)
     for host, elements in numbered.items():
-        yield f"{host} meta l4proto . th dport {any_of(sorted(elements))}"
+        yield f"{host} meta l4proto . th dport {nft_anonymous_set(sorted(elements))}"
 
 
 def _redirects(fixed: Collection[str], subnet: str, ports: Mapping[str, int]) -> Iterator[str]:
@@ -93,5 +95,5 @@ def _redirects(fixed: Collection[str], subnet: str, ports: Mapping[str, int]) ->
             yield f"ip saddr . ip daddr @fixed meta l4proto {protocol} redirect to :{port}"
     yield "ip saddr . ip daddr @fixed drop"  # an external host may have the same address
     if subnet:
-        yield f"ip saddr {subnet} ip saddr != @tasks ip daddr {any_of(fixed)} drop"
+        yield f"ip saddr {subnet} ip saddr != @tasks ip daddr {nft_anonymous_set(fixed)} drop"
     yield "}"

@@ -9,27 +9,35 @@ from collections.abc import Mapping
 from typing import Any
 
 from swarmlet.model.ids import ServiceId, TaskId
-from swarmlet.network.protocol.callers import may_call
-from swarmlet.network.protocol.directory import Directory, NamedService
-from swarmlet.network.protocol.table import ANY_PORT, HERE, ReceivedTable, Route, Stamp, callers_at, is_not_older
+from swarmlet.network.protocol.callers import is_caller_allowed
+from swarmlet.network.protocol.directory import ServiceDirectory, ServiceEntry
+from swarmlet.network.protocol.table import (
+    ANY_PORT,
+    LOCAL_TASKS_KEY,
+    Route,
+    RoutingTable,
+    StateVersion,
+    callers_for_ports,
+    should_accept_version,
+)
 from swarmlet.network.proxy.relay import RelayHeader
 
 
-class RelayGuard:
+class RelayPolicyChecker:
     """The network policy check for incoming relays. It is standalone because worker processes handle relays too."""
 
-    def __init__(self, table: ReceivedTable) -> None:
+    def __init__(self, table: RoutingTable) -> None:
         self._table = table
-        self._stamp: Stamp | None = None
-        self._services: dict[str, NamedService] = {}
+        self._stamp: StateVersion | None = None
+        self._services: dict[str, ServiceEntry] = {}
         self._clients: Mapping[str, ServiceId] = {}
         self._routes: tuple[object, dict[TaskId, Route]] = None, {}
         """Cache of the service IP route for each local task, with the table it was built from."""
 
-    def learn_services(self, stamp: Stamp, is_certain: bool, services: tuple[tuple[Any, ...], ...]) -> None:
+    def learn_services(self, stamp: StateVersion, is_certain: bool, services: tuple[tuple[Any, ...], ...]) -> None:
         """Replace the service directory, unless the update is older than the current one."""
-        if is_not_older(self._stamp, stamp, is_certain):
-            self._stamp, self._services = stamp, {fields[0]: NamedService(*fields) for fields in services}
+        if should_accept_version(self._stamp, stamp, is_certain):
+            self._stamp, self._services = stamp, {fields[0]: ServiceEntry(*fields) for fields in services}
 
     def learn_clients(self, clients: Mapping[str, ServiceId], is_whole: bool) -> None:
         """Merge or, with `is_whole`, replace the mapping of local task IPs to services."""
@@ -39,18 +47,20 @@ class RelayGuard:
         """Return the service of the local task with this IP, or ""."""
         return self._clients.get(address, "")
 
-    def admits(self, request: RelayHeader, client: str) -> bool:
+    def is_allowed(self, request: RelayHeader, client: str) -> bool:
         """Return whether network policy allows a relay from the IP address `client`."""
         caller = self._services.get(request.caller)
         if caller is None or (route := self._route_of(request.task)) is None or route.service not in self._services:
             return True
-        callers = callers_at(route.callers, request.target_port)
-        return Directory.may_reach(caller, self._services[route.service]) and may_call(callers, client, caller)
+        callers = callers_for_ports(route.callers, request.target_port)
+        return ServiceDirectory.may_reach(caller, self._services[route.service]) and is_caller_allowed(
+            callers, client, caller
+        )
 
     def _route_of(self, task: TaskId) -> Route | None:
         routes = self._table.routes
         if self._routes[0] is not routes:
-            service_routes = (route for at, route in routes.items() if at.port == ANY_PORT and at != HERE)
+            service_routes = (route for at, route in routes.items() if at.port == ANY_PORT and at != LOCAL_TASKS_KEY)
             by_task = {
                 endpoint.task: route
                 for route in service_routes

@@ -20,7 +20,7 @@ DOMAIN = "swarmlet.internal"
 NODES, ALL_TASKS = "node", "tasks"
 
 
-class NamedService(NamedTuple):
+class ServiceEntry(NamedTuple):
     """A service's entry in the service discovery directory."""
 
     id: ServiceId
@@ -48,16 +48,16 @@ class NamedService(NamedTuple):
         return stack.lower(), name.lower()
 
 
-NOBODY = NamedService(ServiceId(""), "", {})
+ANONYMOUS_CLIENT = ServiceEntry(ServiceId(""), "", {})
 """A placeholder client that has no name and can resolve no service."""
 
 
-class Directory:
+class ServiceDirectory:
     """An index of services by name and IP, for service discovery."""
 
     def __init__(
         self,
-        services: Iterable[NamedService] | None = None,
+        services: Iterable[ServiceEntry] | None = None,
         clients: Mapping[str, ServiceId] | None = None,
         nodes: Mapping[str, str] | None = None,
         ranges: Iterable[IPv4Network] = (),
@@ -74,53 +74,56 @@ class Directory:
         self._by_name = {service.names: service for service in self._services.values()}
         self._clients = clients or {}
         self._ranges = tuple(ranges)
-        self._called: dict[tuple[str, str], list[NamedService]] = {}
+        self._by_network_name: dict[tuple[str, str], list[ServiceEntry]] = {}
         """Services by network and name, sorted by ID so that all nodes resolve a name identically."""
         for _, service in sorted(self._services.items()):
             for network, aliases in service.networks.items():
                 for name in dict.fromkeys((service.names[1], *map(str.lower, aliases))):
-                    self._called.setdefault((network, name), []).append(service)
+                    self._by_network_name.setdefault((network, name), []).append(service)
 
-    def client(self, address: str) -> NamedService | None:
+    def client(self, address: str) -> ServiceEntry | None:
         """Return the service of the local task with this IP, or None if it is unknown.
 
-        Returns `NOBODY` if no service has a name, as when some nodes do not support service discovery yet.
+        Returns `ANONYMOUS_CLIENT` if no service has a name, as when some nodes do not support service discovery yet.
         """
         if not self._has_names:
-            return NOBODY
+            return ANONYMOUS_CLIENT
         return self._services.get(self._clients.get(address, ServiceId("")))
 
     @property
-    def clients(self) -> dict[str, NamedService]:
+    def clients(self) -> dict[str, ServiceEntry]:
         """The services of all known local tasks, by task IP."""
         return {address: self._services[id_] for address, id_ in self._clients.items() if id_ in self._services}
 
-    def at(self, address: str) -> NamedService | None:
+    def service_by_ip(self, address: str) -> ServiceEntry | None:
         """Return the service with this service IP, if any."""
         return self._by_address.get(address)
 
-    def has(self, address: str) -> bool:
+    def is_cluster_address(self, address: str) -> bool:
         """Return whether an address is in one of the cluster's IP ranges, allocated or not."""
         try:
             return any(IPv4Address(address) in network for network in self._ranges)
         except AddressValueError:
             return False
 
-    def find(self, name: str, client: NamedService | None) -> NamedService | None:
+    def resolve_service(self, name: str, client: ServiceEntry | None) -> ServiceEntry | None:
         """Resolve a name to a service that the client can reach."""
-        return next((service for service in self._meant(_short(name), client) if self.may_reach(client, service)), None)
+        return next(
+            (service for service in self._candidates(_normalize_name(name), client) if self.may_reach(client, service)),
+            None,
+        )
 
     def node(self, asked: str) -> str:
         """Resolve a `NODE.node` name to the node's address, or "" if there is no such node."""
-        return self._nodes.get(_short(asked), "")
+        return self._nodes.get(_normalize_name(asked), "")
 
     @staticmethod
-    def may_reach(client: NamedService | None, service: NamedService) -> bool:
+    def may_reach(client: ServiceEntry | None, service: ServiceEntry) -> bool:
         """Return whether a client shares a network with a service. None means the node, which reaches all."""
         return client is None or not client.networks.keys().isdisjoint(service.networks)
 
-    def _meant(self, name: str, client: NamedService | None) -> Iterator[NamedService]:
-        others: list[NamedService] = []
+    def _candidates(self, name: str, client: ServiceEntry | None) -> Iterator[ServiceEntry]:
+        others: list[ServiceEntry] = []
         if client is not None:
             linked = {alias.lower(): id_ for alias, id_ in client.links.items()}.get(name)
             if linked in self._services:
@@ -128,7 +131,9 @@ class Directory:
             if (own := self._by_name.get((client.names[0], name))) is not None:
                 yield own
             others = [
-                candidate for network in sorted(client.networks) for candidate in self._called.get((network, name), ())
+                candidate
+                for network in sorted(client.networks)
+                for candidate in self._by_network_name.get((network, name), ())
             ]
             yield from (candidate for candidate in others if candidate.names[0] == client.names[0])
         service, _, stack = name.rpartition(".")
@@ -137,5 +142,5 @@ class Directory:
         yield from others
 
 
-def _short(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return name.rstrip(".").lower().removesuffix(f".{DOMAIN}")

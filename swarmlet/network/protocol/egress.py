@@ -15,7 +15,7 @@ DNS_PORT = 53
 ANY_NODE, OWN_NODE = "", "own"
 
 
-class OpenPort(NamedTuple):
+class AllowedNodePort(NamedTuple):
     """A node port that the egress policy allows tasks to reach."""
 
     host: str
@@ -31,14 +31,14 @@ class OpenPort(NamedTuple):
 class ServiceEgress(NamedTuple):
     """One service's egress settings: allowed node ports, static IPs and DNS servers."""
 
-    open_ports: tuple[OpenPort, ...] = ()
+    open_ports: tuple[AllowedNodePort, ...] = ()
     fixed: Mapping[str, str] = {}
     """Service IPs by the static IPs that represent them in the service's networks."""
     name_servers: tuple[str, ...] = ()
     """Compose's `dns`, used instead of the node's servers for external names."""
 
 
-NOTHING_ASKED = ServiceEgress()
+DEFAULT_EGRESS = ServiceEgress()
 
 
 class EgressPolicy(NamedTuple):
@@ -47,7 +47,7 @@ class EgressPolicy(NamedTuple):
     nodes: tuple[str, ...] = ()
     """The IPv4 addresses of all nodes, including floating IPs."""
     agent_ports: tuple[int, ...] = ()
-    public: tuple[OpenPort, ...] = ()
+    public: tuple[AllowedNodePort, ...] = ()
     """Published ports and ingress ports."""
     services: Mapping[ServiceId, ServiceEgress] = {}
     """Settings of the services that have tasks on this node."""
@@ -57,20 +57,22 @@ class EgressPolicy(NamedTuple):
         """Decode a policy from its wire format."""
         nodes, agent_ports, public, services, *_ = plain
         by_service = {
-            id_: ServiceEgress(tuple(OpenPort(*fields) for fields in ports), fixed, name_servers)
+            id_: ServiceEgress(tuple(AllowedNodePort(*fields) for fields in ports), fixed, name_servers)
             for id_, (ports, fixed, name_servers, *_) in services.items()
         }
-        return cls(nodes, agent_ports, tuple(OpenPort(*fields) for fields in public), by_service)
+        return cls(nodes, agent_ports, tuple(AllowedNodePort(*fields) for fields in public), by_service)
 
-    def of(self, service: ServiceId) -> ServiceEgress:
+    def for_service(self, service: ServiceId) -> ServiceEgress:
         """Return a service's egress settings, or the defaults."""
-        return self.services.get(service, NOTHING_ASKED)
+        return self.services.get(service, DEFAULT_EGRESS)
 
-    def opening(self, service: ServiceId, to: Address, protocol: str, *, is_own_node: bool) -> OpenPort | None:
+    def find_allow_rule(
+        self, service: ServiceId, to: Address, protocol: str, *, is_own_node: bool
+    ) -> AllowedNodePort | None:
         """Return the entry that lets a service reach a node port, or None if the port is blocked."""
         hosts = {ANY_NODE, to.host, *([OWN_NODE] if is_own_node else [])}
         ports = {to.port} if to.port in self.agent_ports else {to.port, ANY_PORT}
-        for entry in (*self.public, *self.of(service).open_ports):
+        for entry in (*self.public, *self.for_service(service).open_ports):
             if entry.host in hosts and entry.port in ports and entry.protocol in ("", protocol):
                 return entry
         return None

@@ -24,12 +24,12 @@ from swarmlet.model.ids import Address, NodeId
 
 FORMAT = 1
 """Version of the agent's messages. Increment it on every change."""
-ALIVE_EVERY_S = 5.0
+HEARTBEAT_INTERVAL_S = 5.0
 SOCKET_NAME = "traffic.sock"
 MESSAGE_BYTES_MAX = 64 << 20
 """A routing table with 100,000 endpoints takes 10 MB."""
 LENGTH = struct.Struct("!I")
-RULES_MENDED = "nftables_mended"
+RULES_RESTORED_EVENT = "nftables_mended"
 """A log event that the agent reacts to."""
 LOG_LEVELS = frozenset({"debug", "info", "warning", "error", "critical"})
 
@@ -38,7 +38,7 @@ class ControlKind(StrEnum):
     """The kinds of control message: first those from the agent, then those from the data plane."""
 
     UPDATE = "update"
-    """A routing table update (`table.Update`)."""
+    """A routing table update (`table.RoutingUpdate`)."""
     PEERS = "peers"
     """New or changed relay addresses of other nodes."""
     SILENT = "silent"
@@ -46,11 +46,11 @@ class ControlKind(StrEnum):
     CERTIFICATES = "certificates"
     """The node's certificate chain and the trusted CAs."""
     GATE = "gate"
-    """The peers that may connect (`security.peer_gate.PeerGate`)."""
+    """The peers that may connect (`security.peer_gate.PeerAuthorizer`)."""
     GUARDED = "guarded"
-    """The tasks that accept relays only from certain nodes (`relay.GuardedTasks`)."""
+    """The tasks that accept relays only from certain nodes (`relay.RelayRestriction`)."""
     SERVICES = "services"
-    """The service directory, versioned like the routing table (`directory.NamedService`)."""
+    """The service directory, versioned like the routing table (`directory.ServiceEntry`)."""
     CLIENTS = "clients"
     """The service of each local task IP, whether that list is complete, and the node's container subnet."""
     NODES = "nodes"
@@ -62,7 +62,7 @@ class ControlKind(StrEnum):
     HOST_CERTIFICATES = "host_certificates"
     """Changed ingress certificates (`ingress.certificates.Certificates.learn`)."""
     CHALLENGES = "challenges"
-    """All pending ACME challenges (`ingress.challenges.Challenges`)."""
+    """All pending ACME challenges (`ingress.challenges.AcmeChallenges`)."""
     CANARIES = "canaries"
     """The tasks whose requests must be counted (`ingress.canary_counter.CanaryCounter.poll`)."""
     ROSTER = "roster"
@@ -83,36 +83,36 @@ class ControlKind(StrEnum):
     REPORT = "report"
     """Counters, failed published ports and other problems, sent on change."""
     SERVED = "served"
-    """Cumulative ingress metrics per route (`ingress.measures.Measured`), sent on change."""
+    """Cumulative ingress metrics per route (`ingress.measures.RouteMetrics`), sent on change."""
     COUNTED = "counted"
     """Canary request counts since the last poll. Each process sends one in response to `CANARIES`."""
     ALIVE = "alive"
-    """A heartbeat, sent every `ALIVE_EVERY_S`."""
+    """A heartbeat, sent every `HEARTBEAT_INTERVAL_S`."""
     USED = "used"
     """A scale-to-zero service has received traffic."""
     SHOWN = "shown"
-    """Port and endpoint statistics (`shown.ShownPort`), in response to `SHOW`."""
+    """Port and endpoint statistics (`shown.PortStats`), in response to `SHOW`."""
     NOTED = "noted"
-    """The request number and `call_notes.Notes`, in response to `NOTES`."""
+    """The request number and `call_notes.CallRecords`, in response to `NOTES`."""
     CALL_REFUSED = "call_refused"
-    """A refused connection, from a worker to the main process (`call_notes.CallNotes.refused`)."""
+    """A refused connection, from a worker to the main process (`call_notes.CallLog.record_refusal`)."""
     LINKS = "links"
     """The state of links to other nodes by node ID (`links.choice.LinkReport`), sent on change."""
     LOG = "log"
     """An event for the agent's log: level, name and fields."""
 
 
-class Setup(NamedTuple):
+class DataPlaneConfig(NamedTuple):
     """The immutable configuration of a data plane process. Changing it requires a successor process."""
 
     version: str
-    """The release and control protocol format (see `version_of`)."""
+    """The release and control protocol format (see `protocol_version`)."""
     node: NodeId
     listen_host: str
     """The default bind address for published ports."""
     relays: Address
     """The address on which relays from other nodes are accepted."""
-    away_max_s: float
+    agent_timeout_s: float
     """How long the agent may be down before its tasks are rescheduled."""
     descriptors: int
     """The agent's file descriptor limit, which also applies to the data plane."""
@@ -137,21 +137,21 @@ class Setup(NamedTuple):
     """Whether Envoy serves the ingress ports."""
 
     @classmethod
-    def of(cls, plain: tuple[Any, ...]) -> "Setup":
+    def from_wire(cls, plain: tuple[Any, ...]) -> "DataPlaneConfig":
         """Decode the configuration from its wire format."""
         version, node, listen_host, relays, *others = plain[: len(cls._fields)]
         return cls(version, node, listen_host, Address(*relays), *others)
 
 
-def version_of(release: str) -> str:
+def protocol_version(release: str) -> str:
     """Return the version string that combines a release with the control protocol format."""
     return f"{release}/{FORMAT}"
 
 
-class Start(NamedTuple):
+class StartupState(NamedTuple):
     """The initial state that a data plane process reads from standard input."""
 
-    setup: Setup
+    setup: DataPlaneConfig
     certificates: tuple[bytes, bytes]
     table: bytes = b""
     """The predecessor's routing table as a packed update, or empty."""
@@ -180,13 +180,13 @@ class Start(NamedTuple):
         return msgpack.packb(self)
 
     @classmethod
-    def unpack(cls, packed: bytes) -> "Start":
+    def unpack(cls, packed: bytes) -> "StartupState":
         """Deserialize the startup state, ignoring unknown trailing fields."""
         setup, *others = msgpack.unpackb(packed, use_list=False)[: len(cls._fields)]
-        return cls(Setup.of(setup), *others)
+        return cls(DataPlaneConfig.from_wire(setup), *others)
 
 
-def tell_log(send: Callable[[str, str, dict[str, str]], None]) -> None:
+def forward_logs(send: Callable[[str, str, dict[str, str]], None]) -> None:
     """Redirect this process's log events to a callback that takes level, name and fields."""
 
     def end_of_chain(_logger: object, _method: str, event: Any) -> str:
@@ -199,12 +199,12 @@ def tell_log(send: Callable[[str, str, dict[str, str]], None]) -> None:
     )
 
 
-def log_told(level: str, event: str, fields: dict[str, str]) -> None:
-    """Log an event that another process forwarded with `tell_log`."""
+def log_forwarded_event(level: str, event: str, fields: dict[str, str]) -> None:
+    """Log an event that another process forwarded with `forward_logs`."""
     getattr(structlog.get_logger(), level if level in LOG_LEVELS else "error")(event, **fields)
 
 
-def write(writer: asyncio.StreamWriter, kind: str, *payload: Any) -> None:
+def write_message(writer: asyncio.StreamWriter, kind: str, *payload: Any) -> None:
     """Send a control message, unless the connection is closing. Aborts it if the peer has stopped reading."""
     if not writer.transport.is_closing() and writer.transport.get_write_buffer_size() > MESSAGE_BYTES_MAX:
         writer.transport.abort()
@@ -214,7 +214,7 @@ def write(writer: asyncio.StreamWriter, kind: str, *payload: Any) -> None:
     writer.write(LENGTH.pack(len(body)) + body)
 
 
-async def read_all(reader: asyncio.StreamReader) -> AsyncGenerator[tuple[str, tuple[Any, ...]], None]:
+async def read_messages(reader: asyncio.StreamReader) -> AsyncGenerator[tuple[str, tuple[Any, ...]], None]:
     """Yield control messages as (kind, payload) until the connection ends."""
     try:
         while True:
@@ -228,7 +228,7 @@ async def read_all(reader: asyncio.StreamReader) -> AsyncGenerator[tuple[str, tu
 
 
 @contextmanager
-def short_path(directory: Path, name: str) -> Iterator[str]:
+def short_socket_path(directory: Path, name: str) -> Iterator[str]:
     """Yield a temporary short alias for a file, since Unix socket paths are limited to 107 bytes."""
     descriptor = os.open(directory, os.O_PATH | os.O_DIRECTORY)
     try:

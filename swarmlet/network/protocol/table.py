@@ -39,7 +39,7 @@ class RoutedEndpoint(NamedTuple):
     target_port: int
     local_address: Address | None
     """The address of a task on this node. Remote tasks are reached through their own node."""
-    is_doubtful: bool = False
+    is_unconfirmed: bool = False
     """True if its node's agent is unreachable. The endpoint is then used only as a last resort."""
     own_address: str = ""
     """The task's cluster-wide IP. Empty if it has none, and for published ports."""
@@ -48,14 +48,14 @@ class RoutedEndpoint(NamedTuple):
     """True if it is used only when no closer endpoint is available."""
     is_unready: bool = False
     """True if it is running but not healthy. It is used only if there is no other endpoint."""
-    header_ports: tuple[int, ...] = ()
+    proxy_protocol_ports: tuple[int, ...] = ()
     """The ports on which the task expects a PROXY protocol header."""
     ready_at: int = 0
     """When it became ready, in seconds by its node's clock. 0 if unready, and for published ports."""
     weight: float = 1.0
 
 
-class Choice(NamedTuple):
+class BalancingOptions(NamedTuple):
     """A route's load balancing options and connection limits. The default is least connections."""
 
     is_sticky: bool = False
@@ -72,7 +72,7 @@ class Choice(NamedTuple):
     """Idle time after which a UDP flow expires, or 0 for the defaults in `udp.flows`."""
 
 
-USUAL = Choice()
+DEFAULT_BALANCING = BalancingOptions()
 
 
 class AllowedCaller(NamedTuple):
@@ -95,9 +95,9 @@ class Route(NamedTuple):
     """Tasks that should be serving, but whose nodes have not reported on them yet."""
     callers: tuple[AllowedCaller, ...] | None = None
     """The `allow_from` entries, or None if unrestricted."""
-    sleeps: bool = False
+    scales_to_zero: bool = False
     """True if the service scales to zero when idle. The first client then waits for a task."""
-    choice: Choice = USUAL
+    choice: BalancingOptions = DEFAULT_BALANCING
 
 
 NO_ROUTE = Route(ServiceId(""), ())
@@ -115,20 +115,20 @@ class PortProblem(NamedTuple):
 
 
 RoutesByPort = Mapping[PublishedAddress, Route]
-BACKEND = "@"
+BACKEND_PREFIX = "@"
 """Host prefix of the table keys for ingress backends, which have no listener."""
 ANY_PORT = 0
 """In a table key, marks a service IP. In an endpoint, means that all of the task's ports are reachable."""
-HERE = PublishedAddress("", 0)
+LOCAL_TASKS_KEY = PublishedAddress("", 0)
 """The key of the route to all local tasks, used for incoming relays."""
 
 
-def backend(service: ServiceId, port: int) -> PublishedAddress:
+def backend_route_key(service: ServiceId, port: int) -> PublishedAddress:
     """Return the routing table key for an ingress backend."""
-    return PublishedAddress(BACKEND + service, port)
+    return PublishedAddress(BACKEND_PREFIX + service, port)
 
 
-class Stamp(NamedTuple):
+class StateVersion(NamedTuple):
     """The version of the committed state from which an update derives."""
 
     lineage: tuple[str, int, str]
@@ -136,40 +136,40 @@ class Stamp(NamedTuple):
     revision: int
 
 
-def is_not_older(current: Stamp | None, received: Stamp, is_certain: bool) -> bool:
+def should_accept_version(current: StateVersion | None, received: StateVersion, is_certain: bool) -> bool:
     """Return whether a received version may replace the current one.
 
-    `is_certain` means that the sender has confirmed it has all committed state.
+    `is_up_to_date` means that the sender has confirmed it has all committed state.
     """
     return (
         current is None or is_certain or (received.lineage == current.lineage and received.revision >= current.revision)
     )
 
 
-class Update(NamedTuple):
+class RoutingUpdate(NamedTuple):
     """A full or incremental routing table update."""
 
-    stamp: Stamp
-    is_certain: bool
+    stamp: StateVersion
+    is_up_to_date: bool
     """True if the sender has confirmed that it has all committed state."""
-    is_whole: bool
+    is_full: bool
     routes: Mapping[PublishedAddress, Route | None]
     """None removes a route. A full update also removes all routes that it does not list."""
 
     def pack(self) -> bytes:
         """Serialize the update with msgpack."""
-        routes = tuple((published, _told(route)) for published, route in self.routes.items())
-        return msgpack.packb((self.stamp, self.is_certain, self.is_whole, routes))
+        routes = tuple((published, _encode_route(route)) for published, route in self.routes.items())
+        return msgpack.packb((self.stamp, self.is_up_to_date, self.is_full, routes))
 
     @classmethod
-    def unpack(cls, packed: bytes) -> "Update":
+    def unpack(cls, packed: bytes) -> "RoutingUpdate":
         """Deserialize an update."""
         (lineage, revision), is_certain, is_whole, routes = msgpack.unpackb(packed, use_list=False)
-        decoded = {PublishedAddress(*published): route and _route(*route) for published, route in routes}
-        return cls(Stamp(lineage, revision), is_certain, is_whole, decoded)
+        decoded = {PublishedAddress(*published): route and _decode_route(*route) for published, route in routes}
+        return cls(StateVersion(lineage, revision), is_certain, is_whole, decoded)
 
 
-def trimmed(record: Any) -> tuple[Any, ...]:
+def trim_default_fields(record: Any) -> tuple[Any, ...]:
     """Return a named tuple without its trailing default values, so that an unused new field is never sent."""
     fields = tuple(record)
     while fields and record._field_defaults.get(record._fields[len(fields) - 1], fields) == fields[-1]:
@@ -177,15 +177,15 @@ def trimmed(record: Any) -> tuple[Any, ...]:
     return fields
 
 
-def _told(route: Route | None) -> tuple[Any, ...] | None:
+def _encode_route(route: Route | None) -> tuple[Any, ...] | None:
     if route is None:
         return None
-    service, _, *others = trimmed(route)
-    others = [trimmed(field) if isinstance(field, Choice) else field for field in others]
-    return service, tuple(map(trimmed, route.endpoints)), *others
+    service, _, *others = trim_default_fields(route)
+    others = [trim_default_fields(field) if isinstance(field, BalancingOptions) else field for field in others]
+    return service, tuple(map(trim_default_fields, route.endpoints)), *others
 
 
-def at_port(route: Route, port: int) -> Route:
+def route_for_port(route: Route, port: int) -> Route:
     """Narrow a service IP's route, which covers all task ports, to one port."""
     any_port = (
         endpoint._replace(
@@ -195,17 +195,17 @@ def at_port(route: Route, port: int) -> Route:
         if endpoint.target_port == ANY_PORT
     )
     exact = (endpoint for endpoint in route.endpoints if endpoint.target_port == port)
-    return route._replace(endpoints=(*any_port, *exact), callers=callers_at(route.callers, port))
+    return route._replace(endpoints=(*any_port, *exact), callers=callers_for_ports(route.callers, port))
 
 
-def callers_at(callers: tuple[AllowedCaller, ...] | None, *ports: int) -> tuple[AllowedCaller, ...] | None:
+def callers_for_ports(callers: tuple[AllowedCaller, ...] | None, *ports: int) -> tuple[AllowedCaller, ...] | None:
     """Return the `allow_from` entries that apply to any of these container ports."""
     return callers and tuple(
         caller._replace(ports=()) for caller in callers if not caller.ports or not {*ports}.isdisjoint(caller.ports)
     )
 
 
-def _route(
+def _decode_route(
     service: ServiceId,
     endpoints: tuple[Any, ...],
     unheard: tuple[TaskId, ...] = (),
@@ -217,62 +217,62 @@ def _route(
         RoutedEndpoint(node, task, port, at and Address(*at), *more) for node, task, port, at, *more in endpoints
     )
     allowed = callers and tuple(AllowedCaller(*fields) for fields in callers)
-    return Route(service, tuple(decoded), unheard, allowed, sleeps, Choice(*choice))
+    return Route(service, tuple(decoded), unheard, allowed, sleeps, BalancingOptions(*choice))
 
 
-class ReceivedTable:
+class RoutingTable:
     """The data plane's copy of the routing table."""
 
     def __init__(self) -> None:
-        self.stamp: Stamp | None = None
+        self.stamp: StateVersion | None = None
         self.routes: dict[PublishedAddress, Route] = {}
-        self.owners: dict[str, PublishedAddress] = {}
+        self.service_ip_by_task_ip: dict[str, PublishedAddress] = {}
         """The service IP for each task IP. Delta updates modify it in place."""
-        self._is_followed = False
+        self._accepts_deltas = False
         """Whether the next delta is based on this table."""
 
-    def expect_sender(self) -> None:
+    def require_full_update(self) -> None:
         """Reject deltas until a full update arrives, because a new sender does not know this table."""
-        self._is_followed = False
+        self._accepts_deltas = False
 
-    def take(self, update: Update) -> bool:
+    def take(self, update: RoutingUpdate) -> bool:
         """Apply an update and return whether it was accepted.
 
         After a rejection, the table stays unchanged until a full update arrives that is not older.
         """
-        self._is_followed = (update.is_whole or self._is_followed) and is_not_older(
-            self.stamp, update.stamp, update.is_certain
+        self._accepts_deltas = (update.is_full or self._accepts_deltas) and should_accept_version(
+            self.stamp, update.stamp, update.is_up_to_date
         )
-        if not self._is_followed:
+        if not self._accepts_deltas:
             return False
-        routes, owners = ({}, {}) if update.is_whole else (dict(self.routes), self.owners)
+        routes, owners = ({}, {}) if update.is_full else (dict(self.routes), self.service_ip_by_task_ip)
         for published, route in update.routes.items():
-            before = _own_addresses(routes.get(published))
+            before = _task_ips(routes.get(published))
             if route is None:
                 routes.pop(published, None)
             else:
-                routes[published] = _following(self.routes.get(published), route)
-            owned = dict.fromkeys(_own_addresses(routes.get(published)), published)
+                routes[published] = _keep_unreported_endpoints(self.routes.get(published), route)
+            owned = dict.fromkeys(_task_ips(routes.get(published)), published)
             owners |= owned
             for address in before:
                 if address not in owned and owners.get(address) == published:
                     del owners[address]
-        self.stamp, self.routes, self.owners = update.stamp, routes, owners
+        self.stamp, self.routes, self.service_ip_by_task_ip = update.stamp, routes, owners
         return True
 
-    def as_update(self) -> Update:
+    def as_update(self) -> RoutingUpdate:
         """Export the table as a full update, for handover to another process."""
         assert self.stamp is not None
-        return Update(self.stamp, is_certain=False, is_whole=True, routes=self.routes)
+        return RoutingUpdate(self.stamp, is_up_to_date=False, is_full=True, routes=self.routes)
 
 
-def _own_addresses(route: Route | None) -> list[str]:
+def _task_ips(route: Route | None) -> list[str]:
     """Return the IPs of a route's tasks that are reachable on all ports."""
     endpoints = route.endpoints if route else ()
     return [endpoint.own_address for endpoint in endpoints if endpoint.own_address and endpoint.target_port == ANY_PORT]
 
 
-def _following(previous: Route | None, received: Route) -> Route:
+def _keep_unreported_endpoints(previous: Route | None, received: Route) -> Route:
     if previous is None or not received.unheard:
         return received
     unreported = [
@@ -287,5 +287,5 @@ def _following(previous: Route | None, received: Route) -> Route:
     ]
     kept = {endpoint.task for endpoint in unreported}
     others = (endpoint for endpoint in received.endpoints if endpoint.task not in kept)
-    merged = (*others, *(endpoint._replace(is_doubtful=True) for endpoint in unreported))
+    merged = (*others, *(endpoint._replace(is_unconfirmed=True) for endpoint in unreported))
     return received._replace(endpoints=tuple(sorted(merged, key=lambda endpoint: endpoint.task)))

@@ -12,51 +12,53 @@ from swarmlet.model.ids import NodeId
 
 FAILURES_MIN = 2
 """Consecutive failures before a detour is used. A single failure may be a restart of the node's data plane."""
-ONE_FAILURE_S = 1.0
+FAILURE_WINDOW_S = 1.0
 """Failures within this window count as one, because many clients fail together."""
-AGAIN = Backoff(first_s=1.0, longest_s=60.0)
+DIRECT_RETRY_BACKOFF = Backoff(initial_s=1.0, max_s=60.0)
 """Delay until one client retries the direct path, which costs that client a few seconds."""
-THIRDS_MAX = 3
+INTERMEDIATES_MAX = 3
 """Number of intermediate nodes to try in sequence."""
 
 
-class Detours:
+class RelayDetours:
     """Tracks which nodes are not directly reachable, and through which nodes to relay instead."""
 
     def __init__(self, own: NodeId, rng: Random) -> None:
         self._own, self._rng = own, rng
         self._failures: dict[NodeId, tuple[int, float]] = {}
         """Consecutive failure count and time of the last failure, by node."""
-        self._by: dict[NodeId, NodeId] = {}
+        self._last_intermediate: dict[NodeId, NodeId] = {}
         """The intermediate node that last worked, by destination."""
 
-    def is_needed(self, node: NodeId, now: float) -> bool:
+    def needs_detour(self, node: NodeId, now: float) -> bool:
         """Return whether a node should be reached through an intermediate node."""
         count, at = self._failures.get(node, (0, now))
-        return count >= FAILURES_MIN and now < at + AGAIN.delay_s(count - FAILURES_MIN + 1)
+        return count >= FAILURES_MIN and now < at + DIRECT_RETRY_BACKOFF.delay_s(count - FAILURES_MIN + 1)
 
-    def try_again(self, node: NodeId, now: float) -> None:
+    def record_direct_attempt(self, node: NodeId, now: float) -> None:
         """Record a retry of the direct path, so that other clients keep detouring until its result is known."""
         count, _ = self._failures.get(node, (0, now))
         if count >= FAILURES_MIN:
             self._failures[node] = count, now
 
-    def failed(self, node: NodeId, now: float) -> None:
+    def record_failure(self, node: NodeId, now: float) -> None:
         """Record a failed direct connection to a node."""
-        count, at = self._failures.get(node, (0, now - ONE_FAILURE_S))
-        if now >= at + ONE_FAILURE_S:
+        count, at = self._failures.get(node, (0, now - FAILURE_WINDOW_S))
+        if now >= at + FAILURE_WINDOW_S:
             self._failures[node] = count + 1, now
 
-    def reached(self, node: NodeId, third: NodeId | None = None) -> None:
+    def record_success(self, node: NodeId, third: NodeId | None = None) -> None:
         """Record a successful connection, either direct or through the node `third`."""
         if third is None:
             self._failures.pop(node, None)
         else:
-            self._by[node] = third
+            self._last_intermediate[node] = third
 
-    def thirds(self, node: NodeId, nodes: Iterable[NodeId], living: Collection[NodeId], now: float) -> list[NodeId]:
+    def select_intermediates(
+        self, node: NodeId, nodes: Iterable[NodeId], living: Collection[NodeId], now: float
+    ) -> list[NodeId]:
         """Return the intermediate nodes to try: the last one that worked, then live nodes, then the rest."""
-        candidates = (peer for peer in nodes if peer not in (node, self._own) and not self.is_needed(peer, now))
-        last = self._by.get(node)
+        candidates = (peer for peer in nodes if peer not in (node, self._own) and not self.needs_detour(peer, now))
+        last = self._last_intermediate.get(node)
         ordered = sorted(candidates, key=lambda peer: (peer != last, peer not in living, self._rng.random()))
-        return ordered[:THIRDS_MAX]
+        return ordered[:INTERMEDIATES_MAX]

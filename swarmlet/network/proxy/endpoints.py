@@ -9,36 +9,36 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection
 
-from swarmlet.cluster.transport.sockets import lacks_resources
+from swarmlet.cluster.transport.sockets import is_resource_exhaustion
 from swarmlet.network.protocol.table import Route
 from swarmlet.network.proxy.balancer import Balancer, EndpointLoad
-from swarmlet.network.proxy.call_notes import Reason
-from swarmlet.network.proxy.to_tasks import ToTasks
+from swarmlet.network.proxy.call_log import Reason
+from swarmlet.network.proxy.task_connector import TaskConnector
 
 CONNECT_TIMEOUT_S = 10.0
 """Matches typical client timeouts. On a briefly overloaded host, a late connection is better than none."""
 ATTEMPT_TIMEOUT_S = 3.0
 """A stopped task refuses immediately, and early retries would only slow a busy task further."""
-DOUBTFUL_TIMEOUT_S = 1.0
+UNCONFIRMED_TIMEOUT_S = 1.0
 """Shorter timeout for endpoints whose agent is unreachable, since a better one may appear meanwhile."""
 RETRY_INTERVAL_S = 0.2
 """Delay before retrying after all endpoints have failed, unless the routing table changes first."""
 WAKE_TIMEOUT_S = 60.0
 """Timeout for a service that is scaled to zero, whose node may have to pull the image first."""
-READY_WITHIN_S = 2.0
+READY_WAIT_S = 2.0
 """How long a client waits for a ready task before it is sent to an unready one.
 
 Most restarts finish within this time. Cluster members that need each other to become ready wait longer than this.
 """
 
-Attempt = Callable[[EndpointLoad, float], Awaitable[Exception | None]]
+ConnectAttempt = Callable[[EndpointLoad, float], Awaitable[Exception | None]]
 """Connects to an endpoint within a timeout in seconds, and returns the error if that fails."""
 
 
-class Endpoints:
+class EndpointConnector:
     """Connects clients to a route's endpoints, with load balancing and retries."""
 
-    def __init__(self, route: Route, first_turn: int, tasks: ToTasks, port: int = 0) -> None:
+    def __init__(self, route: Route, first_turn: int, tasks: TaskConnector, port: int = 0) -> None:
         """Create a connector. If `port` is set, refusals are recorded as calls to that port."""
         self._tasks, self._port = tasks, port
         self._loop = asyncio.get_running_loop()  # cached, because each lookup costs a system call
@@ -56,7 +56,7 @@ class Endpoints:
     async def connect(
         self,
         client: str,
-        attempt: Attempt,
+        attempt: ConnectAttempt,
         is_wanted: Callable[[], bool],
         *,
         passed_over: Collection[EndpointLoad] = (),
@@ -66,42 +66,42 @@ class Endpoints:
 
         `client` is the client's address. Returns False on timeout, or if the port is known to be closed.
         """
-        ready_deadline = self._loop.time() + READY_WITHIN_S
-        deadline = self._loop.time() + (WAKE_TIMEOUT_S if self.route.sleeps else CONNECT_TIMEOUT_S)
+        ready_deadline = self._loop.time() + READY_WAIT_S
+        deadline = self._loop.time() + (WAKE_TIMEOUT_S if self.route.scales_to_zero else CONNECT_TIMEOUT_S)
         tried = set(passed_over)
         noted: Reason | None = None
         while is_wanted():
             now = self._loop.time()
             if now >= deadline:
                 return False
-            chosen = first or self.balancer.choose(now, tried, client, has_waited=now >= ready_deadline)
+            chosen = first or self.balancer.select_endpoint(now, tried, client, has_waited=now >= ready_deadline)
             first = None
-            if self.route.sleeps:
+            if self.route.scales_to_zero:
                 self._tasks.on_use(self.route.service)
             if chosen is None:
-                if noted is None and not self.route.sleeps:
+                if noted is None and not self.route.scales_to_zero:
                     noted = "unreachable" if tried else "no_tasks"
-                    self.note_refusal(client, noted)
-                if not self.route.unheard and self.balancer.is_nobodys(now, time.time()):
+                    self.record_refusal(client, noted)
+                if not self.route.unheard and self.balancer.is_port_closed(now, time.time()):
                     return False
                 await self._wait_for_change()
                 tried.clear()
                 continue
             started_at = time.perf_counter()  # the event loop's clock has only millisecond resolution
-            limit_s = DOUBTFUL_TIMEOUT_S if chosen.endpoint.is_doubtful else ATTEMPT_TIMEOUT_S
+            limit_s = UNCONFIRMED_TIMEOUT_S if chosen.endpoint.is_unconfirmed else ATTEMPT_TIMEOUT_S
             error = await attempt(chosen, min(deadline - now, limit_s))
             if error is None:
-                self.balancer.succeeded(chosen, time.perf_counter() - started_at)
+                self.balancer.record_success(chosen, time.perf_counter() - started_at)
                 if noted is not None:
-                    self.note_refusal(client, noted, -1)
+                    self.record_refusal(client, noted, -1)
                 return True
             tried.add(chosen)
-            if not lacks_resources(error):
+            if not is_resource_exhaustion(error):
                 is_refused = isinstance(error, ConnectionRefusedError)
                 self.balancer.penalize(chosen, self._loop.time(), is_refused=is_refused)
         return True  # the client has disconnected
 
-    def note_refusal(self, client: str, reason: Reason, change: int = 1) -> None:
+    def record_refusal(self, client: str, reason: Reason, change: int = 1) -> None:
         """Record a refused connection from a local task. External clients must not evict these records."""
         if self._port and self._tasks.caller_at(client):
             self._tasks.on_refused(client, self.route.service, self._port, reason, change)

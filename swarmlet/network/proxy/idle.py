@@ -1,4 +1,4 @@
-"""Idle timeouts for client TCP connections (`Choice.idle_s`).
+"""Idle timeouts for client TCP connections (`BalancingOptions.idle_s`).
 
 The kernel tracks when a socket last sent and received data (tcp(7), TCP_INFO), so one timer per connection is enough
 and forwarding has no overhead. Keepalive probes do not count as data.
@@ -9,7 +9,7 @@ import socket
 import struct
 from collections.abc import Callable
 
-from swarmlet.cluster.transport.sockets import HasDescriptor, borrowed
+from swarmlet.cluster.transport.sockets import HasDescriptor, borrow_socket
 
 LAST_DATA = struct.Struct("=44xI4xI")
 """tcpi_last_data_sent and tcpi_last_data_recv of `struct tcp_info` (linux/tcp.h), in milliseconds ago."""
@@ -29,7 +29,7 @@ class IdleTimer:
     def _check(self) -> None:
         if self._client.fileno() < 0:
             return  # closed, but the owner has not been notified yet
-        with borrowed(self._client) as connection:
+        with borrow_socket(self._client) as connection:
             tcp_info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, LAST_DATA.size)
         left_s = self._idle_s - min(LAST_DATA.unpack(tcp_info)) / 1000
         if left_s > 0:

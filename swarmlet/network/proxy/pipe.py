@@ -12,34 +12,34 @@ from collections.abc import Callable
 from typing import cast
 
 from swarmlet._util.connection_budget import BUFFER_BYTES_MAX
-from swarmlet.cluster.transport.sockets import HasDescriptor, is_lost, reset_on_close
-from swarmlet.network.proxy.sockets import watch_silence
+from swarmlet.cluster.transport.sockets import HasDescriptor, is_connection_lost, reset_on_close
+from swarmlet.network.proxy.sockets import enable_keepalive
 
 
 class WatchedConnection(asyncio.Protocol):
     """A connection to a client or task that is monitored for a silently vanished peer."""
 
-    __slots__ = ("_is_watched", "transport")
+    __slots__ = ("_has_keepalive", "transport")
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport | None = None
-        self._is_watched = False
+        self._has_keepalive = False
 
     def reset(self) -> None:
         """Abort the connection with a TCP reset, if it is open."""
         if self.transport is not None:
-            reset(self.transport)
+            reset_transport(self.transport)
 
     def end_if_lost(self) -> None:
         """Reset the connection if its peer is dead, or else enable keepalive. Call periodically."""
         if self.transport is None:
             return
         connected = self.transport.get_extra_info("socket")
-        if is_lost(connected):
-            reset(self.transport)
-        elif not self._is_watched and connected is not None and connected.fileno() >= 0:
-            self._is_watched = True  # enabled late, since most connections have ended by now
-            watch_silence(connected)
+        if is_connection_lost(connected):
+            reset_transport(self.transport)
+        elif not self._has_keepalive and connected is not None and connected.fileno() >= 0:
+            self._has_keepalive = True  # enabled late, since most connections have ended by now
+            enable_keepalive(connected)
 
 
 class Pipe(WatchedConnection):
@@ -47,11 +47,11 @@ class Pipe(WatchedConnection):
 
     __slots__ = (
         "__weakref__",
-        "_early",
+        "_early_data",
         "_ended",
-        "_greeting",
         "_on_lost",
         "_other",
+        "_proxy_header",
         "_waits_for",
         "buffer_bytes",
     )
@@ -70,9 +70,9 @@ class Pipe(WatchedConnection):
         """
         super().__init__()
         self._on_lost = on_lost
-        self._waits_for, self._greeting = waits_for, greeting
+        self._waits_for, self._proxy_header = waits_for, greeting
         self._other: asyncio.Transport | None = None
-        self._early: list[bytes] = []
+        self._early_data: list[bytes] = []
         """One or two reads that arrived before reading was paused, kept until the join."""
         self._ended = False
         self.buffer_bytes = buffer_bytes
@@ -83,11 +83,11 @@ class Pipe(WatchedConnection):
         self.transport = cast(asyncio.Transport, transport)
         self.transport.set_write_buffer_limits(high=self.buffer_bytes)
         self.transport.pause_reading()
-        if self._greeting:
-            self.transport.write(self._greeting)
+        if self._proxy_header:
+            self.transport.write(self._proxy_header)
         waits_for, self._waits_for = self._waits_for, None
         if waits_for is not None:
-            join(waits_for, self)
+            join_pipes(waits_for, self)
 
     def data_received(self, data: bytes) -> None:
         """Forward data to the other side, or buffer it until the join."""
@@ -95,14 +95,14 @@ class Pipe(WatchedConnection):
         if other is not None:
             other.write(data)
             return
-        self._early.append(data)
+        self._early_data.append(data)
         if self.transport is not None:
             self.transport.pause_reading()
 
     def eof_received(self) -> bool:
         """Forward a half-close to the other side."""
         self._ended = True
-        return self._other is None or self._pass_end_on(self._other)
+        return self._other is None or self._forward_eof(self._other)
 
     def pause_writing(self) -> None:
         """Pause reading from the other side."""
@@ -119,7 +119,7 @@ class Pipe(WatchedConnection):
         other, self._other, self.transport = self._other, None, None
         if other is not None and not other.is_closing():
             if exc is not None:
-                reset(other)
+                reset_transport(other)
             else:
                 other.close()
         waits_for, self._waits_for = self._waits_for, None
@@ -128,12 +128,12 @@ class Pipe(WatchedConnection):
             waits_for.reset()
         self._on_lost(self)
 
-    def _pass_early_on(self, other: asyncio.Transport) -> None:
-        early, self._early = self._early, []
+    def _forward_early_data(self, other: asyncio.Transport) -> None:
+        early, self._early_data = self._early_data, []
         for data in early:
             other.write(data)
 
-    def _pass_end_on(self, other: asyncio.Transport) -> bool:
+    def _forward_eof(self, other: asyncio.Transport) -> bool:
         """Forward EOF. Returns False if both directions have ended and this side must close too."""
         if cast(Pipe, other.get_protocol())._ended:
             other.close()  # flushes buffered data first
@@ -143,7 +143,7 @@ class Pipe(WatchedConnection):
         return True
 
 
-def join(one: Pipe, two: Pipe) -> None:
+def join_pipes(one: Pipe, two: Pipe) -> None:
     """Start forwarding between two sides. If either is already closed, reset the other."""
     if one.transport is None or two.transport is None:
         one.reset()
@@ -154,14 +154,14 @@ def join(one: Pipe, two: Pipe) -> None:
         if not transport.is_closing():
             transport.resume_reading()
     # Do this after resuming: early data may fill a buffer, and its sender must then stay paused.
-    one._pass_early_on(two.transport)
-    two._pass_early_on(one.transport)
+    one._forward_early_data(two.transport)
+    two._forward_early_data(one.transport)
     for side, other in ((one, two.transport), (two, one.transport)):
         if side._ended:
-            side._pass_end_on(other)
+            side._forward_eof(other)
 
 
-def reset(transport: asyncio.Transport) -> None:
+def reset_transport(transport: asyncio.Transport) -> None:
     """Abort a transport with a TCP reset, so that the peer sees an abnormal close."""
     connected = cast(HasDescriptor | None, transport.get_extra_info("socket"))
     if connected is not None and connected.fileno() >= 0:

@@ -17,14 +17,14 @@ from functools import partial
 
 import structlog
 
-from swarmlet._util.connection_budget import Account, Grant
+from swarmlet._util.connection_budget import DescriptorQuota, DescriptorReservation
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.cluster.transport.errors import CannotListen
-from swarmlet.cluster.transport.sockets import MayBeLost, open_listener, refuse
+from swarmlet.cluster.transport.sockets import CheckableConnection, open_listener, reject_connection
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address, NodeId, ServiceId
-from swarmlet.network.protocol.directory import NamedService
-from swarmlet.network.protocol.shown import ShownPort
+from swarmlet.network.protocol.directory import ServiceEntry
+from swarmlet.network.protocol.port_stats import PortStats
 from swarmlet.network.protocol.table import (
     NO_ROUTE,
     TCP,
@@ -33,13 +33,13 @@ from swarmlet.network.protocol.table import (
     PublishedAddress,
     Route,
     RoutesByPort,
-    at_port,
+    route_for_port,
 )
-from swarmlet.network.proxy.connecting import ProxyCounters, ProxyListener, TcpPort
 from swarmlet.network.proxy.relay import OpenRelay
-from swarmlet.network.proxy.to_tasks import ToTasks
-from swarmlet.network.proxy.udp.sockets import Origin, open_published
-from swarmlet.network.proxy.udp_carrier import Answer, DatagramCarrier
+from swarmlet.network.proxy.task_connector import TaskConnector
+from swarmlet.network.proxy.tcp_listener import ProxyCounters, ProxyListener, TcpPort
+from swarmlet.network.proxy.udp.sockets import DatagramOrigin, bind_udp_socket
+from swarmlet.network.proxy.udp_forwarder import SendReply, UdpForwarder
 from swarmlet.network.proxy.udp_listener import DatagramListener
 
 RETRY_INTERVAL_S = 1.0
@@ -47,11 +47,11 @@ LISTENERS_MAX = 4096
 """Published ports beyond this limit are reported and not opened."""
 NO_OWNERS: Mapping[str, PublishedAddress] = {}
 
-OWN_ROUTE = Route(ServiceId("ingress"), ())
+INGRESS_ROUTE = Route(ServiceId("ingress"), ())
 """Placeholder route for ports that the node's ingress serves."""
 
-Listener = TcpPort | DatagramListener | DatagramCarrier
-"""A `DatagramCarrier` is used alone for datagrams to a service IP, which arrive on a shared socket."""
+Listener = TcpPort | DatagramListener | UdpForwarder
+"""A `UdpForwarder` is used alone for datagrams to a service IP, which arrive on a shared socket."""
 
 log = structlog.get_logger()
 
@@ -68,7 +68,7 @@ class Proxy:
         local: NodeId,
         listen_host: str,
         open_relay: OpenRelay,
-        account: Account,
+        account: DescriptorQuota,
         inherited: Mapping[Address, socket.socket] | None = None,
         *,
         shared: Collection[Address] = (),
@@ -79,36 +79,36 @@ class Proxy:
         `shared` lists the predecessor's UDP ports.
         """
         self._listen_host = listen_host
-        self.tasks = ToTasks(open_relay)
-        self.first_turn = zlib.crc32(local.encode())
+        self.tasks = TaskConnector(open_relay)
+        self.balancer_offset = zlib.crc32(local.encode())
         self._account = account
         self._scope = TaskScope("proxy")
         self._routes: dict[PublishedAddress, Route] = {}
         """Includes the service IP ports that clients have used, which have no listening socket."""
         self._published: RoutesByPort = {}
-        self._own_ports: Mapping[PublishedAddress, Callable[[], TcpPort]] = {}
+        self._ingress_ports: Mapping[PublishedAddress, Callable[[], TcpPort]] = {}
         """The ingress ports, each with a factory for its listener."""
-        self._virtual: dict[str, Route] = {}
+        self._service_ip_routes: dict[str, Route] = {}
         """Routes by service IP."""
         self._owners: Mapping[str, PublishedAddress] = {}
         """The service IP for each task IP."""
-        self.client_at: Callable[[str], NamedService | None] = lambda _address: None
+        self.client_at: Callable[[str], ServiceEntry | None] = lambda _address: None
         """Returns the service of the local task with a given IP address."""
         self._inherited, self._shared = dict(inherited or {}), shared
         self._listeners: dict[PublishedAddress, Listener] = {}
         self._draining: list[Listener] = []
         """Listeners that accept no new clients but still have connections."""
         self._problems: dict[PublishedAddress, str] = {}
-        self._hosts_of: dict[tuple[str, int], list[str]] = {}
+        self._bind_hosts: dict[tuple[str, int], list[str]] = {}
         """The bind addresses for each published protocol and port."""
-        self._own: dict[PublishedAddress, Address] = {}
+        self._looping_endpoints: dict[PublishedAddress, Address] = {}
         """Endpoints that point back at this proxy, by the published port that routes to them."""
         self._forget_at = 0.0
         self._retrying: asyncio.Task[None] | None = None
         self._closed = False
         self.listens = True
         """False if another process listens and passes clients to `take`."""
-        self.hand_out: Callable[[PublishedAddress, socket.socket], bool] = lambda _published, _client: False
+        self.offload_client: Callable[[PublishedAddress, socket.socket], bool] = lambda _published, _client: False
         """Offers a client to a worker process, and returns whether that process took it."""
         self.counters = ProxyCounters()
 
@@ -118,69 +118,71 @@ class Proxy:
         """Reconcile the listeners with a routing table.
 
         Only changed routes are processed, unless ports are added or removed or `is_whole` is set. For `owners`, see
-        `ReceivedTable`.
+        `RoutingTable`.
         """
         if self._closed:
             return
         self._owners = owners
-        self._virtual = {published.host_address: route for published, route in routes.items() if not published.port}
+        self._service_ip_routes = {
+            published.host_address: route for published, route in routes.items() if not published.port
+        }
         self._published = {published: route for published, route in routes.items() if published.port}
-        self._follow_all(is_whole)
+        self._reconcile(is_whole)
         for unused in self._inherited.values():
             unused.close()
         self._inherited.clear()
         self._shared = ()
 
-    def answer_at(self, own: Mapping[PublishedAddress, Callable[[], TcpPort]]) -> None:
+    def set_ingress_ports(self, own: Mapping[PublishedAddress, Callable[[], TcpPort]]) -> None:
         """Set the ingress ports, which are opened unless a service publishes them.
 
         Inherited sockets are kept until the first routing table arrives.
         """
         if not self._closed:
-            self._own_ports = own
-            self._follow_all(is_whole=False)
+            self._ingress_ports = own
+            self._reconcile(is_whole=False)
 
     def take(self, published: PublishedAddress, client: socket.socket) -> None:
         """Serve a client that was accepted elsewhere. If its port is not yet known, the client waits for a route."""
         if published not in self._listeners:
-            route = self._virtual_route(published)
-            if route is None and self._behind(published) is not None:
-                refuse(client)  # too many listeners
+            route = self._add_service_ip_route(published)
+            if route is None and self._resolve_cluster_address(published) is not None:
+                reject_connection(client)  # too many listeners
                 return
-            self._listeners[published] = self._listener(published, route or NO_ROUTE)
+            self._listeners[published] = self._create_tcp_port(published, route or NO_ROUTE)
         listener = self._listeners[published]
         assert isinstance(listener, TcpPort), "clients of UDP ports have no sockets"
         listener.take(client)
 
-    def is_limited(self, published: PublishedAddress) -> bool:
+    def has_connection_limit(self, published: PublishedAddress) -> bool:
         """Return whether the service behind a port has a connection limit."""
         owner = self._owners.get(published.host_address, published)
-        route = self._routes.get(published) or self._virtual.get(owner.host_address)
+        route = self._routes.get(published) or self._service_ip_routes.get(owner.host_address)
         return route is not None and route.choice.connections_max > 0
 
-    def take_datagram(self, destination: Address, data: bytes, origin: Origin, answer: Answer) -> None:
+    def forward_datagram(self, destination: Address, data: bytes, origin: DatagramOrigin, answer: SendReply) -> None:
         """Forward a datagram that was sent to a service IP."""
         published = PublishedAddress(*destination, UDP)
         carrier = self._listeners.get(published)
-        if carrier is None and (route := self._virtual_route(published)) is not None:
-            carrier = self._listeners[published] = self._carrier(route, answer)
-        if isinstance(carrier, DatagramCarrier):
+        if carrier is None and (route := self._add_service_ip_route(published)) is not None:
+            carrier = self._listeners[published] = self._create_udp_forwarder(route, answer)
+        if isinstance(carrier, UdpForwarder):
             carrier.take(data, origin)
         else:
             self.counters.datagrams_dropped += 1
 
-    def _virtual_route(self, published: PublishedAddress) -> Route | None:
+    def _add_service_ip_route(self, published: PublishedAddress) -> Route | None:
         """Add the route for a service IP port on first use. Returns None if it is unknown or over the limit."""
-        route = self._behind(published)
-        if route is None or (len(self._listeners) >= LISTENERS_MAX and not self._forget_idle()):
+        route = self._resolve_cluster_address(published)
+        if route is None or (len(self._listeners) >= LISTENERS_MAX and not self._evict_idle()):
             return None
         self._routes[published] = route
         return route
 
-    def _behind(self, published: PublishedAddress) -> Route | None:
+    def _resolve_cluster_address(self, published: PublishedAddress) -> Route | None:
         """Return the route for a port of a service IP or task IP, or None for other addresses."""
         owner = self._owners.get(published.host_address)
-        route = self._virtual.get(owner.host_address if owner else published.host_address)
+        route = self._service_ip_routes.get(owner.host_address if owner else published.host_address)
         if route is None:
             return None
         if owner is not None:
@@ -189,19 +191,19 @@ class Proxy:
                     endpoint for endpoint in route.endpoints if endpoint.own_address == published.host_address
                 )
             )
-        return at_port(route, published.port)
+        return route_for_port(route, published.port)
 
-    def _forget_idle(self) -> bool:
+    def _evict_idle(self) -> bool:
         """Evict idle service IP listeners, and return whether there is capacity for another."""
         now = asyncio.get_running_loop().time()
         if now >= self._forget_at:
             self._forget_at = now + RETRY_INTERVAL_S  # a full scan takes milliseconds
             for published, listener in list(self._listeners.items()):
-                if not listener.active and self._behind(published) is not None:
-                    self._forget(published)
+                if not listener.active and self._resolve_cluster_address(published) is not None:
+                    self._evict(published)
         return len(self._listeners) < LISTENERS_MAX
 
-    def _forget(self, published: PublishedAddress) -> None:
+    def _evict(self, published: PublishedAddress) -> None:
         self._listeners.pop(published).abort()
         self._routes.pop(published, None)
         self.counters.ports -= 1
@@ -211,36 +213,40 @@ class Proxy:
         unbound = (PortProblem(published, reason) for published, reason in sorted(self._problems.items()))
         own = (
             PortProblem(published, f"its task answers at {address}, which is a published port itself")
-            for published, address in sorted(self._own.items())
+            for published, address in sorted(self._looping_endpoints.items())
         )
         taken = (
             PortProblem(
                 published, f"{self._published[published].service} publishes it, and has it instead of the ingress"
             )
-            for published in sorted(self._own_ports.keys() & self._published.keys())
+            for published in sorted(self._ingress_ports.keys() & self._published.keys())
         )
         return (*unbound, *own, *taken)
 
-    def sleepers_in_use(self) -> set[ServiceId]:
+    def busy_scale_to_zero_services(self) -> set[ServiceId]:
         """Return the scale-to-zero services that currently have clients."""
         listeners = (*self._listeners.values(), *self._draining)
-        return {listener.route.service for listener in listeners if listener.route.sleeps and listener.active}
+        return {listener.route.service for listener in listeners if listener.route.scales_to_zero and listener.active}
 
-    def show(self) -> list[ShownPort]:
+    def port_stats(self) -> list[PortStats]:
         """Return statistics for published ports and for the service IP ports in use."""
         return [
-            ShownPort(*published, str(listener.route.service), listener.active, listener.show())
+            PortStats(*published, str(listener.route.service), listener.active, listener.endpoint_stats())
             for published, listener in sorted(self._listeners.items())
         ]
 
-    def listening(self) -> dict[Address, socket.socket]:
-        """Return the listening TCP sockets for handover to a successor process. For UDP, see `share`."""
+    def listening_sockets(self) -> dict[Address, socket.socket]:
+        """Return the listening TCP sockets for handover to a successor process. For UDP, see `share_udp_ports`."""
         opened = (
             (published, listener) for published, listener in self._listeners.items() if isinstance(listener, TcpPort)
         )
-        return {self._address(published): listener.handed_on for published, listener in opened if listener.handed_on}
+        return {
+            self._address(published): listener.listening_socket
+            for published, listener in opened
+            if listener.listening_socket
+        }
 
-    def share(self) -> list[Address]:
+    def share_udp_ports(self) -> list[Address]:
         """Allow a successor process to bind the UDP ports, and return their addresses."""
         ports = [
             (published, listener)
@@ -248,15 +254,17 @@ class Proxy:
             if isinstance(listener, DatagramListener)
         ]
         for _, listener in ports:
-            listener.share()
+            listener.share_port()
         return [self._address(published) for published, _ in ports]
 
     @property
-    def lingering(self) -> int:
+    def lingering_udp_ports(self) -> int:
         """The number of released UDP ports that are still sending pending replies."""
-        return sum(isinstance(listener, DatagramListener) and listener.lingers for listener in self._listeners.values())
+        return sum(
+            isinstance(listener, DatagramListener) and listener.is_lingering for listener in self._listeners.values()
+        )
 
-    def connections(self) -> list[MayBeLost]:
+    def connections(self) -> list[CheckableConnection]:
         """Return all TCP connections to clients and tasks."""
         ports = (listener for listener in (*self._listeners.values(), *self._draining) if isinstance(listener, TcpPort))
         return [connection for port in ports for connection in port.connections()]
@@ -279,64 +287,64 @@ class Proxy:
         for _ in range(3):
             await asyncio.sleep(0)
 
-    def is_own(self, address: Address, protocol: str = TCP) -> bool:
+    def listens_on(self, address: Address, protocol: str = TCP) -> bool:
         """Return whether this proxy itself listens on an address."""
-        return any(_covers(host, address.host) for host in self._hosts_of.get((protocol, address.port), ()))
+        return any(_covers(host, address.host) for host in self._bind_hosts.get((protocol, address.port), ()))
 
-    def _follow_all(self, is_whole: bool) -> None:
-        before, self._routes = self._routes, {**dict.fromkeys(self._own_ports, OWN_ROUTE), **self._published}
+    def _reconcile(self, is_whole: bool) -> None:
+        before, self._routes = self._routes, {**dict.fromkeys(self._ingress_ports, INGRESS_ROUTE), **self._published}
         for published in self._listeners:
-            if published not in self._routes and (route := self._behind(published)) is not None:
+            if published not in self._routes and (route := self._resolve_cluster_address(published)) is not None:
                 self._routes[published] = route
         wanted = self._routes
         if wanted.keys() == before.keys() and not is_whole:
             # The set of ports is unchanged, so unchanged routes need no new check for loops.
             others = (published for published, route in wanted.items() if route is not before[published])
-            for published in {*others, *self._problems, *self._own}:
-                self._follow(published)
+            for published in {*others, *self._problems, *self._looping_endpoints}:
+                self._reconcile_port(published)
         else:
-            self._listen()
+            self._reconcile_all_ports()
         if self._problems and self._retrying is None:
             self._retrying = self._scope.spawn(self._retry())
 
-    def _listen(self) -> None:
+    def _reconcile_all_ports(self) -> None:
         """Reconcile all ports with the routing table."""
         wanted = self._routes
-        self._hosts_of = {}
-        for published in (address for address in wanted if self._behind(address) is None):
-            hosts = self._hosts_of.setdefault((published.protocol, published.port), [])
+        self._bind_hosts = {}
+        for published in (address for address in wanted if self._resolve_cluster_address(address) is None):
+            hosts = self._bind_hosts.setdefault((published.protocol, published.port), [])
             hosts.append(published.host_address or self._listen_host)
         for drained in (listener for listener in self._draining if not listener.active):
             drained.abort()
         self._draining = [listener for listener in self._draining if listener.active]
         for published in self._listeners.keys() - wanted.keys():
-            self._let_go(published)
-        for by_port in (self._problems, self._own):
+            self._drain_port(published)
+        for by_port in (self._problems, self._looping_endpoints):
             for published in by_port.keys() - wanted.keys():
                 del by_port[published]
         for published in wanted:
-            self._follow(published)
+            self._reconcile_port(published)
 
-    def _let_go(self, published: PublishedAddress) -> None:
+    def _drain_port(self, published: PublishedAddress) -> None:
         listener = self._listeners.pop(published)
         listener.stop_accepting()
         self._draining.append(listener)
         self.counters.ports -= 1
 
-    def _follow(self, published: PublishedAddress) -> None:
+    def _reconcile_port(self, published: PublishedAddress) -> None:
         """Reconcile one port with the routing table."""
         try:
-            route = self._without_own(published, self._routes[published])
+            route = self._remove_loops(published, self._routes[published])
             existing = self._listeners.get(published)
             if (
                 existing is not None
-                and OWN_ROUTE.service in {existing.route.service, route.service}
+                and INGRESS_ROUTE.service in {existing.route.service, route.service}
                 and existing.route != route
             ):
-                self._let_go(published)  # the port moved between the ingress and a service
+                self._drain_port(published)  # the port moved between the ingress and a service
                 existing = None
             if existing is None:
-                self._listeners[published] = self._opened(published, route)
+                self._listeners[published] = self._open_listener(published, route)
             elif existing.route != route:
                 existing.update(route)
         except SwarmletError as error:
@@ -348,38 +356,38 @@ class Proxy:
             if self._problems.pop(published, None) is not None:
                 log.info("published_port_recovered", port=str(published))
 
-    def _without_own(self, published: PublishedAddress, route: Route) -> Route:
-        self._own.pop(published, None)
+    def _remove_loops(self, published: PublishedAddress, route: Route) -> Route:
+        self._looping_endpoints.pop(published, None)
         others = []
         for endpoint in route.endpoints:
-            if endpoint.local_address is not None and self.is_own(endpoint.local_address, published.protocol):
-                self._own[published] = endpoint.local_address
+            if endpoint.local_address is not None and self.listens_on(endpoint.local_address, published.protocol):
+                self._looping_endpoints[published] = endpoint.local_address
             else:
                 others.append(endpoint)
         return route._replace(endpoints=tuple(others))
 
-    def _opened(self, published: PublishedAddress, route: Route) -> Listener:
+    def _open_listener(self, published: PublishedAddress, route: Route) -> Listener:
         """Create the listener for a port. Raises `TooManyPorts` and `CannotListen`."""
         if not self.listens:
-            return self._listener(published, route)
+            return self._create_tcp_port(published, route)
         if len(self._listeners) >= LISTENERS_MAX:
             raise TooManyPorts(f"{LISTENERS_MAX} published ports listen already")
         if published.protocol == UDP:
             return self._datagram_listener(published, route)
-        grant = self._grant()
+        grant = self._reserve_descriptor()
         address = self._address(published)
         try:
             opened = self._inherited.pop(address, None) or open_listener(
                 address, leaves_ipv4_free=bool(published.host_address)
             )
         except CannotListen:
-            grant.let_go()
+            grant.release()
             raise
-        listener = self._listener(published, route)
-        listener.listen(opened, grant, partial(self.hand_out, published), self.client_at)
+        listener = self._create_tcp_port(published, route)
+        listener.listen(opened, grant, partial(self.offload_client, published), self.client_at)
         return listener
 
-    def _grant(self) -> Grant:
+    def _reserve_descriptor(self) -> DescriptorReservation:
         """Reserve a descriptor for a listening socket. Raises `TooManyPorts`."""
         grant = self._account.take(1, asyncio.get_running_loop().time())
         if grant is None:
@@ -388,28 +396,28 @@ class Proxy:
 
     def _datagram_listener(self, published: PublishedAddress, route: Route) -> DatagramListener:
         """Open a published UDP port. Raises `TooManyPorts` and `CannotListen`."""
-        grant = self._grant()
+        grant = self._reserve_descriptor()
         try:
             address = self._address(published)
-            opened = open_published(
+            opened = bind_udp_socket(
                 address, leaves_ipv4_free=bool(published.host_address), is_shared=address in self._shared
             )
         except CannotListen:
-            grant.let_go()
+            grant.release()
             raise
-        return DatagramListener(opened, grant, partial(self._carrier, route), self.client_at)
+        return DatagramListener(opened, grant, partial(self._create_udp_forwarder, route), self.client_at)
 
-    def _carrier(self, route: Route, answer: Answer) -> DatagramCarrier:
+    def _create_udp_forwarder(self, route: Route, answer: SendReply) -> UdpForwarder:
         self.counters.ports += 1
-        return DatagramCarrier(route, self.first_turn, answer, self.tasks, self._scope, self._account, self.counters)
+        return UdpForwarder(route, self.balancer_offset, answer, self.tasks, self._scope, self._account, self.counters)
 
-    def _listener(self, published: PublishedAddress, route: Route) -> TcpPort:
+    def _create_tcp_port(self, published: PublishedAddress, route: Route) -> TcpPort:
         self.counters.ports += 1
-        if route == OWN_ROUTE:
-            return self._own_ports[published]()
+        if route == INGRESS_ROUTE:
+            return self._ingress_ports[published]()
         return ProxyListener(
             route,
-            self.first_turn,
+            self.balancer_offset,
             self.tasks,
             self._scope,
             self._account,
@@ -429,12 +437,12 @@ class Proxy:
         while self._problems and not self._closed:
             await asyncio.sleep(RETRY_INTERVAL_S)
             for published in list(self._problems):
-                self._follow(published)
+                self._reconcile_port(published)
         self._retrying = None
 
 
 def _covers(listening: str, host: str) -> bool:
-    """Return whether a socket bound to `listening` receives traffic sent to `host`.
+    """Return whether a socket bound to `listening_sockets` receives traffic sent to `host`.
 
     Endpoints use loopback or their own IP, so the node's other addresses need not be known.
     """

@@ -14,21 +14,21 @@ from weakref import WeakSet
 
 import msgpack
 
-from swarmlet._util.connection_budget import ConnectionBudget, Grant, buffer_bytes
-from swarmlet.cluster.transport.time_limits import TimeLimits
+from swarmlet._util.connection_budget import ConnectionBudget, DescriptorReservation, compute_buffer_limit
+from swarmlet.cluster.transport.time_limits import CoarseTimeouts
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address, NodeId, TaskId, is_ip_address
-from swarmlet.network.protocol.table import TCP, UDP, trimmed
+from swarmlet.network.protocol.table import TCP, UDP, trim_default_fields
+from swarmlet.network.proxy.local_connector import LocalTaskConnector
 from swarmlet.network.proxy.pipe import Pipe
-from swarmlet.network.proxy.tasks_here import TasksHere
-from swarmlet.network.proxy.udp.relay import NearSide, NearTask
+from swarmlet.network.proxy.udp.relay import UdpRelayResources, UdpRelayServer
 
 CONNECT_TIMEOUT_S = 2.5
 """Shorter than the requesting node's timeout."""
 
 BAD_HEADER = "the relay's header is not a task and a port"
 NOT_ALLOWED = "its service does not let this caller in"
-NOBODY_LISTENS = "the task does not listen there"
+NOT_LISTENING = "the task does not listen there"
 
 OpenRelay = Callable[[NodeId, bytes, Callable[[], asyncio.Protocol], float], Awaitable[asyncio.Transport]]
 """(node, header, protocol factory, timeout in seconds): `PeerNetwork.open_relay`."""
@@ -43,14 +43,14 @@ class RelayRefused(SwarmletError):
         self.reason = reason
 
 
-class NotPassedOn(SwarmletError):
+class RelayNotForwarded(SwarmletError):
     """This node cannot forward a relay to the destination node, but another intermediate node might."""
 
     def __init__(self, node: NodeId, reason: str) -> None:
         super().__init__(f"nothing is passed on to node {node}: {reason}")
 
 
-class RunsNoCaller(SwarmletError):
+class RelaySourceDenied(SwarmletError):
     """The requesting node runs none of the service's allowed callers.
 
     Not a `RelayRefused`, because a relay on a detour may still succeed through another node.
@@ -60,7 +60,7 @@ class RunsNoCaller(SwarmletError):
         super().__init__(f"task {task}: node {node} runs none of the callers in its service's allow_from")
 
 
-class GuardedTasks(NamedTuple):
+class RelayRestriction(NamedTuple):
     """The tasks of one service that accept relays only from certain nodes."""
 
     tasks: tuple[TaskId, ...]
@@ -85,7 +85,7 @@ class RelayHeader(NamedTuple):
 
 def encode_header(request: RelayHeader) -> bytes:
     """Serialize a relay header."""
-    return msgpack.packb(trimmed(request))
+    return msgpack.packb(trim_default_fields(request))
 
 
 def decode_header(header: bytes) -> RelayHeader:
@@ -108,12 +108,12 @@ def decode_header(header: bytes) -> RelayHeader:
     raise RelayRefused("?", BAD_HEADER)
 
 
-def encode_onward(node: NodeId, header: bytes) -> bytes:
+def encode_forwarded_header(node: NodeId, header: bytes) -> bytes:
     """Wrap a relay header so that an intermediate node forwards it to `node`."""
     return msgpack.packb((node, header))
 
 
-def decode_onward(header: bytes) -> tuple[NodeId, bytes] | None:
+def decode_forwarded_header(header: bytes) -> tuple[NodeId, bytes] | None:
     """Unwrap a forwarded header into (destination node, header), or return None if it is not one."""
     try:
         fields = msgpack.unpackb(header, use_list=False)
@@ -132,7 +132,7 @@ class RelayServer:
         self,
         local_endpoint: Callable[[TaskId, int, str], Address | None],
         budget: ConnectionBudget,
-        tasks_here: TasksHere | None = None,
+        tasks_here: LocalTaskConnector | None = None,
         open_relay: OpenRelay | None = None,
     ) -> None:
         """Create the handler.
@@ -141,20 +141,22 @@ class RelayServer:
         that cannot reach their destination.
         """
         self._open_relay = open_relay
-        self._local_endpoint, self._tasks_here = local_endpoint, tasks_here or TasksHere()
+        self._local_endpoint, self._local_connector = local_endpoint, tasks_here or LocalTaskConnector()
         self._account = budget.relays
-        self._near_side = NearSide(self._tasks_here, budget.datagrams, lambda: len(self._datagrams), self._drop_answer)
-        self._datagrams: WeakSet[NearTask] = WeakSet()
-        self._datagrams_passed_on: WeakSet[Pipe] = WeakSet()
-        self._limits = TimeLimits()
-        self._pipes: dict[Pipe, Grant] = {}
+        self._near_side = UdpRelayResources(
+            self._local_connector, budget.datagrams, lambda: len(self._datagrams), self._count_dropped_reply
+        )
+        self._datagrams: WeakSet[UdpRelayServer] = WeakSet()
+        self._forwarded_udp_relays: WeakSet[Pipe] = WeakSet()
+        self._limits = CoarseTimeouts()
+        self._pipes: dict[Pipe, DescriptorReservation] = {}
         self._closed = False
         self.accepted = 0
         self.refused = 0
-        self.answers_dropped = 0
+        self.replies_dropped = 0
         """Reply datagrams dropped because their relay's buffer was full."""
         self.admits: Callable[[RelayHeader, str], bool] = lambda _asked, _client: True
-        self.guarded: Callable[[], tuple[GuardedTasks, ...]] = tuple
+        self.guarded: Callable[[], tuple[RelayRestriction, ...]] = tuple
 
     @property
     def active(self) -> int:
@@ -169,32 +171,32 @@ class RelayServer:
         """Connect an incoming relay to its destination, and return the protocol for the relay's end."""
         try:
             protocol = await self._connect(sender, header)
-        except (RelayRefused, RunsNoCaller):
+        except (RelayRefused, RelaySourceDenied):
             self.refused += 1
             raise
         self.accepted += 1
         return protocol
 
-    def end_datagrams(self) -> None:
+    def close_udp_relays(self) -> None:
         """Close all UDP relays, so that their clients move to the process with the current routing table."""
         for near in list(self._datagrams):
             near.close()
-        for far in list(self._datagrams_passed_on):
+        for far in list(self._forwarded_udp_relays):
             far.reset()
 
     async def close(self) -> None:
         """Close all relays to local tasks."""
         self._closed = True
-        self.end_datagrams()
+        self.close_udp_relays()
         for pipe in self.pipes():
             pipe.reset()
         # The transports call `connection_lost` in the next loop iteration.
         await asyncio.sleep(0)
 
     async def _connect(self, sender: NodeId, header: bytes) -> asyncio.Protocol:
-        if (onward := decode_onward(header)) is not None:
-            return await self._pass_on(sender, *onward)
-        request = self._checked(sender, header)
+        if (onward := decode_forwarded_header(header)) is not None:
+            return await self._forward_relay(sender, *onward)
+        request = self._decode_and_authorize(sender, header)
         task, target_port, protocol, client = request[:4]
         address = self._local_endpoint(task, target_port, protocol)
         if address is None:
@@ -204,23 +206,23 @@ class RelayServer:
         if protocol == UDP:
             find = partial(self._local_endpoint, task, target_port, protocol)
             admits = partial(self.admits, request)
-            near = NearTask(self._near_side, find, admits, request.idle_s)
+            near = UdpRelayServer(self._near_side, find, admits, request.idle_s)
             self._datagrams.add(near)
             return near
         if not self.admits(request, client):
             raise RelayRefused(task, NOT_ALLOWED)
-        local = self._paid_pipe(task)
+        local = self._reserve_pipe(task)
         try:
-            await self._limits.within(CONNECT_TIMEOUT_S, self._tasks_here.connect(address, local, client))
+            await self._limits.wait_for(CONNECT_TIMEOUT_S, self._local_connector.connect(address, local, client))
         except BaseException as error:
             self._lost(local)
             if isinstance(error, OSError):
-                reason = NOBODY_LISTENS if isinstance(error, ConnectionRefusedError) else error.strerror or "no answer"
+                reason = NOT_LISTENING if isinstance(error, ConnectionRefusedError) else error.strerror or "no answer"
                 raise RelayRefused(task, f"{address}: {reason}") from error
             raise
         return Pipe(lambda _: None, waits_for=local, buffer_bytes=local.buffer_bytes)
 
-    def _checked(self, sender: NodeId, header: bytes) -> RelayHeader:
+    def _decode_and_authorize(self, sender: NodeId, header: bytes) -> RelayHeader:
         request = decode_header(header)
         for restriction in self.guarded():
             if (
@@ -228,31 +230,31 @@ class RelayServer:
                 and request.target_port not in restriction.open_ports
                 and request.task in restriction.tasks
             ):
-                raise RunsNoCaller(request.task, sender)
+                raise RelaySourceDenied(request.task, sender)
         return request
 
-    def _drop_answer(self) -> None:
-        self.answers_dropped += 1
+    def _count_dropped_reply(self) -> None:
+        self.replies_dropped += 1
 
-    def _paid_pipe(self, task: str) -> Pipe:
+    def _reserve_pipe(self, task: str) -> Pipe:
         """Create a pipe with a descriptor reservation. Raises `RelayRefused`."""
         grant = self._account.take(1, asyncio.get_running_loop().time())
         if grant is None:
             raise RelayRefused(task, "this node has no descriptor left for another relay")
-        pipe = Pipe(self._lost, buffer_bytes=buffer_bytes(len(self._pipes)))
+        pipe = Pipe(self._lost, buffer_bytes=compute_buffer_limit(len(self._pipes)))
         self._pipes[pipe] = grant
         return pipe
 
-    async def _pass_on(self, sender: NodeId, node: NodeId, header: bytes) -> asyncio.Protocol:
+    async def _forward_relay(self, sender: NodeId, node: NodeId, header: bytes) -> asyncio.Protocol:
         """Forward a relay to a node that its sender cannot reach. Only one intermediate hop is allowed."""
-        if self._open_relay is None or self._closed or decode_onward(header) is not None:
-            raise NotPassedOn(node, "this is not the place")
+        if self._open_relay is None or self._closed or decode_forwarded_header(header) is not None:
+            raise RelayNotForwarded(node, "this is not the place")
         try:
-            protocol, far = self._checked(sender, header).protocol, self._paid_pipe("?")
+            protocol, far = self._decode_and_authorize(sender, header).protocol, self._reserve_pipe("?")
         except RelayRefused as error:
-            raise NotPassedOn(node, error.reason) from None
+            raise RelayNotForwarded(node, error.reason) from None
         if protocol == UDP:
-            self._datagrams_passed_on.add(far)
+            self._forwarded_udp_relays.add(far)
         try:
             await self._open_relay(node, header, lambda: far, CONNECT_TIMEOUT_S)
         except BaseException:
@@ -263,4 +265,4 @@ class RelayServer:
     def _lost(self, local: Pipe) -> None:
         grant = self._pipes.pop(local, None)
         if grant is not None:
-            grant.let_go()
+            grant.release()

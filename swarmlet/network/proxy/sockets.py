@@ -3,7 +3,7 @@
 import socket
 import struct
 
-from swarmlet.cluster.transport.sockets import HasDescriptor, borrowed
+from swarmlet.cluster.transport.sockets import HasDescriptor, borrow_socket
 from swarmlet.model.ids import Address
 
 KEEPALIVE_IDLE_S = 60
@@ -15,9 +15,9 @@ SO_ORIGINAL_DST = 80
 SOCKET_ADDRESS = struct.Struct("!2xH4s8x")
 
 
-def watch_silence(connected: HasDescriptor) -> None:
+def enable_keepalive(connected: HasDescriptor) -> None:
     """Enable TCP keepalive on a socket."""
-    with borrowed(connected) as connection:
+    with borrow_socket(connected) as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL_S)

@@ -3,13 +3,13 @@
 import socket
 from collections.abc import Callable
 
-from swarmlet._util.connection_budget import Grant
-from swarmlet.network.protocol.callers import may_call, plain
-from swarmlet.network.protocol.shown import ShownEndpoint
+from swarmlet._util.connection_budget import DescriptorReservation
+from swarmlet.network.protocol.callers import is_caller_allowed, unmap_ipv4
+from swarmlet.network.protocol.port_stats import EndpointStats
 from swarmlet.network.protocol.table import Route
-from swarmlet.network.proxy.connecting import ClientAt
-from swarmlet.network.proxy.udp.sockets import ClientSocket, Origin
-from swarmlet.network.proxy.udp_carrier import Answer, DatagramCarrier
+from swarmlet.network.proxy.tcp_listener import ServiceLookup
+from swarmlet.network.proxy.udp.sockets import DatagramOrigin, UdpListenSocket
+from swarmlet.network.proxy.udp_forwarder import SendReply, UdpForwarder
 
 
 class DatagramListener:
@@ -18,57 +18,57 @@ class DatagramListener:
     def __init__(
         self,
         opened: socket.socket,
-        grant: Grant,
-        carrier: Callable[[Answer], DatagramCarrier],
-        client_at: ClientAt,
+        grant: DescriptorReservation,
+        carrier: Callable[[SendReply], UdpForwarder],
+        client_at: ServiceLookup,
     ) -> None:
         """Start listening. `grant` covers the socket, and `carrier` builds the forwarder."""
         self._client_at = client_at
-        self._socket = ClientSocket(opened, self._take, grant.let_go)
-        self._carrier = carrier(self._socket.answer)
+        self._socket = UdpListenSocket(opened, self._on_datagram, grant.release)
+        self._forwarder = carrier(self._socket.send_reply)
 
     @property
     def route(self) -> Route:
         """The port's current route."""
-        return self._carrier.route
+        return self._forwarder.route
 
     @property
     def active(self) -> int:
         """The number of current clients."""
-        return self._carrier.active
+        return self._forwarder.active
 
-    def show(self) -> tuple[ShownEndpoint, ...]:
+    def endpoint_stats(self) -> tuple[EndpointStats, ...]:
         """Return statistics for each endpoint."""
-        return self._carrier.show()
+        return self._forwarder.endpoint_stats()
 
     def update(self, route: Route) -> None:
         """Apply a new route."""
-        self._carrier.update(route)
+        self._forwarder.update(route)
 
     @property
-    def lingers(self) -> bool:
+    def is_lingering(self) -> bool:
         """True if the port was released but still sends replies."""
-        return self._socket.lingers
+        return self._socket.is_lingering
 
-    def share(self) -> None:
+    def share_port(self) -> None:
         """Allow a successor process to bind the same port."""
-        self._socket.share()
+        self._socket.share_port()
 
     def stop_accepting(self) -> None:
         """Release the port."""
-        self._socket.let_go()
+        self._socket.release_port()
 
     def abort(self) -> None:
         """Close the socket and all flows."""
         self._socket.close()
-        self._carrier.abort()
+        self._forwarder.abort()
 
-    def _take(self, data: bytes, origin: Origin) -> None:
+    def _on_datagram(self, data: bytes, origin: DatagramOrigin) -> None:
         if self.route.callers is None or self._may_call(origin):
-            self._carrier.take(data, origin)
+            self._forwarder.take(data, origin)
 
-    def _may_call(self, origin: Origin) -> bool:
+    def _may_call(self, origin: DatagramOrigin) -> bool:
         """Check a client against `allow_from`. The node itself is always allowed."""
-        host = plain(origin.client[0])
-        is_own = ":" not in host and host == origin.asked_host
-        return is_own or may_call(self.route.callers, host, self._client_at(host))
+        host = unmap_ipv4(origin.client[0])
+        is_own = ":" not in host and host == origin.destination_host
+        return is_own or is_caller_allowed(self.route.callers, host, self._client_at(host))

@@ -8,13 +8,13 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping
 
-from swarmlet._util.waiting import Signal, listening
+from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.observed import CanaryCounts
 from swarmlet.model.state import ClusterState
 from swarmlet.network.ingress.canary_counter import CountsByTask
-from swarmlet.node.usage.news import NewsBudget
-from swarmlet.workloads.controllers.services.canary_analysis import running_analyses
+from swarmlet.node.usage.throttle import GossipBudget
+from swarmlet.workloads.controllers.services.canary_analysis import active_canary_analyses
 
 POLL_EVERY_S = 1.0
 
@@ -28,33 +28,33 @@ class CanaryReporter:
         publish: Callable[[ServiceId, CanaryCounts | None], None],
         nodes: Callable[[], int],
     ) -> None:
-        """`poll` receives the tasks with their latency limits. The responses must be passed to `add`."""
+        """`poll` receives the tasks with their latency limits. The responses must be passed to `add_counts`."""
         self._poll, self._publish, self._nodes = poll, publish, nodes
         self._tasks: dict[TaskId, ServiceId] = {}
         self._counts: dict[ServiceId, CanaryCounts] = {}
         self._unpublished: set[ServiceId] = set()
-        self._budget = NewsBudget()
+        self._budget = GossipBudget()
 
-    async def run(self, state: Callable[[], ClusterState], changed: Signal) -> None:
+    async def run(self, state: Callable[[], ClusterState], changed: ChangeSignal) -> None:
         """Poll every second while an analysis is running, until cancelled."""
-        with listening(changed) as woken:
+        with subscribe_to_signals(changed) as woken:
             while True:
                 woken.clear()
-                self.step(state(), time.monotonic())
+                self.poll_and_publish(state(), time.monotonic())
                 await asyncio.sleep(POLL_EVERY_S)
                 if not self._counts:
                     await woken.wait()
 
-    def add(self, counted: CountsByTask) -> None:
+    def add_counts(self, counted: CountsByTask) -> None:
         """Add per-task request counts to their services' totals."""
         for task, counts in counted.items():
             if (service := self._tasks.get(task)) is not None:
                 self._counts[service] = self._counts[service].plus(*counts)
                 self._unpublished.add(service)
 
-    def step(self, state: ClusterState, now: float) -> None:
+    def poll_and_publish(self, state: ClusterState, now: float) -> None:
         """Drop finished analyses, poll for new counts, and publish changed totals within the gossip budget."""
-        runs = running_analyses(state)
+        runs = active_canary_analyses(state)
         if not runs and not self._counts:
             return
         for service, counts in list(self._counts.items()):
@@ -66,7 +66,7 @@ class CanaryReporter:
             self._counts.setdefault(service, CanaryCounts(window=run.window))
         self._tasks = {task: service for service, run in runs.items() for task in run.new_tasks(state)}
         self._poll({task: runs[service].limits.latency_s_max for task, service in self._tasks.items()})
-        if self._budget.allows(now):
+        if self._budget.has_capacity(now):
             for service in self._unpublished:
                 self._budget.spend(self._counts[service], self._nodes())
                 self._publish(service, self._counts[service])

@@ -9,24 +9,24 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from swarmlet._util.waiting import Signal, listening, wait_at_most
-from swarmlet.cluster.pki.peer_gate import PeerGate
-from swarmlet.cluster.pki.peer_tls import PeerContexts
+from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_for_event
+from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
+from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
 from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import ObservedState, TaskStatus
 from swarmlet.model.state import ClusterState
-from swarmlet.network.certificates.host import HostCertificates
-from swarmlet.network.links.choice import LinkRoster
+from swarmlet.network.certificates.host import IngressCertificates
+from swarmlet.network.links.selection import LinkRoster
 from swarmlet.network.protocol.messages import (
     ControlKind,
-    Setup,
+    DataPlaneConfig,
 )
-from swarmlet.network.protocol.table import HERE, PublishedAddress, Stamp
-from swarmlet.network.routing.egress_policy import EgressBuilder
-from swarmlet.network.routing.feeder import TableFeeder
+from swarmlet.network.protocol.table import LOCAL_TASKS_KEY, PublishedAddress, StateVersion
+from swarmlet.network.routing.egress_policy import EgressPolicyBuilder
+from swarmlet.network.routing.feeder import RoutingTableSender
 from swarmlet.network.routing.node_routes import NodeRoutes, RoutesUpdate
-from swarmlet.network.routing.relay_sources import RelaySources
-from swarmlet.network.routing.reports import DataPlaneReports, NoTraffic, ShownPorts
+from swarmlet.network.routing.relay_sources import AllowedRelaySources
+from swarmlet.network.routing.reports import DataPlaneReports, DataPlaneUnavailable, ShownPorts
 from swarmlet.network.routing.supervisor import DataPlaneSupervisor
 
 RULES_WAIT_S = 5.0
@@ -36,22 +36,30 @@ class DataPlaneController:
     """The agent's controller that keeps the data plane's configuration in sync with the cluster state."""
 
     def __init__(
-        self, directory: Path, setup: Setup, contexts: PeerContexts, lineage: Callable[[], tuple[str, int, str]]
+        self,
+        directory: Path,
+        setup: DataPlaneConfig,
+        contexts: PeerTlsContexts,
+        lineage: Callable[[], tuple[str, int, str]],
     ) -> None:
         """`directory` is the node's data directory. `lineage` identifies the Raft log that the state comes from."""
         self.supervisor = DataPlaneSupervisor(directory, setup, contexts, self)
         self.reports = DataPlaneReports(lambda: self.supervisor.writer)
-        self.certificates: HostCertificates | None = None
+        self.certificates: IngressCertificates | None = None
         """The source of TLS certificates for the ingress."""
         self.ingress_ports: tuple[int, ...] = ()
         """The cluster's ingress ports, even if this node does not serve them."""
         self.roster: Callable[[ClusterState, ObservedState], LinkRoster] | None = None
         """Lists the nodes to which kernel links are possible. None if this node uses no links."""
         self._setup, self._contexts, self._lineage = setup, contexts, lineage
-        self._routes, self._egress, self._sources = NodeRoutes(setup), EgressBuilder(setup.node), RelaySources()
-        self._feeder: TableFeeder | None = None
+        self._routes, self._egress, self._sources = (
+            NodeRoutes(setup),
+            EgressPolicyBuilder(setup.node),
+            AllowedRelaySources(),
+        )
+        self._feeder: RoutingTableSender | None = None
         self._is_caught_up = False
-        self._needs_pass = Signal()
+        self._needs_pass = ChangeSignal()
         if setup.virtual:
             self.supervisor.needed.set()  # tasks need DNS as soon as they start
 
@@ -60,16 +68,16 @@ class DataPlaneController:
         state: Callable[[], ClusterState],
         observed: Callable[[], ObservedState],
         statuses: Callable[[], Mapping[TaskId, TaskStatus]],
-        *signals: Signal,
+        *signals: ChangeSignal,
     ) -> None:
         """Reconcile on every signal until cancelled. `statuses` returns those of this node's tasks."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self.supervisor.run())
-            with listening(self._needs_pass, *signals) as woken:
+            with subscribe_to_signals(self._needs_pass, *signals) as woken:
                 while True:
                     woken.clear()
                     self._reconcile(state(), observed(), dict(statuses()))
-                    await wait_at_most(woken, self._routes.next_update_s)
+                    await wait_for_event(woken, self._routes.next_update_s)
 
     def mark_caught_up(self) -> None:
         """Record that this agent has the whole committed state, so its tables may replace those of a previous run."""
@@ -81,7 +89,7 @@ class DataPlaneController:
 
         Gives up after `RULES_WAIT_S`, because tasks must also run without the process. `problems` reports that.
         """
-        await wait_at_most(self.reports.rules_installed, RULES_WAIT_S)
+        await wait_for_event(self.reports.rules_installed, RULES_WAIT_S)
 
     def request_reconcile(self) -> None:
         """Trigger a reconcile pass."""
@@ -92,7 +100,7 @@ class DataPlaneController:
         if self._feeder is not None:
             self._feeder.send(ControlKind.CERTIFICATES, *self._contexts.relay_pem)
 
-    def send_gate(self, gate: PeerGate) -> None:
+    def send_peer_gate(self, gate: PeerAuthorizer) -> None:
         """Send the peer admission rules to the data plane if they have changed."""
         if self._feeder is not None:
             self._feeder.send_if_changed(ControlKind.GATE, *gate)
@@ -102,13 +110,13 @@ class DataPlaneController:
         if self._feeder is not None:
             self._feeder.send(ControlKind.CANARIES, limits_s)
 
-    async def show(self) -> ShownPorts:
-        """Return the ports and endpoints that the process serves. Raises `NoTraffic`."""
+    async def list_ports(self) -> ShownPorts:
+        """Return the ports and endpoints that the process serves. Raises `DataPlaneUnavailable`."""
         if self.supervisor.writer is None:
-            raise NoTraffic(self.supervisor.start_problem or "this node carries no traffic (yet)")
+            raise DataPlaneUnavailable(self.supervisor.start_problem or "this node carries no traffic (yet)")
         return await self.reports.request_ports(self.supervisor.writer)
 
-    def why_no_ingress(self) -> str:
+    def ingress_unavailable_reason(self) -> str:
         """Return why this node cannot serve requests from outside, or an empty string."""
         if not self._is_caught_up:
             return "the node has not caught up with the cluster yet"
@@ -127,11 +135,11 @@ class DataPlaneController:
 
     def on_connected(self, writer: asyncio.StreamWriter) -> None:
         """Send the initial configuration to a newly connected data plane process."""
-        self._feeder = TableFeeder(writer, self._setup.node)
+        self._feeder = RoutingTableSender(writer, self._setup.node)
         self.renew_certificates()
-        self.send_gate(self._contexts.gate)
+        self.send_peer_gate(self._contexts.gate)
         if self.certificates is not None:
-            self.certificates.begin()
+            self.certificates.reset_sent_state()
         self._needs_pass.set()
 
     def on_message(self, kind: str, fields: tuple[Any, ...]) -> None:
@@ -159,23 +167,23 @@ class DataPlaneController:
             self._send_tables(self._feeder, update, state, observed)
 
     def _send_tables(
-        self, feeder: TableFeeder, update: RoutesUpdate, state: ClusterState, observed: ObservedState
+        self, feeder: RoutingTableSender, update: RoutesUpdate, state: ClusterState, observed: ObservedState
     ) -> None:
-        stamp, is_caught_up = Stamp(self._lineage(), state.revision), self._is_caught_up
+        stamp, is_caught_up = StateVersion(self._lineage(), state.revision), self._is_caught_up
         feeder.send_peers(observed.nodes)
         if is_caught_up:
-            feeder.send_if_changed(ControlKind.GUARDED, *self._sources.of(state))
+            feeder.send_if_changed(ControlKind.GUARDED, *self._sources.derive_guarded_tasks(state))
         if self._setup.virtual:
             self._send_task_network(feeder, stamp, state, observed)
         if update.has_changes or update.completes_full_pass or not feeder.has_sent_routes:
-            routes = {**self._routes.table.routes, HERE: self._routes.local_route}
+            routes = {**self._routes.table.routes, LOCAL_TASKS_KEY: self._routes.local_route}
             feeder.send_routes(routes, stamp, is_caught_up=is_caught_up, in_full=update.completes_full_pass)
         self._send_ingress(feeder, stamp, state)  # after the routes that its rules lead to
         if self.roster is not None:
             feeder.send_if_changed(ControlKind.ROSTER, self.roster(state, observed), is_caught_up)
 
     def _send_task_network(
-        self, feeder: TableFeeder, stamp: Stamp, state: ClusterState, observed: ObservedState
+        self, feeder: RoutingTableSender, stamp: StateVersion, state: ClusterState, observed: ObservedState
     ) -> None:
         """Send policy and services before the clients: the process refuses a client that lacks either."""
         table = self._routes.table
@@ -186,11 +194,13 @@ class DataPlaneController:
         if self._is_caught_up:  # before that, most nodes are still unknown
             feeder.send_node_names(observed.nodes.values())
 
-    def _send_ingress(self, feeder: TableFeeder, stamp: Stamp, state: ClusterState) -> None:
+    def _send_ingress(self, feeder: RoutingTableSender, stamp: StateVersion, state: ClusterState) -> None:
         table, certificates = self._routes.table, []
         if self.certificates is not None and table.rules:
             # Sign first, which takes a while: the rules open the port, and handshakes fail without certificates.
-            certificates = [*self.certificates.news(state, {rule.host for rule in table.rules}, self._is_caught_up)]
+            certificates = [
+                *self.certificates.pending_updates(state, {rule.host for rule in table.rules}, self._is_caught_up)
+            ]
         feeder.send_ingress_rules(table, stamp, is_caught_up=self._is_caught_up)
         for message in certificates:
             feeder.send(*message)

@@ -16,22 +16,22 @@ from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Liveness, ObservedState
 from swarmlet.model.service.container import HOST_GATEWAY
-from swarmlet.model.spec import WILDCARDS
+from swarmlet.model.spec import WILDCARD_ADDRESSES
 from swarmlet.model.state import ClusterState
 from swarmlet.network.protocol.egress import (
     ANY_NODE,
+    DEFAULT_EGRESS,
     DNS_PORT,
-    NOTHING_ASKED,
     OWN_NODE,
+    AllowedNodePort,
     EgressPolicy,
-    OpenPort,
     ServiceEgress,
 )
-from swarmlet.network.protocol.table import ANY_PORT, BACKEND, NO_ROUTE, PublishedAddress
+from swarmlet.network.protocol.table import ANY_PORT, BACKEND_PREFIX, NO_ROUTE, PublishedAddress
 from swarmlet.network.routing.routes import RouteTable
 
 
-class EgressBuilder:
+class EgressPolicyBuilder:
     """Builder of a node's egress policy. It caches the result, since most gossip does not affect it."""
 
     def __init__(self, local: NodeId) -> None:
@@ -50,32 +50,32 @@ class EgressBuilder:
         derived_from = state.revision, nodes, agent_ports, ingress_ports, table
         if derived_from != self._derived_from:
             self._derived_from, ipv4 = derived_from, {host for host in nodes if ":" not in host}
-            public = tuple(sorted(set(_public(table, ingress_ports))))
-            services = _services(state, self._local, table, ipv4)
+            public = tuple(sorted(set(_public_ports(table, ingress_ports))))
+            services = _egress_by_service(state, self._local, table, ipv4)
             self._policy = EgressPolicy(tuple(sorted(ipv4)), tuple(sorted(agent_ports)), public, services)
         return self._policy
 
 
-def _services(
+def _egress_by_service(
     state: ClusterState, local: NodeId, table: RouteTable, nodes: Collection[str]
 ) -> dict[ServiceId, ServiceEgress]:
-    on_hosts, fixed = _on_hosts(table, nodes), _fixed(state, table)
+    on_hosts, fixed = _host_network_ports(table, nodes), _fixed_addresses(state, table)
     services: dict[ServiceId, ServiceEgress] = {}
-    for tasks in _by_pod_or_service(state, local):
+    for tasks in _group_by_pod_or_service(state, local):
         networks = sorted({name for task in tasks for name in state.services[task.service].value.networks})
-        ports = {port for task in tasks for port in _asked_by(task, state, nodes)}
+        ports = {port for task in tasks for port in _ports_requested_by(task, state, nodes)}
         ports.update(port for name in networks for port in on_hosts.get(name, ()))
         egress = ServiceEgress(
             tuple(sorted(ports)),
             {address: virtual for name in networks for address, virtual in fixed.get(name, {}).items()},
             tuple(dict.fromkeys(server for task in tasks for server in task.template.options.dns)),
         )
-        if egress != NOTHING_ASKED:
+        if egress != DEFAULT_EGRESS:
             services |= {task.service: egress for task in tasks}
     return services
 
 
-def _by_pod_or_service(state: ClusterState, local: NodeId) -> Iterable[list[Task]]:
+def _group_by_pod_or_service(state: ClusterState, local: NodeId) -> Iterable[list[Task]]:
     groups: dict[tuple[str, ...], list[Task]] = {}
     for task in state.tasks_on(local):
         if (stored := state.services.get(task.service)) is not None:
@@ -84,40 +84,44 @@ def _by_pod_or_service(state: ClusterState, local: NodeId) -> Iterable[list[Task
     return groups.values()
 
 
-def _public(table: RouteTable, ingress_ports: Iterable[int]) -> Iterator[OpenPort]:
+def _public_ports(table: RouteTable, ingress_ports: Iterable[int]) -> Iterator[AllowedNodePort]:
     for address, port, protocol in table.routes:
-        host = ANY_NODE if address in WILDCARDS else address
-        if port != ANY_PORT and not host.startswith(BACKEND) and ":" not in host:
-            yield OpenPort(host, port, "it is published", protocol)
+        host = ANY_NODE if address in WILDCARD_ADDRESSES else address
+        if port != ANY_PORT and not host.startswith(BACKEND_PREFIX) and ":" not in host:
+            yield AllowedNodePort(host, port, "it is published", protocol)
     for port in ingress_ports if table.rules else ():
-        yield OpenPort(ANY_NODE, port, "the ingress answers there")
+        yield AllowedNodePort(ANY_NODE, port, "the ingress answers there")
 
 
-def _asked_by(task: Task, state: ClusterState, nodes: Collection[str]) -> Iterator[OpenPort]:
+def _ports_requested_by(task: Task, state: ClusterState, nodes: Collection[str]) -> Iterator[AllowedNodePort]:
     for port in state.services[task.service].value.spec.allow_to_nodes:
-        yield OpenPort(ANY_NODE, port, "allow_to_nodes has it")
+        yield AllowedNodePort(ANY_NODE, port, "allow_to_nodes has it")
     for line in task.template.options.extra_hosts:
         address = line.partition(":")[2]
         if address == HOST_GATEWAY or address in nodes:
-            yield OpenPort(OWN_NODE if address == HOST_GATEWAY else address, ANY_PORT, "extra_hosts names the node")
+            yield AllowedNodePort(
+                OWN_NODE if address == HOST_GATEWAY else address, ANY_PORT, "extra_hosts names the node"
+            )
     for address in task.template.options.dns:
         if address in nodes:
-            yield OpenPort(address, DNS_PORT, "dns names the node")
+            yield AllowedNodePort(address, DNS_PORT, "dns names the node")
 
 
-def _on_hosts(table: RouteTable, nodes: Collection[str]) -> Mapping[str, list[OpenPort]]:
+def _host_network_ports(table: RouteTable, nodes: Collection[str]) -> Mapping[str, list[AllowedNodePort]]:
     """Return the ports of host-network tasks, by network."""
-    ports: dict[str, list[OpenPort]] = {}
+    ports: dict[str, list[AllowedNodePort]] = {}
     for service in table.named:
         for endpoint in table.routes.get(PublishedAddress(service.address, ANY_PORT), NO_ROUTE).endpoints:
             if endpoint.target_port != ANY_PORT and endpoint.own_address in nodes:
                 for network in service.networks:
                     reason = f"{service.id} listens there, and both are in network {network}"
-                    ports.setdefault(network, []).append(OpenPort(endpoint.own_address, endpoint.target_port, reason))
+                    ports.setdefault(network, []).append(
+                        AllowedNodePort(endpoint.own_address, endpoint.target_port, reason)
+                    )
     return ports
 
 
-def _fixed(state: ClusterState, table: RouteTable) -> Mapping[str, Mapping[str, str]]:
+def _fixed_addresses(state: ClusterState, table: RouteTable) -> Mapping[str, Mapping[str, str]]:
     """Map fixed addresses to service IPs, by network. If two stacks claim an address, the alphabetically first wins."""
     addresses: dict[str, dict[str, str]] = {}
     for service in table.named:

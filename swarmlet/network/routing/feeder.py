@@ -4,19 +4,25 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from swarmlet.model.dirty import changed
+from swarmlet.model.change_tracking import diff_keys
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.model.observed import Liveness, ObservedNode
-from swarmlet.network.protocol.directory import NamedService
+from swarmlet.network.protocol.directory import ServiceEntry
 from swarmlet.network.protocol.messages import (
     ControlKind,
-    write,
+    write_message,
 )
-from swarmlet.network.protocol.table import PublishedAddress, RoutesByPort, Stamp, Update, trimmed
+from swarmlet.network.protocol.table import (
+    PublishedAddress,
+    RoutesByPort,
+    RoutingUpdate,
+    StateVersion,
+    trim_default_fields,
+)
 from swarmlet.network.routing.routes import RouteTable
 
 
-class TableFeeder:
+class RoutingTableSender:
     """The sender of tables over one connection to the data plane.
 
     A new connection gets a new sender, and therefore complete tables.
@@ -27,7 +33,7 @@ class TableFeeder:
         self._sent: dict[ControlKind, tuple[object, ...]] = {}
         self._routes: RoutesByPort | None = None
         self._nodes: Mapping[NodeId, ObservedNode] = {}
-        self._services: tuple[NamedService, ...] = ()
+        self._services: tuple[ServiceEntry, ...] = ()
         self._packed_services: tuple[tuple[Any, ...], ...] = ()
 
     @property
@@ -41,30 +47,30 @@ class TableFeeder:
 
     def send(self, kind: ControlKind, *fields: object) -> None:
         """Send a control message."""
-        write(self._writer, kind, *fields)
+        write_message(self._writer, kind, *fields)
 
     def send_if_changed(self, kind: ControlKind, *fields: object) -> None:
         """Send a control message unless it equals the previous one of its kind."""
         if self._record(kind, *fields):
             self.send(kind, *fields)
 
-    def send_routes(self, routes: RoutesByPort, stamp: Stamp, *, is_caught_up: bool, in_full: bool) -> None:
+    def send_routes(self, routes: RoutesByPort, stamp: StateVersion, *, is_caught_up: bool, in_full: bool) -> None:
         """Send the changed routes, or the whole table the first time or with `in_full`."""
         sent, self._routes = self._routes, routes
         changes: Mapping[PublishedAddress, Any] = routes
         if sent is not None and not in_full:
-            changes = {port: routes.get(port) for port in changed(sent, routes)}
-        self.send(ControlKind.UPDATE, Update(stamp, is_caught_up, sent is None or in_full, changes).pack())
+            changes = {port: routes.get(port) for port in diff_keys(sent, routes)}
+        self.send(ControlKind.UPDATE, RoutingUpdate(stamp, is_caught_up, sent is None or in_full, changes).pack())
 
-    def send_ingress_rules(self, table: RouteTable, stamp: Stamp, *, is_caught_up: bool) -> None:
+    def send_ingress_rules(self, table: RouteTable, stamp: StateVersion, *, is_caught_up: bool) -> None:
         """Send the ingress rules if they have changed."""
         if self._record(ControlKind.INGRESS, is_caught_up, table.rules):
-            self.send(ControlKind.INGRESS, stamp, is_caught_up, tuple(map(trimmed, table.rules)))
+            self.send(ControlKind.INGRESS, stamp, is_caught_up, tuple(map(trim_default_fields, table.rules)))
 
-    def send_services(self, table: RouteTable, stamp: Stamp, *, is_caught_up: bool) -> None:
+    def send_services(self, table: RouteTable, stamp: StateVersion, *, is_caught_up: bool) -> None:
         """Send the service discovery records if they have changed."""
         if table.named is not self._services:
-            self._services, self._packed_services = table.named, tuple(map(trimmed, table.named))
+            self._services, self._packed_services = table.named, tuple(map(trim_default_fields, table.named))
         if self._record(ControlKind.SERVICES, is_caught_up, self._packed_services):
             self.send(ControlKind.SERVICES, stamp, is_caught_up, self._packed_services)
 
@@ -78,7 +84,7 @@ class TableFeeder:
         """Send the peers that are new, have moved or have died."""
         before, self._nodes = self._nodes, nodes
         moved = []
-        for id_ in changed(before, nodes):
+        for id_ in diff_keys(before, nodes):
             node, previous = nodes.get(id_), before.get(id_)
             if node is None or id_ == self._node:
                 continue

@@ -11,28 +11,28 @@ from ipaddress import ip_network
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
 from swarmlet.model.spec import ServiceSpec
-from swarmlet.network.ingress.rules import ANY_HOST, Backend, Rate, Rule
+from swarmlet.network.ingress.rules import ANY_HOST, Backend, RateLimit, Rule
 
-WHOLE = 100
+FULL_SHARE_PERCENT = 100
 
 
 def ingress_ports(spec: ServiceSpec) -> list[int]:
     """Return the ports on which a service receives ingress requests, for its own rules or as a canary."""
-    own = {route.port for route, policy in spec.answered if not policy.redirect}
+    own = {route.port for route, policy in spec.served_routes if not policy.redirect}
     return sorted(own.union(spec.template.ingress_ports))
 
 
-def rules_of(service: ServiceId, spec: ServiceSpec) -> tuple[Rule, ...]:
+def build_ingress_rules(service: ServiceId, spec: ServiceSpec) -> tuple[Rule, ...]:
     """Return the ingress rules that a service declares."""
     return tuple(_rules(service, spec))
 
 
 def _rules(service: ServiceId, spec: ServiceSpec) -> Iterator[Rule]:
-    for route, policy in spec.answered:
+    for route, policy in spec.served_routes:
         allowed = policy.allow_from
         if spec.allow_from is not None:
             callers = [caller.addresses for caller in spec.allow_from if not caller.ports or route.port in caller.ports]
-            allowed = _in_both(filter(None, callers), allowed)
+            allowed = _intersect_ranges(filter(None, callers), allowed)
             if not allowed:
                 continue  # no external client is allowed
         yield Rule(
@@ -48,8 +48,8 @@ def _rules(service: ServiceId, spec: ServiceSpec) -> Iterator[Rule]:
             users=tuple(policy.users.items()),
             allow_from=allowed,
             body_bytes_max=policy.body_bytes_max,
-            answer_within_s=policy.answer_within_s,
-            rate=Rate(policy.rate.requests_per_s, policy.rate.burst) if policy.rate else None,
+            response_timeout_s=policy.answer_within_s,
+            rate=RateLimit(policy.rate.requests_per_s, policy.rate.burst) if policy.rate else None,
             is_sticky=policy.is_sticky,
             is_http2=policy.is_http2,
         )
@@ -57,12 +57,12 @@ def _rules(service: ServiceId, spec: ServiceSpec) -> Iterator[Rule]:
 
 def _backends(service: ServiceId, route: HttpRoute, policy: HttpPolicy) -> Iterator[Backend]:
     share = policy.canary.percent if policy.canary else 0
-    yield Backend(service, route.port, WHOLE - share)
+    yield Backend(service, route.port, FULL_SHARE_PERCENT - share)
     if policy.canary is not None:
         yield Backend(ServiceId(policy.canary.service), route.port, share)
 
 
-def _in_both(callers: Iterable[str], allowed: tuple[str, ...]) -> tuple[str, ...]:
+def _intersect_ranges(callers: Iterable[str], allowed: tuple[str, ...]) -> tuple[str, ...]:
     """Intersect two lists of CIDR ranges. An empty `allowed` imposes no restriction."""
     caller_ranges = [ip_network(cidr) for cidr in callers]
     allowed_ranges = [ip_network(cidr) for cidr in allowed]
@@ -72,8 +72,8 @@ def _in_both(callers: Iterable[str], allowed: tuple[str, ...]) -> tuple[str, ...
     return tuple(dict.fromkeys(str(max(pair, key=lambda network: network.prefixlen)) for pair in pairs))
 
 
-def with_living(rule: Rule, existing: Collection[ServiceId]) -> Rule:
+def drop_missing_canary(rule: Rule, existing: Collection[ServiceId]) -> Rule:
     """Return the rule without its canary backend if that service no longer exists."""
     if all(backend.service in existing for backend in rule.backends):
         return rule
-    return rule._replace(backends=(rule.backends[0]._replace(share=WHOLE),))
+    return rule._replace(backends=(rule.backends[0]._replace(share=FULL_SHARE_PERCENT),))

@@ -7,19 +7,19 @@ from collections.abc import Iterator
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from swarmlet.model.certificates import Source
+from swarmlet.model.certificates import CertificateSource
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.state import ClusterState
-from swarmlet.network.certificates.core.hosts import ANY, shown
-from swarmlet.network.certificates.core.problems import day
+from swarmlet.network.certificates.core.hosts import ANY_HOST_NAME, certificate_for_server_name
+from swarmlet.network.certificates.core.problems import format_utc_date
 from swarmlet.network.ingress.matching import RuleIndex
-from swarmlet.network.ingress.replies import OwnReply
+from swarmlet.network.ingress.replies import LocalReply
 from swarmlet.network.ingress.rules import ANY_HOST, Rule
-from swarmlet.network.ingress.targets import host_of, judged
-from swarmlet.network.protocol.table import backend
+from swarmlet.network.ingress.targets import normalize_path, parse_host
+from swarmlet.network.protocol.table import backend_route_key
 from swarmlet.network.routing.routes import RouteTable
-from swarmlet.network.routing.tracing import Step, TaskSteps
+from swarmlet.network.routing.tracing import EndpointTracer, TraceStep
 
 
 class TracedRequest(NamedTuple):
@@ -30,14 +30,18 @@ class TracedRequest(NamedTuple):
     path: bytes
 
     @classmethod
-    def of(cls, url: str) -> "TracedRequest":
+    def from_url(cls, url: str) -> "TracedRequest":
         """Parse a URL of the form `[http[s]://]HOST[/PATH]`. Raises `ValueError`."""
         parts = urlsplit(url if "://" in url else f"https://{url}")
         if parts.scheme not in ("http", "https") or not parts.hostname:
             raise ValueError(f"'{url}' is no address of a page, write one like https://shop.example.org/api")
         try:
-            return cls(parts.scheme == "https", host_of(parts.hostname.encode()), judged((parts.path or "/").encode()))
-        except OwnReply as reply:
+            return cls(
+                parts.scheme == "https",
+                parse_host(parts.hostname.encode()),
+                normalize_path((parts.path or "/").encode()),
+            )
+        except LocalReply as reply:
             raise ValueError(f"'{url}' is refused: {reply}") from reply
 
 
@@ -47,65 +51,72 @@ class _Candidate(NamedTuple):
 
 def trace_request(
     state: ClusterState, observed: ObservedState, node: NodeId, request: TracedRequest, now: float
-) -> list[Step]:
+) -> list[TraceStep]:
     """Trace a request through the ingress of `node`, up to the first step that fails. `now` is Unix time."""
-    table = RouteTable.of(state, observed, node)
+    table = RouteTable.from_state(state, observed, node)
     steps = (
-        [Step("certificate", _certificate(state, request.host.decode(), now))]
+        [TraceStep("certificate", _describe_certificate(state, request.host.decode(), now))]
         if request.is_secure and table.rules
         else []
     )
-    for step in _steps(table, TaskSteps(state, observed, node), request):
+    for step in _steps(table, EndpointTracer(state, observed, node), request):
         steps.append(step)
         if not step.passes:
             break
     return steps
 
 
-def _certificate(state: ClusterState, name: str, now: float) -> str:
-    host, certificate = shown(state, name, now)
+def _describe_certificate(state: ClusterState, name: str, now: float) -> str:
+    host, certificate = certificate_for_server_name(state, name, now)
     if certificate is None:
-        subject = f"the node's own, since no route or certificate names {name}" if host == ANY else f"for {host}"
+        subject = (
+            f"the node's own, since no route or certificate names {name}" if host == ANY_HOST_NAME else f"for {host}"
+        )
         advice = "browsers warn until they trust that (swarmlet network cert authority)"
         return f"{subject}, from the cluster's authority: {advice}"
     description = f"for {', '.join(certificate.names)}, from {certificate.issuer}"
-    description += " (imported)" if certificate.source is Source.IMPORTED else ""
+    description += " (imported)" if certificate.source is CertificateSource.IMPORTED else ""
     if now < certificate.begins_at:
-        return f"{description}, not valid before {day(certificate.begins_at)}: browsers warn"
+        return f"{description}, not valid before {format_utc_date(certificate.begins_at)}: browsers warn"
     if now >= certificate.ends_at:
-        return f"{description}, ended on {day(certificate.ends_at)}: browsers warn (swarmlet network cert ls)"
-    return f"{description}, valid until {day(certificate.ends_at)}"
+        return (
+            f"{description}, ended on {format_utc_date(certificate.ends_at)}: browsers warn (swarmlet network cert ls)"
+        )
+    return f"{description}, valid until {format_utc_date(certificate.ends_at)}"
 
 
-def _steps(table: RouteTable, tasks: TaskSteps, request: TracedRequest) -> Iterator[Step]:
+def _steps(table: RouteTable, tasks: EndpointTracer, request: TracedRequest) -> Iterator[TraceStep]:
     candidates = [_Candidate(rule) for rule in table.rules]
     place = f"{request.host.decode()}{request.path.decode(errors='replace')}"
     matched = RuleIndex(candidates).find(request.host, request.path)
     if matched is None:
         hosts = sorted({rule.host for rule in table.rules})
         others = f"; hosts are {', '.join(hosts)}" if hosts else ""
-        yield Step("rule", f"no service answers at {place}{others}", passes=False)
+        yield TraceStep("rule", f"no service answers at {place}{others}", passes=False)
         return
     rule = matched.rule
     next_best = RuleIndex(candidate for candidate in candidates if candidate is not matched).find(
         request.host, request.path
     )
-    yield Step("rule", f"{_place(rule)} is for {place}{f', before {_place(next_best.rule)}' if next_best else ''}")
+    yield TraceStep(
+        "rule",
+        f"{_describe_match(rule)} is for {place}{f', before {_describe_match(next_best.rule)}' if next_best else ''}",
+    )
     if not request.is_secure and rule.plain != "serve":
         condition = "" if rule.plain == "redirect" else " as soon as they trust the certificate"
-        yield Step("http", f"clients are sent to HTTPS{condition}")
+        yield TraceStep("http", f"clients are sent to HTTPS{condition}")
     for condition in _conditions(rule):
-        yield Step("asks", condition)
+        yield TraceStep("asks", condition)
     if rule.redirect:
-        yield Step("redirect", f"clients are sent to {rule.redirect}")
+        yield TraceStep("redirect", f"clients are sent to {rule.redirect}")
     for target in rule.backends:
         if target.share:
             share = f" for {target.share} % of all clients" if target.share < 100 else ""
-            yield Step("service", f"{target.service} is asked at port {target.port}{share}")
-            yield from tasks.of(table.routes[backend(target.service, target.port)], target.port)
+            yield TraceStep("service", f"{target.service} is asked at port {target.port}{share}")
+            yield from tasks.trace_route(table.routes[backend_route_key(target.service, target.port)], target.port)
 
 
-def _place(rule: Rule) -> str:
+def _describe_match(rule: Rule) -> str:
     host = "any host" if rule.host == ANY_HOST else rule.host
     return f"{host}{rule.path} {'alone' if rule.is_exact else 'and all below it'}"
 

@@ -14,11 +14,11 @@ import structlog
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.observed import ObservedState, TaskStatus
 from swarmlet.model.state import ClusterState
-from swarmlet.model.subnets import own_subnet
+from swarmlet.model.subnets import get_node_subnet
 from swarmlet.network.protocol.messages import (
-    Setup,
+    DataPlaneConfig,
 )
-from swarmlet.network.routing.routes import RouteTable, RouteTableBuilder, clients_here, route_to_all_here
+from swarmlet.network.routing.routes import RouteTable, RouteTableBuilder, build_local_route, map_local_task_ips
 
 FAULT_RETRY_S = 5.0
 FULL_PASS_EVERY_S = 60.0
@@ -38,9 +38,9 @@ class RoutesUpdate(NamedTuple):
 class NodeRoutes:
     """One node's routing table, updated incrementally from the cluster state."""
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: DataPlaneConfig) -> None:
         self.table = RouteTable()
-        self.local_route = route_to_all_here(ClusterState(), ObservedState(), setup.node)
+        self.local_route = build_local_route(ClusterState(), ObservedState(), setup.node)
         """The route that lists every task on this node."""
         self.clients: tuple[dict[str, ServiceId], bool, str] = {}, False, ""
         """The service of each local task address, whether this mapping is complete, and the tasks' subnet."""
@@ -82,7 +82,7 @@ class NodeRoutes:
         inputs = state.revision, observed.nodes.get(node), statuses, is_caught_up
         if inputs == self._local_inputs:
             return
-        self._local_inputs, self.local_route = inputs, route_to_all_here(state, observed, node)
+        self._local_inputs, self.local_route = inputs, build_local_route(state, observed, node)
         if self._setup.virtual:
-            clients, is_complete = clients_here(state, statuses, node)
-            self.clients = clients, is_complete and is_caught_up, own_subnet(state, node, self._setup.containers)
+            clients, is_complete = map_local_task_ips(state, statuses, node)
+            self.clients = clients, is_complete and is_caught_up, get_node_subnet(state, node, self._setup.containers)

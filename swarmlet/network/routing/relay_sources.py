@@ -13,22 +13,22 @@ from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import Service
 from swarmlet.model.state import ClusterState
-from swarmlet.network.proxy.relay import GuardedTasks
+from swarmlet.network.proxy.relay import RelayRestriction
 
 
-class RelaySources:
+class AllowedRelaySources:
     """The nodes that may relay connections to each service with a network policy, cached per state revision."""
 
     def __init__(self) -> None:
         self._revision = -1
-        self._guarded: tuple[GuardedTasks, ...] = ()
+        self._guarded: tuple[RelayRestriction, ...] = ()
 
-    def of(self, state: ClusterState) -> tuple[GuardedTasks, ...]:
+    def derive_guarded_tasks(self, state: ClusterState) -> tuple[RelayRestriction, ...]:
         """Return the tasks, open ports and allowed nodes of each service with a network policy."""
         if state.revision != self._revision:
             has_workers = any(identity.value.role is NodeRole.NODE for identity in state.identities.values())
             nodes = _CallerNodes(state)
-            guarded = (_guarded(state, stored.value, nodes) for stored in state.services.values() if has_workers)
+            guarded = (_guarded_tasks(state, stored.value, nodes) for stored in state.services.values() if has_workers)
             self._revision, self._guarded = state.revision, tuple(filter(None, guarded))
         return self._guarded
 
@@ -68,7 +68,7 @@ class _CallerNodes:
         return members
 
 
-def _guarded(state: ClusterState, service: Service, caller_nodes: _CallerNodes) -> GuardedTasks | None:
+def _guarded_tasks(state: ClusterState, service: Service, caller_nodes: _CallerNodes) -> RelayRestriction | None:
     callers = service.spec.allow_from
     if callers is None or any(caller.addresses and not caller.ports for caller in callers):
         return None
@@ -83,4 +83,4 @@ def _guarded(state: ClusterState, service: Service, caller_nodes: _CallerNodes) 
             if caller.network
             else caller_nodes.of_service(ServiceId(caller.service))
         )
-    return GuardedTasks(tuple(task.id for task in tasks), tuple(sorted(open_ports)), tuple(sorted(nodes)))
+    return RelayRestriction(tuple(task.id for task in tasks), tuple(sorted(open_ports)), tuple(sorted(nodes)))

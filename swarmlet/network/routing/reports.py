@@ -7,23 +7,23 @@ from typing import Any
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.network.ingress.canary_counter import CountsByTask
-from swarmlet.network.ingress.measures import Measured
-from swarmlet.network.links.choice import LinkReport
+from swarmlet.network.ingress.route_metrics import RouteMetrics
+from swarmlet.network.links.selection import LinkReport
 from swarmlet.network.protocol.messages import (
-    RULES_MENDED,
+    RULES_RESTORED_EVENT,
     ControlKind,
-    log_told,
-    write,
+    log_forwarded_event,
+    write_message,
 )
 from swarmlet.network.protocol.table import PortProblem, PublishedAddress
-from swarmlet.network.proxy.call_notes import CallNoteRequests
+from swarmlet.network.proxy.call_log import CallLogClient
 
-SHOWN_WITHIN_S = 2.0
+PORTS_REQUEST_TIMEOUT_S = 2.0
 ShownPorts = tuple[tuple[Any, ...], ...]
 """The content of a `ControlKind.SHOWN` message."""
 
 
-class NoTraffic(SwarmletError):
+class DataPlaneUnavailable(SwarmletError):
     """The data plane process is not running or does not respond."""
 
 
@@ -35,11 +35,11 @@ class DataPlaneReports:
         self.counters: dict[str, int] = {}
         self.problems: tuple[str, ...] = ()
         self.port_problems: tuple[PortProblem, ...] = ()
-        self.ingress_metrics: tuple[Measured, ...] = ()
+        self.ingress_metrics: tuple[RouteMetrics, ...] = ()
         self.links: dict[NodeId, LinkReport] = {}
         self.rules_installed = asyncio.Event()
         """Set once the kernel has the firewall rules for this node's containers."""
-        self.notes = CallNoteRequests(writer)
+        self.notes = CallLogClient(writer)
         self.on_use: Callable[[ServiceId], None] = lambda _service: None
         """Called every second while a service that can scale to zero is in use."""
         self.on_rules_repaired: Callable[[], None] = lambda: None
@@ -47,15 +47,15 @@ class DataPlaneReports:
         self._port_requests: list[asyncio.Future[ShownPorts]] = []
 
     async def request_ports(self, writer: asyncio.StreamWriter) -> ShownPorts:
-        """Ask the process for its ports and endpoints. Raises `NoTraffic`."""
-        write(writer, ControlKind.SHOW)
+        """Ask the process for its ports and endpoints. Raises `DataPlaneUnavailable`."""
+        write_message(writer, ControlKind.SHOW)
         response: asyncio.Future[ShownPorts] = asyncio.get_running_loop().create_future()
         self._port_requests.append(response)
         try:
-            async with asyncio.timeout(SHOWN_WITHIN_S):
+            async with asyncio.timeout(PORTS_REQUEST_TIMEOUT_S):
                 return await response
         except TimeoutError:
-            raise NoTraffic("the traffic process does not answer") from None
+            raise DataPlaneUnavailable("the traffic process does not answer") from None
 
     def receive(self, kind: str, fields: tuple[Any, ...]) -> None:
         """Store a message from the data plane, or pass it to its subscriber."""
@@ -66,7 +66,7 @@ class DataPlaneReports:
                 self.counters, ports, self.problems = fields
                 self.port_problems = tuple(PortProblem(PublishedAddress(*port), reason) for port, reason in ports)
             case ControlKind.SERVED:
-                self.ingress_metrics = tuple(Measured(*route) for route in fields[0])
+                self.ingress_metrics = tuple(RouteMetrics(*route) for route in fields[0])
             case ControlKind.LINKS:
                 self.links = {node: LinkReport(*link) for node, link in fields[0].items()}
             case ControlKind.USED:
@@ -76,13 +76,13 @@ class DataPlaneReports:
             case ControlKind.SHOWN:
                 self._on_ports(fields[0])
             case ControlKind.NOTED:
-                self.notes.answered(*fields)
+                self.notes.on_response(*fields)
             case ControlKind.LOG:
                 self._on_log(*fields)
 
     def _on_log(self, level: str, event: str, fields: dict[str, str]) -> None:
-        log_told(level, event, fields)
-        if event == RULES_MENDED:
+        log_forwarded_event(level, event, fields)
+        if event == RULES_RESTORED_EVENT:
             self.on_rules_repaired()
 
     def _on_ports(self, ports: ShownPorts) -> None:

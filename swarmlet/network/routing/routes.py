@@ -16,7 +16,7 @@
 - An error in one service does not affect the others, and that service keeps its previous routes.
 
 Pure: no clock and no I/O. The same states give the same table on every node (except for `local_address`), regardless of
-history. Unchanged services are not derived again (see `model.dirty`).
+history. Unchanged services are not derived again (see `model.change_tracking`).
 """
 
 import re
@@ -25,29 +25,29 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
-from swarmlet.model.dirty import DirtySets
+from swarmlet.model.change_tracking import ChangeTracker
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId, service_id
-from swarmlet.model.objects import ADDRESSES, SUBNETS, Desired, Task
+from swarmlet.model.objects import ADDRESSES, SUBNETS, DesiredTaskState, Task
 from swarmlet.model.observed import ZONE_LABEL, Health, Liveness, ObservedState, Phase, TaskStatus
-from swarmlet.model.revisions import NOBODY
-from swarmlet.model.service.balancing import Balancing, BalancingMethod, ConnectionLimits, Nearness
+from swarmlet.model.revisions import NO_REVISION
+from swarmlet.model.service.balancing import Balancing, BalancingMethod, ConnectionLimits, Locality
 from swarmlet.model.service.container import NetworkMode
-from swarmlet.model.spec import Mode, TaskTemplate
+from swarmlet.model.spec import ServiceMode, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.network.ingress.rules import Rule
-from swarmlet.network.protocol.directory import NamedService
+from swarmlet.network.protocol.directory import ServiceEntry
 from swarmlet.network.protocol.table import (
     ANY_PORT,
     AllowedCaller,
-    Choice,
+    BalancingOptions,
     PublishedAddress,
     Route,
     RoutedEndpoint,
-    at_port,
-    backend,
-    callers_at,
+    backend_route_key,
+    callers_for_ports,
+    route_for_port,
 )
-from swarmlet.network.routing.ingress_routes import ingress_ports, rules_of, with_living
+from swarmlet.network.routing.ingress_routes import build_ingress_rules, drop_missing_canary, ingress_ports
 
 
 class PortConflict(Struct, frozen=True):
@@ -72,7 +72,7 @@ class RuleConflict(Struct, frozen=True):
         return f"the ingress of {self.refused} at {self.place} is taken by {self.keeper}"
 
 
-class RouteFault(Struct, frozen=True):
+class RouteDerivationFailure(Struct, frozen=True):
     """A service whose routes could not be derived."""
 
     service: ServiceId
@@ -86,15 +86,15 @@ class RouteTable(Struct, frozen=True):
     """One node's routes, service discovery records and ingress rules."""
 
     routes: Mapping[PublishedAddress, Route] = field(default_factory=dict)
-    named: tuple[NamedService, ...] = ()
+    named: tuple[ServiceEntry, ...] = ()
     """All services that have a service IP, sorted."""
     rules: tuple[Rule, ...] = ()
     """The ingress rules, at most one per host and path."""
     conflicts: tuple[PortConflict | RuleConflict, ...] = ()
-    faults: tuple[RouteFault, ...] = ()
+    faults: tuple[RouteDerivationFailure, ...] = ()
 
     @classmethod
-    def of(cls, state: ClusterState, observed: ObservedState, local: NodeId) -> "RouteTable":
+    def from_state(cls, state: ClusterState, observed: ObservedState, local: NodeId) -> "RouteTable":
         """Build the complete routing table for the node `local`."""
         return RouteTableBuilder(local).update(state, observed)
 
@@ -104,11 +104,11 @@ class RouteTableBuilder:
 
     def __init__(self, local: NodeId) -> None:
         self._local = local
-        self._dirty = DirtySets()
-        self._places: dict[NodeId, tuple[bool, Mapping[str, str]]] = {}
+        self._dirty = ChangeTracker()
+        self._node_states: dict[NodeId, tuple[bool, Mapping[str, str]]] = {}
         """Whether each node is alive, and its labels."""
         self._claims: dict[ServiceId, _Claims] = {}
-        self._faults: dict[ServiceId, RouteFault] = {}
+        self._faults: dict[ServiceId, RouteDerivationFailure] = {}
         self._table = RouteTable()
 
     def update(self, state: ClusterState, observed: ObservedState, again: Collection[ServiceId] = ()) -> RouteTable:
@@ -118,26 +118,34 @@ class RouteTableBuilder:
         """
         dirty, faults, has_changed = self._dirty.take(state, observed), dict(self._faults), False
         gone = self._claims.keys() - state.services.keys()
-        for service in {*dirty.services, *again, *faults, *gone, *self._moved(dirty.nodes, state, observed)}:
+        for service in {
+            *dirty.services,
+            *again,
+            *faults,
+            *gone,
+            *self._services_affected_by(dirty.nodes, state, observed),
+        }:
             before = self._claims.get(service)
             self._derive(service, state, observed)
             has_changed |= self._claims.get(service) != before
         if has_changed or self._faults != faults:
-            self._table = self._merged(state)
+            self._table = self._merge_claims(state)
         return self._table
 
-    def _moved(self, nodes: Iterable[NodeId], state: ClusterState, observed: ObservedState) -> Iterator[ServiceId]:
+    def _services_affected_by(
+        self, nodes: Iterable[NodeId], state: ClusterState, observed: ObservedState
+    ) -> Iterator[ServiceId]:
         """Yield the services affected by nodes whose liveness or labels changed."""
         for id_ in nodes:
             is_alive = observed.liveness(id_) is Liveness.ALIVE
-            before, current = self._places.get(id_), (is_alive, _labels(id_, state, observed))
+            before, current = self._node_states.get(id_), (is_alive, _labels(id_, state, observed))
             if current == before:
                 continue
-            self._places[id_] = current
+            self._node_states[id_] = current
             yield from (task.service for task in state.tasks_on(id_))
             if id_ == self._local:
                 stored = ((service, entry.value.spec) for service, entry in state.services.items())
-                yield from (service for service, spec in stored if spec.balancing.prefer is Nearness.ZONE)
+                yield from (service for service, spec in stored if spec.balancing.prefer is Locality.ZONE)
 
     def _derive(self, service: ServiceId, state: ClusterState, observed: ObservedState) -> None:
         self._faults.pop(service, None)
@@ -145,13 +153,15 @@ class RouteTableBuilder:
             self._claims.pop(service, None)
             return
         try:
-            routes = _routes_of(service, state, observed, self._local)
-            rules = rules_of(service, state.services[service].value.spec)
-            self._claims[service] = _Claims(state.services[service].created, routes, _named(service, state), rules)
+            routes = _build_service_routes(service, state, observed, self._local)
+            rules = build_ingress_rules(service, state.services[service].value.spec)
+            self._claims[service] = _Claims(
+                state.services[service].created, routes, _build_service_record(service, state), rules
+            )
         except Exception as error:  # noqa: BLE001 - whatever it is, it is this service's alone
-            self._faults[service] = RouteFault(service, f"{type(error).__name__}: {error}")
+            self._faults[service] = RouteDerivationFailure(service, f"{type(error).__name__}: {error}")
 
-    def _merged(self, state: ClusterState) -> RouteTable:
+    def _merge_claims(self, state: ClusterState) -> RouteTable:
         routes: dict[PublishedAddress, Route] = {}
         rules: dict[tuple[str, str, bool], tuple[ServiceId, Rule]] = {}
         conflicts: list[PortConflict | RuleConflict] = []
@@ -159,7 +169,7 @@ class RouteTableBuilder:
             for published, route in claims.routes.items():
                 if published in routes:
                     conflicts.append(PortConflict(published, keeper=routes[published].service, refused=service))
-                elif published.port != ANY_PORT and _is_of_cluster(published.host_address, state):
+                elif published.port != ANY_PORT and _is_cluster_ip(published.host_address, state):
                     conflicts.append(PortConflict(published, keeper="the cluster's own network", refused=service))
                 else:
                     routes[published] = route
@@ -169,7 +179,7 @@ class RouteTableBuilder:
                     conflicts.append(RuleConflict(rule.host + rule.path, keeper=owner, refused=service))
         named = tuple(claims.named for _, claims in sorted(self._claims.items()) if claims.named is not None)
         faults = tuple(fault for _, fault in sorted(self._faults.items()))
-        served = tuple(with_living(rule, self._claims) for _, rule in rules.values())
+        served = tuple(drop_missing_canary(rule, self._claims) for _, rule in rules.values())
         return RouteTable(routes, named, served, tuple(conflicts), faults)
 
 
@@ -177,17 +187,17 @@ class _Claims(NamedTuple):
     created: int
     """When the service was created. The oldest service wins a conflict."""
     routes: Mapping[PublishedAddress, Route]
-    named: NamedService | None
+    named: ServiceEntry | None
     rules: tuple[Rule, ...] = ()
 
 
-def _is_of_cluster(host: str, state: ClusterState) -> bool:
+def _is_cluster_ip(host: str, state: ClusterState) -> bool:
     """Return whether the address is a service IP or task IP. A subnet's gateway belongs to its node."""
     network, _, last = host.rpartition(".")
     return host in state.tables[ADDRESSES].objects or (last != "1" and f"{network}.0" in state.tables[SUBNETS].objects)
 
 
-def _routes_of(
+def _build_service_routes(
     service: ServiceId, state: ClusterState, observed: ObservedState, local: NodeId
 ) -> dict[PublishedAddress, Route]:
     spec = state.services[service].value.spec
@@ -195,7 +205,7 @@ def _routes_of(
     tasks = [stored.value for stored in state.tasks_of(service)]
     if not (addresses or ports or spec.template.ports or any(task.template.ports for task in tasks)):
         return {}
-    running = [task for task in tasks if task.desired is Desired.RUN and _has_traffic(state, task)]
+    running = [task for task in tasks if task.desired is DesiredTaskState.RUN and _has_traffic(state, task)]
     running.sort(key=lambda task: task.id)
     allow_from = spec.allow_from
     callers = (
@@ -204,31 +214,33 @@ def _routes_of(
         else tuple(AllowedCaller(*(getattr(caller, name) for name in AllowedCaller._fields)) for caller in allow_from)
     )
     routes = {}
-    for published in _published(spec.template, running):
-        route = _route(service, running, published, observed, local)
+    for published in _published_addresses(spec.template, running):
+        route = _build_published_route(service, running, published, observed, local)
         targets = [
             port
             for template in (spec.template, *(task.template for task in running))
             for port in _targets(template, published)
         ]
-        route = _balanced(route, spec.balancing, state, observed, local)
-        route = _limited(route, spec.connections)
-        routes[published] = route._replace(callers=callers_at(callers, *targets), sleeps=spec.idle_s > 0)
+        route = _apply_balancing(route, spec.balancing, state, observed, local)
+        route = _apply_limits(route, spec.connections)
+        routes[published] = route._replace(callers=callers_for_ports(callers, *targets), scales_to_zero=spec.idle_s > 0)
     if addresses or ports:
-        route = _virtual_route(service, running, state, observed, local)
-        route = _balanced(route, spec.balancing, state, observed, local)._replace(sleeps=spec.idle_s > 0)
-        named = _limited(route, spec.connections)
+        route = _build_service_ip_route(service, running, state, observed, local)
+        route = _apply_balancing(route, spec.balancing, state, observed, local)._replace(scales_to_zero=spec.idle_s > 0)
+        named = _apply_limits(route, spec.connections)
         routes |= {PublishedAddress(address, ANY_PORT): named._replace(callers=callers) for address in addresses}
         ready = route._replace(endpoints=tuple(endpoint for endpoint in route.endpoints if not endpoint.is_unready))
-        routes |= {backend(service, port): at_port(ready, port) for port in ports}
+        routes |= {backend_route_key(service, port): route_for_port(ready, port) for port in ports}
     return routes
 
 
-def _balanced(route: Route, balancing: Balancing, state: ClusterState, observed: ObservedState, local: NodeId) -> Route:
+def _apply_balancing(
+    route: Route, balancing: Balancing, state: ClusterState, observed: ObservedState, local: NodeId
+) -> Route:
     if balancing.prefer is not None:
 
         def place(node: NodeId) -> str:
-            return node if balancing.prefer is Nearness.NODE else _zone(node, state, observed)
+            return node if balancing.prefer is Locality.NODE else _zone(node, state, observed)
 
         here = place(local)
         near = (endpoint._replace(is_far=place(endpoint.node) != here) for endpoint in route.endpoints)
@@ -242,11 +254,13 @@ def _balanced(route: Route, balancing: Balancing, state: ClusterState, observed:
             endpoints=tuple(endpoint._replace(weight=weights[endpoint.node]) for endpoint in route.endpoints)
         )
     is_round_robin = balancing.method is BalancingMethod.ROUND_ROBIN
-    choice = Choice(balancing.sticky, balancing.slow_start_s, balancing.prefer is not None, is_round_robin, label != "")
+    choice = BalancingOptions(
+        balancing.sticky, balancing.slow_start_s, balancing.prefer is not None, is_round_robin, label != ""
+    )
     return route._replace(choice=choice)
 
 
-def _limited(route: Route, limits: ConnectionLimits) -> Route:
+def _apply_limits(route: Route, limits: ConnectionLimits) -> Route:
     """Apply connection limits to a route. Not used for the ingress, which has its own limits."""
     choice = route.choice._replace(connections_max=limits.count_max, idle_s=limits.idle_s, udp_idle_s=limits.udp_idle_s)
     return route._replace(choice=choice)
@@ -264,16 +278,20 @@ def _zone(node: NodeId, state: ClusterState, observed: ObservedState) -> str:
 
 def _labels(node: NodeId, state: ClusterState, observed: ObservedState) -> Mapping[str, str]:
     seen, stored = observed.nodes.get(node), state.nodes.get(node)
-    own = seen.facts.own_labels(is_worker=bool(stored and stored.value.is_worker)) if seen and seen.facts else {}
+    own = (
+        seen.facts.self_declared_labels(is_worker=bool(stored and stored.value.is_worker))
+        if seen and seen.facts
+        else {}
+    )
     return {**own, **(stored.value.labels if stored else {})}
 
 
 def _has_traffic(state: ClusterState, task: Task) -> bool:
     rollout = state.rollouts.get(task.service)
-    return rollout is None or rollout.value.serving in (NOBODY, task.revision)
+    return rollout is None or rollout.value.serving in (NO_REVISION, task.revision)
 
 
-def _published(newest: TaskTemplate, running: list[Task]) -> list[PublishedAddress]:
+def _published_addresses(newest: TaskTemplate, running: list[Task]) -> list[PublishedAddress]:
     templates = [newest, *(task.template for task in running)]
     addresses = {
         PublishedAddress(port.host_address, port.published, port.protocol)
@@ -292,7 +310,7 @@ def _targets(template: TaskTemplate, published: PublishedAddress) -> set[int]:
     }
 
 
-def _route(
+def _build_published_route(
     service: ServiceId, running: list[Task], published: PublishedAddress, observed: ObservedState, local: NodeId
 ) -> Route:
     endpoints: list[RoutedEndpoint] = []
@@ -300,19 +318,19 @@ def _route(
     for task in running:
         targets = _targets(task.template, published)
         status = observed.status(task.node, task.id)
-        if targets and not _has_said(status):
+        if targets and not _has_reported(status):
             unreported.append(task.id)
         for endpoint in status.endpoints if status else ():
             if endpoint.target_port in targets:
                 here = Address(endpoint.host, endpoint.port) if task.node == local else None
                 is_doubtful = observed.liveness(task.node) is not Liveness.ALIVE
                 routed = RoutedEndpoint(task.node, task.id, endpoint.target_port, here, is_doubtful)
-                endpoints.append(routed._replace(header_ports=task.template.proxy_protocol))
+                endpoints.append(routed._replace(proxy_protocol_ports=task.template.proxy_protocol))
                 break
     return Route(service, tuple(endpoints), tuple(unreported))
 
 
-def _virtual_route(
+def _build_service_ip_route(
     service: ServiceId, running: list[Task], state: ClusterState, observed: ObservedState, local: NodeId
 ) -> Route:
     """Build the route of a service IP: to all ports of each task, or the declared ports of a host-network task."""
@@ -322,24 +340,24 @@ def _virtual_route(
     is_reachable_early = not state.services[service].value.spec.idle_s
     for task in running:
         status = observed.status(task.node, task.id)
-        if not _has_said(status):
+        if not _has_reported(status):
             unreported.append(task.id)  # the data plane keeps the task if it served before
-        if status is not None and (status.ready or (is_reachable_early and _can_be_met(task, status))):
+        if status is not None and (status.ready or (is_reachable_early and _is_reachable_while_starting(task, status))):
             targets = {endpoint.target_port: Address(endpoint.host, endpoint.port) for endpoint in status.endpoints}
             if status.address:
                 targets = {ANY_PORT: Address(status.address, ANY_PORT)}
             is_doubtful = observed.liveness(task.node) is not Liveness.ALIVE
-            own = _own_address(task, status, state, observed)
+            own = _task_ip(task, status, state, observed)
             for port, target in targets.items():
                 here = target if task.node == local else None
                 routed = RoutedEndpoint(task.node, task.id, port, here, is_doubtful, own, task.slot if own else 0)
                 expects, ready_at = task.template.proxy_protocol, int(status.changed_at) if status.ready else 0
-                routed = routed._replace(is_unready=not status.ready, header_ports=expects, ready_at=ready_at)
+                routed = routed._replace(is_unready=not status.ready, proxy_protocol_ports=expects, ready_at=ready_at)
                 endpoints.append(routed)
     return Route(service, tuple(endpoints), tuple(unreported))
 
 
-def _can_be_met(task: Task, status: TaskStatus) -> bool:
+def _is_reachable_while_starting(task: Task, status: TaskStatus) -> bool:
     """Return whether a starting task may be reached before it is healthy.
 
     An exclusive task is excluded because it may lack its lease, and an unhealthy task because it must stop.
@@ -348,7 +366,7 @@ def _can_be_met(task: Task, status: TaskStatus) -> bool:
     return is_starting and status.address != "" and not status.unready and not task.template.exclusive
 
 
-def _own_address(task: Task, status: TaskStatus, state: ClusterState, observed: ObservedState) -> str:
+def _task_ip(task: Task, status: TaskStatus, state: ClusterState, observed: ObservedState) -> str:
     """Return the task's cluster-wide address, or an empty string if its address is only valid on its node."""
     subnet = state.subnet_of(task.node)
     if subnet is None:
@@ -358,9 +376,9 @@ def _own_address(task: Task, status: TaskStatus, state: ClusterState, observed: 
     return status.address if status.address.startswith(subnet.removesuffix("0")) else ""
 
 
-def _named(service: ServiceId, state: ClusterState) -> NamedService | None:
+def _build_service_record(service: ServiceId, state: ClusterState) -> ServiceEntry | None:
     """Build the service discovery record of a service, or return None while it has no service IP."""
-    address = state.address_of(service)
+    address = state.service_ip_of(service)
     if address is None:
         return None
     stored = state.services[service].value
@@ -368,8 +386,10 @@ def _named(service: ServiceId, state: ClusterState) -> NamedService | None:
     has_tasks = bool(state.tables[SUBNETS].objects)  # tasks have cluster-wide addresses
     ports = tuple(sorted({port.target for port in stored.spec.template.ports})) if has_tasks else ()
     spec = stored.spec
-    is_single = spec.mode is Mode.REPLICATED and spec.autoscale is None and state.replicas_of(stored) == 1
-    return NamedService(
+    is_single = (
+        spec.mode is ServiceMode.REPLICATED and spec.autoscale is None and state.desired_replicas_of(stored) == 1
+    )
+    return ServiceEntry(
         service,
         address,
         stored.networks,
@@ -382,7 +402,7 @@ def _named(service: ServiceId, state: ClusterState) -> NamedService | None:
     )
 
 
-def clients_here(
+def map_local_task_ips(
     state: ClusterState, statuses: Mapping[TaskId, TaskStatus], local: NodeId
 ) -> tuple[dict[str, ServiceId], bool]:
     """Return the service of each task IP on this node, and whether the mapping is complete.
@@ -395,7 +415,7 @@ def clients_here(
     return clients, all(task.id in seen for task in state.tasks_on(local))
 
 
-def _has_said(status: TaskStatus | None) -> bool:
+def _has_reported(status: TaskStatus | None) -> bool:
     """Return whether the task's node knows if it is serving. A newly started agent has not probed it yet."""
     if status is None:
         return False
@@ -404,7 +424,7 @@ def _has_said(status: TaskStatus | None) -> bool:
     return status.health is not Health.UNKNOWN or status.phase not in (Phase.PENDING, Phase.STARTING, Phase.RUNNING)
 
 
-def route_to_all_here(state: ClusterState, observed: ObservedState, local: NodeId) -> Route:
+def build_local_route(state: ClusterState, observed: ObservedState, local: NodeId) -> Route:
     """Build the route to all endpoints on this node, published or not, as targets for relays from other nodes."""
     node = observed.nodes.get(local)
     statuses = node.tasks if node else {}
@@ -417,7 +437,7 @@ def route_to_all_here(state: ClusterState, observed: ObservedState, local: NodeI
     endpoints += [
         RoutedEndpoint(local, id_, ANY_PORT, Address(status.address, ANY_PORT), is_unready=not status.ready)
         for id_, status in statuses.items()
-        if (status.address and status.ready) or (id_ in tasks and _can_be_met(tasks[id_], status))
+        if (status.address and status.ready) or (id_ in tasks and _is_reachable_while_starting(tasks[id_], status))
     ]
-    unreported = (id_ for id_ in tasks if not _has_said(statuses.get(id_)))
+    unreported = (id_ for id_ in tasks if not _has_reported(statuses.get(id_)))
     return Route(ServiceId(""), tuple(endpoints), tuple(unreported))

@@ -18,17 +18,24 @@ from typing import Any, Protocol
 
 import structlog
 
-from swarmlet.cluster.pki.peer_tls import PeerContexts
-from swarmlet.network.dataplane.launch import KEPT_SUFFIX, OUTPUT_NAME, command, environment, launch, prepare_handover
+from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
+from swarmlet.network.dataplane.launch import (
+    OUTPUT_FILE_NAME,
+    PREVIOUS_OUTPUT_SUFFIX,
+    build_command_line,
+    build_environment,
+    launch_process,
+    prepare_handover,
+)
 from swarmlet.network.protocol.messages import (
-    ALIVE_EVERY_S,
+    HEARTBEAT_INTERVAL_S,
     SOCKET_NAME,
     ControlKind,
-    Setup,
-    Start,
-    read_all,
-    short_path,
-    write,
+    DataPlaneConfig,
+    StartupState,
+    read_messages,
+    short_socket_path,
+    write_message,
 )
 
 CONNECT_RETRY_S = 0.02
@@ -38,7 +45,9 @@ STARTUP_GRACE_S = 5.0
 SILENT_CHECKS_MAX = 6
 CREDENTIALS = struct.Struct("3i")
 NO_ANSWER = "published ports: the traffic process does not answer, and is told no changes"
-GONE_HINT = f"another one is found or started at once; one that crashed says why in {OUTPUT_NAME}{KEPT_SUFFIX}"
+GONE_HINT = (
+    f"another one is found or started at once; one that crashed says why in {OUTPUT_FILE_NAME}{PREVIOUS_OUTPUT_SUFFIX}"
+)
 
 log = structlog.get_logger()
 
@@ -59,7 +68,9 @@ class ConnectionListener(Protocol):
 class DataPlaneSupervisor:
     """Supervisor that starts, restarts and upgrades the node's data plane process."""
 
-    def __init__(self, directory: Path, setup: Setup, contexts: PeerContexts, listener: ConnectionListener) -> None:
+    def __init__(
+        self, directory: Path, setup: DataPlaneConfig, contexts: PeerTlsContexts, listener: ConnectionListener
+    ) -> None:
         self.needed = asyncio.Event()
         """No process is started until this is set."""
         self.writer: asyncio.StreamWriter | None = None
@@ -94,7 +105,13 @@ class DataPlaneSupervisor:
             return
         log.info("traffic_process_to_be_succeeded", version=self._setup.version)
         if prepare_handover(self.pid):
-            write(self._outdated, ControlKind.SUCCEED, self._setup, command(self._directory), environment())
+            write_message(
+                self._outdated,
+                ControlKind.SUCCEED,
+                self._setup,
+                build_command_line(self._directory),
+                build_environment(),
+            )
 
     async def _stay_connected(self) -> None:
         while True:
@@ -102,7 +119,7 @@ class DataPlaneSupervisor:
             self.start_problem, connected_at = "", time.monotonic()
             self.pid, self._expects_heartbeats = _peer_pid(writer), True
             try:
-                async for kind, fields in read_all(reader):
+                async for kind, fields in read_messages(reader):
                     self._has_new_message = True
                     if kind == ControlKind.SETUP:
                         self._on_setup(writer, fields[0])
@@ -131,7 +148,7 @@ class DataPlaneSupervisor:
         """Kill a silent process. This counts checks instead of time, because the agent itself may have stalled."""
         checks = 0
         while True:
-            await asyncio.sleep(ALIVE_EVERY_S)
+            await asyncio.sleep(HEARTBEAT_INTERVAL_S)
             checks = checks + 1 if self._expects_heartbeats and not self._has_new_message else 0
             self._has_new_message = False
             if checks >= SILENT_CHECKS_MAX:
@@ -144,7 +161,7 @@ class DataPlaneSupervisor:
         child: subprocess.Popen[bytes] | None = None
         while True:
             try:
-                with short_path(self._directory, SOCKET_NAME) as path:
+                with short_socket_path(self._directory, SOCKET_NAME) as path:
                     return await asyncio.open_unix_connection(path)
             except (FileNotFoundError, ConnectionRefusedError):
                 await self.needed.wait()
@@ -158,13 +175,15 @@ class DataPlaneSupervisor:
 
     async def _start(self, before: subprocess.Popen[bytes] | None) -> subprocess.Popen[bytes] | None:
         """Start a process. `before` is the previous attempt, which exited during startup."""
-        output = self._directory / OUTPUT_NAME
+        output = self._directory / OUTPUT_FILE_NAME
         if before is not None:
-            self._fail(f"ended as it started, with status {before.returncode}: see {output}{KEPT_SUFFIX}")
+            self._fail(f"ended as it started, with status {before.returncode}: see {output}{PREVIOUS_OUTPUT_SUFFIX}")
             await asyncio.sleep(START_RETRY_S)
-        start = Start(self._setup, self._contexts.relay_pem, gate=self._contexts.gate)
+        start = StartupState(self._setup, self._contexts.relay_pem, gate=self._contexts.gate)
         try:
-            return await asyncio.to_thread(launch, command(self._directory), environment(), start, output)
+            return await asyncio.to_thread(
+                launch_process, build_command_line(self._directory), build_environment(), start, output
+            )
         except OSError as error:
             self._fail(f"can't be started: {error}")
             await asyncio.sleep(START_RETRY_S)

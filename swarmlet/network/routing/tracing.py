@@ -8,24 +8,24 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from swarmlet.model.ids import Address, NodeId, is_ip_address
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Liveness, ObservedState, Phase
 from swarmlet.model.service.container import HOST_GATEWAY, NetworkMode
 from swarmlet.model.state import ClusterState
-from swarmlet.network.links.offers import is_encrypted
-from swarmlet.network.protocol.callers import may_call
-from swarmlet.network.protocol.directory import ALL_TASKS, DOMAIN, NODES, Directory, NamedService
-from swarmlet.network.protocol.table import ANY_PORT, NO_ROUTE, TCP, UDP, PublishedAddress, Route, at_port
-from swarmlet.network.routing.egress_policy import EgressBuilder
+from swarmlet.network.links.roster import is_encrypted
+from swarmlet.network.protocol.callers import is_caller_allowed
+from swarmlet.network.protocol.directory import ALL_TASKS, DOMAIN, NODES, ServiceDirectory, ServiceEntry
+from swarmlet.network.protocol.table import ANY_PORT, NO_ROUTE, TCP, UDP, PublishedAddress, Route, route_for_port
+from swarmlet.network.routing.egress_policy import EgressPolicyBuilder
 from swarmlet.network.routing.routes import RouteTable
 
-SHARE_ONE = "give both services a network in common"
-DOCKERS_HOST = "host.docker.internal"
-ENGINES_HOSTS = ("localhost:127.0.0.1", f"host.containers.internal:{HOST_GATEWAY}")
+SHARE_NETWORK_HINT = "give both services a network in common"
+DOCKER_HOST_NAME = "host.docker.internal"
+ENGINE_HOSTS_ENTRIES = ("localhost:127.0.0.1", f"host.containers.internal:{HOST_GATEWAY}")
 ENCRYPTION = {True: "encrypted", False: "in clear", None: "reached"}
 
 
-class Step(NamedTuple):
+class TraceStep(NamedTuple):
     """One step of a connection trace, with its outcome."""
 
     what: str
@@ -35,7 +35,7 @@ class Step(NamedTuple):
     """Whether the connection gets past this step."""
 
 
-class Destination(NamedTuple):
+class TraceDestination(NamedTuple):
     """The host and port that a traced connection is made to."""
 
     host: str
@@ -44,7 +44,7 @@ class Destination(NamedTuple):
     """The port, or `ANY_PORT` if unspecified."""
 
     @classmethod
-    def of(cls, text: str) -> "Destination":
+    def parse(cls, text: str) -> "TraceDestination":
         """Parse `HOST[:PORT]`. Raises `ValueError`."""
         host, colon, port = text.rpartition(":") if text.count(":") == 1 else (text, "", "")
         if not host or "/" in host or (colon and not (port.isascii() and port.isdecimal() and 0 < int(port) < 1 << 16)):
@@ -52,52 +52,59 @@ class Destination(NamedTuple):
         return cls(host, int(port or ANY_PORT))
 
 
-def trace(
-    state: ClusterState, observed: ObservedState, task: Task, to: Destination, ingress_ports: tuple[int, ...] = ()
-) -> list[Step]:
+def trace_task_connection(
+    state: ClusterState, observed: ObservedState, task: Task, to: TraceDestination, ingress_ports: tuple[int, ...] = ()
+) -> list[TraceStep]:
     """Trace a connection from a task to a destination, up to the first step that fails."""
     return list(_Trace(state, observed, task, to, ingress_ports).steps())
 
 
 class _Trace:
     def __init__(
-        self, state: ClusterState, observed: ObservedState, task: Task, to: Destination, ingress_ports: tuple[int, ...]
+        self,
+        state: ClusterState,
+        observed: ObservedState,
+        task: Task,
+        to: TraceDestination,
+        ingress_ports: tuple[int, ...],
     ) -> None:
         self._observed, self._task, self._to = observed, task, to
-        self._tasks = TaskSteps(state, observed, task.node)
-        self._table = RouteTable.of(state, observed, task.node)
-        self._directory = Directory(self._table.named)
-        self._egress = EgressBuilder(task.node).update(state, observed, self._table, ingress_ports)
+        self._tasks = EndpointTracer(state, observed, task.node)
+        self._table = RouteTable.from_state(state, observed, task.node)
+        self._directory = ServiceDirectory(self._table.named)
+        self._egress = EgressPolicyBuilder(task.node).update(state, observed, self._table, ingress_ports)
         node, subnet = observed.nodes.get(task.node), state.subnet_of(task.node)
         self._own_node = [*([node.address.host] if node else []), *([str(ip_address(subnet) + 1)] if subnet else [])]
         """The addresses of the task's node, with the container gateway last."""
         is_named = task.template.options.network is NetworkMode.BRIDGE
         self._client = next((service for service in self._table.named if is_named and service.id == task.service), None)
 
-    def steps(self) -> Iterator[Step]:
+    def steps(self) -> Iterator[TraceStep]:
         """Yield the steps up to the first that fails."""
-        for step in self._all():
+        for step in self._all_steps():
             yield step
             if not step.passes:
                 return
 
-    def _all(self) -> Iterator[Step]:
+    def _all_steps(self) -> Iterator[TraceStep]:
         task, network = self._task, self._task.template.options.network
-        where = f"{task.service}, task {task.id} on {self._tasks.name_of(task.node)}"
+        where = f"{task.service}, task {task.id} on {self._tasks.node_name(task.node)}"
         node = self._observed.nodes.get(task.node)
         if node is not None and node.facts is not None and node.facts.runtime == "process":
             problem = "it is a plain process, which has no service names: use a published port"
-            yield Step("task", f"{where}: {problem}", passes=False)
+            yield TraceStep("task", f"{where}: {problem}", passes=False)
         if network is NetworkMode.NONE:
-            yield Step("task", f"{where}: it has no network (network_mode: none)", passes=False)
+            yield TraceStep("task", f"{where}: it has no network (network_mode: none)", passes=False)
         if network is NetworkMode.HOST:
-            yield Step("task", f"{where}: it has its node's network, and knows whole names alone, as db.shop")
+            yield TraceStep("task", f"{where}: it has its node's network, and knows whole names alone, as db.shop")
         elif self._client is None:
-            yield Step("task", f"{where}: its service has no address (yet), nor has any other for it", passes=False)
+            yield TraceStep(
+                "task", f"{where}: its service has no address (yet), nor has any other for it", passes=False
+            )
         else:
-            yield Step("task", f"{where}, in {_listed('network', self._client.networks)}")
+            yield TraceStep("task", f"{where}, in {_format_list('network', self._client.networks)}")
         for problem in self._problems():
-            yield Step("node", f"{self._tasks.name_of(task.node)}: {problem}")
+            yield TraceStep("node", f"{self._tasks.node_name(task.node)}: {problem}")
         yield from self._translations()
         if is_ip_address(self._to.host):
             yield from self._to_address()
@@ -106,55 +113,57 @@ class _Trace:
 
     def _problems(self) -> list[str]:
         node = self._observed.nodes.get(self._task.node)
-        return list(node.own_problems.messages) if node is not None else []
+        return list(node.node_problems.messages) if node is not None else []
 
     # Name and address resolution
 
-    def _translations(self) -> Iterator[Step]:
+    def _translations(self) -> Iterator[TraceStep]:
         """Apply `extra_hosts` entries and fixed addresses to the destination."""
-        for line in (*self._task.template.options.extra_hosts, *ENGINES_HOSTS):
+        for line in (*self._task.template.options.extra_hosts, *ENGINE_HOSTS_ENTRIES):
             name, _, address = line.partition(":")
             if name.lower() == self._to.host.lower():
-                source = "its /etc/hosts" if line in ENGINES_HOSTS else "extra_hosts"
-                yield Step("name", f"{name} is {address}, by {source}")
+                source = "its /etc/hosts" if line in ENGINE_HOSTS_ENTRIES else "extra_hosts"
+                yield TraceStep("name", f"{name} is {address}, by {source}")
                 is_node = address == HOST_GATEWAY and self._own_node
                 self._to = self._to._replace(host=self._own_node[-1] if is_node else address)
-        if self._client is not None and (virtual := self._egress.of(self._client.id).fixed.get(self._to.host)):
-            yield Step("address", f"{self._to.host} is a fixed address, and stands for {virtual}")
+        if self._client is not None and (virtual := self._egress.for_service(self._client.id).fixed.get(self._to.host)):
+            yield TraceStep("address", f"{self._to.host} is a fixed address, and stands for {virtual}")
             self._to = self._to._replace(host=virtual)
 
-    def _to_name(self) -> Iterator[Step]:
+    def _to_name(self) -> Iterator[TraceStep]:
         name = self._to.host.rstrip(".").lower()
-        service, selector = self._directory.find(name, self._client), ""
+        service, selector = self._directory.resolve_service(name, self._client), ""
         if service is None:
             prefix, _, rest = name.partition(".")
             if prefix == ALL_TASKS or prefix.isdecimal():
-                service, selector = self._directory.find(rest, self._client), prefix
+                service, selector = self._directory.resolve_service(rest, self._client), prefix
         if service is None:
-            yield from self._to_nobody(name)
+            yield from self._to_unresolved_name(name)
             return
         meanings = {"": f"{service.id}, at its own address {service.address}", ALL_TASKS: f"all tasks of {service.id}"}
-        yield Step("name", f"{name} means {meanings.get(selector, f'task {selector} of {service.id}')}")
+        yield TraceStep("name", f"{name} means {meanings.get(selector, f'task {selector} of {service.id}')}")
         yield from self._to_service(service, selector.replace(ALL_TASKS, ""))
 
-    def _to_nobody(self, name: str) -> Iterator[Step]:
+    def _to_unresolved_name(self, name: str) -> Iterator[TraceStep]:
         """Trace a name that resolves to no service: it may be a node, a service in another network, or external."""
         # A reinstalled host may reuse its predecessor's name.
         for node in sorted(
             self._observed.nodes.values(), key=lambda candidate: candidate.liveness is not Liveness.ALIVE
         ):
             if name.removesuffix(f".{DOMAIN}") == f"{node.name.lower()}.{NODES}":
-                yield Step("name", f"{name} is that node")
-                self._to = Destination(node.address.host, self._to.port)
+                yield TraceStep("name", f"{name} is that node")
+                self._to = TraceDestination(node.address.host, self._to.port)
                 yield from self._to_address()
                 return
         short = name.partition(".")[0]
-        if name == DOCKERS_HOST:
+        if name == DOCKER_HOST_NAME:
             remedy = f"write 'extra_hosts: [{name}:{HOST_GATEWAY}]' in {self._task.service}"
-            yield Step("name", f"a task has to ask for its node: {remedy}", passes=False)
+            yield TraceStep("name", f"a task has to ask for its node: {remedy}", passes=False)
         for other in self._table.named:
             if name == other.id.lower():
-                yield Step("name", f"a name has its stack last: call {'.'.join(reversed(other.names))}", passes=False)
+                yield TraceStep(
+                    "name", f"a name has its stack last: call {'.'.join(reversed(other.names))}", passes=False
+                )
             names_and_aliases = {
                 other.names[1],
                 *(alias.lower() for names in other.networks.values() for alias in names),
@@ -162,27 +171,29 @@ class _Trace:
             if name in (".".join(reversed(other.names)), *names_and_aliases) or (
                 short in names_and_aliases and "." in name
             ):
-                other_networks = _listed("network", other.networks)
-                yield Step(
-                    "name", f"{name} is {other.id}, which is in {other_networks} alone: {SHARE_ONE}", passes=False
+                other_networks = _format_list("network", other.networks)
+                yield TraceStep(
+                    "name",
+                    f"{name} is {other.id}, which is in {other_networks} alone: {SHARE_NETWORK_HINT}",
+                    passes=False,
                 )
                 return
         yield from self._to_outside(name)
         own = ", ".join(self._task.template.options.dns)
         servers = f"the name servers of its dns ({own})" if own else "the node's own name servers"
-        yield Step("name", f"no service is called {name}: {servers} are asked")
+        yield TraceStep("name", f"no service is called {name}: {servers} are asked")
 
-    def _to_address(self) -> Iterator[Step]:
+    def _to_address(self) -> Iterator[TraceStep]:
         host = self._to.host
         services = [record for record in self._table.named if host == record.address]
         if services:
-            yield Step("address", f"{host} is that of {services[0].id}")
+            yield TraceStep("address", f"{host} is that of {services[0].id}")
             yield from self._to_service(services[0])
             return
         for service in self._table.named:
             for endpoint in self._route(service).endpoints:
                 if endpoint.own_address == host and self._to.host not in self._hosts():
-                    yield Step("address", f"{host} is that of task {endpoint.slot} of {service.id}")
+                    yield TraceStep("address", f"{host} is that of task {endpoint.slot} of {service.id}")
                     yield from self._to_service(service, str(endpoint.slot))
                     return
         if not ip_address(host).is_loopback:
@@ -190,143 +201,149 @@ class _Trace:
         if host in self._hosts() or ip_address(host).is_loopback:
             yield from self._to_published()
         else:
-            yield Step("address", f"{host} is none of this cluster's: it is reached as from the node itself")
+            yield TraceStep("address", f"{host} is none of this cluster's: it is reached as from the node itself")
 
-    def _to_outside(self, destination: str) -> Iterator[Step]:
+    def _to_outside(self, destination: str) -> Iterator[TraceStep]:
         """Block a destination outside the cluster if the client is only in internal networks."""
         if self._client is not None and self._client.isolated:
-            yield Step(
+            yield TraceStep(
                 "rule", f"{destination} is no task, and {self._client.id} is in internal networks alone", passes=False
             )
 
     def _hosts(self) -> set[str]:
         return {node.address.host for node in self._observed.nodes.values()}.union(self._egress.nodes, self._own_node)
 
-    def _to_published(self) -> Iterator[Step]:
+    def _to_published(self) -> Iterator[TraceStep]:
         host, port = self._to
         if ip_address(host).is_loopback and self._client is not None:
-            yield Step("address", f"{host} is the task itself, not its node", passes=False)
+            yield TraceStep("address", f"{host} is the task itself, not its node", passes=False)
             return
         route = self._table.routes.get(PublishedAddress("", port)) or self._table.routes.get(
             PublishedAddress(host, port)
         )
         if not port:
-            yield Step("port", f"{host} is a node: write a port, as in {host}:8080")
+            yield TraceStep("port", f"{host} is a node: write a port, as in {host}:8080")
             return
         if route is None:
             yield self._to_node()
             return
-        yield Step("port", f"{port} is published by {route.service}")
+        yield TraceStep("port", f"{port} is published by {route.service}")
         node = self._observed.nodes.get(self._task.node)
         if node is not None and host not in self._own_node and route.callers is not None:
             # Connections to another node have the task's node as their source address.
-            is_allowed = may_call(route.callers, node.address.host, None)
+            is_allowed = is_caller_allowed(route.callers, node.address.host, None)
             verdict = "has it" if is_allowed else "knows no task there: call the service by its name"
-            yield Step("rule", f"the task is {node.address.host} to that node: allow_from {verdict}", passes=is_allowed)
+            yield TraceStep(
+                "rule", f"the task is {node.address.host} to that node: allow_from {verdict}", passes=is_allowed
+            )
         else:
-            yield from self._to_callers(route)
-        yield from self._tasks.of(route, route.endpoints[0].target_port if route.endpoints else ANY_PORT)
+            yield from self._check_allow_from(route)
+        yield from self._tasks.trace_route(route, route.endpoints[0].target_port if route.endpoints else ANY_PORT)
 
-    def _to_node(self) -> Step:
+    def _to_node(self) -> TraceStep:
         """Check a connection to a node's port that no service publishes."""
         to, service = Address(*self._to), self._task.service
         if self._client is None:
-            return Step("port", f"no service publishes port {to.port}: whatever else listens there on the node answers")
+            return TraceStep(
+                "port", f"no service publishes port {to.port}: whatever else listens there on the node answers"
+            )
         for protocol, label in ((TCP, "port"), (UDP, "UDP port")):
-            if opening := self._egress.opening(service, to, protocol, is_own_node=to.host in self._own_node):
-                return Step("rule", f"{label} {to.port} of that node is open to the task: {opening.reason}")
+            if opening := self._egress.find_allow_rule(service, to, protocol, is_own_node=to.host in self._own_node):
+                return TraceStep("rule", f"{label} {to.port} of that node is open to the task: {opening.reason}")
         why = "is the agent's" if to.port in self._egress.agent_ports else "is not published"
         remedy = f"write 'x-swarmlet: {{allow_to_nodes: [{to.port}]}}' in {service}"
-        return Step("rule", f"port {to.port} of that node {why}, so it is closed to tasks: {remedy}", passes=False)
+        return TraceStep("rule", f"port {to.port} of that node {why}, so it is closed to tasks: {remedy}", passes=False)
 
     # Network policy and endpoints
 
-    def _route(self, service: NamedService) -> Route:
+    def _route(self, service: ServiceEntry) -> Route:
         return self._table.routes.get(PublishedAddress(service.address, ANY_PORT), NO_ROUTE)
 
-    def _to_service(self, service: NamedService, slot: str = "") -> Iterator[Step]:
+    def _to_service(self, service: ServiceEntry, slot: str = "") -> Iterator[TraceStep]:
         """Trace a connection to a service. `slot` selects one replica; empty means any."""
         if self._client is not None:
             shared = sorted({*self._client.networks} & {*service.networks})
             if not shared:
-                yield Step("rule", f"{service.id} is in {_listed('network', service.networks)} alone", passes=False)
-            yield Step("rule", f"both are in {_listed('network', shared)}")
+                yield TraceStep(
+                    "rule", f"{service.id} is in {_format_list('network', service.networks)} alone", passes=False
+                )
+            yield TraceStep("rule", f"both are in {_format_list('network', shared)}")
         route = self._route(service)
-        yield from self._to_callers(at_port(route, self._to.port) if self._to.port else route)
+        yield from self._check_allow_from(route_for_port(route, self._to.port) if self._to.port else route)
         if slot:
             route = route._replace(
                 endpoints=tuple(endpoint for endpoint in route.endpoints if str(endpoint.slot) == slot)
             )
-        yield from self._tasks.of(route, self._to.port)
+        yield from self._tasks.trace_route(route, self._to.port)
         published = self._table.routes.get(PublishedAddress("", self._to.port), NO_ROUTE)
         if published.service == service.id and service.ports and self._to.port not in service.ports:
             target = " or ".join(map(str, service.ports))
-            yield Step("port", f"{self._to.port} is published; tasks listen at {target}: by name, call that port")
+            yield TraceStep("port", f"{self._to.port} is published; tasks listen at {target}: by name, call that port")
 
-    def _to_callers(self, route: Route) -> Iterator[Step]:
+    def _check_allow_from(self, route: Route) -> Iterator[TraceStep]:
         if route.callers is None or self._client is None:
             return
         status = self._observed.status(self._task.node, self._task.id)
         address = status.address if status and status.address else "0.0.0.0"
-        if may_call(route.callers, address, self._client):
-            yield Step("rule", f"allow_from of {route.service} has it")
+        if is_caller_allowed(route.callers, address, self._client):
+            yield TraceStep("rule", f"allow_from of {route.service} has it")
         else:
             named = (
                 ", ".join(caller.service or caller.network or caller.addresses for caller in route.callers) or "nobody"
             )
-            yield Step(
+            yield TraceStep(
                 "rule",
                 f"allow_from of {route.service} names {named} for this call, and not {self._task.service}",
                 passes=False,
             )
 
 
-class TaskSteps:
+class EndpointTracer:
     """The load balancing part of a trace: which tasks a node would connect to, and why not the others."""
 
     def __init__(self, state: ClusterState, observed: ObservedState, node: NodeId) -> None:
         self._state, self._observed, self._node = state, observed, node
 
-    def of(self, route: Route, port: int) -> Iterator[Step]:
+    def trace_route(self, route: Route, port: int) -> Iterator[TraceStep]:
         """Yield the trace steps for a route's endpoints. `port` is the target port, or `ANY_PORT`."""
-        if route.sleeps and not route.endpoints and not self._tasks_of(route):
-            yield Step("tasks", f"{route.service} sleeps: the call wakes it, and waits for its first task")
+        if route.scales_to_zero and not route.endpoints and not self._tasks_of(route):
+            yield TraceStep("tasks", f"{route.service} sleeps: the call wakes it, and waits for its first task")
         elif not route.endpoints:
-            others = "; ".join(self._why_not(task) for task in self._tasks_of(route)) or "it is to have none"
-            yield Step("tasks", f"no task of {route.service} serves: {others}", passes=False)
-        for node in sorted({endpoint.node for endpoint in route.endpoints}, key=self.name_of):
-            tasks = _listed("task", [endpoint.task for endpoint in route.endpoints if endpoint.node == node])
+            others = "; ".join(self._describe_status(task) for task in self._tasks_of(route)) or "it is to have none"
+            yield TraceStep("tasks", f"no task of {route.service} serves: {others}", passes=False)
+        for node in sorted({endpoint.node for endpoint in route.endpoints}, key=self.node_name):
+            tasks = _format_list("task", [endpoint.task for endpoint in route.endpoints if endpoint.node == node])
             if node == self._node:
-                yield Step("tasks", f"{tasks}, on the same node")
+                yield TraceStep("tasks", f"{tasks}, on the same node")
                 continue
             remote = self._observed.nodes[node]
             how = ENCRYPTION[is_encrypted(self._observed, self._node, node)]
-            yield Step("tasks", f"{tasks} on {remote.name}, {how} at {remote.address.host}")
+            yield TraceStep("tasks", f"{tasks} on {remote.name}, {how} at {remote.address.host}")
             if remote.liveness is not Liveness.ALIVE:
-                yield Step("node", f"{remote.name} is silent ({remote.liveness}): its tasks are asked last")
+                yield TraceStep("node", f"{remote.name} is silent ({remote.liveness}): its tasks are asked last")
         unready = {endpoint.task for endpoint in route.endpoints if endpoint.is_unready}
         for task in self._tasks_of(route):
             if task.id in unready:
-                yield Step("health", f"{self._why_not(task)}: it is asked last")
+                yield TraceStep("health", f"{self._describe_status(task)}: it is asked last")
         if port:
-            yield Step("port", f"whether anything listens at {port} there, the task alone knows")
+            yield TraceStep("port", f"whether anything listens at {port} there, the task alone knows")
 
     def _tasks_of(self, route: Route) -> list[Task]:
         tasks = (stored.value for stored in self._state.tasks_of(route.service))
-        return [task for task in tasks if task.desired is Desired.RUN]
+        return [task for task in tasks if task.desired is DesiredTaskState.RUN]
 
-    def _why_not(self, task: Task) -> str:
+    def _describe_status(self, task: Task) -> str:
         status = self._observed.status(task.node, task.id)
         phase = status.phase if status else Phase.PENDING
         detail = f" ({status.message})" if status and status.message else ""
-        return f"{task.id} on {self.name_of(task.node)} is {phase}, {status.health if status else 'unknown'}{detail}"
+        return f"{task.id} on {self.node_name(task.node)} is {phase}, {status.health if status else 'unknown'}{detail}"
 
-    def name_of(self, node: NodeId) -> str:
+    def node_name(self, node: NodeId) -> str:
         """Return a node's name, or its id if the node is unknown."""
         stored = self._state.nodes.get(node)
         return stored.value.name if stored else node
 
 
-def _listed(noun: str, names: Iterable[str]) -> str:
+def _format_list(noun: str, names: Iterable[str]) -> str:
     ordered = sorted(names)
     return f"{noun}{'s' if len(ordered) > 1 else ''} {', '.join(ordered)}"

@@ -10,32 +10,37 @@ from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from typing import NamedTuple
 
-from swarmlet._util.nftables import CannotProgram, Nftables, quickest_nftables
+from swarmlet._util.nftables import Nftables, NftablesError, open_nftables
 from swarmlet.model.ids import ServiceId
-from swarmlet.network.host.conntrack import KERNEL_PATH, Conntrack
-from swarmlet.network.host.host_networks import ROUTES, are_bridges_filtered, link_address_on, network_of
-from swarmlet.network.host.return_routes import answers_come_home, by_way_of_the_host, foreign, lead_answers_home
-from swarmlet.network.policy.egress import egress_rules, fixed_addresses
-from swarmlet.network.policy.fences import fences
-from swarmlet.network.protocol.directory import NamedService
+from swarmlet.network.host.conntrack import KERNEL_PATH_MARK, Conntrack
+from swarmlet.network.host.host_networks import ROUTES, are_bridges_filtered, find_host_network, read_mac_address
+from swarmlet.network.host.return_routes import (
+    has_return_route,
+    install_return_route,
+    render_bridge_redirect,
+    render_transparent_proxy_rules,
+)
+from swarmlet.network.policy.egress import list_static_ips, render_egress_rules
+from swarmlet.network.policy.isolation import render_isolation_rules
+from swarmlet.network.protocol.directory import ServiceEntry
 from swarmlet.network.protocol.egress import EgressPolicy
 from swarmlet.network.protocol.table import TCP, UDP, AllowedCaller
 from swarmlet.network.service_ips.kernel import (
     NO_PARTS,
-    KernelTable,
-    SetPart,
-    firewall_problem,
-    generation,
-    is_forwarding_shut,
-    rules,
+    NftablesTable,
+    SetElementGroup,
+    detect_firewall_problem,
+    is_forwarding_blocked,
+    read_ruleset_generation,
+    render_redirect_rules,
 )
 
-NAMES = "services can't be reached by name on this node"
-APART = "tasks on this node can reach each other whatever their networks"
-EGRESS = "tasks on this node can reach all ports of nodes, and no fixed addresses"
-SEEN = "tasks on this node see its own address instead of their clients'"
-STRAYS = "clients that have called a service while its rules were missing may get no answer"
-READ_BACK_EVERY_S = 0.5
+DISCOVERY_PROBLEM = "services can't be reached by name on this node"
+ISOLATION_PROBLEM = "tasks on this node can reach each other whatever their networks"
+EGRESS_PROBLEM = "tasks on this node can reach all ports of nodes, and no fixed addresses"
+SOURCE_IP_PROBLEM = "tasks on this node see its own address instead of their clients'"
+STALE_FLOWS_PROBLEM = "clients that have called a service while its rules were missing may get no answer"
+VERIFY_INTERVAL_S = 0.5
 
 OUTBOUND, INBOUND = ("ip", "_direct"), ("ip", "_direct_in")
 """These two tables are written by `kernel_path`."""
@@ -61,7 +66,7 @@ class DesiredRules(NamedTuple):
     """The port that receives datagrams for service IPs, or 0 for none."""
     subnet: str
     """This node's container subnet, or empty if the container engine assigns addresses."""
-    tasks: Mapping[str, NamedService]
+    tasks: Mapping[str, ServiceEntry]
     """The services of local tasks, by task IP."""
     callers: Mapping[ServiceId, tuple[AllowedCaller, ...]]
     """The `allow_from` entries of the local services that have any."""
@@ -71,11 +76,11 @@ class DesiredRules(NamedTuple):
     """The egress policy, or None to keep the existing rules while it is unknown."""
 
 
-_Table = tuple[str, str, str, str, frozenset[SetPart]]
+_Table = tuple[str, str, str, str, frozenset[SetElementGroup]]
 """(problem to report on failure, family, name suffix, rules, set contents)"""
 
 
-class HostRules:
+class NftablesReconciler:
     """Reconciler of the host's nftables rules.
 
     Create it before the process accepts connections. Its methods block and are not thread-safe.
@@ -91,10 +96,10 @@ class HostRules:
         self._is_direct = is_direct
         self._bridge = ""
         """The MAC address of the task bridge, or empty while there is none."""
-        self._are_bridges_filtered = self._writes_fences = False
-        self._may_have_strays = True
-        self._nftables = quickest_nftables()
-        self._tables: dict[tuple[str, str], KernelTable] = {}
+        self._are_bridges_filtered = self._writes_isolation = False
+        self._may_have_stale_flows = True
+        self._nftables = open_nftables()
+        self._tables: dict[tuple[str, str], NftablesTable] = {}
         self._wanted: DesiredRules | None = None
         self._generation = b""
         """The nftables generation ID from before the last successful verification."""
@@ -104,7 +109,7 @@ class HostRules:
         """The features that do not work on this host, with the reasons."""
         self.firewall_problem = ""
         """How a host firewall interferes with service discovery, or why that is unknown."""
-        self.is_forwarding_shut = False
+        self.is_forwarding_blocked = False
         """True if the host blocks forwarding, so that tasks reach each other only through the proxy."""
 
     def hold(self, wanted: DesiredRules) -> bool:
@@ -114,121 +119,139 @@ class HostRules:
         before, self._wanted = (self._wanted, self._bridge, self._are_bridges_filtered), wanted
         with suppress(OSError):  # the bridge was just removed with its last container
             self._are_bridges_filtered = are_bridges_filtered()
-            self._bridge = wanted.subnet and link_address_on(wanted.subnet)
+            self._bridge = wanted.subnet and read_mac_address(wanted.subnet)
         current_generation = b""  # an empty ID forces a full check next time too
         if (wanted, self._bridge, self._are_bridges_filtered) != before:
             self._generation = b""
         else:
             with suppress(OSError):
-                current_generation = generation()  # waits for the kernel to clean up earlier writes
+                current_generation = read_ruleset_generation()  # waits for the kernel to clean up earlier writes
         was_changed = False
         if not self._generation or self._generation != current_generation:
             self._refused = {}
-            was_changed = self._hold_tables(self._all(wanted))
+            was_changed = self._reconcile_tables(self._desired_tables(wanted))
             # Our own writes change the generation, which causes one more full check.
             self._generation = b"" if self._refused else current_generation
         self.problems = dict(self._refused)
-        self._may_have_strays |= was_changed
-        if self._may_have_strays and wanted.subnet and NAMES not in self._refused:
+        self._may_have_stale_flows |= was_changed
+        if self._may_have_stale_flows and wanted.subnet and DISCOVERY_PROBLEM not in self._refused:
             try:
-                self._delete_strays(wanted.subnet)
-                self._may_have_strays = False
+                self._delete_stale_flows(wanted.subnet)
+                self._may_have_stale_flows = False
             except OSError as error:
-                self.problems[STRAYS] = str(error)
+                self.problems[STALE_FLOWS_PROBLEM] = str(error)
         if wanted.subnet:
             try:
-                if not answers_come_home():
-                    lead_answers_home()
+                if not has_return_route():
+                    install_return_route()
             except OSError as error:
-                self.problems[SEEN] = str(error)
+                self.problems[SOURCE_IP_PROBLEM] = str(error)
         return was_changed
 
-    def _delete_strays(self, subnet: str) -> None:
+    def _delete_stale_flows(self, subnet: str) -> None:
         """Delete conntrack entries created while the rules were missing, or left by a former kernel path.
 
         They lead nowhere, and persist as long as their clients keep sending (kubernetes/kubernetes#48370).
         """
         ranges = IPv4Network(self._virtual), IPv4Network(self._containers)
         with Conntrack() as conntrack:
-            for flow in (*conntrack.tracked(UDP), *conntrack.tracked(TCP, with_answered=False)):
+            for flow in (*conntrack.list_flows(UDP), *conntrack.list_flows(TCP, with_answered=False)):
                 destination = flow.asked.host
                 is_ours = not _is_in(subnet, destination) and any(
                     IPv4Address(destination) in network for network in ranges
                 )
-                is_stray = not self._is_direct if flow.mark == KERNEL_PATH else flow.asked == flow.answerer
+                is_stray = (
+                    not self._is_direct if flow.mark == KERNEL_PATH_MARK else flow.asked == flow.translated_destination
+                )
                 if is_ours and is_stray and (flow.protocol == UDP or not flow.is_answered):
                     conntrack.delete(flow)
 
-    def _hold_tables(self, tables: Iterable[_Table]) -> bool:
+    def _reconcile_tables(self, tables: Iterable[_Table]) -> bool:
         was_changed = False
         for feature, family, name, text, parts in tables:
             try:
                 was_changed |= self.table(family, name).hold(text, parts)
-            except (CannotProgram, OSError) as error:
+            except (NftablesError, OSError) as error:
                 if text:  # a failure does not matter if the table should be empty
                     self._refused[feature] = str(error)
         return was_changed
 
     def check_firewall(self) -> None:
-        """Inspect the host's ruleset and update `firewall_problem` and `is_forwarding_shut`."""
+        """Inspect the host's ruleset and update `detect_firewall_problem` and `is_forwarding_blocked`."""
         try:
-            ruleset = self._nftables.ruleset()
-        except CannotProgram as error:
+            ruleset = self._nftables.list_ruleset()
+        except NftablesError as error:
             self.firewall_problem = f"what a firewall of this node does to tasks is not known: {error}"
             return
         subnet = (self._wanted.subnet if self._wanted is not None else "") or "10.88.0.0/16"
-        self.firewall_problem = firewall_problem(ruleset, self._port, subnet)
+        self.firewall_problem = detect_firewall_problem(ruleset, self._port, subnet)
         # The container engine only adds its exceptions when the first container starts.
-        self.is_forwarding_shut = bool(self._bridge) and is_forwarding_shut(ruleset, subnet)
+        self.is_forwarding_blocked = bool(self._bridge) and is_forwarding_blocked(ruleset, subnet)
 
-    def table(self, family: str, name: str) -> KernelTable:
+    def table(self, family: str, name: str) -> NftablesTable:
         """Return the handle for an nftables table, by family and name suffix."""
         kernel_table = self._tables.get((family, name))
         if kernel_table is None:
-            kernel_table = self._tables[family, name] = KernelTable(self._nftables, family, _table(self._port, name))
+            kernel_table = self._tables[family, name] = NftablesTable(
+                self._nftables, family, _table_name(self._port, name)
+            )
         return kernel_table
 
-    def _all(self, wanted: DesiredRules) -> Iterator[_Table]:
+    def _desired_tables(self, wanted: DesiredRules) -> Iterator[_Table]:
         subnet, tasks, port = wanted.subnet, wanted.tasks, self._port if wanted.is_listening else 0
         if not subnet and not wanted.knows_all and self.table("ip", "_foreign").exists():
             return  # keep the rules of the predecessor, which knew the subnet
-        names = rules(self._virtual, port, wanted.datagrams, self._containers, subnet)
-        yield NAMES, "ip", "", names, NO_PARTS
-        yield SEEN, "ip", "_foreign", foreign(subnet, self._containers) if subnet else "", NO_PARTS
+        names = render_redirect_rules(self._virtual, port, wanted.datagrams, self._containers, subnet)
+        yield DISCOVERY_PROBLEM, "ip", "", names, NO_PARTS
+        yield (
+            SOURCE_IP_PROBLEM,
+            "ip",
+            "_foreign",
+            render_transparent_proxy_rules(subnet, self._containers) if subnet else "",
+            NO_PARTS,
+        )
         # Partial isolation is better than none: after a boot, the first tasks run before all are known.
-        self._writes_fences = self._writes_fences or wanted.knows_all or not self.table("ip", "_tasks").exists()
-        if self._writes_fences:
-            yield from self._apart(wanted, tasks)
-        if self._writes_fences and wanted.egress is not None:
-            yield EGRESS, "ip", "_egress", egress_rules(wanted.egress, subnet, tasks, port, wanted.datagrams), NO_PARTS
+        self._writes_isolation = self._writes_isolation or wanted.knows_all or not self.table("ip", "_tasks").exists()
+        if self._writes_isolation:
+            yield from self._isolation_tables(wanted, tasks)
+        if self._writes_isolation and wanted.egress is not None:
+            yield (
+                EGRESS_PROBLEM,
+                "ip",
+                "_egress",
+                render_egress_rules(wanted.egress, subnet, tasks, port, wanted.datagrams),
+                NO_PARTS,
+            )
         if not self._is_direct:
-            yield from ((NAMES, family, name, "", NO_PARTS) for family, name in (OUTBOUND, INBOUND))
+            yield from ((DISCOVERY_PROBLEM, family, name, "", NO_PARTS) for family, name in (OUTBOUND, INBOUND))
 
-    def _apart(self, wanted: DesiredRules, tasks: Mapping[str, NamedService]) -> Iterator[_Table]:
+    def _isolation_tables(self, wanted: DesiredRules, tasks: Mapping[str, ServiceEntry]) -> Iterator[_Table]:
         subnet, others = wanted.subnet, set()
         if any(not _is_in(subnet, address) for address in tasks):  # older tasks on the engine's own network
             routes = ROUTES.read_text()
-            others = {network_of(address, routes) for address in tasks if not _is_in(subnet, address)} - {None}
+            others = {find_host_network(address, routes) for address in tasks if not _is_in(subnet, address)} - {None}
         ranges = [*filter(None, (self._virtual, self._containers))]
-        ranges += fixed_addresses(wanted.egress) if wanted.egress is not None else []
+        ranges += list_static_ips(wanted.egress) if wanted.egress is not None else []
         on_host = on_bridge = ""
         if subnet or others:
-            fenced = partial(fences, subnet, [*filter(None, others)], tasks, wanted.callers, ranges=ranges)
+            fenced = partial(
+                render_isolation_rules, subnet, [*filter(None, others)], tasks, wanted.callers, ranges=ranges
+            )
             on_host = fenced(is_bridged=False)
             if not self._are_bridges_filtered:
-                on_bridge = fenced(is_bridged=True) + (self._bridge and by_way_of_the_host(subnet, self._bridge))
-        yield APART, "ip", "_tasks", on_host, NO_PARTS
-        yield APART, "bridge", "", on_bridge, NO_PARTS
+                on_bridge = fenced(is_bridged=True) + (self._bridge and render_bridge_redirect(subnet, self._bridge))
+        yield ISOLATION_PROBLEM, "ip", "_tasks", on_host, NO_PARTS
+        yield ISOLATION_PROBLEM, "bridge", "", on_bridge, NO_PARTS
 
 
-def remove_rules(port: int) -> None:
+def remove_nftables_rules(port: int) -> None:
     """Delete the nftables tables of an earlier agent that had service discovery enabled. Blocks."""
     for family, name in TABLES:
-        with suppress(CannotProgram):  # usually absent, and never written without nftables or privileges
-            Nftables().run(f"delete table {family} {_table(port, name)}")
+        with suppress(NftablesError):  # usually absent, and never written without nftables or privileges
+            Nftables().run(f"delete table {family} {_table_name(port, name)}")
 
 
-def _table(port: int, name: str) -> str:
+def _table_name(port: int, name: str) -> str:
     return f"swarmlet_{port}{name}"
 
 

@@ -4,8 +4,8 @@ Traffic from a task or the host to a service IP is redirected to one local port,
 original destination. The same applies to traffic from a task to a container on another node. Protocols other than TCP
 and UDP are rejected immediately.
 
-`generation` reuses the netlink helpers of `conntrack`, since pyroute2 would be no shorter and would add 10 MB to the
-proxy.
+`read_ruleset_generation` reuses the netlink helpers of `conntrack`, since pyroute2 would be no shorter and would add 10
+MB to the proxy.
 """
 
 import re
@@ -14,32 +14,32 @@ from collections.abc import Hashable, Iterable, Iterator
 from ipaddress import IPv4Network
 from typing import Protocol
 
-from swarmlet._util.nftables import NETLINK_NETFILTER, CannotProgram, Nftables
+from swarmlet._util.nftables import NETLINK_NETFILTER, Nftables, NftablesError
 from swarmlet.network.host.conntrack import (
-    ANSWER_BYTES_MAX,
     MESSAGE_HEAD,
     NETFILTER_HEAD,
     REQUEST,
-    attributes,
+    RESPONSE_BYTES_MAX,
+    parse_netlink_attributes,
 )
-from swarmlet.network.host.host_networks import OWN
+from swarmlet.network.host.host_networks import TASK_BRIDGE_PREFIX
 
 GET_GENERATION, GENERATION_ID = 10 << 8 | 16, 1
 """NFT_MSG_GETGEN of NFNL_SUBSYS_NFTABLES, and NFTA_GEN_ID"""
 
 
-def name_server_of(virtual: str) -> str:
+def dns_server_ip(virtual: str) -> str:
     """Return the DNS server's IP: the first address of the service IP range, served locally on each node."""
     return str(IPv4Network(virtual)[1])
 
 
-def rules(virtual: str, port: int, datagrams: int, containers: str = "", subnet: str = "") -> str:
+def render_redirect_rules(virtual: str, port: int, datagrams: int, containers: str = "", subnet: str = "") -> str:
     """Render the nftables chains that redirect traffic for the service IP range `virtual` to the data plane.
 
     `port` receives TCP connections and DNS queries, and `datagrams` receives all other UDP; 0 disables either.
     `containers` is the cluster's container range, and `subnet` is this node's part of it.
     """
-    asked = f"ip daddr {name_server_of(virtual)} udp dport 53 redirect to :{port}" if port else ""
+    asked = f"ip daddr {dns_server_ip(virtual)} udp dport 53 redirect to :{port}" if port else ""
     streams = f"meta l4proto tcp redirect to :{port}" if port else ""
     sent = f"meta l4proto udp redirect to :{datagrams}" if datagrams else ""
     elsewhere = list(IPv4Network(containers).address_exclude(IPv4Network(subnet))) if subnet else []
@@ -70,14 +70,16 @@ def rules(virtual: str, port: int, datagrams: int, containers: str = "", subnet:
 """
 
 
-def firewall_problem(ruleset: str, port: int, containers: str) -> str:
+def detect_firewall_problem(ruleset: str, port: int, containers: str) -> str:
     """Describe how a host firewall blocks service discovery for tasks, or return "" if it does not seem to.
 
     One table cannot accept what another drops. Exceptions are detected heuristically: a rule counts if it names the
     port and its source covers the containers.
     """
     chains = re.findall(r"hook input [^;]*;\s*policy (\w+)", ruleset)
-    if "drop" not in chains or all(_is_named(ruleset, required_port, containers) for required_port in (port, port + 1)):
+    if "drop" not in chains or all(
+        _has_rule_for_port(ruleset, required_port, containers) for required_port in (port, port + 1)
+    ):
         return ""
     return (
         "a firewall of this node drops what its tasks send to it: let in what they need for names, as "
@@ -85,7 +87,7 @@ def firewall_problem(ruleset: str, port: int, containers: str) -> str:
     )
 
 
-def _is_named(ruleset: str, port: int, containers: str) -> bool:
+def _has_rule_for_port(ruleset: str, port: int, containers: str) -> bool:
     """Return whether a rule that applies to the containers names the port, alone or in a set or range."""
     for line in ruleset.splitlines():
         source = re.search(r"ip saddr (\d+\.\d+\.\d+\.\d+(?:/\d+)?)(?=\s)", line)
@@ -98,50 +100,50 @@ def _is_named(ruleset: str, port: int, containers: str) -> bool:
     return False
 
 
-def is_forwarding_shut(ruleset: str, subnet: str) -> bool:
+def is_forwarding_blocked(ruleset: str, subnet: str) -> bool:
     """Return whether the host's firewall appears to block forwarding from its containers.
 
     Each table is checked separately, since a firewall's table can drop what the container engine's table accepts.
     """
     tables = re.split(r"^table (?=\w)", ruleset, flags=re.MULTILINE)
-    return any(_shuts_forwarding(table, subnet) for table in tables if table.startswith(("ip ", "inet ")))
+    return any(_blocks_forwarding(table, subnet) for table in tables if table.startswith(("ip ", "inet ")))
 
 
-def _shuts_forwarding(table: str, subnet: str) -> bool:
+def _blocks_forwarding(table: str, subnet: str) -> bool:
     chains = dict(re.findall(r"^\tchain (\S+) \{(.*?)^\t\}", table, flags=re.MULTILINE | re.DOTALL))
     reachable = [name for name, text in chains.items() if re.search(r"hook forward [^;]*;\s*policy drop", text)]
     for name in reachable:  # the list grows by the chains that these jump to
         reachable += {*re.findall(r"(?:jump|goto) ([\w-]+)", chains[name])} & chains.keys() - {*reachable}
     forwarding = "".join(chains[name] for name in reachable)
-    if not reachable or f'"{OWN}' in forwarding:
+    if not reachable or f'"{TASK_BRIDGE_PREFIX}' in forwarding:
         return False
     accepted = re.findall(r"ip saddr (\d+\.\d+\.\d+\.\d+(?:/\d+)?) [^\n]*accept", forwarding)
     return not any(IPv4Network(source, strict=False).overlaps(IPv4Network(subnet)) for source in accepted)
 
 
-def generation() -> bytes:
+def read_ruleset_generation() -> bytes:
     """Read the nftables generation ID, which changes with any rule change (NFT_MSG_GETGEN). Raises `OSError`."""
     body = NETFILTER_HEAD.pack(socket.AF_UNSPEC, 0, 0)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as netlink:
         netlink.setblocking(False)  # the kernel responds before `send` returns
         netlink.send(MESSAGE_HEAD.pack(MESSAGE_HEAD.size + len(body), GET_GENERATION, REQUEST, 0, 0) + body)
-        response = netlink.recv(ANSWER_BYTES_MAX)
-    return attributes(response[MESSAGE_HEAD.size + NETFILTER_HEAD.size :]).get(GENERATION_ID, response)
+        response = netlink.recv(RESPONSE_BYTES_MAX)
+    return parse_netlink_attributes(response[MESSAGE_HEAD.size + NETFILTER_HEAD.size :]).get(GENERATION_ID, response)
 
 
-class SetPart(Hashable, Protocol):
+class SetElementGroup(Hashable, Protocol):
     """A group of nftables set elements that is added and removed as a unit."""
 
     def elements(self) -> Iterable[tuple[str, str]]:
         """Return (set name, element) pairs. A map element includes its value after a colon."""
 
 
-NO_PARTS = frozenset[SetPart]()
+NO_PARTS = frozenset[SetElementGroup]()
 EXPIRING = re.compile(r"\s*elements = \{[^}]* expires [^}]*\}")
 """Matches the expiring set elements that the kernel adds itself."""
 
 
-class KernelTable:
+class NftablesTable:
     """An nftables table owned by swarmlet, kept equal to the rules last written to it."""
 
     def __init__(self, nftables: Nftables, family: str, name: str) -> None:
@@ -151,18 +153,18 @@ class KernelTable:
         self._parts = NO_PARTS
         self._has_parts = False
         """Whether set elements are managed as parts. There may be thousands, so they are not read back."""
-        self._seen = ""
+        self._expected_listing = ""
         """The kernel's listing of the correct table, or empty if there is no table."""
 
-    def hold(self, rules: str, parts: frozenset[SetPart] = NO_PARTS) -> bool:
+    def hold(self, rules: str, parts: frozenset[SetElementGroup] = NO_PARTS) -> bool:
         """Atomically reconcile the table, and return whether another program had changed it.
 
-        Empty `rules` delete the table. Changes to `parts` are applied incrementally. Raises `CannotProgram` and leaves
-        the table unchanged on failure.
+        Empty `render_redirect_rules` delete the table. Changes to `parts` are applied incrementally. Raises
+        `NftablesError` and leaves the table unchanged on failure.
         """
-        with self._nftables.one_at_a_time:
+        with self._nftables.lock:
             is_known = rules == self._rules and (self._has_parts or not parts)
-            if is_known and (self._amend(parts) if parts != self._parts else self._is_right()):
+            if is_known and (self._update_elements(parts) if parts != self._parts else self._is_intact()):
                 return False
             # Older nftables releases have no `destroy`.
             commands = [f"add table {self._name}", f"delete table {self._name}"]
@@ -170,30 +172,30 @@ class KernelTable:
                 commands += [f"table {self._name} {{\n{rules}\n}}", *self._changes("add", _elements(parts))]
             self._nftables.run("\n".join(commands))
             self._rules, self._parts, self._has_parts = rules, parts, bool(parts)
-            self._seen = self._shown()
+            self._expected_listing = self._list_table()
         return is_known
 
     def exists(self) -> bool:
         """Return whether the table exists in the kernel, regardless of which process wrote it."""
-        return bool(self._shown())
+        return bool(self._list_table())
 
     def listed(self, set_: str) -> str:
         """Return the nftables listing of one set, or "" if the table has been removed."""
         try:
             return self._nftables.run(f"list set {self._name} {set_}")
-        except CannotProgram:
+        except NftablesError:
             return ""
 
-    def _is_right(self) -> bool:
-        return self._shown() == self._seen and bool(self._seen) == bool(self._rules)
+    def _is_intact(self) -> bool:
+        return self._list_table() == self._expected_listing and bool(self._expected_listing) == bool(self._rules)
 
-    def _amend(self, parts: frozenset[SetPart]) -> bool:
+    def _update_elements(self, parts: frozenset[SetElementGroup]) -> bool:
         """Add and delete the changed set elements. Returns False if the table was modified externally."""
         before, after = _elements(self._parts - parts), _elements(parts - self._parts)
         changes = *self._changes("delete", before - after), *self._changes("add", after - before)
         try:
             self._nftables.run("\n".join(changes))
-        except CannotProgram:
+        except NftablesError:
             return False
         self._parts = parts
         return True
@@ -205,15 +207,15 @@ class KernelTable:
         for name, elements in by_set.items():
             yield f"{verb} element {self._name} {name} {{ {', '.join(elements)} }}"
 
-    def _shown(self) -> str:
+    def _list_table(self) -> str:
         """List the table without managed or expiring set elements."""
         try:
             if self._has_parts:
-                return self._nftables.outline(self._name)
+                return self._nftables.list_table(self._name)
             return EXPIRING.sub("", self._nftables.run(f"list table {self._name}"))
-        except CannotProgram:
+        except NftablesError:
             return ""
 
 
-def _elements(parts: Iterable[SetPart]) -> set[tuple[str, str]]:
+def _elements(parts: Iterable[SetElementGroup]) -> set[tuple[str, str]]:
     return {element for part in parts for element in part.elements()}

@@ -10,19 +10,19 @@ import socket
 import sys
 from importlib.util import find_spec
 
-from swarmlet.cluster.pki.join_tokens import BadJoinToken, TokenText
-from swarmlet.cluster.pki.trust_file import BadTrustFile, load_trust
-from swarmlet.cluster.raft.storage.errors import DirectoryDamaged, DirectoryOwned, UnsupportedDirectoryFormat
+from swarmlet.cluster.pki.join_tokens import BadJoinToken, ParsedJoinToken
+from swarmlet.cluster.pki.trust_file import BadTrustFile, load_trust_bundle
+from swarmlet.cluster.raft.storage.errors import DirectoryDamaged, DirectoryOwnerMismatch, UnsupportedDirectoryFormat
 from swarmlet.cluster.raft.storage.identity import check_owner, read_identity
 from swarmlet.model.observed import Address
-from swarmlet.node.config.reading import ConfigError
+from swarmlet.node.config.loader import ConfigError
 from swarmlet.node.config.rules import is_wildcard
 from swarmlet.node.config.settings import Config
 from swarmlet.node.config.token_file import BadTokenFile, load_token
 from swarmlet.node.runtime.interface import RuntimeUnavailable
-from swarmlet.node.runtime.podman.engine_check import PodmanSlow, PodmanTooOld, described, podman_version
+from swarmlet.node.runtime.podman.engine_check import PodmanSlow, PodmanTooOld, describe_podman_version, podman_version
 
-ELSEWHERE = {socket.AF_INET: Address("192.0.2.1", 9), socket.AF_INET6: Address("2001:db8::1", 9)}
+ROUTE_PROBE_ADDRESSES = {socket.AF_INET: Address("192.0.2.1", 9), socket.AF_INET6: Address("2001:db8::1", 9)}
 """Documentation addresses (RFC 5737, RFC 3849) used for route lookups. No packets are sent to them."""
 UNIX_CONNECT_TIMEOUT_S = 1.0
 
@@ -54,7 +54,7 @@ def check_host(config: Config, *, is_joining: bool = False) -> None:
 def _check_membership(config: Config) -> None:
     if config.join_token:
         try:
-            TokenText.parse(config.join_token)
+            ParsedJoinToken.parse(config.join_token)
         except BadJoinToken as error:
             raise config.error("join_token", str(error)) from error
     elif not (config.bootstrap or _has_certificate(config)):
@@ -67,7 +67,7 @@ def _check_membership(config: Config) -> None:
 
 def _has_certificate(config: Config) -> bool:
     try:
-        return bool(load_trust(config.data_dir).certificate)
+        return bool(load_trust_bundle(config.data_dir).certificate)
     except BadTrustFile as error:
         raise config.error("data_dir", f"can't be used: {error}") from error
 
@@ -87,7 +87,7 @@ def load_secrets(config: Config) -> str | None:
         raise config.error("api.token_file", f"can't be used: {error}") from error
 
 
-def is_running(config: Config) -> bool:
+def is_agent_running(config: Config) -> bool:
     """Return whether an agent is listening on the configured Unix socket."""
     path = config.api.unix
     if path is None or not os.access(path, os.F_OK):
@@ -106,7 +106,7 @@ def check_addresses(config: Config) -> None:
     _try_to_bind(config, "address", config.address, socket.SOCK_STREAM)
     _try_to_bind(config, "address", config.address, socket.SOCK_DGRAM)
     _try_to_bind(config, "api.listen", config.api.listen, socket.SOCK_STREAM)
-    if is_running(config):
+    if is_agent_running(config):
         raise config.error("api.unix", "is in use by another process: end that one or choose another path")
     advertised_address(config)
 
@@ -115,7 +115,7 @@ def check_data_dir(config: Config) -> None:
     """Raise `ConfigError` if the data directory is inaccessible or belongs to another node or cluster."""
     try:
         check_owner(config.data_dir, config.cluster, config.name)
-    except DirectoryOwned as error:
+    except DirectoryOwnerMismatch as error:
         raise config.error(
             "data_dir",
             f'belongs to {error.what} {error.owner!r}: set {error.what} = "{error.owner}", or give this node its own',
@@ -134,7 +134,7 @@ def check_engine(config: Config) -> str:
     if config.runtime.kind == "process":
         return "plain processes" + (" (as root, where a service names no user)" if os.geteuid() == 0 else "")
     try:
-        return described(podman_version(config.runtime.podman_socket))
+        return describe_podman_version(podman_version(config.runtime.podman_socket))
     except PodmanSlow as error:
         remedy = "try again when this host is less busy, and see whether `podman info` answers"
         raise config.error("runtime.podman_socket", f"is of no use yet: {error}: {remedy}") from error
@@ -153,7 +153,7 @@ def advertised_address(config: Config) -> Address:
     if not is_wildcard(config.address.host):
         return config.address
     family = _family(config.address)
-    toward = next((peer for peer in config.join if _family(peer) == family), ELSEWHERE[family])
+    toward = next((peer for peer in config.join if _family(peer) == family), ROUTE_PROBE_ADDRESSES[family])
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         try:
             probe.connect(tuple(toward))
@@ -166,14 +166,14 @@ def advertised_address(config: Config) -> Address:
     return Address(host, config.address.port)
 
 
-def address_now(config: Config, home: Address, last_advertised: Address) -> Address:
+def current_advertised_address(config: Config, home: Address, last_advertised: Address) -> Address:
     """Return the address to advertise now, allowing for changes of the host's IP.
 
     Prefer `home`, then the last advertised address, as long as this host still has them. Otherwise detect a new one.
     """
-    if config.advertise is not None or _is_own(home.host):
+    if config.advertise is not None or _is_local_ip(home.host):
         return home
-    if _is_own(last_advertised.host):
+    if _is_local_ip(last_advertised.host):
         return last_advertised
     try:
         return advertised_address(config)
@@ -181,7 +181,7 @@ def address_now(config: Config, home: Address, last_advertised: Address) -> Addr
         return last_advertised  # no route at the moment, or out of file descriptors
 
 
-def _is_own(host: str) -> bool:
+def _is_local_ip(host: str) -> bool:
     """Return whether the IP is local to this host. Assume so if the check is inconclusive."""
     try:
         with socket.socket(_family(Address(host, 0)), socket.SOCK_DGRAM) as probe:
@@ -202,10 +202,10 @@ def _try_to_bind(config: Config, key: str, address: Address, kind: socket.Socket
             if kind == socket.SOCK_STREAM:
                 probe.listen(1)
     except OSError as error:
-        raise config.error(key, _why_not(error, address, protocol)) from error
+        raise config.error(key, _describe_bind_error(error, address, protocol)) from error
 
 
-def _why_not(error: OSError, address: Address, protocol: str) -> str:
+def _describe_bind_error(error: OSError, address: Address, protocol: str) -> str:
     match error.errno:
         case errno.EADDRINUSE:
             return (

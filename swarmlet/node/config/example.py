@@ -11,9 +11,9 @@ from typing import Any, Literal, get_args, get_origin
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from swarmlet.node.config.reading import descriptions_of, section_of
+from swarmlet.node.config.loader import field_descriptions, section_model
 from swarmlet.node.config.settings import DERIVED, Config
-from swarmlet.node.config.values import toml_text
+from swarmlet.node.config.values import format_toml_value
 
 SET_IN_EXAMPLE = {"name": "node1", "address": "10.77.0.1:8421"}
 """Keys that the example sets. All others are commented out and show their defaults."""
@@ -24,33 +24,33 @@ HEADER = """\
 """
 
 
-def example() -> str:
+def render_example_config() -> str:
     """Return an example configuration file that documents every key."""
-    return "\n".join([HEADER, *_keys(Config, top=True), *_sections()])
+    return "\n".join([HEADER, *_render_keys(Config, top=True), *_render_sections()])
 
 
-def _sections() -> Iterator[str]:
+def _render_sections() -> Iterator[str]:
     for name, field in Config.model_fields.items():
-        section = section_of(field)
+        section = section_model(field)
         if section is not None:
             yield f"[{name}]"
-            yield from _prose(section.__doc__ or "")
+            yield from _comment_lines(section.__doc__ or "")
             yield ""
-            yield from _keys(section, top=False)
+            yield from _render_keys(section, top=False)
 
 
-def _keys(model: type[BaseModel], top: bool) -> Iterator[str]:
-    for name, description in descriptions_of(model).items():
+def _render_keys(model: type[BaseModel], top: bool) -> Iterator[str]:
+    for name, description in field_descriptions(model).items():
         field = model.model_fields[name]
-        yield from _prose(description + choices_sentence(field))
+        yield from _comment_lines(description + choices_sentence(field))
         if top and name in SET_IN_EXAMPLE:
-            yield f"{name} = {toml_text(SET_IN_EXAMPLE[name])}"
+            yield f"{name} = {format_toml_value(SET_IN_EXAMPLE[name])}"
         else:
-            yield f"#{name} = {toml_text(_shown(field))}"
+            yield f"#{name} = {format_toml_value(_example_value(field))}"
         yield ""
 
 
-def _shown(field: FieldInfo) -> Any:
+def _example_value(field: FieldInfo) -> Any:
     """Return a field's default, or its example if the default is empty or derived."""
     default = field.get_default(call_default_factory=True)
     return field.examples[0] if default in (None, DERIVED, (), {}) and field.examples else default
@@ -60,8 +60,8 @@ def choices_sentence(field: FieldInfo) -> str:
     """Return a sentence that lists the allowed values of a `Literal` field, or "" for any other field."""
     if get_origin(field.annotation) is not Literal:
         return ""
-    return f" One of {', '.join(toml_text(choice) for choice in get_args(field.annotation))}."
+    return f" One of {', '.join(format_toml_value(choice) for choice in get_args(field.annotation))}."
 
 
-def _prose(text: str) -> list[str]:
+def _comment_lines(text: str) -> list[str]:
     return textwrap.wrap(text, WIDTH, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)

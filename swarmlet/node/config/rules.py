@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 PEER_PORTS = 4
 """Number of consecutive ports used from `address` on: peer traffic, task connections and DNS."""
-Broken = tuple[str, str]
+RuleViolation = tuple[str, str]
 """A rule violation: (dotted key, error message)."""
 
 UNIX_PATH_BYTES_MAX = 107
@@ -30,18 +30,18 @@ def is_wildcard(host: str) -> bool:
     return ipaddress.ip_address(host).is_unspecified
 
 
-def broken_rules(config: "Config") -> Iterator[Broken]:
+def find_rule_violations(config: "Config") -> Iterator[RuleViolation]:
     """Yield every cross-key rule violation in a configuration."""
-    yield from _start(config)
+    yield from _check_bootstrap(config)
     names = Counter(name for devices in config.resources.named_devices.values() for name in devices.values())
     for name in (name for name, count in names.items() if count > 1):
         yield "resources.devices", f"has {name} in two kinds: two tasks would get it, name it in one of them"
-    yield from _addresses(config)
-    yield from _vips(config)
-    yield from _timings(config)
+    yield from _check_addresses(config)
+    yield from _check_vips(config)
+    yield from _check_timings(config)
 
 
-def _start(config: "Config") -> Iterator[Broken]:
+def _check_bootstrap(config: "Config") -> Iterator[RuleViolation]:
     if config.bootstrap and config.join_token:
         yield "bootstrap", "excludes join_token: set bootstrap on the first node, and join_token on all others"
     if config.join_token and not config.join:
@@ -56,7 +56,7 @@ def _start(config: "Config") -> Iterator[Broken]:
         yield "join", "names this node alone: name at least one other node, or remove it on the first node"
 
 
-def _addresses(config: "Config") -> Iterator[Broken]:
+def _check_addresses(config: "Config") -> Iterator[RuleViolation]:
     peer, api = config.address, config.api.listen
     if config.advertise is not None and is_wildcard(config.advertise.host):
         yield "advertise", "is no address that peers can reach: give one of this host's own"
@@ -69,7 +69,7 @@ def _addresses(config: "Config") -> Iterator[Broken]:
             "api.listen",
             f"is taken by this node's own peer address {peer} and the three ports above it: use another port",
         )
-    yield from _ingress_ports(config)
+    yield from _check_ingress_ports(config)
     ranges = [
         ipaddress.ip_network(cidr) for cidr in (config.proxy.task_addresses, config.proxy.virtual_addresses) if cidr
     ]
@@ -79,7 +79,7 @@ def _addresses(config: "Config") -> Iterator[Broken]:
         yield "api.unix", f'must be at most {UNIX_PATH_BYTES_MAX} bytes long: set a shorter path, or "" for no socket'
 
 
-def _ingress_ports(config: "Config") -> Iterator[Broken]:
+def _check_ingress_ports(config: "Config") -> Iterator[RuleViolation]:
     http, https = config.ingress.http_port, config.ingress.https_port
     if http and http == https:
         yield "ingress.https_port", "is http_port, too: use another one"
@@ -89,7 +89,7 @@ def _ingress_ports(config: "Config") -> Iterator[Broken]:
             yield key, "is one of this node's own (address and the ports above it, api.listen): use another one"
 
 
-def _vips(config: "Config") -> Iterator[Broken]:
+def _check_vips(config: "Config") -> Iterator[RuleViolation]:
     proxy = config.proxy
     fixed = {address.host for address in (config.address, config.advertise, config.api.listen, *config.join) if address}
     for vip in config.ingress.vip:
@@ -99,11 +99,11 @@ def _vips(config: "Config") -> Iterator[Broken]:
             if ipaddress.ip_address(vip) in ipaddress.ip_network(inner):
                 yield "ingress.vip", f"has an address of tasks or services ({inner}): choose one in the nodes' subnet"
         wildcard = "::" if ":" in vip else "0.0.0.0"
-        if config.takes_ingress and proxy.listen_address not in (wildcard, "::"):
+        if config.serves_ingress and proxy.listen_address not in (wildcard, "::"):
             yield "ingress.vip", f'needs ports that listen at {vip}: set proxy.listen_address = "{wildcard}"'
 
 
-def _timings(config: "Config") -> Iterator[Broken]:
+def _check_timings(config: "Config") -> Iterator[RuleViolation]:
     gossip, raft = config.gossip, config.raft
     if gossip.probe_timeout_s >= gossip.probe_interval_s:
         yield "gossip.probe_timeout_s", f"must be less than probe_interval_s ({gossip.probe_interval_s})"

@@ -19,10 +19,10 @@ from swarmlet.cluster.raft.core.settings import RaftSettings
 from swarmlet.model.ids import API_PORT
 from swarmlet.model.observed import Address
 from swarmlet.node.config import values
-from swarmlet.node.config.reading import ConfigError, ConfigFile, read_model
-from swarmlet.node.config.rules import broken_rules
-from swarmlet.node.config.values import toml_text
-from swarmlet.workloads.admission import FREE_PORTS
+from swarmlet.node.config.loader import ConfigError, ConfigFile, read_model
+from swarmlet.node.config.rules import find_rule_violations
+from swarmlet.node.config.values import format_toml_value
+from swarmlet.workloads.admission import DYNAMIC_PORT_RANGE
 
 GOSSIP, RAFT = GossipSettings(), RaftSettings()
 """Protocol defaults, reused as configuration defaults."""
@@ -104,7 +104,7 @@ class ProxySettings(ConfigSection):
 
     listen_address: values.IpAddress = "0.0.0.0"
     """Local address of published ports, unless a service sets its own. Use "::" for all IPv4 and IPv6 addresses."""
-    free_ports: values.PortRange = Field(default=(FREE_PORTS[0], FREE_PORTS[-1]), strict=False)
+    free_ports: values.PortRange = Field(default=(DYNAMIC_PORT_RANGE[0], DYNAMIC_PORT_RANGE[-1]), strict=False)
     """First and last port for automatically assigned published ports.
 
     Use the same value on every node. The default is the Kubernetes NodePort range, below Linux's ephemeral ports.
@@ -295,7 +295,7 @@ class StoreSettings(ConfigSection):
     """
 
 
-class OfferedResources(ConfigSection):
+class AllocatableResources(ConfigSection):
     """Resources that this node makes available to tasks."""
 
     cpus: float | None = Field(default=None, gt=0, le=4096, allow_inf_nan=False, examples=[3.5])
@@ -413,7 +413,7 @@ class Config(ConfigSection):
     autopilot: AutopilotSettings = Field(default_factory=AutopilotSettings)
     scheduling: SchedulingSettings = Field(default_factory=SchedulingSettings)
     store: StoreSettings = Field(default_factory=StoreSettings)
-    resources: OfferedResources = Field(default_factory=OfferedResources)
+    resources: AllocatableResources = Field(default_factory=AllocatableResources)
     alerts: AlertSettings = Field(default_factory=AlertSettings)
     audit: AuditSettings = Field(default_factory=AuditSettings)
     log: LogSettings = Field(default_factory=LogSettings)
@@ -430,7 +430,7 @@ class Config(ConfigSection):
         """Parse and validate a configuration file's text. Raises `ConfigError`."""
         config = read_model(cls, source)
         config._source = source
-        if broken := next(broken_rules(config), None):
+        if broken := next(find_rule_violations(config), None):
             raise config.error(*broken)
         return config
 
@@ -440,7 +440,7 @@ class Config(ConfigSection):
         return self._source.file
 
     @property
-    def takes_ingress(self) -> bool:
+    def serves_ingress(self) -> bool:
         """Whether this node serves ingress traffic."""
         return bool(self.ingress.ports) and (not self.ingress.nodes or self.name in self.ingress.nodes)
 
@@ -449,16 +449,16 @@ class Config(ConfigSection):
         value: Any = self
         for part in key.split("."):
             value = getattr(value, part)
-        shown = "" if value is None else toml_text(value)
+        shown = "" if value is None else format_toml_value(value)
         return self._source.error(key, shown, message)
 
     @model_validator(mode="before")
     @classmethod
-    def _place_data(cls, given: dict[str, Any]) -> dict[str, Any]:
+    def _default_data_dir(cls, given: dict[str, Any]) -> dict[str, Any]:
         return {"data_dir": default_data_dir(str(given.get("name", "")), os.geteuid()), **given}
 
     @model_validator(mode="after")
-    def _derive(self) -> Self:
+    def _derive_paths(self) -> Self:
         """Fill in the paths that follow from others."""
         if self.api.unix == DERIVED:
             vars(self)["api"] = self.api.model_copy(update={"unix": self.data_dir / "api.sock"})

@@ -14,7 +14,7 @@ from pydantic import AfterValidator, BeforeValidator, PlainValidator, Validation
 
 from swarmlet.model.ids import API_PORT, NAME_PATTERN, PEER_PORT, is_ip_address
 from swarmlet.model.observed import Address
-from swarmlet.model.quantities import BadQuantity, duration_s, size_bytes
+from swarmlet.model.quantities import BadQuantity, parse_duration_s, parse_size_bytes
 from swarmlet.model.service.container import CDI_NAME_PATTERN, DEVICE_ID_PATTERN
 from swarmlet.model.service.ingress import Port
 
@@ -33,7 +33,7 @@ def parse_address(value: object, default_port: int) -> Address:
     wanted = f'must be an IP address with or without a port, as in "10.77.0.1:{default_port}" or "[fd00::1]"'
     if not isinstance(value, str):
         raise ValueError(wanted)
-    host, port = _split(value.strip(), str(default_port))
+    host, port = _split_host_port(value.strip(), str(default_port))
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:
@@ -44,7 +44,7 @@ def parse_address(value: object, default_port: int) -> Address:
     return Address(str(ip), int(port))
 
 
-def _split(text: str, default_port: str) -> tuple[str, str]:
+def _split_host_port(text: str, default_port: str) -> tuple[str, str]:
     if text.startswith("["):
         host, _, rest = text[1:].partition("]")
         return host, rest.removeprefix(":") if rest.startswith(":") else (rest or default_port)
@@ -54,14 +54,14 @@ def _split(text: str, default_port: str) -> tuple[str, str]:
     return text, default_port
 
 
-def _ip_only(value: str) -> str:
+def _check_ip(value: str) -> str:
     try:
         return str(ipaddress.ip_address(value))
     except ValueError:
         raise ValueError('must be an IP address without a port, as in "0.0.0.0"') from None
 
 
-def _range_of_addresses(value: str) -> str:
+def _check_address_range(value: str) -> str:
     if not value:
         return value
     try:
@@ -73,7 +73,7 @@ def _range_of_addresses(value: str) -> str:
     return str(network)
 
 
-def _network(value: str) -> str:
+def _check_network(value: str) -> str:
     try:
         return str(ipaddress.ip_network(value))
     except ValueError:
@@ -99,7 +99,7 @@ def parse_vips(value: object) -> tuple[str, ...]:
 def parse_size(value: object) -> object:
     """Convert a Compose-style size such as "512MiB" or "4g" to bytes. Non-strings pass through."""
     try:
-        return size_bytes(value.strip()) if isinstance(value, str) else value
+        return parse_size_bytes(value.strip()) if isinstance(value, str) else value
     except BadQuantity:
         raise ValueError('must be a number of bytes, or a size as in "512MiB" or "4g"') from None
 
@@ -117,7 +117,7 @@ def parse_devices(value: object) -> int | tuple[NamedDevice, ...]:
     """Parse a device count, or a list of absolute paths or CDI names with optional ids."""
     if isinstance(value, int) and not isinstance(value, bool) and 0 <= value <= DEVICES_MAX:
         return value
-    devices = tuple(map(_device, value)) if isinstance(value, list | tuple) else (None,)
+    devices = tuple(map(_parse_device, value)) if isinstance(value, list | tuple) else (None,)
     named = tuple(filter(None, devices))
     if len(named) < len(devices):
         raise ValueError(
@@ -133,7 +133,7 @@ def parse_devices(value: object) -> int | tuple[NamedDevice, ...]:
     return named
 
 
-def _device(value: object) -> NamedDevice | None:
+def _parse_device(value: object) -> NamedDevice | None:
     """Parse one device entry. Return None if it is invalid."""
     match value:
         case NamedDevice():
@@ -152,7 +152,7 @@ def _device(value: object) -> NamedDevice | None:
 def parse_duration(value: object) -> object:
     """Convert a Compose-style duration such as "1m30s" to seconds. Non-strings pass through."""
     try:
-        return duration_s(value) if isinstance(value, str) else value
+        return parse_duration_s(value) if isinstance(value, str) else value
     except BadQuantity as error:
         raise ValueError(str(error)) from None
 
@@ -209,10 +209,10 @@ def _check_host(value: str) -> str:
 HostName = Annotated[str, AfterValidator(_check_host)]
 PeerAddress = Annotated[Address, PlainValidator(lambda value: parse_address(value, PEER_PORT))]
 ApiAddress = Annotated[Address, PlainValidator(lambda value: parse_address(value, API_PORT))]
-IpAddress = Annotated[str, AfterValidator(_ip_only)]
-Network = Annotated[str, AfterValidator(_network)]
+IpAddress = Annotated[str, AfterValidator(_check_ip)]
+Network = Annotated[str, AfterValidator(_check_network)]
 Vips = Annotated[tuple[str, ...], PlainValidator(parse_vips)]
-AddressRange = Annotated[str, AfterValidator(_range_of_addresses)]
+AddressRange = Annotated[str, AfterValidator(_check_address_range)]
 PortRange = Annotated[tuple[Port, Port], AfterValidator(_check_range)]
 DurationS = Annotated[float, BeforeValidator(parse_duration)]
 Devices = Annotated[int | tuple[NamedDevice, ...], PlainValidator(parse_devices)]
@@ -226,7 +226,7 @@ Url = Annotated[str, AfterValidator(_check_url)]
 PodmanSocket = Annotated[str, AfterValidator(_check_podman_socket)]
 
 
-def toml_text(value: Any) -> str:
+def format_toml_value(value: Any) -> str:
     """Format a value in TOML syntax."""
     match value:
         case None:
@@ -236,10 +236,10 @@ def toml_text(value: Any) -> str:
         case Address() | Path() | str():
             return json.dumps(str(value), ensure_ascii=False)
         case Mapping():
-            inside = ", ".join(f"{_key_text(str(key))} = {toml_text(item)}" for key, item in value.items())
+            inside = ", ".join(f"{_key_text(str(key))} = {format_toml_value(item)}" for key, item in value.items())
             return f"{{ {inside} }}" if inside else "{}"
         case list() | tuple():
-            return "[" + ", ".join(toml_text(item) for item in value) + "]"
+            return "[" + ", ".join(format_toml_value(item) for item in value) + "]"
         case _:
             return str(value)
 

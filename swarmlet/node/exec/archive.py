@@ -13,7 +13,7 @@ import tarfile
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from swarmlet.errors import shown
+from swarmlet.errors import quote_for_message
 from swarmlet.node.exec.frames import SessionFailed
 
 BLOCK_BYTES = tarfile.BLOCKSIZE
@@ -70,7 +70,7 @@ class TarEntry(NamedTuple):
         return bool(self.link) and "//" not in f"/{self.link}" and ".." not in parts[ups:] and ups < len(self.path)
 
 
-class ArchiveReader:
+class TarStreamReader:
     """Incremental parser that validates a tar stream."""
 
     def __init__(self, size_bytes_max: int) -> None:
@@ -112,7 +112,7 @@ class ArchiveReader:
     def _read_collected(self) -> TarEntry | None:
         block, self._collected = bytes(self._collected), bytearray()
         if self._extension is not None:
-            self._overrides |= _extended(self._extension.type, block)
+            self._overrides |= _parse_extended_header(self._extension.type, block)
             self._extension, self._padding_bytes = None, -len(block) % BLOCK_BYTES
             return None
         if not any(block):
@@ -139,12 +139,14 @@ class ArchiveReader:
         if not self.entries:
             self._root_is_directory = info.isdir()
         if bool(path) != bool(self.entries) or (path and not self._root_is_directory):
-            raise BadArchive(f"{shown(name)} was not asked for")
+            raise BadArchive(f"{quote_for_message(name)} was not asked for")
         if info.size < 0 or (info.size and kind != tarfile.REGTYPE) or "\0" in link or len(link) > PATH_CHARS_MAX:
-            raise BadArchive(f"the header of {shown(name)} is damaged")
+            raise BadArchive(f"the header of {quote_for_message(name)} is damaged")
         self.entries, self.size_bytes = self.entries + 1, self.size_bytes + info.size
         if self.size_bytes > self._size_bytes_max:
-            raise BadArchive(f"with {shown(name)} it has more than {self._size_bytes_max} bytes; raise --max-size")
+            raise BadArchive(
+                f"with {quote_for_message(name)} it has more than {self._size_bytes_max} bytes; raise --max-size"
+            )
         self._content_bytes, self._padding_bytes = info.size, -info.size % BLOCK_BYTES
         link = "/".join(self._below_root(link)) if info.islnk() else link
         return TarEntry(path, kind, info.mode & 0o777, min(max(int(info.mtime), 0), TIME_MAX), info.size, link)
@@ -153,13 +155,13 @@ class ArchiveReader:
         parts = name.removesuffix("/").split("/")
         self.root = self.root or parts[0]
         if len(name) > PATH_CHARS_MAX or len(parts) > DEPTH_MAX:
-            raise BadArchive(f"the path {shown(name)} is too long")
+            raise BadArchive(f"the path {quote_for_message(name)} is too long")
         if parts[0] != self.root or {"", ".", ".."}.intersection(parts) or "\0" in name:
-            raise BadArchive(f"{shown(name)} lies outside of what was asked for")
+            raise BadArchive(f"{quote_for_message(name)} lies outside of what was asked for")
         return tuple(parts[1:])
 
 
-def _extended(kind: bytes, content: bytes) -> dict[str, str]:
+def _parse_extended_header(kind: bytes, content: bytes) -> dict[str, str]:
     """Parse a GNU or POSIX.1-2001 extended header into overrides for the next entry."""
     if kind in _LONG_FIELDS:
         return {_LONG_FIELDS[kind]: content.rstrip(b"\0").decode(errors="surrogateescape")}

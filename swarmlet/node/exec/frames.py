@@ -14,7 +14,7 @@ UPGRADE = "swarmlet-session"
 """The protocol's name in HTTP's `Upgrade` header."""
 PAYLOAD_BYTES_MAX = 256 << 10
 LENGTH, TERMINAL_SIZE = struct.Struct("!I"), struct.Struct("!HH")
-PING_EVERY_S = 2.0
+PING_INTERVAL_S = 2.0
 
 
 class SessionFailed(SwarmletError):
@@ -62,12 +62,12 @@ class SessionFrame(NamedTuple):
 _SIZES: dict[int, int] = {FrameType.RESIZE: 1 + TERMINAL_SIZE.size, FrameType.EXIT: 2}
 
 
-def with_length(frame: bytes) -> bytes:
+def add_length_prefix(frame: bytes) -> bytes:
     """Prepend the length prefix to a frame."""
     return LENGTH.pack(len(frame)) + frame
 
 
-def length_of(prefix: bytes) -> int:
+def parse_frame_length(prefix: bytes) -> int:
     """Decode a frame's length prefix. Raises `SessionFailed` if the frame is too large."""
     size_bytes: int = LENGTH.unpack(prefix)[0]
     if size_bytes > 1 + PAYLOAD_BYTES_MAX:

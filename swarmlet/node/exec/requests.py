@@ -6,11 +6,11 @@ from pydantic import Field
 
 from swarmlet.model.frozen import Frozen
 
-COPY_BYTES_USUAL_MAX = 16 << 30
-IMAGE_WITHIN_S = 300.0
+DEFAULT_COPY_BYTES_MAX = 16 << 30
+DEBUG_PULL_TIMEOUT_S = 300.0
 """Timeout for pulling a debug container's image."""
-Word = Annotated[str, Field(pattern=r"^[^\x00]*$", max_length=128 << 10)]
-PathInside = Annotated[str, Field(pattern=r"^/[^\x00]*$", max_length=4096)]
+CommandArgument = Annotated[str, Field(pattern=r"^[^\x00]*$", max_length=128 << 10)]
+ContainerPath = Annotated[str, Field(pattern=r"^/[^\x00]*$", max_length=4096)]
 
 
 class AttachRequest(Frozen):
@@ -26,11 +26,13 @@ class AttachRequest(Frozen):
 class ExecRequest(AttachRequest):
     """A request to run a command in a task's container."""
 
-    command: tuple[Word, ...] = Field(min_length=1, max_length=4096)
-    environment: dict[Annotated[str, Field(pattern=r"^[^\x00=]+$")], Word] = Field(default={}, max_length=1024)
+    command: tuple[CommandArgument, ...] = Field(min_length=1, max_length=4096)
+    environment: dict[Annotated[str, Field(pattern=r"^[^\x00=]+$")], CommandArgument] = Field(
+        default={}, max_length=1024
+    )
     user: str = Field(default="", pattern=r"^[A-Za-z0-9_.:-]{0,128}$")
     """The user to run as. Defaults to the task's user."""
-    working_dir: PathInside | None = None
+    working_dir: ContainerPath | None = None
 
 
 class DebugRequest(ExecRequest):
@@ -44,7 +46,7 @@ class DebugRequest(ExecRequest):
 class DownloadRequest(Frozen):
     """A request to download a file or directory from a container as a tar archive."""
 
-    path: PathInside
+    path: ContainerPath
 
 
 class UploadRequest(Frozen):
@@ -53,10 +55,10 @@ class UploadRequest(Frozen):
     It is stored as `path`, or inside `path` if that is a directory.
     """
 
-    path: PathInside
+    path: ContainerPath
     contents_only: bool = False
     """Merge the archive's directory into the directory at `path`."""
-    size_bytes_max: int = Field(default=COPY_BYTES_USUAL_MAX, ge=0, lt=2**63)
+    size_bytes_max: int = Field(default=DEFAULT_COPY_BYTES_MAX, ge=0, lt=2**63)
 
 
 class ForwardRequest(Frozen):

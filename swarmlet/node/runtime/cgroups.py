@@ -12,7 +12,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from swarmlet.node.runtime.interface import Used
+from swarmlet.node.runtime.interface import ContainerUsage
 
 PROC = Path("/proc")
 CGROUPS = Path("/sys/fs/cgroup")
@@ -22,7 +22,7 @@ UNIFIED = ""
 """The unified hierarchy's name in /proc/PID/cgroup."""
 
 
-class _Names(Struct, frozen=True):
+class _MemoryFileNames(Struct, frozen=True):
     """The names of the memory files and keys in one cgroup version."""
 
     used: str
@@ -34,31 +34,31 @@ class _Names(Struct, frozen=True):
 
 
 _MEMORY = {
-    "memory": _Names(
+    "memory": _MemoryFileNames(
         "memory.usage_in_bytes",
         "total_inactive_file",
         "memory.oom_control",
         "memory.limit_in_bytes",
         "memory.max_usage_in_bytes",
     ),
-    UNIFIED: _Names("memory.current", "inactive_file", "memory.events", "memory.max", "memory.peak"),
+    UNIFIED: _MemoryFileNames("memory.current", "inactive_file", "memory.events", "memory.max", "memory.peak"),
 }
 """Memory file names by controller. The first controller that a container is in applies."""
 
 
-class MemoryGroup(Struct, frozen=True):
+class MemoryCgroup(Struct, frozen=True):
     """A container's memory cgroup, which briefly outlives its processes."""
 
     folder: Path
-    names: _Names
+    names: _MemoryFileNames
 
     def used_bytes(self) -> int:
         """Return the working set: memory usage minus inactive file pages."""
         used = int((self.folder / self.names.used).read_text())
-        return max(0, used - _entry(self.folder / "memory.stat", self.names.inactive))
+        return max(0, used - _read_stat(self.folder / "memory.stat", self.names.inactive))
 
 
-def number_in(file: Path) -> int | None:
+def read_cgroup_int(file: Path) -> int | None:
     """Read an integer from a cgroup file. Return None if it is unreadable or means "unlimited"."""
     try:
         number = int(file.read_text())
@@ -67,35 +67,35 @@ def number_in(file: Path) -> int | None:
     return number if number < _NO_LIMIT else None
 
 
-def memory_in(folders: Mapping[str, Path]) -> MemoryGroup | None:
+def find_memory_cgroup(folders: Mapping[str, Path]) -> MemoryCgroup | None:
     """Return the memory cgroup among a container's cgroup directories, if there is one."""
     return next(
-        (MemoryGroup(folders[controller], names) for controller, names in _MEMORY.items() if controller in folders),
+        (MemoryCgroup(folders[controller], names) for controller, names in _MEMORY.items() if controller in folders),
         None,
     )
 
 
-class Cgroups:
+class CgroupReader:
     """Reader of container cgroups. It blocks, so call it from a worker thread."""
 
     def __init__(self, proc: Path = PROC) -> None:
         self._proc = proc
-        self._mounts = _mounts((proc / "self/mountinfo").read_text())
+        self._mounts = _parse_cgroup_mounts((proc / "self/mountinfo").read_text())
 
-    def used(self, pid: int, name: str) -> Used | None:
+    def read_usage(self, pid: int, name: str) -> ContainerUsage | None:
         """Return the CPU and memory usage of container `name`, found through `pid`, or None if unreadable."""
-        folders = self.folders(pid, name)
-        memory = memory_in(folders)
+        folders = self.find_directories(pid, name)
+        memory = find_memory_cgroup(folders)
         try:
             if "cpuacct" in folders:
                 cpu_s = int((folders["cpuacct"] / "cpuacct.usage").read_text()) / 1e9
             else:
-                cpu_s = _entry(folders[UNIFIED] / "cpu.stat", "usage_usec") / 1e6
-            return None if memory is None else Used(cpu_s, memory.used_bytes())
+                cpu_s = _read_stat(folders[UNIFIED] / "cpu.stat", "usage_usec") / 1e6
+            return None if memory is None else ContainerUsage(cpu_s, memory.used_bytes())
         except (OSError, ValueError, KeyError):
             return None
 
-    def folders(self, pid: int, name: str) -> dict[str, Path]:
+    def find_directories(self, pid: int, name: str) -> dict[str, Path]:
         """Return the cgroup directories of container `name` by controller; empty if `pid` is not in it."""
         folders: dict[str, Path] = {}
         try:
@@ -119,7 +119,7 @@ def kernel_controllers() -> list[str]:
     return unified.read_text().split() if unified.exists() else [path.name for path in CGROUPS.glob("*")]
 
 
-def _mounts(mountinfo: str) -> dict[str, tuple[Path, str]]:
+def _parse_cgroup_mounts(mountinfo: str) -> dict[str, tuple[Path, str]]:
     """Return, by controller, the first mount point of its hierarchy and the cgroup mounted there."""
     mounts: dict[str, tuple[Path, str]] = {}
     for line in mountinfo.splitlines():
@@ -136,7 +136,7 @@ def _mounts(mountinfo: str) -> dict[str, tuple[Path, str]]:
     return mounts
 
 
-def _entry(file: Path, key: str) -> int:
+def _read_stat(file: Path, key: str) -> int:
     for line in file.read_text().splitlines():
         name, _, value = line.partition(" ")
         if name == key:

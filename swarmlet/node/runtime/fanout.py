@@ -20,16 +20,16 @@ class EventFanout:
         self._closed = False
         self._readers: set[asyncio.Queue[ContainerEvent | None]] = set()
 
-    def connected(self) -> None:
+    def mark_connected(self) -> None:
         """Mark the event source as connected and send RESYNC to every subscriber."""
         self._connected = True
-        self.tell(RESYNC)
+        self.broadcast(RESYNC)
 
-    def disconnected(self) -> None:
+    def mark_disconnected(self) -> None:
         """Mark the event source as disconnected."""
         self._connected = False
 
-    def tell(self, event: ContainerEvent) -> None:
+    def broadcast(self, event: ContainerEvent) -> None:
         """Queue an event for every subscriber."""
         for reader in self._readers:
             if reader.full():

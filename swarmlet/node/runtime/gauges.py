@@ -17,35 +17,41 @@ from pathlib import Path
 
 from swarmlet.model.evidence import ITEMS_MAX, TaskGauges
 from swarmlet.model.ids import Address
-from swarmlet.node.runtime.cgroups import OUT_OF_MEMORY, PROC, UNIFIED, memory_in, number_in
+from swarmlet.node.runtime.cgroups import OUT_OF_MEMORY, PROC, UNIFIED, find_memory_cgroup, read_cgroup_int
 from swarmlet.node.runtime.listeners import TCP_LISTEN
-from swarmlet.node.runtime.processes import processes
+from swarmlet.node.runtime.processes import iter_processes
 
 PROCESSES_MAX = 16
 """Maximum number of processes per container whose open files are counted."""
 _FILES_LIMIT = re.compile(r"Max open files +(\d+)")
 
 
-def final_gauges(folders: Mapping[str, Path]) -> TaskGauges:
+def read_exit_gauges(folders: Mapping[str, Path]) -> TaskGauges:
     """Read the cgroup metrics that remain after a container exits. `folders` is keyed by controller."""
     values: dict[str, object] = {}
-    if (memory := memory_in(folders)) is not None:
-        events = _table(memory.folder / memory.names.events)
-        values["memory_peak_bytes"] = number_in(memory.folder / memory.names.peak)
-        values["memory_limit_bytes"] = number_in(memory.folder / memory.names.limit)
+    if (memory := find_memory_cgroup(folders)) is not None:
+        events = _read_key_values(memory.folder / memory.names.events)
+        values["memory_peak_bytes"] = read_cgroup_int(memory.folder / memory.names.peak)
+        values["memory_limit_bytes"] = read_cgroup_int(memory.folder / memory.names.limit)
         if events and "memory" in folders:
-            events = {"oom_kill": events.get("oom_kill", 0), "max": number_in(memory.folder / "memory.failcnt") or 0}
+            events = {
+                "oom_kill": events.get("oom_kill", 0),
+                "max": read_cgroup_int(memory.folder / "memory.failcnt") or 0,
+            }
         values["memory_events"] = events
     if (pids := _folder(folders, "pids")) is not None:
-        values["forks_refused"] = _table(pids / "pids.events").get("max")
-        values["pids_peak"], values["pids_limit"] = number_in(pids / "pids.peak"), number_in(pids / "pids.max")
+        values["forks_refused"] = _read_key_values(pids / "pids.events").get("max")
+        values["pids_peak"], values["pids_limit"] = (
+            read_cgroup_int(pids / "pids.peak"),
+            read_cgroup_int(pids / "pids.max"),
+        )
     if (cpu := _folder(folders, "cpu")) is not None:
-        periods = _table(cpu / "cpu.stat")
+        periods = _read_key_values(cpu / "cpu.stat")
         values["cpu_periods"], values["cpu_periods_throttled"] = periods.get("nr_periods"), periods.get("nr_throttled")
     return TaskGauges.model_validate(values)
 
 
-def shortage(gauges: TaskGauges) -> str:
+def describe_oom_kill(gauges: TaskGauges) -> str:
     """Return a description of an OOM kill, or "" if there was none."""
     if not gauges.memory_events.get("oom_kill"):
         return ""
@@ -54,23 +60,25 @@ def shortage(gauges: TaskGauges) -> str:
     return f"{OUT_OF_MEMORY} ({details})" if details else OUT_OF_MEMORY
 
 
-def container_gauges(folders: Mapping[str, Path], pid: int, proc: Path = PROC) -> TaskGauges:
+def read_container_gauges(folders: Mapping[str, Path], pid: int, proc: Path = PROC) -> TaskGauges:
     """Read the resource metrics of a running container whose main process is `pid`."""
     values: dict[str, int | None] = {}
-    if (memory := memory_in(folders)) is not None:
+    if (memory := find_memory_cgroup(folders)) is not None:
         with suppress(OSError, ValueError):
             values["memory_bytes"] = memory.used_bytes()
     if (pids := _folder(folders, "pids")) is not None:
-        values["pids"] = number_in(pids / "pids.current")
+        values["pids"] = read_cgroup_int(pids / "pids.current")
         # Under systemd, crun puts the processes into a group below the container's own.
-        members = (_text(pids / "cgroup.procs") or _text(pids / "container/cgroup.procs")).split()
+        members = (
+            _read_text_or_empty(pids / "cgroup.procs") or _read_text_or_empty(pids / "container/cgroup.procs")
+        ).split()
         values |= _open_files(dict.fromkeys((pid, *map(int, members))), proc)
-    return final_gauges(folders).model_copy(update=values)
+    return read_exit_gauges(folders).model_copy(update=values)
 
 
-def session_gauges(leader: int) -> TaskGauges:
+def read_process_session_gauges(leader: int) -> TaskGauges:
     """Sum the resource metrics of a process session, for tasks that have no cgroup."""
-    members = [process for process in processes({leader}) if not process.is_dead]
+    members = [process for process in iter_processes({leader}) if not process.is_zombie]
     if not members:
         return TaskGauges()
     memory_bytes = sum(process.memory_pages for process in members) * os.sysconf("SC_PAGE_SIZE")
@@ -100,7 +108,7 @@ def listening_ports(pid: int) -> tuple[str, ...]:
 def _open_files(pids: Iterable[int], proc: Path) -> dict[str, int]:
     counted = []
     for pid in islice(pids, PROCESSES_MAX):
-        if limit := _FILES_LIMIT.search(_text(proc / f"{pid}/limits")):
+        if limit := _FILES_LIMIT.search(_read_text_or_empty(proc / f"{pid}/limits")):
             with suppress(OSError):
                 counted.append((len(os.listdir(proc / f"{pid}/fd")), int(limit[1])))  # noqa: PTH208 - there may be many
     if not counted:
@@ -113,11 +121,11 @@ def _folder(folders: Mapping[str, Path], controller: str) -> Path | None:
     return folders.get(controller) or folders.get(UNIFIED)
 
 
-def _table(file: Path) -> dict[str, int]:
-    return {name: int(value) for name, value in re.findall(r"^(\S+) (\d+)$", _text(file), re.MULTILINE)}
+def _read_key_values(file: Path) -> dict[str, int]:
+    return {name: int(value) for name, value in re.findall(r"^(\S+) (\d+)$", _read_text_or_empty(file), re.MULTILINE)}
 
 
-def _text(file: Path) -> str:
+def _read_text_or_empty(file: Path) -> str:
     try:
         return file.read_text()
     except OSError:

@@ -49,7 +49,7 @@ LOG_LINE_CHARS_MAX = 64 * 1024
 EXEC_OUTPUT_BYTES_MAX = 64 * 1024
 """`execute` truncates a command's output to this size."""
 
-LAPSED = 75
+LEASE_EXPIRED_EXIT_CODE = 75
 """Exit code of an exclusive task's container when its lease has expired (EX_TEMPFAIL)."""
 
 
@@ -77,14 +77,14 @@ class ContainerNetwork(Struct, frozen=True):
     """The DNS server's address. Empty means the host's resolvers."""
     subnet: str = ""
     """This node's container subnet, unique in the cluster. Empty lets the engine choose."""
-    link_prefix: str = ""
+    mac_prefix: str = ""
     """MAC address prefix that identifies the containers to the kernel from their first packet.
 
     Empty lets the engine choose.
     """
 
 
-ENGINES_CHOICE = ContainerNetwork()
+ENGINE_DEFAULT_NETWORK = ContainerNetwork()
 
 
 class ContainerSpec(Struct, frozen=True):
@@ -105,7 +105,7 @@ class ContainerSpec(Struct, frozen=True):
     """Host devices (paths or CDI names) added to the template's, at the same path. Plain processes ignore them."""
     image_check: HealthCheck | None = None
     """The image's HEALTHCHECK, if it applies. It is stored with the container; the engine does not run it."""
-    network: ContainerNetwork = ENGINES_CHOICE
+    network: ContainerNetwork = ENGINE_DEFAULT_NETWORK
     predecessors: tuple[TaskId, ...] = ()
     """Earlier tasks in this slot on this node, newest first. The newest one's anonymous volumes are reused."""
     files_dir: str = ""
@@ -180,7 +180,7 @@ class ExecResult(Struct, frozen=True):
     """Standard output and error, mixed, at most `EXEC_OUTPUT_BYTES_MAX`."""
 
 
-class Used(Struct, frozen=True):
+class ContainerUsage(Struct, frozen=True):
     """The total CPU and memory usage of a container's processes."""
 
     cpu_s: float
@@ -188,7 +188,7 @@ class Used(Struct, frozen=True):
     memory_bytes: int
 
 
-class EndedProcess(Struct, frozen=True):
+class ExitedProcess(Struct, frozen=True):
     """A container's exited main process, and the monotonic time span in which it had this pid."""
 
     pid: int
@@ -196,7 +196,7 @@ class EndedProcess(Struct, frozen=True):
     ended_at: float
 
 
-class RunVitals(Struct, frozen=True):
+class RunDiagnostics(Struct, frozen=True):
     """Diagnostic data on a container's current run, or on its last run until it restarts."""
 
     started_at: float | None = None
@@ -209,11 +209,16 @@ class RunVitals(Struct, frozen=True):
     """For `/` and each mount target, a host path on the same disk."""
     pid: int = 0
     """The main process's pid, if it is running in its own namespaces and is visible from this host."""
-    ended: EndedProcess | None = None
+    ended: ExitedProcess | None = None
     """Set if the agent saw the process both run and exit."""
 
 
-LACKS = ("broken pipe", "too many open files", "cannot allocate memory", "no space left on device")
+RESOURCE_EXHAUSTION_MESSAGES = (
+    "broken pipe",
+    "too many open files",
+    "cannot allocate memory",
+    "no space left on device",
+)
 
 
 class ContainerRuntimeError(SwarmletError):
@@ -227,17 +232,17 @@ class RuntimeUnavailable(ContainerRuntimeError):
         super().__init__(f"{runtime} can't be reached: {message}")
 
 
-class HostLacks(RuntimeUnavailable):
+class HostResourcesExhausted(RuntimeUnavailable):
     """The host is out of file descriptors, disk space or memory. No container is at fault."""
 
     def __init__(self, message: str) -> None:
         ContainerRuntimeError.__init__(self, f"this node lacks what that takes: {message}")
 
 
-def check_lacks(message: str) -> None:
-    """Raise `HostLacks` if an engine error message indicates that a host resource is exhausted."""
-    if any(lack in message.lower() for lack in LACKS):
-        raise HostLacks(message)
+def raise_if_resources_exhausted(message: str) -> None:
+    """Raise `HostResourcesExhausted` if an engine error message indicates that a host resource is exhausted."""
+    if any(lack in message.lower() for lack in RESOURCE_EXHAUSTION_MESSAGES):
+        raise HostResourcesExhausted(message)
 
 
 class ImageUnavailable(ContainerRuntimeError):
@@ -249,7 +254,7 @@ class ImageUnavailable(ContainerRuntimeError):
         self.message = message
 
 
-class ImageUnknown(ImageUnavailable):
+class ImageNotInRegistry(ImageUnavailable):
     """The registry reports that the image does not exist."""
 
 
@@ -257,7 +262,7 @@ class ContainerFailed(ContainerRuntimeError):
     """The engine refused to create, start, stop or inspect a container."""
 
 
-class NetworkCut(ContainerRuntimeError):
+class FirewallRulesLost(ContainerRuntimeError):
     """The engine's firewall rules for outbound container traffic are missing and cannot be restored."""
 
     def __init__(self, runtime: str, why: str) -> None:
@@ -337,13 +342,13 @@ class Runtime(Protocol):
     async def listens(self, container_id: ContainerId, port: int) -> bool:
         """Return whether this container is the one listening on a host port. True if that cannot be determined."""
 
-    async def vitals(self, container_id: ContainerId) -> RunVitals:
+    async def vitals(self, container_id: ContainerId) -> RunDiagnostics:
         """Return diagnostic data for a container, empty if it is unknown.
 
         This does not call the engine, so it never delays a restart.
         """
 
-    async def usage(self) -> Mapping[TaskId, Used]:
+    async def usage(self) -> Mapping[TaskId, ContainerUsage]:
         """Return the CPU and memory usage of each running container, omitting unreadable ones. Cheap to call."""
 
     async def image_cache(self) -> ImageCache:
@@ -352,7 +357,7 @@ class Runtime(Protocol):
     async def mend_network(self) -> bool:
         """Restore the engine's firewall rules if they were removed, and return whether they were.
 
-        Raises `NetworkCut` if they cannot be restored.
+        Raises `FirewallRulesLost` if they cannot be restored.
         """
 
     async def close(self) -> None:
@@ -360,7 +365,7 @@ class Runtime(Protocol):
 
 
 @contextmanager
-def faults_logged(event: str) -> Iterator[None]:
+def log_and_suppress_errors(event: str) -> Iterator[None]:
     """Log and suppress any exception, for periodic work that will be retried anyway."""
     try:
         yield
@@ -385,12 +390,12 @@ def identity_labels(cluster: str, node: NodeId, spec: ContainerSpec) -> dict[str
     }
 
 
-def devices_in(labels: Mapping[str, str]) -> tuple[str, ...]:
+def devices_from_labels(labels: Mapping[str, str]) -> tuple[str, ...]:
     """Return the device names recorded in a container's labels."""
     return tuple(name for name in labels.get(DEVICES_LABEL, "").split(",") if name)
 
 
-def image_check_in(labels: Mapping[str, str]) -> HealthCheck | None:
+def health_check_from_labels(labels: Mapping[str, str]) -> HealthCheck | None:
     """Return the image HEALTHCHECK recorded in a container's labels, or None if missing or invalid."""
     try:
         return HealthCheck.model_validate_json(labels[HEALTH_LABEL])

@@ -13,7 +13,7 @@ from pathlib import Path
 from swarmlet.model.ids import TaskId
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-UNTIL = "until"
+EXPIRY_FILE = "until"
 LEASES_DIR = "leases"
 """Subdirectory of the node's state directory."""
 
@@ -33,17 +33,17 @@ def replace_file(path: Path, content: bytes, mode: int) -> None:
     new.replace(path)
 
 
-class TaskFolders:
+class TaskDirectories:
     """A directory with one subdirectory per task. All methods block briefly."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def folder_of(self, task: TaskId) -> Path:
+    def directory_for(self, task: TaskId) -> Path:
         """Return the path of a task's directory."""
         return self._folder / task
 
-    def beside(self, tasks: Collection[TaskId]) -> set[TaskId]:
+    def find_other_tasks(self, tasks: Collection[TaskId]) -> set[TaskId]:
         """Return the tasks that have a directory but are not in `tasks`."""
         try:
             names = os.listdir(self._folder)  # noqa: PTH208  (names are wanted, not paths)
@@ -51,13 +51,13 @@ class TaskFolders:
             return set()
         return {TaskId(name) for name in names} - set(tasks)
 
-    def keep_only(self, tasks: Collection[TaskId]) -> None:
+    def remove_all_except(self, tasks: Collection[TaskId]) -> None:
         """Delete the directories of all tasks that are not in `tasks`."""
-        for task in self.beside(tasks):
-            shutil.rmtree(self.folder_of(task), ignore_errors=True)
+        for task in self.find_other_tasks(tasks):
+            shutil.rmtree(self.directory_for(task), ignore_errors=True)
 
 
-class LeaseFiles(TaskFolders):
+class LeaseFiles(TaskDirectories):
     """The on-disk leases of this node's exclusive tasks."""
 
     def __init__(self, folder: Path) -> None:
@@ -66,22 +66,22 @@ class LeaseFiles(TaskFolders):
 
     def prepare(self, task: TaskId) -> None:
         """Create a task's lease directory, which is mounted before the first lease is granted."""
-        self.folder_of(task).mkdir(parents=True, exist_ok=True)
-        self.folder_of(task).chmod(0o755)  # the guard runs as the container's user
+        self.directory_for(task).mkdir(parents=True, exist_ok=True)
+        self.directory_for(task).chmod(0o755)  # the guard runs as the container's user
 
     def write(self, task: TaskId, until_s: float) -> None:
         """Store a task's lease expiry, in seconds since boot."""
         self.prepare(task)
-        replace_file(self.folder_of(task) / UNTIL, f"{self._boot_id} {int(until_s * 100)}\n".encode(), 0o644)
+        replace_file(self.directory_for(task) / EXPIRY_FILE, f"{self._boot_id} {int(until_s * 100)}\n".encode(), 0o644)
 
     def read(self, task: TaskId) -> float:
         """Return a task's lease expiry in seconds since boot, or 0 if it has no lease from this boot."""
         try:
-            boot_id, until = (self.folder_of(task) / UNTIL).read_text().split()
+            boot_id, until = (self.directory_for(task) / EXPIRY_FILE).read_text().split()
         except (OSError, ValueError):
             return 0.0
         return int(until) / 100 if boot_id == self._boot_id and until.isdecimal() else 0.0
 
     def all(self) -> dict[TaskId, float]:
         """Return the expiry of every lease stored since this boot."""
-        return {task: until for task in self.beside(()) if (until := self.read(task))}
+        return {task: until for task in self.find_other_tasks(()) if (until := self.read(task))}

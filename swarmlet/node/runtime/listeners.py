@@ -16,7 +16,7 @@ from typing import NamedTuple
 from pyroute2 import DiagSocket, NetlinkError
 
 from swarmlet.node.runtime.interface import LOOPBACK
-from swarmlet.node.runtime.processes import processes
+from swarmlet.node.runtime.processes import iter_processes
 
 TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 TCP_LISTEN = 10
@@ -33,12 +33,12 @@ def listening_sockets() -> list[ListeningSocket]:
     """List this host's listening TCP sockets, or none if the kernel does not expose them. Blocks."""
     with suppress(OSError, NetlinkError):
         # `DiagSocket` reports a kernel without sock_diag as one without listeners.
-        if sockets := [*asked_of_the_kernel(socket.AF_INET), *asked_of_the_kernel(socket.AF_INET6)]:
+        if sockets := [*query_sock_diag(socket.AF_INET), *query_sock_diag(socket.AF_INET6)]:
             return sockets
-    return list(read_from(TABLES))
+    return list(read_proc_listeners(TABLES))
 
 
-def asked_of_the_kernel(family: int) -> list[ListeningSocket]:
+def query_sock_diag(family: int) -> list[ListeningSocket]:
     """List the TCP listeners of one address family. pyroute2 runs its own event loop, so call this in a thread."""
     with DiagSocket() as kernel:
         messages = kernel.get_sock_stats(family, states=1 << TCP_LISTEN)
@@ -49,7 +49,7 @@ def asked_of_the_kernel(family: int) -> list[ListeningSocket]:
     ]
 
 
-def read_from(tables: Iterable[Path]) -> Iterator[ListeningSocket]:
+def read_proc_listeners(tables: Iterable[Path]) -> Iterator[ListeningSocket]:
     """Yield the listening sockets in /proc/net/tcp-style tables, where they come first."""
     for table in tables:
         with suppress(FileNotFoundError), table.open() as lines:
@@ -65,7 +65,7 @@ def is_listening(port: int, is_its_process: Callable[[int], bool]) -> bool:
     """Return whether a matching process listens on `port`; True if that cannot be determined. Blocks."""
     sockets = {f"socket:[{inode}]" for taken, inode in listening_sockets() if taken == port}
     seen = False
-    for process in processes():
+    for process in iter_processes():
         if is_its_process(process.pid):
             for socket in _open_files(process.pid):
                 seen = True

@@ -43,7 +43,7 @@ async def read_lines(
 ) -> AsyncGenerator[LogLine, None]:
     """Yield all log lines or the last `tail`, then, with `follow`, new lines while the container runs."""
     parser = _LineParser()
-    batches = _batches(path, tail, follow, parser)
+    batches = _read_batches(path, tail, follow, parser)
     while True:
         # Check before reading, so that output written just before the exit is still read.
         is_last_round = not follow or not running()
@@ -85,13 +85,13 @@ class _LineParser:
         return [LogLine(self._at, stream, text.decode(errors="replace")) for stream, text in self._parts.items()]
 
 
-def _batches(path: Path, tail: int | None, follow: bool, parser: _LineParser) -> Iterator[list[LogLine]]:
+def _read_batches(path: Path, tail: int | None, follow: bool, parser: _LineParser) -> Iterator[list[LogLine]]:
     """Yield batches of lines forever. An empty batch means that nothing more is available now."""
     older = path.with_name(path.name + ".1")  # only the process supervisor keeps a rotated file
     left: os.stat_result | None = None
     while True:
         with ExitStack() as stack:
-            files = _unread((older, path), left, stack)
+            files = _open_unread_files((older, path), left, stack)
             if not files:
                 yield []
                 continue
@@ -99,7 +99,7 @@ def _batches(path: Path, tail: int | None, follow: bool, parser: _LineParser) ->
             tail = None
             for file in files:
                 end = inf if follow else os.fstat(file.fileno()).st_size
-                for lines in _until_rotated(path, file, end, parser):
+                for lines in _read_until_rotated(path, file, end, parser):
                     if lines and is_whole and _follows_gap(file, lines[0], left, len(files)):
                         yield [LogLine(lines[0].at, "gap", ROTATED)]
                     is_whole = is_whole and not lines
@@ -109,7 +109,7 @@ def _batches(path: Path, tail: int | None, follow: bool, parser: _LineParser) ->
             yield []
 
 
-def _unread(paths: tuple[Path, Path], left: os.stat_result | None, stack: ExitStack) -> list[BinaryIO]:
+def _open_unread_files(paths: tuple[Path, Path], left: os.stat_result | None, stack: ExitStack) -> list[BinaryIO]:
     """Open the unread log files, oldest first. `left` is the last file read."""
     files: dict[int, BinaryIO] = {}
     for path in reversed(paths):  # in this order a concurrent rotation can show a file twice but never hides one
@@ -126,7 +126,7 @@ def _seek_tail(files: list[BinaryIO], lines: int) -> bool:
     is_last = True
     for file in reversed(files):
         start = 0
-        for end, record in _backwards(file):
+        for end, record in _records_in_reverse(file):
             if is_last or not _PARTIAL.match(record):
                 if not lines:
                     start = end
@@ -137,7 +137,7 @@ def _seek_tail(files: list[BinaryIO], lines: int) -> bool:
     return not lines
 
 
-def _backwards(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
+def _records_in_reverse(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
     """Yield each complete record with its end offset, last record first."""
     at = size = os.fstat(file.fileno()).st_size
     end, rest = size + 1, b""
@@ -151,7 +151,7 @@ def _backwards(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
             end -= len(record) + 1
 
 
-def _until_rotated(path: Path, file: BinaryIO, end: float, parser: _LineParser) -> Iterator[list[LogLine]]:
+def _read_until_rotated(path: Path, file: BinaryIO, end: float, parser: _LineParser) -> Iterator[list[LogLine]]:
     unfinished = b""
     while file.tell() < end:
         # Check before reading, so that output written just before the rotation is still read.
@@ -175,7 +175,7 @@ def _has_successor(path: Path, file: BinaryIO) -> bool:
 
 def _follows_gap(file: BinaryIO, first: LogLine, left: os.stat_result | None, files: int) -> bool:
     """Return whether rotation dropped unread lines before this file. `files` is the number of unread files."""
-    born_ns = _born_ns(file)
+    born_ns = _creation_time_ns(file)
     if born_ns is None:
         return False
     if left is not None and files > 1:
@@ -191,7 +191,7 @@ def _follows_gap(file: BinaryIO, first: LogLine, left: os.stat_result | None, fi
     return (is_conmons or files > 1) and first.at <= born_ns / 1e9 + FILE_TICK_S
 
 
-def _born_ns(file: BinaryIO) -> int | None:
+def _creation_time_ns(file: BinaryIO) -> int | None:
     """Return a file's creation time, or None if the file system or C library does not provide it."""
     buffer, statx = ctypes.create_string_buffer(_STATX.size), getattr(_LIBC, "statx", None)
     if statx is None or statx(file.fileno(), b"", _AT_EMPTY_PATH, _STATX_BTIME, buffer):

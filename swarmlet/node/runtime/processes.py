@@ -1,8 +1,8 @@
 """List host processes, kill a command with all its descendants, and watch for exits.
 
-A command is started with a tag in the environment variable `MARK`, which its children inherit. Tagged processes are
-killed, and so are their descendants, which may have cleared their environment. Otherwise a hanging probe would leak
-processes until the container reached its PID limit.
+A command is started with a tag in the environment variable `EXEC_TAG_VARIABLE`, which its children inherit. Tagged
+processes are killed, and so are their descendants, which may have cleared their environment. Otherwise a hanging probe
+would leak processes until the container reached its PID limit.
 
 Children are killed first, so that their parents can reap them. Orphans go to the container's PID 1, and if that is not
 an init, their zombies count against the limit too.
@@ -19,15 +19,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-MARK = "SWARMLET_EXEC"
+EXEC_TAG_VARIABLE = "SWARMLET_EXEC"
 SCANS_MAX = 10
 """Each scan finds the processes that were started while earlier ones were being killed."""
-LOOK_AGAIN_S = 0.05
-PATIENT_SCANS = 4
+RESCAN_DELAY_S = 0.05
+CHILDREN_FIRST_SCANS = 4
 """After this many scans, parents are killed with their children, since some respawn forever."""
 
 
-class Process(NamedTuple):
+class ProcessStat(NamedTuple):
     """One process's entry in /proc; see proc_pid_stat(5)."""
 
     pid: int
@@ -37,11 +37,11 @@ class Process(NamedTuple):
     cpu_ticks: int
     """Includes reaped children."""
     memory_pages: int
-    is_dead: bool
+    is_zombie: bool
     """Whether it is a zombie."""
 
 
-def processes(sessions: Container[int] | None = None) -> Iterator[Process]:
+def iter_processes(sessions: Container[int] | None = None) -> Iterator[ProcessStat]:
     """Yield the visible processes, optionally only those in `sessions`. Blocks, so call it from a thread."""
     for name in os.listdir("/proc"):  # noqa: PTH208 - a path for each would cost more than all the rest
         if name.isdigit():
@@ -52,41 +52,45 @@ def processes(sessions: Container[int] | None = None) -> Iterator[Process]:
             except OSError:
                 continue  # it exited during the scan
             state, parent, _, session, *others = rest.split()
-            yield Process(
+            yield ProcessStat(
                 pid=int(name),
                 name=named.partition("(")[2],
                 parent=int(parent),
                 session=int(session),
                 cpu_ticks=sum(map(int, others[7:11])),
                 memory_pages=int(others[17]),
-                is_dead=state == "Z",
+                is_zombie=state == "Z",
             )
 
 
-def end_marked(command: str, is_candidate: Callable[[int], bool] = lambda _: True, leaders: Iterable[int] = ()) -> None:
+def kill_tagged_processes(
+    command: str, is_candidate: Callable[[int], bool] = lambda _: True, leaders: Iterable[int] = ()
+) -> None:
     """Kill all processes tagged with `command`, and their descendants. Blocks for up to half a second.
 
     `leaders` are pids already known to belong to the command.
     """
     known = set(leaders)
     for scan in range(SCANS_MAX):
-        candidates = [process for process in processes() if not process.is_dead and is_candidate(process.pid)]
-        matching = _of_command(candidates, f"{MARK}={command}".encode(), known)
+        candidates = [process for process in iter_processes() if not process.is_zombie and is_candidate(process.pid)]
+        matching = _find_tagged_tree(candidates, f"{EXEC_TAG_VARIABLE}={command}".encode(), known)
         if known and not matching:
             return
         known |= matching
         parents = (
-            {process.parent for process in candidates if process.pid in matching} if scan < PATIENT_SCANS else set()
+            {process.parent for process in candidates if process.pid in matching}
+            if scan < CHILDREN_FIRST_SCANS
+            else set()
         )
         for pid in matching - parents:
             with suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
-        time.sleep(LOOK_AGAIN_S)
+        time.sleep(RESCAN_DELAY_S)
 
 
-def _of_command(candidates: list[Process], mark: bytes, known: set[int]) -> set[int]:
+def _find_tagged_tree(candidates: list[ProcessStat], mark: bytes, known: set[int]) -> set[int]:
     """Return the tagged processes and those whose parent or session leader is, or was, one of them."""
-    matching = {process.pid for process in candidates if process.pid in known or _bears(process.pid, mark)}
+    matching = {process.pid for process in candidates if process.pid in known or _has_tag(process.pid, mark)}
     while (
         more := {process.pid for process in candidates if {process.parent, process.session} & (matching | known)}
         - matching
@@ -95,14 +99,14 @@ def _of_command(candidates: list[Process], mark: bytes, known: set[int]) -> set[
     return matching
 
 
-def _bears(pid: int, mark: bytes) -> bool:
+def _has_tag(pid: int, mark: bytes) -> bool:
     try:
         return mark in Path(f"/proc/{pid}/environ").read_bytes()
     except OSError:
         return False  # it exited, or we lack permission
 
 
-def is_process_of(container_id: str, pid: int, named_in: str = "cgroup") -> bool:
+def is_container_process(container_id: str, pid: int, named_in: str = "cgroup") -> bool:
     """Return whether a pid belongs to a container. False if the engine uses another PID namespace.
 
     Pass `named_in="cmdline"` to check for its conmon. Do not call this on the event loop: it blocks while the kernel
@@ -114,7 +118,7 @@ def is_process_of(container_id: str, pid: int, named_in: str = "cgroup") -> bool
         return False
 
 
-class ExitWatch:
+class ProcessExitWatcher:
     """Watcher that calls `on_exit(name)` on the event loop, once, when a process exits.
 
     It uses pidfds (Linux 5.3), which work for non-children, cost nothing while idle and fire within a millisecond. A

@@ -20,25 +20,25 @@ from posixpath import normpath
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.service.container import FileMount
 from swarmlet.node.runtime.interface import ContainerFailed
-from swarmlet.node.runtime.lease_files import TaskFolders, replace_file
-from swarmlet.node.runtime.process.command import account_of
+from swarmlet.node.runtime.lease_files import TaskDirectories, replace_file
+from swarmlet.node.runtime.process.command import resolve_uid_gid
 
 MOUNTS = Path("/proc/self/mounts")
-SHARED_MEMORY = Path("/dev/shm")  # nosec B108 # `_make` takes no folder that somebody else has made
+SHARED_MEMORY = Path("/dev/shm")  # nosec B108 # `_ensure_directory` takes no folder that somebody else has made
 
 
-def folder_in_memory(node: NodeId, for_processes: bool) -> Path:
+def secrets_tmpfs_dir(node: NodeId, for_processes: bool) -> Path:
     """Return the tmpfs directory for a node's secret files.
 
     The user's runtime directory is preferred, except for plain processes, whose users could not enter it.
     """
     runtime = Path("/run" if os.geteuid() == 0 else os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.geteuid()}")
-    if not for_processes and runtime.is_dir() and runtime.stat().st_uid == os.geteuid() and is_in_memory(runtime):
+    if not for_processes and runtime.is_dir() and runtime.stat().st_uid == os.geteuid() and is_on_tmpfs(runtime):
         return runtime / "swarmlet" / f"secrets-{node}"
     return SHARED_MEMORY / f"swarmlet-secrets-{node}"
 
 
-def is_in_memory(path: Path) -> bool:
+def is_on_tmpfs(path: Path) -> bool:
     """Return whether a path is on a tmpfs or ramfs."""
     kinds = dict(line.split(" ")[1:3] for line in MOUNTS.read_text(errors="replace").splitlines())
     real = path.resolve()
@@ -48,42 +48,42 @@ def is_in_memory(path: Path) -> bool:
     )
 
 
-def path_of(folder: Path, file: FileMount) -> Path:
+def secret_file_path(folder: Path, file: FileMount) -> Path:
     """Return the host path of a mounted file within `folder`."""
     return folder / normpath("/" + file.target).lstrip("/")
 
 
-class SecretFiles(TaskFolders):
+class SecretFiles(TaskDirectories):
     """The plaintext secret and config files of this node's tasks."""
 
     def __init__(self, folder: Path, for_processes: bool) -> None:
         super().__init__(folder)
         self._for_processes = for_processes
 
-    def files_of(self, task: TaskId) -> Path:
+    def files_dir_for(self, task: TaskId) -> Path:
         """Return the directory that holds a task's files."""
-        return self.folder_of(task) / "files"
+        return self.directory_for(task) / "files"
 
     def tasks(self) -> set[TaskId]:
         """Return the tasks that have files."""
-        return self.beside(()) if self._is_own() else set()
+        return self.find_other_tasks(()) if self._is_own() else set()
 
     def versions(self, task: TaskId) -> dict[str, int] | None:
         """Return a task's file versions by value id, or None unless all its files were written."""
         try:
-            return dict(json.loads((self.folder_of(task) / "versions").read_bytes())) if self._is_own() else None
+            return dict(json.loads((self.directory_for(task) / "versions").read_bytes())) if self._is_own() else None
         except FileNotFoundError:
             return None
 
-    def note(self, task: TaskId, versions: Mapping[str, int]) -> None:
+    def record_versions(self, task: TaskId, versions: Mapping[str, int]) -> None:
         """Record which versions a task's files have."""
-        replace_file(self.folder_of(task) / "versions", json.dumps(versions).encode(), 0o600)
+        replace_file(self.directory_for(task) / "versions", json.dumps(versions).encode(), 0o600)
 
     def write(self, task: TaskId, user: str, file: FileMount, content: bytes) -> None:
         """Write one file in place. Raises `OSError`, or `ContainerFailed` if setting its owner needs root."""
-        owner, mode = self._rights(user, file)
-        path = path_of(self.files_of(task), file)
-        self._make(path.parent)
+        owner, mode = self._owner_and_mode(user, file)
+        path = secret_file_path(self.files_dir_for(task), file)
+        self._ensure_directory(path.parent)
         if path.exists() and os.geteuid() != 0:
             path.chmod(mode | stat.S_IWUSR)
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
@@ -97,18 +97,18 @@ class SecretFiles(TaskFolders):
     def remove(self, task: TaskId) -> None:
         """Delete a task's files, if it has any."""
         if task and self._is_own():
-            shutil.rmtree(self.folder_of(task), ignore_errors=True)
+            shutil.rmtree(self.directory_for(task), ignore_errors=True)
 
-    def _rights(self, user: str, file: FileMount) -> tuple[tuple[int, int] | None, int]:
+    def _owner_and_mode(self, user: str, file: FileMount) -> tuple[tuple[int, int] | None, int]:
         if self._for_processes:
-            return account_of(user), stat.S_IRUSR | file.mode & stat.S_IXUSR
+            return resolve_uid_gid(user), stat.S_IRUSR | file.mode & stat.S_IXUSR
         if os.geteuid() != 0 and (file.uid, file.gid) != (0, 0):
             raise ContainerFailed(f"only an agent run by root can give {file.target} an owner, leave out uid and gid")
         return (file.uid, file.gid) if os.geteuid() == 0 else None, file.mode & 0o777
 
-    def _make(self, folder: Path) -> None:
+    def _ensure_directory(self, folder: Path) -> None:
         if not self._is_own():
-            if not is_in_memory(self._folder):
+            if not is_on_tmpfs(self._folder):
                 raise OSError(f"{self._folder.parent} is no tmpfs: mount one there")
             if not self._folder.parent.exists():
                 _new_folder(self._folder.parent, 0o755)

@@ -1,4 +1,4 @@
-"""The input events and output effects of a `TaskMachine`.
+"""The input events and output effects of a `TaskStateMachine`.
 
 At most one operation (`EnsureImage` to `RemoveContainer`, or `Inspect`) is in flight. The runner responds with its
 result event or `OperationFailed`, unless `CancelOperation` cancelled it. Probes run alongside operations and carry
@@ -16,7 +16,7 @@ from swarmlet.node.runtime.interface import Container, ContainerEvent, Container
 from swarmlet.node.tasks.health import ProbeVerdict
 
 
-class Assigned(Struct, frozen=True):
+class TaskAssigned(Struct, frozen=True):
     """Event: the task's desired state changed. `task` is None if the task no longer exists."""
 
     task: Task | None
@@ -24,14 +24,14 @@ class Assigned(Struct, frozen=True):
     """The same workload has served before, so it needs no monitor period."""
 
 
-class Found(Struct, frozen=True):
+class ContainerListed(Struct, frozen=True):
     """Event: a node-wide listing, begun at `asked_at`, reported this task's container or its absence."""
 
     container: Container | None
     asked_at: float
 
 
-class Inspected(Struct, frozen=True):
+class ContainerInspected(Struct, frozen=True):
     """Event: the result of `Inspect`."""
 
     container: Container | None
@@ -44,7 +44,7 @@ class ImageReady(Struct, frozen=True):
     """The registry digest, if the image was just pulled."""
 
 
-class Created(Struct, frozen=True):
+class ContainerCreated(Struct, frozen=True):
     """Event: the task's container was created."""
 
     container: ContainerId
@@ -52,7 +52,7 @@ class Created(Struct, frozen=True):
     """The image's HEALTHCHECK, if the task defines no health check."""
 
 
-class Returned(Struct, frozen=True):
+class OperationSucceeded(Struct, frozen=True):
     """Event: `StartContainer`, `StopContainer` or `RemoveContainer` succeeded."""
 
 
@@ -67,7 +67,7 @@ class OperationFailed(Struct, frozen=True):
     message: str
 
 
-class ProbeAnswered(Struct, frozen=True):
+class ProbeFinished(Struct, frozen=True):
     """Event: a health or readiness probe finished."""
 
     run: int
@@ -79,40 +79,40 @@ class ProbeAnswered(Struct, frozen=True):
     """The task's raw output. Unlike `message`, it is never gossiped."""
 
 
-class Leased(Struct, frozen=True):
+class LeaseExtended(Struct, frozen=True):
     """Event: the leader allows this exclusive task to run until the given time, on the machine's clock."""
 
     until: float
 
 
-class Blocked(Struct, frozen=True):
+class HostPortBlocked(Struct, frozen=True):
     """Event: another task's stopping container holds a host port that this task needs. `by` is None once freed."""
 
     by: TaskId | None
 
 
-class RetryAsked(Struct, frozen=True):
+class RetryRequested(Struct, frozen=True):
     """Event: a user asked to skip the backoff and retry now."""
 
 
-class Woken(Struct, frozen=True):
+class TimerFired(Struct, frozen=True):
     """Event: the machine's `wake_at` timer fired."""
 
 
 Event = (
-    Assigned
-    | Found
-    | Inspected
+    TaskAssigned
+    | ContainerListed
+    | ContainerInspected
     | ImageReady
-    | Created
-    | Returned
+    | ContainerCreated
+    | OperationSucceeded
     | OperationFailed
     | ContainerEvent
-    | ProbeAnswered
-    | Leased
-    | Blocked
-    | RetryAsked
-    | Woken
+    | ProbeFinished
+    | LeaseExtended
+    | HostPortBlocked
+    | RetryRequested
+    | TimerFired
 )
 
 
@@ -152,7 +152,7 @@ class RemoveContainer(Struct, frozen=True):
 
 
 class Inspect(Struct, frozen=True):
-    """Effect: start a new container listing and deliver the result as `Inspected`."""
+    """Effect: start a new container listing and deliver the result as `ContainerInspected`."""
 
 
 class CancelOperation(Struct, frozen=True):
@@ -169,15 +169,15 @@ class RunProbe(Struct, frozen=True):
     """The address to connect to; None for a command probe."""
     timeout_s: float
     readiness: bool = False
-    greets: bool = False
+    sends_proxy_header: bool = False
     """Whether the program expects a PROXY protocol header."""
 
 
-class Publish(Struct, frozen=True):
+class PublishStatus(Struct, frozen=True):
     """Effect: publish the task's status, or withdraw it if None. The runner's side sets `changed_at`."""
 
     status: TaskStatus | None
 
 
 OperationEffect = EnsureImage | CreateContainer | StartContainer | StopContainer | RemoveContainer | Inspect
-Effect = OperationEffect | CancelOperation | RunProbe | Publish
+Effect = OperationEffect | CancelOperation | RunProbe | PublishStatus

@@ -39,19 +39,19 @@ class ProbeVerdict(StrEnum):
     INCONCLUSIVE = "inconclusive"
 
 
-class ImpliedCheck(HealthCheck):
+class ImplicitTcpCheck(HealthCheck):
     """The default TCP check for a task that has ports but no health check."""
 
 
-def check_of(
+def effective_health_check(
     template: TaskTemplate, settings: NodeSettings, image_check: HealthCheck | None = None
 ) -> HealthCheck | None:
     """Return a task's health check: the template's, else the image's, else a TCP check of its first port."""
-    check = template.health_check or template.image_health_check.applied_to(image_check)
+    check = template.health_check or template.image_health_check.apply_overrides(image_check)
     published = (port.target for port in template.ports if port.protocol == "tcp")
     accepting = next(chain(published, template.ingress_ports), None)
     if check is None and accepting is not None:
-        return ImpliedCheck(probe=TcpProbe(port=accepting), timeout_s=settings.readiness_timeout_s)
+        return ImplicitTcpCheck(probe=TcpProbe(port=accepting), timeout_s=settings.readiness_timeout_s)
     return check
 
 
@@ -79,7 +79,7 @@ class HealthTracker:
         adopted: bool = False,
     ) -> None:
         self.check = check
-        self._called = called
+        self._check_name = called
         self.probe_at: float | None = None
         """When the next probe is due. None while one is in flight or if no more are needed."""
         self.steady_at: float | None = None
@@ -99,44 +99,44 @@ class HealthTracker:
             if isinstance(check.probe, CommandProbe) and not adopted:
                 self._early_until += _first_probe_s(check)
         elif proven or adopted:
-            self._passed(now)
+            self._record_success(now)
         else:
             self.steady_at = now + settings.steady_s
             self.message = f"waiting for it to have run for {settings.steady_s:g} s"
 
     def _begin(self, check: HealthCheck, now: float) -> None:
         self.probe_at = now
-        if isinstance(check, ImpliedCheck):
+        if isinstance(check, ImplicitTcpCheck):
             assert isinstance(check.probe, TcpProbe)
             self.message = f"waiting for port {check.probe.port} to accept connections"
         else:
-            self.message = f"waiting for its {self._called} to succeed"
+            self.message = f"waiting for its {self._check_name} to succeed"
             self._count_from = now + max(check.start_period_s, check.interval_s)
 
-    def stood_the_trial(self, now: float) -> None:
+    def mark_steady(self, now: float) -> None:
         """Mark a task without probes as healthy, once it has run for `steady_s`."""
         assert self.steady_at is not None and now >= self.steady_at
         self.steady_at = None
-        self._passed(now)
+        self._record_success(now)
 
     def healthy_for_s(self, now: float) -> float:
         """Return for how many seconds the task has been continuously healthy."""
         return 0.0 if self.healthy_since is None else now - self.healthy_since
 
-    def answered(self, verdict: ProbeVerdict, message: str, now: float) -> None:
+    def record_probe_result(self, verdict: ProbeVerdict, message: str, now: float) -> None:
         """Record a probe result and schedule the next probe."""
         assert self.check is not None
         self._attempts += 1
         match verdict:
             case ProbeVerdict.PASSED:
-                self._passed(now)
+                self._record_success(now)
             case ProbeVerdict.FAILED:
-                self._failed(self.check, message, now)
+                self._record_failure(self.check, message, now)
             case ProbeVerdict.INCONCLUSIVE if self.health is not Health.HEALTHY:
-                self.message = f"its {self._called} can't be made: {message}"
+                self.message = f"its {self._check_name} can't be made: {message}"
         self.probe_at = self._next_probe_at(self.check, now)
 
-    def _passed(self, now: float) -> None:
+    def _record_success(self, now: float) -> None:
         self._failures = 0
         self._ever_passed = True
         self.is_early = now < self._early_until
@@ -145,19 +145,19 @@ class HealthTracker:
             self.health = Health.HEALTHY
             self.healthy_since = now
 
-    def _failed(self, check: HealthCheck, message: str, now: float) -> None:
-        if isinstance(check, ImpliedCheck):
+    def _record_failure(self, check: HealthCheck, message: str, now: float) -> None:
+        if isinstance(check, ImplicitTcpCheck):
             return
-        if self._counts(check, now):
+        if self._failure_counts(check, now):
             self._failures += 1
         if self._failures >= check.retries:
             self.health = Health.UNHEALTHY
             self.healthy_since = None
-            self.message = f"{self._called} failed {self._failures} times in a row: {message}"
+            self.message = f"{self._check_name} failed {self._failures} times in a row: {message}"
         else:
-            self.message = f"{self._called} failed: {message}"
+            self.message = f"{self._check_name} failed: {message}"
 
-    def _counts(self, check: HealthCheck, now: float) -> bool:
+    def _failure_counts(self, check: HealthCheck, now: float) -> bool:
         if self._ever_passed:
             return True
         if now < self._count_from:
@@ -166,7 +166,7 @@ class HealthTracker:
         return True
 
     def _next_probe_at(self, check: HealthCheck, now: float) -> float | None:
-        if isinstance(check, ImpliedCheck):
+        if isinstance(check, ImplicitTcpCheck):
             return None if self._ever_passed else now + self._settings.readiness.delay_s(self._attempts)
         if self._ever_passed:
             return self._early_until if now < self._early_until else now + check.interval_s

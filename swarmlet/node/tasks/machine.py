@@ -1,8 +1,8 @@
 """The state machine for one task on its node: events in, effects out, no clock and no I/O.
 
-Each event first updates the observed state (`TaskKnowledge.absorb`). Then `_advance` compares it with the goal (run,
-stop, gone) and starts the next operation, if any. Finally the status is derived and published if it changed. A machine
-can therefore be created at any point in a container's life, and adoption needs no special case.
+Each event first updates the observed state (`LocalTaskState.apply_event`). Then `_advance` compares it with the goal
+(run, stop, gone) and starts the next operation, if any. Finally the status is derived and published if it changed. A
+machine can therefore be created at any point in a container's life, and adoption needs no special case.
 
 Invariants:
 
@@ -20,7 +20,7 @@ could otherwise reach the old one.
 (see `model.exclusive`).
 """
 
-from swarmlet.model.exclusive import LAPSE_GRACE_S, STOP_AHEAD_S
+from swarmlet.model.exclusive import EXPIRY_GRACE_S, STOP_AHEAD_S
 from swarmlet.model.ids import TaskId
 from swarmlet.model.image_cache import image_key
 from swarmlet.model.observed import Health, Phase, TaskStatus
@@ -29,10 +29,10 @@ from swarmlet.node.runtime.interface import ContainerState
 from swarmlet.node.settings import MESSAGE_CHARS_MAX, NodeSettings
 from swarmlet.node.tasks import events
 from swarmlet.node.tasks.health import HealthTracker
-from swarmlet.node.tasks.knowledge import TaskGoal, TaskKnowledge
+from swarmlet.node.tasks.state import LocalTaskState, TaskGoal
 
 
-class TaskMachine:
+class TaskStateMachine:
     """State machine that drives one task's container towards its desired state.
 
     `absent` means that the task is known to have no container yet, so the initial inspection is skipped.
@@ -41,12 +41,12 @@ class TaskMachine:
     def __init__(self, task_id: TaskId, settings: NodeSettings, absent: bool = False) -> None:
         self.task_id = task_id
         self.wake_at: float | None = None
-        """When the next `Woken` is due, or None for no timer."""
+        """When the next `TimerFired` is due, or None for no timer."""
         self.finished = False
         """The task is fully removed from this node; no more events are accepted."""
         self._settings = settings
-        self.known = TaskKnowledge(task_id, settings, absent)
-        self._lapses = False
+        self.known = LocalTaskState(task_id, settings, absent)
+        self._lease_expiring = False
         self._serving = False
         self._was_ready = False
         """Whether the task was ready just before it was told to stop."""
@@ -60,7 +60,7 @@ class TaskMachine:
         """Process one event and return the effects to execute."""
         assert not self.finished, f"task {self.task_id} got {event} after its end"
         self._effects = []
-        self.known.absorb(event, now)
+        self.known.apply_event(event, now)
         self._advance(now)
         self._publish(now)
         return self._effects
@@ -70,22 +70,22 @@ class TaskMachine:
     def _advance(self, now: float) -> None:
         state = self.known
         self.wake_at = None
-        self._lapses = self._has_no_lease(now)
+        self._lease_expiring = self._has_no_lease(now)
         if isinstance(state.busy, events.EnsureImage) and not state.wants_to_run:
             self._effects.append(events.CancelOperation())
             state.busy = None
         if state.busy is None and not self._waits_until(state.retries.due_at, now):
             state.retries.due_at = None
-            self._choose(now)
+            self._choose_operation(now)
         self._advance_probes(now)
 
-    def _choose(self, now: float) -> None:
+    def _choose_operation(self, now: float) -> None:
         state = self.known
         is_running = state.state is ContainerState.RUNNING
-        if state.doubt and not (is_running and not state.wants_to_run and not state.stop_returned):
+        if state.needs_inspection and not (is_running and not state.wants_to_run and not state.stop_returned):
             self._begin(events.Inspect())
-        elif is_running and (not state.wants_to_run or self._lapses or self._must_be_restarted()):
-            self._stop_when_let_go(now)
+        elif is_running and (not state.wants_to_run or self._lease_expiring or self._must_be_restarted()):
+            self._stop_after_drain(now)
         elif state.wants_to_run and not is_running:
             self._advance_start(now)
         elif state.wanted is TaskGoal.GONE and state.container is not None:
@@ -98,12 +98,12 @@ class TaskMachine:
         assert task is not None
         if state.restarts.given_up or self._waits_until(state.restarts.due_at, now):
             return
-        if state.state is not None and (self._lapses or state.blocked_by is not None):
+        if state.state is not None and (self._lease_expiring or state.blocked_by is not None):
             return
-        if state.container is not None and state.is_beyond_start:
+        if state.container is not None and state.needs_recreation:
             self._begin(events.RemoveContainer(state.container))
             return
-        state.restarts.begun()
+        state.restarts.record_start()
         if state.state is None and not state.image.is_present:
             template = task.template
             self._begin(events.EnsureImage(template.image, template.pull_policy, task.image_digest, template.signed_by))
@@ -126,19 +126,19 @@ class TaskMachine:
         assert state.task is not None
         unhealthy = state.run.health is not None and state.run.health.health is Health.UNHEALTHY
         # If no restart would follow, an unhealthy task is better than none.
-        return unhealthy and state.restarts.allowed(state.task.template.restart)
+        return unhealthy and state.restarts.can_restart(state.task.template.restart)
 
-    def _stop_when_let_go(self, now: float) -> None:
+    def _stop_after_drain(self, now: float) -> None:
         state = self.known
         since = now if self._serving else self._withdrawn_at
         own_s = state.task.template.drain_s if state.task and state.wanted is TaskGoal.STOP else 0.0
         if since is not None and self._waits_until(since + (own_s or self._settings.drain_s), now):
             return
         assert state.container is not None
-        state.lease.is_stopping_task = self._lapses
-        state.run.is_stopping_unhealthy = state.wants_to_run and not self._lapses
+        state.lease.is_stopping_task = self._lease_expiring
+        state.run.is_stopping_unhealthy = state.wants_to_run and not self._lease_expiring
         grace_s = state.task.template.stop_grace_period_s if state.task else self._settings.orphan_grace_s
-        grace_s = min(grace_s, LAPSE_GRACE_S) if self._lapses else grace_s
+        grace_s = min(grace_s, EXPIRY_GRACE_S) if self._lease_expiring else grace_s
         self._begin(events.StopContainer(state.container, grace_s))
 
     def _advance_probes(self, now: float) -> None:
@@ -147,7 +147,7 @@ class TaskMachine:
         if health is None or not state.wants_to_run:
             return
         if health.steady_at is not None and not self._waits_until(health.steady_at, now):
-            health.stood_the_trial(now)
+            health.mark_steady(now)
         until = state.restarts.crash_loop_until
         if until is not None and health.health is Health.HEALTHY and not self._waits_until(until, now):
             state.restarts.leave_crash_loop()
@@ -164,7 +164,7 @@ class TaskMachine:
             port = check.probe.port
             sends_proxy_header = state.task is not None and port in state.task.template.proxy_protocol
             endpoint = next((candidate for candidate in state.endpoints if candidate.target_port == port), None)
-            if endpoint is None and (state.doubt or isinstance(state.busy, events.Inspect)):
+            if endpoint is None and (state.needs_inspection or isinstance(state.busy, events.Inspect)):
                 return  # wait for the pending address lookup
         if state.run.is_stopping_unhealthy or self._waits_until(tracker.probe_at, now):
             return
@@ -209,14 +209,14 @@ class TaskMachine:
         if status != self._published:
             self._published = status
             # publish first, so that proxies drop the task before it stops
-            self._effects.insert(0, events.Publish(status))
+            self._effects.insert(0, events.PublishStatus(status))
 
     def _status(self) -> TaskStatus | None:
         state = self.known
         if state.task is None:
             return None
         phase = self._phase()
-        reports_health = phase is Phase.RUNNING and not self._lapses
+        reports_health = phase is Phase.RUNNING and not self._lease_expiring
         health = state.run.health.health if reports_health and state.run.health else Health.UNKNOWN
         readiness = state.run.readiness.health if state.run.readiness else Health.HEALTHY
         unready = phase is Phase.RUNNING and readiness is not Health.HEALTHY
@@ -240,14 +240,14 @@ class TaskMachine:
             image_digest=state.image.digest,
             lacks_image=image_key(state.task.template.image) if state.retries.lacks_image else "",
             never_served=self._never_served,
-            out_of_sight=phase is Phase.PENDING and state.doubt and not self._never_served,
+            out_of_sight=phase is Phase.PENDING and state.needs_inspection and not self._never_served,
         )
 
     def _phase(self) -> Phase:
         state = self.known
         is_running = state.state is ContainerState.RUNNING
         if not state.wants_to_run:
-            moving = is_running or state.doubt or not isinstance(state.busy, events.RemoveContainer | None)
+            moving = is_running or state.needs_inspection or not isinstance(state.busy, events.RemoveContainer | None)
             return Phase.STOPPING if moving else Phase.STOPPED
         if is_running:
             return Phase.RUNNING
@@ -263,7 +263,7 @@ class TaskMachine:
         state = self.known
         if state.retries.reason:
             return state.retries.reason
-        if self._lapses and phase in (Phase.PENDING, Phase.RUNNING):
+        if self._lease_expiring and phase in (Phase.PENDING, Phase.RUNNING):
             return "no leader has confirmed that it may run here: it waits for its lease"
         if state.blocked_by is not None and phase is Phase.PENDING:
             return f"waits for task {state.blocked_by} to end, which still has its port of the host"

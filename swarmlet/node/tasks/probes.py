@@ -12,29 +12,29 @@ import errno
 import time
 from contextlib import suppress
 
-from swarmlet.cluster.transport.proxy_protocol import OWN
+from swarmlet.cluster.transport.proxy_protocol import LOCAL_HEADER
 from swarmlet.model.observed import Address, Endpoint
 from swarmlet.model.spec import CommandProbe, HttpProbe, TcpProbe
 from swarmlet.node.runtime.interface import LOOPBACK, ContainerFailed, ContainerRuntimeError, ExecTimedOut, Runtime
-from swarmlet.node.tasks.events import ProbeAnswered, RunProbe
+from swarmlet.node.tasks.events import ProbeFinished, RunProbe
 from swarmlet.node.tasks.health import ProbeVerdict
 
-OWN_FAULTS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EADDRNOTAVAIL)
-LATE_S = 0.5
+LOCAL_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EADDRNOTAVAIL)
+LOOP_LAG_MAX_S = 0.5
 """If the timeout fires this late, the agent stalled and the task is not at fault."""
 STATUS_LINE_BYTES_MAX = 4096
 OUTPUT_CHARS_MAX = 200
 """Limit on the last output line of a failed command, which goes into the status message."""
 
 QUOTED_CHARS_MAX = 2048
-BODY_WITHIN_S = 0.05
+BODY_TIMEOUT_S = 0.05
 """Timeout for reading a failed response's body, which is only used for diagnostics."""
 
-SHELLS_WORDS = {126: "a program that it needs can't be run", 127: "a program that it needs is missing"}
+EXIT_CODE_DESCRIPTIONS = {126: "a program that it needs can't be run", 127: "a program that it needs is missing"}
 """The conventional meanings of these exit codes."""
 
 
-async def run_probe(request: RunProbe, runtime: Runtime, margin_s: float) -> ProbeAnswered:
+async def run_probe(request: RunProbe, runtime: Runtime, margin_s: float) -> ProbeFinished:
     """Run a probe and return its result. `margin_s` is extra time for the engine beyond a command's timeout."""
     due_at, late_s = time.monotonic() + request.timeout_s, list[float]()
     # Measure event loop lag with a timer that is due together with the probe's timeout.
@@ -46,16 +46,16 @@ async def run_probe(request: RunProbe, runtime: Runtime, margin_s: float) -> Pro
                 verdict, message = await _probe_command(request, request.probe, runtime, margin_s, output)
             case HttpProbe() | TcpProbe():
                 verdict, message = await _probe_endpoint(request, request.probe, output)
-                if verdict is ProbeVerdict.PASSED and not await _answered_itself(request, runtime):
+                if verdict is ProbeVerdict.PASSED and not await _container_owns_port(request, runtime):
                     verdict, message = (
                         ProbeVerdict.FAILED,
                         f"port {request.probe.port} is another program's on this host",
                     )
     finally:
         timer.cancel()
-    if verdict is ProbeVerdict.FAILED and late_s and late_s[0] > LATE_S:
+    if verdict is ProbeVerdict.FAILED and late_s and late_s[0] > LOOP_LAG_MAX_S:
         verdict, message = ProbeVerdict.INCONCLUSIVE, f"this node's agent stood still for {late_s[0]:.1f} s"
-    return ProbeAnswered(request.run, verdict, message, request.readiness, "\n".join(output).strip())
+    return ProbeFinished(request.run, verdict, message, request.readiness, "\n".join(output).strip())
 
 
 async def _probe_command(
@@ -72,7 +72,7 @@ async def _probe_command(
     if result.exit_code == 0:
         return ProbeVerdict.PASSED, ""
     last = result.output.strip().rpartition("\n")[2][:OUTPUT_CHARS_MAX]
-    summary = SHELLS_WORDS.get(result.exit_code) or f"{probe.argv[0]} exited with status {result.exit_code}"
+    summary = EXIT_CODE_DESCRIPTIONS.get(result.exit_code) or f"{probe.argv[0]} exited with status {result.exit_code}"
     return ProbeVerdict.FAILED, summary + (f": {last}" if last else "")
 
 
@@ -84,17 +84,19 @@ async def _probe_endpoint(
     try:
         async with asyncio.timeout(request.timeout_s):
             if isinstance(probe, HttpProbe):
-                return await _get(request.endpoint, probe.path, OWN if request.greets else b"", output)
+                return await _get(
+                    request.endpoint, probe.path, LOCAL_HEADER if request.sends_proxy_header else b"", output
+                )
             return await _connect(request.endpoint)
     except TimeoutError:
         return ProbeVerdict.FAILED, f"no answer on port {probe.port} within {request.timeout_s:g} s"
     except OSError as refused:
-        if refused.errno in OWN_FAULTS:
+        if refused.errno in LOCAL_ERRNOS:
             return ProbeVerdict.INCONCLUSIVE, f"this node can't probe: {refused.strerror}"
         return ProbeVerdict.FAILED, f"port {probe.port}: {refused.strerror or refused}"
 
 
-async def _answered_itself(request: RunProbe, runtime: Runtime) -> bool:
+async def _container_owns_port(request: RunProbe, runtime: Runtime) -> bool:
     """Return whether the container itself owns the port; on the host network any process could."""
     endpoint = request.endpoint
     if endpoint is None or endpoint.host != LOOPBACK:
@@ -134,7 +136,7 @@ async def _body(reader: asyncio.StreamReader) -> str:
     """Read the start of the body, if it arrives promptly. Headers are skipped because they may hold cookies."""
     rest = b"\r\n"
     with suppress(OSError):
-        async with asyncio.timeout(BODY_WITHIN_S):
+        async with asyncio.timeout(BODY_TIMEOUT_S):
             while len(rest) < 2 * QUOTED_CHARS_MAX and (more := await reader.read(QUOTED_CHARS_MAX)):
                 rest += more
     return rest.replace(b"\r", b"").partition(b"\n\n")[2][:QUOTED_CHARS_MAX].decode(errors="replace")

@@ -12,28 +12,28 @@ from math import inf
 from zlib import crc32
 
 from swarmlet.model.ids import TaskId
-from swarmlet.model.signals import LAST, signal_name
+from swarmlet.model.signals import SIGNAL_MAX, signal_name
 from swarmlet.model.spec import CrashLoopAction, RestartCondition, RestartPolicy
 from swarmlet.node.settings import NodeSettings
 
-CANT_BE_RUN = (126, 127)
+UNRUNNABLE_EXIT_CODES = (126, 127)
 """Shell exit codes for "not executable" and "not found"."""
 
-SIGNALLED = 128
+SIGNAL_EXIT_BASE = 128
 """Exit codes above this mean that signal (code - 128) killed the process."""
 
 
-def end_in_words(exit_code: int | None, reason: str = "") -> str:
+def describe_exit(exit_code: int | None, reason: str = "") -> str:
     """Describe an exit for users, from its exit code and an optional reason."""
     if exit_code is None:
         return reason or "ended, nobody saw how"
     words = f"exited with status {exit_code}"
-    if SIGNALLED < exit_code <= SIGNALLED + LAST:
-        words += f" ({signal_name(exit_code - SIGNALLED)})"
+    if SIGNAL_EXIT_BASE < exit_code <= SIGNAL_EXIT_BASE + SIGNAL_MAX:
+        words += f" ({signal_name(exit_code - SIGNAL_EXIT_BASE)})"
     return f"{reason}, {words}" if reason else words
 
 
-class Restarts:
+class RestartTracker:
     """Restart backoff and crash loop detection for one task."""
 
     def __init__(self, settings: NodeSettings, task: TaskId) -> None:
@@ -60,13 +60,13 @@ class Restarts:
         self._has_run = False
         """The last attempt was a real run rather than a refused start."""
 
-    def allowed(self, policy: RestartPolicy) -> bool:
+    def can_restart(self, policy: RestartPolicy) -> bool:
         """Return whether a failure now would be followed by a restart."""
         if policy.condition is RestartCondition.NEVER:
             return False
         return policy.attempts_max == 0 or self._in_a_row < policy.attempts_max
 
-    def ended(
+    def record_exit(
         self,
         policy: RestartPolicy,
         failed: bool,
@@ -91,11 +91,11 @@ class Restarts:
             self._give_up(f"{why}; its restart policy is 'no'")
         elif policy.condition is RestartCondition.ON_FAILURE and not failed:
             self._give_up(why)
-        elif not self.allowed(policy):
+        elif not self.can_restart(policy):
             self._give_up(f"{why}; all {policy.attempts_max} restarts of its policy are used up")
         else:
             self._in_a_row += 1
-            self._wait(why, now, pages=policy.on_crash_loop is CrashLoopAction.PAGE)
+            self._schedule_restart(why, now, pages=policy.on_crash_loop is CrashLoopAction.PAGE)
             self._count_crash(failed, healthy_for_s)
 
     def _count_crash(self, failed: bool, healthy_for_s: float) -> None:
@@ -111,9 +111,9 @@ class Restarts:
         """Clear the crash loop state."""
         self._crashes, self.crash_loop_until = 0, None
 
-    def _wait(self, why: str, now: float, *, pages: bool) -> None:
+    def _schedule_restart(self, why: str, now: float, *, pages: bool) -> None:
         settings = self._settings
-        factor = 1 + settings.restart_jitter * (2 * self._spread() - 1)
+        factor = 1 + settings.restart_jitter * (2 * self._jitter() - 1)
         self.parked = not pages and (
             self._failed_in_a_row >= settings.park_after or self._unrunnable_in_a_row >= settings.park_unrunnable_after
         )
@@ -130,11 +130,11 @@ class Restarts:
         self.due_at = now + delay_s
         self.message = f"{why}; {how}"
 
-    def _spread(self) -> float:
+    def _jitter(self) -> float:
         """Return a deterministic jitter value from 0 to 1 for this task and attempt."""
         return crc32(f"{self._task}/{self._in_a_row}".encode()) / 0xFFFFFFFF
 
-    def begun(self) -> None:
+    def record_start(self) -> None:
         """Record that a start has begun, counting it as a restart if it follows a run."""
         if self.due_at is not None:
             self.count += self._has_run
@@ -147,7 +147,7 @@ class Restarts:
         if self.due_at is not None:
             self.due_at = now
 
-    def forget_end(self) -> None:
+    def cancel_pending_restart(self) -> None:
         """Cancel the pending restart, because the container is running."""
         self.due_at = None
         self.given_up = False

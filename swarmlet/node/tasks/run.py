@@ -2,7 +2,7 @@
 
 from swarmlet.model.spec import HealthCheck, TaskTemplate
 from swarmlet.node.settings import NodeSettings
-from swarmlet.node.tasks.health import HealthTracker, check_of
+from swarmlet.node.tasks.health import HealthTracker, effective_health_check
 
 
 class CurrentRun:
@@ -28,7 +28,7 @@ class CurrentRun:
         self.started_at = now
         if template is not None:
             settings, readiness = self._settings, template.readiness
-            check = check_of(template, settings, image_check)
+            check = effective_health_check(template, settings, image_check)
             self.health = HealthTracker(check, settings, now, self.is_proven, adopted=adopted)
             self.readiness = HealthTracker(readiness, settings, now, called="readiness check") if readiness else None
 

@@ -20,7 +20,8 @@ from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.spec import TaskTemplate
-from swarmlet.node.devices import Devices
+from swarmlet.node.coalesced_calls import SharedContainerLister, SharedImagePuller
+from swarmlet.node.devices import DeviceAllocator
 from swarmlet.node.runtime.interface import (
     ContainerFailed,
     ContainerNetwork,
@@ -30,12 +31,11 @@ from swarmlet.node.runtime.interface import (
     Runtime,
 )
 from swarmlet.node.settings import MESSAGE_CHARS_MAX, NodeSettings
-from swarmlet.node.shared_answers import Images, Inventory
 from swarmlet.node.tasks import events
 from swarmlet.node.tasks.health import ProbeVerdict
-from swarmlet.node.tasks.knowledge import TaskKnowledge
-from swarmlet.node.tasks.machine import TaskMachine
+from swarmlet.node.tasks.machine import TaskStateMachine
 from swarmlet.node.tasks.probes import run_probe
+from swarmlet.node.tasks.state import LocalTaskState
 
 PLACEHOLDER = re.compile(r"\{\{ *\.([A-Z]\w+\.[A-Z]\w+) *\}\}")
 PLACEHOLDERS = {
@@ -56,9 +56,9 @@ class RunnerContext(Struct, frozen=True):
     node_id: NodeId
     node_name: str
     runtime: Runtime
-    inventory: Inventory
-    images: Images
-    devices: Devices
+    inventory: SharedContainerLister
+    images: SharedImagePuller
+    devices: DeviceAllocator
     settings: NodeSettings
     clock: Callable[[], float]
     group: asyncio.TaskGroup
@@ -77,7 +77,7 @@ class RunnerContext(Struct, frozen=True):
     """Returns a task's template with its encrypted fields decrypted."""
     provide_files: Callable[[Task], Awaitable[str]]
     """Writes a task's secrets and configs and returns their directory."""
-    stepped: Callable[[TaskKnowledge, events.Event], None]
+    on_step: Callable[[LocalTaskState, events.Event], None]
     """Called after a machine has processed an event, before the effects are executed."""
 
 
@@ -86,13 +86,13 @@ class TaskRunner:
 
     def __init__(self, task_id: TaskId, around: RunnerContext, absent: bool) -> None:
         self.task: Task | None = None
-        self._around = around
-        self._machine = TaskMachine(task_id, around.settings, absent)
+        self._context = around
+        self._machine = TaskStateMachine(task_id, around.settings, absent)
         self._faults = 0
-        self._blocked = events.Blocked(None)
+        self._blocked = events.HostPortBlocked(None)
         self._resumes_at: float | None = None
         """When a new machine replaces one that raised an exception."""
-        self._lease: events.Leased | None = None
+        self._lease: events.LeaseExtended | None = None
         self._published: TaskStatus | None = None
         self._image = ""
         """The name under which the image was made available."""
@@ -103,7 +103,7 @@ class TaskRunner:
         self._stepped = asyncio.Event()
 
     @property
-    def known(self) -> TaskKnowledge:
+    def task_state(self) -> LocalTaskState:
         """The task's desired and observed state."""
         return self._machine.known
 
@@ -114,31 +114,31 @@ class TaskRunner:
             self._feed_assigned()
 
     def _feed_assigned(self) -> None:
-        self.feed(events.Assigned(self.task, self.task is not None and self._around.is_proven(self.task)))
+        self.handle_event(events.TaskAssigned(self.task, self.task is not None and self._context.is_proven(self.task)))
 
-    def block(self, by: TaskId | None) -> None:
+    def set_blocked_by(self, by: TaskId | None) -> None:
         """Make the task wait for another task to release a host port, or unblock it with None."""
         if by != self._blocked.by:
-            self._blocked = events.Blocked(by)
-            self.feed(self._blocked)
+            self._blocked = events.HostPortBlocked(by)
+            self.handle_event(self._blocked)
 
-    def feed(self, event: events.Event) -> None:
+    def handle_event(self, event: events.Event) -> None:
         """Step the state machine with an event and execute the resulting effects."""
-        if isinstance(event, events.Leased):
+        if isinstance(event, events.LeaseExtended):
             self._lease = event
         if self._machine.finished or self._resumes_at is not None:
             return  # the task is gone, or the next machine will rediscover the state
         assert not self._stepping, "fed from inside an effect"
         self._stepping = True
         try:
-            effects = self._machine.step(event, self._around.clock())
-            self._around.stepped(self.known, event)
+            effects = self._machine.step(event, self._context.clock())
+            self._context.on_step(self.task_state, event)
             for effect in effects:
-                self._carry_out(effect)
+                self._execute_effect(effect)
             if self._machine.finished:
                 for probe in self._probes.values():
                     probe.cancel()
-                self._around.finished(self._machine.task_id)
+                self._context.finished(self._machine.task_id)
         except Exception as fault:
             log.exception("task_failed_unforeseen", task=self._machine.task_id, on=type(event).__name__)
             self._pause(fault)
@@ -152,18 +152,18 @@ class TaskRunner:
             self._stepped.clear()
             wake_at = self._machine.wake_at if self._resumes_at is None else self._resumes_at
             try:
-                async with asyncio.timeout(None if wake_at is None else max(0.0, wake_at - self._around.clock())):
+                async with asyncio.timeout(None if wake_at is None else max(0.0, wake_at - self._context.clock())):
                     await self._stepped.wait()
             except TimeoutError:
                 if self._resumes_at is None:
-                    self.feed(events.Woken())
+                    self.handle_event(events.TimerFired())
                 else:
                     self._resume()
 
     def _pause(self, fault: Exception) -> None:
         self._faults += 1
-        delay_s = self._around.settings.engine.delay_s(self._faults)
-        self._resumes_at = self._around.clock() + delay_s
+        delay_s = self._context.settings.engine.delay_s(self._faults)
+        self._resumes_at = self._context.clock() + delay_s
         for pending in (self._operation, *self._probes.values()):
             if pending is not None and pending is not asyncio.current_task():
                 pending.cancel()
@@ -176,26 +176,26 @@ class TaskRunner:
         )
         message = f"a fault of this node's agent, {type(fault).__name__}: {fault}; it goes on {delay_s:g} s later"
         self._published = status.model_copy(update={"message": message[:MESSAGE_CHARS_MAX]})
-        self._around.publish(self.task.id, self._published)
+        self._context.publish(self.task.id, self._published)
 
     def _resume(self) -> None:
         self._resumes_at = None
         if self.task is None and self._published is not None:
             # The task was deleted meanwhile. The new machine has published nothing, so withdraw the status here.
             self._published = None
-            self._around.publish(self._machine.task_id, None)
-        self._machine = TaskMachine(self._machine.task_id, self._around.settings)
+            self._context.publish(self._machine.task_id, None)
+        self._machine = TaskStateMachine(self._machine.task_id, self._context.settings)
         self._feed_assigned()
-        self.feed(self._blocked)
+        self.handle_event(self._blocked)
         if self._lease is not None:
-            self.feed(self._lease)
+            self.handle_event(self._lease)
 
-    def _carry_out(self, effect: events.Effect) -> None:
-        task_id, group = self._machine.task_id, self._around.group
+    def _execute_effect(self, effect: events.Effect) -> None:
+        task_id, group = self._machine.task_id, self._context.group
         match effect:
-            case events.Publish():
+            case events.PublishStatus():
                 self._published = effect.status
-                self._around.publish(task_id, effect.status)
+                self._context.publish(task_id, effect.status)
             case events.RunProbe():
                 if (former := self._probes.get(effect.readiness)) is not None:
                     former.cancel()
@@ -209,35 +209,35 @@ class TaskRunner:
 
     async def _run_probe(self, request: events.RunProbe) -> None:
         try:
-            result = await run_probe(request, self._around.runtime, self._around.settings.query_timeout_s)
+            result = await run_probe(request, self._context.runtime, self._context.settings.query_timeout_s)
         except Exception as fault:
             log.exception("probe_failed_unforeseen", task=self._machine.task_id)
-            result = events.ProbeAnswered(
+            result = events.ProbeFinished(
                 request.run, ProbeVerdict.INCONCLUSIVE, f"{type(fault).__name__}: {fault}", request.readiness
             )
         if self._probes.get(request.readiness) is asyncio.current_task():
             del self._probes[request.readiness]
-            self.feed(result)
+            self.handle_event(result)
 
     async def _perform(self, operation: events.OperationEffect) -> None:
-        result = await self._answer(operation)
+        result = await self._run_operation(operation)
         if self._operation is asyncio.current_task():  # not cancelled meanwhile
             self._operation = None
-            self.feed(result)
+            self.handle_event(result)
 
-    async def _answer(self, operation: events.OperationEffect) -> events.Event:
-        limit_s = self._limit_s(operation)
+    async def _run_operation(self, operation: events.OperationEffect) -> events.Event:
+        limit_s = self._timeout_s(operation)
         try:
             async with asyncio.timeout(limit_s):
                 return await self._call(operation)
         except ContainerRuntimeError as failed:
             if isinstance(failed, ImageUnavailable):
-                self._around.images.doubt(failed.image)
+                self._context.images.invalidate(failed.image)
             return events.OperationFailed(type(failed), str(failed))
         except TimeoutError:
             name = _call_name(operation)
             log.warning("runtime_call_timed_out", call=name, task=self._machine.task_id, timeout_s=limit_s)
-            message = f"{self._around.runtime.name} did not answer within {limit_s:g} s ({name})"
+            message = f"{self._context.runtime.name} did not answer within {limit_s:g} s ({name})"
         except Exception as unforeseen:
             # A bug in the runtime must not affect other tasks.
             log.exception("runtime_call_failed", call=_call_name(operation), task=self._machine.task_id)
@@ -245,36 +245,36 @@ class TaskRunner:
         return events.OperationFailed(ContainerRuntimeError, message)
 
     async def _call(self, operation: events.OperationEffect) -> events.Event:
-        runtime = self._around.runtime
+        runtime = self._context.runtime
         match operation:
             case events.EnsureImage(image, policy, digest, signed_by):
                 revision = self.task.revision if self.task is not None else None
-                local_image = await self._around.images.ensure(image, policy, digest, revision, signed_by)
+                local_image = await self._context.images.ensure_present(image, policy, digest, revision, signed_by)
                 self._image = local_image.name
                 return events.ImageReady(local_image.digest)
             case events.CreateContainer():
-                if (problem := self._around.unreadable(operation.task.id)) != "":
+                if (problem := self._context.unreadable(operation.task.id)) != "":
                     raise ContainerFailed(
                         f"it asks for something this version doesn't know: upgrade swarmlet ({problem})"
                     )
                 return await self._create(operation.task)
             case events.StartContainer():
                 if self.task is not None:
-                    await self._around.provide_files(self.task)
+                    await self._context.provide_files(self.task)
                 await runtime.start(operation.container)
             case events.StopContainer():
                 await runtime.stop(operation.container, operation.grace_s)
             case events.RemoveContainer():
                 await runtime.remove(operation.container)
             case events.Inspect():
-                listing = await self._around.inventory.listing()
-                return events.Inspected(listing.containers.get(self._machine.task_id))
+                listing = await self._context.inventory.list_containers()
+                return events.ContainerInspected(listing.containers.get(self._machine.task_id))
             case _:
                 assert_never(operation)
-        return events.Returned()
+        return events.OperationSucceeded()
 
-    async def _create(self, task: Task) -> events.Created:
-        context, image = self._around, self._image or task.template.image
+    async def _create(self, task: Task) -> events.ContainerCreated:
+        context, image = self._context, self._image or task.template.image
         template = await context.provide_template(task)
         check = None
         if template.health_check is None and template.image_health_check.enabled:
@@ -287,23 +287,23 @@ class TaskRunner:
             "SWARMLET_NODE_NAME": context.node_name,
             **({"SWARMLET_RUN": task.run} if task.run else {}),
         }
-        environment = {name: _filled(value, variables) for name, value in template.environment.items()}
+        environment = {name: _expand_placeholders(value, variables) for name, value in template.environment.items()}
         spec = ContainerSpec(
             task=task.id,
             service=task.service,
             name=f"swarmlet-{task.service}-{task.id}",
             template=template.model_copy(update={"image": image, "environment": environment}),
-            pod=_pod(task),
+            pod=_pod_name(task),
             environment=variables,
             image_check=check,
             network=context.network(task.service),
             predecessors=context.predecessors(task),
             files_dir=await context.provide_files(task),
         )
-        return events.Created(await context.devices.create(spec, task.devices), check)
+        return events.ContainerCreated(await context.devices.create(spec, task.devices), check)
 
-    def _limit_s(self, operation: events.OperationEffect) -> float:
-        settings = self._around.settings
+    def _timeout_s(self, operation: events.OperationEffect) -> float:
+        settings = self._context.settings
         match operation:
             case events.EnsureImage():
                 return settings.image_timeout_s
@@ -315,14 +315,14 @@ class TaskRunner:
                 return settings.call_timeout_s
 
 
-def _filled(value: str, variables: Mapping[str, str]) -> str:
+def _expand_placeholders(value: str, variables: Mapping[str, str]) -> str:
     """Expand Docker Swarm placeholders such as `{{.Task.Slot}}`. Unknown ones are left for the program."""
     return PLACEHOLDER.sub(
         lambda placeholder: variables.get(PLACEHOLDERS.get(placeholder[1], ""), placeholder[0]), value
     )
 
 
-def _pod(task: Task) -> str:
+def _pod_name(task: Task) -> str:
     """Return the name of the pod shared by a stack's tasks in the same slot, or "" if the task has no pod."""
     stack = task.service.partition(".")[0]
     return f"swarmlet-pod-{stack}.{task.template.pod}-{task.slot}" if task.template.pod else ""

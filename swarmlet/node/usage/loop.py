@@ -10,15 +10,15 @@ from collections.abc import Callable, Mapping
 from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import NodeUsage, TaskStatus
 from swarmlet.model.service.autoscale import PrometheusMetric
-from swarmlet.node.runtime.interface import Runtime, faults_logged
+from swarmlet.node.runtime.interface import Runtime, log_and_suppress_errors
 from swarmlet.node.usage.meter import MetricMeter, UsageMeter
-from swarmlet.node.usage.news import UsageNews
-from swarmlet.node.usage.scraper import Target, scrape
+from swarmlet.node.usage.scraper import ScrapeTarget, scrape
+from swarmlet.node.usage.throttle import UsagePublishThrottle
 
-FAST_S = 5.0
-SLOW_S = 15.0
+FAST_INTERVAL_S = 5.0
+SLOW_INTERVAL_S = 15.0
 
-Watched = Mapping[TaskId, tuple[PrometheusMetric, ...]]
+AutoscaledTasks = Mapping[TaskId, tuple[PrometheusMetric, ...]]
 """This node's autoscaled tasks, with the metrics to scrape from each."""
 
 
@@ -29,14 +29,14 @@ class UsageLoop:
         self,
         runtime: Runtime,
         statuses: Callable[[], Mapping[TaskId, TaskStatus]],
-        watched: Callable[[], Watched],
+        watched: Callable[[], AutoscaledTasks],
         nodes: Callable[[], int],
         publish: Callable[[NodeUsage], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._runtime, self._statuses, self._watched, self._nodes = runtime, statuses, watched, nodes
         self._publish, self._clock = publish, clock
-        self._meter, self._metrics, self._news = UsageMeter(), MetricMeter(), UsageNews()
+        self._meter, self._metrics, self._throttle = UsageMeter(), MetricMeter(), UsagePublishThrottle()
 
     async def run(self) -> None:
         """Sample periodically until cancelled."""
@@ -44,26 +44,26 @@ class UsageLoop:
         while True:
             began = self._clock()
             watched = self._watched()
-            if watched or began >= sampled_at + SLOW_S:
+            if watched or began >= sampled_at + SLOW_INTERVAL_S:
                 sampled_at = began
-                await self.look(watched)
-            await asyncio.sleep(max(0.0, began + FAST_S - self._clock()))
+                await self.sample_and_publish(watched)
+            await asyncio.sleep(max(0.0, began + FAST_INTERVAL_S - self._clock()))
 
-    async def look(self, watched: Watched) -> None:
+    async def sample_and_publish(self, watched: AutoscaledTasks) -> None:
         """Take one sample and publish it if it changed significantly."""
-        with faults_logged("usage_not_measured"):
-            usage = await self._measured(watched)
-            if self._news.worth_telling(usage, watched.keys(), self._nodes(), self._clock()):
+        with log_and_suppress_errors("usage_not_measured"):
+            usage = await self._measure(watched)
+            if self._throttle.should_publish(usage, watched.keys(), self._nodes(), self._clock()):
                 self._publish(usage)
 
-    async def _measured(self, watched: Watched) -> NodeUsage:
+    async def _measure(self, watched: AutoscaledTasks) -> NodeUsage:
         """Collect usage and scraped metrics. The runtime is not called if there are no tasks."""
         statuses = self._statuses()
         ready = {task: status for task, status in statuses.items() if status.ready}
         self._meter.take(await self._runtime.usage() if statuses else {}, ready.keys(), self._clock())
-        usage = self._meter.figures()
+        usage = self._meter.current_usage()
         scraped = await scrape(
-            [Target(task, ready[task].endpoints, metrics) for task, metrics in watched.items() if task in ready]
+            [ScrapeTarget(task, ready[task].endpoints, metrics) for task, metrics in watched.items() if task in ready]
         )
         metrics: dict[TaskId, dict[str, float]] = {}
         for (task, key), value in self._metrics.take(scraped.readings, self._clock()).items():

@@ -15,11 +15,11 @@ from collections.abc import Mapping, Set
 from msgspec import Struct
 
 from swarmlet.model.ids import TaskId
-from swarmlet.node.runtime.interface import Used
+from swarmlet.node.runtime.interface import ContainerUsage
 
 WINDOW_S = 15.0
 
-Name = tuple[TaskId, str]
+TaskMetricKey = tuple[TaskId, str]
 """A task and the metric's key."""
 Labels = tuple[tuple[str, str], ...]
 
@@ -64,10 +64,10 @@ class UsageMeter:
     def __init__(self, window_s: float = WINDOW_S) -> None:
         self._window_s = window_s
         self._rates: dict[TaskId, CounterRate] = {}
-        self._used: Mapping[TaskId, Used] = {}
+        self._used: Mapping[TaskId, ContainerUsage] = {}
         self._ready: Set[TaskId] = frozenset()
 
-    def take(self, used: Mapping[TaskId, Used], ready: Set[TaskId], now: float) -> None:
+    def take(self, used: Mapping[TaskId, ContainerUsage], ready: Set[TaskId], now: float) -> None:
         """Record a sample of all running tasks, and forget tasks that are not in it."""
         rates: dict[TaskId, CounterRate] = {}
         for task, usage in used.items():
@@ -79,7 +79,7 @@ class UsageMeter:
             rates[task].add(now, usage.cpu_s)
         self._rates, self._used, self._ready = rates, used, frozenset(ready)
 
-    def figures(self) -> dict[TaskId, tuple[int, int]]:
+    def current_usage(self) -> dict[TaskId, tuple[int, int]]:
         """Return (millicores, KiB) for each task that has enough samples."""
         rates = ((task, rate.per_s()) for task, rate in sorted(self._rates.items()))
         return {
@@ -94,14 +94,14 @@ class MetricMeter:
 
     def __init__(self, window_s: float = WINDOW_S) -> None:
         self._window_s = window_s
-        self._grown: dict[Name, CounterRate] = {}
+        self._grown: dict[TaskMetricKey, CounterRate] = {}
         """For each counter, the total growth of all its series since it was first scraped."""
-        self._read: Mapping[Name, MetricReading] = {}
+        self._read: Mapping[TaskMetricKey, MetricReading] = {}
 
-    def take(self, readings: Mapping[Name, MetricReading], now: float) -> dict[Name, float]:
+    def take(self, readings: Mapping[TaskMetricKey, MetricReading], now: float) -> dict[TaskMetricKey, float]:
         """Record a scrape and return gauge values and counter rates. Metrics missing from it are forgotten."""
         values = {name: math.fsum(reading.series.values()) for name, reading in readings.items() if not reading.counter}
-        grown: dict[Name, CounterRate] = {}
+        grown: dict[TaskMetricKey, CounterRate] = {}
         for name, reading in readings.items():
             if reading.counter:
                 rate = grown[name] = self._grown.get(name) or CounterRate(self._window_s)

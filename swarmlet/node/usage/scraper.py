@@ -17,14 +17,14 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import Address, Endpoint
 from swarmlet.model.service.autoscale import PrometheusMetric
-from swarmlet.node.usage.meter import MetricReading, Name
+from swarmlet.node.usage.meter import MetricReading, TaskMetricKey
 
 DEADLINE_S = 2.0
 PAGE_BYTES_MAX = 1 << 20
 SERIES_MAX = 1_000
 LINE_CHARS_MAX = 4_096
 CUMULATIVE_SUFFIXES = ("_count", "_sum", "_bucket")
-AT_ONCE_MAX = 16
+CONCURRENCY_MAX = 16
 PROBLEM_CHARS_MAX = 100
 """Problem messages are gossiped with the metrics, so they are kept short."""
 HEADERS = {"Accept": "text/plain;version=0.0.4", "Accept-Encoding": "identity", "User-Agent": "swarmlet"}
@@ -34,14 +34,14 @@ class MetricUnreadable(SwarmletError):
     """A task's metric could not be fetched or parsed."""
 
 
-class Scraped(Struct):
+class ScrapeResult(Struct):
     """The readings and per-task errors of one scrape."""
 
-    readings: dict[Name, MetricReading] = field(default_factory=dict)
+    readings: dict[TaskMetricKey, MetricReading] = field(default_factory=dict)
     problems: dict[TaskId, str] = field(default_factory=dict)
 
 
-class Target(Struct, frozen=True):
+class ScrapeTarget(Struct, frozen=True):
     """A task to scrape, with its endpoints and wanted metrics."""
 
     task: TaskId
@@ -49,11 +49,11 @@ class Target(Struct, frozen=True):
     metrics: Sequence[PrometheusMetric]
 
 
-async def scrape(targets: Sequence[Target]) -> Scraped:
+async def scrape(targets: Sequence[ScrapeTarget]) -> ScrapeResult:
     """Fetch the wanted metrics from all targets concurrently."""
-    result = Scraped()
+    result = ScrapeResult()
     if targets:
-        slots = asyncio.Semaphore(AT_ONCE_MAX)
+        slots = asyncio.Semaphore(CONCURRENCY_MAX)
         async with aiohttp.ClientSession(
             headers=HEADERS,
             timeout=aiohttp.ClientTimeout(total=DEADLINE_S),
@@ -61,18 +61,20 @@ async def scrape(targets: Sequence[Target]) -> Scraped:
             connector=aiohttp.TCPConnector(force_close=True),
             auto_decompress=False,
         ) as session:
-            await asyncio.gather(*(_ask(target, session, slots, result) for target in targets))
+            await asyncio.gather(*(_scrape_target(target, session, slots, result) for target in targets))
     return result
 
 
-async def _ask(target: Target, session: aiohttp.ClientSession, slots: asyncio.Semaphore, result: Scraped) -> None:
+async def _scrape_target(
+    target: ScrapeTarget, session: aiohttp.ClientSession, slots: asyncio.Semaphore, result: ScrapeResult
+) -> None:
     pages: dict[tuple[int, str], list[PrometheusMetric]] = {}
     for metric in target.metrics:
         pages.setdefault((metric.port, metric.path), []).append(metric)
     for (port, path), metrics in pages.items():
         try:
             async with slots:
-                page = await _page(session, target.endpoints, port, path)
+                page = await _fetch_page(session, target.endpoints, port, path)
             # Parse in a thread, since a large page is slow.
             readings, problem = await asyncio.to_thread(_read, page, metrics)
         except MetricUnreadable as error:
@@ -82,7 +84,7 @@ async def _ask(target: Target, session: aiohttp.ClientSession, slots: asyncio.Se
             result.problems.setdefault(target.task, problem[:PROBLEM_CHARS_MAX])
 
 
-async def _page(session: aiohttp.ClientSession, endpoints: Sequence[Endpoint], port: int, path: str) -> str:
+async def _fetch_page(session: aiohttp.ClientSession, endpoints: Sequence[Endpoint], port: int, path: str) -> str:
     endpoint = next((candidate for candidate in endpoints if candidate.target_port == port), None)
     if endpoint is None:
         raise MetricUnreadable(f"port {port} has no address yet")

@@ -1,16 +1,23 @@
 """Admission control: validate every change to services, nodes and jobs before it enters the desired state.
 
-Deploy, remove, scale, restart, rollback, autoscaling, node updates and job runs all call `admitted` and write its
+Deploy, remove, scale, restart, rollback, autoscaling, node updates and job runs all call `admit_change` and write its
 result. A dry run calls it without writing. The package is pure.
 """
 
-from swarmlet.workloads.admission.chain import Admitted, admitted
+from swarmlet.workloads.admission.chain import AdmittedChange, admit_change
 from swarmlet.workloads.admission.change import (
-    FREE_PORTS,
+    DYNAMIC_PORT_RANGE,
+    EMPTY_ADMISSION_CONTEXT,
     HTTP_PORTS,
-    NOTHING_KNOWN,
     AdmissionContext,
     DesiredChange,
-    Who,
+    Initiator,
 )
-from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind, Refused, among, named_node, unknown
+from swarmlet.workloads.admission.refusals import (
+    AdmissionRefusal,
+    RefusalKind,
+    Refused,
+    describe_existing,
+    not_found_error,
+    resolve_node_id,
+)

@@ -2,7 +2,7 @@
 
 A rule is a small function from a review to one-line refusals; all are reported together. It checks only what the change
 introduces, so an existing problem never blocks scaling. Policies are stricter and check the whole of a service that
-changes or grows. The result is valid only while the state it read is unchanged, so `admitted` returns transaction
+changes or grows. The result is valid only while the state it read is unchanged, so `admit_change` returns transaction
 guards.
 """
 
@@ -12,36 +12,42 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.model.objects import NODES, SERVICES, STACKS, PortsTaken
+from swarmlet.model.objects import NODES, SERVICES, STACKS, PortClaimLock
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Compare, Operation, write
+from swarmlet.model.transaction import Compare, Operation, build_write
 from swarmlet.workloads.admission import ingress, nodes, ports, secrets, services
-from swarmlet.workloads.admission.change import NOTHING_KNOWN, AdmissionContext, DesiredChange, Review, Who
-from swarmlet.workloads.admission.policies.enforcement import policies_allow_it, policy_keys
+from swarmlet.workloads.admission.change import (
+    EMPTY_ADMISSION_CONTEXT,
+    AdmissionContext,
+    AdmissionReview,
+    DesiredChange,
+    Initiator,
+)
+from swarmlet.workloads.admission.policies.enforcement import check_security_policies, policy_keys
 from swarmlet.workloads.admission.refusals import AdmissionRefusal, Refused
 
-Rule = Callable[[Review], Iterator[AdmissionRefusal]]
+Rule = Callable[[AdmissionReview], Iterator[AdmissionRefusal]]
 RULES: tuple[Rule, ...] = (
-    services.everybody_can_read_them,
-    services.numbers_can_be_set,
-    services.numbers_are_possible,
-    services.jobs_are_not_restarted,
-    services.dependencies_end,
-    services.pods_fit,
-    secrets.secrets_are_granted,
-    ports.ports_are_free,
-    ports.ports_are_not_the_nodes,
-    ingress.places_are_free,
-    nodes.labels_can_be_named,
-    nodes.labels_are_few,
-    nodes.only_the_gone_are_forgotten,
-    services.runs_have_their_turn,
+    services.check_feature_level,
+    services.check_service_is_scalable,
+    services.check_replica_count,
+    services.check_restart_is_not_job,
+    services.check_dependency_graph,
+    services.check_pod_compatibility,
+    secrets.check_secret_access,
+    ports.check_port_conflicts,
+    ports.check_reserved_ports,
+    ingress.check_ingress_conflicts,
+    nodes.check_label_syntax,
+    nodes.check_label_count,
+    nodes.check_node_deletion,
+    services.check_run_concurrency,
 )
-POLICIES: tuple[Rule, ...] = (policies_allow_it,)
+POLICIES: tuple[Rule, ...] = (check_security_policies,)
 """Security policy checks, which run only if the change passes all rules."""
 
 
-class Admitted(NamedTuple):
+class AdmittedChange(NamedTuple):
     """An accepted change, with the guards and extra operations to commit it with."""
 
     change: DesiredChange
@@ -51,41 +57,41 @@ class Admitted(NamedTuple):
     """Extra writes that make concurrent claims of ports or routes conflict."""
 
 
-def admitted(
+def admit_change(
     state: ClusterState,
     change: DesiredChange,
-    who: Who = Who.PERSON,
-    context: AdmissionContext = NOTHING_KNOWN,
+    who: Initiator = Initiator.PERSON,
+    context: AdmissionContext = EMPTY_ADMISSION_CONTEXT,
     now: float = math.inf,
-) -> Admitted:
+) -> AdmittedChange:
     """Validate a change and return it with defaults filled in. Raises `Refused`.
 
     `now` is wall-clock time. Without it, no policy exception applies.
     """
-    review = Review(state, change, who, context, now)
-    review = replace(review, change=ports.with_numbers(review))
+    review = AdmissionReview(state, change, who, context, now)
+    review = replace(review, change=ports.allocate_dynamic_ports(review))
     for checks in (RULES, POLICIES):
         if refusals := [refusal for rule in checks for refusal in rule(review)]:
             raise Refused(*refusals)
-    compares, operations = _of_others(review)
+    compares, operations = _claim_guards(review)
     compares += tuple(Compare(key, state.revision_of(key)) for key in sorted(policy_keys(review)))
-    return Admitted(review.change, (*_read(state, review.change), *compares), operations)
+    return AdmittedChange(review.change, (*_read_guards(state, review.change), *compares), operations)
 
 
-def _of_others(review: Review) -> tuple[tuple[Compare, ...], tuple[Operation, ...]]:
+def _claim_guards(review: AdmissionReview) -> tuple[tuple[Compare, ...], tuple[Operation, ...]]:
     """Return the guard and write that serialize claims of ports and ingress routes across stacks."""
-    places = ingress.new_places(review)
-    if not places and not ports.new_claims(review):
+    places = ingress.new_ingress_locations(review)
+    if not places and not ports.new_port_claims(review):
         return (), ()
-    taken = write(PortsTaken(by=min(review.change.services)), review.state.ports_taken)
+    taken = build_write(PortClaimLock(by=min(review.change.services)), review.state.port_claim_lock)
     # Reclaiming ports reserved for a rollback needs no write, so concurrent rollbacks do not conflict.
-    takes_any = bool(places or ports.new_claims(review, but_returned=True))
+    takes_any = bool(places or ports.new_port_claims(review, but_returned=True))
     return taken.compares, taken.operations if takes_any else ()
 
 
-def _read(state: ClusterState, change: DesiredChange) -> list[Compare]:
+def _read_guards(state: ClusterState, change: DesiredChange) -> list[Compare]:
     """Guard the changed objects, the rest of a deployed stack and the other members of affected pods."""
-    ids, stacks = {*change.services}, [change.declares] if change.declares else []
+    ids, stacks = {*change.services}, [change.deployed_stack] if change.deployed_stack else []
     pods = {(id_.partition(".")[0], spec.template.pod) for id_, spec in change.services.items() if spec.template.pod}
     if pods or stacks:
         for id_, each in state.services.items():

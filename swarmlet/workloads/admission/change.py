@@ -13,12 +13,12 @@ from swarmlet.model.service.job import JobRun, RunId
 from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
 
-FREE_PORTS = range(30_000, 32_768)
+DYNAMIC_PORT_RANGE = range(30_000, 32_768)
 """The same range as Kubernetes' node ports, below Linux's ephemeral ports."""
 HTTP_PORTS = (80, 443)
 
 
-class Who(StrEnum):
+class Initiator(StrEnum):
     """The initiator of a change: a user or the cluster itself."""
 
     PERSON = "person"
@@ -37,7 +37,7 @@ class DesiredChange(Struct, frozen=True):
     """A job run to start."""
     beside: Sequence[RunId] = ()
     """Earlier runs of the same job that are still active."""
-    declares: StackName | None = None
+    deployed_stack: StackName | None = None
     """The stack being deployed as a whole. Its services that are not in `services` are removed."""
     scales: ServiceId | None = None
     """The service being scaled. It is in `services`, with the other members of its pod."""
@@ -51,27 +51,27 @@ class DesiredChange(Struct, frozen=True):
         """Build the change that deploys a whole stack."""
         name = StackName(spec.name)
         services = {service_id(name, each): service for each, service in sorted(spec.services.items())}
-        return cls(services, declares=name)
+        return cls(services, deployed_stack=name)
 
-    def others(self, state: ClusterState) -> list[ServiceId]:
+    def unchanged_services(self, state: ClusterState) -> list[ServiceId]:
         """Return the existing services that this change does not touch."""
         return [
             id_
             for id_, each in sorted(state.services.items())
-            if id_ not in self.services and each.value.stack != self.declares
+            if id_ not in self.services and each.value.stack != self.deployed_stack
         ]
 
 
 class AdmissionContext(Struct, frozen=True):
     """Observed node facts and settings that admission needs in addition to the committed state."""
 
-    agents: Mapping[int, Sequence[str]] = field(default_factory=dict)
+    agent_ports: Mapping[int, Sequence[str]] = field(default_factory=dict)
     """By port, the names of the nodes whose agent listens on it."""
     others: Mapping[int, Sequence[str]] = field(default_factory=dict)
     """By port, the names of the nodes where an unrelated program listens on it."""
     nodes: int = 0
     """The number of live nodes."""
-    free: range = FREE_PORTS
+    free: range = DYNAMIC_PORT_RANGE
     """The range from which unspecified published ports are allocated."""
     http_ports: Sequence[int] = HTTP_PORTS
     """The ports on which nodes serve the ingress."""
@@ -107,14 +107,14 @@ class AdmissionContext(Struct, frozen=True):
         return cls(dict(agents), dict(others), len(alive), free, http_ports, behind, addresses=addresses)
 
 
-NOTHING_KNOWN = AdmissionContext()
+EMPTY_ADMISSION_CONTEXT = AdmissionContext()
 
 
-class Review(Struct, frozen=True):
+class AdmissionReview(Struct, frozen=True):
     """The input of an admission rule: the change, its initiator and the current state."""
 
     state: ClusterState
     change: DesiredChange
-    who: Who
+    who: Initiator
     context: AdmissionContext
     now: float

@@ -10,8 +10,8 @@ from typing import NamedTuple
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.spec import ServiceSpec
-from swarmlet.workloads.admission.change import Review
-from swarmlet.workloads.admission.ports import INGRESS, held
+from swarmlet.workloads.admission.change import AdmissionReview
+from swarmlet.workloads.admission.ports import INGRESS, current_and_rollback_specs
 from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind
 
 
@@ -26,15 +26,15 @@ class IngressLocation(NamedTuple):
         return f"{self.host or 'any host'}{self.path}{' (exact)' if self.is_exact else ''}"
 
 
-def places_are_free(review: Review) -> Iterator[AdmissionRefusal]:
+def check_ingress_conflicts(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject new ingress routes whose host and path belong to another service."""
-    new = new_places(review)
+    new = new_ingress_locations(review)
     if not new:
         return
     state, change = review.state, review.change
     owners: dict[IngressLocation, tuple[ServiceId, bool]] = {}
-    for id_, spec, for_return in held(state, change.others(state)):
-        for place in _places(spec):
+    for id_, spec, for_return in current_and_rollback_specs(state, change.unchanged_services(state)):
+        for place in _locations(spec):
             owners.setdefault(place, (id_, for_return))
     for id_, place in new:
         owner, for_return = owners.setdefault(place, (id_, False))
@@ -44,16 +44,16 @@ def places_are_free(review: Review) -> Iterator[AdmissionRefusal]:
             yield AdmissionRefusal("place-taken", SERVICES + id_, message, RefusalKind.IN_THE_WAY, key=INGRESS)
 
 
-def new_places(review: Review) -> list[tuple[ServiceId, IngressLocation]]:
+def new_ingress_locations(review: AdmissionReview) -> list[tuple[ServiceId, IngressLocation]]:
     """Return the ingress routes that the change adds, excluding those reserved for a rollback."""
     state, wanted = review.state, review.change.services
     before = {
         (id_, place)
-        for id_, spec, _ in held(state, [id_ for id_ in wanted if id_ in state.services])
-        for place in _places(spec)
+        for id_, spec, _ in current_and_rollback_specs(state, [id_ for id_ in wanted if id_ in state.services])
+        for place in _locations(spec)
     }
-    return [(id_, place) for id_, spec in wanted.items() for place in _places(spec) if (id_, place) not in before]
+    return [(id_, place) for id_, spec in wanted.items() for place in _locations(spec) if (id_, place) not in before]
 
 
-def _places(spec: ServiceSpec) -> list[IngressLocation]:
-    return [IngressLocation(route.host, route.path, policy.is_exact) for route, policy in spec.answered]
+def _locations(spec: ServiceSpec) -> list[IngressLocation]:
+    return [IngressLocation(route.host, route.path, policy.is_exact) for route, policy in spec.served_routes]

@@ -4,8 +4,8 @@ import re
 from collections.abc import Iterator
 
 from swarmlet.model.ids import NodeId
-from swarmlet.model.objects import NODES, Desired, Node, NodeStatus
-from swarmlet.workloads.admission.change import Review
+from swarmlet.model.objects import NODES, DesiredTaskState, Node, NodeStatus
+from swarmlet.workloads.admission.change import AdmissionReview
 from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind
 
 LABELS_MAX = 64
@@ -16,17 +16,17 @@ _KEY = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._/-]*[A-Za-z0-9])?")
 _VALUE = re.compile(r"([A-Za-z0-9]([A-Za-z0-9._/-]*[A-Za-z0-9])?)?")
 
 
-def labels_can_be_named(review: Review) -> Iterator[AdmissionRefusal]:
+def check_label_syntax(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject new labels and taints with an invalid key or value."""
     for id_, node in _changed(review):
         stored = review.state.nodes.get(id_)
-        known = _words(stored.value) if stored else []
-        for key, value in _words(node):
+        known = _label_and_taint_pairs(stored.value) if stored else []
+        for key, value in _label_and_taint_pairs(node):
             if (key, value) not in known and (problem := _problem(key, value)):
                 yield AdmissionRefusal("bad-label", NODES + id_, f"label or taint '{key}': {problem}")
 
 
-def labels_are_few(review: Review) -> Iterator[AdmissionRefusal]:
+def check_label_count(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject changes that grow a node's labels or taints beyond the limit."""
     for id_, node in _changed(review):
         stored = review.state.nodes.get(id_)
@@ -37,14 +37,14 @@ def labels_are_few(review: Review) -> Iterator[AdmissionRefusal]:
                 yield AdmissionRefusal(f"too-many-{what}", NODES + id_, message)
 
 
-def only_the_gone_are_forgotten(review: Review) -> Iterator[AdmissionRefusal]:
+def check_node_deletion(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject deleting a node that is up or still has tasks."""
     for id_ in (id_ for id_, after in review.change.nodes.items() if after is None):
         node = review.state.nodes[id_].value
         if node.status is NodeStatus.UP:
             message = f"{node.name} is up and would be back at once: stop its agent first, or drain it"
             yield AdmissionRefusal("node-is-up", node.key, message, RefusalKind.IN_THE_WAY)
-        elif tasks := sum(task.desired is Desired.RUN for task in review.state.tasks_on(id_)):
+        elif tasks := sum(task.desired is DesiredTaskState.RUN for task in review.state.tasks_on(id_)):
             message = (
                 f"{tasks} {'task is' if tasks == 1 else 'tasks are'} still assigned to {node.name}: wait until the "
                 f"cluster has replaced them, see 'swarmlet ps --node {node.name}'"
@@ -52,11 +52,11 @@ def only_the_gone_are_forgotten(review: Review) -> Iterator[AdmissionRefusal]:
             yield AdmissionRefusal("node-has-tasks", node.key, message, RefusalKind.IN_THE_WAY)
 
 
-def _changed(review: Review) -> list[tuple[NodeId, Node]]:
+def _changed(review: AdmissionReview) -> list[tuple[NodeId, Node]]:
     return [(id_, node) for id_, node in review.change.nodes.items() if node is not None]
 
 
-def _words(node: Node) -> list[tuple[str, str]]:
+def _label_and_taint_pairs(node: Node) -> list[tuple[str, str]]:
     return [*node.labels.items(), *((taint.key, taint.value) for taint in node.taints)]
 
 

@@ -27,13 +27,13 @@ from swarmlet.model.objects import SERVICES
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.spec import PublishedPort, ServiceSpec
 from swarmlet.model.state import ClusterState
-from swarmlet.workloads.admission.change import AdmissionContext, DesiredChange, Review
-from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind, Refused, named
+from swarmlet.workloads.admission.change import AdmissionContext, AdmissionReview, DesiredChange
+from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind, Refused, format_name_list
 
 INGRESS = "x-swarmlet.ingress"
 
 
-class Claim(Struct, frozen=True):
+class PortClaim(Struct, frozen=True):
     """A service's current or requested use of a node port."""
 
     service: ServiceId
@@ -43,7 +43,7 @@ class Claim(Struct, frozen=True):
     """Its tasks bind the port directly on their nodes (host networking)."""
     by_ingress: bool = False
     """The port is one of the shared ingress ports."""
-    for_return: bool = False
+    for_rollback: bool = False
     """The port is reserved for a possible rollback."""
 
     @property
@@ -52,12 +52,12 @@ class Claim(Struct, frozen=True):
         port = self.port
         return self.service, self.number, port.host_address, port.protocol, self.on_host, self.by_ingress
 
-    def excludes(self, other: "Claim") -> bool:
+    def conflicts_with(self, other: "PortClaim") -> bool:
         """Return whether the two claims conflict."""
         is_shared = (self.on_host and other.on_host) or (self.by_ingress and other.by_ingress)
         return not is_shared and self.port.clashes_with(other.port)
 
-    def refused(self, rule: str, why: str, kind: RefusalKind = RefusalKind.INVALID) -> AdmissionRefusal:
+    def to_refusal(self, rule: str, why: str, kind: RefusalKind = RefusalKind.INVALID) -> AdmissionRefusal:
         """Build the admission refusal for this claim."""
         message, key = f"can't have port {self.number}: {why}; choose another port", f"ports.{self.number}"
         if self.by_ingress:
@@ -65,92 +65,98 @@ class Claim(Struct, frozen=True):
         return AdmissionRefusal(rule, SERVICES + self.service, f"'{self.service}' {message}", kind, key=key)
 
 
-def ports_are_free(review: Review) -> Iterator[AdmissionRefusal]:
+def check_port_conflicts(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject new port claims that conflict with another claim."""
-    new = new_claims(review)
+    new = new_port_claims(review)
     if not new:
         return
-    taken: dict[int, list[Claim]] = defaultdict(list)
+    taken: dict[int, list[PortClaim]] = defaultdict(list)
     keys = {claim.key for claim in new}
     staying = (claim for claim in _wanted(review) if claim.key not in keys)
-    for claim in (*_held(review, review.change.others(review.state)), *staying):
+    for claim in (*_held(review, review.change.unchanged_services(review.state)), *staying):
         taken[claim.number].append(claim)
     for claim in new:
-        other = next((each for each in taken[claim.number] if claim.excludes(each)), None)
+        other = next((each for each in taken[claim.number] if claim.conflicts_with(each)), None)
         if other is not None:
-            yield claim.refused("port-taken", _why(claim, other), RefusalKind.IN_THE_WAY)
+            yield claim.to_refusal("port-taken", _describe_conflict(claim, other), RefusalKind.IN_THE_WAY)
         taken[claim.number].append(claim)
 
 
-def ports_are_not_the_nodes(review: Review) -> Iterator[AdmissionRefusal]:
+def check_reserved_ports(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject new claims of ports that an agent uses, or that other programs use on every node."""
     context = review.context
-    for claim in new_claims(review):
-        agents, others = context.agents.get(claim.number, ()), context.others.get(claim.number, ())
+    for claim in new_port_claims(review):
+        agents, others = context.agent_ports.get(claim.number, ()), context.others.get(claim.number, ())
         if agents and not claim.on_host:
-            yield claim.refused("port-reserved", f"swarmlet's own agent listens there on {named(agents)}")
+            yield claim.to_refusal("port-reserved", f"swarmlet's own agent listens there on {format_name_list(agents)}")
         if others and len(others) == context.nodes and claim.port.protocol == "tcp":
-            yield claim.refused("port-reserved", f"another program listens there on every node ({named(others)})")
+            yield claim.to_refusal(
+                "port-reserved", f"another program listens there on every node ({format_name_list(others)})"
+            )
 
 
-def new_claims(review: Review, *, but_returned: bool = False) -> list[Claim]:
+def new_port_claims(review: AdmissionReview, *, but_returned: bool = False) -> list[PortClaim]:
     """Return the port claims that the change adds. `but_returned` excludes ports reserved for a rollback."""
     held_before = _held(review, [id_ for id_ in review.change.services if id_ in review.state.services])
-    own = {claim.key for claim in held_before if but_returned or not claim.for_return}
+    own = {claim.key for claim in held_before if but_returned or not claim.for_rollback}
     return [claim for claim in _wanted(review) if claim.key not in own]
 
 
-def _held(review: Review, services: Iterable[ServiceId]) -> Iterator[Claim]:
-    for id_, spec, for_return in held(review.state, services):
+def _held(review: AdmissionReview, services: Iterable[ServiceId]) -> Iterator[PortClaim]:
+    for id_, spec, for_return in current_and_rollback_specs(review.state, services):
         yield from _claims(id_, spec, review.context.http_ports, for_return=for_return)
 
 
-def held(state: ClusterState, services: Iterable[ServiceId]) -> Iterator[tuple[ServiceId, ServiceSpec, bool]]:
+def current_and_rollback_specs(
+    state: ClusterState, services: Iterable[ServiceId]
+) -> Iterator[tuple[ServiceId, ServiceSpec, bool]]:
     """Yield (service, spec, is rollback spec) for each current spec and each spec that a rollback may restore."""
     for id_ in services:
         service = state.services[id_].value
         yield id_, service.spec, False
         stored = state.rollouts.get(id_)
         if stored is None or stored.value.revision != service.revision or stored.value.state is not RolloutState.DONE:
-            before = state.last_healthy(id_, service.revision)
+            before = state.last_healthy_revision(id_, service.revision)
             if before is not None:
                 yield id_, before.spec, True
 
 
-def who_answers_http(state: ClusterState, known: AdmissionContext, besides: StackName) -> str:
+def find_http_port_owner(state: ClusterState, known: AdmissionContext, besides: StackName) -> str:
     """Return the service or program outside stack `besides` that occupies an ingress port; empty if none does."""
-    for id_, spec, _ in held(state, [id_ for id_, each in state.services.items() if each.value.stack != besides]):
+    for id_, spec, _ in current_and_rollback_specs(
+        state, [id_ for id_, each in state.services.items() if each.value.stack != besides]
+    ):
         if any(claim.number in known.http_ports and claim.port.protocol == "tcp" for claim in _claims(id_, spec, ())):
             return id_
     taken = any(len(known.others.get(port, ())) == known.nodes for port in known.http_ports)
     return "another program on every node" if known.nodes and taken else ""
 
 
-def _wanted(review: Review) -> Iterator[Claim]:
+def _wanted(review: AdmissionReview) -> Iterator[PortClaim]:
     for id_, spec in review.change.services.items():
         yield from _claims(id_, spec, review.context.http_ports)
 
 
 def _claims(
     service: ServiceId, spec: ServiceSpec, http_ports: Sequence[int], *, for_return: bool = False
-) -> Iterator[Claim]:
+) -> Iterator[PortClaim]:
     for port in spec.template.published_ports:
         if port.published is not None:
-            yield Claim(service, port.published, port, for_return=for_return)
+            yield PortClaim(service, port.published, port, for_rollback=for_return)
     for number, protocol in sorted({(port.target, port.protocol) for port in spec.template.ports_on_host}):
         port = PublishedPort(target=number, published=number, protocol=protocol)
-        yield Claim(service, number, port, on_host=True, for_return=for_return)
-    for number in http_ports if spec.answered else ():
+        yield PortClaim(service, number, port, on_host=True, for_rollback=for_return)
+    for number in http_ports if spec.served_routes else ():
         port = PublishedPort(target=number, published=number)
-        yield Claim(service, number, port, by_ingress=True, for_return=for_return)
+        yield PortClaim(service, number, port, by_ingress=True, for_rollback=for_return)
 
 
-def _why(claim: Claim, other: Claim) -> str:
+def _describe_conflict(claim: PortClaim, other: PortClaim) -> str:
     if claim.by_ingress and other.service == claim.service:
         return "it has that port itself; take it out of its 'ports'"
     if other.service == claim.service and not other.by_ingress:
         return "it publishes that port twice"
-    if other.for_return:
+    if other.for_rollback:
         return f"'{other.service}' keeps it until its rollout is done"
     if other.on_host:
         return f"tasks of '{other.service}' listen there themselves (network_mode: host)"
@@ -159,19 +165,19 @@ def _why(claim: Claim, other: Claim) -> str:
     return f"it is published by '{other.service}' already"
 
 
-def with_numbers(review: Review) -> DesiredChange:
+def allocate_dynamic_ports(review: AdmissionReview) -> DesiredChange:
     """Return the change with a number allocated to each dynamically published port. Raises `Refused`."""
     state, change, nodes = review.state, review.change, review.context
     if all(port.published for spec in change.services.values() for port in spec.template.ports):
         return change
     given = {claim.number for claim in _wanted(review)}
-    taken = {*given, *nodes.agents, *nodes.others, *_on_record(review)}
+    taken = {*given, *nodes.agent_ports, *nodes.others, *_ports_in_history(review)}
     services = {}
     for id_, spec in change.services.items():
         stored, ports = state.services.get(id_), list[PublishedPort]()
         before = stored.value.spec.template.published_ports if stored else ()
         for port in spec.template.ports:
-            number = port.published or _number(id_, port, before, nodes.free, given, taken)
+            number = port.published or _allocate_port(id_, port, before, nodes.free, given, taken)
             given.add(number)
             taken.add(number)
             ports.append(port.model_copy(update={"published": number, "choice": None}))
@@ -180,7 +186,7 @@ def with_numbers(review: Review) -> DesiredChange:
     return replace(change, services=services)
 
 
-def _number(
+def _allocate_port(
     service: ServiceId,
     port: PublishedPort,
     before: Iterable[PublishedPort],
@@ -211,7 +217,7 @@ def _number(
     raise Refused(AdmissionRefusal("no-free-port", SERVICES + service, message, key=f"ports.{port.target}"))
 
 
-def _on_record(review: Review) -> Iterator[int]:
+def _ports_in_history(review: AdmissionReview) -> Iterator[int]:
     for id_, service in review.state.services.items():
         revisions = (each.value.spec for each in review.state.history.get(id_, {}).values())
         for spec in (service.value.spec, *revisions):

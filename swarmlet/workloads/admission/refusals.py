@@ -6,7 +6,7 @@ from enum import StrEnum
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmlet.errors import SwarmletError, one_line
+from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.model.ids import NodeId, ServiceId, StackName
 from swarmlet.model.objects import NODES, SERVICES, STACKS, Service, Stack
 from swarmlet.model.service.job import JOB_RUNS, JobRun, RunId
@@ -47,12 +47,14 @@ class AdmissionRefusal(Struct, frozen=True):
     """Line and column count from 1; 0 means unknown."""
     column: int = 0
 
-    def at(self, file: str, line: int, column: int) -> "AdmissionRefusal":
+    def with_position(self, file: str, line: int, column: int) -> "AdmissionRefusal":
         """Return a copy with its position in the source file."""
         return replace(self, file=file, line=line, column=column)
 
     def __str__(self) -> str:
-        return one_line(f"{self.file}:{self.line}:{self.column}: {self.message}" if self.line else self.message)
+        return escape_unprintable(
+            f"{self.file}:{self.line}:{self.column}: {self.message}" if self.line else self.message
+        )
 
 
 class Refused(SwarmletError):
@@ -64,20 +66,22 @@ class Refused(SwarmletError):
         self.refusals = refusals[:REFUSALS_MAX]
 
 
-def unknown(what: str, key: str, name: str, known: Sequence[str]) -> Refused:
+def not_found_error(what: str, key: str, name: str, known: Sequence[str]) -> Refused:
     """Build a not-found error for an object of kind `what` (singular) at store key `key`, listing the known names."""
     return Refused(
-        AdmissionRefusal(f"unknown-{what}", key, f"there is no {what} '{name}'; {among(known)}", RefusalKind.UNKNOWN)
+        AdmissionRefusal(
+            f"unknown-{what}", key, f"there is no {what} '{name}'; {describe_existing(known)}", RefusalKind.UNKNOWN
+        )
     )
 
 
-def named_node(name: str, nodes: Mapping[NodeId, tuple[str, bool]]) -> NodeId:
+def resolve_node_id(name: str, nodes: Mapping[NodeId, tuple[str, bool]]) -> NodeId:
     """Resolve a node id or name, preferring the node that is up. `nodes` maps ids to (name, is up)."""
     if name in nodes:
         return NodeId(name)
     matches = sorted(node for node, (its_name, _) in nodes.items() if its_name == name)
     if not matches:
-        raise unknown("node", NODES + name, name, sorted({its_name for its_name, _ in nodes.values()}))
+        raise not_found_error("node", NODES + name, name, sorted({its_name for its_name, _ in nodes.values()}))
     chosen = matches if len(matches) == 1 else [node for node in matches if nodes[node][1]]
     if len(chosen) != 1:
         message = f"several nodes are called '{name}': name one by its id, {' or '.join(matches)}"
@@ -85,12 +89,12 @@ def named_node(name: str, nodes: Mapping[NodeId, tuple[str, bool]]) -> NodeId:
     return chosen[0]
 
 
-def among(known: Sequence[str]) -> str:
+def describe_existing(known: Sequence[str]) -> str:
     """Format the existing names for a not-found message."""
-    return f"there is {named(known) or 'none at all'}"
+    return f"there is {format_name_list(known) or 'none at all'}"
 
 
-def named(names: Sequence[str]) -> str:
+def format_name_list(names: Sequence[str]) -> str:
     """Join names with commas, truncating a long list."""
     return ", ".join(names[:NAMES_SHOWN_MAX]) + (", …" if len(names) > NAMES_SHOWN_MAX else "")
 
@@ -98,28 +102,28 @@ def named(names: Sequence[str]) -> str:
 # Lookups in the committed state that raise `Refused` for unknown names
 
 
-def known_service(state: ClusterState, service: ServiceId) -> Versioned[Service]:
+def require_service(state: ClusterState, service: ServiceId) -> Versioned[Service]:
     """Return the stored service, or raise `Refused` listing the existing ones."""
     stored = state.services.get(service)
     if stored is None:
         of_stack = [id_ for id_, each in sorted(state.services.items()) if each.value.stack == StackName(service)]
         if of_stack:
-            message = f"'{service}' is a stack, name one of its services; {among(of_stack)}"
+            message = f"'{service}' is a stack, name one of its services; {describe_existing(of_stack)}"
             raise Refused(AdmissionRefusal("unknown-service", SERVICES + service, message, RefusalKind.UNKNOWN))
-        raise unknown("service", SERVICES + service, service, sorted(state.services))
+        raise not_found_error("service", SERVICES + service, service, sorted(state.services))
     return stored
 
 
-def known_job(state: ClusterState, service: ServiceId) -> Versioned[Service]:
+def require_job(state: ClusterState, service: ServiceId) -> Versioned[Service]:
     """Return the stored job service, or raise `Refused` listing the existing jobs."""
     stored = state.services.get(service)
     if stored is None or stored.value.spec.job is None:
         job_ids = sorted(id_ for id_, each in state.services.items() if each.value.spec.job is not None)
-        raise unknown("job", SERVICES + service, service, job_ids)
+        raise not_found_error("job", SERVICES + service, service, job_ids)
     return stored
 
 
-def known_run(state: ClusterState, run: RunId) -> Versioned[JobRun]:
+def require_job_run(state: ClusterState, run: RunId) -> Versioned[JobRun]:
     """Return the stored job run, or raise `Refused`."""
     stored = state.job_runs.get(run)
     if stored is None:
@@ -130,9 +134,9 @@ def known_run(state: ClusterState, run: RunId) -> Versioned[JobRun]:
     return stored
 
 
-def known_stack(state: ClusterState, stack: StackName) -> Versioned[Stack]:
+def require_stack(state: ClusterState, stack: StackName) -> Versioned[Stack]:
     """Return the stored stack, or raise `Refused` listing the existing ones."""
     stored = state.stacks.get(stack)
     if stored is None:
-        raise unknown("stack", STACKS + stack, stack, sorted(state.stacks))
+        raise not_found_error("stack", STACKS + stack, stack, sorted(state.stacks))
     return stored

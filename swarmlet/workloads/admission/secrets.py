@@ -7,11 +7,11 @@ from collections.abc import Iterator
 
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS
-from swarmlet.workloads.admission.change import Review
+from swarmlet.workloads.admission.change import AdmissionReview
 from swarmlet.workloads.admission.refusals import AdmissionRefusal
 
 
-def secrets_are_granted(review: Review) -> Iterator[AdmissionRefusal]:
+def check_secret_access(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject mounts of external secrets that are missing or not shared with the stack, using the same message."""
     state = review.state
     for id_, spec in review.change.services.items():
@@ -21,7 +21,7 @@ def secrets_are_granted(review: Review) -> Iterator[AdmissionRefusal]:
             if not file.is_external or file in had:
                 continue
             secret, kind = state.tables[SECRETS].objects.get(file.secret_id), file.kind
-            if secret is None or not secret.value.is_for(stack):
+            if secret is None or not secret.value.is_mountable_by(stack):
                 message = (
                     f"{id_}: there is no {kind} '{file.source}' for the stack {stack}: `swarmlet {kind} create "
                     f"{file.source} --stack {stack}` makes one, `swarmlet {kind} allow` shares one"

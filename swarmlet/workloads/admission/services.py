@@ -2,27 +2,27 @@
 
 from collections.abc import Iterator
 
-from swarmlet.model.bonds import circle
 from swarmlet.model.objects import SERVICES, STACKS
-from swarmlet.model.pods import pod_faults
-from swarmlet.model.releases.features import NeedsUpgrade, at_level
-from swarmlet.model.service.job import Concurrency
-from swarmlet.model.spec import REPLICAS_MAX, Mode, autoscaled
-from swarmlet.workloads.admission.change import Review, Who
+from swarmlet.model.pods import find_pod_problems
+from swarmlet.model.releases.features import NeedsUpgrade, downgrade_to_level
+from swarmlet.model.revision_links import find_dependency_cycle
+from swarmlet.model.service.job import ConcurrencyPolicy
+from swarmlet.model.spec import REPLICAS_MAX, ServiceMode, get_autoscale_settings
+from swarmlet.workloads.admission.change import AdmissionReview, Initiator
 from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind
 
 
-def everybody_can_read_them(review: Review) -> Iterator[AdmissionRefusal]:
+def check_feature_level(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject services that use features above the cluster's feature level."""
     for id_, spec in review.change.services.items():
         try:
-            at_level(spec, review.state.level)
+            downgrade_to_level(spec, review.state.level)
         except NeedsUpgrade as needs:
-            message = f"'{id_}': {needs.naming(review.context.behind)}"
+            message = f"'{id_}': {needs.with_outdated_nodes(review.context.behind)}"
             yield AdmissionRefusal("needs-upgrade", SERVICES + id_, message, RefusalKind.IN_THE_WAY)
 
 
-def numbers_can_be_set(review: Review) -> Iterator[AdmissionRefusal]:
+def check_service_is_scalable(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject scaling a job or global service, and manual scaling of an autoscaled one."""
     id_ = review.change.scales
     if id_ is None:
@@ -31,10 +31,10 @@ def numbers_can_be_set(review: Review) -> Iterator[AdmissionRefusal]:
     if spec.job is not None:
         message = f"'{id_}' is a job, which has runs and no replicas; see 'swarmlet job run {id_}'"
         yield AdmissionRefusal("job-not-scalable", SERVICES + id_, message)
-    elif spec.mode is Mode.GLOBAL:
+    elif spec.mode is ServiceMode.GLOBAL:
         message = f"'{id_}' is a global service: it has one task on every node and can't be scaled"
         yield AdmissionRefusal("global-not-scalable", SERVICES + id_, message, key="deploy.mode")
-    elif (scaling := autoscaled(spec)) is not None and review.who is Who.PERSON:
+    elif (scaling := get_autoscale_settings(spec)) is not None and review.who is Initiator.PERSON:
         message = (
             f"'{id_}' is scaled by what its tasks use, between {scaling.replicas_min} and {scaling.replicas_max}: "
             "change 'min' and 'max' at 'x-swarmlet: autoscale:' (or remove it) and deploy again; "
@@ -43,7 +43,7 @@ def numbers_can_be_set(review: Review) -> Iterator[AdmissionRefusal]:
         yield AdmissionRefusal("autoscaled", SERVICES + id_, message, key="x-swarmlet.autoscale")
 
 
-def numbers_are_possible(review: Review) -> Iterator[AdmissionRefusal]:
+def check_replica_count(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject replica counts that are out of range, or above one for an exclusive service."""
     for id_, spec in review.change.services.items():
         stored = review.state.services.get(id_)
@@ -58,7 +58,7 @@ def numbers_are_possible(review: Review) -> Iterator[AdmissionRefusal]:
             yield AdmissionRefusal("exclusive", SERVICES + id_, message, key="deploy.replicas")
 
 
-def jobs_are_not_restarted(review: Review) -> Iterator[AdmissionRefusal]:
+def check_restart_is_not_job(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject restarting a job, which has runs instead of replicas."""
     id_ = review.change.restarts
     if id_ is not None and review.state.services[id_].value.spec.job is not None:
@@ -66,9 +66,9 @@ def jobs_are_not_restarted(review: Review) -> Iterator[AdmissionRefusal]:
         yield AdmissionRefusal("job-not-restartable", SERVICES + id_, message)
 
 
-def dependencies_end(review: Review) -> Iterator[AdmissionRefusal]:
+def check_dependency_graph(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject unknown and circular dependencies. Only deploys are checked, not rollbacks."""
-    stack = review.change.declares
+    stack = review.change.deployed_stack
     if stack is None:
         return
     depends_on = {each.name: sorted(each.depends_on) for each in review.change.services.values()}
@@ -78,43 +78,43 @@ def dependencies_end(review: Review) -> Iterator[AdmissionRefusal]:
             yield AdmissionRefusal(
                 "unknown-dependency", f"{SERVICES}{stack}.{name}", message, key=f"depends_on.{missing}"
             )
-    if cycle := circle(depends_on):
+    if cycle := find_dependency_cycle(depends_on):
         message = f"services of stack '{stack}' depend on each other in a circle: {' -> '.join(cycle)}"
         yield AdmissionRefusal("dependency-cycle", STACKS + stack, message)
 
 
-def pods_fit(review: Review) -> Iterator[AdmissionRefusal]:
+def check_pod_compatibility(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject changes that make a pod's members incompatible, including its unchanged members."""
     state, change = review.state, review.change
     in_pods = (id_ for id_, spec in change.services.items() if spec.template.pod)
     for stack in dict.fromkeys(id_.partition(".")[0] for id_ in in_pods):
         before = {id_: each.value.spec for id_, each in state.services.items() if each.value.stack == stack}
-        staying = [before[id_] for id_ in change.others(state) if id_ in before]
+        staying = [before[id_] for id_ in change.unchanged_services(state) if id_ in before]
         changed = [spec for id_, spec in change.services.items() if id_.partition(".")[0] == stack]
-        existing_faults = set(pod_faults(before.values()))
-        for fault in pod_faults([*changed, *staying]):
+        existing_faults = set(find_pod_problems(before.values()))
+        for fault in find_pod_problems([*changed, *staying]):
             if fault not in existing_faults:
                 yield AdmissionRefusal("pod", f"{SERVICES}{stack}.{fault.service}", str(fault), key="x-swarmlet.pod")
 
 
-RUNS_AT_ONCE_MAX = 10
+CONCURRENT_RUNS_MAX = 10
 """Concurrent runs of one job whose policy allows them."""
 
 
-def runs_have_their_turn(review: Review) -> Iterator[AdmissionRefusal]:
+def check_run_concurrency(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject a job run that violates the concurrency policy, or a global run without eligible nodes."""
     run, beside = review.change.run, review.change.beside
     if run is None:
         return
     job, why, rule = run.service, "", "run-in-the-way"
-    if beside and run.policy.concurrency is Concurrency.FORBID:
+    if beside and run.policy.concurrency is ConcurrencyPolicy.FORBID:
         why = (
             f"run {beside[-1]} of '{job}' is not over, and its policy forbids another one beside it: wait, or cancel "
             f"it with 'swarmlet job cancel {beside[-1]}'"
         )
-    elif len(beside) >= RUNS_AT_ONCE_MAX:
+    elif len(beside) >= CONCURRENT_RUNS_MAX:
         why = f"{len(beside)} runs of '{job}' are not over, which is as many as may be: wait, or cancel one"
-    elif not run.nodes and review.state.services[job].value.spec.mode is Mode.GLOBAL:
+    elif not run.nodes and review.state.services[job].value.spec.mode is ServiceMode.GLOBAL:
         why, rule = f"'{job}' is to be done on every node that it may be on, and there is none", "no-node-for-run"
     if why:
         yield AdmissionRefusal(rule, SERVICES + job, why, RefusalKind.IN_THE_WAY)

@@ -12,27 +12,27 @@ Access to the hosts (privileges, host paths, host networks) is covered by the se
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
-from swarmlet.model.access import Principal, Right
+from swarmlet.model.access import Permission, Principal
 from swarmlet.model.objects import SERVICES, STACKS, Service
-from swarmlet.model.releases.reading import read
+from swarmlet.model.releases.tolerant_decoding import decode_tolerantly
 from swarmlet.model.spec import MountKind, StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Put, Transaction
 from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind, Refused
 
 NETWORK, VOLUME, HOST, PRIORITY = "network", "volume", "ingress host", "priority"
-SHARE, AWAY = "network file system", "anti-affinity to"
+SHARE, ANTI_AFFINITY = "network file system", "anti-affinity to"
 COMPOSE_KEYS = {
     NETWORK: "networks",
     VOLUME: "volumes",
     SHARE: "volumes",
     HOST: "x-swarmlet.ingress",
     PRIORITY: "x-swarmlet.priority",
-    AWAY: "x-swarmlet",
+    ANTI_AFFINITY: "x-swarmlet",
 }
 
 
-class SharedName(NamedTuple):
+class SharedResource(NamedTuple):
     """A resource that a service uses and whose name is global to the cluster."""
 
     kind: str
@@ -41,9 +41,9 @@ class SharedName(NamedTuple):
     """Mount options, which may contain a server name and a password."""
 
 
-def within_own_stacks(state: ClusterState, principal: Principal, transaction: Transaction) -> Transaction:
+def check_tenant_isolation(state: ClusterState, principal: Principal, transaction: Transaction) -> Transaction:
     """Return the transaction unchanged, or raise `Refused` if it uses resources of another tenant's stacks."""
-    if principal.may(Right.DEPLOY):
+    if principal.has_permission(Permission.DEPLOY):
         return transaction
     tenancy = _Tenancy(state, principal)
     refusals = [
@@ -57,21 +57,23 @@ def within_own_stacks(state: ClusterState, principal: Principal, transaction: Tr
         )
         for service in _written(state, transaction)
         for used in sorted(set(_used_by(service)))
-        if (why := tenancy.why_not(service.stack, used))
+        if (why := tenancy.denial_reason(service.stack, used))
     ]
     if refusals:
         raise Refused(*refusals)
     return transaction
 
 
-def check_certificates(state: ClusterState, principal: Principal, stack: StackSpec, names: Collection[str]) -> None:
+def check_certificate_hosts(
+    state: ClusterState, principal: Principal, stack: StackSpec, names: Collection[str]
+) -> None:
     """Raise `Refused` unless every certificate host in `names` belongs to this stack alone."""
-    if principal.may(Right.DEPLOY) or not names:
+    if principal.has_permission(Permission.DEPLOY) or not names:
         return
     tenancy = _Tenancy(state, principal)
     own = {route.host for service in stack.services.values() for route in service.ingress}
     for name in names:
-        if name not in own or tenancy.others_answer_at(name):
+        if name not in own or tenancy.is_foreign_host(name):
             message = (
                 f"{principal.name} may not bring a certificate for {name}, which is not a host of this stack alone: "
                 "have an operator run 'swarmlet network cert import'"
@@ -85,34 +87,38 @@ class _Tenancy:
         self._used = {
             (str(each.value.stack), used) for each in state.services.values() for used in _used_by(each.value)
         }
-        self._foreign = {str(stack) for stack in state.stacks if not principal.may(Right.DEPLOY, stack)}
+        self._foreign = {str(stack) for stack in state.stacks if not principal.has_permission(Permission.DEPLOY, stack)}
         self._foreign_hosts = {used.name for stack, used in self._used if used.kind == HOST and stack in self._foreign}
 
-    def why_not(self, stack: str, used: SharedName) -> str:
+    def denial_reason(self, stack: str, used: SharedResource) -> str:
         if (stack, used) in self._used:
             return ""
         if used.kind == PRIORITY:
             return "it would displace tasks of other stacks; write 0 or less"
         if used.kind == SHARE:
             return "it may hold another stack's files; remove `driver_opts`"
-        if used.kind == AWAY:
-            is_own = self._principal.may(Right.DEPLOY, used.name.partition(".")[0])
+        if used.kind == ANTI_AFFINITY:
+            is_own = self._principal.has_permission(Permission.DEPLOY, used.name.partition(".")[0])
             return "" if is_own else "it would keep that service off nodes; write `required: false`"
         if used.kind != HOST:
             return "" if self._owns(used) else "it may be another stack's; declare one without `name` and `external`"
         if not used.name or used.name.startswith("*"):
             return "it would get requests for other stacks; write a whole host name"
-        return "another stack answers there; write another host" if self.others_answer_at(used.name) else ""
+        return "another stack answers there; write another host" if self.is_foreign_host(used.name) else ""
 
-    def others_answer_at(self, host: str) -> bool:
+    def is_foreign_host(self, host: str) -> bool:
         return any(_includes(other, host) or _includes(host, other) for other in self._foreign_hosts)
 
-    def _owns(self, used: SharedName) -> bool:
+    def _owns(self, used: SharedResource) -> bool:
         """Return whether the name is the deployer's. An ambiguous prefix goes to its user, else to the longer stack."""
         stacks = [used.name[:end] for end, letter in enumerate(used.name[:64]) if letter == "_"]
         if any(stack in self._foreign and (stack, used) in self._used for stack in stacks):
             return False
-        possible = [stack for stack in stacks if stack in self._foreign or self._principal.may(Right.DEPLOY, stack)]
+        possible = [
+            stack
+            for stack in stacks
+            if stack in self._foreign or self._principal.has_permission(Permission.DEPLOY, stack)
+        ]
         return bool(possible) and possible[-1] not in self._foreign
 
 
@@ -120,22 +126,24 @@ def _includes(pattern: str, host: str) -> bool:
     return pattern in ("", host, "*." + host.partition(".")[2])
 
 
-def _used_by(service: Service) -> Iterator[SharedName]:
+def _used_by(service: Service) -> Iterator[SharedResource]:
     spec = service.spec
-    yield from (SharedName(NETWORK, name) for name in (*service.networks, *spec.fixed_addresses))
+    yield from (SharedResource(NETWORK, name) for name in (*service.networks, *spec.fixed_addresses))
     volumes = (each.source for each in spec.template.mounts if each.kind is MountKind.VOLUME)
-    yield from (SharedName(VOLUME, name) for name in volumes if name)
-    yield from (SharedName(HOST, route.host) for route, _ in spec.answered)
+    yield from (SharedResource(VOLUME, name) for name in volumes if name)
+    yield from (SharedResource(HOST, route.host) for route, _ in spec.served_routes)
     shares = (each.driver_options for each in spec.template.mounts if each.is_shared)
-    yield from (SharedName(SHARE, each.get("device", ""), f"{each['type']} {each.get('o', '')}") for each in shares)
-    yield from (SharedName(AWAY, each.service) for each in spec.placement.affinities if each.away and each.required)
+    yield from (SharedResource(SHARE, each.get("device", ""), f"{each['type']} {each.get('o', '')}") for each in shares)
+    yield from (
+        SharedResource(ANTI_AFFINITY, each.service) for each in spec.placement.affinities if each.away and each.required
+    )
     if spec.priority > 0:
-        yield SharedName(PRIORITY, str(spec.priority))
+        yield SharedResource(PRIORITY, str(spec.priority))
 
 
 def _written(state: ClusterState, transaction: Transaction) -> Iterable[Service]:
     for each in transaction.operations:
         if isinstance(each, Put) and each.key.startswith(SERVICES):
-            found = read(Service, each.value, state.referred)
+            found = decode_tolerantly(Service, each.value, state.resolve_reference)
             assert found.value is not None and not found.problem, "this release has just encoded it"
             yield found.value

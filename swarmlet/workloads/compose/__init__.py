@@ -4,14 +4,14 @@ Source: https://github.com/compose-spec/compose-spec. Parsing does no I/O, but a
 seconds, so callers with an event loop should parse in a thread.
 """
 
-from swarmlet.workloads.compose.file import FILE_BYTES_MAX as CONTENT_BYTES_MAX
-from swarmlet.workloads.compose.reading import (
+from swarmlet.workloads.compose.parse_context import (
     ComposeError,
+    ComposeInputs,
     ComposeSource,
     ComposeWarning,
-    Given,
     RecordedLookups,
-    Unbuilt,
+    UnbuiltImagePolicy,
 )
 from swarmlet.workloads.compose.stack import STACK_VARIABLE, ParsedStack, check_stack, declared_name, parse_stack
+from swarmlet.workloads.compose.top_level import FILE_BYTES_MAX as CONTENT_BYTES_MAX
 from swarmlet.workloads.compose.tree.env_file import parse_env_file

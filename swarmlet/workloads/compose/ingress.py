@@ -13,57 +13,57 @@ from msgspec.structs import replace
 from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.service.ingress import HttpRoute
 from swarmlet.model.spec import HttpProbe, ServiceSpec, TcpProbe
-from swarmlet.workloads.compose.marks import Node
+from swarmlet.workloads.compose.parse_context import ParseContext, compose_error_at, suggest_closest
 from swarmlet.workloads.compose.proxy_labels import caddy, traefik
-from swarmlet.workloads.compose.proxy_labels.words import HostAndPath, Label, LabelledRoute
-from swarmlet.workloads.compose.reading import StackReading, nearest, refused
-from swarmlet.workloads.compose.scalars import pairs
-from swarmlet.workloads.compose.service.ingress import HTTP_PORT, ROUTES_MAX, is_proxy_label, port_of
-from swarmlet.workloads.compose.service.service import WrittenService
+from swarmlet.workloads.compose.proxy_labels.common import HostAndPath, Label, LabelledRoute
+from swarmlet.workloads.compose.scalars import name_value_pairs
+from swarmlet.workloads.compose.service.ingress import HTTP_PORT, ROUTES_MAX, choose_http_port, is_proxy_label
+from swarmlet.workloads.compose.service.service import ParsedService
+from swarmlet.workloads.compose.yaml_nodes import Node
 
-Services = Mapping[str, WrittenService]
-_PROXY = re.compile(r"(^|/)(traefik|caddy-docker-proxy)([:@]|$)")
+Services = Mapping[str, ParsedService]
+_PROXY_IMAGE = re.compile(r"(^|/)(traefik|caddy-docker-proxy)([:@]|$)")
 _HTTP_PORTS = frozenset({80, 443})
 
 
-def with_ingress(services: Services, declared: Services, reading: StackReading) -> Services:
+def add_ingress_routes(services: Services, declared: Services, reading: ParseContext) -> Services:
     """Return the services with their ingress routes and ingress ports filled in.
 
     `declared` also includes the services that are not deployed, because their labels may define middlewares.
     """
-    stack = _Stack(services, declared, reading)
+    stack = _RouteCollector(services, declared, reading)
     for name, service in services.items():
-        if service.keys.ours.has("ingress"):
-            stack.take_declared(name, service)
+        if service.keys.ours.has_key("ingress"):
+            stack.add_declared_routes(name, service)
     for name, service in services.items():
-        if not service.keys.ours.has("ingress"):
-            stack.take_labelled(name, service)
+        if not service.keys.ours.has_key("ingress"):
+            stack.add_label_routes(name, service)
     for name, service in services.items():
-        stack.check_analysis(name, service)
-    return {name: stack.completed(name, service) for name, service in services.items()}
+        stack.check_canary_analysis(name, service)
+    return {name: stack.apply_routes(name, service) for name, service in services.items()}
 
 
-class _Stack:
+class _RouteCollector:
     """Collects a stack's ingress routes and detects conflicts between them."""
 
-    def __init__(self, services: Services, declared: Services, reading: StackReading) -> None:
+    def __init__(self, services: Services, declared: Services, reading: ParseContext) -> None:
         self._services, self._reading = services, reading
         self._owners: dict[HostAndPath, str] = {}
         self._routes: dict[str, list[HttpRoute]] = defaultdict(list)
         self._ports: dict[str, set[int]] = defaultdict(set)
         """Ports to which the ingress forwards, by service. Guessed ports are excluded."""
-        all_labels = (label for service in declared.values() for label in _labels(service))
-        self._middlewares = traefik.grouped(all_labels, "middlewares")
+        all_labels = (label for service in declared.values() for label in _proxy_labels(service))
+        self._middlewares = traefik.group_labels_by_name(all_labels, "middlewares")
         self._proxy = reading.given.proxy or next((name for name in services if _is_proxy(services[name])), "")
 
-    def completed(self, name: str, service: WrittenService) -> WrittenService:
+    def apply_routes(self, name: str, service: ParsedService) -> ParsedService:
         if not self._routes[name] and not self._ports[name]:
             return service
         template = service.spec.template.model_copy(update={"ingress_ports": tuple(sorted(self._ports[name]))})
         spec = service.spec.model_copy(update={"ingress": tuple(self._routes[name]), "template": template})
         return replace(service, spec=spec)
 
-    def check_analysis(self, name: str, service: WrittenService) -> None:
+    def check_canary_analysis(self, name: str, service: ParsedService) -> None:
         """Reject canary analysis on a service without ingress traffic, because it would wait forever."""
         canary = service.spec.rollout.canary
         gets_requests = self._ports[name] or any(
@@ -71,30 +71,34 @@ class _Stack:
         )
         if canary is not None and canary.analysis is not None and not gets_requests:
             message = "has an analysis, which needs requests from the ingress: write 'ingress', or remove 'analysis'"
-            service.keys.ours.rollout.refuse("canary", message)
+            service.keys.ours.rollout.report_error("canary", message)
 
     # Routes from x-swarmlet
 
-    def take_declared(self, name: str, service: WrittenService) -> None:
+    def add_declared_routes(self, name: str, service: ParsedService) -> None:
         extension = service.keys.ours
-        node = extension.node_of("ingress")
-        if extension.ingress and (reason := _against(service.spec)):
-            extension.refuse("ingress", reason)
+        node = extension.node_for_key("ingress")
+        if extension.ingress and (reason := _ingress_blocker(service.spec)):
+            extension.report_error("ingress", reason)
             return
         for route_fields in extension.ingress:
-            with self._reading.collecting():
-                known_ports = _named_ports(service) or _probed_ports(service.spec)
-                port = port_of(known_ports)
+            with self._reading.collect_errors():
+                known_ports = _declared_ports(service) or _probed_ports(service.spec)
+                port = choose_http_port(known_ports)
                 if port is None and route_fields.port is None and not route_fields.redirect:
                     ports = ", ".join(map(str, sorted(known_ports)))
-                    raise refused(route_fields.node, f"the service names several ports ({ports}), write 'port: …' here")
-                for route in route_fields.routes(port or HTTP_PORT):
-                    if (owner := self._owner_of(route, name)) is not None:
-                        message = f"services.{owner} answers at {_place(route)} already, write another host or path"
-                        raise refused(route_fields.node, message)
+                    raise compose_error_at(
+                        route_fields.node, f"the service names several ports ({ports}), write 'port: …' here"
+                    )
+                for route in route_fields.to_http_routes(port or HTTP_PORT):
+                    if (owner := self._claim_route(route, name)) is not None:
+                        message = (
+                            f"services.{owner} answers at {_host_and_path(route)} already, write another host or path"
+                        )
+                        raise compose_error_at(route_fields.node, message)
                     self._add(name, self._with_canary(route, name, route_fields.node))
         if len(self._routes[name]) > ROUTES_MAX and node is not None:
-            self._reading.refuse(node, f"has more than {ROUTES_MAX} hosts and paths, write fewer")
+            self._reading.report_error(node, f"has more than {ROUTES_MAX} hosts and paths, write fewer")
 
     def _with_canary(self, route: HttpRoute, name: str, node: Node) -> HttpRoute:
         """Validate the route's canary service and replace its name with its full id. Raises `ComposeError`."""
@@ -103,39 +107,39 @@ class _Stack:
             return route
         canary_service = policy.canary.service
         if canary_service not in self._services or canary_service == name:
-            remedy = nearest(
+            remedy = suggest_closest(
                 canary_service, [candidate for candidate in self._services if candidate != name], "the name of one"
             )
-            raise refused(node, f"canary: {canary_service} is no other service of this stack, {remedy}")
-        if reason := _against(self._services[canary_service].spec):
-            raise refused(node, f"canary: {canary_service} {reason}")
+            raise compose_error_at(node, f"canary: {canary_service} is no other service of this stack, {remedy}")
+        if reason := _ingress_blocker(self._services[canary_service].spec):
+            raise compose_error_at(node, f"canary: {canary_service} {reason}")
         self._ports[canary_service].add(route.port)
         canary = policy.canary.model_copy(update={"service": f"{self._reading.stack}.{canary_service}"})
         return route.model_copy(update={"policy": policy.model_copy(update={"canary": canary})})
 
     # Routes from proxy labels
 
-    def take_labelled(self, name: str, service: WrittenService) -> None:
-        labels, warn = _labels(service), self._reading.warn
+    def add_label_routes(self, name: str, service: ParsedService) -> None:
+        labels, warn = _proxy_labels(service), self._reading.warn
         if not labels or _is_switched_off(labels):
             return
         if self._proxy:
             explanation = "which has the ports for HTTP: without it, every node answers by itself"
             warn(labels[0].node, f"labels for Traefik and Caddy are left to {self._proxy}, {explanation}")
             return
-        routes = [*traefik.routes_of(labels, self._middlewares, warn), *caddy.routes_of(labels, warn)]
+        routes = [*traefik.routes_from_labels(labels, self._middlewares, warn), *caddy.routes_from_labels(labels, warn)]
         if routes and (
-            reason := _against(service.spec) or (len(routes) > ROUTES_MAX and "has too many hosts and paths")
+            reason := _ingress_blocker(service.spec) or (len(routes) > ROUTES_MAX and "has too many hosts and paths")
         ):
             warn(labels[0].node, f"nobody answers by these labels: the service {reason}")
             return
         for route in routes:
             self._add_labelled(route, name, service)
 
-    def _add_labelled(self, labelled_route: LabelledRoute, name: str, service: WrittenService) -> None:
-        known_ports = _named_ports(service) or _probed_ports(service.spec)
-        route = labelled_route.route(port_of(known_ports) or HTTP_PORT)
-        if owner := self._owner_of(route, name):
+    def _add_labelled(self, labelled_route: LabelledRoute, name: str, service: ParsedService) -> None:
+        known_ports = _declared_ports(service) or _probed_ports(service.spec)
+        route = labelled_route.to_http_route(choose_http_port(known_ports) or HTTP_PORT)
+        if owner := self._claim_route(route, name):
             message = f"services.{owner} answers at {labelled_route.place} already, write another host or path"
             self._reading.warn(labelled_route.node, message)
             return
@@ -147,9 +151,9 @@ class _Stack:
             )
         self._add(name, route, is_certain=is_certain)
 
-    def _owner_of(self, route: HttpRoute, name: str) -> str | None:
+    def _claim_route(self, route: HttpRoute, name: str) -> str | None:
         """Claim the route's host and path for service `name`, or return the service that already has it."""
-        place = _place(route)
+        place = _host_and_path(route)
         if place in self._owners:
             return self._owners[place]
         self._owners[place] = name
@@ -161,11 +165,11 @@ class _Stack:
             self._ports[name].add(route.port)
 
 
-def _place(route: HttpRoute) -> HostAndPath:
+def _host_and_path(route: HttpRoute) -> HostAndPath:
     return HostAndPath(route.host, route.path, is_exact=route.policy is not None and route.policy.is_exact)
 
 
-def _against(spec: ServiceSpec) -> str:
+def _ingress_blocker(spec: ServiceSpec) -> str:
     """Return why a service cannot receive ingress traffic, or "" if it can."""
     if spec.job is not None:
         return "is a job, which ends and answers nobody: remove one of the two"
@@ -176,7 +180,7 @@ def _against(spec: ServiceSpec) -> str:
     return ""
 
 
-def _named_ports(service: WrittenService) -> set[int]:
+def _declared_ports(service: ParsedService) -> set[int]:
     """Return the TCP container ports listed in `ports` and `expose`."""
     published = {port.target for port in service.spec.template.ports if port.protocol == "tcp"}
     exposed = (item.removesuffix("/tcp") for item in service.keys.expose)
@@ -188,21 +192,21 @@ def _probed_ports(spec: ServiceSpec) -> set[int]:
     return {check.probe.port for check in checks if check and isinstance(check.probe, HttpProbe | TcpProbe)}
 
 
-def _is_proxy(service: WrittenService) -> bool:
+def _is_proxy(service: ParsedService) -> bool:
     """Return whether a service publishes port 80 or 443, or runs a proxy that reads labels itself."""
     published = {port.published for port in service.spec.template.published_ports if port.protocol == "tcp"}
-    return not published.isdisjoint(_HTTP_PORTS) or _PROXY.search(service.spec.template.image) is not None
+    return not published.isdisjoint(_HTTP_PORTS) or _PROXY_IMAGE.search(service.spec.template.image) is not None
 
 
-def _labels(service: WrittenService) -> list[Label]:
+def _proxy_labels(service: ParsedService) -> list[Label]:
     """Return a service's Traefik and Caddy labels from `deploy.labels`, `label_file` and `labels`."""
     keys = service.keys
-    labels_node, label_file_node = keys.node_of("labels"), keys.node_of("label_file")
+    labels_node, label_file_node = keys.node_for_key("labels"), keys.node_for_key("label_file")
     labels = {pair.name: Label(pair.name, pair.value or "", pair.node) for pair in keys.deploy.labels}
     if label_file_node is not None:
         labels |= {name: Label(name, value, label_file_node) for name, value in keys.label_file.items()}
     if labels_node is not None:
-        labels |= {pair.name: Label(pair.name, pair.value or "", pair.node) for pair in pairs(labels_node)}
+        labels |= {pair.name: Label(pair.name, pair.value or "", pair.node) for pair in name_value_pairs(labels_node)}
     return [label for label in labels.values() if is_proxy_label(label.name)]
 
 

@@ -7,22 +7,24 @@ subnets, if any are declared, and must be unique within the network.
 from collections.abc import Collection
 from ipaddress import IPv4Address, IPv4Network, ip_address, ip_network
 
-from swarmlet.errors import shown
-from swarmlet.workloads.compose.keys import Fields, items, key, warned
-from swarmlet.workloads.compose.marks import Node
-from swarmlet.workloads.compose.reading import StackReading, refused
-from swarmlet.workloads.compose.scalars import address, string
+from swarmlet.errors import quote_for_message
+from swarmlet.workloads.compose.keys import Fields, ignored_key, key, list_key
+from swarmlet.workloads.compose.parse_context import ParseContext, compose_error_at
+from swarmlet.workloads.compose.scalars import parse_ip_address, string
+from swarmlet.workloads.compose.yaml_nodes import Node
 
-_NODES_CHOOSE = "no effect, each node gives its tasks addresses of its own"
+_NO_EFFECT_REASON = "no effect, each node gives its tasks addresses of its own"
 _EXAMPLE = "172.20.0.2"
 
 
-def _subnet(node: Node, reading: StackReading) -> IPv4Network | None:
+def _subnet(node: Node, reading: ParseContext) -> IPv4Network | None:
     subnet_text = string(node)
     try:
         network = ip_network(subnet_text, strict=False)
     except ValueError:
-        raise refused(node, f"{shown(subnet_text)} is no subnet, write one like 172.20.0.0/24") from None
+        raise compose_error_at(
+            node, f"{quote_for_message(subnet_text)} is no subnet, write one like 172.20.0.0/24"
+        ) from None
     if not isinstance(network, IPv4Network):
         reading.warn(node, "has no effect, tasks speak IPv4 to each other")
         return None
@@ -35,17 +37,17 @@ class IpamPool(Fields):
     """The keys of one address pool in `ipam.config`."""
 
     subnet = key(_subnet, None)
-    ip_range = warned(f"has {_NODES_CHOOSE}")
-    gateway = warned("has no effect, a task reaches its node by 'host-gateway' in extra_hosts")
-    aux_addresses = warned(f"have {_NODES_CHOOSE}")
+    ip_range = ignored_key(f"has {_NO_EFFECT_REASON}")
+    gateway = ignored_key("has no effect, a task reaches its node by 'host-gateway' in extra_hosts")
+    aux_addresses = ignored_key(f"have {_NO_EFFECT_REASON}")
 
 
 class Ipam(Fields):
     """The keys of a network's `ipam` (IP address management) section."""
 
-    driver = warned(f"has {_NODES_CHOOSE}")
-    config = items(IpamPool, nullable=True)
-    options = warned(f"have {_NODES_CHOOSE}")
+    driver = ignored_key(f"has {_NO_EFFECT_REASON}")
+    config = list_key(IpamPool, nullable=True)
+    options = ignored_key(f"have {_NO_EFFECT_REASON}")
 
     @property
     def subnets(self) -> list[IPv4Network]:
@@ -53,15 +55,15 @@ class Ipam(Fields):
         return [pool.subnet for pool in self.config if pool.subnet is not None]
 
 
-def fixed_address(node: Node) -> str:
+def read_static_address(node: Node) -> str:
     """Parse a service's static `ipv4_address`, which must be a usable unicast IPv4 address."""
-    ip = ip_address(address(node, string(node), _EXAMPLE))
+    ip = ip_address(parse_ip_address(node, string(node), _EXAMPLE))
     if ip.version != 4 or ip.is_loopback or ip.is_multicast or ip.is_unspecified or ip.is_reserved:
-        raise refused(node, f"{ip} is no IPv4 address that a service can have, write one like {_EXAMPLE}")
+        raise compose_error_at(node, f"{ip} is no IPv4 address that a service can have, write one like {_EXAMPLE}")
     return str(ip)
 
 
-def why_outside(static_address: str, subnets: Collection[IPv4Network]) -> str:
+def subnet_mismatch_message(static_address: str, subnets: Collection[IPv4Network]) -> str:
     """Return an error message if an address is outside all declared subnets, otherwise ""."""
     if not subnets or any(IPv4Address(static_address) in subnet for subnet in subnets):
         return ""

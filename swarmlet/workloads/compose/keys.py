@@ -21,35 +21,35 @@ from typing import Any, ClassVar, Generic, Self, TypedDict, TypeVar, Unpack, cas
 
 from msgspec import Struct, field
 
-from swarmlet.errors import shown
+from swarmlet.errors import quote_for_message
 from swarmlet.model.frozen import Frozen
-from swarmlet.workloads.compose.marks import Mapping, MappingEntry, Node, Place, Scalar, Sequence, is_null
-from swarmlet.workloads.compose.reading import ComposeError, StackReading, refused
-from swarmlet.workloads.compose.scalars import mapping, sequence, string
+from swarmlet.workloads.compose.parse_context import ComposeError, ParseContext, compose_error_at
+from swarmlet.workloads.compose.scalars import expect_mapping, expect_sequence, string
+from swarmlet.workloads.compose.yaml_nodes import Mapping, MappingEntry, Node, Scalar, Sequence, SourceLocation, is_null
 
 T = TypeVar("T")
 M = TypeVar("M", covariant=True)
 D = TypeVar("D")
 F = TypeVar("F", bound="Fields")
 ModelT = TypeVar("ModelT", bound=Frozen)
-Reader = Callable[[Node], T] | Callable[[Node, StackReading], T]
+Reader = Callable[[Node], T] | Callable[[Node, ParseContext], T]
 """A function that parses a node and raises `ComposeError` if the value is invalid.
 
 It takes the parse context as a second argument if it needs to warn or to look something up.
 """
 EMPTY: dict[str, Any] = {}
 """The default of keys whose value is a mapping of names to values."""
-LISTED_MAX = 8
+SUGGESTED_KEYS_MAX = 8
 """Maximum number of alternative keys that an error message lists. With more, it lists none."""
-_ABSENT = Mapping(Place("", 0, 0), "", ())
-_OURS = re.compile(r"services\..+\.x-swarmlet(\.|$)")
+_ABSENT = Mapping(SourceLocation("", 0, 0), "", ())
+_EXTENSION_PATH = re.compile(r"services\..+\.x-swarmlet(\.|$)")
 
 
-def _nothing(*_: object) -> Any:
+def _return_none(*_: object) -> Any:
     return None
 
 
-class Support(StrEnum):
+class KeySupport(StrEnum):
     """Whether swarmlet implements, ignores or rejects a Compose key."""
 
     SUPPORTED = "supported"
@@ -57,7 +57,7 @@ class Support(StrEnum):
     REFUSED = "refused"
 
 
-class Options(TypedDict, total=False):
+class KeyOptions(TypedDict, total=False):
     """Optional settings for how a Compose key is parsed and merged."""
 
     name: str
@@ -84,14 +84,14 @@ class Key(Struct, Generic[T], eq=False):
 
     why: str = ""
     """For an ignored key, why it has no effect. For a rejected key, what to write instead."""
-    support: Support = Support.SUPPORTED
-    read: Callable[[Node, StackReading], T] = _nothing
-    default: Callable[[StackReading], T] = _nothing
+    support: KeySupport = KeySupport.SUPPORTED
+    read: Callable[[Node, ParseContext], T] = _return_none
+    default: Callable[[ParseContext], T] = _return_none
     example: str | None = None
     """An example value for the error message if this required key is missing. None for optional keys."""
     parts: tuple[str, ...] = ()
     """Path suffixes of the keys allowed under an ignored or rejected key, such as `.context` or `[].path`."""
-    options: Options = field(default_factory=Options)
+    options: KeyOptions = field(default_factory=KeyOptions)
     name: str = ""
 
     def __set_name__(self, owner: type, name: str) -> None:
@@ -117,18 +117,18 @@ class Fields:
         own = {key.name: key for key in vars(cls).values() if isinstance(key, Key)}
         cls.keys = {name: key for base in cls.__bases__ for name, key in getattr(base, "keys", {}).items()} | own
 
-    def __init__(self, node: Node, reading: StackReading) -> None:
+    def __init__(self, node: Node, reading: ParseContext) -> None:
         """Parse all keys. Raises `ComposeError` if the node is not a mapping or lacks a required key."""
         self.node = node
         self.reading = reading
         self._nodes: dict[str, Node] = {}
         self._values: dict[str, Any] = {}
         self._first_refused: ComposeError | None = None
-        for entry in mapping(node).entries:
+        for entry in expect_mapping(node).entries:
             try:
-                key = self._accepted(entry)
+                key = self._accept_entry(entry)
             except ComposeError as error:
-                reading.findings.refuse(error)
+                reading.findings.report_error(error)
                 self._first_refused = self._first_refused or error
                 continue
             if key is not None:
@@ -139,35 +139,35 @@ class Fields:
     def check(self) -> None:
         """Validate the values against each other. Subclasses raise `ComposeError` to reject the whole mapping."""
 
-    def has(self, name: str) -> bool:
+    def has_key(self, name: str) -> bool:
         """Return whether the mapping sets the key `name`."""
-        return self.node_of(name) is not None
+        return self.node_for_key(name) is not None
 
-    def node_of(self, name: str) -> Node | None:
+    def node_for_key(self, name: str) -> Node | None:
         """Return the YAML node of a key's value, or None if the key is absent."""
         assert name in self.keys, f"{name} is not declared"
         return self._nodes.get(name)
 
-    def refuse(self, name: str, message: str) -> None:
+    def report_error(self, name: str, message: str) -> None:
         """Record an error at the key's value, if the key is present."""
-        node = self.node_of(name)
+        node = self.node_for_key(name)
         if node is not None:
-            self.reading.refuse(node, message)
+            self.reading.report_error(node, message)
 
     def warn(self, name: str, message: str) -> None:
         """Record a warning at the key's value, if the key is present."""
-        node = self.node_of(name)
+        node = self.node_for_key(name)
         if node is not None:
             self.reading.warn(node, message)
 
-    def lack(self, message: str) -> ComposeError:
+    def missing_key_error(self, message: str) -> ComposeError:
         """Return the error to raise for a missing required key.
 
         If another key was rejected (a misspelling, for example), its error is returned as the more likely cause.
         """
-        return self._first_refused or refused(self.node, message)
+        return self._first_refused or compose_error_at(self.node, message)
 
-    def built(self, model: type[ModelT], **others: Any) -> ModelT:
+    def build_model(self, model: type[ModelT], **others: Any) -> ModelT:
         """Build a model from the keys whose attribute names match its fields. `others` add or override fields."""
         kind = type(self)
         values = {
@@ -190,19 +190,19 @@ class Fields:
                 self._values[name] = key.read(node, self.reading)
             except ComposeError as error:
                 if key.example is None:
-                    self.reading.findings.refuse(error)
+                    self.reading.findings.report_error(error)
                 errors[name] = error
         for name, key in self.keys.items():
             if key.example is not None and name not in self._values:
-                message = f"has no {shown(name)}, write '{name}: {key.example}'"
-                raise errors.get(name) or self.lack(message)
+                message = f"has no {quote_for_message(name)}, write '{name}: {key.example}'"
+                raise errors.get(name) or self.missing_key_error(message)
 
-    def _accepted(self, entry: MappingEntry) -> Key[Any] | None:
+    def _accept_entry(self, entry: MappingEntry) -> Key[Any] | None:
         """Return the entry's key declaration, or None if the entry is to be skipped."""
         key = self.keys.get(entry.key)
         if key is None:
-            if not (entry.key.startswith("x-") and self.extensible and not _OURS.match(self.node.path)):
-                raise refused(entry, f"unknown key, {_remedy(entry.key, self.keys)}")
+            if not (entry.key.startswith("x-") and self.extensible and not _EXTENSION_PATH.match(self.node.path)):
+                raise compose_error_at(entry, f"unknown key, {_unknown_key_hint(entry.key, self.keys)}")
             if entry.key == "x-swarmlet":
                 self.reading.warn(entry, "has no effect here, write it inside of a service")
             return None
@@ -211,11 +211,11 @@ class Fields:
             return None
         if is_null(entry.value) and key.options.get("nullable"):
             return None
-        if key.support is Support.WARNED:
+        if key.support is KeySupport.WARNED:
             self.reading.warn(entry, key.why)
-            _check_parts(entry.value, key.parts, self.reading)
-        if key.support is Support.REFUSED:
-            raise refused(entry, f"not supported by swarmlet (yet), {key.why}")
+            _check_nested_keys(entry.value, key.parts, self.reading)
+        if key.support is KeySupport.REFUSED:
+            raise compose_error_at(entry, f"not supported by swarmlet (yet), {key.why}")
         return key
 
 
@@ -228,35 +228,37 @@ class Section(Fields, Generic[M]):
     model: ClassVar[type[Frozen] | None] = None
 
     @classmethod
-    def read(cls, node: Node, reading: StackReading) -> M:
+    def read(cls, node: Node, reading: ParseContext) -> M:
         """Parse a node as this section and return the converted value."""
-        return cls(node, reading).meaning()
+        return cls(node, reading).to_value()
 
-    def meaning(self) -> M:
+    def to_value(self) -> M:
         """Convert the parsed keys to the section's value. Raises `ComposeError` if they are inconsistent."""
         if self.model is not None:
-            return cast(M, self.built(self.model))
+            return cast(M, self.build_model(self.model))
         (key,) = self.keys.values()
         return cast(M, self.value_of(key))
 
 
-def key(reader: Reader[T], default: D, **options: Unpack[Options]) -> Key[T | D]:
+def key(reader: Reader[T], default: D, **options: Unpack[KeyOptions]) -> Key[T | D]:
     """Declare an optional Compose key. `default` applies when the key is absent or invalid."""
-    return Key(read=_uniform(reader), default=lambda _: default, options=_with_below(reader, options))
+    return Key(
+        read=_with_context_argument(reader), default=lambda _: default, options=_with_nested_fields(reader, options)
+    )
 
 
-def needed(reader: Reader[T], example: str, **options: Unpack[Options]) -> Key[T]:
+def required_key(reader: Reader[T], example: str, **options: Unpack[KeyOptions]) -> Key[T]:
     """Declare a required Compose key. `example` appears in the error message if the key is missing."""
-    return Key(read=_uniform(reader), example=example, options=_with_below(reader, options))
+    return Key(read=_with_context_argument(reader), example=example, options=_with_nested_fields(reader, options))
 
 
-def part(kind: type[F], **options: Unpack[Options]) -> Key[F]:
+def nested_key(kind: type[F], **options: Unpack[KeyOptions]) -> Key[F]:
     """Declare a key that holds a nested mapping. If absent, it is treated as an empty mapping."""
-    return Key(read=kind, default=lambda reading: kind(_ABSENT, reading), options=_with_below(kind, options))
+    return Key(read=kind, default=lambda reading: kind(_ABSENT, reading), options=_with_nested_fields(kind, options))
 
 
-def items(
-    kind: Reader[T], short: Reader[T] | str = "", or_one: bool = False, **options: Unpack[Options]
+def list_key(
+    kind: Reader[T], short: Reader[T] | str = "", or_one: bool = False, **options: Unpack[KeyOptions]
 ) -> Key[tuple[T, ...]]:
     """Declare a key that holds a list of mappings.
 
@@ -266,18 +268,18 @@ def items(
         or_one: Also accept a single item without a list.
         **options: Parse and merge options.
     """
-    read_long, read_short = _uniform(kind), _uniform(short) if callable(short) else None
+    read_long, read_short = _with_context_argument(kind), _with_context_argument(short) if callable(short) else None
 
-    def item(node: Node, reading: StackReading) -> T:
+    def item(node: Node, reading: ParseContext) -> T:
         if read_short is not None and not isinstance(node, Mapping):
             return read_short(node, reading)
-        return read_long(long_form(short, node) if isinstance(short, str) and short else node, reading)
+        return read_long(expand_short_syntax(short, node) if isinstance(short, str) and short else node, reading)
 
-    reader = each_or_one(item) if or_one else each(item)
-    return Key(read=reader, default=lambda _: (), options={**_with_below(kind, options), "suffix": "[]"})
+    reader = list_or_single_reader(item) if or_one else list_reader(item)
+    return Key(read=reader, default=lambda _: (), options={**_with_nested_fields(kind, options), "suffix": "[]"})
 
 
-def long_form(short: str, node: Node) -> Mapping:
+def expand_short_syntax(short: str, node: Node) -> Mapping:
     """Expand a string to the mapping `{short: string}`. A mapping is returned unchanged."""
     if isinstance(node, Mapping):
         return node
@@ -285,94 +287,109 @@ def long_form(short: str, node: Node) -> Mapping:
     return Mapping(node.place, node.path, (MappingEntry(short, node.place, node),))
 
 
-def elsewhere(**options: Unpack[Options]) -> Key[Node | None]:
+def unparsed_key(**options: Unpack[KeyOptions]) -> Key[Node | None]:
     """Declare a key whose value is left as an unparsed node, for another parsing stage to handle."""
     return Key(read=lambda node, _: node, options=options)
 
 
-def warned(why: str, parts: str = "", reader: Reader[Any] | None = None, **options: Unpack[Options]) -> Key[Any]:
+def ignored_key(
+    why: str, parts: str = "", reader: Reader[Any] | None = None, **options: Unpack[KeyOptions]
+) -> Key[Any]:
     """Declare a key that is ignored with a warning.
 
     `parts` lists the allowed nested keys, separated by spaces. If `reader` is given, the value is still validated.
     """
-    return Key(why, Support.WARNED, _uniform(reader or _nothing), parts=tuple(parts.split()), options=options)
+    return Key(
+        why,
+        KeySupport.WARNED,
+        _with_context_argument(reader or _return_none),
+        parts=tuple(parts.split()),
+        options=options,
+    )
 
 
-def unsupported(why: str, parts: str = "") -> Key[Any]:
+def unsupported_key(why: str, parts: str = "") -> Key[Any]:
     """Declare a key that is rejected. `why` tells the user what to write instead."""
-    return Key(why, Support.REFUSED, parts=tuple(parts.split()))
+    return Key(why, KeySupport.REFUSED, parts=tuple(parts.split()))
 
 
-def each(reader: Reader[T]) -> Callable[[Node, StackReading], tuple[T, ...]]:
+def list_reader(reader: Reader[T]) -> Callable[[Node, ParseContext], tuple[T, ...]]:
     """Return a reader for a list. Invalid items are recorded as errors and skipped."""
-    read = each_or_one(reader)
-    return lambda node, reading: read(sequence(node), reading)
+    read = list_or_single_reader(reader)
+    return lambda node, reading: read(expect_sequence(node), reading)
 
 
-def each_named(node: Node, reader: Callable[[MappingEntry], T], reading: StackReading) -> dict[str, T]:
+def read_named_entries(node: Node, reader: Callable[[MappingEntry], T], reading: ParseContext) -> dict[str, T]:
     """Parse each entry of a mapping with user-chosen names. Invalid entries are recorded as errors and skipped."""
     values: dict[str, T] = {}
-    for entry in mapping(node).entries:
-        with reading.collecting():
+    for entry in expect_mapping(node).entries:
+        with reading.collect_errors():
             values[entry.key] = reader(entry)
     return values
 
 
-def each_or_one(reader: Reader[T]) -> Callable[[Node, StackReading], tuple[T, ...]]:
+def list_or_single_reader(reader: Reader[T]) -> Callable[[Node, ParseContext], tuple[T, ...]]:
     """Return a reader for a list or a single item. Invalid items are recorded as errors and skipped."""
-    read = _uniform(reader)
+    read = _with_context_argument(reader)
 
-    def all_of(node: Node, reading: StackReading) -> tuple[T, ...]:
+    def all_of(node: Node, reading: ParseContext) -> tuple[T, ...]:
         values: list[T] = []
         for item in node.items if isinstance(node, Sequence) else (node,):
-            with reading.collecting():
+            with reading.collect_errors():
                 values.append(read(item, reading))
         return tuple(values)
 
     return all_of
 
 
-def _uniform(reader: Reader[T]) -> Callable[[Node, StackReading], T]:
+def _with_context_argument(reader: Reader[T]) -> Callable[[Node, ParseContext], T]:
     if len(signature(reader).parameters) > 1:
-        return cast(Callable[[Node, StackReading], T], reader)
+        return cast(Callable[[Node, ParseContext], T], reader)
     return lambda node, _: cast(Callable[[Node], T], reader)(node)
 
 
-def _with_below(reader: object, options: Options) -> Options:
+def _with_nested_fields(reader: object, options: KeyOptions) -> KeyOptions:
     fields = getattr(reader, "__self__", reader)
     return {"below": fields, **options} if isinstance(fields, type) and issubclass(fields, Fields) else options
 
 
-def _check_parts(node: Node, parts: tuple[str, ...], reading: StackReading, above: str = "") -> None:
+def _check_nested_keys(node: Node, parts: tuple[str, ...], reading: ParseContext, above: str = "") -> None:
     """Report misspelt keys nested under an ignored key."""
     if isinstance(node, Sequence):
         for item in node.items:
-            _check_parts(item, parts, reading, f"{above}[]")
+            _check_nested_keys(item, parts, reading, f"{above}[]")
     elif isinstance(node, Mapping):
         named = {re.split(r"[.[]", part[len(above) + 1 :])[0] for part in parts if part.startswith(f"{above}.")}
         for entry in node.entries:
             if "*" in named or entry.key in named:
-                _check_parts(entry.value, parts, reading, f"{above}.{'*' if '*' in named else entry.key}")
+                _check_nested_keys(entry.value, parts, reading, f"{above}.{'*' if '*' in named else entry.key}")
             elif named and not entry.key.startswith("x-"):
                 near = get_close_matches(entry.key.lower(), named, n=1)
-                message = f"unknown key, {_one_of_these(near or sorted(named))}"
-                reading.refuse(entry, message)
+                message = f"unknown key, {_suggest_keys(near or sorted(named))}"
+                reading.report_error(entry, message)
 
 
-def _remedy(name: str, keys: MappingOf[str, Key[Any]]) -> str:
+def _unknown_key_hint(name: str, keys: MappingOf[str, Key[Any]]) -> str:
     extension_fields = keys["x-swarmlet"].options.get("below") if "x-swarmlet" in keys else None
     if extension_fields is not None and name in extension_fields.keys:
         return "move it below 'x-swarmlet'"
-    usable = [key.name for key in keys.values() if key.support is Support.SUPPORTED]
+    usable = [key.name for key in keys.values() if key.support is KeySupport.SUPPORTED]
     near = get_close_matches(name.lower(), usable, n=1, cutoff=0.7) or get_close_matches(name.lower(), keys, n=1)
     if near and near[0] in usable:
-        return f"write {shown(near[0])} instead"
+        return f"write {quote_for_message(near[0])} instead"
     if near:
-        if keys[near[0]].support is Support.REFUSED:
-            return f"the nearest, {shown(near[0])}, is not supported by swarmlet (yet) either, {keys[near[0]].why}"
-        return f"remove it: the nearest, {shown(near[0])}, has no effect either"
-    return _one_of_these(usable)
+        if keys[near[0]].support is KeySupport.REFUSED:
+            return (
+                f"the nearest, {quote_for_message(near[0])}, "
+                f"is not supported by swarmlet (yet) either, {keys[near[0]].why}"
+            )
+        return f"remove it: the nearest, {quote_for_message(near[0])}, has no effect either"
+    return _suggest_keys(usable)
 
 
-def _one_of_these(names: list[str]) -> str:
-    return f"write {' or '.join(map(shown, names))} instead, or remove it" if len(names) <= LISTED_MAX else "remove it"
+def _suggest_keys(names: list[str]) -> str:
+    return (
+        f"write {' or '.join(map(quote_for_message, names))} instead, or remove it"
+        if len(names) <= SUGGESTED_KEYS_MAX
+        else "remove it"
+    )

@@ -4,5 +4,5 @@
 `voters` selects the Raft voters.
 """
 
-from swarmlet.workloads.controllers.outcome import ControllerSettings, Outcome, Situation
+from swarmlet.workloads.controllers.outcome import ControllerSettings, ReconcileInput, ReconcileResult
 from swarmlet.workloads.controllers.reconcile import reconcile

@@ -23,41 +23,41 @@ from swarmlet.model.objects import (
     SUBNET_ADDRESSES,
     SUBNETS,
     ReleasedAddress,
+    ServiceIp,
     Subnet,
-    VirtualAddress,
 )
 from swarmlet.model.state import ClusterState
-from swarmlet.model.subnets import is_within
-from swarmlet.model.transaction import Compare, Delete, Transaction, put, write
-from swarmlet.workloads.controllers.changes.steps import pack
+from swarmlet.model.subnets import is_in_cidr
+from swarmlet.model.transaction import Compare, Delete, Transaction, build_write, put
+from swarmlet.workloads.controllers.changes.steps import pack_steps
 
-RESERVED = 2
+RESERVED_ADDRESSES = 2
 """Addresses skipped at the start of the service IP range: network address and DNS server. The last is also unused."""
 RELEASED_MAX = 1_024
 """Released addresses remembered per kind. Older ones count as never used."""
 
 
-def given_addresses(state: ClusterState, virtual: str) -> list[Transaction]:
+def allocate_service_ips(state: ClusterState, virtual: str) -> list[Transaction]:
     """Allocate and release service IPs in the CIDR range `virtual`. An empty range disables service IPs."""
-    usable = range(RESERVED, IPv4Network(virtual).num_addresses - 1) if virtual else range(0)
+    usable = range(RESERVED_ADDRESSES, IPv4Network(virtual).num_addresses - 1) if virtual else range(0)
 
     def given(address: str, service: Any) -> Stored:
-        return VirtualAddress(address=address, service=service)
+        return ServiceIp(address=address, service=service)
 
-    return _given(state, ADDRESSES, "service", state.services, virtual, usable, given)
+    return _allocate(state, ADDRESSES, "service", state.services, virtual, usable, given)
 
 
-def given_subnets(state: ClusterState, range_: str) -> list[Transaction]:
+def allocate_node_subnets(state: ClusterState, range_: str) -> list[Transaction]:
     """Allocate and release node subnets in the CIDR range `range_`. If it is empty, the engines choose addresses."""
     first_ones = range(0, IPv4Network(range_).num_addresses, SUBNET_ADDRESSES) if range_ else range(0)
 
     def given(subnet: str, node: Any) -> Stored:
         return Subnet(subnet=subnet, node=node)
 
-    return _given(state, SUBNETS, "node", state.nodes, range_, first_ones, given)
+    return _allocate(state, SUBNETS, "node", state.nodes, range_, first_ones, given)
 
 
-def _given(
+def _allocate(
     state: ClusterState,
     prefix: str,
     field: str,
@@ -70,36 +70,36 @@ def _given(
     table = state.tables[prefix]
     if not range_:
         return []
-    outside = [each for address, each in table.objects.items() if not is_within(address, range_)]
+    outside = [each for address, each in table.objects.items() if not is_in_cidr(address, range_)]
     without = set(owners) - table.by[field].keys() | {getattr(each.value, field) for each in outside}
-    releases = pack(_releases(state, prefix, owners, range_), f"{prefix.removesuffix('/')} released")
+    releases = pack_steps(_release_orphaned(state, prefix, owners, range_), f"{prefix.removesuffix('/')} released")
     released = state.tables[RELEASED].by["kind"].get(prefix, {})
     if not without and len(released) <= RELEASED_MAX:
         return releases
     by_age = sorted(released.values(), key=lambda each: (each.revision, each.key))
     oldest_first = {each.value.address: each.value.owner for each in by_age}
     taken = table.objects.keys() - {each.value.key.removeprefix(prefix) for each in outside}
-    allocated = dict(_found(without & set(owners), IPv4Network(range_), places, taken, oldest_first))
-    steps = [each.deleted() for each in outside]
-    steps += [write(given(address, owner), None) for owner, address in allocated.items()]
+    allocated = dict(_pick_free_addresses(without & set(owners), IPv4Network(range_), places, taken, oldest_first))
+    steps = [each.build_delete() for each in outside]
+    steps += [build_write(given(address, owner), None) for owner, address in allocated.items()]
     forgotten = {*allocated.values(), *list(oldest_first)[:-RELEASED_MAX]}
-    steps += [released[address].deleted() for address in sorted(forgotten & released.keys())]
-    return releases + pack(steps, f"{len(without)} of {prefix.removesuffix('/')} given")
+    steps += [released[address].build_delete() for address in sorted(forgotten & released.keys())]
+    return releases + pack_steps(steps, f"{len(without)} of {prefix.removesuffix('/')} given")
 
 
-def _releases(state: ClusterState, prefix: str, owners: Collection[str], range_: str) -> Iterator[Transaction]:
+def _release_orphaned(state: ClusterState, prefix: str, owners: Collection[str], range_: str) -> Iterator[Transaction]:
     """Release the addresses of deleted owners. Garbage collection would delete them without remembering the owner."""
     (of,) = KINDS[prefix].owners
     owned = state.tables[prefix].by[of.field]
     for owner in sorted(owned.keys() - owners):
         for address, each in owned[owner].items():
-            if of.prefix + owner not in state.unreadable and is_within(address, range_):
+            if of.prefix + owner not in state.unreadable and is_in_cidr(address, range_):
                 note = ReleasedAddress(address=address, kind=prefix, owner=owner)
                 compares = each.compare, Compare(of.prefix + owner, 0)
                 yield Transaction(compares, (Delete(each.key), put(note.key, note)))
 
 
-def _found(
+def _pick_free_addresses(
     owners: Collection[str], network: IPv4Network, places: range, taken: Collection[str], released: Mapping[str, str]
 ) -> Iterator[tuple[str, str]]:
     """Yield (owner, free address) until the range is full. `released` maps address to former owner, oldest first."""
@@ -118,7 +118,7 @@ def _found(
             yield owner, address
 
 
-def without_subnet(state: ClusterState, node: NodeId, range_: str) -> list[str]:
+def subnet_exhaustion_warnings(state: ClusterState, node: NodeId, range_: str) -> list[str]:
     """Return a warning if the node has no subnet because the range is exhausted."""
     if not range_ or node not in state.nodes or state.subnet_of(node) is not None:
         return []

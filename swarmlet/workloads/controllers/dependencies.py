@@ -8,8 +8,8 @@
 
 An init service is one that others depend on with `service_completed_successfully`:
 
-- It runs once before each new revision of a dependent, because a deploy binds the two (`model.bonds`). It does not run
-  for an unchanged deploy, a scale-up or a task replaced after node failure.
+- It runs once before each new revision of a dependent, because a deploy binds the two (`model.revision_links`). It does
+  not run for an unchanged deploy, a scale-up or a task replaced after node failure.
 - Its exit code is stored, because its node may fail. After a failure it reruns with the next deploy, even an unchanged
   one. If its exit code is unknown it reruns automatically.
 - It never runs twice at once, and a failure never causes an older revision of it to run.
@@ -20,36 +20,36 @@ from itertools import islice
 
 from msgspec import Struct
 
-from swarmlet.model.bonds import awaited_by, own_revision
 from swarmlet.model.ids import ServiceId, service_id
-from swarmlet.model.objects import Desired, Service
+from swarmlet.model.objects import DesiredTaskState, Service
 from swarmlet.model.observed import Health, Phase
+from swarmlet.model.revision_links import declared_revision, init_dependencies
 from swarmlet.model.service.job import JobPolicy, JobRun, RunState
-from swarmlet.model.spec import DependencyCondition, Mode
+from swarmlet.model.spec import DependencyCondition, ServiceMode
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.workloads.controllers.changes.clocks import changed_at
+from swarmlet.workloads.controllers.changes.clock_skew import task_changed_at
 from swarmlet.workloads.controllers.changes.steps import SERVICE_REMOVED
-from swarmlet.workloads.controllers.view.cluster import ClusterView, Standing, TaskRecord
+from swarmlet.workloads.controllers.view.cluster import ClusterView, TaskReadiness, TaskRecord
 from swarmlet.workloads.controllers.view.task import slot_key
 
-_WORDS = {
+_CONDITION_LABELS = {
     DependencyCondition.STARTED: "started",
     DependencyCondition.HEALTHY: "ready",
     DependencyCondition.COMPLETED: "ended with status 0",
 }
-_EARLY = ": a health check counts after its first 'interval', or 'start_interval' if that is written"
+_EARLY_HEALTH_HINT = ": a health check counts after its first 'interval', or 'start_interval' if that is written"
 
 
 class DependencyWait(Struct, frozen=True):
     """A description of the dependencies that block a service's next tasks."""
 
     text: str
-    in_vain: bool = False
+    is_permanent: bool = False
     """The wait cannot end without user action."""
 
 
-def waits_for(view: ClusterView, service: Service) -> DependencyWait | None:
+def unmet_dependencies(view: ClusterView, service: Service) -> DependencyWait | None:
     """Return the unmet dependencies that block the service's new tasks, or None."""
     if not service.spec.depends_on:
         return None
@@ -60,7 +60,9 @@ def waits_for(view: ClusterView, service: Service) -> DependencyWait | None:
     waits = [wait for wait in found if wait is not None]
     if not waits:
         return None
-    return DependencyWait("waits for " + " and ".join(wait.text for wait in waits), any(wait.in_vain for wait in waits))
+    return DependencyWait(
+        "waits for " + " and ".join(wait.text for wait in waits), any(wait.is_permanent for wait in waits)
+    )
 
 
 def _has_begun(view: ClusterView, service: Service, tasks: list[TaskRecord]) -> bool:
@@ -78,37 +80,45 @@ def _wait(view: ClusterView, service: Service, name: str, is_first: bool) -> Dep
     if found is None:
         return DependencyWait(f"{name}, which does not exist") if is_first and not optional else None
     dependency = found.value
-    if not is_first and not _concerns(service, dependency, condition):
+    if not is_first and not _blocks_new_revision(service, dependency, condition):
         return None
     if dependency.spec.job is not None:
         wait = _wait_for_run(view, dependency, dependency.spec.job, condition)
-        return None if optional and wait and wait.in_vain else wait
-    tasks = [each for each in view.tasks_of(dependency.id) if each.runs and _counts(each, dependency, service)]
+        return None if optional and wait and wait.is_permanent else wait
+    tasks = [
+        each for each in view.tasks_of(dependency.id) if each.runs and _counts_for_dependency(each, dependency, service)
+    ]
     if optional and any(_fails(each) for each in tasks):
         return None
     if condition is DependencyCondition.COMPLETED:
-        ended_badly = next((each for each in tasks if each.standing is Standing.ENDED and not each.succeeded), None)
+        ended_badly = next(
+            (each for each in tasks if each.readiness is TaskReadiness.ENDED and not each.succeeded), None
+        )
         if ended_badly is not None:
             status = "an unknown status" if ended_badly.exit_code is None else f"exit status {ended_badly.exit_code}"
-            return DependencyWait(f"{name}, which ended with {status}", in_vain=ended_badly.exit_code is not None)
+            return DependencyWait(f"{name}, which ended with {status}", is_permanent=ended_badly.exit_code is not None)
     mode = dependency.spec.mode
-    wanted = len(view.hosts_of(dependency)) if mode is Mode.GLOBAL else view.state.replicas_of(dependency)
+    wanted = (
+        len(view.global_service_nodes(dependency))
+        if mode is ServiceMode.GLOBAL
+        else view.state.desired_replicas_of(dependency)
+    )
     met = len({slot_key(each.task, mode) for each in tasks if _meets(each, condition)})
     if met >= wanted:
         return None
-    hint = _EARLY if condition is DependencyCondition.HEALTHY and any(map(_is_early, tasks)) else ""
-    return DependencyWait(f"{name} ({met} of {wanted} tasks {_WORDS[condition]}{hint})")
+    hint = _EARLY_HEALTH_HINT if condition is DependencyCondition.HEALTHY and any(map(_is_early, tasks)) else ""
+    return DependencyWait(f"{name} ({met} of {wanted} tasks {_CONDITION_LABELS[condition]}{hint})")
 
 
-def _concerns(service: Service, dependency: Service, condition: DependencyCondition) -> bool:
+def _blocks_new_revision(service: Service, dependency: Service, condition: DependencyCondition) -> bool:
     """Return whether a new revision of a running service must wait for this dependency."""
     if condition is DependencyCondition.COMPLETED:
-        return dependency.spec.template.bound_to.get(service.spec.name) == own_revision(service.spec.template)
+        return dependency.spec.template.bound_to.get(service.spec.name) == declared_revision(service.spec.template)
     own = service.spec.template.bound_to.get(dependency.spec.name)
-    return dependency.spec.name in service.spec.restarts_with and own == own_revision(dependency.spec.template)
+    return dependency.spec.name in service.spec.restarts_with and own == declared_revision(dependency.spec.template)
 
 
-def _counts(record: TaskRecord, dependency: Service, service: Service) -> bool:
+def _counts_for_dependency(record: TaskRecord, dependency: Service, service: Service) -> bool:
     """Return whether the task counts; init and `restart: true` dependencies need their current revision."""
     if record.task.revision == dependency.revision:
         return True
@@ -117,7 +127,7 @@ def _counts(record: TaskRecord, dependency: Service, service: Service) -> bool:
 
 
 def _fails(record: TaskRecord) -> bool:
-    if record.standing is Standing.ENDED:
+    if record.readiness is TaskReadiness.ENDED:
         return not record.succeeded
     unhealthy = record.status is not None and record.status.health is Health.UNHEALTHY
     return unhealthy or record.phase is Phase.BACKOFF
@@ -137,18 +147,18 @@ def _wait_for_run(
     if run is not None and run.state is RunState.SUCCEEDED:
         return None
     if run is not None and not run.state.is_active:
-        return DependencyWait(f"{job.spec.name}, whose run {run.number} {run.state}: {run.reason}", in_vain=True)
+        return DependencyWait(f"{job.spec.name}, whose run {run.number} {run.state}: {run.reason}", is_permanent=True)
     return DependencyWait(f"{job.spec.name} (its run has not {missing})")
 
 
 def _meets(record: TaskRecord, condition: DependencyCondition) -> bool:
     if condition is DependencyCondition.COMPLETED:
-        return record.standing is Standing.ENDED and record.succeeded
+        return record.readiness is TaskReadiness.ENDED and record.succeeded
     if condition is DependencyCondition.HEALTHY:
-        return record.standing is Standing.READY and not _is_early(record)
-    if record.standing is Standing.ENDED:
+        return record.readiness is TaskReadiness.READY and not _is_early(record)
+    if record.readiness is TaskReadiness.ENDED:
         return True
-    return record.phase is Phase.RUNNING and record.standing in (Standing.READY, Standing.UNREADY)
+    return record.phase is Phase.RUNNING and record.readiness in (TaskReadiness.READY, TaskReadiness.UNREADY)
 
 
 def _is_early(record: TaskRecord) -> bool:
@@ -164,61 +174,69 @@ def deployed_run(state: ClusterState, service: Service) -> JobRun | None:
     job = state.jobs.get(service.id)
     if job is None or job.value.deployed != service.revision:
         return None
-    runs = state.runs_of(service.id)
+    runs = state.job_runs_of(service.id)
     return runs[-1].value if runs and runs[-1].value.revision == service.revision else None
 
 
-RUNS_AGAIN = "runs again: it ended badly"
-UNSEEN = "runs again: nobody saw how it ended"
-UNSEEN_FOR_S = 10.0
+RERUN_AFTER_FAILURE = "runs again: it ended badly"
+RERUN_AFTER_UNKNOWN_EXIT = "runs again: nobody saw how it ended"
+EXIT_CODE_WAIT_S = 10.0
 """How long to wait for the engine to report a missing exit code."""
-UNSEEN_MAX = 2
+UNKNOWN_EXIT_RERUNS_MAX = 2
 """Maximum reruns after an unknown exit code: hosts do not lose power more often in a row."""
 ENDS_RECORDED_MAX = 1_000
 """Per pass; the next pass records the rest."""
 
 
-def run_again(state: ClusterState, services: Iterable[Service], now: float) -> Iterator[Transaction]:
+def rerun_failed_init_services(state: ClusterState, services: Iterable[Service], now: float) -> Iterator[Transaction]:
     """Yield steps that rerun failed init services which a deploy leaves unchanged."""
     kept = {service.id: service.revision for service in services}
     for versioned in state.tasks.values():
         task = versioned.value
-        if task.desired is Desired.RUN and task.ended_with and kept.get(task.service) == task.revision:
-            yield versioned.changed(desired=Desired.STOP, stop_reason=RUNS_AGAIN, stopped_at=now)
+        if task.desired is DesiredTaskState.RUN and task.ended_with and kept.get(task.service) == task.revision:
+            yield versioned.build_update(desired=DesiredTaskState.STOP, stop_reason=RERUN_AFTER_FAILURE, stopped_at=now)
 
 
-def init_ends(view: ClusterView, settled: Iterable[str]) -> list[Transaction]:
+def record_init_exit_codes(view: ClusterView, settled: Iterable[str]) -> list[Transaction]:
     """Record the exit codes of finished init tasks, skipping the keys in `settled`, which this pass already writes.
 
     A task whose exit code was lost, for example in a power failure, is stopped so that it gets replaced.
     """
     keys = frozenset(settled)
     tasks = (each for id_ in sorted(init_services(view.state)) for each in view.tasks_of(id_) if each.runs)
-    ended = (each for each in tasks if each.standing is Standing.ENDED and each.task.key not in keys)
+    ended = (each for each in tasks if each.readiness is TaskReadiness.ENDED and each.task.key not in keys)
     news = (each for each in ended if each.task.ended_with is None)
-    return [change for each in islice(news, ENDS_RECORDED_MAX) if (change := _end_of(view, each)) is not None]
+    return [change for each in islice(news, ENDS_RECORDED_MAX) if (change := _record_exit(view, each)) is not None]
 
 
-def _end_of(view: ClusterView, record: TaskRecord) -> Transaction | None:
+def _record_exit(view: ClusterView, record: TaskRecord) -> Transaction | None:
     if record.exit_code is not None:
-        return record.stored.changed(ended_with=record.exit_code)
-    slot = slot_key(record.task, Mode.REPLICATED)  # also correct for global services, whose tasks have no slot
+        return record.stored.build_update(ended_with=record.exit_code)
+    slot = slot_key(record.task, ServiceMode.REPLICATED)  # also correct for global services, whose tasks have no slot
     others = (other.task for other in view.tasks_of(record.task.service) if other.task.revision == record.task.revision)
-    if sum(other.stop_reason == UNSEEN and slot_key(other, Mode.REPLICATED) == slot for other in others) >= UNSEEN_MAX:
+    if (
+        sum(
+            other.stop_reason == RERUN_AFTER_UNKNOWN_EXIT and slot_key(other, ServiceMode.REPLICATED) == slot
+            for other in others
+        )
+        >= UNKNOWN_EXIT_RERUNS_MAX
+    ):
         return None
-    if may_yet_be_seen(view, record):
+    if is_exit_code_pending(view, record):
         return None
-    return record.stored.changed(desired=Desired.STOP, stop_reason=UNSEEN, stopped_at=view.now)
+    return record.stored.build_update(
+        desired=DesiredTaskState.STOP, stop_reason=RERUN_AFTER_UNKNOWN_EXIT, stopped_at=view.now
+    )
 
 
-def may_yet_be_seen(view: ClusterView, record: TaskRecord) -> bool:
+def is_exit_code_pending(view: ClusterView, record: TaskRecord) -> bool:
     """Return whether the task ended so recently that its exit code may still arrive, and schedule a wake-up."""
-    unseen_until = changed_at(view, record) + UNSEEN_FOR_S
-    view.wake_after(unseen_until)
+    unseen_until = task_changed_at(view, record) + EXIT_CODE_WAIT_S
+    view.schedule_wake_up(unseen_until)
     return view.now < unseen_until
 
 
 def init_services(state: ClusterState) -> set[ServiceId]:
     """Return the services that others wait for with `service_completed_successfully`."""
     waiting = (each.value for each in state.services.values() if each.value.spec.depends_on)
-    return {service_id(service.stack, name) for service in waiting for name in awaited_by(service.spec)}
+    return {service_id(service.stack, name) for service in waiting for name in init_dependencies(service.spec)}

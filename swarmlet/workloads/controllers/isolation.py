@@ -20,10 +20,10 @@ from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.state import ClusterState
 
-RETRY = Backoff(first_s=1.0, longest_s=60.0)
+RETRY = Backoff(initial_s=1.0, max_s=60.0)
 FAILED_ROUNDS_MAX = 5
 """Consecutive failed passes after which the leader transfers leadership."""
-HANDOVER_AGAIN_S = 600.0
+HANDOVER_INTERVAL_MIN_S = 600.0
 """Minimum interval between a peer's leadership transfers for this reason."""
 
 T = TypeVar("T")
@@ -37,22 +37,22 @@ class ServiceFault(Exception):
         self.service = service
 
 
-class NeedsWholePass(Exception):
+class NeedsFullPass(Exception):
     """Raised when an incremental pass needs services outside its scope, so a full pass must run."""
 
 
 @contextmanager
-def deciding_on(service: ServiceId) -> Iterator[None]:
+def attribute_faults_to(service: ServiceId) -> Iterator[None]:
     """Wrap unexpected exceptions from the block in a `ServiceFault` for this service."""
     try:
         yield
-    except (ServiceFault, NeedsWholePass):
+    except (ServiceFault, NeedsFullPass):
         raise
     except Exception as error:
         raise ServiceFault(service, error) from error
 
 
-def isolated(decide: Callable[[Mapping[ServiceId, str]], T]) -> T:
+def run_with_fault_isolation(decide: Callable[[Mapping[ServiceId, str]], T]) -> T:
     """Call `decide` until it succeeds, quarantining each service that raises a `ServiceFault`."""
     aside: dict[ServiceId, str] = {}
     while True:
@@ -72,60 +72,60 @@ class _Fault(Struct, frozen=True):
     retry_at: float
 
 
-class Faults(Struct):
+class ServiceQuarantine(Struct):
     """The leader's record of quarantined services and their retry times (monotonic)."""
 
-    _known: dict[ServiceId, _Fault] = field(default_factory=dict)
+    _faults: dict[ServiceId, _Fault] = field(default_factory=dict)
 
-    def note(self, service: ServiceId, text: str, state: ClusterState, now: float) -> None:
+    def record_fault(self, service: ServiceId, text: str, state: ClusterState, now: float) -> None:
         """Record a service's fault and schedule its retry with back-off."""
-        revision, before = state.revision_of(SERVICES + service), self._known.get(service)
+        revision, before = state.revision_of(SERVICES + service), self._faults.get(service)
         times = before.times + 1 if before is not None and before.revision == revision else 1
-        self._known[service] = _Fault(text, revision, times, now + RETRY.delay_s(times))
+        self._faults[service] = _Fault(text, revision, times, now + RETRY.delay_s(times))
 
-    def aside(self, state: ClusterState, now: float) -> dict[ServiceId, str]:
+    def quarantined(self, state: ClusterState, now: float) -> dict[ServiceId, str]:
         """Return the services that are currently quarantined, with their error messages."""
         return {
             service: fault.text
-            for service, fault in self._known.items()
+            for service, fault in self._faults.items()
             if now < fault.retry_at and fault.revision == state.revision_of(SERVICES + service)
         }
 
-    def texts(self) -> dict[ServiceId, str]:
+    def error_messages(self) -> dict[ServiceId, str]:
         """Return the last error message of every faulty service."""
-        return {service: fault.text for service, fault in self._known.items()}
+        return {service: fault.text for service, fault in self._faults.items()}
 
-    def keep(self, still: Set[ServiceId]) -> None:
+    def retain_only(self, still: Set[ServiceId]) -> None:
         """Forget all faults except those of the given services; the others were retried successfully."""
-        self._known = {service: fault for service, fault in self._known.items() if service in still}
+        self._faults = {service: fault for service, fault in self._faults.items() if service in still}
 
     def retry_in_s(self, now: float) -> float | None:
         """Return the seconds until the next quarantined service is retried, or None if there is none."""
-        return min((fault.retry_at - now for fault in self._known.values()), default=None)
+        return min((fault.retry_at - now for fault in self._faults.values()), default=None)
 
 
-class Tenure(Struct):
+class StepDownPolicy(Struct):
     """A counter of failed passes that decides when the leader should step down. Times are monotonic."""
 
     failed: int = 0
     """Consecutive failed passes."""
     _handed_over_at: float | None = None
 
-    def succeeded(self) -> None:
+    def record_success(self) -> None:
         """Reset the failure count after a successful pass."""
         self.failed = 0
 
-    def ends(self, now: float) -> bool:
+    def should_step_down_after_failure(self, now: float) -> bool:
         """Count a failed pass and return whether to transfer leadership now."""
         self.failed += 1
         if self.failed < FAILED_ROUNDS_MAX:
             return False
-        if self._handed_over_at is not None and now < self._handed_over_at + HANDOVER_AGAIN_S:
+        if self._handed_over_at is not None and now < self._handed_over_at + HANDOVER_INTERVAL_MIN_S:
             return False
         self.failed, self._handed_over_at = 0, now
         return True
 
 
-def next_in_turn(own: NodeId, others: frozenset[NodeId]) -> NodeId | None:
+def next_voter_in_ring(own: NodeId, others: frozenset[NodeId]) -> NodeId | None:
     """Return the voter that follows this node in id order, wrapping around."""
     return min((node for node in others if node > own), default=min(others, default=None))

@@ -41,15 +41,15 @@ LINES_MAX, NODES_SHOWN_MAX = 8, 50
 """Limits per service problem, which is gossiped and must stay readable."""
 
 
-class Situation(Struct, frozen=True):
-    """All inputs of a reconcile pass. `now`, `listening_since` and `leapt_at` are wall-clock times."""
+class ReconcileInput(Struct, frozen=True):
+    """All inputs of a reconcile pass. `now`, `listening_since` and `clock_jumped_at` are wall-clock times."""
 
     state: ClusterState
     observed: ObservedState
     now: float
     gone: frozenset[NodeId] = frozenset()
-    """Nodes that a majority of voters reports as failed (`deaths.agreed_gone`)."""
-    hosts_there: frozenset[NodeId] = frozenset()
+    """Nodes that a majority of voters reports as failed (`deaths.quorum_failed_nodes`)."""
+    hosts_without_agent: frozenset[NodeId] = frozenset()
     """Nodes whose host is up although their agent is down (`deaths.HostPresence`)."""
     voters: frozenset[NodeId] = frozenset()
     """The Raft voters, for `node.role` constraints."""
@@ -58,15 +58,15 @@ class Situation(Struct, frozen=True):
     leases: Leases = NO_LEASES
     """Until when exclusive tasks may still run (`lease_book`)."""
     settings: ControllerSettings = DEFAULT_SETTINGS
-    unused_s: Mapping[ServiceId, float] = field(default_factory=dict)
-    """Idle time of each scale-to-zero service (`scaling.sleep.Uses`)."""
+    idle_s: Mapping[ServiceId, float] = field(default_factory=dict)
+    """Idle time of each scale-to-zero service (`scaling.sleep.IdleTracker`)."""
     aside: Mapping[ServiceId, str] = field(default_factory=dict)
     """Quarantined services, which the pass leaves unchanged, with their errors."""
-    leapt_at: float = 0.0
+    clock_jumped_at: float = 0.0
     """The time after the last clock jump (`cluster_time`). Running deadlines restart from here."""
 
 
-def legible(situation: Situation) -> Situation:
+def quarantine_unreadable(situation: ReconcileInput) -> ReconcileInput:
     """Quarantine services with objects that a newer version wrote and this leader cannot decode.
 
     As with a fault (`isolation`), none of their tasks is started, stopped or deleted. Services with a task on an
@@ -85,19 +85,19 @@ def legible(situation: Situation) -> Situation:
     return replace(situation, aside={**situation.aside, **aside}, observed=replace(observed, nodes=nodes))
 
 
-class Report(Struct):
+class ProblemCollector(Struct):
     """A collector of the reasons why a service has not reached its desired state."""
 
     lines: list[str] = field(default_factory=list)
     per_node: dict[str, str] = field(default_factory=dict)
     unplaceable: list[UnplaceableTasks] = field(default_factory=list)
 
-    def say(self, line: str) -> None:
+    def add_message(self, line: str) -> None:
         """Add a message, unless it is empty, a duplicate or over the limit."""
         if line and line not in self.lines and len(self.lines) < LINES_MAX:
             self.lines.append(line)
 
-    def problem(self, service: ServiceId) -> ServiceProblem:
+    def to_problem(self, service: ServiceId) -> ServiceProblem:
         """Build the service's `ServiceProblem` from the collected messages."""
         shown = dict(list(self.per_node.items())[:NODES_SHOWN_MAX])
         left = len(self.per_node) - len(shown)
@@ -107,16 +107,16 @@ class Report(Struct):
         )
 
 
-class Decisions(Struct):
+class ServiceDecisions(Struct):
     """The transactions and problems that a pass produced for services and jobs."""
 
     asked: frozenset[ServiceId]
     """The services that an incremental pass covered, even without changes; empty after a full pass."""
-    wanting: frozenset[ServiceId] = frozenset()
+    requesting_capacity: frozenset[ServiceId] = frozenset()
     """The services that requested capacity, whether or not they got it."""
     with_nodes: list[Transaction] = field(default_factory=list)
     """Steps that must commit together with the node updates they depend on."""
-    of_services: dict[ServiceId, list[Transaction]] = field(default_factory=dict)
+    service_transactions: dict[ServiceId, list[Transaction]] = field(default_factory=dict)
     problems: dict[ServiceId, ServiceProblem] = field(default_factory=dict)
 
 
@@ -124,16 +124,16 @@ BATCH_OPERATIONS_MAX = 100
 """Operations proposed concurrently. Each node applies them in one event loop iteration, about 10 ms."""
 
 
-class Outcome(Struct, frozen=True):
+class ReconcileResult(Struct, frozen=True):
     """The result of a reconcile pass: transactions to propose and problems to report.
 
     Propose the node transactions first, then each service's, then the others. A failed node transaction aborts
     everything; any other failure aborts only that service's transactions.
     """
 
-    of_nodes: list[Transaction]
+    node_transactions: list[Transaction]
     """Node updates and their consequences. All other transactions depend on these."""
-    of_services: Mapping[ServiceId, list[Transaction]]
+    service_transactions: Mapping[ServiceId, list[Transaction]]
     others: list[Transaction] = field(default_factory=list)
     """Independent transactions: cleanup and new replica counts."""
     problems: Mapping[ServiceId, ServiceProblem] = field(default_factory=dict)
@@ -143,12 +143,16 @@ class Outcome(Struct, frozen=True):
     @property
     def transactions(self) -> list[Transaction]:
         """All transactions, in the order in which they must be proposed."""
-        return [*self.of_nodes, *(each for turn in self.of_services.values() for each in turn), *self.others]
+        return [
+            *self.node_transactions,
+            *(each for turn in self.service_transactions.values() for each in turn),
+            *self.others,
+        ]
 
     def batches(self) -> Iterator[list[ServiceId]]:
         """Yield groups of services to propose concurrently, so that a node failure costs one Raft round trip."""
         batch, operations = list[ServiceId](), 0
-        for service, turn in self.of_services.items():
+        for service, turn in self.service_transactions.items():
             count = sum(len(transaction.operations) for transaction in turn)
             if batch and operations + count > BATCH_OPERATIONS_MAX:
                 yield batch

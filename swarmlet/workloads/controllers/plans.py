@@ -21,8 +21,8 @@ from swarmlet.workloads.controllers.jobs.one_off import plan_one_off_runs
 from swarmlet.workloads.controllers.jobs.runs import RunPlan, plan_runs
 from swarmlet.workloads.controllers.services.eviction import DisruptionBudget, may_stop_first
 from swarmlet.workloads.controllers.services.plan import ServicePlan, plan_service
-from swarmlet.workloads.controllers.view.cluster import ClusterView, Standing, TaskRecord
-from swarmlet.workloads.controllers.view.pods import PodKey, key_of
+from swarmlet.workloads.controllers.view.cluster import ClusterView, TaskReadiness, TaskRecord
+from swarmlet.workloads.controllers.view.pods import PodKey, pod_key_of
 
 
 class Plans(Struct, frozen=True):
@@ -37,20 +37,20 @@ class Plans(Struct, frozen=True):
         plans, declared = cls(), view.state.services
         for id_ in sorted(declared if among is None else among):
             if id_ in declared and id_ not in view.aside:
-                with view.deciding_on(id_):
+                with view.service_scope(id_):
                     if declared[id_].value.spec.job is None:
                         plans.services[id_] = plan_service(view, declared[id_])
                     else:
                         plans.runs.update(plan_runs(view, declared[id_]))
                     plans.runs.update(plan_one_off_runs(view, declared[id_]))
-        let_leave(view, plans.services)
+        stop_evicted_groups(view, plans.services)
         return plans
 
     def __or__(self, others: "Plans") -> "Plans":
         return Plans(dict(sorted((self.services | others.services).items())), self.runs | others.runs)
 
     @property
-    def take_or_free_room(self) -> bool:
+    def changes_capacity(self) -> bool:
         """Whether any plan may start or stop tasks. Active runs count, as their vacancies are not known yet."""
         runs = (each.run.state.is_active or each.stops for each in self.runs.values())
         return any(each.vacancies or each.stops for each in self.services.values()) or any(runs)
@@ -59,7 +59,7 @@ class Plans(Struct, frozen=True):
 Groups = Mapping[PodKey, Sequence[TaskRecord]]
 
 
-def let_leave(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> None:
+def stop_evicted_groups(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> None:
     """Stop evicted task groups within the disruption budgets. Call it after the per-service plans are made."""
     groups = _groups(view, plans)
     concerned = {key: _services_of(view, key, tasks) for key, tasks in groups.items()}
@@ -67,7 +67,7 @@ def let_leave(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> None
     homeless, waiting = Counter[ServiceId](), defaultdict[ServiceId, list[ServiceId]](list)
     for key in sorted(groups, key=lambda key: (sum(map(_may_serve, groups[key])), key)):
         tasks, services = groups[key], [plans[id_].service for id_ in concerned[key]]
-        used_up = next((each.task.service for each in tasks if not budgets[each.task.service].allows(each)), None)
+        used_up = next((each.task.service for each in tasks if not budgets[each.task.service].allows_stop(each)), None)
         if not all(may_stop_first(view, each, services) for each in tasks):
             homeless.update(each.task.service for each in tasks)
         elif used_up is not None:
@@ -78,21 +78,21 @@ def let_leave(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> None
                 budgets[id_].unavailable += 1
             for each in tasks:
                 plan = plans[each.task.service]
-                plan.stop(each, each.eviction_reason, plan.compare, each.node_compare, if_others_stay=True)
-                plan.clear_slots()
+                plan.stop_task(each, each.eviction_reason, plan.compare, each.node_compare, if_others_stay=True)
+                plan.remove_stopping_tasks()
     for id_, count in homeless.items():
-        plans[id_].stay(view, count)
+        plans[id_].report_no_eligible_node(view, count)
     for id_, obstacles in waiting.items():
         what, whose = "task waits" if len(obstacles) == 1 else "tasks wait", obstacles[0]
         of = "" if whose == id_ else f"{whose}'s "
-        plans[id_].report.say(f"{len(obstacles)} {what} to leave: {of}{budgets[whose]}")
+        plans[id_].report.add_message(f"{len(obstacles)} {what} to leave: {of}{budgets[whose]}")
 
 
 def _groups(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> Groups:
     found: dict[PodKey, list[TaskRecord]] = defaultdict(list)
     for id_, plan in plans.items():
         for each in plan.leaving:
-            key = key_of(each.task)
+            key = pod_key_of(each.task)
             alone = PodKey(StackName(id_), each.id, each.task.slot)
             found[key if key is not None and key in view.pods.leaving else alone].append(each)
     return found
@@ -107,10 +107,12 @@ def _budget(plan: ServicePlan, groups: Groups) -> DisruptionBudget:
     budget = DisruptionBudget.of(plan.service.spec.max_unavailable, plan.slots.values(), plan.wanted, plan.excused)
     own = plan.service.stack, plan.service.spec.template.pod
     slots = [plan.slots.get((key.slot, NO_NODE)) for key in groups if key[:2] == own and key.slot <= plan.wanted]
-    lost_till_then = sum(slot is None or not (_may_serve(slot.best) or slot.best.id in plan.excused) for slot in slots)
+    lost_till_then = sum(
+        slot is None or not (_may_serve(slot.best_task) or slot.best_task.id in plan.excused) for slot in slots
+    )
     budget.unavailable = max(0, budget.unavailable - lost_till_then)
     return budget
 
 
 def _may_serve(task: TaskRecord) -> bool:
-    return task.standing is not Standing.UNREADY
+    return task.readiness is not TaskReadiness.UNREADY

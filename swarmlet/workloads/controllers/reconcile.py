@@ -5,8 +5,8 @@ proposes nothing more until an observation changes or `wake_at` is reached. Each
 on the objects it depends on. Observations (readiness, free capacity) cannot be guarded; the next pass corrects stale
 decisions.
 
-Phases: `Situation` -> `ClusterView` -> `Plans` -> `PlacedPlans` -> `Decisions` -> `Outcome`. Those from `Plans` to
-`Decisions` can run for a subset of services (see `passes`).
+Phases: `ReconcileInput` -> `ClusterView` -> `Plans` -> `PlacedPlans` -> `ServiceDecisions` -> `ReconcileResult`. Those
+from `Plans` to `ServiceDecisions` can run for a subset of services (see `passes`).
 
 Node updates come first, with their consequences, so a node failure and its replacement tasks are one commit. Then come
 each service's transactions, and last the new replica counts, which the next pass acts on.
@@ -23,23 +23,28 @@ from msgspec.structs import replace
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.observed import ServiceProblem
 from swarmlet.model.transaction import Transaction, put
-from swarmlet.workloads.controllers.addresses import given_addresses, given_subnets
-from swarmlet.workloads.controllers.changes.clocks import taken_back
-from swarmlet.workloads.controllers.changes.garbage_collection import collected
-from swarmlet.workloads.controllers.changes.steps import StopDecision, pack
-from swarmlet.workloads.controllers.dependencies import init_ends
-from swarmlet.workloads.controllers.outcome import Decisions, Outcome, Situation, legible
+from swarmlet.workloads.controllers.addresses import allocate_node_subnets, allocate_service_ips
+from swarmlet.workloads.controllers.changes.clock_skew import reset_future_timestamps
+from swarmlet.workloads.controllers.changes.garbage_collection import collect_garbage
+from swarmlet.workloads.controllers.changes.steps import StopDecision, pack_steps
+from swarmlet.workloads.controllers.dependencies import record_init_exit_codes
+from swarmlet.workloads.controllers.outcome import (
+    ReconcileInput,
+    ReconcileResult,
+    ServiceDecisions,
+    quarantine_unreadable,
+)
 from swarmlet.workloads.controllers.placement.allocations import Allocations
-from swarmlet.workloads.controllers.placement.jobs import place_one_off_runs, plan_job
-from swarmlet.workloads.controllers.placement.rebalance import gently
+from swarmlet.workloads.controllers.placement.jobs import place_one_off_runs, reconcile_job
+from swarmlet.workloads.controllers.placement.rebalance import auto_rebalance
 from swarmlet.workloads.controllers.placement.reservations import ReservationLedger
-from swarmlet.workloads.controllers.placement.tasks import Placing
+from swarmlet.workloads.controllers.placement.tasks import TaskPlacer
 from swarmlet.workloads.controllers.plans import Plans
-from swarmlet.workloads.controllers.scaling.autoscale import scale_all
-from swarmlet.workloads.controllers.scaling.sleep import put_to_sleep
-from swarmlet.workloads.controllers.services.dead_tasks import clear_removed, expire
+from swarmlet.workloads.controllers.scaling.autoscale import autoscale_services
+from swarmlet.workloads.controllers.scaling.scale_to_zero import scale_idle_to_zero
+from swarmlet.workloads.controllers.services.dead_tasks import expire_dead_tasks, stop_orphaned_tasks
 from swarmlet.workloads.controllers.services.eviction import request_eviction
-from swarmlet.workloads.controllers.services.plan import ServicePlan, finish
+from swarmlet.workloads.controllers.services.plan import ServicePlan, finalize_plan
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 
 
@@ -47,48 +52,50 @@ class PlacedPlans(Struct, frozen=True):
     """Plans whose vacancies have been through the scheduler."""
 
     plans: Plans
-    decisions: Decisions
+    decisions: ServiceDecisions
     """So far only for jobs, whose runs are decided during placement."""
 
 
-def reconcile(situation: Situation) -> Outcome:
+def reconcile(situation: ReconcileInput) -> ReconcileResult:
     """Run a full reconcile pass from scratch. Raises `ServiceFault` for a service that is not quarantined."""
-    return whole_pass(situation, Allocations())[0]
+    return run_full_pass(situation, Allocations())[0]
 
 
-def whole_pass(situation: Situation, allocations: Allocations) -> tuple[Outcome, ClusterView | None, Decisions | None]:
+def run_full_pass(
+    situation: ReconcileInput, allocations: Allocations
+) -> tuple[ReconcileResult, ClusterView | None, ServiceDecisions | None]:
     """Run a full pass and also return its view and decisions; those are None if it only repairs timestamps."""
-    if corrections := taken_back(situation.state, situation.now):
-        return Outcome([], {}, corrections, wake_at=situation.now), None, None
-    situation = legible(situation)
+    if corrections := reset_future_timestamps(situation.state, situation.now):
+        return ReconcileResult([], {}, corrections, wake_at=situation.now), None, None
+    situation = quarantine_unreadable(situation)
     view = ClusterView.of(situation)
-    decided = decide(view, allocations)
-    outcome = outcome_of(situation, view, decided, known={})
+    decided = decide_services(view, allocations)
+    outcome = build_reconcile_result(situation, view, decided, known={})
     services = situation.state.services
     disturbed = (id_ in view.aside or services[id_].value.spec.job is None for id_ in outcome.problems)
     if situation.settings.rebalance and not outcome.transactions and not any(disturbed):
-        others = gently(view)
-        wake_times = [*view.alarms.values(), *([outcome.wake_at] if outcome.wake_at else [])]
+        others = auto_rebalance(view)
+        wake_times = [*view.wake_times.values(), *([outcome.wake_at] if outcome.wake_at else [])]
         outcome = replace(outcome, others=others, wake_at=min(wake_times, default=None))
     return outcome, view, decided
 
 
-def decide(
+def decide_services(
     view: ClusterView,
     allocations: Allocations,
     among: Collection[ServiceId] | None = None,
     competing: Collection[ServiceId] = (),
-) -> Decisions:
+) -> ServiceDecisions:
     """Plan and place all services, or only those in `among`, plus the `competing` ones if capacity changes.
 
-    Raises `NeedsWholePass` if the subset turns out to be insufficient.
+    Raises `NeedsFullPass` if the subset turns out to be insufficient.
     """
-    view.reset_alarms(among or ())
+    view.clear_wake_times(among or ())
     plans = Plans.of(view, among)
-    if among is not None and plans.take_or_free_room:
+    if among is not None and plans.changes_capacity:
         more = set(competing) - set(among)
         among = more | set(among)
-        view.reset_alarms(more)
+        view.clear_wake_times(more)
         plans |= Plans.of(view, more)
     return _finish(view, _place(view, plans, allocations, among), among)
 
@@ -97,100 +104,109 @@ def _place(
     view: ClusterView, planned: Plans, allocations: Allocations, among: Collection[ServiceId] | None
 ) -> PlacedPlans:
     """Place tasks by priority, filling all empty slots before any surge tasks."""
-    allocations.outdate(planned, view.with_tasks() if among is None else among)
-    placing = Placing(view, ReservationLedger(view, planned, allocations, is_whole=among is None))
-    plans, declared, decisions = planned.services, view.state.services, Decisions(frozenset(among or ()))
+    allocations.invalidate(planned, view.services_with_tasks() if among is None else among)
+    placing = TaskPlacer(view, ReservationLedger(view, planned, allocations, is_full_pass=among is None))
+    plans, declared, decisions = planned.services, view.state.services, ServiceDecisions(frozenset(among or ()))
     ids = (declared.keys() if among is None else declared.keys() & among) - view.aside
     # At equal priority services come before jobs, which can wait.
     ranks = (
-        (-declared[id_].value.spec.priority, declared[id_].value.spec.job is not None, _claim(plans.get(id_)), id_)
+        (
+            -declared[id_].value.spec.priority,
+            declared[id_].value.spec.job is not None,
+            _placement_rank(plans.get(id_)),
+            id_,
+        )
         for id_ in ids
     )
     by_priority = [declared[id_] for *_, id_ in sorted(ranks)]
     for service in by_priority:
-        with view.deciding_on(service.value.id):
+        with view.service_scope(service.value.id):
             if service.value.spec.job is not None:
-                plan_job(view, service, placing, decisions)
+                reconcile_job(view, service, placing, decisions)
             else:
-                placing.fill(plans[service.value.id], beside=False)
+                placing.fill_vacancies(plans[service.value.id], beside=False)
     for id_ in (each.value.id for each in by_priority if each.value.id in plans):
-        with view.deciding_on(id_):
-            placing.fill(plans[id_], beside=True)
+        with view.service_scope(id_):
+            placing.fill_vacancies(plans[id_], beside=True)
     for id_ in sorted(ids & {run.value.service for run in view.state.one_off_runs.values()}):
-        with view.deciding_on(id_):
+        with view.service_scope(id_):
             place_one_off_runs(view, id_, placing, decisions)
     return PlacedPlans(planned, decisions)
 
 
-def _claim(plan: ServicePlan | None) -> int:
+def _placement_rank(plan: ServicePlan | None) -> int:
     """Rank a service among equal priorities, so that on a full cluster new slots cannot displace existing ones."""
     vacancies = plan.vacancies if plan is not None else ()
     if plan is None or not any(each.key in plan.newest for each in vacancies):
         return 3
     if plan.service.spec.is_pinned_by_data:
         return 0
-    return 1 if any(plan.made_room(each) for each in vacancies) else 2
+    return 1 if any(plan.stopped_predecessor(each) for each in vacancies) else 2
 
 
-def _finish(view: ClusterView, placed: PlacedPlans, among: Collection[ServiceId] | None) -> Decisions:
+def _finish(view: ClusterView, placed: PlacedPlans, among: Collection[ServiceId] | None) -> ServiceDecisions:
     plans, decisions = placed.plans, placed.decisions
-    of_jobs, decisions.of_services = decisions.of_services, {}
+    of_jobs, decisions.service_transactions = decisions.service_transactions, {}
     for id_, plan in plans.services.items():
-        with view.deciding_on(id_):
-            finish(plan)
-            expire(view, plan)
-            commit_service(view, plan, decisions)
+        with view.service_scope(id_):
+            finalize_plan(plan)
+            expire_dead_tasks(view, plan)
+            add_service_transactions(view, plan, decisions)
         if plan.report.lines:
-            decisions.problems[id_] = plan.report.problem(id_)
-    there = view.with_tasks() - view.aside
+            decisions.problems[id_] = plan.report.to_problem(id_)
+    there = view.services_with_tasks() - view.aside
     for id_ in sorted(there if among is None else there & set(among)):
-        with view.deciding_on(id_):
-            if stops := clear_removed(view, id_):
-                commit_removed(view, id_, stops, decisions)
+        with view.service_scope(id_):
+            if stops := stop_orphaned_tasks(view, id_):
+                add_removal_transactions(view, id_, stops, decisions)
     for id_, turn in of_jobs.items():
         # Leftover tasks of removed runs stop before a new run starts.
-        decisions.of_services.setdefault(id_, []).extend(turn)
+        decisions.service_transactions.setdefault(id_, []).extend(turn)
     wanting = {id_ for id_, plan in plans.services.items() if plan.vacancies or plan.waits_for_data_node}
-    decisions.wanting = frozenset(wanting | {run.service.id for run in plans.runs.values() if run.vacancies})
+    decisions.requesting_capacity = frozenset(
+        wanting | {run.service.id for run in plans.runs.values() if run.vacancies}
+    )
     return decisions
 
 
-def outcome_of(
-    situation: Situation,
+def build_reconcile_result(
+    situation: ReconcileInput,
     view: ClusterView,
-    decided: Decisions,
+    decided: ServiceDecisions,
     known: Mapping[ServiceId, ServiceProblem],
     *,
     collects: bool = True,
-) -> Outcome:
+) -> ReconcileResult:
     """Assemble a pass's result, adding autoscaling, address allocation and garbage collection to the decisions.
 
     `known` holds the previous pass's problems. `collects` enables garbage collection.
     """
     problems = {id_: each for id_, each in known.items() if id_ not in decided.asked}
-    problems |= {id_: _left_alone(id_, situation.aside.get(id_, "")) for id_ in view.aside}
+    problems |= {id_: _quarantine_problem(id_, situation.aside.get(id_, "")) for id_ in view.aside}
     problems |= decided.problems
-    of_nodes = commit_nodes(view, decided)
-    of_services = {id_: turn for id_, turn in decided.of_services.items() if turn}
-    written = _written([*of_nodes, *(each for turn in of_services.values() for each in turn)])
-    others = pack(init_ends(view, written), "how tasks ended that others wait for")
-    others += pack(view.data.confirmations(written), "data is in use on its node")
-    written |= _written(others)
-    scaled, wake_times = scale_all(situation, lambda id_: (each.task for each in view.tasks_of(id_)), written)
+    of_nodes = build_node_transactions(view, decided)
+    of_services = {id_: turn for id_, turn in decided.service_transactions.items() if turn}
+    written = _written_keys([*of_nodes, *(each for turn in of_services.values() for each in turn)])
+    others = pack_steps(record_init_exit_codes(view, written), "how tasks ended that others wait for")
+    others += pack_steps(view.data.confirm_started(written), "data is in use on its node")
+    written |= _written_keys(others)
+    scaled, wake_times = autoscale_services(situation, lambda id_: (each.task for each in view.tasks_of(id_)), written)
     others += scaled
-    asleep, idle = put_to_sleep(situation, written | _written(others))
+    asleep, idle = scale_idle_to_zero(situation, written | _written_keys(others))
     others, wake_times = others + asleep, wake_times + idle
-    others += given_addresses(situation.state, situation.settings.virtual_addresses)
-    others += given_subnets(situation.state, situation.settings.task_addresses)
-    others += collected(situation.state, written | _written(others)) if collects else []
-    return Outcome(of_nodes, of_services, others, problems, min([*view.alarms.values(), *wake_times], default=None))
+    others += allocate_service_ips(situation.state, situation.settings.virtual_addresses)
+    others += allocate_node_subnets(situation.state, situation.settings.task_addresses)
+    others += collect_garbage(situation.state, written | _written_keys(others)) if collects else []
+    return ReconcileResult(
+        of_nodes, of_services, others, problems, min([*view.wake_times.values(), *wake_times], default=None)
+    )
 
 
-def _written(transactions: Iterable[Transaction]) -> set[str]:
+def _written_keys(transactions: Iterable[Transaction]) -> set[str]:
     return {operation.key for done in transactions for operation in done.operations}
 
 
-def _left_alone(service: ServiceId, why: str) -> ServiceProblem:
+def _quarantine_problem(service: ServiceId, why: str) -> ServiceProblem:
     """Describe a quarantined service. `why` is empty if it only shares a pod with the faulty one."""
     cause = f"the leader fails to decide about it ({why})" if why else "the leader fails to decide about its pod"
     message = f"{cause}: what runs of it goes on as it is; this is tried again, and the leader's log says more"
@@ -204,42 +220,44 @@ NODES_NAMED_MAX = 10
 """Nodes listed in a transaction's reason."""
 
 
-def commit_service(view: ClusterView, plan: ServicePlan, decisions: Decisions) -> None:
+def add_service_transactions(view: ClusterView, plan: ServicePlan, decisions: ServiceDecisions) -> None:
     """Turn a service's plan into ordered transactions and add them to `decisions`."""
     joined, alone, surplus = _steps(view, plan)
-    summary = _reason(plan.service.id, plan.stops.values(), len(plan.creations), len(plan.spared))
-    reason, progress, of_rollout = summary, plan.progress, plan.progress.step()
-    if of_rollout and not progress.rolls_back:
+    summary = _reason(plan.service.id, plan.stops.values(), len(plan.creations), len(plan.cancelled_evictions))
+    reason, progress, of_rollout = summary, plan.progress, plan.progress.to_transaction()
+    if of_rollout and not progress.rollback_transaction:
         # Store the rollout's state before moving its tasks.
         reason = f"{progress.describe()}; {summary}" if alone else progress.describe()
         alone.insert(0, of_rollout)
     staying = (task.compare for task in view.tasks_of(plan.service.id) if task.runs and task.id not in plan.stops)
     survivors = tuple(islice(staying, SURVIVORS_COMPARED_MAX)) if surplus else ()
-    transactions = pack(alone, reason) + pack(surplus, summary, survivors)
+    transactions = pack_steps(alone, reason) + pack_steps(surplus, summary, survivors)
     # Spared tasks may guard the scale-down, so write them afterwards.
-    transactions += pack(
-        [request_eviction(task.stored, "") for task in plan.spared if task.id not in plan.stops], summary
+    transactions += pack_steps(
+        [request_eviction(task.stored, "") for task in plan.cancelled_evictions if task.id not in plan.stops], summary
     )
-    if of_rollout and progress.rolls_back:
+    if of_rollout and progress.rollback_transaction:
         # Write the service only after the transactions that it guards.
-        transactions += pack([of_rollout], progress.describe())
+        transactions += pack_steps([of_rollout], progress.describe())
     decisions.with_nodes += joined
-    decisions.of_services[plan.service.id] = transactions
+    decisions.service_transactions[plan.service.id] = transactions
 
 
-def commit_removed(view: ClusterView, service: ServiceId, stops: Sequence[StopDecision], decisions: Decisions) -> None:
+def add_removal_transactions(
+    view: ClusterView, service: ServiceId, stops: Sequence[StopDecision], decisions: ServiceDecisions
+) -> None:
     """Add the transactions that stop the leftover tasks of a removed service or job run."""
-    decisions.with_nodes += [stop.step(view.now) for stop in stops if stop.rests_on_change]
-    alone = [stop.step(view.now) for stop in stops if not stop.rests_on_change]
-    decisions.of_services.setdefault(service, []).extend(pack(alone, _reason(service, stops)))
+    decisions.with_nodes += [stop.to_transaction(view.now) for stop in stops if stop.depends_on_node_update]
+    alone = [stop.to_transaction(view.now) for stop in stops if not stop.depends_on_node_update]
+    decisions.service_transactions.setdefault(service, []).extend(pack_steps(alone, _reason(service, stops)))
 
 
-def commit_nodes(view: ClusterView, decisions: Decisions) -> list[Transaction]:
+def build_node_transactions(view: ClusterView, decisions: ServiceDecisions) -> list[Transaction]:
     """Return the node transactions. Node objects are written last, after the steps that they guard."""
     changed = [record for record in view.nodes.values() if record.changes]
     steps = [Transaction((record.compare,), (put(record.node.key, record.node),)) for record in changed]
     summary = ", ".join(f"{record.node.name} is {record.node.status}" for record in changed[:NODES_NAMED_MAX])
-    return pack([*decisions.with_nodes, *steps], summary)
+    return pack_steps([*decisions.with_nodes, *steps], summary)
 
 
 def _steps(view: ClusterView, plan: ServicePlan) -> tuple[list[Transaction], list[Transaction], list[Transaction]]:
@@ -250,10 +268,10 @@ def _steps(view: ClusterView, plan: ServicePlan) -> tuple[list[Transaction], lis
     created = {each.task.id: each for each in plan.creations}
     successors = {plan.newest[key].id: id_ for id_, each in created.items() if (key := each.vacancy.key) in plan.newest}
     for id_, stop in plan.stops.items():
-        step, touches = stop.step(view.now), stop.rests_on_change
+        step, touches = stop.to_transaction(view.now), stop.depends_on_node_update
         if id_ in successors:
             successor = created.pop(successors[id_])
-            step, touches = step.plus(successor.step), touches or successor.node.changes
+            step, touches = step.merge(successor.step), touches or successor.node.changes
         if stop.if_others_stay and not stop.drop:
             if not touches:  # otherwise defer to the next pass: it depends on both the old node and the other tasks
                 surplus.append(step)

@@ -28,9 +28,9 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import VOTERS, VoterList
 from swarmlet.model.observed import Liveness, ObservedState
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, write
-from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, Remove, majority
-from swarmlet.workloads.admission import AdmissionRefusal, Refused, named_node
+from swarmlet.model.transaction import Transaction, build_write
+from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, RemoveMember, majority
+from swarmlet.workloads.admission import AdmissionRefusal, Refused, resolve_node_id
 
 Zone = tuple[str, str]
 GONE = (Liveness.DEAD, Liveness.LEFT)
@@ -84,7 +84,7 @@ class GossipView(Struct, frozen=True):
         return ("zone", name) if name else ("node", node)
 
 
-def voters_wanted(live: int, lasting: int, staying: int, voters: int) -> int:
+def target_voter_count(live: int, lasting: int, staying: int, voters: int) -> int:
     """Return the target voter count from the numbers of live, not-yet-dead, not-departed and voting nodes."""
     if live >= 7 or (voters >= 5 and lasting >= 5):
         return 5
@@ -93,7 +93,7 @@ def voters_wanted(live: int, lasting: int, staying: int, voters: int) -> int:
     return 1
 
 
-def next_change(
+def next_membership_change(
     consensus: ConsensusStatus,
     members: GossipView,
     now: float,
@@ -106,24 +106,24 @@ def next_change(
     """
     if consensus.change_in_flight:
         return None
-    scene = _Scene(consensus, members, now, settings)
+    scene = _MembershipSnapshot(consensus, members, now, settings)
     outsiders = scene.live - consensus.voters - consensus.learners
     if outsiders:
         return AddLearners(outsiders)
     if listed is not None and listed <= scene.able:
         target = listed
     elif listed is None or consensus.voters & members.workers:
-        target = _chosen(scene)
+        target = _select_voters(scene)
     else:  # until every listed node can vote
         target = consensus.voters
     is_safe = has_majority(consensus.voters, scene.live) and has_majority(target, scene.live)
     if target != consensus.voters and is_safe:
         return ChangeVoters(target, (consensus.voters - target) & scene.left)
     departed = consensus.learners & scene.left
-    return Remove(min(departed)) if departed else None
+    return RemoveMember(min(departed)) if departed else None
 
 
-def next_change_s(
+def next_membership_check_s(
     consensus: ConsensusStatus, members: GossipView, now: float, settings: VoterSettings = DEFAULT_SETTINGS
 ) -> float | None:
     """Return the seconds until a timeout may make a membership change due, or None."""
@@ -136,7 +136,7 @@ def next_change_s(
     return min((each for each in ahead if each > 0), default=None)
 
 
-class _Scene:
+class _MembershipSnapshot:
     """A snapshot that classifies the nodes for voter selection."""
 
     def __init__(self, consensus: ConsensusStatus, members: GossipView, now: float, settings: VoterSettings) -> None:
@@ -152,7 +152,7 @@ class _Scene:
         )
         known -= members.workers
         lasting, staying = len(known - self.given_up), len(known - self.left)
-        self.wanted = voters_wanted(len(self.live - members.workers), lasting, staying, len(consensus.voters))
+        self.wanted = target_voter_count(len(self.live - members.workers), lasting, staying, len(consensus.voters))
         near = consensus.commit_index - settings.lag_entries_max
         match = consensus.match_index
         self.ready = frozenset(n for n in consensus.learners & self.live & known if n in match and match[n] >= near)
@@ -179,7 +179,7 @@ def has_majority(voters: frozenset[NodeId], live: frozenset[NodeId]) -> bool:
     return len(voters & live) >= majority(len(voters))
 
 
-def _chosen(scene: _Scene) -> frozenset[NodeId]:
+def _select_voters(scene: _MembershipSnapshot) -> frozenset[NodeId]:
     voters = scene.consensus.voters - scene.members.workers
     target = set(voters - scene.given_up)
     while len(target) > scene.wanted:
@@ -197,7 +197,7 @@ def _chosen(scene: _Scene) -> frozenset[NodeId]:
     return frozenset(target)
 
 
-def _spread(scene: _Scene, voters: frozenset[NodeId]) -> frozenset[NodeId]:
+def _spread(scene: _MembershipSnapshot, voters: frozenset[NodeId]) -> frozenset[NodeId]:
     """Swap one voter for a learner in an emptier zone, if all voters are alive and it improves the spread."""
     others = voters - {scene.consensus.leader}
     if not (others and scene.ready and voters <= scene.live):
@@ -205,10 +205,10 @@ def _spread(scene: _Scene, voters: frozenset[NodeId]) -> frozenset[NodeId]:
     leaving = scene.worst(others, voters)
     staying = voters - {leaving}
     spread = staying | {scene.best(scene.ready, staying)}
-    return spread if _crowding(scene, spread) < _crowding(scene, voters) else voters
+    return spread if _zone_imbalance(scene, spread) < _zone_imbalance(scene, voters) else voters
 
 
-def _crowding(scene: _Scene, voters: frozenset[NodeId]) -> int:
+def _zone_imbalance(scene: _MembershipSnapshot, voters: frozenset[NodeId]) -> int:
     """Measure zone imbalance. Each swap must lower it, so swaps cannot oscillate."""
     return sum(count * count for count in Counter(map(scene.members.zone, voters)).values())
 
@@ -218,7 +218,7 @@ VOTERS_MAX = 9
 """Each commit waits for a majority, and more voters add no useful fault tolerance."""
 
 
-def choose(
+def pin_voters(
     state: ClusterState, observed: ObservedState, voters: frozenset[NodeId], names: Sequence[str]
 ) -> Transaction:
     """Return the transaction that pins the voters to the named nodes. Raises `Refused`.
@@ -227,7 +227,7 @@ def choose(
     """
     known = {id_: (node.name, node.liveness is Liveness.ALIVE) for id_, node in observed.nodes.items()}
     known = {id_: each for id_, each in known.items() if state.role_of(id_)}
-    chosen = {named_node(name, known): name for name in names}
+    chosen = {resolve_node_id(name, known): name for name in names}
     if not chosen:
         raise _refused("no-voters", "a cluster without voters could decide nothing: name at least one node")
     if len(chosen) > VOTERS_MAX:
@@ -252,18 +252,18 @@ def choose(
     shown = ", ".join(sorted(names))
     if stored is not None and stored.value == wanted:
         return Transaction((stored.compare,), (), reason=f"voters: {shown} already")
-    return write(wanted, stored, f"voters: {shown}")
+    return build_write(wanted, stored, f"voters: {shown}")
 
 
-def release(state: ClusterState) -> Transaction:
+def unpin_voters(state: ClusterState) -> Transaction:
     """Return the transaction that clears the pinned voter list, restoring automatic selection."""
     stored = state.voter_list
     if stored is None:
         return Transaction((), (), reason="voters: chosen by the leader already")
-    return stored.deleted("voters: chosen by the leader again")
+    return stored.build_delete("voters: chosen by the leader again")
 
 
-def warnings(count: int) -> list[str]:
+def voter_count_warnings(count: int) -> list[str]:
     """Return warnings about a voter count that is allowed but unwise: one, or an even number."""
     if count == 1:
         return ["with one voter alone nothing can be changed while that node is down"]

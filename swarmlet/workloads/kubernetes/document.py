@@ -15,7 +15,7 @@ Document = dict[str, Any]
 """A Kubernetes manifest, or a part of one, ready for serialization."""
 
 
-class Note(Struct, frozen=True):
+class ExportNote(Struct, frozen=True):
     """A note that a service's Compose key is lost or behaves differently in Kubernetes."""
 
     service: str
@@ -27,15 +27,15 @@ class Note(Struct, frozen=True):
         return f"{f'services.{self.service}.{self.key}'.rstrip('.')}: {self.message}"
 
 
-class Notes(Struct, frozen=True):
+class ExportNotes(Struct, frozen=True):
     """The export notes of one service, without duplicates."""
 
     service: str
-    found: dict[Note, None] = field(default_factory=dict)
+    found: dict[ExportNote, None] = field(default_factory=dict)
 
     def add(self, key: str, message: str) -> None:
         """Add a note about a Compose key, unless the same note exists."""
-        self.found.setdefault(Note(self.service, key, message))
+        self.found.setdefault(ExportNote(self.service, key, message))
 
     def add_if(self, condition: object, key: str, message: str) -> None:
         """Add a note about a Compose key if `condition` is truthy."""
@@ -43,24 +43,24 @@ class Notes(Struct, frozen=True):
             self.add(key, message)
 
 
-class Exported(Struct, frozen=True):
+class KubernetesExport(Struct, frozen=True):
     """The result of a Kubernetes export: the manifests, and notes on what they cannot express."""
 
     documents: tuple[Document, ...]
-    notes: tuple[Note, ...]
+    notes: tuple[ExportNote, ...]
 
 
-def said(**fields: Any) -> Document:
+def omit_empty(**fields: Any) -> Document:
     """Return the fields as a dict without None values, empty dicts and empty lists. False, 0 and "" are kept."""
     return {key: value for key, value in fields.items() if value is not None and value != {} and value != []}
 
 
-def thousandths(number: int) -> str:
+def format_milli_quantity(number: int) -> str:
     """Format a number of thousandths as a Kubernetes quantity, such as `500m` or `2`."""
     return str(number // 1000) if number % 1000 == 0 else f"{number}m"
 
 
-def size(size_bytes: int) -> str:
+def format_byte_quantity(size_bytes: int) -> str:
     """Format a byte count as a Kubernetes quantity with the largest exact unit, such as `256Mi`."""
     for unit, name in ((1024**4, "Ti"), (1024**3, "Gi"), (1024**2, "Mi"), (1024, "Ki")):
         if size_bytes and size_bytes % unit == 0:
@@ -68,22 +68,22 @@ def size(size_bytes: int) -> str:
     return str(size_bytes)
 
 
-def seconds(value: float, least: int = 0) -> int:
+def ceil_seconds(value: float, least: int = 0) -> int:
     """Round a duration up to whole seconds, and to at least `least`."""
     return max(least, math.ceil(value))
 
 
-def literal(text: str) -> str:
+def escape_dollars(text: str) -> str:
     """Escape `$` so that Kubernetes does not expand variables in the text."""
     return text.replace("$", "$$")
 
 
-def as_yaml(exported: Exported) -> str:
+def render_export_yaml(exported: KubernetesExport) -> str:
     """Render an export as YAML for `kubectl apply -f -`, with the notes as leading comments."""
     return "".join(_lines(exported))
 
 
-def _lines(exported: Exported) -> Iterator[str]:
+def _lines(exported: KubernetesExport) -> Iterator[str]:
     if exported.notes:
         yield "# What could not be said in these manifests:\n"
     for note in exported.notes:

@@ -9,48 +9,54 @@ case, and `L` and `#` are unsupported. If both day fields are restricted and one
 requires both to match, like Debian's cron, whereas Kubernetes accepts either.
 """
 
-from swarmlet.model.service.job import Concurrency, JobPolicy
-from swarmlet.model.spec import Mode, RestartCondition
-from swarmlet.workloads.kubernetes.document import Document, Notes, said, seconds
-from swarmlet.workloads.kubernetes.members import Group, PodMember
+from swarmlet.model.service.job import ConcurrencyPolicy, JobPolicy
+from swarmlet.model.spec import RestartCondition, ServiceMode
+from swarmlet.workloads.kubernetes.document import Document, ExportNotes, ceil_seconds, omit_empty
+from swarmlet.workloads.kubernetes.pod_groups import PodGroup, PodMember
 
-USUAL_BACKOFF_S = 10.0
+KUBERNETES_BACKOFF_S = 10.0
 """Kubernetes' fixed retry backoff, which doubles with each failure up to six minutes."""
-UNLIMITED = 2**31 - 1
+UNLIMITED_RETRIES = 2**31 - 1
 """The largest `backoffLimit` that Kubernetes accepts. If omitted, the limit would be 6."""
 SCHEDULE_KEY = "x-swarmlet.job.schedule"
 _KEY = "x-swarmlet.job"
-_CONCURRENCY = {Concurrency.ALLOW: "Allow", Concurrency.FORBID: "Forbid", Concurrency.REPLACE: "Replace"}
+_CONCURRENCY = {
+    ConcurrencyPolicy.ALLOW: "Allow",
+    ConcurrencyPolicy.FORBID: "Forbid",
+    ConcurrencyPolicy.REPLACE: "Replace",
+}
 _CRON_FIELDS = 5
-_SUNDAY_ALSO = 7
+_SUNDAY_AS_SEVEN = 7
 _WEEKDAYS = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 
 
-def job_of(member: PodMember, policy: JobPolicy, pod: Document) -> Document:
+def build_job_manifest(member: PodMember, policy: JobPolicy, pod: Document) -> Document:
     """Build the Job manifest for a job, or the CronJob manifest if it has a schedule."""
     spec, names, notes = member.spec, member.names, member.notes
-    is_global = spec.mode is Mode.GLOBAL
+    is_global = spec.mode is ServiceMode.GLOBAL
     notes.add_if(is_global, "deploy.mode", "a job on every node can't be said: it runs once, somewhere")
     notes.add_if(spec.template.ports, "ports", "nobody reaches a Job: it has no Service")
-    notes.add_if(policy.backoff_s != USUAL_BACKOFF_S, f"{_KEY}.backoff", "is 10 s there, doubled with each failure")
+    notes.add_if(
+        policy.backoff_s != KUBERNETES_BACKOFF_S, f"{_KEY}.backoff", "is 10 s there, doubled with each failure"
+    )
     slots = "SWARMLET_SLOT is JOB_COMPLETION_INDEX there, which begins with 0"
     notes.add_if(policy.completions > 1, f"{_KEY}.completions", slots)
     completions = 1 if is_global else policy.completions
-    job = said(
+    job = omit_empty(
         completionMode="Indexed",
         completions=completions,
-        parallelism=policy.at_once(completions),
+        parallelism=policy.max_parallel_tasks(completions),
         backoffLimitPerIndex=policy.retries,
         maxFailedIndexes=0,
-        activeDeadlineSeconds=seconds(policy.deadline_s) or None,
+        activeDeadlineSeconds=ceil_seconds(policy.deadline_s) or None,
         template=pod,
     )
     if not policy.schedule:
         notes.add(_KEY, "it runs when it is applied: delete the Job before you apply another version")
-        return names.manifest("batch/v1 Job", **job)
-    return names.manifest(
+        return names.build_manifest("batch/v1 Job", **job)
+    return names.build_manifest(
         "batch/v1 CronJob",
-        schedule=cron_of(policy.schedule, notes),
+        schedule=convert_cron_schedule(policy.schedule, notes),
         timeZone="Etc/UTC" if policy.time_zone == "UTC" else policy.time_zone,
         concurrencyPolicy=_CONCURRENCY[policy.concurrency],
         successfulJobsHistoryLimit=policy.history_succeeded,
@@ -59,30 +65,34 @@ def job_of(member: PodMember, policy: JobPolicy, pod: Document) -> Document:
     )
 
 
-def restart_policy(group: Group) -> str:
+def pod_restart_policy(group: PodGroup) -> str:
     """Return the Kubernetes `restartPolicy` for a pod."""
     if not group.is_job:
         return "Always"
     # Per-index retries require pods that are never restarted.
-    has_indices = group.first.spec.job is not None or group.first.spec.replicas > 1
+    has_indices = group.primary_member.spec.job is not None or group.primary_member.spec.replicas > 1
     return "Never" if has_indices or _runs_once(group) else "OnFailure"
 
 
-def _runs_once(group: Group) -> bool:
+def _runs_once(group: PodGroup) -> bool:
     return any(member.spec.template.restart.condition is RestartCondition.NEVER for member in group.members)
 
 
-def ending_job(group: Group, pod: Document) -> Document:
+def build_run_to_completion_job(group: PodGroup, pod: Document) -> Document:
     """Build a Job manifest for services that run to completion without being declared as jobs."""
-    first, retries = group.first, _retries(group)
+    first, retries = group.primary_member, _retries(group)
     replicas = first.spec.replicas
     indexed = {"completionMode": "Indexed", "backoffLimitPerIndex": retries}
     limits = indexed if replicas > 1 else {"backoffLimit": retries}
-    return first.names.manifest("batch/v1 Job", completions=replicas, parallelism=replicas, **limits, template=pod)
+    return first.names.build_manifest(
+        "batch/v1 Job", completions=replicas, parallelism=replicas, **limits, template=pod
+    )
 
 
-def _retries(group: Group) -> int:
-    group.first.notes.add("restart", "it ends, so it is a Job there: delete it before you apply another version")
+def _retries(group: PodGroup) -> int:
+    group.primary_member.notes.add(
+        "restart", "it ends, so it is a Job there: delete it before you apply another version"
+    )
     if _runs_once(group):
         for member in group.members:
             is_retried = member.spec.template.restart.condition is not RestartCondition.NEVER
@@ -91,10 +101,10 @@ def _retries(group: Group) -> int:
             )
         return 0
     attempts = [member.spec.template.restart.attempts_max for member in group.members]
-    return max(attempts) if all(attempts) else UNLIMITED
+    return max(attempts) if all(attempts) else UNLIMITED_RETRIES
 
 
-def cron_of(schedule: str, notes: Notes) -> str:
+def convert_cron_schedule(schedule: str, notes: ExportNotes) -> str:
     """Convert a cron schedule to Kubernetes' dialect, adding notes where the meaning changes."""
     fields = schedule.split()
     if len(fields) == 1:
@@ -108,13 +118,13 @@ def cron_of(schedule: str, notes: Notes) -> str:
         )
         return " ".join([*rest, day, month, weekday])
     meets_both = day.startswith("*") or weekday.startswith("*")
-    differs = meets_both is not (_is_any(day) or _is_any(weekday))
+    differs = meets_both is not (_is_wildcard(day) or _is_wildcard(weekday))
     message = f"days have to match both {day!r} and {weekday!r} here, and one of them there"
     notes.add_if(differs, SCHEDULE_KEY, message)
     return " ".join([*rest, day, month, ",".join(_weekdays(term) for term in weekday.split(","))])
 
 
-def _is_any(field: str) -> bool:
+def _is_wildcard(field: str) -> bool:
     """Return whether Kubernetes treats a cron field as unrestricted."""
     return any(term in ("*", "*/1") for term in field.split(","))
 
@@ -126,11 +136,11 @@ def _weekdays(term: str) -> str:
         return term
     first, _, last = span.partition("-")
     start = _number(first)
-    end = _number(last) if last else _SUNDAY_ALSO if step else start
+    end = _number(last) if last else _SUNDAY_AS_SEVEN if step else start
     days = range(start, end + 1, int(step or 1))
-    if _SUNDAY_ALSO not in days and not (last and end == _SUNDAY_ALSO):
+    if _SUNDAY_AS_SEVEN not in days and not (last and end == _SUNDAY_AS_SEVEN):
         return term
-    return ",".join(str(day) for day in sorted({day % _SUNDAY_ALSO for day in days}))
+    return ",".join(str(day) for day in sorted({day % _SUNDAY_AS_SEVEN for day in days}))
 
 
 def _number(day: str) -> int:

@@ -10,38 +10,50 @@
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from swarmlet.model.bonds import awaited_by
+from swarmlet.model.revision_links import init_dependencies
 from swarmlet.model.service.balancing import Balancing, ConnectionLimits
 from swarmlet.model.service.ingress import HttpPolicy
-from swarmlet.model.spec import WILDCARDS, CrashLoopAction, MountKind, PublishedPort, ServiceSpec, StackSpec
-from swarmlet.workloads.kubernetes.document import Document, Exported, Notes
-from swarmlet.workloads.kubernetes.jobs import restart_policy
-from swarmlet.workloads.kubernetes.members import Group, PodMember, group_of, merged, note_what_is_shared
-from swarmlet.workloads.kubernetes.names import ServiceNames, distinct_names
-from swarmlet.workloads.kubernetes.placement import priority_document
-from swarmlet.workloads.kubernetes.pod import pod_of
-from swarmlet.workloads.kubernetes.storage import CLAIM, Storage, mounts_of
-from swarmlet.workloads.kubernetes.workload import autoscaler_of, budget_of, workload_of
+from swarmlet.model.spec import WILDCARD_ADDRESSES, CrashLoopAction, MountKind, PublishedPort, ServiceSpec, StackSpec
+from swarmlet.workloads.kubernetes.document import Document, ExportNotes, KubernetesExport
+from swarmlet.workloads.kubernetes.jobs import pod_restart_policy
+from swarmlet.workloads.kubernetes.names import KubernetesNames, unique_dns_labels
+from swarmlet.workloads.kubernetes.placement import build_priority_class
+from swarmlet.workloads.kubernetes.pod import build_pod_template
+from swarmlet.workloads.kubernetes.pod_groups import (
+    PodGroup,
+    PodMember,
+    build_pod_group,
+    merge_pod_templates,
+    note_pod_wide_settings,
+)
+from swarmlet.workloads.kubernetes.storage import CLAIM_KIND, PodVolumes, build_volume_mounts
+from swarmlet.workloads.kubernetes.workload import (
+    build_autoscaler_manifests,
+    build_disruption_budgets,
+    build_workload_manifest,
+)
 
-ANYWHERE = WILDCARDS | {""}
+ALL_INTERFACES = WILDCARD_ADDRESSES | {""}
 
 
-def to_kubernetes(stack: StackSpec, *, reveal: bool) -> Exported:
+def export_to_kubernetes(stack: StackSpec, *, reveal: bool) -> KubernetesExport:
     """Convert a stack to Kubernetes manifests. With `reveal`, include the contents of its secrets."""
-    specs_by_pod = _together(spec for _, spec in sorted(stack.services.items()))
+    specs_by_pod = _group_by_pod(spec for _, spec in sorted(stack.services.items()))
     specs = [spec for pod_specs in specs_by_pod for spec in pod_specs]
     priorities = sorted({spec.priority for spec in specs} - {0})
-    documents = [priority_document(priority) for priority in priorities]
-    names = _names(stack.name, specs_by_pod)
-    awaited = {name for spec in specs for name in awaited_by(spec)}
-    members = {spec.name: PodMember(spec, names[spec.name], Notes(spec.name), spec.name in awaited) for spec in specs}
+    documents = [build_priority_class(priority) for priority in priorities]
+    names = _assign_names(stack.name, specs_by_pod)
+    awaited = {name for spec in specs for name in init_dependencies(spec)}
+    members = {
+        spec.name: PodMember(spec, names[spec.name], ExportNotes(spec.name), spec.name in awaited) for spec in specs
+    }
     for pod_specs in specs_by_pod:
-        documents += _of_group(group_of([members[spec.name] for spec in pod_specs]), reveal)
+        documents += _pod_group_manifests(build_pod_group([members[spec.name] for spec in pod_specs]), reveal)
     notes = (note for member in members.values() for note in member.notes.found)
-    return Exported(_distinct(documents), tuple(notes))
+    return KubernetesExport(_deduplicate_claims(documents), tuple(notes))
 
 
-def _together(specs: Iterable[ServiceSpec]) -> list[list[ServiceSpec]]:
+def _group_by_pod(specs: Iterable[ServiceSpec]) -> list[list[ServiceSpec]]:
     """Group services by pod, highest priority first. All members of a pod get that priority."""
     pods: dict[str, list[ServiceSpec]] = {}
     for spec in specs:
@@ -52,23 +64,23 @@ def _together(specs: Iterable[ServiceSpec]) -> list[list[ServiceSpec]]:
     return list(pods.values())
 
 
-def _names(stack: str, specs_by_pod: list[list[ServiceSpec]]) -> Mapping[str, ServiceNames]:
+def _assign_names(stack: str, specs_by_pod: list[list[ServiceSpec]]) -> Mapping[str, KubernetesNames]:
     """Assign Kubernetes object names to each service, keyed by its Compose name."""
     specs = [spec for pod_specs in specs_by_pod for spec in pod_specs]
-    services = distinct_names(sorted(spec.name for spec in specs))
-    pods = distinct_names(
+    services = unique_dns_labels(sorted(spec.name for spec in specs))
+    pods = unique_dns_labels(
         sorted({f"{spec.template.pod}-pod" for spec in specs if spec.template.pod}), taken=services.values()
     )
     pod_names = {spec.name: pods[f"{spec.template.pod}-pod"] if spec.template.pod else "" for spec in specs}
     mounted = Counter(volume for pod_specs in specs_by_pod for volume in set().union(*map(_volumes, pod_specs)))
     return {
-        spec.name: ServiceNames(
+        spec.name: KubernetesNames(
             stack=stack,
             name=services[spec.name],
             pod=pod_names[spec.name],
             pods={name: pod or services[name] for name, pod in pod_names.items()},
             taken=frozenset([*services.values(), *pod_names.values()]),
-            volumes=distinct_names(sorted(mounted)),
+            volumes=unique_dns_labels(sorted(mounted)),
             shared_volumes=frozenset(volume for volume, count in mounted.items() if count > 1),
         )
         for spec in specs
@@ -79,22 +91,22 @@ def _volumes(spec: ServiceSpec) -> set[str]:
     return {mount.source for mount in spec.template.mounts if mount.kind is MountKind.VOLUME and mount.source}
 
 
-def _of_group(group: Group, reveal: bool) -> list[Document]:
-    storage = Storage(is_shared=len(group.members) > 1)
+def _pod_group_manifests(group: PodGroup, reveal: bool) -> list[Document]:
+    storage = PodVolumes(is_shared=len(group.members) > 1)
     mounts: list[list[Document]] = []
     for member in group.members:
-        _note_what_is_lost(member, group)
-        mounts.append(mounts_of(member, storage, reveal))
+        _note_unsupported_settings(member, group)
+        mounts.append(build_volume_mounts(member, storage, reveal))
         if member.spec.job is None:
             storage.documents += [*_services(member), *_ingress(member)]
-    volumes, restart = list(storage.volumes.values()), restart_policy(group)
+    volumes, restart = list(storage.volumes.values()), pod_restart_policy(group)
     pods = [
-        pod_of(member, member_mounts, volumes, restart, is_init=member in group.inits)
+        build_pod_template(member, member_mounts, volumes, restart, is_init=member in group.init_members)
         for member, member_mounts in zip(group.members, mounts, strict=True)
     ]
-    note_what_is_shared(group)
-    workload = workload_of(group, merged(pods), has_claims=storage.claims)
-    return [*storage.documents, workload, *autoscaler_of(group), *budget_of(group)]
+    note_pod_wide_settings(group)
+    workload = build_workload_manifest(group, merge_pod_templates(pods), has_claims=storage.has_claims)
+    return [*storage.documents, workload, *build_autoscaler_manifests(group), *build_disruption_budgets(group)]
 
 
 def _services(member: PodMember) -> list[Document]:
@@ -102,12 +114,12 @@ def _services(member: PodMember) -> list[Document]:
     documents = [
         _service(names, names.name, {(port.target, port.protocol): port.target for port in ports}, clusterIP="None")
     ]
-    public = [port for port in ports if port.host_address in ANYWHERE]
+    public = [port for port in ports if port.host_address in ALL_INTERFACES]
     private = [port for port in ports if port not in public]
     if public:
-        documents.append(_service(names, names.other("published"), _published(public), type="LoadBalancer"))
+        documents.append(_service(names, names.name_with_suffix("published"), _published(public), type="LoadBalancer"))
     if private:
-        documents.append(_service(names, names.other("private"), _published(private), type="ClusterIP"))
+        documents.append(_service(names, names.name_with_suffix("private"), _published(private), type="ClusterIP"))
         listened = ", ".join(f"{port.host_address}:{port.published}" for port in private)
         message = f"{listened}: no Service listens on one address of a node, so they answer inside only"
         member.notes.add("ports", message)
@@ -118,7 +130,7 @@ def _published(ports: Iterable[PublishedPort]) -> dict[tuple[int, str], int]:
     return {(port.published or port.target, port.protocol): port.target for port in ports}
 
 
-def _service(names: ServiceNames, name: str, ports: Mapping[tuple[int, str], int], **kind: str) -> Document:
+def _service(names: KubernetesNames, name: str, ports: Mapping[tuple[int, str], int], **kind: str) -> Document:
     """Build a Service manifest. `ports` maps (port, protocol) to the target port."""
     listed = [
         {"name": f"port-{port}", "port": port, "targetPort": target}
@@ -126,7 +138,7 @@ def _service(names: ServiceNames, name: str, ports: Mapping[tuple[int, str], int
         else {"name": f"port-{port}-{protocol}", "port": port, "targetPort": target, "protocol": protocol.upper()}
         for (port, protocol), target in sorted(ports.items())
     ]
-    return names.manifest("v1 Service", name, **kind, selector=names.selector(), ports=listed)
+    return names.build_manifest("v1 Service", name, **kind, selector=names.pod_selector(), ports=listed)
 
 
 def _ingress(member: PodMember) -> list[Document]:
@@ -134,7 +146,7 @@ def _ingress(member: PodMember) -> list[Document]:
     routes = [route for route in member.spec.ingress if not (route.policy and route.policy.redirect)]
     if not routes:
         return []
-    backend = names.other("http")
+    backend = names.name_with_suffix("http")
     paths: dict[str, list[Document]] = {host: [] for host in sorted({route.host for route in routes})}
     for route in routes:
         service = {"name": backend, "port": {"number": route.port}}
@@ -143,15 +155,15 @@ def _ingress(member: PodMember) -> list[Document]:
     rules = [{**({"host": host} if host else {}), "http": {"paths": host_paths}} for host, host_paths in paths.items()]
     return [
         _service(names, backend, {(route.port, "tcp"): route.port for route in routes}),
-        names.manifest("networking.k8s.io/v1 Ingress", rules=rules),
+        names.build_manifest("networking.k8s.io/v1 Ingress", rules=rules),
     ]
 
 
-def _note_what_is_lost(member: PodMember, group: Group) -> None:
+def _note_unsupported_settings(member: PodMember, group: PodGroup) -> None:
     spec, notes = member.spec, member.notes
     renamed = member.names.name != spec.name
     notes.add_if(renamed, "", f"is called {member.names.name} there, also by other services")
-    others = spec.depends_on.keys() - {init.spec.name for init in group.inits}
+    others = spec.depends_on.keys() - {init.spec.name for init in group.init_members}
     notes.add_if(others, "depends_on", "pods start in any order: its program has to wait, or to end and be restarted")
     notes.add_if(spec.restarts_with, "depends_on", "pods are not restarted with those they depend on")
     notes.add_if(spec.networks, "networks", "all pods reach each other there, unless a NetworkPolicy says otherwise")
@@ -171,7 +183,7 @@ def _note_what_is_lost(member: PodMember, group: Group) -> None:
         "x-swarmlet.proxy_protocol",
         "nobody tells its program who calls, its probes included: it may wait for that",
     )
-    has_route_policies = any(policy != HttpPolicy(is_exact=policy.is_exact) for _, policy in spec.answered)
+    has_route_policies = any(policy != HttpPolicy(is_exact=policy.is_exact) for _, policy in spec.served_routes)
     notes.add_if(
         has_route_policies,
         "x-swarmlet.ingress",
@@ -184,11 +196,11 @@ def _note_what_is_lost(member: PodMember, group: Group) -> None:
     notes.add_if(spec.template.pod, "x-swarmlet.pod", "a new version of one member replaces the pod as a whole")
 
 
-def _distinct(documents: Iterable[Document]) -> tuple[Document, ...]:
+def _deduplicate_claims(documents: Iterable[Document]) -> tuple[Document, ...]:
     """Keep only the first claim for a volume that several services mount. No other object may be duplicated."""
     by_kind_and_name: dict[tuple[str, str], Document] = {}
     for document in documents:
         key = document["kind"], document["metadata"]["name"]
-        assert key not in by_kind_and_name or document["kind"] == CLAIM, f"two objects would be called {key}"
+        assert key not in by_kind_and_name or document["kind"] == CLAIM_KIND, f"two objects would be called {key}"
         by_kind_and_name.setdefault(key, document)
     return tuple(by_kind_and_name.values())

@@ -15,7 +15,7 @@ from typing import Any
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from swarmlet.workloads.kubernetes.document import Document, said
+from swarmlet.workloads.kubernetes.document import Document, omit_empty
 
 NAME_LABEL = "app.kubernetes.io/name"
 STACK_LABEL = "app.kubernetes.io/part-of"
@@ -28,7 +28,7 @@ _LABEL_KEY = re.compile(r"([a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?/)?[A-Za-z0-9]([-
 _LABEL_VALUE = re.compile(r"([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?")
 
 
-class ServiceNames(Struct, frozen=True):
+class KubernetesNames(Struct, frozen=True):
     """The Kubernetes names, labels and selectors for one exported service."""
 
     stack: str
@@ -45,75 +45,75 @@ class ServiceNames(Struct, frozen=True):
     shared_volumes: frozenset[str] = frozenset()
     """The volumes that more than one workload mounts."""
 
-    def selector(self) -> dict[str, str]:
+    def pod_selector(self) -> dict[str, str]:
         """Return the labels that select the service's pods."""
-        return {NAME_LABEL: self.pod or self.name, STACK_LABEL: dns_name(self.stack)}
+        return {NAME_LABEL: self.pod or self.name, STACK_LABEL: to_dns_label(self.stack)}
 
-    def other(self, suffix: str) -> str:
+    def name_with_suffix(self, suffix: str) -> str:
         """Return a unique name for an auxiliary object of the service, such as `web-published`."""
         name = f"{self.name}-{suffix}"
-        return distinct_names([name], LENGTH_MAX, self.taken)[name]
+        return unique_dns_labels([name], LENGTH_MAX, self.taken)[name]
 
     def metadata(self, name: str | None = None) -> Document:
         """Return an object's `metadata` with the standard labels. The name defaults to the service's."""
-        labels = {NAME_LABEL: self.name, STACK_LABEL: dns_name(self.stack), MANAGER_LABEL: "swarmlet"}
+        labels = {NAME_LABEL: self.name, STACK_LABEL: to_dns_label(self.stack), MANAGER_LABEL: "swarmlet"}
         return {"name": name or self.name, "labels": labels}
 
-    def manifest(self, kind: str, name: str | None = None, /, **spec: Any) -> Document:
+    def build_manifest(self, kind: str, name: str | None = None, /, **spec: Any) -> Document:
         """Build a manifest, omitting empty spec fields. `kind` includes the API version (`v1 Service`)."""
         version, kind = kind.split()
-        return {"apiVersion": version, "kind": kind, "metadata": self.metadata(name), "spec": said(**spec)}
+        return {"apiVersion": version, "kind": kind, "metadata": self.metadata(name), "spec": omit_empty(**spec)}
 
-    def of_pod(self) -> "ServiceNames":
+    def for_whole_pod(self) -> "KubernetesNames":
         """Return the names for objects that belong to the whole pod rather than to one member."""
         return replace(self, name=self.pod) if self.pod else self
 
 
-def dns_name(text: str, length_max: int = LENGTH_MAX) -> str:
+def to_dns_label(text: str, length_max: int = LENGTH_MAX) -> str:
     """Convert text to a DNS label that starts with a letter. Long names are truncated and get a hash suffix."""
     plain = re.sub(r"[^a-z0-9-]+", "-", text.lower()).strip("-")
     if not plain or not plain[0].isalpha():
         plain = f"x-{plain}".rstrip("-")
-    return plain if len(plain) <= length_max else f"{plain[: length_max - 7].rstrip('-')}-{digest(text)}"
+    return plain if len(plain) <= length_max else f"{plain[: length_max - 7].rstrip('-')}-{short_hash(text)}"
 
 
-def distinct_names(
+def unique_dns_labels(
     texts: Iterable[str], length_max: int = LENGTH_MAX - SUFFIX_CHARS_MAX, taken: Collection[str] = ()
 ) -> Mapping[str, str]:
     """Map each text to a unique DNS label that is not in `taken`."""
     names: dict[str, str] = {}
     used = set(taken)
     for text in texts:
-        name, suffix = dns_name(text, length_max), text
+        name, suffix = to_dns_label(text, length_max), text
         while name in used:
-            suffix = digest(suffix)
+            suffix = short_hash(suffix)
             name = f"{name[: length_max - 7].rstrip('-')}-{suffix}"
         names[text] = name
         used.add(name)
     return names
 
 
-def file_keys(paths: Iterable[str]) -> Mapping[str, str]:
+def config_map_keys(paths: Iterable[str]) -> Mapping[str, str]:
     """Map file paths to unique ConfigMap or Secret keys based on their file names."""
     keys: dict[str, str] = {}
     for path in paths:
         key = re.sub(r"[^-._a-zA-Z0-9]", "_", path.rpartition("/")[2])[:200] or "file"
         if key in keys.values() or set(key) == {"."}:
-            key = f"{key.strip('.') or 'file'}-{digest(path)}"
+            key = f"{key.strip('.') or 'file'}-{short_hash(path)}"
         keys[path] = key
     return keys
 
 
-def is_label(key: str, value: str) -> bool:
+def is_valid_label(key: str, value: str) -> bool:
     """Return whether a key and value form a valid Kubernetes label."""
-    return is_label_key(key) and _LABEL_VALUE.fullmatch(value) is not None
+    return is_valid_label_key(key) and _LABEL_VALUE.fullmatch(value) is not None
 
 
-def is_label_key(key: str) -> bool:
+def is_valid_label_key(key: str) -> bool:
     """Return whether a string is a valid key for a Kubernetes label or annotation."""
     return _LABEL_KEY.fullmatch(key) is not None
 
 
-def digest(text: str) -> str:
+def short_hash(text: str) -> str:
     """Return a six-character hash for making names unique."""
     return hashlib.sha256(text.encode()).hexdigest()[:6]

@@ -3,15 +3,15 @@
 from collections.abc import Iterable
 
 from swarmlet.model.service import placement as model
-from swarmlet.workloads.kubernetes.document import Document, Notes, said
-from swarmlet.workloads.kubernetes.members import PodMember
-from swarmlet.workloads.kubernetes.names import NAME_LABEL, STACK_LABEL, dns_name, is_label
+from swarmlet.workloads.kubernetes.document import Document, ExportNotes, omit_empty
+from swarmlet.workloads.kubernetes.names import NAME_LABEL, STACK_LABEL, is_valid_label, to_dns_label
+from swarmlet.workloads.kubernetes.pod_groups import PodMember
 
-NODE = "kubernetes.io/hostname"
-CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
+HOSTNAME_LABEL = "kubernetes.io/hostname"
+CONTROL_PLANE_LABEL = "node-role.kubernetes.io/control-plane"
 _LABELS = {
-    model.HOSTNAME: NODE,
-    model.NODE_ID: NODE,
+    model.HOSTNAME: HOSTNAME_LABEL,
+    model.NODE_ID: HOSTNAME_LABEL,
     model.ARCHITECTURE: "kubernetes.io/arch",
     model.OS: "kubernetes.io/os",
     model.ZONE: "topology.kubernetes.io/zone",
@@ -21,10 +21,10 @@ _CONSTRAINTS = "deploy.placement.constraints"
 _TOLERATIONS = "x-swarmlet.tolerations"
 
 
-def placement_of(member: PodMember) -> Document:
+def build_scheduling_fields(member: PodMember) -> Document:
     """Return the scheduling fields of a service's pod spec."""
-    placement, selector, notes = member.spec.placement, member.names.selector(), member.notes
-    packs = placement.strategy is model.Strategy.BINPACK
+    placement, selector, notes = member.spec.placement, member.names.pod_selector(), member.notes
+    packs = placement.strategy is model.PlacementStrategy.BINPACK
     notes.add_if(packs, "x-swarmlet.placement.strategy", "is a setting of the whole scheduler")
     required = [
         _expression(constraint, notes) for constraint in (*placement.constraints, *_platform(placement.platform, notes))
@@ -38,51 +38,51 @@ def placement_of(member: PodMember) -> Document:
     nodes = {"nodeSelectorTerms": [{"matchExpressions": required}]} if required else None
     limit = placement.per_node_max
     notes.add_if(limit > 1, "deploy.placement.max_replicas_per_node", "can be said of 1 only: left out")
-    one_per_node = [{"labelSelector": {"matchLabels": selector}, "topologyKey": NODE}] if limit == 1 else []
-    affinity = said(
-        nodeAffinity=_rules(nodes, preferred),
-        podAffinity=_pods(member, [], away=False),
-        podAntiAffinity=_pods(member, one_per_node, away=True),
+    one_per_node = [{"labelSelector": {"matchLabels": selector}, "topologyKey": HOSTNAME_LABEL}] if limit == 1 else []
+    affinity = omit_empty(
+        nodeAffinity=_affinity_rules(nodes, preferred),
+        podAffinity=_pod_affinity(member, [], away=False),
+        podAntiAffinity=_pod_affinity(member, one_per_node, away=True),
     )
     spread = [
         {
             "maxSkew": 1,
-            "topologyKey": label_of(label),
+            "topologyKey": kubernetes_node_label(label),
             "whenUnsatisfiable": "ScheduleAnyway",
             "labelSelector": {"matchLabels": selector},
         }
         for label in placement.spread
     ]
-    return said(
+    return omit_empty(
         affinity=affinity,
         topologySpreadConstraints=spread,
         tolerations=[_toleration(toleration, notes) for toleration in placement.tolerations],
-        priorityClassName=priority_class(member.spec.priority),
+        priorityClassName=priority_class_name(member.spec.priority),
     )
 
 
-def priority_class(priority: int) -> str | None:
+def priority_class_name(priority: int) -> str | None:
     """Return the PriorityClass name for a priority, or None for the default priority 0."""
     return f"swarmlet-{'minus-' if priority < 0 else ''}{abs(priority)}" if priority else None
 
 
-def priority_document(priority: int) -> Document:
+def build_priority_class(priority: int) -> Document:
     """Build the PriorityClass manifest for a priority."""
-    metadata = {"name": priority_class(priority)}
+    metadata = {"name": priority_class_name(priority)}
     return {"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": metadata, "value": priority}
 
 
-def label_of(attribute: str) -> str:
+def kubernetes_node_label(attribute: str) -> str:
     """Return the Kubernetes node label for a node attribute, using well-known labels such as the zone's."""
     return _LABELS.get(attribute) or attribute.removeprefix(model.LABEL_PREFIX)
 
 
-def _rules(required: object, preferred: list[Document]) -> Document:
+def _affinity_rules(required: object, preferred: list[Document]) -> Document:
     during = "DuringSchedulingIgnoredDuringExecution"
-    return said(**{f"required{during}": required, f"preferred{during}": preferred})
+    return omit_empty(**{f"required{during}": required, f"preferred{during}": preferred})
 
 
-def _platform(platform: str, notes: Notes) -> Iterable[model.Constraint]:
+def _platform(platform: str, notes: ExportNotes) -> Iterable[model.Constraint]:
     """Convert a platform such as `linux/arm64/v8` to constraints. Kubernetes nodes do not report the variant."""
     system, machine, variant = (*platform.split("/", 2), "", "")[:3]
     notes.add_if(variant, "platform", f"the variant {variant} can't be said: any {machine} is taken")
@@ -91,45 +91,51 @@ def _platform(platform: str, notes: Notes) -> Iterable[model.Constraint]:
             yield model.Constraint(attribute=attribute, value=value)
 
 
-def _expression(constraint: model.Constraint, notes: Notes) -> Document:
+def _expression(constraint: model.Constraint, notes: ExportNotes) -> Document:
     if constraint.attribute == model.ROLE:
-        is_manager = constraint.holds("manager")
-        notes.add(_CONSTRAINTS, f"node.role is taken as the label {CONTROL_PLANE}")
-        return {"key": CONTROL_PLANE, "operator": "Exists" if is_manager else "DoesNotExist"}
+        is_manager = constraint.is_satisfied_by("manager")
+        notes.add(_CONSTRAINTS, f"node.role is taken as the label {CONTROL_PLANE_LABEL}")
+        return {"key": CONTROL_PLANE_LABEL, "operator": "Exists" if is_manager else "DoesNotExist"}
     notes.add_if(
-        constraint.attribute == model.NODE_ID, _CONSTRAINTS, f"node.id is taken as {NODE}: write the node's name"
+        constraint.attribute == model.NODE_ID,
+        _CONSTRAINTS,
+        f"node.id is taken as {HOSTNAME_LABEL}: write the node's name",
     )
-    key, operator = label_of(constraint.attribute), "In" if constraint.equal else "NotIn"
-    value = model.architecture(constraint.value) if constraint.attribute == model.ARCHITECTURE else constraint.value
-    notes.add_if(not is_label(key, value), _CONSTRAINTS, f"{key}={value} is no label that a node can have there")
+    key, operator = kubernetes_node_label(constraint.attribute), "In" if constraint.equal else "NotIn"
+    value = (
+        model.normalize_architecture(constraint.value)
+        if constraint.attribute == model.ARCHITECTURE
+        else constraint.value
+    )
+    notes.add_if(not is_valid_label(key, value), _CONSTRAINTS, f"{key}={value} is no label that a node can have there")
     return {"key": key, "operator": operator, "values": [value]}
 
 
-def _pods(member: PodMember, required: list[Document], *, away: bool) -> Document:
+def _pod_affinity(member: PodMember, required: list[Document], *, away: bool) -> Document:
     names, preferred = member.names, []
     for affinity in member.spec.placement.affinities:
         if affinity.away is not away:
             continue
         stack, _, name = affinity.service.partition(".")
         pod_name = names.pods.get(name) if stack == names.stack else None
-        labels = {NAME_LABEL: pod_name or dns_name(name), STACK_LABEL: dns_name(stack)}
-        term = {"labelSelector": {"matchLabels": labels}, "topologyKey": label_of(affinity.per)}
+        labels = {NAME_LABEL: pod_name or to_dns_label(name), STACK_LABEL: to_dns_label(stack)}
+        term = {"labelSelector": {"matchLabels": labels}, "topologyKey": kubernetes_node_label(affinity.per)}
         if affinity.required:
             required.append(term)
         else:
             preferred.append({"weight": affinity.weight, "podAffinityTerm": term})
         message = f"{affinity.service} is found only in the same namespace"
         member.notes.add_if(stack != names.stack, "x-swarmlet.placement.affinity", message)
-    return _rules(required, preferred)
+    return _affinity_rules(required, preferred)
 
 
-def _toleration(toleration: model.Toleration, notes: Notes) -> Document:
+def _toleration(toleration: model.Toleration, notes: ExportNotes) -> Document:
     """Convert a toleration. In Kubernetes, a toleration without a key must match every value."""
     key, effect = toleration.key, toleration.effect
     value = toleration.value if key else None
     message = f"the value {toleration.value!r} can't be said without a key: taints of every value are tolerated there"
     notes.add_if(value != toleration.value, _TOLERATIONS, message)
     message = f"{key}={value or ''} is no taint that a node can have there"
-    notes.add_if(key and not is_label(key, value or ""), _TOLERATIONS, message)
+    notes.add_if(key and not is_valid_label(key, value or ""), _TOLERATIONS, message)
     operator = "Exists" if value is None else "Equal"
-    return said(key=key or None, operator=operator, value=value, effect=_EFFECTS[effect] if effect else None)
+    return omit_empty(key=key or None, operator=operator, value=value, effect=_EFFECTS[effect] if effect else None)

@@ -17,56 +17,68 @@ from swarmlet.model.spec import (
     Resources,
     TaskTemplate,
 )
-from swarmlet.workloads.kubernetes.document import Document, Notes, literal, said, seconds, size, thousandths
-from swarmlet.workloads.kubernetes.members import PodMember
-from swarmlet.workloads.kubernetes.names import REVISION_ANNOTATION, dns_name, is_label, is_label_key
-from swarmlet.workloads.kubernetes.placement import placement_of
-from swarmlet.workloads.kubernetes.security import container_security, host_namespaces, pod_security
+from swarmlet.workloads.kubernetes.document import (
+    Document,
+    ExportNotes,
+    ceil_seconds,
+    escape_dollars,
+    format_byte_quantity,
+    format_milli_quantity,
+    omit_empty,
+)
+from swarmlet.workloads.kubernetes.names import REVISION_ANNOTATION, is_valid_label, is_valid_label_key, to_dns_label
+from swarmlet.workloads.kubernetes.placement import build_scheduling_fields
+from swarmlet.workloads.kubernetes.pod_groups import PodMember
+from swarmlet.workloads.kubernetes.security import (
+    container_security_context,
+    host_namespace_fields,
+    pod_security_context,
+)
 
 GPU = "gpu"
 GPU_RESOURCE = "nvidia.com/gpu"
 _PULL = {PullPolicy.MISSING: "IfNotPresent", PullPolicy.ALWAYS: "Always", PullPolicy.NEVER: "Never"}
 _VARIABLE = re.compile(r"[-._a-zA-Z][-._a-zA-Z0-9]*")
 _DEVICES = "deploy.resources.reservations.devices"
-_UNCHANGED = ImageHealthCheck(enabled=True)
+_DEFAULT_IMAGE_CHECK = ImageHealthCheck(enabled=True)
 
 
-def pod_of(
+def build_pod_template(
     member: PodMember, mounts: list[Document], volumes: list[Document], restart: str, *, is_init: bool
 ) -> Document:
     """Build a pod template with only this member's container, and the volumes of the whole pod."""
     names, notes, template = member.names, member.notes, member.spec.template
     options = template.options
-    container = container_of(names.name, template, mounts, notes, is_init=is_init)
+    container = build_container_spec(names.name, template, mounts, notes, is_init=is_init)
     labels, annotations = _metadata(template, notes)
     # A changed config or secret changes the revision, which replaces the pods as it does in swarmlet.
     annotations[REVISION_ANNOTATION] = template.revision()
-    hostname = dns_name(options.hostname) if options.hostname else None
+    hostname = to_dns_label(options.hostname) if options.hostname else None
     notes.add_if(
         hostname not in (None, options.hostname), "hostname", f"is {hostname} there, where it is one DNS label"
     )
-    spec = said(
+    spec = omit_empty(
         **{"initContainers" if is_init else "containers": [container]},
         volumes=volumes,
         restartPolicy=restart,
         # Injected variables such as DB_PORT=tcp://… would collide with variables that programs expect.
         enableServiceLinks=False,
-        terminationGracePeriodSeconds=seconds(template.stop_grace_period_s),
+        terminationGracePeriodSeconds=ceil_seconds(template.stop_grace_period_s),
         hostname=hostname,
         hostAliases=_aliases(options, notes),
         dnsConfig=_dns(options, notes),
-        **host_namespaces(options, notes),
-        securityContext=pod_security(options, notes),
-        **placement_of(member),
+        **host_namespace_fields(options, notes),
+        securityContext=pod_security_context(options, notes),
+        **build_scheduling_fields(member),
     )
-    return {"metadata": {"labels": {**labels, **names.selector()}, "annotations": annotations}, "spec": spec}
+    return {"metadata": {"labels": {**labels, **names.pod_selector()}, "annotations": annotations}, "spec": spec}
 
 
-def _metadata(template: TaskTemplate, notes: Notes) -> tuple[dict[str, str], dict[str, str]]:
+def _metadata(template: TaskTemplate, notes: ExportNotes) -> tuple[dict[str, str], dict[str, str]]:
     """Return (labels, annotations). Labels that are invalid in Kubernetes become annotations where possible."""
-    labels = {key: value for key, value in template.labels.items() if is_label(key, value)}
+    labels = {key: value for key, value in template.labels.items() if is_valid_label(key, value)}
     rest = {**template.options.annotations, **{k: v for k, v in template.labels.items() if k not in labels}}
-    annotations = {key: value for key, value in rest.items() if is_label_key(key)}
+    annotations = {key: value for key, value in rest.items() if is_valid_label_key(key)}
     moved = [key for key in template.labels if key in annotations]
     notes.add_if(moved, "labels", f"annotations there, since values of labels are short names: {', '.join(moved)}")
     lost = [key for key in rest if key not in annotations]
@@ -74,7 +86,7 @@ def _metadata(template: TaskTemplate, notes: Notes) -> tuple[dict[str, str], dic
     return labels, annotations
 
 
-def _aliases(options: ContainerOptions, notes: Notes) -> list[Document]:
+def _aliases(options: ContainerOptions, notes: ExportNotes) -> list[Document]:
     names: dict[str, list[str]] = {}
     for line in options.extra_hosts:
         name, _, address = line.partition(":")
@@ -85,17 +97,19 @@ def _aliases(options: ContainerOptions, notes: Notes) -> list[Document]:
     return [{"ip": address, "hostnames": hostnames} for address, hostnames in names.items()]
 
 
-def _dns(options: ContainerOptions, notes: Notes) -> Document:
+def _dns(options: ContainerOptions, notes: ExportNotes) -> Document:
     notes.add_if(options.dns, "dns", "these name servers are asked beside the cluster's own, not instead of it")
     split_options = (option.partition(":") for option in options.dns_options)
-    resolver_options = [said(name=name, value=value or None) for name, _, value in split_options]
-    return said(nameservers=list(options.dns), searches=list(options.dns_search), options=resolver_options)
+    resolver_options = [omit_empty(name=name, value=value or None) for name, _, value in split_options]
+    return omit_empty(nameservers=list(options.dns), searches=list(options.dns_search), options=resolver_options)
 
 
-def container_of(name: str, template: TaskTemplate, mounts: list[Document], notes: Notes, *, is_init: bool) -> Document:
+def build_container_spec(
+    name: str, template: TaskTemplate, mounts: list[Document], notes: ExportNotes, *, is_init: bool
+) -> Document:
     """Convert a task template to a Kubernetes container spec."""
     options = template.options
-    _note_what_is_left_out(template, notes)
+    _note_unsupported_options(template, notes)
     # Kubernetes 1.30 rejects other names, although some later versions accept them.
     invalid_names = [name for name in template.environment if not _VARIABLE.fullmatch(name)]
     notes.add_if(invalid_names, "environment", f"no names of variables there, left out: {', '.join(invalid_names)}")
@@ -104,13 +118,13 @@ def container_of(name: str, template: TaskTemplate, mounts: list[Document], note
         notes.add_if(template.health_check or template.readiness, "healthcheck", "init containers have none")
     declared = {(port.target, port.protocol) for port in template.ports}
     declared |= {(port.target, port.protocol) for port in template.exposed_ports}
-    return said(
+    return omit_empty(
         name=name,
         image=template.image,
         imagePullPolicy=_PULL[template.pull_policy],
         **_program(template, notes),
         workingDir=template.working_dir or None,
-        env=[{"name": name, "value": literal(value)} for name, value in variables.items()],
+        env=[{"name": name, "value": escape_dollars(value)} for name, value in variables.items()],
         ports=[
             {"containerPort": port} if protocol == "tcp" else {"containerPort": port, "protocol": protocol.upper()}
             for port, protocol in sorted(declared)
@@ -118,13 +132,13 @@ def container_of(name: str, template: TaskTemplate, mounts: list[Document], note
         resources=_resources(template, notes),
         volumeMounts=mounts,
         **({} if is_init else _probes(template, notes)),
-        securityContext=container_security(template, notes),
+        securityContext=container_security_context(template, notes),
         tty=options.tty or None,
         stdin=options.stdin_open or None,
     )
 
 
-def _program(template: TaskTemplate, notes: Notes) -> Document:
+def _program(template: TaskTemplate, notes: ExportNotes) -> Document:
     """Map `entrypoint` to Kubernetes' `command` and `command` to `args`. Each replaces the image's default."""
     entrypoint, command = template.entrypoint, template.command
     unclear = "can't be cleared without {}: the image's own counts"
@@ -132,11 +146,11 @@ def _program(template: TaskTemplate, notes: Notes) -> Document:
         notes.add_if(not command, "entrypoint", unclear.format("a command"))
         entrypoint, command = command, None
     notes.add_if(command == () and not entrypoint, "command", unclear.format("an entrypoint"))
-    return {"command": list(map(literal, entrypoint or ())), "args": list(map(literal, command or ()))}
+    return {"command": list(map(escape_dollars, entrypoint or ())), "args": list(map(escape_dollars, command or ()))}
 
 
-def _resources(template: TaskTemplate, notes: Notes) -> Document:
-    limits, requests = _amounts(template.limits), _amounts(template.reservations)
+def _resources(template: TaskTemplate, notes: ExportNotes) -> Document:
+    limits, requests = _resource_quantities(template.limits), _resource_quantities(template.reservations)
     for kind, count in template.reservations.devices.items():
         resource = GPU_RESOURCE if kind == GPU else kind if "/" in kind else f"swarmlet/{kind}"
         limits[resource] = "1" if count == ALL_DEVICES else str(count)
@@ -146,15 +160,15 @@ def _resources(template: TaskTemplate, notes: Notes) -> Document:
         notes.add(_DEVICES, f"{kind} is {resource}, which needs its device plugin")
     message = "is a setting of the kubelet, for all pods alike"
     notes.add_if(template.limits.pids, "deploy.resources.limits.pids", message)
-    return said(limits=limits, requests=requests)
+    return omit_empty(limits=limits, requests=requests)
 
 
-def _amounts(resources: Resources) -> Document:
-    cpus = thousandths(math.ceil(round(resources.cpus * 1000, 3))) if resources.cpus else None
-    return said(cpu=cpus, memory=size(resources.memory_bytes) if resources.memory_bytes else None)
+def _resource_quantities(resources: Resources) -> Document:
+    cpus = format_milli_quantity(math.ceil(round(resources.cpus * 1000, 3))) if resources.cpus else None
+    return omit_empty(cpu=cpus, memory=format_byte_quantity(resources.memory_bytes) if resources.memory_bytes else None)
 
 
-def _note_what_is_left_out(template: TaskTemplate, notes: Notes) -> None:
+def _note_unsupported_options(template: TaskTemplate, notes: ExportNotes) -> None:
     options = template.options
     notes.add_if(options.init, "init", "can't be said: put an init program into the image")
     notes.add_if(options.ulimits, "ulimits", "can't be said: the node's container engine sets them")
@@ -166,15 +180,15 @@ def _note_what_is_left_out(template: TaskTemplate, notes: Notes) -> None:
     notes.add_if(options.domainname, "domainname", "can't be said")
 
 
-def _probes(template: TaskTemplate, notes: Notes) -> Document:
+def _probes(template: TaskTemplate, notes: ExportNotes) -> Document:
     health, readiness, image_check = template.health_check, template.readiness, template.image_health_check
-    changes_image = health is None and image_check.enabled and image_check != _UNCHANGED
+    changes_image = health is None and image_check.enabled and image_check != _DEFAULT_IMAGE_CHECK
     notes.add_if(changes_image, "healthcheck", "the image's own is not used there: write its 'test'")
     for key, check in (("healthcheck", health), ("x-swarmlet.readiness", readiness)):
         in_fractions = check and (check.interval_s % 1 or check.timeout_s % 1)
         notes.add_if(in_fractions, key, "probes are timed in whole seconds: rounded up")
     ready = readiness or health
-    return said(
+    return omit_empty(
         livenessProbe=health and _probe(health, health.interval_s, health.retries),
         startupProbe=_startup(health) if health and health.start_period_s else None,
         readinessProbe=ready and _probe(ready, ready.interval_s, ready.retries),
@@ -184,17 +198,17 @@ def _probes(template: TaskTemplate, notes: Notes) -> Document:
 def _startup(check: HealthCheck) -> Document:
     """Build a startup probe that holds off the other probes for the start period plus the retries."""
     allowed_s = check.start_period_s + check.retries * check.interval_s
-    tries = math.ceil(allowed_s / seconds(check.start_interval_s, 1))
+    tries = math.ceil(allowed_s / ceil_seconds(check.start_interval_s, 1))
     return _probe(check, check.start_interval_s, max(1, tries))
 
 
 def _probe(check: HealthCheck, period_s: float, failures: int) -> Document:
     match check.probe:
         case CommandProbe(argv=argv):
-            handler: Document = {"exec": {"command": list(map(literal, argv))}}
+            handler: Document = {"exec": {"command": list(map(escape_dollars, argv))}}
         case HttpProbe(port=port, path=path):
             handler = {"httpGet": {"path": path, "port": port}}
         case probe:
             handler = {"tcpSocket": {"port": probe.port}}
-    timings = {"periodSeconds": seconds(period_s, 1), "timeoutSeconds": seconds(check.timeout_s, 1)}
+    timings = {"periodSeconds": ceil_seconds(period_s, 1), "timeoutSeconds": ceil_seconds(check.timeout_s, 1)}
     return {**handler, **timings, "failureThreshold": failures}

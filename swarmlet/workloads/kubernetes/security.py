@@ -1,25 +1,25 @@
 """Export users, capabilities, security profiles and host namespaces as Kubernetes security settings."""
 
-from swarmlet.model.service.container import ContainerOptions, Namespace, NetworkMode, Security
+from swarmlet.model.service.container import ContainerOptions, Namespace, NetworkMode, SecurityOptions
 from swarmlet.model.spec import TaskTemplate
-from swarmlet.workloads.kubernetes.document import Document, Notes, said
+from swarmlet.workloads.kubernetes.document import Document, ExportNotes, omit_empty
 
 UNCONFINED = "unconfined"
 _SELINUX = ("user", "role", "type", "level")
 
 
-def container_security(template: TaskTemplate, notes: Notes) -> Document:
+def container_security_context(template: TaskTemplate, notes: ExportNotes) -> Document:
     """Build a container's `securityContext`."""
     options, security = template.options, template.options.security
     lacks_effect = security.no_new_privileges and options.privileged
     notes.add_if(template.signed_by, "image", "keeps its digest, but Kubernetes itself verifies no signature")
     notes.add_if(lacks_effect, "security_opt", "no-new-privileges is left out: it is refused beside `privileged`")
-    return said(
+    return omit_empty(
         **_user(template.user, notes),
         privileged=options.privileged or None,
         readOnlyRootFilesystem=template.read_only or None,
         allowPrivilegeEscalation=False if security.no_new_privileges and not options.privileged else None,
-        capabilities=said(add=list(template.cap_add), drop=list(template.cap_drop)),
+        capabilities=omit_empty(add=list(template.cap_add), drop=list(template.cap_drop)),
         seccompProfile=_seccomp(security, notes),
         appArmorProfile=_profile(security.apparmor),
         seLinuxOptions=_selinux(security, notes),
@@ -27,7 +27,7 @@ def container_security(template: TaskTemplate, notes: Notes) -> Document:
     )
 
 
-def _user(user: str, notes: Notes) -> Document:
+def _user(user: str, notes: ExportNotes) -> Document:
     name, _, group = user.partition(":")
     fields: Document = {}
     for key, value in (("runAsUser", name), ("runAsGroup", group)):
@@ -44,7 +44,7 @@ def _profile(name: str) -> Document | None:
     return {"type": "Unconfined"} if name == UNCONFINED else {"type": "Localhost", "localhostProfile": name}
 
 
-def _seccomp(security: Security, notes: Notes) -> Document | None:
+def _seccomp(security: SecurityOptions, notes: ExportNotes) -> Document | None:
     profile = _profile(security.seccomp)
     if profile and "localhostProfile" in profile:
         notes.add("security_opt", "the seccomp profile has to lie below /var/lib/kubelet/seccomp on every node")
@@ -52,7 +52,7 @@ def _seccomp(security: Security, notes: Notes) -> Document | None:
     return profile
 
 
-def _selinux(security: Security, notes: Notes) -> Document:
+def _selinux(security: SecurityOptions, notes: ExportNotes) -> Document:
     fields = {}
     for option in security.selinux:
         key, _, value = option.partition(":")
@@ -63,7 +63,7 @@ def _selinux(security: Security, notes: Notes) -> Document:
     return fields
 
 
-def _proc(security: Security, notes: Notes) -> str | None:
+def _proc(security: SecurityOptions, notes: ExportNotes) -> str | None:
     notes.add_if(security.mask, "security_opt", "further paths can't be masked")
     if not security.unmask:
         return None
@@ -71,7 +71,7 @@ def _proc(security: Security, notes: Notes) -> str | None:
     return "Unmasked"
 
 
-def pod_security(options: ContainerOptions, notes: Notes) -> Document:
+def pod_security_context(options: ContainerOptions, notes: ExportNotes) -> Document:
     """Build a pod's `securityContext`, with its supplemental groups and sysctls."""
     numbers = [int(group) for group in options.group_add if group.isdecimal()]
     named = [group for group in options.group_add if not group.isdecimal()]
@@ -79,17 +79,17 @@ def pod_security(options: ContainerOptions, notes: Notes) -> Document:
     unsafe = "those that Kubernetes holds for unsafe have to be allowed by each kubelet"
     notes.add_if(options.sysctls, "sysctls", unsafe)
     sysctls = [{"name": name, "value": value} for name, value in sorted(options.sysctls.items())]
-    return said(supplementalGroups=numbers, sysctls=sysctls)
+    return omit_empty(supplementalGroups=numbers, sysctls=sysctls)
 
 
-def host_namespaces(options: ContainerOptions, notes: Notes) -> Document:
+def host_namespace_fields(options: ContainerOptions, notes: ExportNotes) -> Document:
     """Return the pod spec fields for sharing host namespaces, such as `hostNetwork` and `hostPID`."""
     shared = options.host_namespaces
     notes.add_if(Namespace.UTS in shared, "uts", "can't be said; with `hostNetwork: true` the host name is the node's")
     notes.add_if(Namespace.USER in shared, "userns_mode", "is Kubernetes' default: users are the node's")
     notes.add_if(Namespace.CGROUP in shared, "cgroup", "can't be said")
     notes.add_if(options.network is NetworkMode.NONE, "network_mode", "'none' can't be said: write a NetworkPolicy")
-    return said(
+    return omit_empty(
         hostNetwork=options.network is NetworkMode.HOST or None,
         hostPID=Namespace.PID in shared or None,
         hostUsers=False if options.security.own_users else None,

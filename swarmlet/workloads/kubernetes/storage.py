@@ -5,27 +5,27 @@ import base64
 from msgspec import Struct, field
 
 from swarmlet.model.service.container import FileMount
-from swarmlet.model.service.job import Concurrency
-from swarmlet.model.spec import Mode, Mount, MountKind, ServiceSpec
-from swarmlet.workloads.kubernetes.document import Document, said, size
-from swarmlet.workloads.kubernetes.members import PodMember
-from swarmlet.workloads.kubernetes.names import file_keys
+from swarmlet.model.service.job import ConcurrencyPolicy
+from swarmlet.model.spec import Mount, MountKind, ServiceMode, ServiceSpec
+from swarmlet.workloads.kubernetes.document import Document, format_byte_quantity, omit_empty
+from swarmlet.workloads.kubernetes.names import config_map_keys
+from swarmlet.workloads.kubernetes.pod_groups import PodMember
 
-CLAIM = "PersistentVolumeClaim"
+CLAIM_KIND = "PersistentVolumeClaim"
 CLAIM_SIZE = "1Gi"
 """The placeholder size of a claim. Kubernetes requires a size, but swarmlet's volumes have none."""
 OBJECT_BYTES_MAX = 1024 * 1024
 SHARED_MEMORY = "/dev/shm"  # nosec B108 # a path in a manifest
 FILE_MODE_MAX = 0o777
-BOTH_WAYS, TO_CONTAINER = "Bidirectional", "HostToContainer"
+BIDIRECTIONAL, HOST_TO_CONTAINER = "Bidirectional", "HostToContainer"
 PROPAGATION = {
-    **dict.fromkeys(("rshared", "shared"), BOTH_WAYS),
-    **dict.fromkeys(("rslave", "slave"), TO_CONTAINER),
+    **dict.fromkeys(("rshared", "shared"), BIDIRECTIONAL),
+    **dict.fromkeys(("rslave", "slave"), HOST_TO_CONTAINER),
     **dict.fromkeys(("rprivate", "private"), "None"),
 }
 
 
-class Storage(Struct):
+class PodVolumes(Struct):
     """Collects one pod's volumes and the manifests that back them."""
 
     is_shared: bool
@@ -37,18 +37,18 @@ class Storage(Struct):
     (kubernetes/kubernetes#132921).
     """
     documents: list[Document] = field(default_factory=list)
-    claims: bool = False
+    has_claims: bool = False
     """Whether any volume is a claim, which pods on different nodes may be unable to share."""
 
-    def mount(self, member: PodMember, name: str, source: Document, path: str, **more: object) -> Document:
+    def add_mount(self, member: PodMember, name: str, source: Document, path: str, **more: object) -> Document:
         """Add a volume to the pod and return the container's `volumeMounts` entry for it."""
         name = f"{member.names.name}-{name}"[-63:].lstrip("-") if self.is_shared else name
         claim = source.get("persistentVolumeClaim")
         volume = self.volumes.setdefault(f"claim {claim['claimName']}" if claim else name, {"name": name, **source})
-        return said(name=volume["name"], mountPath=path, **more)
+        return omit_empty(name=volume["name"], mountPath=path, **more)
 
 
-def mounts_of(member: PodMember, storage: Storage, reveal: bool) -> list[Document]:
+def build_volume_mounts(member: PodMember, storage: PodVolumes, reveal: bool) -> list[Document]:
     """Return a container's `volumeMounts`, adding the backing volumes and manifests to `storage`."""
     template, notes = member.spec.template, member.notes
     mounts = [_mount(member, storage, mount, f"volume-{index}") for index, mount in enumerate(template.mounts)]
@@ -64,52 +64,58 @@ def mounts_of(member: PodMember, storage: Storage, reveal: bool) -> list[Documen
         if device.is_cdi:
             notes.add("devices", f"{device.source} is left out: a device plugin gives it, by a reservation")
             continue
-        mounts.append(storage.mount(member, f"device-{index}", {"hostPath": {"path": device.source}}, device.target))
+        mounts.append(
+            storage.add_mount(member, f"device-{index}", {"hostPath": {"path": device.source}}, device.target)
+        )
         notes.add("devices", f"{device.source} is mounted, which opens it only with `privileged` or a device plugin")
     if memory_bytes := template.options.shm_size_bytes:
         if SHARED_MEMORY in {mount.target for mount in template.mounts}:
             notes.add("shm_size", f"is that of what is mounted at {SHARED_MEMORY}")
         else:
-            memory = {"emptyDir": {"medium": "Memory", "sizeLimit": size(memory_bytes)}}
-            mounts.append(storage.mount(member, "shm", memory, SHARED_MEMORY))
+            memory = {"emptyDir": {"medium": "Memory", "sizeLimit": format_byte_quantity(memory_bytes)}}
+            mounts.append(storage.add_mount(member, "shm", memory, SHARED_MEMORY))
     return mounts
 
 
-def _mount(member: PodMember, storage: Storage, mount: Mount, name: str) -> Document:
+def _mount(member: PodMember, storage: PodVolumes, mount: Mount, name: str) -> Document:
     propagation = PROPAGATION.get(mount.propagation)
-    if propagation == BOTH_WAYS and not member.spec.template.options.privileged:
+    if propagation == BIDIRECTIONAL and not member.spec.template.options.privileged:
         member.notes.add("volumes", f"mounts below {mount.target} reach the node only from a privileged container")
-        propagation = TO_CONTAINER
+        propagation = HOST_TO_CONTAINER
     source = _source(member, storage, mount)
     read_only = mount.read_only or None
-    return storage.mount(member, name, source, mount.target, readOnly=read_only, mountPropagation=propagation)
+    return storage.add_mount(member, name, source, mount.target, readOnly=read_only, mountPropagation=propagation)
 
 
-def _source(member: PodMember, storage: Storage, mount: Mount) -> Document:
+def _source(member: PodMember, storage: PodVolumes, mount: Mount) -> Document:
     notes = member.notes
     if mount.kind is MountKind.BIND:
         notes.add("volumes", f"{mount.source} has to be there on every node that runs a pod of it")
         return {"hostPath": {"path": mount.source}}
     if mount.kind is MountKind.TMPFS:
         notes.add_if(mount.mode or mount.options, "tmpfs", f"mode and options of {mount.target} can't be said")
-        return {"emptyDir": said(medium="Memory", sizeLimit=size(mount.size_bytes) if mount.size_bytes else None)}
+        return {
+            "emptyDir": omit_empty(
+                medium="Memory", sizeLimit=format_byte_quantity(mount.size_bytes) if mount.size_bytes else None
+            )
+        }
     if not mount.source:
         return {"emptyDir": {}}
     notes.add_if(mount.driver_options, "volumes", f"{mount.source}: 'driver_opts' belong to a PersistentVolume there")
     return _claim(member, storage, mount.source)
 
 
-def _claim(member: PodMember, storage: Storage, volume: str) -> Document:
+def _claim(member: PodMember, storage: PodVolumes, volume: str) -> Document:
     spec, names, notes = member.spec, member.names, member.notes
     name = names.volumes[volume]
-    if spec.mode is Mode.GLOBAL:
+    if spec.mode is ServiceMode.GLOBAL:
         path = f"/var/lib/{names.stack}/{name}"
         notes.add("volumes", f"{volume} is a path on each node, {path}: a claim would be one for all of them")
         return {"hostPath": {"path": path, "type": "DirectoryOrCreate"}}
     shared = _has_several_pods(spec) or volume in names.shared_volumes
     modes, resources = ["ReadWriteMany" if shared else "ReadWriteOnce"], {"requests": {"storage": CLAIM_SIZE}}
-    storage.claims = True
-    storage.documents.append(names.manifest(f"v1 {CLAIM}", name, accessModes=modes, resources=resources))
+    storage.has_claims = True
+    storage.documents.append(names.build_manifest(f"v1 {CLAIM_KIND}", name, accessModes=modes, resources=resources))
     notes.add("volumes", f"{volume} has no size here: the claim {name} asks for {CLAIM_SIZE}, change it")
     reason = "where here each node has a volume of its own: it needs a storage class for ReadWriteMany"
     notes.add_if(shared, "volumes", f"all pods share the claim {name}, {reason}")
@@ -121,13 +127,15 @@ def _has_several_pods(spec: ServiceSpec) -> bool:
     job = spec.job
     if job is None:
         return spec.replicas > 1 or spec.autoscale is not None
-    return job.at_once(job.completions) > 1 or (bool(job.schedule) and job.concurrency is Concurrency.ALLOW)
+    return job.max_parallel_tasks(job.completions) > 1 or (
+        bool(job.schedule) and job.concurrency is ConcurrencyPolicy.ALLOW
+    )
 
 
-def _files(member: PodMember, storage: Storage, files: list[FileMount], kind: str, reveal: bool) -> list[Document]:
+def _files(member: PodMember, storage: PodVolumes, files: list[FileMount], kind: str, reveal: bool) -> list[Document]:
     names, notes = member.names, member.notes
-    keys = file_keys(file.target for file in files)
-    name = names.other(kind)
+    keys = config_map_keys(file.target for file in files)
+    name = names.name_with_suffix(kind)
     items = [{"key": keys[file.target], "path": keys[file.target], "mode": file.mode & FILE_MODE_MAX} for file in files]
     special = [file.target for file in files if file.mode > FILE_MODE_MAX]
     notes.add_if(special, kind, f"setuid, setgid and sticky bits can't be said: left out of {', '.join(special)}")
@@ -142,13 +150,13 @@ def _files(member: PodMember, storage: Storage, files: list[FileMount], kind: st
     if kind == "secrets":
         source: Document = {"secret": {"secretName": name, "items": items}}
         data = {keys[file.target]: file.content_base64 for file in files if reveal}
-        manifest = said(apiVersion="v1", kind="Secret", metadata=names.metadata(name), type="Opaque", data=data)
+        manifest = omit_empty(apiVersion="v1", kind="Secret", metadata=names.metadata(name), type="Opaque", data=data)
     else:
         source = {"configMap": {"name": name, "items": items}}
         contents = _contents({keys[file.target]: file.content for file in files if reveal})
-        manifest = said(apiVersion="v1", kind="ConfigMap", metadata=names.metadata(name), **contents)
+        manifest = omit_empty(apiVersion="v1", kind="ConfigMap", metadata=names.metadata(name), **contents)
     storage.documents.append(manifest)
-    return [storage.mount(member, kind, source, path, subPath=key, readOnly=True) for path, key in keys.items()]
+    return [storage.add_mount(member, kind, source, path, subPath=key, readOnly=True) for path, key in keys.items()]
 
 
 def _contents(files: dict[str, bytes]) -> Document:

@@ -4,33 +4,33 @@ The controller is normally a Deployment. A global service becomes a DaemonSet. A
 StatefulSet, which never runs two pods with the same name. Services that run to completion become a Job (see `jobs`).
 """
 
-from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric, ScalingRules, Select
-from swarmlet.model.service.rollout import FailureAction, Order, UpdatePolicy
-from swarmlet.model.spec import Mode, RestartCondition
-from swarmlet.workloads.kubernetes.document import Document, said, seconds, thousandths
-from swarmlet.workloads.kubernetes.jobs import ending_job, job_of
-from swarmlet.workloads.kubernetes.members import Group, PodMember
+from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric, ScalingRules, SelectPolicy
+from swarmlet.model.service.rollout import FailureAction, UpdateOrder, UpdatePolicy
+from swarmlet.model.spec import RestartCondition, ServiceMode
+from swarmlet.workloads.kubernetes.document import Document, ceil_seconds, format_milli_quantity, omit_empty
+from swarmlet.workloads.kubernetes.jobs import build_job_manifest, build_run_to_completion_job
+from swarmlet.workloads.kubernetes.pod_groups import PodGroup, PodMember
 
-HISTORY_KEPT = 10
-_SELECT = {Select.MAX: "Max", Select.MIN: "Min", Select.DISABLED: "Disabled"}
+REVISION_HISTORY_LIMIT = 10
+_SELECT = {SelectPolicy.MAX: "Max", SelectPolicy.MIN: "Min", SelectPolicy.DISABLED: "Disabled"}
 _AUTOSCALE = "x-swarmlet.autoscale"
-USUAL_TOLERANCE = 0.1
+KUBERNETES_HPA_TOLERANCE = 0.1
 
 
-def workload_of(group: Group, pod: Document, *, has_claims: bool) -> Document:
+def build_workload_manifest(group: PodGroup, pod: Document, *, has_claims: bool) -> Document:
     """Build the Deployment, DaemonSet, StatefulSet or Job manifest that runs a pod template.
 
     `has_claims` means that the pod mounts a claim, which pods on different nodes may be unable to share.
     """
-    first = group.first
+    first = group.primary_member
     spec, names, update = first.spec, first.names, first.spec.rollout.update
     if spec.job is not None:
-        return job_of(first, spec.job, pod)
-    if group.ends:
-        return ending_job(group, pod)
+        return build_job_manifest(first, spec.job, pod)
+    if group.runs_to_completion:
+        return build_run_to_completion_job(group, pod)
     _note_restarts(group)
     kind_fields: Document
-    if spec.mode is Mode.GLOBAL:
+    if spec.mode is ServiceMode.GLOBAL:
         at_once = "34%" if update.parallelism is None else update.parallelism or "100%"
         kind, kind_fields = "DaemonSet", {"updateStrategy": _rolling(update, at_once)}
     elif spec.template.exclusive:
@@ -40,12 +40,12 @@ def workload_of(group: Group, pod: Document, *, has_claims: bool) -> Document:
     else:
         kind, kind_fields = "Deployment", _deployment(first, has_claims)
     _note_rollout(first, f"{kind.lower()}/{names.name}")
-    return names.manifest(
+    return names.build_manifest(
         f"apps/v1 {kind}",
         **kind_fields,
-        selector={"matchLabels": names.selector()},
-        minReadySeconds=seconds(update.monitor_s) or None,
-        revisionHistoryLimit=HISTORY_KEPT,
+        selector={"matchLabels": names.pod_selector()},
+        minReadySeconds=ceil_seconds(update.monitor_s) or None,
+        revisionHistoryLimit=REVISION_HISTORY_LIMIT,
         template=pod,
     )
 
@@ -55,22 +55,22 @@ def _deployment(first: PodMember, has_claims: bool) -> Document:
     one_claim = has_claims and spec.replicas <= 1 and spec.autoscale is None
     message = "stop-first there, since two pods can't have its volume at a time"
     first.notes.add_if(one_claim, "deploy.update_config.order", message)
-    at_once = rollout.update.at_once(max(spec.replicas, 1))
+    at_once = rollout.update.max_parallel_updates(max(spec.replicas, 1))
     return {
         # Omit `replicas` when autoscaling, so that `kubectl apply` does not reset the autoscaler's count.
         "replicas": None if spec.autoscale else spec.replicas,
         "strategy": {"type": "Recreate"} if one_claim else _rolling(rollout.update, at_once),
-        "progressDeadlineSeconds": max(seconds(rollout.deadline_s, 1), seconds(rollout.update.monitor_s) + 1),
+        "progressDeadlineSeconds": max(ceil_seconds(rollout.deadline_s, 1), ceil_seconds(rollout.update.monitor_s) + 1),
     }
 
 
 def _rolling(update: UpdatePolicy, at_once: int | str) -> Document:
-    surge, unavailable = (at_once, 0) if update.order is Order.START_FIRST else (0, at_once)
+    surge, unavailable = (at_once, 0) if update.order is UpdateOrder.START_FIRST else (0, at_once)
     return {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}}
 
 
-def _note_restarts(group: Group) -> None:
-    for member in group.inits:
+def _note_restarts(group: PodGroup) -> None:
+    for member in group.init_members:
         explanation = (
             "it ends and others wait for it, so it is an init container: it runs in each new pod before the others do"
         )
@@ -94,20 +94,20 @@ def _note_rollout(first: PodMember, resource: str) -> None:
     notes.add_if(policy.blue_green, "x-swarmlet.rollout", "blue-green can't be said without another controller")
 
 
-def autoscaler_of(group: Group) -> list[Document]:
+def build_autoscaler_manifests(group: PodGroup) -> list[Document]:
     """Return a list with the HorizontalPodAutoscaler manifest, or an empty list if the pod is not autoscaled."""
-    spec, names, notes = group.first.spec, group.first.names, group.first.notes
+    spec, names, notes = group.primary_member.spec, group.primary_member.names, group.primary_member.notes
     scaling = spec.autoscale
-    if scaling is None or spec.mode is Mode.GLOBAL:
+    if scaling is None or spec.mode is ServiceMode.GLOBAL:
         return []
     if group.is_job:
         notes.add(_AUTOSCALE, "nothing scales a Job")
         return []
     adapter = "need an adapter, such as prometheus-adapter, that tells them of pods"
     notes.add_if(scaling.metrics, f"{_AUTOSCALE}.metrics", adapter)
-    is_other = scaling.tolerance != USUAL_TOLERANCE
+    is_other = scaling.tolerance != KUBERNETES_HPA_TOLERANCE
     notes.add_if(is_other, f"{_AUTOSCALE}.tolerance", "is a setting of the controller manager, 0.1")
-    autoscaler = names.manifest(
+    autoscaler = names.build_manifest(
         "autoscaling/v2 HorizontalPodAutoscaler",
         scaleTargetRef={"apiVersion": "apps/v1", "kind": "Deployment", "name": names.name},
         minReplicas=scaling.replicas_min,
@@ -129,31 +129,31 @@ def _metrics(scaling: Autoscale) -> list[Document]:
 
 def _pods_metric(metric: PrometheusMetric) -> Document:
     selector = {"matchLabels": metric.labels} if metric.labels else None
-    target = {"type": "AverageValue", "averageValue": thousandths(round(metric.target_average * 1000))}
-    return {"type": "Pods", "pods": {"metric": said(name=metric.name, selector=selector), "target": target}}
+    target = {"type": "AverageValue", "averageValue": format_milli_quantity(round(metric.target_average * 1000))}
+    return {"type": "Pods", "pods": {"metric": omit_empty(name=metric.name, selector=selector), "target": target}}
 
 
 def _rules(rules: ScalingRules) -> Document:
     policies = [
-        {"type": kind, "value": value, "periodSeconds": seconds(policy.period_s, 1)}
+        {"type": kind, "value": value, "periodSeconds": ceil_seconds(policy.period_s, 1)}
         for policy in rules.policies
         for kind, value in (("Percent", policy.percent), ("Pods", policy.tasks))
         if value
     ]
-    window_s = seconds(rules.stabilization_s)
+    window_s = ceil_seconds(rules.stabilization_s)
     return {"stabilizationWindowSeconds": window_s, "selectPolicy": _SELECT[rules.select], "policies": policies}
 
 
-def budget_of(group: Group) -> list[Document]:
+def build_disruption_budgets(group: PodGroup) -> list[Document]:
     """Return a list with the PodDisruptionBudget manifest, or an empty list if none is useful.
 
     A budget would only block drains for a single replica, and the pods of a Job serve no traffic and are replaced
     anyway.
     """
-    spec, names = group.first.spec, group.first.names
-    if group.is_job or spec.mode is Mode.GLOBAL or (spec.replicas < 2 and spec.autoscale is None):
+    spec, names = group.primary_member.spec, group.primary_member.names
+    if group.is_job or spec.mode is ServiceMode.GLOBAL or (spec.replicas < 2 and spec.autoscale is None):
         return []
     budget = spec.max_unavailable
     most = f"{budget.percent}%" if budget.percent else budget.count
-    selector = {"matchLabels": names.selector()}
-    return [names.manifest("policy/v1 PodDisruptionBudget", maxUnavailable=most, selector=selector)]
+    selector = {"matchLabels": names.pod_selector()}
+    return [names.build_manifest("policy/v1 PodDisruptionBudget", maxUnavailable=most, selector=selector)]

@@ -2,8 +2,8 @@
 
 The loop is level-triggered: each change of committed or observed state, and each controller timer, starts a pass (see
 `controllers.passes`). A new leader first applies all committed entries, then acts at once on what gossip knows. It
-inherits no decisions and restarts no timeouts, because it tracked node failures before it led (`Sightings`). Failures
-need a majority of the voters.
+inherits no decisions and restarts no timeouts, because it tracked node failures before it led (`NodeDowntimeTracker`).
+Failures need a majority of the voters.
 
 An error in one round stops neither the other services nor the agent (see `controllers.isolation`).
 """
@@ -16,10 +16,10 @@ from math import inf
 import structlog
 from msgspec.structs import replace
 
-from swarmlet._util.waiting import listening, wait_at_most
+from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
-from swarmlet.cluster.raft.leader_calls import NoLeader, NotTaken
+from swarmlet.cluster.raft.leader_calls import NoLeader, RaftRequestRejected
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.errors import SwarmletError
 from swarmlet.model.exclusive import NO_LEASES, Leases
@@ -29,23 +29,23 @@ from swarmlet.model.objects import Node, NodeStatus
 from swarmlet.model.observed import Liveness, ServiceProblem
 from swarmlet.model.state import Versioned
 from swarmlet.model.transaction import Transaction
-from swarmlet.workloads.admission.policies.enforcement import rules_to_run
-from swarmlet.workloads.controllers import Outcome, voters
-from swarmlet.workloads.controllers.isolation import Faults, ServiceFault, Tenure, next_in_turn
+from swarmlet.workloads.admission.policies.enforcement import count_cel_evaluations
+from swarmlet.workloads.controllers import ReconcileResult, voters
+from swarmlet.workloads.controllers.incremental import IncrementalReconciler
+from swarmlet.workloads.controllers.isolation import ServiceFault, ServiceQuarantine, StepDownPolicy, next_voter_in_ring
 from swarmlet.workloads.controllers.nodes import feature_level
-from swarmlet.workloads.controllers.outcome import DEFAULT_SETTINGS, ControllerSettings, Situation
-from swarmlet.workloads.controllers.passes import Passes
-from swarmlet.workloads.controllers.scaling.sleep import Uses
-from swarmlet.workloads.leader.death_quorum import DeathQuorum, HostProbes
+from swarmlet.workloads.controllers.outcome import DEFAULT_SETTINGS, ControllerSettings, ReconcileInput
+from swarmlet.workloads.controllers.scaling.scale_to_zero import IdleTracker
+from swarmlet.workloads.leader.failure_quorum import FailureQuorum, HostProbes
 
 RESYNC_S = 5.0
 """The fallback interval between rounds. Changes and controller timers wake the leader sooner."""
 SHORTEST_WAIT_S = 0.05
-REST_S_MAX = 0.1
+PASS_PAUSE_MAX_S = 0.1
 """The longest pause after a pass. Pausing as long as the pass took batches changes and yields to other work."""
 FAILED_WAIT_S = 1.0
 """The pause after an error that an immediate retry would not fix."""
-INTERRUPTED = (NoLeader, NotTaken, TimeoutError)
+INTERRUPTED = (NoLeader, RaftRequestRejected, TimeoutError)
 """Errors from a leader change or a Raft timeout. The next round retries."""
 
 TASKS_ON_LOOP_MAX = 500
@@ -56,31 +56,31 @@ RULES_ON_LOOP_MAX = 1_000
 log = structlog.get_logger()
 
 
-async def decide(passes: Passes, situation: Situation) -> Outcome:
+async def run_reconcile_pass(passes: IncrementalReconciler, situation: ReconcileInput) -> ReconcileResult:
     """Run one reconcile pass, in a thread if it would block the event loop too long. Raises `ServiceFault`."""
-    if rules_to_run(situation.state) > RULES_ON_LOOP_MAX:
-        return await _in_thread(passes.next, situation)
-    outcome = passes.part(situation)
+    if count_cel_evaluations(situation.state) > RULES_ON_LOOP_MAX:
+        return await _in_thread(passes.run_pass, situation)
+    outcome = passes.try_incremental_pass(situation)
     if outcome is not None:
         return outcome
     if len(situation.state.tasks) <= TASKS_ON_LOOP_MAX:
-        return passes.whole(situation)
-    return await _in_thread(passes.whole, situation)
+        return passes.run_full_pass(situation)
+    return await _in_thread(passes.run_full_pass, situation)
 
 
-async def _in_thread(a_pass: Callable[[Situation], Outcome], situation: Situation) -> Outcome:
+async def _in_thread(a_pass: Callable[[ReconcileInput], ReconcileResult], situation: ReconcileInput) -> ReconcileResult:
     """Run a pass in a thread on a copy of the state. Transaction guards catch stale decisions."""
     return await asyncio.to_thread(a_pass, replace(situation, state=situation.state.copy()))
 
 
-class Leadership:
+class LeaderLoop:
     """The control loop that reconciles services and manages Raft membership while this node leads."""
 
     def __init__(
         self,
         consensus: Consensus,
         membership: Memberlist,
-        deaths: DeathQuorum,
+        deaths: FailureQuorum,
         hosts: HostProbes,
         clocks: VoterClocks,
         voter_settings: voters.VoterSettings = voters.DEFAULT_SETTINGS,
@@ -88,17 +88,17 @@ class Leadership:
         leases: Callable[[float], Leases] = lambda _now: NO_LEASES,
     ) -> None:
         """`leases` returns the lease expiries of exclusive tasks, given the current wall-clock time."""
-        self._consensus, self._membership, self._deaths, self._hosts = consensus, membership, deaths, hosts
+        self._consensus, self._membership, self._failure_quorum, self._hosts = consensus, membership, deaths, hosts
         self._clocks = clocks
         self._voter_settings, self._settings = voter_settings, settings
         self._leases = leases
         self._learned_term = 0
         self._leader_since = 0.0
-        self._sightings = Sightings(consensus.node_id)
-        self._passes, self._pass_took_s = Passes(), 0.0
-        self._uses = Uses(time.monotonic())
+        self._downtimes = NodeDowntimeTracker(consensus.node_id)
+        self._passes, self._pass_took_s = IncrementalReconciler(), 0.0
+        self._idle_tracker = IdleTracker(time.monotonic())
         self._published: Mapping[ServiceId, ServiceProblem] = {}
-        self._faults, self._tenure = Faults(), Tenure()
+        self._faults, self._step_down = ServiceQuarantine(), StepDownPolicy()
         self._failure = ""
         """The error of the last round, if it failed."""
         self.counters = {"rounds": 0, "stale_transactions": 0, "interrupted_rounds": 0, "failed_rounds": 0}
@@ -106,58 +106,58 @@ class Leadership:
     async def run(self) -> None:
         """Run the controllers whenever this node is the leader, until cancelled."""
         consensus = self._consensus
-        with listening(consensus.role_changed, self._membership.liveness_changed) as woken:
+        with subscribe_to_signals(consensus.role_changed, self._membership.liveness_changed) as woken:
             while True:
                 woken.clear()
                 if consensus.is_leader:
                     await self._lead()
                     self._publish({})
-                self._sightings.observe(self._liveness(), time.monotonic())
+                self._downtimes.observe(self._liveness(), time.monotonic())
                 await woken.wait()
 
     async def _lead(self) -> None:
         """Run rounds until leadership is lost. Only the leader subscribes to task status changes."""
         consensus = self._consensus
-        observed = (self._membership.changed, self._deaths.changed, self._hosts.changed)
-        with listening(consensus.role_changed, consensus.replica.changed, *observed) as woken:
+        observed = (self._membership.changed, self._failure_quorum.changed, self._hosts.changed)
+        with subscribe_to_signals(consensus.role_changed, consensus.replica.changed, *observed) as woken:
             while consensus.is_leader:
                 woken.clear()
-                self._sightings.observe(self._liveness(), time.monotonic())
+                self._downtimes.observe(self._liveness(), time.monotonic())
                 wait_s = await self._round()
-                await asyncio.sleep(min(self._pass_took_s, REST_S_MAX))
-                await wait_at_most(woken, wait_s)
+                await asyncio.sleep(min(self._pass_took_s, PASS_PAUSE_MAX_S))
+                await wait_for_event(woken, wait_s)
 
     async def _round(self) -> float:
         """Run all leader duties once and return the seconds until the next round is due."""
         self.counters["rounds"] += 1
         waits_s, failures = [RESYNC_S], list[Exception]()
-        duties: tuple[Callable[[], Awaitable[float]], ...] = (self._raise_level, self._decide, self._look_after_voters)
+        duties: tuple[Callable[[], Awaitable[float]], ...] = (self._raise_level, self._decide, self._reconcile_voters)
         for duty in duties:
             try:
-                await self._learn()
+                await self._catch_up()
                 waits_s.append(await duty())
             except INTERRUPTED as error:
                 self.counters["interrupted_rounds"] += 1
                 log.info("leader_round_interrupted", error=str(error))
                 return SHORTEST_WAIT_S
-            except Exception as error:  # noqa: BLE001 - `_bear` logs and tells it
+            except Exception as error:  # noqa: BLE001 - `_handle_failed_round` logs and tells it
                 failures.append(error)
         if failures:
-            await self._bear(failures[0])
+            await self._handle_failed_round(failures[0])
             return SHORTEST_WAIT_S
         self._failure = ""
-        self._tenure.succeeded()
+        self._step_down.record_success()
         return min(waits_s)
 
-    async def _bear(self, failure: Exception) -> None:
+    async def _handle_failed_round(self, failure: Exception) -> None:
         """Record a failed round, transfer leadership after repeated failures, and pause."""
         self.counters["failed_rounds"] += 1
         previous, self._failure = self._failure, f"{type(failure).__name__}: {failure}"
         log.error("leader_round_failed", error=self._failure, exc_info=failure if self._failure != previous else None)
-        if self._tenure.ends(time.monotonic()):
-            voters, progress = self._consensus.raft.membership.voters, self._consensus.raft.progress()
+        if self._step_down.should_step_down_after_failure(time.monotonic()):
+            voters, progress = self._consensus.raft.membership.voters, self._consensus.raft.replication_progress()
             others = frozenset(node for node, each in progress.items() if node in voters and each.recently_active)
-            successor = next_in_turn(self._consensus.node_id, others - {self._consensus.node_id})
+            successor = next_voter_in_ring(self._consensus.node_id, others - {self._consensus.node_id})
             log.error("leader_hands_over", successor=successor, because=self._failure)
             self._consensus.transfer_leadership(successor)
         await asyncio.sleep(FAILED_WAIT_S)
@@ -167,7 +167,8 @@ class Leadership:
         if not self._consensus.is_leader:
             return []
         messages = [
-            f"{service}: nothing is decided about it ({text})" for service, text in self._faults.texts().items()
+            f"{service}: nothing is decided about it ({text})"
+            for service, text in self._faults.error_messages().items()
         ]
         if self._failure:
             messages.append(f"the leader fails to decide ({self._failure}): what runs goes on, its log says more")
@@ -175,46 +176,46 @@ class Leadership:
             messages.append(clock)
         return messages
 
-    async def _learn(self) -> None:
+    async def _catch_up(self) -> None:
         """Apply earlier leaders' commits once per term, and check the clock against the voters' when in doubt."""
         term = self._consensus.raft.term
         if self._learned_term != term:
-            await self._consensus.barrier()
+            await self._consensus.read_barrier()
             self._learned_term, self._leader_since = term, time.monotonic()
-            self._passes, self._uses = Passes(), Uses(time.monotonic())
+            self._passes, self._idle_tracker = IncrementalReconciler(), IdleTracker(time.monotonic())
             self._clocks.begin_term()
         await self._clocks.compare()
 
     async def _decide(self) -> float:
         state, now, wall_now = self._consensus.replica.state, time.monotonic(), self._clocks.now()
-        aside = self._faults.aside(state, now)
-        listened_s = now - (self._sightings.listening_since or self._leader_since)
+        aside = self._faults.quarantined(state, now)
+        listened_s = now - (self._downtimes.listening_since or self._leader_since)
         observed = self._membership.observed()
         try:
-            situation = Situation(
+            situation = ReconcileInput(
                 state,
                 observed,
                 wall_now,
-                gone=self._deaths.confirmed() - self._hosts.presence.undecided(now),
-                hosts_there=self._hosts.presence.there(now),
+                gone=self._failure_quorum.confirmed_failures() - self._hosts.presence.awaiting_first_probe(now),
+                hosts_without_agent=self._hosts.presence.hosts_up_without_agent(now),
                 voters=self._consensus.raft.membership.voters,
                 settings=self._settings,
                 listening_since=wall_now - listened_s,
                 leases=self._leases(wall_now),
-                unused_s=self._uses.observe(state, observed, now),
+                idle_s=self._idle_tracker.observe(state, observed, now),
                 aside=aside,
-                leapt_at=self._clocks.leapt_at,
+                clock_jumped_at=self._clocks.clock_jumped_at,
             )
-            outcome = await decide(self._passes, situation)
+            outcome = await run_reconcile_pass(self._passes, situation)
             self._pass_took_s = time.monotonic() - now
         except ServiceFault as fault:
             if fault.service in aside:
                 raise
             log.error("service_set_aside", service=fault.service, exc_info=fault)
-            self._faults.note(fault.service, str(fault), state, now)
+            self._faults.record_fault(fault.service, str(fault), state, now)
             return SHORTEST_WAIT_S  # retry at once for the other services
         refused = await self._commit(outcome)
-        self._faults.keep(aside.keys() | refused)
+        self._faults.retain_only(aside.keys() | refused)
         waits_s = [RESYNC_S]
         if outcome.wake_at is not None:
             waits_s.append(outcome.wake_at - self._clocks.now())
@@ -225,22 +226,22 @@ class Leadership:
     async def _raise_level(self) -> float:
         membership = self._consensus.raft.membership
         members = membership.voters | membership.learners
-        change = feature_level.raised(self._consensus.replica.state, self._membership.observed(), members)
+        change = feature_level.raise_feature_level(self._consensus.replica.state, self._membership.observed(), members)
         if change is not None and (await self._consensus.submit(change)).succeeded:
             log.info("feature_level_raised", reason=change.reason)
         return RESYNC_S
 
-    async def _commit(self, outcome: Outcome) -> set[ServiceId]:
+    async def _commit(self, outcome: ReconcileResult) -> set[ServiceId]:
         """Propose a pass's transactions, and quarantine and return the services whose writes were rejected."""
         refused = set[ServiceId]()
-        are_nodes_settled = await self._propose(outcome.of_nodes)
+        are_nodes_settled = await self._propose(outcome.node_transactions)
         for services in outcome.batches() if are_nodes_settled else ():
-            proposals = (self._propose(outcome.of_services[service]) for service in services)
+            proposals = (self._propose(outcome.service_transactions[service]) for service in services)
             for service, result in zip(services, await asyncio.gather(*proposals, return_exceptions=True), strict=True):
                 if isinstance(result, SwarmletError) and not isinstance(result, INTERRUPTED):
                     # Usually a store size limit; other services' transactions may still fit.
                     log.error("transaction_refused", service=service, error=str(result))
-                    self._faults.note(service, str(result), self._consensus.replica.state, time.monotonic())
+                    self._faults.record_fault(service, str(result), self._consensus.replica.state, time.monotonic())
                     refused.add(service)
                 elif isinstance(result, BaseException):
                     raise result
@@ -268,10 +269,10 @@ class Leadership:
 
     # Voters
 
-    async def _look_after_voters(self) -> float:
+    async def _reconcile_voters(self) -> float:
         now, state = time.monotonic(), self._consensus.replica.state
-        liveness = self._deaths.tempered(self._liveness())
-        gone_since = self._sightings.gone_since(state.nodes, now, self._clocks.now())
+        liveness = self._failure_quorum.confirmed_liveness(self._liveness())
+        gone_since = self._downtimes.gone_since(state.nodes, now, self._clocks.now())
         for node in self._forgotten(liveness):
             liveness[node] = Liveness.LEFT
             gone_since.setdefault(node, self._leader_since)
@@ -291,9 +292,9 @@ class Leadership:
         if view.leader in members.workers and (successors := (view.voters - members.workers) & view.match_index.keys()):
             self._consensus.transfer_leadership(min(successors))
             return FAILED_WAIT_S
-        change = voters.next_change(view, members, now, listed, self._voter_settings)
+        change = voters.next_membership_change(view, members, now, listed, self._voter_settings)
         if change is None:
-            wait_s = voters.next_change_s(view, members, now, self._voter_settings)
+            wait_s = voters.next_membership_check_s(view, members, now, self._voter_settings)
             return RESYNC_S if wait_s is None else min(RESYNC_S, max(SHORTEST_WAIT_S, wait_s))
         await self._consensus.change_membership(change)
         log.info("membership_changed", change=str(change))
@@ -310,7 +311,7 @@ class Leadership:
         membership, observed = self._consensus.raft.membership, self._membership.observed()
         joining = liveness.keys() - membership.voters - membership.learners
         level = self._consensus.replica.state.level
-        return [node for node in joining if feature_level.level_of(observed, node) < level]
+        return [node for node in joining if feature_level.node_feature_level(observed, node) < level]
 
     def _liveness(self) -> dict[NodeId, Liveness]:
         return {member.node_id: member.liveness for member in self._membership.members().values()}
@@ -322,7 +323,9 @@ class Leadership:
             voters=raft.membership.voters,
             learners=raft.membership.learners,
             commit_index=raft.commit_index,
-            match_index={node: each.match_index for node, each in raft.progress().items() if each.recently_active},
+            match_index={
+                node: each.match_index for node, each in raft.replication_progress().items() if each.recently_active
+            },
             change_in_flight=raft.membership.is_joint,
         )
 
@@ -330,7 +333,7 @@ class Leadership:
 GONE = (Liveness.DEAD, Liveness.LEFT)
 
 
-class Sightings:
+class NodeDowntimeTracker:
     """The times at which gossip first reported nodes as gone, tracked on followers too.
 
     A new leader therefore restarts no timeouts. If the store has an earlier failure time, that one counts. A node's

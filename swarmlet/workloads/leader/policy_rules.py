@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Set
 
-from swarmlet._util.waiting import listening
+from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.model.policy import POLICIES
 
@@ -11,10 +11,10 @@ PAUSE_S = 0.5
 """The minimum interval between checks: the state may change thousands of times per second."""
 
 
-async def keep_rules_compiled(consensus: Consensus) -> None:
+async def keep_cel_rules_compiled(consensus: Consensus) -> None:
     """Compile CEL rules as they are stored. Only voters do so, to spare other nodes the library's memory."""
     compiled: Set[str] = set()
-    with listening(consensus.replica.changed) as changed:
+    with subscribe_to_signals(consensus.replica.changed) as changed:
         while True:
             changed.clear()
             policies = consensus.replica.state.tables[POLICIES].objects.values()
@@ -28,7 +28,7 @@ async def keep_rules_compiled(consensus: Consensus) -> None:
 
 def _compile(expressions: Set[str]) -> None:
     try:
-        from swarmlet.workloads.admission.policies.cel_rules import compile_ahead
+        from swarmlet.workloads.admission.policies.cel_rules import precompile_rules
     except ImportError:
         return  # admission and `status` report the missing extra
-    compile_ahead(expressions)
+    precompile_rules(expressions)

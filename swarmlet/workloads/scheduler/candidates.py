@@ -14,17 +14,17 @@ from collections.abc import Iterable, Mapping
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.service.placement import NODE_ID
-from swarmlet.workloads.scheduler.nodes import Cluster, NodeAccount
-from swarmlet.workloads.scheduler.rules import Prepared, Rank
+from swarmlet.workloads.scheduler.nodes import ClusterTopology, NodeAccount
+from swarmlet.workloads.scheduler.rules import PreparedRules, Rank
 
 _Entry = tuple[Rank, NodeAccount]
 """A rank ends with the node id, so there are no ties."""
 
 
-class Candidates:
+class CandidateNodeQueue:
     """The feasible nodes for one placement request, ordered by rank."""
 
-    def __init__(self, prepared: Prepared, nodes: Iterable[NodeAccount], cluster: Cluster) -> None:
+    def __init__(self, prepared: PreparedRules, nodes: Iterable[NodeAccount], cluster: ClusterTopology) -> None:
         """`nodes` must already have passed the fixed filters."""
         self._rankings = [ranking for _, ranking in prepared.scores]
         self._own_values = [ranking.own or ranking.value for ranking in self._rankings if NODE_ID in ranking.per]
@@ -41,7 +41,7 @@ class Candidates:
                 self._best.append((rank, number))
         heapq.heapify(self._best)
 
-    def best(self) -> NodeAccount | None:
+    def best_node(self) -> NodeAccount | None:
         """Return the best feasible node, or None."""
         while self._best:
             rank, number = self._best[0]
@@ -54,8 +54,8 @@ class Candidates:
                 return self._cells[number][0][1]
         return None
 
-    def best_got_the_task(self) -> None:
-        """Re-rank the node that `best` returned after a task was assigned to it."""
+    def rerank_after_placement(self) -> None:
+        """Re-rank the node that `best_node` returned after a task was assigned to it."""
         number = self._best[0][1]
         cell = self._cells[number]
         node = cell[0][1]

@@ -8,23 +8,23 @@ tasks hold unidentified devices of it; the node then chooses.
 from collections.abc import Iterable, Iterator
 
 from swarmlet.model.spec import ALL_DEVICES
-from swarmlet.workloads.scheduler.nodes import Allocated, Cluster, NodeAccount, PlacementRequest
-from swarmlet.workloads.scheduler.rules import Refusing
+from swarmlet.workloads.scheduler.nodes import AllocatedDevices, ClusterTopology, NodeAccount, PlacementRequest
+from swarmlet.workloads.scheduler.rules import NodeFilter
 
-NOT_KNOWN = "its capacity is not known yet"
+CAPACITY_UNKNOWN = "its capacity is not known yet"
 
 
-def devices_fit(request: PlacementRequest, cluster: Cluster) -> Iterator[Refusing]:
+def devices_fit(request: PlacementRequest, cluster: ClusterTopology) -> Iterator[NodeFilter]:
     """Reject nodes without enough free devices, or without the requested device ids."""
     wanted, ids = request.reservations.devices, request.reservations.device_ids
 
     def refusal(node: NodeAccount) -> str | None:
         if node.capacity is None:
-            return NOT_KNOWN
+            return CAPACITY_UNKNOWN
         for kind, count in wanted.items():
             if kind in ids and (reason := _ids_refusal(node, kind, ids[kind])) is not None:
                 return reason
-            has = node.devices(kind)
+            has = node.device_count(kind)
             if not has:
                 return f"has no {kind}"
             free = max(has - node.reserved_devices.get(kind, 0), 0)
@@ -34,19 +34,19 @@ def devices_fit(request: PlacementRequest, cluster: Cluster) -> Iterator[Refusin
         return None
 
     if wanted:
-        yield Refusing(refusal)
+        yield NodeFilter(refusal)
 
 
 def _ids_refusal(node: NodeAccount, kind: str, wanted: Iterable[str]) -> str | None:
     """Return why the requested device ids are unavailable on the node, or None."""
     if kind not in node.device_ids:
-        return f"does not name its {kind}" if node.devices(kind) else f"has no {kind}"
+        return f"does not name its {kind}" if node.device_count(kind) else f"has no {kind}"
     found: set[str] = set()
     for asked in wanted:
         device = node.find_device(kind, asked)
         if not device:
             return f"has no {kind} {asked}"
-        if node.is_held(kind, device):
+        if node.is_device_in_use(kind, device):
             return f"its {kind} {asked} is taken"
         if device in found:
             return f"its {kind} {asked} is asked for twice"
@@ -56,7 +56,7 @@ def _ids_refusal(node: NodeAccount, kind: str, wanted: Iterable[str]) -> str | N
     return None
 
 
-def own_devices(request: PlacementRequest, node: NodeAccount, cluster: Cluster) -> Allocated:
+def allocate_devices(request: PlacementRequest, node: NodeAccount, cluster: ClusterTopology) -> AllocatedDevices:
     """Choose the device ids that the task gets on this node, by kind."""
     chosen = {}
     for kind, count in request.reservations.devices.items():
@@ -65,7 +65,7 @@ def own_devices(request: PlacementRequest, node: NodeAccount, cluster: Cluster) 
             continue
         own = [node.find_device(kind, each) for each in request.reservations.device_ids.get(kind, ())]
         number = len(ids) if count == ALL_DEVICES else count
-        free = [each for each in ids if not node.is_held(kind, each) and each not in own]
+        free = [each for each in ids if not node.is_device_in_use(kind, each) and each not in own]
         found = (*own, *free[: max(number - len(own), 0)])
         if len(found) >= number:  # otherwise its facts are inconsistent, and the node reports what is missing
             chosen[kind] = found

@@ -13,11 +13,11 @@ from swarmlet.model.service.placement import (
     LABEL_PREFIX,
     NODE_ID,
     ServiceAffinity,
-    platform_parts,
+    split_platform,
 )
-from swarmlet.workloads.scheduler.devices import NOT_KNOWN, devices_fit
-from swarmlet.workloads.scheduler.nodes import Cluster, NodeAccount, PlacementRequest
-from swarmlet.workloads.scheduler.rules import Refusing
+from swarmlet.workloads.scheduler.devices import CAPACITY_UNKNOWN, devices_fit
+from swarmlet.workloads.scheduler.nodes import ClusterTopology, NodeAccount, PlacementRequest
+from swarmlet.workloads.scheduler.rules import NodeFilter
 
 CPU_ROUNDING = 1e-6
 """Tolerance for floating-point sums of CPU fractions such as 0.1."""
@@ -25,10 +25,10 @@ MIB = 1024 * 1024
 GIB = 1024 * MIB
 DISK_FAILED = "takes no writes to its disk, or did not a moment ago"
 
-Refusals = Iterator[Refusing]
+Refusals = Iterator[NodeFilter]
 
 
-def data_is_there(request: PlacementRequest, cluster: Cluster) -> Refusals:
+def data_is_there(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes that do not hold all of the task's data, where it would start on an empty or stale copy."""
     holders = request.data_nodes
 
@@ -38,19 +38,19 @@ def data_is_there(request: PlacementRequest, cluster: Cluster) -> Refusals:
         return "has only part of its data" if len(holders) > 1 else None
 
     if holders:
-        yield Refusing(refusal)
+        yield NodeFilter(refusal)
 
 
 # Node status, cordons and taints
 
 
-def node_is_up(request: PlacementRequest, cluster: Cluster) -> Refusals:
+def node_is_up(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes whose committed status is down or left."""
     reasons = {NodeStatus.DOWN: "is down", NodeStatus.LEFT: "has left"}
-    yield Refusing(lambda node: reasons.get(node.status), fixed=True)
+    yield NodeFilter(lambda node: reasons.get(node.status), fixed=True)
 
 
-def node_is_alive(request: PlacementRequest, cluster: Cluster) -> Refusals:
+def node_is_alive(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes that the failure detector does not currently see as alive."""
     reasons = {
         None: "has not been heard of yet",
@@ -58,21 +58,21 @@ def node_is_alive(request: PlacementRequest, cluster: Cluster) -> Refusals:
         Liveness.DEAD: "does not answer",
         Liveness.LEFT: "does not answer",
     }
-    yield Refusing(lambda node: reasons.get(node.liveness), fixed=True)
+    yield NodeFilter(lambda node: reasons.get(node.liveness), fixed=True)
 
 
-def node_is_new_enough(request: PlacementRequest, cluster: Cluster) -> Refusals:
+def node_is_new_enough(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes below the cluster's feature level, which might be unable to decode the task."""
-    yield Refusing(lambda node: "runs an older version than the cluster needs" if node.too_old else None, fixed=True)
+    yield NodeFilter(lambda node: "runs an older version than the cluster needs" if node.too_old else None, fixed=True)
 
 
-def node_is_not_cordoned(request: PlacementRequest, cluster: Cluster) -> Refusals:
+def node_is_not_cordoned(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject cordoned nodes, except for global services."""
-    if not request.on_every_node:
-        yield Refusing(lambda node: "is cordoned" if node.cordoned else None, fixed=True)
+    if not request.is_global:
+        yield NodeFilter(lambda node: "is cordoned" if node.cordoned else None, fixed=True)
 
 
-def taints_are_tolerated(request: PlacementRequest, cluster: Cluster) -> Refusals:
+def taints_are_tolerated(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes with a taint that the task does not tolerate."""
     placement = request.placement
 
@@ -82,17 +82,17 @@ def taints_are_tolerated(request: PlacementRequest, cluster: Cluster) -> Refusal
                 return f"has the taint {taint}, which is not tolerated"
         return None
 
-    yield Refusing(refusal, fixed=True)
+    yield NodeFilter(refusal, fixed=True)
 
 
 # Node attributes
 
 
-def platform_matches(request: PlacementRequest, cluster: Cluster) -> Refusals:
+def platform_matches(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes whose operating system or architecture differs from the service's `platform`."""
     if not request.placement.platform:
         return
-    os, wanted = platform_parts(request.placement.platform)
+    os, wanted = split_platform(request.placement.platform)
 
     def refusal(node: NodeAccount) -> str | None:
         if node.os == os and wanted in ("", node.architecture):
@@ -100,30 +100,30 @@ def platform_matches(request: PlacementRequest, cluster: Cluster) -> Refusals:
         found = f"is {node.os}/{node.architecture}" if node.os else "has a platform that is not known yet"
         return f"{found}, not {request.placement.platform}"
 
-    yield Refusing(refusal, fixed=True)
+    yield NodeFilter(refusal, fixed=True)
 
 
-def constraints_hold(request: PlacementRequest, cluster: Cluster) -> Refusals:
+def constraints_hold(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes that violate any of `deploy.placement.constraints`."""
     constraints = request.placement.constraints
 
     def refusal(node: NodeAccount) -> str | None:
         for constraint in constraints:
             found = node.attribute(constraint.attribute)
-            if not constraint.holds(found):
+            if not constraint.is_satisfied_by(found):
                 is_label = constraint.attribute.startswith(LABEL_PREFIX)
                 unset = "it has no such label" if is_label else "that is not known yet"
                 return f"{constraint} is not so: {f'it is {found}' if found else unset}"
         return None
 
     if constraints:
-        yield Refusing(refusal, fixed=True)
+        yield NodeFilter(refusal, fixed=True)
 
 
 # Affinity and anti-affinity
 
 
-def beside_others(request: PlacementRequest, cluster: Cluster) -> Refusals:
+def beside_others(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes that violate a required affinity to another service."""
     for affinity in request.placement.affinities:
         if affinity.required and not affinity.away:
@@ -132,20 +132,20 @@ def beside_others(request: PlacementRequest, cluster: Cluster) -> Refusals:
             )
 
 
-def away_from_others(request: PlacementRequest, cluster: Cluster) -> Refusals:
+def away_from_others(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes that violate a required anti-affinity to a service."""
     for affinity in request.placement.affinities:
         if affinity.required and affinity.away:
             yield _counting(neighbours(affinity, cluster), f"a task of {affinity.service}", affinity.per, refused=True)
 
 
-def not_repelled(request: PlacementRequest, cluster: Cluster) -> Refusals:
+def not_repelled(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes where an existing task has a required anti-affinity to this service."""
-    for per, places in cluster.repelled(request.service).items():
+    for per, places in cluster.anti_affinity_counts(request.service).items():
         yield _counting(places.count, "a task that keeps away from it", per, refused=True)
 
 
-def neighbours(wish: ServiceAffinity, cluster: Cluster) -> Callable[[NodeAccount], int]:
+def neighbours(wish: ServiceAffinity, cluster: ClusterTopology) -> Callable[[NodeAccount], int]:
     """Return a function that counts the affinity's target tasks in a node's topology domain."""
     service = ServiceId(wish.service)
     if wish.per == NODE_ID:
@@ -153,9 +153,9 @@ def neighbours(wish: ServiceAffinity, cluster: Cluster) -> Callable[[NodeAccount
     return cluster.tasks(wish.per, service).count
 
 
-def _counting(count: Callable[[NodeAccount], int], who: str, per: str, *, refused: bool) -> Refusing:
+def _counting(count: Callable[[NodeAccount], int], who: str, per: str, *, refused: bool) -> NodeFilter:
     """Build a filter that rejects domains with such tasks if `refused`, otherwise domains without them."""
-    return Refusing(lambda node: f"{who} is {place_text(per, node)}" if (count(node) > 0) is refused else None, per)
+    return NodeFilter(lambda node: f"{who} is {place_text(per, node)}" if (count(node) > 0) is refused else None, per)
 
 
 def place_text(per: str, node: NodeAccount) -> str:
@@ -166,7 +166,7 @@ def place_text(per: str, node: NodeAccount) -> str:
 # Remaining capacity
 
 
-def per_node_limit(request: PlacementRequest, cluster: Cluster) -> Refusals:
+def per_node_limit(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes that have reached the service's `max_replicas_per_node`."""
     limit, service = request.placement.per_node_max, request.service
 
@@ -175,10 +175,10 @@ def per_node_limit(request: PlacementRequest, cluster: Cluster) -> Refusals:
         return None if count < limit else f"has {count} of its tasks, and {limit} is the most a node may get"
 
     if limit:
-        yield Refusing(refusal)
+        yield NodeFilter(refusal)
 
 
-def image_can_be_had(request: PlacementRequest, cluster: Cluster) -> Refusals:
+def image_can_be_had(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes that recently failed to pull the task's image and still lack it."""
     image = request.image
 
@@ -187,22 +187,22 @@ def image_can_be_had(request: PlacementRequest, cluster: Cluster) -> Refusals:
 
     # A task that is pinned by its data has no other node to try.
     if not request.data_nodes and any(node.images_missed for node in cluster.nodes.values()):
-        yield Refusing(refusal)
+        yield NodeFilter(refusal)
 
 
-def disk_takes_writes(request: PlacementRequest, cluster: Cluster) -> Refusals:
+def disk_takes_writes(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes with a failed disk, unless the task is global or its data is there."""
     volumes = frozenset(request.volumes)
 
     def refusal(node: NodeAccount) -> str | None:
         return DISK_FAILED if node.disk_failed and volumes.isdisjoint(node.volumes) else None
 
-    belongs_there = request.on_every_node or request.data_nodes
+    belongs_there = request.is_global or request.data_nodes
     if not belongs_there and any(node.disk_failed for node in cluster.nodes.values()):
-        yield Refusing(refusal)
+        yield NodeFilter(refusal)
 
 
-def host_ports_free(request: PlacementRequest, cluster: Cluster) -> Refusals:
+def host_ports_free(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes on which a host port of the task (`network_mode: host`) is already in use."""
     ports = request.host_ports
 
@@ -211,10 +211,10 @@ def host_ports_free(request: PlacementRequest, cluster: Cluster) -> Refusals:
         return None if taken is None else f"port {taken} of the node is taken"
 
     if ports:
-        yield Refusing(refusal)
+        yield NodeFilter(refusal)
 
 
-def resources_fit(request: PlacementRequest, cluster: Cluster) -> Refusals:
+def resources_fit(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes without enough unreserved CPU or memory for the task's reservations."""
     cpus, memory_bytes = request.reservations.cpus, request.reservations.memory_bytes
     if not cpus and not memory_bytes:
@@ -223,7 +223,7 @@ def resources_fit(request: PlacementRequest, cluster: Cluster) -> Refusals:
     def refusal(node: NodeAccount) -> str | None:
         capacity = node.capacity
         if capacity is None:
-            return NOT_KNOWN
+            return CAPACITY_UNKNOWN
         free_cpus = capacity.cpus - node.reserved_cpus
         free_bytes = capacity.memory_bytes - node.reserved_memory_bytes
         lacks_cpus = cpus and cpus > free_cpus + CPU_ROUNDING
@@ -237,7 +237,7 @@ def resources_fit(request: PlacementRequest, cluster: Cluster) -> Refusals:
             short.append(f"needs {size_text(memory_bytes)} of memory, {size_text(max(free_bytes, 0))} free")
         return " and ".join(short)
 
-    yield Refusing(refusal)
+    yield NodeFilter(refusal)
 
 
 def _number(value: float) -> str:
@@ -253,7 +253,7 @@ def size_text(size_bytes: int) -> str:
     return f"{size_bytes} bytes" if size_bytes else "0 MiB"
 
 
-ELIGIBILITY = (platform_matches, constraints_hold)
+ELIGIBILITY_FILTERS = (platform_matches, constraints_hold)
 """The filters on a node's static attributes, regardless of load, liveness, cordons and taints."""
 
 FILTERS = (
@@ -263,7 +263,7 @@ FILTERS = (
     node_is_new_enough,
     node_is_not_cordoned,
     taints_are_tolerated,
-    *ELIGIBILITY,
+    *ELIGIBILITY_FILTERS,
     beside_others,
     away_from_others,
     not_repelled,

@@ -1,7 +1,7 @@
 """The scheduler's data model: a placement request, a node's resource account and the whole cluster.
 
-Only `book` modifies a `NodeAccount`. A task that is `leaving` (stopping or about to be replaced) holds its resources
-until it is gone, but does not count for spreading or anti-affinity.
+Only `book_task` modifies a `NodeAccount`. A task that is `leaving` (stopping or about to be replaced) holds its
+resources until it is gone, but does not count for spreading or anti-affinity.
 """
 
 from collections import Counter, defaultdict
@@ -16,11 +16,11 @@ from swarmlet.model.observed import Liveness
 from swarmlet.model.service.placement import ARCHITECTURE, HOSTNAME, LABEL_PREFIX, NODE_ID, OS, ROLE, Placement, Taint
 from swarmlet.model.spec import ALL_DEVICES, Resources
 
-Allocated = Mapping[str, tuple[str, ...]]
+AllocatedDevices = Mapping[str, tuple[str, ...]]
 """The ids of exclusively assigned devices, by kind."""
 
 NOTHING_RESERVED = Resources()
-ANYWHERE = Placement()
+UNCONSTRAINED_PLACEMENT = Placement()
 
 
 class PlacementRequest(Struct, frozen=True):
@@ -28,7 +28,7 @@ class PlacementRequest(Struct, frozen=True):
 
     service: ServiceId
     reservations: Resources = NOTHING_RESERVED
-    placement: Placement = ANYWHERE
+    placement: Placement = UNCONSTRAINED_PLACEMENT
     priority: int = 0
     image: str = ""
     volumes: tuple[str, ...] = ()
@@ -36,9 +36,9 @@ class PlacementRequest(Struct, frozen=True):
     """Host paths that the task writes to."""
     host_ports: tuple[int, ...] = ()
     """Ports that the task binds directly on its node."""
-    allocated: Allocated = field(default_factory=dict)
+    allocated: AllocatedDevices = field(default_factory=dict)
     """The devices assigned to an already placed task."""
-    on_every_node: bool = False
+    is_global: bool = False
     """The task belongs to a global service, so it ignores cordons."""
     is_single: bool = False
     """The service has a single replica, so no other node should have its volumes."""
@@ -46,7 +46,7 @@ class PlacementRequest(Struct, frozen=True):
     """The nodes that hold its data. With one it can run only there; with several, nowhere."""
 
     @property
-    def repels(self) -> list[tuple[str, ServiceId]]:
+    def anti_affinities(self) -> list[tuple[str, ServiceId]]:
         """The required anti-affinities, as (topology key, service)."""
         return [
             (wish.per, ServiceId(wish.service)) for wish in self.placement.affinities if wish.away and wish.required
@@ -94,12 +94,12 @@ class NodeAccount(Struct):
     tasks: int = 0
     tasks_of: dict[ServiceId, int] = field(default_factory=dict)
     """The task count per service, excluding leaving tasks."""
-    repelled: dict[tuple[str, ServiceId], int] = field(default_factory=dict)
+    anti_affinity_counts: dict[tuple[str, ServiceId], int] = field(default_factory=dict)
     """The number of tasks here with an anti-affinity, by (topology key, service)."""
     bookings: int = 0
     """A counter of assignments and releases, used to detect changes."""
 
-    def devices(self, kind: str) -> int:
+    def device_count(self, kind: str) -> int:
         """Return the node's total number of devices of a kind, reserved or not."""
         return self.capacity.devices.get(kind, 0) if self.capacity else 0
 
@@ -110,7 +110,7 @@ class NodeAccount(Struct):
         own = {NODE_ID: self.id, HOSTNAME: self.name, ROLE: self.role, OS: self.os, ARCHITECTURE: self.architecture}
         return own.get(name, "")
 
-    def book(self, request: PlacementRequest, count: int = 1, leaving: bool = False) -> None:
+    def book_task(self, request: PlacementRequest, count: int = 1, leaving: bool = False) -> None:
         """Add (`count` 1) or remove (-1) a task's resources in this account."""
         reserved = request.reservations
         self.bookings += 1
@@ -118,7 +118,7 @@ class NodeAccount(Struct):
         self.reserved_memory_bytes += count * reserved.memory_bytes
         self.tasks += count
         for kind, wanted in reserved.devices.items():
-            number = self.devices(kind) if wanted == ALL_DEVICES else wanted
+            number = self.device_count(kind) if wanted == ALL_DEVICES else wanted
             self.reserved_devices[kind] = self.reserved_devices.get(kind, 0) + count * number
             if kind not in request.allocated:
                 self.unnamed_devices[kind] = self.unnamed_devices.get(kind, 0) + count
@@ -130,15 +130,19 @@ class NodeAccount(Struct):
         if not leaving:
             self.tasks_of[request.service] = self.tasks_of.get(request.service, 0) + count
             if request.placement.affinities:
-                for place in request.repels:
-                    self.repelled[place] = self.repelled.get(place, 0) + count
+                for place in request.anti_affinities:
+                    self.anti_affinity_counts[place] = self.anti_affinity_counts.get(place, 0) + count
 
-    def with_tasks_of(self, account: "NodeAccount") -> Self:
+    def copy_bookings_from(self, account: "NodeAccount") -> Self:
         """Copy the task bookings from another account of the same node, and return self."""
         self.reserved_cpus, self.reserved_memory_bytes = account.reserved_cpus, account.reserved_memory_bytes
         self.reserved_devices, self.held = dict(account.reserved_devices), dict(account.held)
         self.unnamed_devices, self.host_ports = dict(account.unnamed_devices), dict(account.host_ports)
-        self.tasks, self.tasks_of, self.repelled = account.tasks, dict(account.tasks_of), dict(account.repelled)
+        self.tasks, self.tasks_of, self.anti_affinity_counts = (
+            account.tasks,
+            dict(account.tasks_of),
+            dict(account.anti_affinity_counts),
+        )
         return self
 
     def find_device(self, kind: str, wanted: str) -> str:
@@ -146,7 +150,7 @@ class NodeAccount(Struct):
         ids = self.device_ids.get(kind, ())
         return wanted if wanted in ids else next((each for each in ids if each.endswith(f"={wanted}")), "")
 
-    def is_held(self, kind: str, id_: str) -> bool:
+    def is_device_in_use(self, kind: str, id_: str) -> bool:
         """Return whether a task holds this device."""
         return self.held.get((kind, id_), 0) > 0
 
@@ -155,7 +159,7 @@ Counts = dict[str, int]
 """Task counts by topology domain."""
 
 
-class Places(Struct, frozen=True):
+class TopologyCounts(Struct, frozen=True):
     """A live view of task counts per topology domain, with each node's domain."""
 
     of: Mapping[NodeId, str]
@@ -166,10 +170,10 @@ class Places(Struct, frozen=True):
         return self.counts.get(self.of[node.id], 0)
 
 
-class Cluster:
+class ClusterTopology:
     """All node accounts, with task counts per topology domain (nodes that share an attribute value).
 
-    Counts are computed on first use and updated by `book`.
+    Counts are computed on first use and updated by `book_task`.
     """
 
     def __init__(self, nodes: Iterable[NodeAccount]) -> None:
@@ -182,7 +186,7 @@ class Cluster:
         self._repelled: dict[ServiceId, dict[str, Counts]] = defaultdict(dict)
         for node in self.nodes.values():
             self._total.update(node.tasks_of)
-            for (per, service), count in node.repelled.items():
+            for (per, service), count in node.anti_affinity_counts.items():
                 self._repel(node, per, service, count)
 
     def values(self, per: str) -> Mapping[NodeId, str]:
@@ -191,7 +195,7 @@ class Cluster:
             self._values[per] = {node.id: node.attribute(per) for node in self.nodes.values()}
         return self._values[per]
 
-    def tasks(self, per: str, service: ServiceId) -> Places:
+    def tasks(self, per: str, service: ServiceId) -> TopologyCounts:
         """Count the service's non-leaving tasks per topology domain."""
         values = self.values(per)
         if per not in self._tasks[service]:
@@ -200,17 +204,17 @@ class Cluster:
                 if count := node.tasks_of.get(service, 0):
                     counts[values[node.id]] = counts.get(values[node.id], 0) + count
             self._tasks[service][per] = counts
-        return Places(values, self._tasks[service][per])
+        return TopologyCounts(values, self._tasks[service][per])
 
-    def repelled(self, service: ServiceId) -> dict[str, Places]:
+    def anti_affinity_counts(self, service: ServiceId) -> dict[str, TopologyCounts]:
         """Return, by topology key, the counts of tasks with an anti-affinity to the service."""
         if service not in self._repelled:
             return {}
-        return {per: Places(self.values(per), counts) for per, counts in self._repelled[service].items()}
+        return {per: TopologyCounts(self.values(per), counts) for per, counts in self._repelled[service].items()}
 
-    def book(self, node: NodeAccount, request: PlacementRequest, count: int, leaving: bool) -> None:
+    def book_task(self, node: NodeAccount, request: PlacementRequest, count: int, leaving: bool) -> None:
         """Add or remove a task on a node and update the per-domain counts."""
-        node.book(request, count, leaving)
+        node.book_task(request, count, leaving)
         if leaving:
             return
         self._total[request.service] += count
@@ -219,7 +223,7 @@ class Cluster:
                 value = self._values[per][node.id]
                 counts[value] = counts.get(value, 0) + count
         if request.placement.affinities:
-            for per, service in request.repels:
+            for per, service in request.anti_affinities:
                 self._repel(node, per, service, count)
 
     def _repel(self, node: NodeAccount, per: str, service: ServiceId, count: int) -> None:

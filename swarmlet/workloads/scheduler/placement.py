@@ -2,8 +2,8 @@
 
 `ClusterCapacity` is the ledger for a series of placements and updates the node accounts incrementally. For a request's
 first task the rules narrow the nodes down one by one. Only if an identical request follows are the candidates ordered,
-and that order is kept until anything else changes. Results of fixed filters are cached across requests. `explain` gives
-every rule's verdict on every node.
+and that order is kept until anything else changes. Results of fixed filters are cached across requests.
+`explain_node_verdicts` gives every rule's verdict on every node.
 """
 
 from collections.abc import Iterable, Mapping
@@ -13,15 +13,15 @@ from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.service.placement import Constraint, Toleration
-from swarmlet.workloads.scheduler.candidates import Candidates
-from swarmlet.workloads.scheduler.devices import own_devices
+from swarmlet.workloads.scheduler.candidates import CandidateNodeQueue
+from swarmlet.workloads.scheduler.devices import allocate_devices
 from swarmlet.workloads.scheduler.filters import FILTERS
-from swarmlet.workloads.scheduler.nodes import Cluster, NodeAccount, PlacementRequest
-from swarmlet.workloads.scheduler.rules import Prepared, Rank, Rules, name_of
+from swarmlet.workloads.scheduler.nodes import ClusterTopology, NodeAccount, PlacementRequest
+from swarmlet.workloads.scheduler.rules import PreparedRules, Rank, SchedulerRules, rule_display_name
 from swarmlet.workloads.scheduler.scores import SCORES
 
 NO_NODE = "no-node"
-RULES = Rules(FILTERS, SCORES, allocators=(own_devices,))
+RULES = SchedulerRules(FILTERS, SCORES, allocators=(allocate_devices,))
 
 
 class Placed(Struct, frozen=True):
@@ -59,27 +59,27 @@ class NodeVerdict(Struct, frozen=True):
     rules: tuple[RuleVerdict, ...]
 
 
-def explain(request: PlacementRequest, cluster: Cluster) -> list[NodeVerdict]:
+def explain_node_verdicts(request: PlacementRequest, cluster: ClusterTopology) -> list[NodeVerdict]:
     """Evaluate every applicable rule on every node, listing the best node first and rejected ones last."""
-    prepared = Prepared.of(request, cluster, RULES)
+    prepared = PreparedRules.of(request, cluster, RULES)
 
     def order(node: NodeAccount) -> tuple[bool, Rank]:
-        return prepared.refusal(node) is not None, prepared.rank(node)
+        return prepared.rejection_reason(node) is not None, prepared.rank(node)
 
     return [_verdict(prepared, node) for node in sorted(cluster.nodes.values(), key=order)]
 
 
-def _verdict(prepared: Prepared, node: NodeAccount) -> NodeVerdict:
+def _verdict(prepared: PreparedRules, node: NodeAccount) -> NodeVerdict:
     rules = []
     for rule, refusing in prepared.filters:
         reason = refusing.refusal(node)
-        rules.append(RuleVerdict(name_of(rule), reason is not None, reason or "fits"))
+        rules.append(RuleVerdict(rule_display_name(rule), reason is not None, reason or "fits"))
     for score, ranking in prepared.scores:
-        rules.append(RuleVerdict(name_of(score), False, ranking.explain(node), ranking.value(node)))
+        rules.append(RuleVerdict(rule_display_name(score), False, ranking.explain(node), ranking.value(node)))
     return NodeVerdict(node.id, node.name, not any(rule.refused for rule in rules), tuple(rules))
 
 
-def refused_by(prepared: Prepared, nodes: Iterable[NodeAccount]) -> Unplaceable:
+def collect_rejections(prepared: PreparedRules, nodes: Iterable[NodeAccount]) -> Unplaceable:
     """Collect each node's first reason for rejecting the task."""
     reasons: dict[NodeId, str] = {}
     closest = -1
@@ -89,56 +89,56 @@ def refused_by(prepared: Prepared, nodes: Iterable[NodeAccount]) -> Unplaceable:
                 reasons[node.id] = reason
                 closest = max(closest, number)
                 break
-    return Unplaceable(reasons, name_of(prepared.filters[closest][0]) if reasons else NO_NODE)
+    return Unplaceable(reasons, rule_display_name(prepared.filters[closest][0]) if reasons else NO_NODE)
 
 
-_Asked = tuple[tuple[Constraint, ...], str, tuple[Toleration, ...], bool]
+_FixedFilterKey = tuple[tuple[Constraint, ...], str, tuple[Toleration, ...], bool]
 """The parts of a request that fixed filters depend on."""
 
 
 class ClusterCapacity:
     """The scheduler's ledger of node resources, updated as tasks are placed and released."""
 
-    def __init__(self, nodes: Iterable[NodeAccount], rules: Rules = RULES) -> None:
-        self.cluster = Cluster(nodes)
+    def __init__(self, nodes: Iterable[NodeAccount], rules: SchedulerRules = RULES) -> None:
+        self.cluster = ClusterTopology(nodes)
         self._rules = rules
-        self._open: dict[_Asked, list[NodeAccount]] = {}
+        self._open: dict[_FixedFilterKey, list[NodeAccount]] = {}
         self._request: PlacementRequest | None = None
-        self._candidates: Candidates | None = None
+        self._candidates: CandidateNodeQueue | None = None
 
     def assign(self, node: NodeId, request: PlacementRequest, *, leaving: bool = False) -> None:
         """Book an existing task on its node. Unknown nodes are ignored."""
         if account := self.cluster.nodes.get(node):
-            self.cluster.book(account, request, 1, leaving)
+            self.cluster.book_task(account, request, 1, leaving)
             self._candidates = None
 
     def release(self, node: NodeId, request: PlacementRequest, *, leaving: bool = False) -> None:
         """Remove a booked task's resources from its node."""
         if account := self.cluster.nodes.get(node):
             assert account.tasks > 0, f"released more tasks than were assigned to {account.name}"
-            self.cluster.book(account, request, -1, leaving)
+            self.cluster.book_task(account, request, -1, leaving)
             self._candidates = None
 
     def place(self, request: PlacementRequest) -> Placed | Unplaceable:
         """Find the best node for one task and assign the task to it."""
-        if placed := self.take_best(request):
+        if placed := self.try_place(request):
             return placed
         nodes = sorted(self.cluster.nodes.values(), key=lambda each: (each.name, each.id))
-        return refused_by(self.filters(request), nodes)
+        return collect_rejections(self.prepare_filters(request), nodes)
 
-    def take_best(self, request: PlacementRequest) -> Placed | None:
+    def try_place(self, request: PlacementRequest) -> Placed | None:
         """Place a task on the best node, or return None. Faster than `place`, which collects reasons."""
         if self._request is not request and self._request != request:
             self._candidates = None
             best = self._first(request)
         else:
-            best = self._ordered(request).best()
+            best = self._ordered(request).best_node()
         self._request = request
         if best is None:
             return None
         placed = self._reserve(best, request)
         if self._candidates is not None:
-            self._candidates.best_got_the_task()
+            self._candidates.rerank_after_placement()
         return placed
 
     def place_on(self, node: NodeId, request: PlacementRequest) -> Placed | Unplaceable:
@@ -146,7 +146,7 @@ class ClusterCapacity:
         account = self.cluster.nodes.get(node)
         if account is None:
             return Unplaceable({node: "is not a member"})
-        rejection = refused_by(self.filters(request), [account])
+        rejection = collect_rejections(self.prepare_filters(request), [account])
         if rejection.reasons:
             return rejection
         self._candidates = None
@@ -162,15 +162,15 @@ class ClusterCapacity:
         found = [allocated(request, node, self.cluster) for allocated in self._rules.allocators]
         if any(found):
             request = replace(request, allocated={kind: ids for each in found for kind, ids in each.items()})
-        self.cluster.book(node, request, 1, leaving)
+        self.cluster.book_task(node, request, 1, leaving)
         return Placed(node.id, request)
 
-    def filters(self, request: PlacementRequest) -> Prepared:
+    def prepare_filters(self, request: PlacementRequest) -> PreparedRules:
         """Prepare the request's filters for repeated checks, which reflect later bookings."""
-        return Prepared.of(request, self.cluster, Rules(self._rules.filters, ()))
+        return PreparedRules.of(request, self.cluster, SchedulerRules(self._rules.filters, ()))
 
     def _first(self, request: PlacementRequest) -> NodeAccount | None:
-        prepared = Prepared.of(request, self.cluster, self._rules)
+        prepared = PreparedRules.of(request, self.cluster, self._rules)
         nodes = self._open_nodes(request, prepared)
         for _, refusing in prepared.filters:
             if not refusing.fixed:
@@ -185,16 +185,16 @@ class ClusterCapacity:
                 nodes = [node for node, value in zip(nodes, values, strict=True) if value == least]
         return nodes[0] if nodes else None
 
-    def _ordered(self, request: PlacementRequest) -> Candidates:
+    def _ordered(self, request: PlacementRequest) -> CandidateNodeQueue:
         if self._candidates is None:
-            prepared = Prepared.of(request, self.cluster, self._rules)
-            self._candidates = Candidates(prepared, self._open_nodes(request, prepared), self.cluster)
+            prepared = PreparedRules.of(request, self.cluster, self._rules)
+            self._candidates = CandidateNodeQueue(prepared, self._open_nodes(request, prepared), self.cluster)
         return self._candidates
 
-    def _open_nodes(self, request: PlacementRequest, prepared: Prepared) -> list[NodeAccount]:
+    def _open_nodes(self, request: PlacementRequest, prepared: PreparedRules) -> list[NodeAccount]:
         """Return the nodes that pass all fixed filters, ordered by name and id."""
         wanted = request.placement
-        asked = (wanted.constraints, wanted.platform, wanted.tolerations, request.on_every_node)
+        asked = (wanted.constraints, wanted.platform, wanted.tolerations, request.is_global)
         if asked not in self._open:
             refusals = [refusing.refusal for _, refusing in prepared.filters if refusing.fixed]
             self._open[asked] = [

@@ -14,71 +14,71 @@ from msgspec import Struct
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.workloads.scheduler.nodes import NodeAccount, PlacementRequest
 from swarmlet.workloads.scheduler.placement import ClusterCapacity
-from swarmlet.workloads.scheduler.rules import Prepared
+from swarmlet.workloads.scheduler.rules import PreparedRules
 
 
-class Resident(Struct, frozen=True):
+class PreemptionCandidate(Struct, frozen=True):
     """A running task that is a candidate for preemption."""
 
     task: TaskId
     request: PlacementRequest
 
 
-class Displacement(Struct, frozen=True):
+class PreemptionPlan(Struct, frozen=True):
     """A node and the tasks to preempt on it."""
 
     node: NodeId
-    victims: tuple[Resident, ...]
+    victims: tuple[PreemptionCandidate, ...]
 
 
 _Cost = tuple[int, int, float, str, str]
 """The highest victim priority, the victim count, their reserved share, and the node's name and id."""
 
 
-class _Found(Struct, frozen=True):
+class _NodeResult(Struct, frozen=True):
     bookings: int
     """The node's booking counter for which this result is valid."""
     cost: _Cost | None
     """None if preemption cannot help on this node."""
-    victims: tuple[Resident, ...]
+    victims: tuple[PreemptionCandidate, ...]
 
 
 class Preemption:
     """A search for preemption victims. It leaves the ledger unchanged."""
 
-    def __init__(self, ledger: ClusterCapacity, residents: Mapping[NodeId, Sequence[Resident]]) -> None:
+    def __init__(self, ledger: ClusterCapacity, residents: Mapping[NodeId, Sequence[PreemptionCandidate]]) -> None:
         """`residents` is a live mapping of the candidate tasks by node; all must be booked in the ledger."""
         self._ledger = ledger
         self._residents = residents
         self._request: PlacementRequest | None = None
-        self._found: dict[NodeId, _Found] = {}
+        self._found: dict[NodeId, _NodeResult] = {}
         self.searched = 0
         """The number of node searches so far."""
 
-    def displace(self, request: PlacementRequest, only: NodeId | None = None) -> Displacement | None:
+    def find_victims(self, request: PlacementRequest, only: NodeId | None = None) -> PreemptionPlan | None:
         """Return the cheapest victims that make room, on any node or on `only`; None if there are none."""
-        filters = self._ledger.filters(request)
-        if self._request != request or filters.looks_beyond_nodes:
+        filters = self._ledger.prepare_filters(request)
+        if self._request != request or filters.depends_on_other_nodes:
             self._found.clear()
             self._request = request
-        best: tuple[_Cost, Displacement] | None = None
+        best: tuple[_Cost, PreemptionPlan] | None = None
         for id_ in [only] if only else self._residents:
             found = self._on(id_, request, filters)
             if found is not None and found.cost is not None and (best is None or found.cost < best[0]):
-                best = found.cost, Displacement(id_, found.victims)
+                best = found.cost, PreemptionPlan(id_, found.victims)
         return best[1] if best else None
 
-    def _on(self, id_: NodeId, request: PlacementRequest, filters: Prepared) -> _Found | None:
+    def _on(self, id_: NodeId, request: PlacementRequest, filters: PreparedRules) -> _NodeResult | None:
         node, known = self._ledger.cluster.nodes.get(id_), self._found.get(id_)
         if node is None or (known is not None and known.bookings == node.bookings):
             return known
         lesser = [each for each in self._residents.get(id_, ()) if each.request.priority < request.priority]
-        victims: tuple[Resident, ...] = ()
+        victims: tuple[PreemptionCandidate, ...] = ()
         if lesser:
             self.searched += 1
             victims = _Search(self._ledger, node, filters).victims(lesser)
         cost = (*_cost(victims, node), node.name, node.id) if victims else None
-        self._found[id_] = _Found(node.bookings, cost, victims)
+        self._found[id_] = _NodeResult(node.bookings, cost, victims)
         return self._found[id_]
 
 
@@ -87,9 +87,9 @@ class _Search(Struct, frozen=True):
 
     ledger: ClusterCapacity
     node: NodeAccount
-    filters: Prepared
+    filters: PreparedRules
 
-    def victims(self, lesser: list[Resident]) -> tuple[Resident, ...]:
+    def victims(self, lesser: list[PreemptionCandidate]) -> tuple[PreemptionCandidate, ...]:
         """Return the tasks to preempt; empty if the task fits already or would not fit without them all."""
         if self._fits():
             return ()
@@ -100,7 +100,7 @@ class _Search(Struct, frozen=True):
                 return min(sets, key=lambda victims: (_cost(victims, self.node), [each.task for each in victims]))
         return ()
 
-    def _one_alone(self, residents: Iterable[Resident]) -> tuple[Resident, ...]:
+    def _one_alone(self, residents: Iterable[PreemptionCandidate]) -> tuple[PreemptionCandidate, ...]:
         """Return the smallest task whose preemption alone suffices."""
         tried: set[int] = set()
         for each in sorted(residents, key=lambda each: (_size(each, self.node), each.task)):
@@ -114,9 +114,9 @@ class _Search(Struct, frozen=True):
                 return (each,)
         return ()
 
-    def _sets(self, residents: list[Resident]) -> list[tuple[Resident, ...]]:
+    def _sets(self, residents: list[PreemptionCandidate]) -> list[tuple[PreemptionCandidate, ...]]:
         """Return one minimal victim set per add-back order; empty if removing all tasks does not suffice."""
-        sets: list[tuple[Resident, ...]] = []
+        sets: list[tuple[PreemptionCandidate, ...]] = []
         for order in _orders(residents, self.node):
             self._release(order)
             if not self._fits():
@@ -127,7 +127,7 @@ class _Search(Struct, frozen=True):
             sets.append(victims)
         return sets
 
-    def _unspared(self, order: list[Resident]) -> tuple[Resident, ...]:
+    def _unspared(self, order: list[PreemptionCandidate]) -> tuple[PreemptionCandidate, ...]:
         """Add the released tasks back where possible, and return the rest as victims."""
         victims = []
         refused: set[int] = set()
@@ -142,18 +142,18 @@ class _Search(Struct, frozen=True):
         return tuple(victims)
 
     def _fits(self) -> bool:
-        return self.filters.refusal(self.node) is None
+        return self.filters.rejection_reason(self.node) is None
 
-    def _release(self, residents: Iterable[Resident]) -> None:
+    def _release(self, residents: Iterable[PreemptionCandidate]) -> None:
         for each in residents:
             self.ledger.release(self.node.id, each.request)
 
-    def _assign(self, residents: Iterable[Resident]) -> None:
+    def _assign(self, residents: Iterable[PreemptionCandidate]) -> None:
         for each in residents:
             self.ledger.assign(self.node.id, each.request)
 
 
-def _orders(residents: list[Resident], node: NodeAccount) -> list[list[Resident]]:
+def _orders(residents: list[PreemptionCandidate], node: NodeAccount) -> list[list[PreemptionCandidate]]:
     """Return the add-back orders: by descending priority, then smallest first or largest first."""
     small_first, large_first = (
         sorted(residents, key=lambda each, sign=sign: (-each.request.priority, sign * _size(each, node), each.task))  # type: ignore[misc]
@@ -162,12 +162,12 @@ def _orders(residents: list[Resident], node: NodeAccount) -> list[list[Resident]
     return [small_first] if small_first == large_first else [small_first, large_first]
 
 
-def _cost(victims: Sequence[Resident], node: NodeAccount) -> tuple[int, int, float]:
+def _cost(victims: Sequence[PreemptionCandidate], node: NodeAccount) -> tuple[int, int, float]:
     highest = max(each.request.priority for each in victims)
     return highest, len(victims), sum(_size(each, node) for each in victims)
 
 
-def _size(resident: Resident, node: NodeAccount) -> float:
+def _size(resident: PreemptionCandidate, node: NodeAccount) -> float:
     reserved, capacity = resident.request.reservations, node.capacity
     if capacity is None:
         return 0.0

@@ -12,15 +12,15 @@ from msgspec import Struct
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.workloads.scheduler.nodes import NodeAccount, PlacementRequest
 from swarmlet.workloads.scheduler.placement import RULES, ClusterCapacity
-from swarmlet.workloads.scheduler.rules import Prepared, Rules, name_of
-from swarmlet.workloads.scheduler.scores import LASTING
+from swarmlet.workloads.scheduler.rules import PreparedRules, SchedulerRules, rule_display_name
+from swarmlet.workloads.scheduler.scores import REBALANCING_SCORES
 
 SOURCES_MAX = 3
 """Only this many of a service's worst-ranked nodes are tried as sources."""
-_JUDGED = Rules(RULES.filters, LASTING)
+_JUDGED = SchedulerRules(RULES.filters, REBALANCING_SCORES)
 
 
-class Move(Struct, frozen=True):
+class TaskMove(Struct, frozen=True):
     """A proposed move of a task from one node to another."""
 
     task: TaskId
@@ -30,13 +30,15 @@ class Move(Struct, frozen=True):
     """The score that favours the target, with its value on both nodes."""
 
 
-Movable = Mapping[NodeId, Sequence[TaskId]]
+MovableTasks = Mapping[NodeId, Sequence[TaskId]]
 """A service's movable tasks by node. The last one moves first."""
 
 
-def moves(ledger: ClusterCapacity, services: Sequence[tuple[PlacementRequest, Movable]], moves_max: int) -> list[Move]:
+def find_rebalancing_moves(
+    ledger: ClusterCapacity, services: Sequence[tuple[PlacementRequest, MovableTasks]], moves_max: int
+) -> list[TaskMove]:
     """Return up to `moves_max` rebalancing moves, and apply them to the ledger."""
-    planned: list[Move] = []
+    planned: list[TaskMove] = []
     for request, movable in services:
         left = {node: list(tasks) for node, tasks in movable.items() if tasks}
         while left and len(planned) < moves_max:
@@ -50,8 +52,8 @@ def moves(ledger: ClusterCapacity, services: Sequence[tuple[PlacementRequest, Mo
     return planned
 
 
-def _next(ledger: ClusterCapacity, request: PlacementRequest, movable: dict[NodeId, list[TaskId]]) -> Move | None:
-    prepared = Prepared.of(request, ledger.cluster, _JUDGED)
+def _next(ledger: ClusterCapacity, request: PlacementRequest, movable: dict[NodeId, list[TaskId]]) -> TaskMove | None:
+    prepared = PreparedRules.of(request, ledger.cluster, _JUDGED)
     nodes = [node for id_ in movable if (node := ledger.cluster.nodes.get(id_)) is not None]
     for source in sorted(nodes, key=prepared.rank, reverse=True)[:SOURCES_MAX]:
         ledger.release(source.id, request)
@@ -59,16 +61,16 @@ def _next(ledger: ClusterCapacity, request: PlacementRequest, movable: dict[Node
         if target is not None:
             why = _difference(prepared, source, target)
             ledger.assign(target.id, request)
-            return Move(movable[source.id][-1], source.id, target.id, why)
+            return TaskMove(movable[source.id][-1], source.id, target.id, why)
         ledger.assign(source.id, request)
     return None
 
 
 def _better(
-    ledger: ClusterCapacity, request: PlacementRequest, prepared: Prepared, source: NodeAccount
+    ledger: ClusterCapacity, request: PlacementRequest, prepared: PreparedRules, source: NodeAccount
 ) -> NodeAccount | None:
     """Return a strictly better node for the released task, or None."""
-    placed = ledger.take_best(request)
+    placed = ledger.try_place(request)
     if placed is None:
         return None
     ledger.release(placed.node, placed.request)
@@ -76,12 +78,15 @@ def _better(
     return target if _values(prepared, target) < _values(prepared, source) else None
 
 
-def _values(prepared: Prepared, node: NodeAccount) -> list[float]:
+def _values(prepared: PreparedRules, node: NodeAccount) -> list[float]:
     return [ranking.value(node) for _, ranking in prepared.scores]
 
 
-def _difference(prepared: Prepared, source: NodeAccount, target: NodeAccount) -> str:
+def _difference(prepared: PreparedRules, source: NodeAccount, target: NodeAccount) -> str:
     for score, ranking in prepared.scores:
         if ranking.value(target) < ranking.value(source):
-            return f"{name_of(score)}: {ranking.explain(target)} there, {ranking.explain(source)} here without it"
+            return (
+                f"{rule_display_name(score)}: {ranking.explain(target)} there, "
+                f"{ranking.explain(source)} here without it"
+            )
     raise AssertionError("a move has a reason")

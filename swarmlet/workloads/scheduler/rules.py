@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterable, Sequence
 from msgspec import Struct
 
 from swarmlet.model.service.placement import NODE_ID
-from swarmlet.workloads.scheduler.nodes import Allocated, Cluster, NodeAccount, PlacementRequest
+from swarmlet.workloads.scheduler.nodes import AllocatedDevices, ClusterTopology, NodeAccount, PlacementRequest
 
 
-class Refusing(Struct, frozen=True):
+class NodeFilter(Struct, frozen=True):
     """A filter prepared for one request, to be evaluated per node."""
 
     refusal: Callable[[NodeAccount], str | None]
@@ -29,7 +29,7 @@ class Refusing(Struct, frozen=True):
     """The result does not change as tasks are placed."""
 
 
-class Ranking(Struct, frozen=True):
+class NodeScorer(Struct, frozen=True):
     """A score prepared for one request, to be evaluated per node."""
 
     value: Callable[[NodeAccount], float]
@@ -42,13 +42,16 @@ class Ranking(Struct, frozen=True):
     """The node-level part of a score that also depends on wider topology domains."""
 
 
-Filter = Callable[[PlacementRequest, Cluster], Iterable[Refusing]]
-Score = Callable[[PlacementRequest, Cluster], Iterable[Ranking]]
-Allocator = Callable[[PlacementRequest, NodeAccount, Cluster], Allocated]
-"""Chooses the device ids that a task gets on a node. They stay held (`NodeAccount.is_held`) until it is gone."""
+Filter = Callable[[PlacementRequest, ClusterTopology], Iterable[NodeFilter]]
+Score = Callable[[PlacementRequest, ClusterTopology], Iterable[NodeScorer]]
+Allocator = Callable[[PlacementRequest, NodeAccount, ClusterTopology], AllocatedDevices]
+"""Chooses the device ids that a task gets on a node.
+
+They stay held (`NodeAccount.is_device_in_use`) until it is gone.
+"""
 
 
-class Rules(Struct, frozen=True):
+class SchedulerRules(Struct, frozen=True):
     """A set of scheduler filters, scores and allocators."""
 
     filters: Sequence[Filter]
@@ -58,7 +61,7 @@ class Rules(Struct, frozen=True):
     allocators: Sequence[Allocator] = ()
 
 
-def name_of(rule: Filter | Score) -> str:
+def rule_display_name(rule: Filter | Score) -> str:
     """Return a rule's user-visible name, derived from its function name."""
     return rule.__name__.replace("_", "-")
 
@@ -67,14 +70,14 @@ Rank = tuple[float | str, ...]
 """The sort key of a node: its scores, then name and id."""
 
 
-class Prepared(Struct, frozen=True):
+class PreparedRules(Struct, frozen=True):
     """The filters and scores that apply to one placement request."""
 
-    filters: Sequence[tuple[Filter, Refusing]]
-    scores: Sequence[tuple[Score, Ranking]]
+    filters: Sequence[tuple[Filter, NodeFilter]]
+    scores: Sequence[tuple[Score, NodeScorer]]
 
     @classmethod
-    def of(cls, request: PlacementRequest, cluster: Cluster, rules: Rules) -> "Prepared":
+    def of(cls, request: PlacementRequest, cluster: ClusterTopology, rules: SchedulerRules) -> "PreparedRules":
         """Prepare each rule for the request."""
         return cls(
             [(rule, refusing) for rule in rules.filters for refusing in rule(request, cluster)],
@@ -82,11 +85,11 @@ class Prepared(Struct, frozen=True):
         )
 
     @property
-    def looks_beyond_nodes(self) -> bool:
+    def depends_on_other_nodes(self) -> bool:
         """Whether any filter's result for a node depends on tasks on other nodes."""
         return any(refusing.per != NODE_ID for _rule, refusing in self.filters)
 
-    def refusal(self, node: NodeAccount) -> str | None:
+    def rejection_reason(self, node: NodeAccount) -> str | None:
         """Return the first filter's reason for rejecting the node, or None."""
         for _rule, refusing in self.filters:
             reason = refusing.refusal(node)

@@ -5,18 +5,18 @@ User preferences rank before spreading, and spreading before optimizations such 
 
 from collections.abc import Callable, Collection, Iterator
 
-from swarmlet.model.service.placement import NODE_ID, ZONE, NodePreference, ServiceAffinity, Strategy
+from swarmlet.model.service.placement import NODE_ID, ZONE, NodePreference, PlacementStrategy, ServiceAffinity
 from swarmlet.workloads.scheduler.filters import neighbours, place_text
-from swarmlet.workloads.scheduler.nodes import Cluster, NodeAccount, PlacementRequest
-from swarmlet.workloads.scheduler.rules import Ranking
+from swarmlet.workloads.scheduler.nodes import ClusterTopology, NodeAccount, PlacementRequest
+from swarmlet.workloads.scheduler.rules import NodeScorer
 
 FLAPPING_DOWNS = 3
 """Recent failures at which a node counts as flapping: more than a reboot plus one incident."""
 
-Rankings = Iterator[Ranking]
+Rankings = Iterator[NodeScorer]
 
 
-def steady_nodes(request: PlacementRequest, cluster: Cluster) -> Rankings:
+def steady_nodes(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Avoid flapping nodes unless no stable node can take the task."""
 
     def explain(node: NodeAccount) -> str:
@@ -24,20 +24,20 @@ def steady_nodes(request: PlacementRequest, cluster: Cluster) -> Rankings:
         return f"{times}: avoided" if node.downs >= FLAPPING_DOWNS else times
 
     if cluster.downs_max >= FLAPPING_DOWNS:
-        yield Ranking(lambda node: float(node.downs >= FLAPPING_DOWNS), explain)
+        yield NodeScorer(lambda node: float(node.downs >= FLAPPING_DOWNS), explain)
 
 
 # Preferences, whose weights add up
 
 
-def most_wished(request: PlacementRequest, cluster: Cluster) -> Rankings:
+def most_wished(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Score nodes by the summed weights of preferred node and service affinities and anti-affinities."""
     placement = request.placement
     preferences = [_of_nodes(wish) for wish in placement.preferences]
     preferences += [_of_services(wish, cluster) for wish in placement.affinities if not wish.required]
     if preferences:
         own = [wish.value for wish in preferences if wish.per == (NODE_ID,)]
-        yield Ranking(
+        yield NodeScorer(
             lambda node: sum([wish.value(node) for wish in preferences]),
             lambda node: (
                 ", ".join(filter(None, (wish.explain(node) for wish in preferences))) or "nothing is wished here"
@@ -47,17 +47,17 @@ def most_wished(request: PlacementRequest, cluster: Cluster) -> Rankings:
         )
 
 
-def _of_nodes(wish: NodePreference) -> Ranking:
+def _of_nodes(wish: NodePreference) -> NodeScorer:
     constraint, weight = wish.constraint, wish.weight if wish.away else -wish.weight
     description = f"{'avoided' if wish.away else 'preferred'}: {wish.constraint}"
 
     def is_met(node: NodeAccount) -> bool:
-        return constraint.holds(node.attribute(constraint.attribute))
+        return constraint.is_satisfied_by(node.attribute(constraint.attribute))
 
-    return Ranking(lambda node: weight * is_met(node), lambda node: description if is_met(node) else "")
+    return NodeScorer(lambda node: weight * is_met(node), lambda node: description if is_met(node) else "")
 
 
-def _of_services(wish: ServiceAffinity, cluster: Cluster) -> Ranking:
+def _of_services(wish: ServiceAffinity, cluster: ClusterTopology) -> NodeScorer:
     """Score an affinity by whether a task is present, and an anti-affinity by how many are."""
     count, how = neighbours(wish, cluster), "away" if wish.away else "beside"
 
@@ -67,51 +67,51 @@ def _of_services(wish: ServiceAffinity, cluster: Cluster) -> Ranking:
     def explain(node: NodeAccount) -> str:
         return f"{count(node)} of {wish.service} {place_text(wish.per, node)}, to be {how}"
 
-    return Ranking(value, explain, (wish.per,))
+    return NodeScorer(value, explain, (wish.per,))
 
 
 # Spreading, so that losing a node or a failure domain costs a service as little as possible
 
 
-def even_over_domains(request: PlacementRequest, cluster: Cluster) -> Rankings:
+def even_over_domains(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Prefer the topology domains with the fewest tasks of the service, for each `placement.preferences` label."""
     for per in request.placement.spread:
         yield _over(request, per, cluster)
 
 
-def fewest_tasks_of_service(request: PlacementRequest, cluster: Cluster) -> Rankings:
+def fewest_tasks_of_service(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Prefer the nodes with the fewest tasks of the service."""
     service = request.service
-    if request.placement.strategy is Strategy.SPREAD:
+    if request.placement.strategy is PlacementStrategy.SPREAD:
         yield _tasks(lambda node: node.tasks_of.get(service, 0), lambda _: f"of {service}")
 
 
-def even_over_zones(request: PlacementRequest, cluster: Cluster) -> Rankings:
+def even_over_zones(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Prefer the zones with the fewest tasks of the service, even without a spread preference."""
-    is_spread = request.placement.strategy is Strategy.SPREAD and ZONE not in request.placement.spread
+    is_spread = request.placement.strategy is PlacementStrategy.SPREAD and ZONE not in request.placement.spread
     if is_spread and len(set(cluster.values(ZONE).values())) > 1:
         yield _over(request, ZONE, cluster)
 
 
-def _over(request: PlacementRequest, per: str, cluster: Cluster) -> Ranking:
+def _over(request: PlacementRequest, per: str, cluster: ClusterTopology) -> NodeScorer:
     count = cluster.tasks(per, request.service).count
     return _tasks(count, lambda node: f"of {request.service} {place_text(per, node)}", per)
 
 
-def _tasks(count: Callable[[NodeAccount], int], which: Callable[[NodeAccount], str], per: str = NODE_ID) -> Ranking:
+def _tasks(count: Callable[[NodeAccount], int], which: Callable[[NodeAccount], str], per: str = NODE_ID) -> NodeScorer:
     """Build a score that prefers fewer tasks."""
 
     def explain(node: NodeAccount) -> str:
         number = count(node)
         return f"{number} task{'' if number == 1 else 's'} {which(node)}"
 
-    return Ranking(count, explain, (per,))
+    return NodeScorer(count, explain, (per,))
 
 
 # Data and image locality
 
 
-def volumes_are_there(request: PlacementRequest, cluster: Cluster) -> Rankings:
+def volumes_are_there(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Prefer nodes that have the task's volumes, then its host paths, which several services may share."""
     if not any(node.volumes for node in cluster.nodes.values()):
         return
@@ -121,24 +121,24 @@ def volumes_are_there(request: PlacementRequest, cluster: Cluster) -> Rankings:
         yield _most_of(request.paths, "paths")
 
 
-def data_of_single_task(request: PlacementRequest, cluster: Cluster) -> Rankings:
+def data_of_single_task(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Prefer the node with a single replica's data over all affinities, which deploying from a node can add."""
     if request.is_single:
         yield from volumes_are_there(request, cluster)
 
 
-def _most_of(keys: Collection[str], what: str) -> Ranking:
+def _most_of(keys: Collection[str], what: str) -> NodeScorer:
     def count(node: NodeAccount) -> int:
         return sum(key in node.volumes for key in keys)
 
-    return Ranking(lambda node: -count(node), lambda node: f"{count(node)} of its {len(keys)} {what}")
+    return NodeScorer(lambda node: -count(node), lambda node: f"{count(node)} of its {len(keys)} {what}")
 
 
-def image_is_there(request: PlacementRequest, cluster: Cluster) -> Rankings:
+def image_is_there(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Prefer nodes that already have the image."""
     image = request.image
     if image and any(node.images for node in cluster.nodes.values()):
-        yield Ranking(
+        yield NodeScorer(
             lambda node: float(image not in node.images),
             lambda node: "has the image" if image in node.images else "has to fetch the image",
         )
@@ -147,30 +147,32 @@ def image_is_there(request: PlacementRequest, cluster: Cluster) -> Rankings:
 # Load: spread or bin-pack, as the service specifies
 
 
-def tightest_fit(request: PlacementRequest, cluster: Cluster) -> Rankings:
+def tightest_fit(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Prefer the node with the smallest free share of CPU and memory, when bin-packing."""
-    if request.placement.strategy is Strategy.BINPACK:
-        yield Ranking(
+    if request.placement.strategy is PlacementStrategy.BINPACK:
+        yield NodeScorer(
             lambda node: 2.0 - sum(_reserved(node, 0.0)), lambda node: f"{1 - sum(_reserved(node, 0.0)) / 2:.0%} free"
         )
 
 
-def most_tasks(request: PlacementRequest, cluster: Cluster) -> Rankings:
+def most_tasks(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Prefer the node with the most tasks, when bin-packing tasks without reservations."""
-    if request.placement.strategy is Strategy.BINPACK:
-        yield Ranking(lambda node: -node.tasks, _ALL_TASKS.explain)
+    if request.placement.strategy is PlacementStrategy.BINPACK:
+        yield NodeScorer(lambda node: -node.tasks, _ALL_TASKS.explain)
 
 
-def fewest_tasks(request: PlacementRequest, cluster: Cluster) -> Rankings:
+def fewest_tasks(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Prefer the node with the fewest tasks of all services, when spreading."""
-    if request.placement.strategy is Strategy.SPREAD:
+    if request.placement.strategy is PlacementStrategy.SPREAD:
         yield _ALL_TASKS
 
 
-def least_reserved(request: PlacementRequest, cluster: Cluster) -> Rankings:
+def least_reserved(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Prefer the node whose scarcer resource (CPU or memory) is least reserved, when spreading."""
-    if request.placement.strategy is Strategy.SPREAD:
-        yield Ranking(lambda node: max(_reserved(node, 1.0)), lambda node: f"{max(_reserved(node, 1.0)):.0%} reserved")
+    if request.placement.strategy is PlacementStrategy.SPREAD:
+        yield NodeScorer(
+            lambda node: max(_reserved(node, 1.0)), lambda node: f"{max(_reserved(node, 1.0)):.0%} reserved"
+        )
 
 
 _ALL_TASKS = _tasks(lambda node: node.tasks, lambda _: "in all")
@@ -185,17 +187,24 @@ def _reserved(node: NodeAccount, unknown: float) -> tuple[float, float]:
     return cpus, node.reserved_memory_bytes / capacity.memory_bytes if capacity.memory_bytes else 0.0
 
 
-LASTING = (steady_nodes, most_wished, even_over_domains, fewest_tasks_of_service, even_over_zones, fewest_tasks)
+REBALANCING_SCORES = (
+    steady_nodes,
+    most_wished,
+    even_over_domains,
+    fewest_tasks_of_service,
+    even_over_zones,
+    fewest_tasks,
+)
 """The scores that justify moving a running task: preferences and spreading."""
 
 SCORES = (
-    LASTING[0],
+    REBALANCING_SCORES[0],
     data_of_single_task,
-    *LASTING[1:-1],
+    *REBALANCING_SCORES[1:-1],
     volumes_are_there,
     tightest_fit,
     most_tasks,
-    LASTING[-1],
+    REBALANCING_SCORES[-1],
     image_is_there,
     least_reserved,
 )

@@ -13,24 +13,24 @@ from typing import TypeVar
 
 from msgspec import DecodeError, Raw, msgpack
 
-from swarmlet._util.waiting import listening
+from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
+from swarmlet.model.encrypted_fields import FieldValue, SensitiveField
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Liveness
-from swarmlet.model.sealed_fields import FieldValue, PrivateField
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, SecretValue
 from swarmlet.model.state import ClusterState
-from swarmlet.workloads.secrets.templates import value_of
+from swarmlet.workloads.secrets.templates import decrypt_template_field
 
-VALUE_KEYS = "secrets.value_keys"
-SEALED_FIELDS = {each: f"secrets.{each}" for each in PrivateField}
+VALUE_KEYS_METHOD = "secrets.value_keys"
+ENCRYPTED_FIELD_METHODS = {each: f"secrets.{each}" for each in SensitiveField}
 CAUGHT_UP_WITHIN_S, CALL_TIMEOUT_S = 2.0, 5.0
 VOTERS_ASKED_MAX = 3
 AUDITED_TARGETS_MAX = 50
@@ -50,7 +50,7 @@ def _own_task(state: ClusterState, node: NodeId, task_id: TaskId) -> Task:
     return stored.value
 
 
-def values_for(state: ClusterState, node: NodeId, task_id: TaskId) -> list[SecretValue]:
+def authorized_secret_values(state: ClusterState, node: NodeId, task_id: TaskId) -> list[SecretValue]:
     """Return the secret values that a node may decrypt for one of its tasks. Raises `KeysRefused`."""
     task = _own_task(state, node, task_id)
     values, secrets, stack = (
@@ -59,7 +59,7 @@ def values_for(state: ClusterState, node: NodeId, task_id: TaskId) -> list[Secre
         task.service.split(".")[0],
     )
     for file in task.template.files:
-        if file.value and (file.value not in values or not secrets[file.secret_id].value.is_for(stack)):
+        if file.value and (file.value not in values or not secrets[file.secret_id].value.is_mountable_by(stack)):
             raise KeysRefused(f"the {file.kind} {file.source} was removed, or taken from the stack")
     return [values[file.value].value for file in task.template.files if file.value]
 
@@ -79,7 +79,7 @@ class VoterCalls:
         """This node's replica of the desired state."""
         return self._consensus.replica.state
 
-    async def ask(self, method: str, target: str | Sequence[str]) -> bytes:
+    async def call_any_voter(self, method: str, target: str | Sequence[str]) -> bytes:
         """Call up to `VOTERS_ASKED_MAX` voters, live ones first, and return the first response (MessagePack).
 
         Raises:
@@ -98,7 +98,7 @@ class VoterCalls:
                 failure = str(error)
         raise KeysRefused(f"no voter gives the keys: {failure}")
 
-    def serve(self, method: str, respond: Callable[[NodeId, T], object], target_type: type[T]) -> None:
+    def register_handler(self, method: str, respond: Callable[[NodeId, T], object], target_type: type[T]) -> None:
         """Register `respond(caller, target)` for a method. It raises `KeysRefused` to deny a request."""
 
         async def handle(caller: NodeId, body: bytes) -> bytes:
@@ -107,7 +107,7 @@ class VoterCalls:
                 target = msgpack.decode(encoded, type=target_type)
             except (DecodeError, UnicodeDecodeError):
                 raise KeysRefused("the request can't be read") from None
-            await self._reach(revision)
+            await self._wait_for_revision(revision)
             if not self._vault.is_ready(self.state):
                 raise KeysRefused("the node that was asked has no data key")
             identity = self.state.identities.get(caller)
@@ -123,9 +123,9 @@ class VoterCalls:
 
         self._network.on_call(method, handle)
 
-    async def _reach(self, revision: int) -> None:
+    async def _wait_for_revision(self, revision: int) -> None:
         try:
-            with listening(self._consensus.replica.changed) as changed:
+            with subscribe_to_signals(self._consensus.replica.changed) as changed:
                 async with asyncio.timeout(CAUGHT_UP_WITHIN_S):
                     while self._consensus.store.revision < revision:
                         changed.clear()
@@ -135,34 +135,37 @@ class VoterCalls:
                 raise KeysRefused("the voter that was asked is behind") from None
 
 
-class KeyCalls:
+class TaskKeyProvider:
     """Gets the keys and private fields of this node's tasks: from the local vault on a voter, else from a voter."""
 
     def __init__(self, calls: VoterCalls, vault: Vault) -> None:
         self._calls, self._vault = calls, vault
-        calls.serve(VALUE_KEYS, self._value_keys, str)
-        for field, method in SEALED_FIELDS.items():
-            calls.serve(method, partial(self._sealed_field, field), str)
+        calls.register_handler(VALUE_KEYS_METHOD, self._value_keys, str)
+        for field, method in ENCRYPTED_FIELD_METHODS.items():
+            calls.register_handler(method, partial(self._decrypt_field, field), str)
 
     async def value_keys(self, task: TaskId) -> dict[str, bytes]:
         """Return the keys of a task's secret values, by value id. Raises `KeysRefused` or `SecretLost`."""
         if self._vault.is_ready(self._calls.state):
             return self._value_keys(self._calls.node_id, task)
-        return msgpack.decode(await self._calls.ask(VALUE_KEYS, task), type=dict[str, bytes])
+        return msgpack.decode(await self._calls.call_any_voter(VALUE_KEYS_METHOD, task), type=dict[str, bytes])
 
-    async def sealed_field(self, task: TaskId, field: PrivateField) -> FieldValue:
+    async def decrypt_field(self, task: TaskId, field: SensitiveField) -> FieldValue:
         """Return one decrypted field of a task's template. Raises `KeysRefused` or `SecretLost`."""
         if self._vault.is_ready(self._calls.state):
-            return self._sealed_field(field, self._calls.node_id, task)
-        value: FieldValue = msgpack.decode(await self._calls.ask(SEALED_FIELDS[field], task), type=FieldValue)
+            return self._decrypt_field(field, self._calls.node_id, task)
+        value: FieldValue = msgpack.decode(
+            await self._calls.call_any_voter(ENCRYPTED_FIELD_METHODS[field], task), type=FieldValue
+        )
         return value
 
     def _value_keys(self, node: NodeId, task_id: str) -> dict[str, bytes]:
         state = self._calls.state
         return {
-            value.id: self._vault.open(state, value.value_key) for value in values_for(state, node, TaskId(task_id))
+            value.id: self._vault.open(state, value.value_key)
+            for value in authorized_secret_values(state, node, TaskId(task_id))
         }
 
-    def _sealed_field(self, field: PrivateField, node: NodeId, task_id: str) -> FieldValue:
+    def _decrypt_field(self, field: SensitiveField, node: NodeId, task_id: str) -> FieldValue:
         task = _own_task(self._calls.state, node, TaskId(task_id))
-        return value_of(self._calls.state, self._vault, task.service, task.template, field)
+        return decrypt_template_field(self._calls.state, self._vault, task.service, task.template, field)

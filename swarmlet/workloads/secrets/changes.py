@@ -10,24 +10,24 @@ from collections.abc import Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from swarmlet.cluster.pki.envelope import Envelope
+from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.objects import Service
 from swarmlet.model.secrets import (
     SECRET_VALUES,
     SECRETS,
-    Sealed,
+    Ciphertext,
     Secret,
     SecretValue,
-    owner_of,
+    secret_owner_stack,
 )
 from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, Versioned, write
+from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.workloads.admission import AdmissionRefusal, Refused
-from swarmlet.workloads.admission.refusals import RefusalKind, named
-from swarmlet.workloads.controllers.stacks.commands import with_value
+from swarmlet.workloads.admission.refusals import RefusalKind, format_name_list
+from swarmlet.workloads.controllers.stacks.commands import build_secret_rollout
 
 ID_BYTES = 12
 NOTHING = Transaction((), ())
@@ -41,35 +41,35 @@ class SecretWrites:
         self._secrets: dict[str, Secret] = {}
         self._read: dict[str, Versioned[Secret] | None] = {}
         """Each secret as first read, since the state may change while a deploy waits."""
-        self._values: list[tuple[SecretValue, Envelope]] = []
-        self._sealing: tuple[Transaction, Callable[[bytes], Sealed]] | None = None
+        self._values: list[tuple[SecretValue, SecretEnvelope]] = []
+        self._encryption: tuple[Transaction, Callable[[bytes], Ciphertext]] | None = None
 
-    def use(self, secret: Secret) -> Secret:
+    def track_secret(self, secret: Secret) -> Secret:
         """Add a secret to the transaction and return its pending or stored version, or the given one if it is new."""
         stored = self._read.setdefault(secret.id, self._state.tables[SECRETS].objects.get(secret.id))
         return self._secrets.setdefault(secret.id, stored.value if stored else secret)
 
-    def find(self, secret: str, envelope: Envelope) -> str | None:
+    def find_identical_value(self, secret: str, envelope: SecretEnvelope) -> str | None:
         """Return the id of the secret's latest value with the same content, or None."""
         state, vault = self._state, self._vault
         candidates = [each for each in self._values if each[0].secret == secret]
-        readable = (each for each in values_of(state, secret) if not vault.is_lost(state, each.value_key))
-        candidates += [(each, vault.envelope(state, each)) for each in readable]
-        return next((value.id for value, other in candidates if other.has_value_of(envelope)), None)
+        readable = (each for each in secret_values_of(state, secret) if not vault.is_lost(state, each.value_key))
+        candidates += [(each, vault.load_envelope(state, each)) for each in readable]
+        return next((value.id for value, other in candidates if other.has_same_plaintext(envelope)), None)
 
-    def set(self, secret: Secret, envelope: Envelope) -> str:
+    def set(self, secret: Secret, envelope: SecretEnvelope) -> str:
         """Make the envelope the secret's current value, reusing an identical one, and return the value's id."""
-        id_ = self.find(secret.id, envelope)
+        id_ = self.find_identical_value(secret.id, envelope)
         if id_ is None:
             id_ = secrets.token_hex(ID_BYTES)
             self.write_version(secret, id_, envelope)
-        self._secrets[secret.id] = self.use(secret).model_copy(update={"current": id_})
+        self._secrets[secret.id] = self.track_secret(secret).model_copy(update={"current": id_})
         return id_
 
-    def write_version(self, secret: Secret, id_: str, envelope: Envelope, signal: int = 0) -> None:
+    def write_version(self, secret: Secret, id_: str, envelope: SecretEnvelope, signal: int = 0) -> None:
         """Store the envelope under `id_` as the secret's next version, encrypting its key with the data key."""
-        _, seal = self._sealing = self._sealing or self._vault.sealing(self._state)
-        secret = self.use(secret)
+        _, seal = self._encryption = self._encryption or self._vault.prepare_encryption(self._state)
+        secret = self.track_secret(secret)
         value = SecretValue(
             id=id_,
             secret=secret.id,
@@ -82,21 +82,23 @@ class SecretWrites:
         self._values.append((value, envelope))
         self._secrets[secret.id] = secret.model_copy(update={"versions": value.version})
 
-    def beside(self, change: Transaction) -> Transaction:
+    def merge_into(self, change: Transaction) -> Transaction:
         """Return the change with all collected writes added; it stays empty if nothing changes."""
         tables = self._state.tables
-        steps = [self._sealing[0]] if self._sealing else []
-        steps += [write(value, tables[SECRET_VALUES].objects.get(value.id)) for value, _ in self._values]
+        steps = [self._encryption[0]] if self._encryption else []
+        steps += [build_write(value, tables[SECRET_VALUES].objects.get(value.id)) for value, _ in self._values]
         for secret in self._secrets.values():
             stored = self._read[secret.id]
             if change.operations or stored is None or stored.value != secret:
-                steps.append(write(secret, stored))
+                steps.append(build_write(secret, stored))
         for step in steps:
-            change = change.plus(step)
+            change = change.merge(step)
         return change
 
 
-def sealed_stack(state: ClusterState, writes: SecretWrites, spec: StackSpec, sent: Mapping[str, Envelope]) -> StackSpec:
+def encrypt_stack_files(
+    state: ClusterState, writes: SecretWrites, spec: StackSpec, sent: Mapping[str, SecretEnvelope]
+) -> StackSpec:
     """Store the stack's secret and config contents encrypted, and return its spec with references to them.
 
     `sent` holds the values that arrived encrypted, by secret id. An unavailable external secret gets no reference, and
@@ -106,62 +108,68 @@ def sealed_stack(state: ClusterState, writes: SecretWrites, spec: StackSpec, sen
     def sealed(file: FileMount) -> FileMount:
         if file.is_external:
             stored = state.tables[SECRETS].objects.get(file.secret_id)
-            return file.referring(file.source, writes.use(stored.value).current) if stored else file
-        envelope = sent.get(file.secret_id) or Envelope.of(file.content)
-        return file.referring(file.source, writes.set(Secret(kind=file.kind, name=file.source), envelope))
+            return (
+                file.with_secret_reference(file.source, writes.track_secret(stored.value).current) if stored else file
+            )
+        envelope = sent.get(file.secret_id) or SecretEnvelope.encrypt(file.content)
+        return file.with_secret_reference(file.source, writes.set(Secret(kind=file.kind, name=file.source), envelope))
 
     services = {name: each.with_files(map(sealed, each.template.files)) for name, each in spec.services.items()}
     return spec.model_copy(update={"services": services})
 
 
-def created(state: ClusterState, writes: SecretWrites, secret: Secret, envelope: Envelope) -> Transaction:
+def build_secret_creation(
+    state: ClusterState, writes: SecretWrites, secret: Secret, envelope: SecretEnvelope
+) -> Transaction:
     """Return the transaction that creates a secret or config. Raises `Refused` if it exists."""
     if secret.id in state.tables[SECRETS].objects:
         raise _refused(secret, "secret-exists", f"is there already: `swarmlet {secret.kind} rotate` changes its value")
     writes.set(secret, envelope)
-    return writes.beside(replace(NOTHING, reason=f"create {secret.kind} {secret.name}"))
+    return writes.merge_into(replace(NOTHING, reason=f"create {secret.kind} {secret.name}"))
 
 
-def rotated(state: ClusterState, writes: SecretWrites, id_: str, envelope: Envelope, signal: int) -> Transaction:
+def build_secret_rotation(
+    state: ClusterState, writes: SecretWrites, id_: str, envelope: SecretEnvelope, signal: int
+) -> Transaction:
     """Return the transaction that rotates a secret's value. Raises `Refused`.
 
     With a signal the current value is overwritten in place. Services that refer to another value get a new revision.
     """
-    secret = known_secret(state, id_).value
+    secret = require_secret(state, id_).value
     current = secret.current
     if not signal:
         current = writes.set(secret, envelope)
-    elif writes.find(id_, envelope) != current:
+    elif writes.find_identical_value(id_, envelope) != current:
         writes.write_version(secret, current, envelope, signal)
     change = replace(NOTHING, reason=f"rotate {secret.kind} {secret.name}")
-    for stack in sorted({each.stack for each in users_of(state, id_)}):
-        change = change.plus(with_value(state, stack, id_, current))
-    return writes.beside(change)
+    for stack in sorted({each.stack for each in services_using_secret(state, id_)}):
+        change = change.merge(build_secret_rollout(state, stack, id_, current))
+    return writes.merge_into(change)
 
 
-def allowed(state: ClusterState, id_: str, stacks: Sequence[str]) -> Transaction:
+def build_secret_sharing(state: ClusterState, id_: str, stacks: Sequence[str]) -> Transaction:
     """Return the transaction that sets which stacks may mount an external secret. Raises `Refused`."""
-    stored = known_secret(state, id_)
+    stored = require_secret(state, id_)
     after = stored.value.model_copy(update={"stacks": tuple(stacks)})
-    if owner_of(after.name):
+    if secret_owner_stack(after.name):
         raise _refused(after, "secret-of-stack", "belongs to its stack: create an external one to share it")
-    _refuse_in_use(after, [each for each in users_of(state, id_) if not after.is_for(each.stack)])
-    return write(after, stored, f"allow {after.kind} {after.name} for {named(stacks) or 'no stack'}")
+    _refuse_in_use(after, [each for each in services_using_secret(state, id_) if not after.is_mountable_by(each.stack)])
+    return build_write(after, stored, f"allow {after.kind} {after.name} for {format_name_list(stacks) or 'no stack'}")
 
 
-def removed(state: ClusterState, id_: str) -> Transaction:
+def build_secret_removal(state: ClusterState, id_: str) -> Transaction:
     """Return the transaction that deletes an unused external secret and all its values. Raises `Refused`."""
-    stored = known_secret(state, id_)
-    if owner_of(stored.value.name):
+    stored = require_secret(state, id_)
+    if secret_owner_stack(stored.value.name):
         raise _refused(stored.value, "secret-of-stack", "belongs to its stack, and goes when no revision mounts it")
-    _refuse_in_use(stored.value, users_of(state, id_))
-    change = stored.deleted(f"remove {stored.value.kind} {stored.value.name}")
+    _refuse_in_use(stored.value, services_using_secret(state, id_))
+    change = stored.build_delete(f"remove {stored.value.kind} {stored.value.name}")
     for each in state.tables[SECRET_VALUES].by["secret"].get(id_, {}).values():
-        change = change.plus(each.deleted())
+        change = change.merge(each.build_delete())
     return change
 
 
-def known_secret(state: ClusterState, id_: str) -> Versioned[Secret]:
+def require_secret(state: ClusterState, id_: str) -> Versioned[Secret]:
     """Return the stored secret, or raise `Refused` without listing others, which the caller may not see."""
     stored = state.tables[SECRETS].objects.get(id_)
     if stored is None:
@@ -171,13 +179,13 @@ def known_secret(state: ClusterState, id_: str) -> Versioned[Secret]:
     return stored
 
 
-def values_of(state: ClusterState, secret: str) -> list[SecretValue]:
+def secret_values_of(state: ClusterState, secret: str) -> list[SecretValue]:
     """Return the secret's stored values, newest first."""
     found = state.tables[SECRET_VALUES].by["secret"].get(secret, {}).values()
     return sorted((each.value for each in found), key=lambda each: -each.version)
 
 
-def users_of(state: ClusterState, secret: str) -> list[Service]:
+def services_using_secret(state: ClusterState, secret: str) -> list[Service]:
     """Return the services that mount the secret."""
     services = (each.value for _, each in sorted(state.services.items()))
     return [each for each in services if any(file.secret_id == secret for file in each.spec.template.files)]
@@ -185,7 +193,7 @@ def users_of(state: ClusterState, secret: str) -> list[Service]:
 
 def _refuse_in_use(secret: Secret, users: Sequence[Service]) -> None:
     if users:
-        message = f"is mounted by {named([each.id for each in users])}: deploy without it first"
+        message = f"is mounted by {format_name_list([each.id for each in users])}: deploy without it first"
         raise _refused(secret, "secret-in-use", message)
 
 

@@ -14,10 +14,10 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 from msgspec.structs import replace
 
-from swarmlet.cluster.pki.vault import NoDataKey, SecretLost, Vault, recipients_of
+from swarmlet.cluster.pki.vault import NoDataKey, SecretLost, Vault, get_backup_recipients
 from swarmlet.model.secrets import STATE_KEYS, StateKey
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, write
+from swarmlet.model.transaction import Transaction, build_write
 
 KEY_BYTES, ID_BYTES, TAG_BYTES = 64, 16, 16
 """A ciphertext starts with its key's random id, which distinguishes it from older plaintext values."""
@@ -26,22 +26,22 @@ OVERHEAD_BYTES = ID_BYTES + TAG_BYTES
 _cipher = lru_cache(maxsize=16)(AESSIV)
 
 
-def current_key(state: ClusterState, vault: Vault) -> StateKey | None:
+def current_state_key(state: ClusterState, vault: Vault) -> StateKey | None:
     """Return a usable state key that no former voter knows, or None."""
     keys = (each.value for each in state.tables[STATE_KEYS].objects.values())
     fresh = (each for each in keys if each.secret.by == each.first_sealed_by)
     return next((each for each in fresh if not vault.is_lost(state, each.secret)), None)
 
 
-def new_key(state: ClusterState, vault: Vault) -> Transaction:
+def create_state_key(state: ClusterState, vault: Vault) -> Transaction:
     """Return the transaction that creates a state key. One of two concurrent ones fails. Raises `NoDataKey`."""
-    step, seal = vault.sealing(state)
+    step, seal = vault.prepare_encryption(state)
     secret = seal(secrets.token_bytes(KEY_BYTES))
     state_key = StateKey(id=secrets.token_hex(ID_BYTES), secret=secret, first_sealed_by=secret.by)
-    return replace(step.plus(write(state_key, None)), reason="make a state key")
+    return replace(step.merge(build_write(state_key, None)), reason="make a state key")
 
 
-def key_of(state: ClusterState, text: bytes) -> StateKey | None:
+def state_key_of(state: ClusterState, text: bytes) -> StateKey | None:
     """Return the state key that encrypted a value, or None if the value is plaintext."""
     stored = state.tables[STATE_KEYS].objects.get(text[:ID_BYTES].hex())
     return stored.value if stored else None
@@ -54,7 +54,7 @@ def encrypt(state: ClusterState, vault: Vault, key: StateKey, place: str, value:
 
 def decrypt(state: ClusterState, vault: Vault, place: str, text: bytes) -> bytes:
     """Decrypt a stored value. Raises `NoDataKey` if another node may be able to, otherwise `SecretLost`."""
-    key = key_of(state, text)
+    key = state_key_of(state, text)
     if key is None or vault.is_lost(state, key.secret):
         raise SecretLost if vault.is_ready(state) else NoDataKey
     try:
@@ -69,7 +69,7 @@ def keys_for_backup(state: ClusterState, vault: Vault) -> dict[str, str]:
     Without them, such a backup would be unreadable once the voters are lost.
     """
     keys = [each.value for each in state.tables[STATE_KEYS].objects.values()]
-    if not keys or recipients_of(state):
+    if not keys or get_backup_recipients(state):
         return {}
     if not vault.is_ready(state):
         raise NoDataKey

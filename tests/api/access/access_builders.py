@@ -12,17 +12,17 @@ import aiohttp
 from aiohttp import web
 
 from lab.ports import a_free_address
-from swarmlet._util.connection_budget import Account
+from swarmlet._util.connection_budget import DescriptorQuota
 from swarmlet.api.access.forwarding import NETWORK
 from swarmlet.api.access.tls import ApiTls
-from swarmlet.api.peer import Peer
-from swarmlet.api.server import make_app, serve
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.server import create_api_app, serve_api
 from swarmlet.cluster.identity.api_certificates import ApiCertificates
 from swarmlet.cluster.identity.trust_store import TrustStore
 from swarmlet.cluster.pki.credentials import NodeCredentials
 from swarmlet.cluster.pki.node_key import NodeKey
-from swarmlet.cluster.pki.roots import new_root, retirement
-from swarmlet.cluster.pki.trust_file import load_trust
+from swarmlet.cluster.pki.roots import build_new_root_ca, build_root_retirement
+from swarmlet.cluster.pki.trust_file import load_trust_bundle
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.ids import Address, NodeId
@@ -34,7 +34,7 @@ WITHIN_S = 30.0
 
 @dataclass
 class GuardedApi:
-    peer: Peer
+    peer: AgentContext
     app: web.Application
     address: Address
     session: aiohttp.ClientSession
@@ -77,10 +77,10 @@ class GuardedApi:
         """Replace the root."""
         consensus = self.peer.consensus
         state = consensus.replica.state
-        await consensus.submit(new_root(state, self.vault, time.time()))
-        if (retired := retirement(state, (), time.time() + 1)) is not None:
+        await consensus.submit(build_new_root_ca(state, self.vault, time.time()))
+        if (retired := build_root_retirement(state, (), time.time() + 1)) is not None:
             await consensus.submit(retired)
-        self.trust.follow(state)
+        self.trust.update_from_state(state)
 
 
 @asynccontextmanager
@@ -91,17 +91,20 @@ async def a_guarded_api(
     async with (
         a_peer(directory) as peer,
         PeerNetwork(
-            NODE, NodeCredentials(NodeKey.load_or_make(directory), load_trust(directory)), ANY_PORT, lambda _: None
+            NODE,
+            NodeCredentials(NodeKey.load_or_create(directory), load_trust_bundle(directory)),
+            ANY_PORT,
+            lambda _: None,
         ) as network,
     ):
         trust, vault = TrustStore(directory), peer.vault
         issuer = ApiCertificates(peer.consensus, network, trust, vault, lambda: names, addresses.get)
         tls = ApiTls(ApiSettings().model_copy(update=settings), lambda: peer.consensus.replica.state, issuer)
-        app = make_app(peer, TOKEN, dict, tls, requests_per_s)
+        app = create_api_app(peer, TOKEN, dict, tls, requests_per_s)
         app[NETWORK] = network
         app.router.add_get("/forgotten", _without_a_right)
         async with (
-            serve(app, address, None, Account("API", connections)) as open_api,
+            serve_api(app, address, None, DescriptorQuota("API", connections)) as open_api,
             aiohttp.ClientSession(f"http://{address}", timeout=aiohttp.ClientTimeout(WITHIN_S)) as session,
         ):
             open_api()

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api import connections
-from swarmlet.api.access.limits import BURST_S, RequestRates
+from swarmlet.api.access.limits import BURST_S, RateLimiter
 from swarmlet.api.server import BODY_BYTES_MAX
 from tests.api.access.access_builders import WITHIN_S, a_guarded_api
 from tests.api.api_builders import TOKEN
@@ -47,7 +47,7 @@ async def test_t4_13_slow_strangers_keep_nobody_out(tmp_path: Path, beginning: b
 async def test_t4_13_a_slow_stranger_is_cut_off(
     tmp_path: Path, beginning: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connections, "REQUEST_WITHIN_S", 0.2)
+    monkeypatch.setattr(connections, "REQUEST_TIMEOUT_S", 0.2)
     async with a_guarded_api(tmp_path) as api:
         await api.rotate()
         reader, writer = await asyncio.open_connection(*api.address)
@@ -79,7 +79,7 @@ async def test_t4_14_one_client_cannot_have_all_connections(tmp_path: Path) -> N
 
 
 def test_a_bucket_holds_a_burst_and_fills_at_its_rate() -> None:
-    rates = RequestRates(4)
+    rates = RateLimiter(4)
 
     assert sum(rates.take("a", 0.0) for _ in range(1000)) == 4 * BURST_S
     assert sum(rates.take("a", 1.0) for _ in range(1000)) == 4

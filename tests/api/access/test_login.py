@@ -10,9 +10,9 @@ from aiohttp.test_utils import TestClient
 from typer.testing import CliRunner
 
 from lab.openid import CLIENT_ID, OpenIdProvider, an_openid_provider
-from swarmlet.api.client.contexts import changing_contexts, contexts_path, present_token, read_contexts
+from swarmlet.api.client.contexts import contexts_path, edit_contexts, get_bearer_token, read_contexts
 from swarmlet.cli.main import app
-from swarmlet.errors import Failed
+from swarmlet.errors import ActionFailed
 from tests.api.api_builders import TOKEN, a_peer, an_api
 
 
@@ -45,7 +45,7 @@ async def provider(api: TestClient, tmp_path: Path) -> AsyncIterator[OpenIdProvi
 
 
 def let_pass(part_of_life: float) -> None:
-    with changing_contexts() as saved:
+    with edit_contexts() as saved:
         login = saved.contexts["ada"].login
         login.received_at -= part_of_life * login.lifetime_s
 
@@ -69,7 +69,9 @@ async def test_commands_side_by_side_use_a_refresh_token_once(provider: OpenIdPr
     let_pass(1)
     asked = provider.asked["/token"]
 
-    await asyncio.gather(*[asyncio.to_thread(present_token, "ada", read_contexts().named("ada")) for _ in range(3)])
+    await asyncio.gather(
+        *[asyncio.to_thread(get_bearer_token, "ada", read_contexts().get_context("ada")) for _ in range(3)]
+    )
 
     assert provider.asked["/token"] == asked + 1
 
@@ -104,12 +106,12 @@ async def test_t5_14_credentials_of_a_context_and_of_the_environment_do_not_mix(
 
 async def test_t5_14_a_running_command_takes_no_token_of_another_cluster(provider: OpenIdProvider) -> None:
     let_pass(1)
-    running = read_contexts().named("ada")
-    with changing_contexts() as saved:
+    running = read_contexts().get_context("ada")
+    with edit_contexts() as saved:
         saved.contexts["ada"].addresses = ("https://other.example.org",)
 
-    with pytest.raises(Failed, match="has changed"):
-        present_token("ada", running)
+    with pytest.raises(ActionFailed, match="has changed"):
+        get_bearer_token("ada", running)
 
 
 async def test_t5_15_nobody_logs_in_unencrypted(api: TestClient) -> None:

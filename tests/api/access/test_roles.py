@@ -10,16 +10,16 @@ from types import SimpleNamespace
 import aiohttp
 import pytest
 
-from swarmlet.api.access import gate, middleware
-from swarmlet.api.rights import Requirement, Scope, requirement_of
-from swarmlet.model.access import AccessGrant, AccessRole, Principal, Right
+from swarmlet.api.access import authentication, middleware
+from swarmlet.api.authorization import PermissionRequirement, PermissionScope, get_permission_requirement
+from swarmlet.model.access import AccessGrant, AccessRole, Permission, Principal
 from swarmlet.model.authority import NODE_CERTIFICATES
 from swarmlet.model.objects import Task
 from swarmlet.model.revisions import Revision
 from swarmlet.model.spec import StackSpec
-from swarmlet.model.transaction import write
+from swarmlet.model.transaction import build_write
 from swarmlet.workloads.admission import Refused
-from swarmlet.workloads.admission.tenancy import check_certificates
+from swarmlet.workloads.admission.tenancy import check_certificate_hosts
 from tests.api.access.access_builders import GuardedApi, a_guarded_api
 from tests.api.api_builders import NODE, TOKEN
 
@@ -50,14 +50,14 @@ async def api(tmp_path: Path) -> AsyncIterator[GuardedApi]:
             template=service.spec.template,
             created_at=0,
         )
-        await made.peer.consensus.submit(write(task, None))
+        await made.peer.consensus.submit(build_write(task, None))
         yield made
 
 
-def guarded_routes(api: GuardedApi) -> Iterator[tuple[str, Requirement]]:
+def guarded_routes(api: GuardedApi) -> Iterator[tuple[str, PermissionRequirement]]:
     """Method and path of each, about the bank."""
     for route in api.app.router.routes():
-        if (needed := requirement_of(route.handler)) and needed.right:
+        if (needed := get_permission_requirement(route.handler)) and needed.right:
             path = re.sub(r"\{(\w+)\}", lambda part: OF_THE_BANK.get(part[1], "x"), route.resource.canonical)
             yield f"{route.method} {path}", needed
 
@@ -65,7 +65,9 @@ def guarded_routes(api: GuardedApi) -> Iterator[tuple[str, Requirement]]:
 async def test_t4_1_a_route_without_a_right_is_refused_and_there_is_none(api: GuardedApi) -> None:
     routes = api.app.router.routes()
 
-    assert {each.resource.canonical for each in routes if requirement_of(each.handler) is None} == {"/forgotten"}
+    assert {each.resource.canonical for each in routes if get_permission_requirement(each.handler) is None} == {
+        "/forgotten"
+    }
     assert (await api.ask(TOKEN, "GET /forgotten"))[0] == 403
 
 
@@ -75,7 +77,7 @@ async def test_t4_2_no_route_answers_without_a_credential(api: GuardedApi) -> No
 
 async def test_t4_2_a_token_counts_only_whole_and_in_its_header(api: GuardedApi) -> None:
     token = await api.issue("admin")
-    digest = gate.digest_of(token.encode())
+    digest = authentication.credential_digest(token.encode())
 
     assert (await api.ask(token, "GET /v1/status"))[0] == 200
     for name in ("token", "access_token", "Authorization"):
@@ -102,7 +104,7 @@ async def test_t4_4_a_viewer_reads_no_declared_value_and_no_digest(api: GuardedA
     everything = "".join([(await api.ask(viewer, line))[1] for line in reads])
 
     assert "environment.DSN" in everything
-    assert "hunter2" not in everything and gate.digest_of(deployer.encode()) not in everything
+    assert "hunter2" not in everything and authentication.credential_digest(deployer.encode()) not in everything
     assert "hunter2" in (await api.ask(deployer, "GET /v1/services/bank.web/declared"))[1]
     assert not any(deployer.encode() in each.value for each in api.peer.consensus.store.scan(""))
 
@@ -119,18 +121,22 @@ async def test_t4_5_only_an_admin_of_the_cluster_gets_credentials_or_a_backup(
 
 def test_t4_5_exec_and_reading_secrets_are_rights_of_their_own() -> None:
     operator = Principal("a", (AccessGrant(role=AccessRole.OPERATOR),))
-    debugger = Principal("b", (AccessGrant(role=AccessRole.VIEWER, stacks=("shop-*",), rights=(Right.EXEC,)),))
+    debugger = Principal("b", (AccessGrant(role=AccessRole.VIEWER, stacks=("shop-*",), rights=(Permission.EXEC,)),))
 
-    assert not operator.may(Right.EXEC, "shop-1") and not operator.may(Right.READ_SECRETS, "shop-1")
-    assert debugger.may(Right.EXEC, "shop-1")
-    assert not debugger.may(Right.EXEC, "my-shop-1") and not debugger.may(Right.READ_SECRETS, "shop-1")
+    assert not operator.has_permission(Permission.EXEC, "shop-1") and not operator.has_permission(
+        Permission.READ_SECRETS, "shop-1"
+    )
+    assert debugger.has_permission(Permission.EXEC, "shop-1")
+    assert not debugger.has_permission(Permission.EXEC, "my-shop-1") and not debugger.has_permission(
+        Permission.READ_SECRETS, "shop-1"
+    )
 
 
 async def test_t4_6_a_deployer_gets_nowhere_in_another_stack_or_the_cluster(api: GuardedApi) -> None:
     token = await api.issue("deployer", "shop-*")
 
     for line, needed in guarded_routes(api):
-        if needed.scope is not Scope.FILTERED:
+        if needed.scope is not PermissionScope.FILTERED:
             status, _ = await api.ask(token, f"{line}?stack=shop-1")
             assert status == (404 if "/runs/x" in line else 403), line
     assert (await api.deploy(token, "shop-1", f"volumes: ['d:/d'], {at('shop.example')}", "volumes: {d: }"))[0] == 200
@@ -141,7 +147,9 @@ async def test_t4_6_a_deployer_gets_nowhere_in_another_stack_or_the_cluster(api:
 async def test_t4_7_listings_and_errors_leave_out_other_stacks(api: GuardedApi) -> None:
     token = await api.issue("viewer", "shop")
     listings = [
-        line for line, needed in guarded_routes(api) if needed.scope is Scope.FILTERED and "/events" not in line
+        line
+        for line, needed in guarded_routes(api)
+        if needed.scope is PermissionScope.FILTERED and "/events" not in line
     ]
     unknown = ["GET /v1/stacks/shop", "GET /v1/services/shop.x", "GET /v1/tasks?stack=*", "GET /v1/services?stack=*"]
 
@@ -207,7 +215,7 @@ async def test_t4_8_a_rollback_does_not_bring_back_what_was_taken_away(api: Guar
     await api.deploy(TOKEN, "shop", "volumes: ['d:/d']", "volumes: {d: {name: bank_data}}")
     old = api.peer.consensus.replica.state.services["shop.web"].value
     await api.peer.consensus.submit(
-        write(Revision(service=old.id, number=1, revision=old.revision, spec=old.spec, begun_at=0), None)
+        build_write(Revision(service=old.id, number=1, revision=old.revision, spec=old.spec, begun_at=0), None)
     )
     await api.deploy(TOKEN, "shop")
 
@@ -224,10 +232,10 @@ async def test_t4_8_a_deployer_brings_no_certificate_for_another_host(api: Guard
     stack = StackSpec(name="shop", services={"web": state.services["shop.web"].value.spec})
     deployer = Principal("a", (AccessGrant(role=AccessRole.DEPLOYER, stacks=("shop",)),))
 
-    check_certificates(state, deployer, stack, ["shop.example"])
+    check_certificate_hosts(state, deployer, stack, ["shop.example"])
     for foreign in ("bank.example", "*.example"):
         with pytest.raises(Refused, match="not a host of this stack alone"):
-            check_certificates(state, deployer, stack, ["shop.example", foreign])
+            check_certificate_hosts(state, deployer, stack, ["shop.example", foreign])
 
 
 async def test_t4_9_no_path_leads_out_of_a_stack_or_of_the_users_keys(api: GuardedApi) -> None:
@@ -256,7 +264,7 @@ async def test_t4_10_a_token_that_has_ended_is_refused_and_loses_its_streams(
             await api.issue("deployer")  # the name alone revives nothing
         else:
             monkeypatch.setattr(
-                gate, "time", SimpleNamespace(time=lambda: time.time() + 3601, monotonic=time.monotonic)
+                authentication, "time", SimpleNamespace(time=lambda: time.time() + 3601, monotonic=time.monotonic)
             )
         with pytest.raises(aiohttp.ClientPayloadError):
             await stream.read()

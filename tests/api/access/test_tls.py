@@ -13,17 +13,17 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from lab.certificates import LabCa
 from swarmlet.api.access import callers, tls
+from swarmlet.api.access.authentication import AUTHENTICATOR
 from swarmlet.api.access.forwarding import API_REQUEST, NETWORK, ForwardedRequest
-from swarmlet.api.access.gate import GATE
 from swarmlet.api.access.tls import outdated_credentials
 from swarmlet.api.client import ApiClient, ApiError, AsyncApiClient, NoPeer
 from swarmlet.api.client.tls import ClientTls, TlsFiles
 from swarmlet.cluster.audit.records import AuditQuery
 from swarmlet.cluster.identity.api_certificates import API_CERTIFICATE
 from swarmlet.cluster.pki.authority import CROSS_SIGNED_MAX, ClusterCa
-from swarmlet.cluster.pki.host_certificates import key_pem, new_key, signing_request
+from swarmlet.cluster.pki.host_certificates import create_signing_request, generate_server_key, key_pem
 from swarmlet.cluster.pki.node_key import NodeKey
-from swarmlet.cluster.pki.roots import signer_of
+from swarmlet.cluster.pki.roots import load_signing_ca
 from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.cluster.transport import PeerNetwork, RemoteError
 from swarmlet.model.identity import NodeIdentity, NodeRole
@@ -33,7 +33,7 @@ from tests.api.api_builders import ANY_PORT, NODE, TOKEN
 
 KEY = NodeKey.generate()
 A_NODE = NodeIdentity(node=NodeId("other"), name="localhost", role=NodeRole.VOTER, keys=KEY.public)
-CSR = x509.load_der_x509_csr(signing_request(["any"], KEY.signing)).public_bytes(Encoding.PEM).decode()
+CSR = x509.load_der_x509_csr(create_signing_request(["any"], KEY.signing)).public_bytes(Encoding.PEM).decode()
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ async def api(tmp_path: Path) -> AsyncIterator[GuardedApi]:
 @pytest.fixture
 async def worker(api: GuardedApi) -> AsyncIterator[PeerNetwork]:
     name = NodeId("stolen")
-    credentials = LabCa(signer_of(api.peer.consensus.replica.state, api.vault)).credentials(name)
+    credentials = LabCa(load_signing_ca(api.peer.consensus.replica.state, api.vault)).credentials(name)
     async with PeerNetwork(name, credentials, ANY_PORT, lambda _: api.app[NETWORK].address) as made:
         yield made
 
@@ -104,7 +104,7 @@ async def test_a_token_is_called_outdated_from_the_rotation_on_that_cuts_it_off(
 async def test_a_certificate_is_renewed_after_a_third_of_its_life(
     api: GuardedApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    context = api.app[GATE].tls.context
+    context = api.app[AUTHENTICATOR].tls.context
 
     first = await context()
     assert await context() is first
@@ -115,7 +115,7 @@ async def test_a_certificate_is_renewed_after_a_third_of_its_life(
 async def test_own_files_are_served_and_a_broken_renewal_keeps_the_last(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tls, "LOOK_EVERY_S", 0)
+    monkeypatch.setattr(tls, "RELOAD_INTERVAL_S", 0)
     async with a_guarded_api(tmp_path, cert_file=tmp_path / "own.pem", key_file=tmp_path / "own.key") as api:
         with pytest.raises(NoPeer, match="no certificate for TLS"):
             await whoami(api, TOKEN)
@@ -126,7 +126,7 @@ async def test_own_files_are_served_and_a_broken_renewal_keeps_the_last(
 
         as_files(tmp_path, authority.certificate, "half written")
         assert await whoami(api, TOKEN, trusting) == "token-file"
-        assert api.app[GATE].tls.problems()
+        assert api.app[AUTHENTICATOR].tls.problems()
 
 
 async def test_t4_10_a_revoked_certificate_is_refused(api: GuardedApi, tmp_path: Path) -> None:
@@ -139,7 +139,7 @@ async def test_t4_10_a_revoked_certificate_is_refused(api: GuardedApi, tmp_path:
 
 async def test_t4_15_only_an_issued_client_certificate_counts(api: GuardedApi, tmp_path: Path) -> None:
     await api.issue("admin", csr=CSR)
-    own, public, now = api.app[GATE].tls.authority(), KEY.signing.public_key(), time.time()
+    own, public, now = api.app[AUTHENTICATOR].tls.authority(), KEY.signing.public_key(), time.time()
 
     for chain in (own.sign_node(A_NODE, now), own.sign_client(public, "admin", now, 3600)):
         with pytest.raises(ApiError, match="unknown or revoked"):
@@ -169,7 +169,7 @@ async def test_t4_22_failed_handshakes_are_audited_and_limited(tmp_path: Path) -
         first, *_, last = (await api.peer.audit.find(AuditQuery())).records
         assert (first.action, first.source, first.outcome) == ("TLS", "127.0.0.1", "denied")
         assert "certificate" in first.reason and "too many handshakes" in last.reason
-        assert api.app[GATE].may_shake_hands("127.0.0.2")
+        assert api.app[AUTHENTICATOR].allows_handshake("127.0.0.2")
 
 
 async def test_t4_16_plain_http_from_the_network_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -183,8 +183,8 @@ async def test_t4_16_plain_http_from_the_network_is_refused(tmp_path: Path, monk
 
 @pytest.mark.parametrize("token", ["swapi_ab", "swapi_ab_cd", "swapi_mistyped", "eyJ.eyJ.c2ln"])
 def test_t4_16_the_command_sends_an_issued_token_by_tls(token: str) -> None:
-    assert ClientTls(TlsFiles(), token).is_meant("10.0.0.1:8420", "10.0.0.1")
-    assert not ClientTls(TlsFiles(), TOKEN).is_meant("10.0.0.1:8420", "10.0.0.1")
+    assert ClientTls(TlsFiles(), token).should_use_tls("10.0.0.1:8420", "10.0.0.1")
+    assert not ClientTls(TlsFiles(), TOKEN).should_use_tls("10.0.0.1:8420", "10.0.0.1")
 
 
 async def test_t4_17_a_token_goes_to_no_other_cluster_or_host(api: GuardedApi) -> None:
@@ -206,7 +206,7 @@ async def test_t4_17_a_node_certificate_does_not_pass_for_the_host_of_its_name(t
 async def test_t4_17_a_worker_gets_a_certificate_for_its_own_address_alone(
     api: GuardedApi, worker: PeerNetwork
 ) -> None:
-    point = new_key().public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
+    point = generate_server_key().public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
     api.own_names[:] = ["10.0.0.1"]
 
     _, chain = msgspec.msgpack.decode(await worker.call(NODE, API_CERTIFICATE, point, 30))

@@ -79,7 +79,7 @@ async def test_silence_ends_a_request_and_a_cancellation_closes_its_connection()
         await asyncio.wait([asking])
 
         with pytest.raises(NoPeer):
-            await client.send(get("/v1/status", WriteReply).within(0.01))
+            await client.send(get("/v1/status", WriteReply).with_timeout(0.01))
         (await accepted.get())[1].close()
 
 

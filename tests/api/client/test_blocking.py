@@ -10,12 +10,12 @@ import pytest
 
 from lab.ports import a_free_port
 from swarmlet.api.client import ApiClient, ApiError, NoPeer
-from swarmlet.api.client.calls import change, get
-from swarmlet.api.client.peers import addresses_here
+from swarmlet.api.client.calls import get, write_call
+from swarmlet.api.client.failover import local_agent_addresses
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.cluster import VotersRequest
 from swarmlet.api.schema.stacks import DeployRequest
-from swarmlet.errors import Failed
+from swarmlet.errors import ActionFailed
 from swarmlet.node.config.settings import default_data_dir
 
 Answering = Callable[[int, str], str]
@@ -107,7 +107,7 @@ def test_body_token_and_query_are_sent(peer: Callable[..., str]) -> None:
     client = ApiClient((peer(200, '{"revision": 3}', seen),), "secret")
 
     client.send(
-        change("PUT", "/v1/stacks/x", WriteReply, DeployRequest(compose="services: {}"), a="b c", left_out=None)
+        write_call("PUT", "/v1/stacks/x", WriteReply, DeployRequest(compose="services: {}"), a="b c", left_out=None)
     )
 
     ((path, authorization, body),) = seen
@@ -118,9 +118,9 @@ def test_body_token_and_query_are_sent(peer: Callable[..., str]) -> None:
 def test_a_name_that_is_no_text_is_not_sent(peer: Callable[..., str]) -> None:
     seen: list[tuple[str, str, bytes]] = []
 
-    with pytest.raises(Failed, match="in UTF-8"):
+    with pytest.raises(ActionFailed, match="in UTF-8"):
         ApiClient((peer(200, '{"revision": 3}', seen),), None).send(
-            change("PUT", "/v1/voters", WriteReply, VotersRequest(voters=["\udcff"]))
+            write_call("PUT", "/v1/voters", WriteReply, VotersRequest(voters=["\udcff"]))
         )
 
     assert seen == []
@@ -129,31 +129,31 @@ def test_a_name_that_is_no_text_is_not_sent(peer: Callable[..., str]) -> None:
 def test_the_agent_on_this_host_is_found_by_its_socket(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """And asked alone. One that can't be looked for is left out, as for users who may not enter the agent's folder."""
     system = tmp_path / "api.sock"
-    monkeypatch.setattr("swarmlet.api.client.peers.SYSTEM_SOCKET", f"/{300 * 'x'}/api.sock")
+    monkeypatch.setattr("swarmlet.api.client.failover.SYSTEM_SOCKET", f"/{300 * 'x'}/api.sock")
     monkeypatch.setenv("HOME", str(tmp_path))
-    assert addresses_here() == ("127.0.0.1:8420",)
+    assert local_agent_addresses() == ("127.0.0.1:8420",)
 
     own = [default_data_dir(name, 1000).expanduser() / "api.sock" for name in ("node1", "node2")]
     for path in (own[0], system):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch()
-    assert addresses_here() == (f"unix://{own[0]}",)
+    assert local_agent_addresses() == (f"unix://{own[0]}",)
 
     own[1].parent.mkdir()
     own[1].touch()
-    with pytest.raises(Failed, match=f"SWARMLET_ADDR=unix://{own[0]}"):
-        addresses_here()
+    with pytest.raises(ActionFailed, match=f"SWARMLET_ADDR=unix://{own[0]}"):
+        local_agent_addresses()
 
-    monkeypatch.setattr("swarmlet.api.client.peers.SYSTEM_SOCKET", str(system))
-    assert addresses_here() == (f"unix://{system}",)
+    monkeypatch.setattr("swarmlet.api.client.failover.SYSTEM_SOCKET", str(system))
+    assert local_agent_addresses() == (f"unix://{system}",)
 
 
 def test_where_no_agent_has_made_its_socket_yet_the_error_names_socket_and_port(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     port = a_free_port()
-    monkeypatch.setattr("swarmlet.api.client.peers.SYSTEM_SOCKET", str(tmp_path / "api.sock"))
-    monkeypatch.setattr("swarmlet.api.client.peers.API_PORT", port)
+    monkeypatch.setattr("swarmlet.api.client.failover.SYSTEM_SOCKET", str(tmp_path / "api.sock"))
+    monkeypatch.setattr("swarmlet.api.client.failover.API_PORT", port)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)
     monkeypatch.delenv("SWARMLET_ADDR", raising=False)

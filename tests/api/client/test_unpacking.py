@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmlet.api.client.sessions.files import UNCACHE_EVERY_BYTES, CopyReport, Unpacker, packed
+from swarmlet.api.client.sessions.files import UNCACHE_EVERY_BYTES, ArchiveExtractor, CopyReport, pack_archive
 from swarmlet.node.exec.archive import END_MARKER, BadArchive
 
 
@@ -26,7 +26,7 @@ def entry(name: str, kind: bytes = REGTYPE, link: str = "", form: int = tarfile.
 
 def unpack(destination: Path, *parts: bytes, step: int = 700) -> CopyReport:
     whole = b"".join(parts)
-    with closing(Unpacker(destination, 1 << 20)) as unpacker:
+    with closing(ArchiveExtractor(destination, 1 << 20)) as unpacker:
         for start in range(0, len(whole), step):
             unpacker.feed(whole[start : start + step])
         return unpacker.finish()
@@ -73,8 +73,8 @@ def test_a_file_whose_pages_are_freed_on_the_way_arrives_whole(tmp_path: Path) -
     source, copy = tmp_path / "source", tmp_path / "copy"
     size_bytes = source.write_bytes(os.urandom(2 * UNCACHE_EVERY_BYTES + 1))
 
-    with closing(Unpacker(copy, size_bytes)) as unpacker:
-        for part in packed(source, CopyReport()):
+    with closing(ArchiveExtractor(copy, size_bytes)) as unpacker:
+        for part in pack_archive(source, CopyReport()):
             unpacker.feed(part)
 
     assert filecmp.cmp(source, copy, shallow=False)
@@ -144,5 +144,5 @@ def test_archives_are_those_of_tarfile(tmp_path: Path, form: int, step: int) -> 
         tmp_path / "d", ROOT, entry(f"d/{name}", form=form), entry("d/l", SYMTYPE, name, form), END_MARKER, step=step
     )
 
-    with tarfile.open(fileobj=io.BytesIO(b"".join(packed(tmp_path / "d", CopyReport())))) as archive:
+    with tarfile.open(fileobj=io.BytesIO(b"".join(pack_archive(tmp_path / "d", CopyReport())))) as archive:
         assert archive.getnames() == ["d", "d/l", f"d/{name}"] and archive.extractfile("d/l").read() == b"evil"

@@ -6,11 +6,11 @@ from contextlib import closing
 from pathlib import Path
 
 from lab.webhook import PATH, Webhook
-from swarmlet.api.peer import Peer
+from swarmlet.api.agent_context import AgentContext
 from swarmlet.model.alerts import AlertRule
-from swarmlet.monitoring.alerts.books import StoredIncidents
 from swarmlet.monitoring.alerts.core.incidents import AlertCondition, AlertKey
 from swarmlet.monitoring.alerts.dispatcher import AlertDispatcher
+from swarmlet.monitoring.alerts.incident_store import RaftIncidentStore
 from tests.api.api_builders import a_peer, an_api
 
 LOOPS = AlertCondition(AlertKey(AlertRule.CRASH_LOOP, "shop.web"), "it loops", "swarmlet diagnose", stack="shop")
@@ -24,12 +24,12 @@ async def broken(_service: str) -> str:
     raise KeyError
 
 
-async def look(peer: Peer, verdict=diagnosed) -> None:
+async def look(peer: AgentContext, verdict=diagnosed) -> None:
     """As a leader that has just begun, until its deliveries have ended."""
-    book = StoredIncidents(peer.consensus)
+    book = RaftIncidentStore(peer.consensus)
     dispatcher = AlertDispatcher(book, lambda: peer.consensus.replica.state, peer.vault, "test", verdict)
     async with asyncio.TaskGroup() as senders:
-        await dispatcher.look([LOOPS], time.time(), senders)
+        await dispatcher.process_conditions([LOOPS], time.time(), senders)
 
 
 async def test_two_leaders_at_once_send_one_notification_to_each_receiver(tmp_path: Path) -> None:

@@ -9,10 +9,10 @@ import aiohttp
 import pytest
 
 from lab.ports import a_free_address
-from swarmlet._util.connection_budget import Account
-from swarmlet._util.waiting import listening
-from swarmlet.api.peer import Peer
-from swarmlet.api.server import make_app, serve
+from swarmlet._util.connection_budget import DescriptorQuota
+from swarmlet._util.waiting import subscribe_to_signals
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.server import create_api_app, serve_api
 from swarmlet.cluster.audit import log
 from swarmlet.cluster.audit.records import AuditQuery
 from swarmlet.model.transaction import Transaction
@@ -23,17 +23,17 @@ SECRET = "planted0123456789abcdef"
 
 
 @pytest.fixture
-async def peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Peer]:
+async def peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AgentContext]:
     monkeypatch.setattr(log, "FLUSH_WITHIN_S", 60)
     async with a_peer(tmp_path) as made:
         yield made
 
 
 @pytest.fixture
-async def api(peer: Peer) -> AsyncIterator[aiohttp.ClientSession]:
+async def api(peer: AgentContext) -> AsyncIterator[aiohttp.ClientSession]:
     address = a_free_address()
     async with (
-        serve(make_app(peer, TOKEN, dict), address, None, Account("API", 64)) as open_doors,
+        serve_api(create_api_app(peer, TOKEN, dict), address, None, DescriptorQuota("API", 64)) as open_doors,
         aiohttp.ClientSession(f"http://{address}", headers={"Authorization": f"Bearer {TOKEN}"}) as session,
     ):
         open_doors()
@@ -77,7 +77,7 @@ async def test_values_are_recorded(api: aiohttp.ClientSession) -> None:
 
 
 async def test_t5_3_hanging_up_hides_no_change(
-    api: aiohttp.ClientSession, peer: Peer, monkeypatch: pytest.MonkeyPatch
+    api: aiohttp.ClientSession, peer: AgentContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     submit = peer.consensus.submit
 
@@ -87,14 +87,14 @@ async def test_t5_3_hanging_up_hides_no_change(
         await asyncio.Future()
 
     monkeypatch.setattr(peer.consensus, "submit", write_as_the_client_leaves)
-    with listening(peer.audit.written) as written:
+    with subscribe_to_signals(peer.audit.written) as written:
         asking = asyncio.ensure_future(api.put("/v1/kv/a"))
         await asyncio.wait_for(written.wait(), 30)
 
     assert await recorded(api, "who", "outcome") == [("token-file", "unknown")]
 
 
-async def test_t5_4_no_record_has_a_secret_of_a_request(api: aiohttp.ClientSession, peer: Peer) -> None:
+async def test_t5_4_no_record_has_a_secret_of_a_request(api: aiohttp.ClientSession, peer: AgentContext) -> None:
     await api.put("/v1/kv/a", data=SECRET)
     await api.get(f"/v1/stacks?token={SECRET}", headers={"Authorization": f"Bearer {SECRET}"})
     await api.delete(f"/v1/stacks/swapi_{SECRET}")

@@ -8,13 +8,13 @@ from pathlib import Path
 from swarmlet.cluster.recovery.backup_file import read_backup
 from swarmlet.model.certificates import CERTIFICATES
 from swarmlet.model.transaction import Transaction, put
-from swarmlet.network.certificates.host_authority import HostAuthority, new_authority
+from swarmlet.network.certificates.internal_ca import IngressCa, create_ingress_ca
 from tests.api.api_builders import a_peer, an_api
 from tests.workloads.controllers.certificates_builders import a_service
 
 SHOP = "shop.example.org"
-AUTHORITY, KEY = new_authority("company")
-PEM = HostAuthority(AUTHORITY, KEY).sign([SHOP], time.time()).decode()
+AUTHORITY, KEY = create_ingress_ca("company")
+PEM = IngressCa(AUTHORITY, KEY).issue_certificate([SHOP], time.time()).decode()
 SECRET = "".join(PEM.partition("PRIVATE KEY-----")[2].split()[:2])
 FILES = {"certificate": PEM, "key": PEM}
 
@@ -64,7 +64,7 @@ def a_deploy(*hosts: str, pem: str = PEM) -> dict[str, object]:
 
 
 async def test_a_deploy_imports_a_certificate_from_secrets_sealed_and_only_when_it_changes(tmp_path: Path) -> None:
-    renewed = HostAuthority(AUTHORITY, KEY).sign([SHOP], time.time()).decode()
+    renewed = IngressCa(AUTHORITY, KEY).issue_certificate([SHOP], time.time()).decode()
     async with a_peer(tmp_path) as peer, an_api(peer) as api:
         changed, imported = [], []
         for pem in (PEM, PEM, renewed):

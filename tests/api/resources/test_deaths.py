@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 from pydantic import ValidationError
 
-from swarmlet.api.peer import Peer
+from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.transport import PeerUnavailable
 from swarmlet.model.evidence import TEXT_CHARS_MAX, EvidenceQuery, NodeEvidence
 from swarmlet.model.ids import NodeId
@@ -33,7 +33,7 @@ async def answering(_node: NodeId, _query: EvidenceQuery) -> NodeEvidence:
     return an_answer()
 
 
-async def asked_by(peer: Peer, role: str, stack: str) -> Any:
+async def asked_by(peer: AgentContext, role: str, stack: str) -> Any:
     task = a_task().model_copy(update={"node": NODE})
     await peer.consensus.submit(Transaction((), (put(task.key, task),)))
     async with an_api(peer) as api:

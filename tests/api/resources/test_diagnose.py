@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarmlet.api.diagnosing import asking
-from swarmlet.api.peer import Moment, Peer
+from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
+from swarmlet.api.diagnosing import node_evidence
 from swarmlet.api.resources.diagnose import _scope
 from swarmlet.api.schema.cluster import RaftRole
 from swarmlet.api.service_views import service_views
@@ -23,7 +23,7 @@ from swarmlet.model.revisions import Revision
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.monitoring.diagnosis.facts import DiagnosisScope
-from swarmlet.monitoring.diagnosis.findings import findings_of
+from swarmlet.monitoring.diagnosis.findings import find_root_causes
 from tests.api.api_builders import a_peer
 
 WEB = DiagnosisScope(services=("shop.web",))
@@ -34,7 +34,7 @@ DEATH = {"probes": PROBES, "at": 9, "end": {"by": "out_of_memory"}, "command": [
 
 
 @pytest.fixture
-async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
+async def peer(tmp_path: Path) -> AsyncIterator[AgentContext]:
     async with a_peer(tmp_path) as made:
         yield replace(made, evidence=evidence)
 
@@ -46,7 +46,7 @@ async def evidence(node: NodeId, query: EvidenceQuery) -> NodeEvidence:
     return NodeEvidence(at=9000 if node == "ahead" else 10, tasks=tasks)
 
 
-def a_moment(*nodes: str) -> Moment:
+def a_moment(*nodes: str) -> ClusterSnapshot:
     """Two stacks in one network. The second revision of shop.web dies on each node."""
     template = TaskTemplate(image="web:2", environment={"MOTTO": "hunter2"}, command=("serve", "--password=hunter2"))
     old, new = (ServiceSpec(name="web", template=each, networks={"n": ()}) for each in ({"image": "web:1"}, template))
@@ -66,12 +66,12 @@ def a_moment(*nodes: str) -> Moment:
             Address("::1", 1),
             Liveness.ALIVE,
             tasks={node: TaskStatus(task=node, **told)},
-            own_problems=PROBLEMS,
+            node_problems=PROBLEMS,
         )
         for node in nodes
     }
-    state = ClusterState.of(((each.key, encode(each), 1) for each in stored), 1)
-    return Moment(state, ObservedState(seen), dict.fromkeys(nodes, RaftRole.VOTER), None, 10)
+    state = ClusterState.from_entries(((each.key, encode(each), 1) for each in stored), 1)
+    return ClusterSnapshot(state, ObservedState(seen), dict.fromkeys(nodes, RaftRole.VOTER), None, 10)
 
 
 def test_a_task_may_be_named_as_listings_print_it() -> None:
@@ -79,18 +79,18 @@ def test_a_task_may_be_named_as_listings_print_it() -> None:
 
 
 async def test_a_silent_node_is_named_and_the_others_tell_the_cause(
-    peer: Peer, monkeypatch: pytest.MonkeyPatch
+    peer: AgentContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(asking, "ANSWER_WITHIN_S", 0.05)
+    monkeypatch.setattr(node_evidence, "RESPONSE_TIMEOUT_S", 0.05)
 
-    facts = await asking.gather_facts(peer, a_moment("one", "silent"), WEB, VIEWER)
+    facts = await node_evidence.gather_diagnosis_facts(peer, a_moment("one", "silent"), WEB, VIEWER)
 
     assert facts.missing == ("silent did not answer within 0.05 s",)
-    assert [each.cause for each in findings_of(facts)] == ["out-of-memory"]
+    assert [each.cause for each in find_root_causes(facts)] == ["out-of-memory"]
 
 
-async def test_facts_hold_no_values_no_arguments_and_no_foreign_stack(peer: Peer) -> None:
-    facts = await asking.gather_facts(peer, a_moment("one"), WEB, VIEWER)
+async def test_facts_hold_no_values_no_arguments_and_no_foreign_stack(peer: AgentContext) -> None:
+    facts = await node_evidence.gather_diagnosis_facts(peer, a_moment("one"), WEB, VIEWER)
 
     changes = facts.services["shop.web"].revisions[0].changes
     assert changes == ("image web:1 -> web:2", "command added", "environment.MOTTO added")
@@ -98,13 +98,13 @@ async def test_facts_hold_no_values_no_arguments_and_no_foreign_stack(peer: Peer
     assert "bank" not in facts.model_dump_json()
 
 
-async def evidence_after(peer: Peer, *stored: Stored) -> str:
+async def evidence_after(peer: AgentContext, *stored: Stored) -> str:
     moment = a_moment("one")
     for each in stored:
         moment.state.put(each.key, encode(each), 2)
-    facts = await asking.gather_facts(peer, moment, WEB, VIEWER)
+    facts = await node_evidence.gather_diagnosis_facts(peer, moment, WEB, VIEWER)
     assert "bank" not in facts.model_dump_json()
-    return "\n".join(findings_of(facts)[0].evidence)
+    return "\n".join(find_root_causes(facts)[0].evidence)
 
 
 def a_revision(number: int, template: object = None, **fields: object) -> Revision:
@@ -112,7 +112,7 @@ def a_revision(number: int, template: object = None, **fields: object) -> Revisi
     return Revision(service="shop.web", number=number, revision=f"r{number}", spec=spec, begun_at=0, **fields)
 
 
-async def test_every_kind_of_change_is_told_also_beside_many_variables(peer: Peer) -> None:
+async def test_every_kind_of_change_is_told_also_beside_many_variables(peer: AgentContext) -> None:
     then = {"policy": {"level": "baseline", "exceptions": "host-paths"}, "nodes": ["two"]}
     template = {
         "image": "web:1",
@@ -136,7 +136,7 @@ async def test_every_kind_of_change_is_told_also_beside_many_variables(peer: Pee
     assert "revision 1 became healthy on two, not on one" in told
 
 
-async def test_policies_of_other_stacks_and_services_are_no_change(peer: Peer) -> None:
+async def test_policies_of_other_stacks_and_services_are_no_change(peer: AgentContext) -> None:
     told = await evidence_after(
         peer,
         a_revision(1, outcome="healthy", baseline={"policy": {"level": "baseline"}}),
@@ -148,12 +148,12 @@ async def test_policies_of_other_stacks_and_services_are_no_change(peer: Peer) -
     assert "policy" not in told
 
 
-async def test_no_change_of_policy_is_claimed_without_a_baseline(peer: Peer) -> None:
+async def test_no_change_of_policy_is_claimed_without_a_baseline(peer: AgentContext) -> None:
     assert "policy" not in await evidence_after(peer, SecurityPolicy(scope="shop", level="restricted"))
 
 
-async def test_clocks_are_compared_with_most_voters_and_not_with_the_asked_peer(peer: Peer) -> None:
-    facts = await asking.gather_facts(peer, a_moment("one", "two", "ahead"), WEB, VIEWER)
+async def test_clocks_are_compared_with_most_voters_and_not_with_the_asked_peer(peer: AgentContext) -> None:
+    facts = await node_evidence.gather_diagnosis_facts(peer, a_moment("one", "two", "ahead"), WEB, VIEWER)
 
     assert [name for name, host in facts.hosts.items() if abs(host.clock_ahead_s) > 1000] == ["ahead"]
 

@@ -9,8 +9,8 @@ import pytest
 from aiohttp import ClientResponse
 from msgspec.structs import replace
 
-from swarmlet.api.peer import Peer
-from swarmlet.api.resources.events import observed_events
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.resources.events import diff_observed_state
 from swarmlet.api.schema.cluster import EventView
 from swarmlet.cluster.raft.core.durable import Membership, Snapshot
 from swarmlet.cluster.raft.core.events import Persist
@@ -29,12 +29,12 @@ Frame = tuple[int | None, EventView]
 
 
 @pytest.fixture
-async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
+async def peer(tmp_path: Path) -> AsyncIterator[AgentContext]:
     async with a_peer(tmp_path) as made:
         yield made
 
 
-async def write(peer: Peer, *operations: Put | Delete) -> int:
+async def write(peer: AgentContext, *operations: Put | Delete) -> int:
     return (await peer.consensus.submit(Transaction((), operations, reason="test"))).revision
 
 
@@ -56,7 +56,7 @@ async def frames(response: ClientResponse, count: int) -> list[Frame]:
     return found
 
 
-async def test_a_stream_begins_at_the_revision_asked_for(peer: Peer) -> None:
+async def test_a_stream_begins_at_the_revision_asked_for(peer: AgentContext) -> None:
     start = await write(peer, Put("kv/a", b"1"))
     await write(peer, Put("kv/b", b"2"))
     await write(peer, Delete("kv/a"))
@@ -70,7 +70,7 @@ async def test_a_stream_begins_at_the_revision_asked_for(peer: Peer) -> None:
     ]
 
 
-async def test_a_client_that_was_cut_off_within_a_transaction_gets_all_of_it_again(peer: Peer) -> None:
+async def test_a_client_that_was_cut_off_within_a_transaction_gets_all_of_it_again(peer: AgentContext) -> None:
     start = await write(peer, Put("kv/a", b"1"))
     revision = await write(peer, *(Put(f"kv/{key}", b"2") for key in "bcd"))
 
@@ -80,14 +80,14 @@ async def test_a_client_that_was_cut_off_within_a_transaction_gets_all_of_it_aga
     assert ids == [None, None, revision], "only the end of the transaction is a place to resume from"
 
 
-async def test_a_stream_without_a_start_says_where_it_begins(peer: Peer) -> None:
+async def test_a_stream_without_a_start_says_where_it_begins(peer: AgentContext) -> None:
     revision = await write(peer, Put("kv/a", b"1"))
 
     async with an_api(peer) as client, client.get("/v1/events") as response:
         assert await response.content.readline() == f"id: {revision}\n".encode()
 
 
-async def test_a_revision_that_is_no_longer_kept_is_gone(peer: Peer) -> None:
+async def test_a_revision_that_is_no_longer_kept_is_gone(peer: AgentContext) -> None:
     await write(peer, Put("kv/a", b""))
     for start in range(0, CHANGES_MAX, 1_000):
         await write(peer, *(Put(f"kv/{start + number}", b"") for number in range(1_000)))
@@ -99,7 +99,7 @@ async def test_a_revision_that_is_no_longer_kept_is_gone(peer: Peer) -> None:
     assert "not all changes after revision 0 are kept" in problem["detail"]
 
 
-async def test_a_revision_of_another_history_is_gone(peer: Peer) -> None:
+async def test_a_revision_of_another_history_is_gone(peer: AgentContext) -> None:
     await write(peer, Put("kv/a", b""))
 
     async with an_api(peer) as client, client.get("/v1/events?from=77") as response:
@@ -107,7 +107,7 @@ async def test_a_revision_of_another_history_is_gone(peer: Peer) -> None:
 
 
 @pytest.mark.parametrize("ahead", [-1, 1], ids=["which went back", "which went on"])
-async def test_a_follower_of_a_store_that_is_replaced_is_told_of_the_gap(peer: Peer, ahead: int) -> None:
+async def test_a_follower_of_a_store_that_is_replaced_is_told_of_the_gap(peer: AgentContext, ahead: int) -> None:
     revision = await write(peer, Put("kv/a", b"1"))
     other = Store()
     for index in range(revision + ahead):
@@ -115,7 +115,7 @@ async def test_a_follower_of_a_store_that_is_replaced_is_told_of_the_gap(peer: P
 
     async with an_api(peer) as client, client.get("/v1/events") as response:
         assert (await response.content.readline()).startswith(f"id: {revision}".encode())
-        peer.consensus.machine.heal(Store.restore(other.snapshot()))
+        peer.consensus.machine.replace_diverged_state(Store.restore(other.snapshot()))
         ((event_id, event),) = await frames(response, 1)
         rest = await response.content.read()
 
@@ -123,7 +123,7 @@ async def test_a_follower_of_a_store_that_is_replaced_is_told_of_the_gap(peer: P
     assert rest.strip() == b"", "the stream ends with it"
 
 
-async def test_what_is_no_revision_is_refused(peer: Peer) -> None:
+async def test_what_is_no_revision_is_refused(peer: AgentContext) -> None:
     async with an_api(peer) as client, client.get("/v1/events?from=soon") as response:
         assert response.status == 400
 
@@ -141,7 +141,7 @@ async def test_a_restarted_peer_replays_what_came_after_its_snapshot_and_says_wh
         storage._database.write([Persist(0, None, None, (), snapshot, snapshot.last_index)])
 
     async with a_peer(tmp_path) as peer, an_api(peer) as client:
-        await peer.consensus.barrier()
+        await peer.consensus.read_barrier()
         async with client.get(f"/v1/events?from={revision}") as response:
             ((event_id, event),) = await frames(response, 1)
         async with client.get(f"/v1/events?from={revision - 1}") as response:
@@ -155,8 +155,8 @@ def test_an_event_says_nothing_of_a_health_that_is_not_known_yet() -> None:
     status = TaskStatus(task=TaskId("t1"), service=APP, revision=RevisionHash("r"), phase=Phase.PULLING)
     pulling = replace(idle, tasks={status.task: status})
 
-    (event,) = observed_events(
-        ObservedState({idle.id: idle}), ObservedState({idle.id: pulling}), ClusterState.of([], 0), revision=1
+    (event,) = diff_observed_state(
+        ObservedState({idle.id: idle}), ObservedState({idle.id: pulling}), ClusterState.from_entries([], 0), revision=1
     )
 
     assert event.message == "web.app on n1: pulling"

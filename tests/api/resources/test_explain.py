@@ -9,15 +9,15 @@ import pytest
 
 from swarmlet.api.resources import explain
 from swarmlet.api.schema.services import PlacementExplanation
-from swarmlet.cli.explanations import placement_lines
+from swarmlet.cli.explanations import format_placement_explanation
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
 from swarmlet.model.objects import Node, NodeStatus, Task
 from swarmlet.model.observed import ServiceProblem, UnplaceableTasks
-from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from swarmlet.model.service.placement import Constraint, Placement
 from swarmlet.model.spec import Resources, ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.model.transaction import Transaction, put
-from swarmlet.workloads.controllers.placement.allocations import PlacementVerdicts, explain_place
+from swarmlet.workloads.controllers.placement.allocations import PlacementVerdicts, explain_task_placement
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.api.api_builders import NODE, a_peer, an_api
 
@@ -33,7 +33,7 @@ async def test_every_rule_says_its_word_on_every_node(tmp_path: Path) -> None:
         for id_, name, labels in ((NODE, "node1", {"disk": "ssd"}), (NodeId("node-2"), "node2", {})):
             node = Node(id=id_, name=name, status=NodeStatus.UP, status_since=1.0, labels=labels)
             await peer.consensus.submit(Transaction((), (put(node.key, node),)))
-        await peer.consensus.submit(stacks.deploy(peer.consensus.replica.state, spec, 1.0))
+        await peer.consensus.submit(stacks.build_deploy(peer.consensus.replica.state, spec, 1.0))
         task = Task(
             id=TaskId("t1"), service=ServiceId("shop.web"), slot=1, node=NODE, revision=template.revision(),
             template=template, created_at=1.0,
@@ -74,7 +74,7 @@ def test_people_read_refusals_first() -> None:
         }
     )
 
-    assert list(placement_lines(view)) == [
+    assert list(format_placement_explanation(view)) == [
         "shop.web: task t1 on n1 is to run; running, healthy",
         "placement placed now, it would go to n1",
         "n1 (rank 1, is there)",
@@ -93,8 +93,8 @@ async def test_a_services_problem_is_told_and_tasks_without_a_node_as_data(tmp_p
     problem = ServiceProblem(service=service, message="no node can take 3 of 3 tasks", unplaceable=(waiting,))
     spec = StackSpec(name="shop", services={"web": ServiceSpec(name="web", template=TaskTemplate(image="web:1"))})
     async with a_peer(tmp_path) as peer, an_api(peer) as client:
-        await peer.consensus.submit(stacks.deploy(peer.consensus.replica.state, spec, 1.0))
-        peer.membership.reached(LEVEL)
+        await peer.consensus.submit(stacks.build_deploy(peer.consensus.replica.state, spec, 1.0))
+        peer.membership.set_feature_level(SUPPORTED_LEVEL)
         peer.membership.publish_problem(service, problem)
         metrics = await (await client.get("/metrics")).text()
         explained = PlacementExplanation.model_validate(
@@ -102,7 +102,7 @@ async def test_a_services_problem_is_told_and_tasks_without_a_node_as_data(tmp_p
         )
 
     assert 'swarmlet_unplaceable_tasks{reason="constraints-hold",service="shop.web"} 3.0' in metrics
-    why, waits, *_ = placement_lines(explained)
+    why, waits, *_ = format_placement_explanation(explained)
     assert why == "problem   no node can take 3 of 3 tasks"
     assert waits == (
         "waiting   3 without a node (constraints-hold): each asks for 2 CPUs, 1024.0 MiB of memory, 1 × gpu, "
@@ -118,9 +118,9 @@ async def test_the_peer_answers_others_while_it_works_an_explanation_out(
     def slowly(*given: Any) -> PlacementVerdicts:
         has_begun.set()
         assert may_end.wait(10), "the event loop stands still"
-        return explain_place(*given)
+        return explain_task_placement(*given)
 
-    monkeypatch.setattr(explain, "explain_place", slowly)
+    monkeypatch.setattr(explain, "explain_task_placement", slowly)
     async with a_peer(tmp_path) as peer, an_api(peer) as client:
         await client.put("/v1/stacks/shop", json={"compose": "services: {web: {image: web:1}}"})
         explaining = asyncio.ensure_future(client.get("/v1/explain/services/shop.web"))

@@ -24,7 +24,7 @@ SECRET = "aHVudGVyMg=="
 @pytest.fixture
 async def api(tmp_path: Path) -> AsyncIterator[TestClient[Any, Any]]:
     async with a_peer(tmp_path) as peer, an_api(peer) as client:
-        await peer.consensus.barrier()
+        await peer.consensus.read_barrier()
         yield client
 
 

@@ -4,16 +4,16 @@ from pathlib import Path
 
 from aiohttp.test_utils import TestClient
 
-from swarmlet.api.peer import Peer
+from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema.cluster import StatusView
-from swarmlet.api.schema.services import JobDetailView, JobView, RunDetailView, RunReply
+from swarmlet.api.schema.services import JobDetailView, JobRunDetailView, JobRunReply, JobView
 from swarmlet.api.schema.stacks import StackView
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.observed import ObservedState, ServiceProblem
 from swarmlet.model.service.job import RunState
 from swarmlet.model.transaction import Transaction, put
-from swarmlet.workloads.controllers import Situation, reconcile
+from swarmlet.workloads.controllers import ReconcileInput, reconcile
 from tests.api.api_builders import a_peer, an_api
 
 ONCE = "services: {work: {image: 'work:1', x-swarmlet: {job: {completions: 3, retries: 0}}}}"
@@ -21,18 +21,18 @@ NIGHTLY = "services: {work: {image: 'work:1', x-swarmlet: {job: {schedule: '30 2
 YAML = {"Content-Type": "application/yaml"}
 
 
-async def deploy(client: TestClient, peer: Peer, text: str) -> None:  # type: ignore[type-arg]
+async def deploy(client: TestClient, peer: AgentContext, text: str) -> None:  # type: ignore[type-arg]
     assert (await client.put("/v1/stacks/shop", data=text, headers=YAML)).status == 200
     await the_leader_looks(peer)
 
 
-async def the_leader_looks(peer: Peer) -> None:
-    outcome = reconcile(Situation(peer.consensus.replica.state, ObservedState(), 1_000.0))
+async def the_leader_looks(peer: AgentContext) -> None:
+    outcome = reconcile(ReconcileInput(peer.consensus.replica.state, ObservedState(), 1_000.0))
     for transaction in outcome.transactions:
         assert (await peer.consensus.submit(transaction)).succeeded
 
 
-async def end_runs(peer: Peer) -> None:
+async def end_runs(peer: AgentContext) -> None:
     """As if all that is under way had succeeded."""
     for run in [each.value for each in peer.consensus.replica.state.job_runs.values() if each.value.state.is_active]:
         over = run.model_copy(update={"state": RunState.SUCCEEDED})
@@ -53,7 +53,7 @@ async def test_a_job_is_shown_with_its_rules_and_runs(tmp_path: Path) -> None:
         listing = Listing[JobView].model_validate(await (await client.get("/v1/jobs?stack=shop")).json())
         other = await client.get("/v1/jobs?stack=other")
         job = await the_job(client)
-        run = RunDetailView.model_validate(await (await client.get(f"/v1/runs/{job.runs[0].id}")).json())
+        run = JobRunDetailView.model_validate(await (await client.get(f"/v1/runs/{job.runs[0].id}")).json())
         stack = await the_stack(client)
 
     assert [each.id for each in listing.items] == ["shop.work"] and other.status == 404
@@ -106,7 +106,7 @@ async def test_a_run_is_begun_once_for_a_token_and_can_be_cancelled(tmp_path: Pa
     async with a_peer(tmp_path) as peer, an_api(peer) as client:
         await deploy(client, peer, NIGHTLY)
         replies = [
-            RunReply.model_validate(await (await client.post("/v1/jobs/shop.work/runs", json={"token": "t"})).json())
+            JobRunReply.model_validate(await (await client.post("/v1/jobs/shop.work/runs", json={"token": "t"})).json())
             for _ in range(2)
         ]
         another = await client.post("/v1/jobs/shop.work/runs")

@@ -4,20 +4,20 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet._util.waiting import listening, wait_at_most
+from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
 from swarmlet.cluster.raft import write_gate
 from swarmlet.cluster.recovery.backup_file import read_backup
 from swarmlet.cluster.store import Store
+from swarmlet.model.chunked_bytes import combine_chunks
 from swarmlet.model.frozen import Stored, encode
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName
-from swarmlet.model.kinds import KINDS, OF_SERVICE, Kind
+from swarmlet.model.kinds import KINDS, OWNED_BY_SERVICE, ObjectKind
 from swarmlet.model.objects import Service
-from swarmlet.model.pieces import joined
 from swarmlet.model.releases.features import NeedsUpgrade
-from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.transaction import Delete, Transaction, put
-from swarmlet.workloads.controllers.changes.garbage_collection import collected
+from swarmlet.workloads.controllers.changes.garbage_collection import collect_garbage
 from tests.api.api_builders import a_peer, an_api
 
 TOYS = "toys/"
@@ -37,7 +37,7 @@ CAR = Toy(name="car", service=APP.id)
 
 @pytest.fixture(autouse=True)
 def _toys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(KINDS, TOYS, Kind(TOYS, Toy, owners=(OF_SERVICE,)))  # type: ignore[arg-type]
+    monkeypatch.setitem(KINDS, TOYS, ObjectKind(TOYS, Toy, owners=(OWNED_BY_SERVICE,)))  # type: ignore[arg-type]
 
 
 async def test_it_is_stored_watched_listed_backed_up_and_goes_with_its_owner(tmp_path: Path) -> None:
@@ -45,9 +45,9 @@ async def test_it_is_stored_watched_listed_backed_up_and_goes_with_its_owner(tmp
         consensus = peer.consensus
         state = consensus.replica.state
 
-        with listening(consensus.replica.changed) as woken:
+        with subscribe_to_signals(consensus.replica.changed) as woken:
             await consensus.submit(Transaction((), (put(APP.key, APP), put(CAR.key, CAR))))
-            assert await wait_at_most(woken, 5.0)
+            assert await wait_for_event(woken, 5.0)
         assert state.tables[TOYS].objects["car"].value == CAR
         assert list(state.tables[TOYS].by["service"][APP.id]) == ["car"]
 
@@ -55,12 +55,12 @@ async def test_it_is_stored_watched_listed_backed_up_and_goes_with_its_owner(tmp
         assert [each["key"] for each in listed["items"]] == ["car"]
 
         (tmp_path / "backup").write_bytes(await (await api.get("/v1/backup")).read())
-        kept = Store.restore(joined(read_backup(tmp_path / "backup")[1])).get(CAR.key)
+        kept = Store.restore(combine_chunks(read_backup(tmp_path / "backup")[1])).get(CAR.key)
         assert kept is not None and kept.value == encode(CAR)
 
-        assert collected(state, ()) == []
+        assert collect_garbage(state, ()) == []
         await consensus.submit(Transaction((), (Delete(APP.key),)))
-        for each in collected(state, ()):
+        for each in collect_garbage(state, ()):
             assert (await consensus.submit(each)).succeeded
         assert state.tables[TOYS].objects == {}
 
@@ -68,8 +68,8 @@ async def test_it_is_stored_watched_listed_backed_up_and_goes_with_its_owner(tmp
 async def test_it_is_withheld_while_a_member_does_not_understand_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(write_gate, "LEVEL", LEVEL + 1)
-    monkeypatch.setitem(KINDS, TOYS, Kind(TOYS, Toy, since=LEVEL + 1))  # type: ignore[arg-type]
+    monkeypatch.setattr(write_gate, "SUPPORTED_LEVEL", SUPPORTED_LEVEL + 1)
+    monkeypatch.setitem(KINDS, TOYS, ObjectKind(TOYS, Toy, since=SUPPORTED_LEVEL + 1))  # type: ignore[arg-type]
     async with a_peer(tmp_path) as peer:
         with pytest.raises(NeedsUpgrade, match="an object under 'toys/' can't be used before all nodes are upgraded"):
             await peer.consensus.submit(Transaction((), (put(CAR.key, CAR),)))

@@ -10,7 +10,7 @@ from aiohttp.test_utils import TestClient
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from swarmlet.api.peer import Logs, Peer
+from swarmlet.api.agent_context import AgentContext, LogStreamer
 from swarmlet.cluster.transport import PeerUnavailable
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.objects import Task
@@ -28,12 +28,12 @@ TASK = Task(
 LINE = LogLine(at=1.0, stream="stdout", text="hello")
 
 
-async def with_task(peer: Peer, logs: Logs) -> AbstractAsyncContextManager[TestClient]:  # type: ignore[type-arg]
+async def with_task(peer: AgentContext, logs: LogStreamer) -> AbstractAsyncContextManager[TestClient]:  # type: ignore[type-arg]
     await peer.consensus.submit(Transaction((), (put(TASK.key, TASK),)))
     return an_api(replace(peer, logs=logs))
 
 
-def failing(error: Exception, *lines: LogLine) -> Logs:
+def failing(error: Exception, *lines: LogLine) -> LogStreamer:
     async def logs(_task: Task, _tail: int | None, _follow: bool) -> AsyncGenerator[LogLine, None]:
         for line in lines:
             yield line

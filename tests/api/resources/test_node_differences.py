@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from swarmlet.api.service_views import differences
+from swarmlet.api.service_views import describe_node_inconsistencies
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.observed import (
@@ -43,12 +43,12 @@ def told(*nodes: ObservedNode) -> str:
         )
         for node in nodes
     ]  # fmt: skip
-    return differences(ObservedState({node.id: node for node in nodes}), APP, tasks)
+    return describe_node_inconsistencies(ObservedState({node.id: node for node in nodes}), APP, tasks)
 
 
 def test_a_port_that_does_not_answer_everywhere_is_told_with_the_nodes() -> None:
     one, two = a_node("n1"), a_node("n2")
-    unbound = replace(one, own_problems=NodeProblems(ports={22: "address already in use"}))
+    unbound = replace(one, node_problems=NodeProblems(ports={22: "address already in use"}))
     used = replace(two, ports=HostPorts(others=(22,)))
 
     assert told(unbound, used) == "port 22 does not answer on n1, n2: address already in use"

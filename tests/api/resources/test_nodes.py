@@ -6,12 +6,12 @@ from pathlib import Path
 
 from aiohttp.test_utils import TestClient
 
-from swarmlet.api.peer import Moment
+from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.resources.nodes import node_views
 from swarmlet.api.schema.cluster import NodeView
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
-from swarmlet.model.objects import Desired, Drain, Node, NodeStatus, Task
+from swarmlet.model.objects import DesiredTaskState, Drain, Node, NodeStatus, Task
 from swarmlet.model.observed import Address, Liveness, NodeFacts, ObservedNode, ObservedState, Phase, TaskStatus
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
@@ -80,7 +80,7 @@ async def test_bad_changes_are_refused_with_their_reason(tmp_path: Path) -> None
 
 
 def test_a_drain_counts_what_still_runs_there() -> None:
-    def a_task(name: str, desired: Desired) -> Task:
+    def a_task(name: str, desired: DesiredTaskState) -> Task:
         return Task(
             id=TaskId(name), service=WEB, slot=1, node=NODE, revision=RevisionHash("r"), created_at=1.0,
             template=TaskTemplate(image="web"), desired=desired,
@@ -89,7 +89,7 @@ def test_a_drain_counts_what_still_runs_there() -> None:
     def a_status(name: str, phase: Phase) -> TaskStatus:
         return TaskStatus(task=TaskId(name), service=WEB, revision=RevisionHash("r"), phase=phase)
 
-    tasks = [a_task("a", Desired.RUN), a_task("b", Desired.STOP), a_task("c", Desired.STOP)]
+    tasks = [a_task("a", DesiredTaskState.RUN), a_task("b", DesiredTaskState.STOP), a_task("c", DesiredTaskState.STOP)]
     statuses = [a_status("a", Phase.RUNNING), a_status("b", Phase.STOPPING), a_status("c", Phase.STOPPED)]
     node = Node(id=NODE, name="n", status=NodeStatus.UP, status_since=1.0, cordoned=True, drain=Drain(since=1.0))
     facts = NodeFacts(
@@ -100,9 +100,9 @@ def test_a_drain_counts_what_still_runs_there() -> None:
         NODE, "n", Address("127.0.0.1", 1), Liveness.ALIVE, facts, {status.task: status for status in statuses}
     )
     labelled = node.model_copy(update={"labels": {"a": "set"}})
-    state = ClusterState.of([(each.key, encode(each), 1) for each in (labelled, *tasks)], 1)
+    state = ClusterState.from_entries([(each.key, encode(each), 1) for each in (labelled, *tasks)], 1)
 
-    (view,) = node_views(Moment(state, ObservedState({NODE: observed}), {}, None, 0.0))
+    (view,) = node_views(ClusterSnapshot(state, ObservedState({NODE: observed}), {}, None, 0.0))
 
     assert view.drain is not None and view.drain.left == {WEB: 2}
     assert view.labels == {"a": "set", "b": "own"}

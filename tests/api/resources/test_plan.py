@@ -21,7 +21,7 @@ from swarmlet.model.objects import Task
 from swarmlet.model.observed import FACTS_KEY, NodeFacts
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.transaction import Transaction, put
-from swarmlet.workloads.compose import ComposeSource, Given, Unbuilt, parse_stack
+from swarmlet.workloads.compose import ComposeInputs, ComposeSource, UnbuiltImagePolicy, parse_stack
 from swarmlet.workloads.controllers.stacks import dry_run
 from tests.api.api_builders import NODE, a_peer, an_api, cli_environment
 
@@ -33,7 +33,7 @@ KEPT = "secret shop:key, owner 0:0, mode 0444, contents (hidden)"
 @pytest.fixture
 async def api(tmp_path: Path) -> AsyncIterator[TestClient[Any, Any]]:
     async with a_peer(tmp_path) as peer, an_api(peer) as client:
-        await peer.consensus.barrier()
+        await peer.consensus.read_barrier()
         peer.membership.publish(
             FACTS_KEY, NodeFacts(name="node1", version="0", runtime="fake", cpus=8, memory_bytes=2**33)
         )
@@ -255,11 +255,11 @@ def declared_in(path: Path, folder: Path) -> Mapping[str, ServiceSpec]:
     (folder / "compose.yaml").write_text(path.read_text())
     (folder / ".env").write_text("PLEX_MEDIA_PATH=/srv/media\n")
     variables = {"HOME": "/home/me", "PLEX_MEDIA_PATH": "/srv/media"}
-    given = Given(
+    given = ComposeInputs(
         sources=(ComposeSource("compose.yaml", path.read_text()),),
         variables=variables,
         folder=str(folder),
-        unbuilt=Unbuilt.EXPECT,
+        unbuilt=UnbuiltImagePolicy.EXPECT,
         contents={"db/password.txt": "aHVzaC1odXNo"},
     )
     return parse_stack("real", given).spec.services

@@ -8,15 +8,15 @@ from pathlib import Path
 from aiohttp.test_utils import TestClient
 from typer.testing import CliRunner
 
-from swarmlet.api.peer import Peer
+from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema.services import RevisionView, ServiceView
 from swarmlet.api.schema.stacks import DeployReply
 from swarmlet.cli.main import app
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Address, Health, Liveness, NodeFacts, ObservedNode, ObservedState, Phase, TaskStatus
-from swarmlet.model.releases.versions import LEVEL
-from swarmlet.workloads.controllers import Situation, reconcile
+from swarmlet.model.releases.versions import SUPPORTED_LEVEL
+from swarmlet.workloads.controllers import ReconcileInput, reconcile
 from tests.api.api_builders import NODE, a_peer, an_api, cli_environment
 
 YAML = {"Content-Type": "application/yaml"}
@@ -28,14 +28,14 @@ async def deploy(client: TestClient, image: str) -> DeployReply:  # type: ignore
     return DeployReply.model_validate(await reply.json())
 
 
-async def the_leader_looks(peer: Peer, observed: ObservedState | None = None) -> bool:
-    outcome = reconcile(Situation(peer.consensus.replica.state, observed or ObservedState(), 1_000.0))
+async def the_leader_looks(peer: AgentContext, observed: ObservedState | None = None) -> bool:
+    outcome = reconcile(ReconcileInput(peer.consensus.replica.state, observed or ObservedState(), 1_000.0))
     for transaction in outcome.transactions:
         assert (await peer.consensus.submit(transaction)).succeeded
     return bool(outcome.transactions)
 
 
-async def all_is_rolled_out(peer: Peer) -> None:
+async def all_is_rolled_out(peer: AgentContext) -> None:
     """On a node where everything becomes ready at once."""
     while await the_leader_looks(peer, _a_node_with(peer.consensus.replica.state.tasks_on(NODE))):
         pass
@@ -47,14 +47,14 @@ def _a_node_with(tasks: Iterable[Task]) -> ObservedState:
             task=task.id,
             service=task.service,
             revision=task.revision,
-            phase=Phase.RUNNING if task.desired is Desired.RUN else Phase.STOPPED,
+            phase=Phase.RUNNING if task.desired is DesiredTaskState.RUN else Phase.STOPPED,
             health=Health.HEALTHY,
             changed_at=0.0,
         )
         for task in tasks
     }
     facts = NodeFacts(name="node1", version="0", runtime="fake", cpus=4, memory_bytes=2**30)
-    node = ObservedNode(NODE, "node1", Address("127.0.0.1", 1), Liveness.ALIVE, facts, statuses, level=LEVEL)
+    node = ObservedNode(NODE, "node1", Address("127.0.0.1", 1), Liveness.ALIVE, facts, statuses, level=SUPPORTED_LEVEL)
     return ObservedState({NODE: node})
 
 

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api.schema.services import ScalingView
-from swarmlet.cli.explanations import scaling_lines
+from swarmlet.cli.explanations import format_scaling_explanation
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Service
-from swarmlet.model.service.autoscale import Autoscale, Autoscaling, Level, ScaleChange
+from swarmlet.model.service.autoscale import Autoscale, AutoscalerState, ReplicaRecommendation, ScaleChange
 from swarmlet.model.spec import Resources, ServiceSpec, TaskTemplate
 from swarmlet.model.transaction import Transaction, put
 from tests.api.api_builders import a_peer, an_api
@@ -49,9 +49,9 @@ async def test_any_peer_explains_and_refuses_to_scale_by_hand(tmp_path: Path) ->
 async def test_past_changes_and_recommendations_are_told(tmp_path: Path) -> None:
     spec = ServiceSpec(name="web", template=TEMPLATE, replicas=4, autoscale=Autoscale(replicas_max=8, cpu_percent=50))
     service = Service(id=ServiceId("shop.web"), stack=StackName("shop"), spec=spec, revision=TEMPLATE.revision())
-    record = Autoscaling(
+    record = AutoscalerState(
         service=service.id,
-        levels=(Level(since=10.0, low=4, high=4),),
+        levels=(ReplicaRecommendation(since=10.0, low=4, high=4),),
         changes=(
             ScaleChange(at=5.0, before=1, after=2, why="first"),
             ScaleChange(at=9.0, before=2, after=4, why="cpu"),
@@ -79,7 +79,7 @@ async def test_past_changes_and_recommendations_are_told(tmp_path: Path) -> None
 def test_the_outcome_in_one_line(changes: dict[str, object], outcome: str) -> None:
     view = ScalingView(service="shop.web", replicas=3, autoscaled=True, replicas_min=1, replicas_max=5)
 
-    lines = scaling_lines(view.model_copy(update=changes))
+    lines = format_scaling_explanation(view.model_copy(update=changes))
 
     assert lines[0] == "shop.web: 3 tasks, between 1 and 5"
     assert lines[-1] == outcome

@@ -12,31 +12,31 @@ import pytest
 import pytest_asyncio
 from aiohttp.test_utils import TestClient
 
-from swarmlet._util.waiting import Signal
-from swarmlet.api.peer import Peer
+from swarmlet._util.waiting import ChangeSignal
+from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.vault import NoDataKey, SecretLost, Vault
 from swarmlet.cluster.raft.storage.log_database import LogDatabase
-from swarmlet.cluster.recovery.recover import restore
-from swarmlet.cluster.recovery.sealed import state_of
+from swarmlet.cluster.recovery.backup_decryption import build_state_from_store
+from swarmlet.cluster.recovery.recover import restore_backup
 from swarmlet.cluster.store import Store
+from swarmlet.model.encrypted_fields import FieldValue, SensitiveField
 from swarmlet.model.frozen import Stored
 from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.revisions import Revision
-from swarmlet.model.sealed_fields import FieldValue, PrivateField
 from swarmlet.model.secrets import STATE_KEYS, BackupRecipients
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.node.config import Config
-from swarmlet.node.runtime.interface import HostLacks
+from swarmlet.node.runtime.interface import HostResourcesExhausted
 from swarmlet.node.template_delivery import TemplateDelivery
-from swarmlet.workloads.controllers.changes.garbage_collection import collected
-from swarmlet.workloads.controllers.stacks.differences import field_changes
+from swarmlet.workloads.controllers.changes.garbage_collection import collect_garbage
+from swarmlet.workloads.controllers.stacks.diff import diff_service_specs
 from swarmlet.workloads.secrets import state_keys
 from swarmlet.workloads.secrets.calls import KeysRefused
-from swarmlet.workloads.secrets.templates import opened_fields, value_of
+from swarmlet.workloads.secrets.templates import decrypt_template_field, decrypt_template_fields
 from tests.api.api_builders import NODE, a_peer, an_api
 
 COMPOSE = """services:
@@ -50,7 +50,7 @@ OTHER = NodeIdentity(node="other", name="other", role=NodeRole.VOTER, keys=OTHER
 
 
 class Voter:
-    def __init__(self, peer: Peer, api: TestClient[Any, Any]) -> None:
+    def __init__(self, peer: AgentContext, api: TestClient[Any, Any]) -> None:
         self.api, self.consensus, self.vault, self.state = api, peer.consensus, peer.vault, peer.consensus.replica.state
 
     async def write(self, *values: Stored) -> None:
@@ -67,11 +67,11 @@ class Voter:
     async def tidy(self) -> None:
         """As a leader does."""
         state, vault = self.state, self.vault
-        while change := vault.tended(state) or next(iter(collected(state, ())), None):
+        while change := vault.plan_key_maintenance(state) or next(iter(collect_garbage(state, ())), None):
             assert (await self.consensus.submit(change)).succeeded
 
     def shows_value(self) -> bool:
-        return VALUE.encode() in b"".join(self.consensus.store.view().pieces())
+        return VALUE.encode() in b"".join(self.consensus.store.view().snapshot_chunks())
 
     def template(self) -> TaskTemplate:
         return self.state.services[WEB].value.spec.template
@@ -85,7 +85,7 @@ async def voter(tmp_path: Path) -> AsyncIterator[Voter]:
     async with a_peer(tmp_path) as peer, an_api(peer) as api:
         voter = Voter(peer, api)
         await voter.write(OTHER)
-        await peer.consensus.submit(peer.vault.sealing(voter.state)[0])
+        await peer.consensus.submit(peer.vault.prepare_encryption(voter.state)[0])
         yield voter
 
 
@@ -103,14 +103,16 @@ async def test_an_environment_is_stored_sealed_and_shown_open(voter: Voter) -> N
     _, planned = (await voter.deploy("new", "/v1/dry-run"))["services"]
     assert planned["fields"] == [{"key": "environment.WORD", "before": VALUE, "after": "new"}]
     with pytest.raises(SecretLost):
-        value_of(voter.state, voter.vault, ServiceId("blog.web"), voter.template(), PrivateField.ENVIRONMENT)
+        decrypt_template_field(
+            voter.state, voter.vault, ServiceId("blog.web"), voter.template(), SensitiveField.ENVIRONMENT
+        )
 
 
 @pytest.mark.parametrize(
     "rule", ["!('bad' in service.command)", "!('bad' in service.entrypoint)", "service.labels.token != 'bad'"]
 )
 async def test_a_rule_judges_the_value_and_never_its_placeholder(voter: Voter, rule: str) -> None:
-    voter.state.unseal = partial(opened_fields, voter.vault)
+    voter.state.decrypt_template = partial(decrypt_template_fields, voter.vault)
     wanted = {"expression": f"service.name != 'init' || {rule}"}
     await voter.api.put("/v1/policies/shop/rules/good", json=wanted, raise_for_status=True)
 
@@ -121,7 +123,7 @@ async def test_a_rule_judges_the_value_and_never_its_placeholder(voter: Voter, r
     scaled = await voter.api.patch(f"/v1/services/{INIT}", json={"replicas": 2})
     assert scaled.ok, await scaled.text()
 
-    voter.consensus.replica.state.unseal = partial(opened_fields, Vault())
+    voter.consensus.replica.state.decrypt_template = partial(decrypt_template_fields, Vault())
     assert "has no key" in await (await voter.api.patch(f"/v1/services/{INIT}", json={"replicas": 3})).text()
 
 
@@ -131,7 +133,9 @@ async def test_a_node_without_keys_still_tells_which_fields_changed(voter: Voter
 
     await voter.deploy("other")
 
-    assert {each.key for each in field_changes(before, voter.state.services[INIT].value.spec)} >= set(PrivateField)
+    assert {each.key for each in diff_service_specs(before, voter.state.services[INIT].value.spec)} >= set(
+        SensitiveField
+    )
 
 
 async def test_first_writes_at_once_share_one_key_and_keep_their_sizes(voter: Voter) -> None:
@@ -154,10 +158,10 @@ async def test_t6_2_a_former_voter_opens_no_later_environment(voter: Voter) -> N
 
     assert (await voter.deploy())["changed"] == []
     await voter.deploy("later")
-    current = state_keys.current_key(voter.state, voter.vault)
+    current = state_keys.current_state_key(voter.state, voter.vault)
     assert known and current is not None and current.id not in known
     with pytest.raises(NoDataKey):
-        value_of(voter.state, former, WEB, voter.template(), PrivateField.ENVIRONMENT)
+        decrypt_template_field(voter.state, former, WEB, voter.template(), SensitiveField.ENVIRONMENT)
 
 
 async def test_a_backup_with_a_recipient_has_no_key_in_clear(voter: Voter) -> None:
@@ -175,20 +179,20 @@ async def test_a_node_can_make_an_adopted_container_again_without_a_voter(voter:
     await voter.write(task := voter.a_task())
     is_gone = asyncio.Event()
 
-    async def answer_once(_task: TaskId, _field: PrivateField) -> FieldValue:
+    async def answer_once(_task: TaskId, _field: SensitiveField) -> FieldValue:
         if is_gone.is_set():
             raise KeysRefused("no voter")
         is_gone.set()
-        return value_of(voter.state, voter.vault, WEB, task.template, PrivateField.ENVIRONMENT)
+        return decrypt_template_field(voter.state, voter.vault, WEB, task.template, SensitiveField.ENVIRONMENT)
 
     delivery = TemplateDelivery(answer_once)
     async with asyncio.timeout(30), asyncio.TaskGroup() as group:
-        running = group.create_task(delivery.run(NODE, lambda: voter.state, Signal()))
+        running = group.create_task(delivery.run(NODE, lambda: voter.state, ChangeSignal()))
         await is_gone.wait()
-        assert (await delivery.provide(task)).environment == {"Z": "z", "WORD": VALUE}
+        assert (await delivery.decrypt_template(task)).environment == {"Z": "z", "WORD": VALUE}
         running.cancel()
-    with pytest.raises(HostLacks, match=r"its environment \(no voter"):
-        await TemplateDelivery(answer_once).provide(task)
+    with pytest.raises(HostResourcesExhausted, match=r"its environment \(no voter"):
+        await TemplateDelivery(answer_once).decrypt_template(task)
 
 
 async def test_a_diagnosis_names_the_variable_that_changed_and_not_its_value(voter: Voter) -> None:
@@ -210,11 +214,13 @@ async def test_a_restore_opens_what_was_sealed_before_and_after_a_voter_left(vot
     (backup := tmp_path / "backup").write_bytes(await (await voter.api.get("/v1/backup")).read())
     (file := tmp_path / "new.toml").write_text(f'name = "new"\naddress = "127.0.0.9:8421"\ndata_dir = "{tmp_path}/new"')
 
-    head = restore(config := Config.load(file), backup, other_cluster=True)
+    head = restore_backup(config := Config.load(file), backup, other_cluster=True)
 
     with closing(LogDatabase.open(config.data_dir / "raft.db")) as database:
         store = Store.restore(database.load().snapshot.data)
-    state, vault = state_of(store), Vault(NodeKey.load_or_make(config.data_dir))
+    state, vault = build_state_from_store(store), Vault(NodeKey.load_or_create(config.data_dir))
     assert len(head.state_keys) == 2 and vault.is_ready(state)
-    assert opened_fields(vault, state, INIT, state.services[INIT].value.spec.template)["labels"] == {"token": VALUE}
+    assert decrypt_template_fields(vault, state, INIT, state.services[INIT].value.spec.template)["labels"] == {
+        "token": VALUE
+    }
     assert state_keys.decrypt(state, vault, "kv/later", store.get("kv/later").value).endswith(VALUE.encode())

@@ -14,15 +14,15 @@ import pytest_asyncio
 from aiohttp.test_utils import TestClient
 from typer.testing import CliRunner
 
-from swarmlet.api.client.sealing import sealed
-from swarmlet.api.peer import Peer
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.client.encryption import encrypt_secret_value
 from swarmlet.cli import main
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import Service
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, VALUE_BYTES_MAX
-from swarmlet.workloads.admission import DesiredChange, Refused, admitted
-from swarmlet.workloads.controllers.changes.garbage_collection import collected
-from swarmlet.workloads.secrets.keeper import forgotten
+from swarmlet.workloads.admission import DesiredChange, Refused, admit_change
+from swarmlet.workloads.controllers.changes.garbage_collection import collect_garbage
+from swarmlet.workloads.secrets.controller import collect_unused_secrets
 from tests.api.api_builders import a_peer, an_api, cli_environment
 
 OWN = "services: {web: {image: web:1, secrets: [key]}}\nsecrets: {key: {environment: KEY}}\n"
@@ -32,7 +32,7 @@ ENCODED = b64encode(VALUE.encode()).decode()
 
 
 class Desk:
-    def __init__(self, peer: Peer, api: TestClient[Any, Any]) -> None:
+    def __init__(self, peer: AgentContext, api: TestClient[Any, Any]) -> None:
         self.peer, self.api, self.state = peer, api, peer.consensus.replica.state
 
     async def typed(self, line: str, given: str = "", **variables: str) -> str:
@@ -50,14 +50,14 @@ class Desk:
 
     async def tidy(self) -> None:
         """As a leader does."""
-        while change := (next(iter(collected(self.state, ())), None) or forgotten(self.state)):
+        while change := (next(iter(collect_garbage(self.state, ())), None) or collect_unused_secrets(self.state)):
             assert (await self.peer.consensus.submit(change)).succeeded
 
     def web(self, stack: str = "shop") -> Service:
         return self.state.services[ServiceId(f"{stack}.web")].value
 
     def stored(self) -> bytes:
-        return b"".join(self.peer.consensus.store.view().pieces())
+        return b"".join(self.peer.consensus.store.view().snapshot_chunks())
 
 
 @pytest_asyncio.fixture
@@ -120,8 +120,8 @@ async def test_values_are_forgotten_once_nothing_mounts_them(desk: Desk) -> None
 async def test_a_value_that_a_deploy_takes_up_again_is_not_forgotten_by_a_leader_that_is_behind(desk: Desk) -> None:
     for value in ("one", "two"):
         await desk.deploy("shop", OWN, value)
-    await desk.peer.consensus.submit(collected(desk.state, ())[0])
-    late = forgotten(desk.state)
+    await desk.peer.consensus.submit(collect_garbage(desk.state, ())[0])
+    late = collect_unused_secrets(desk.state)
 
     await desk.deploy("shop", OWN, "one")
 
@@ -163,11 +163,11 @@ async def test_t6_7_a_rollback_brings_back_no_secret_that_was_taken_away_or_made
 
     await desk.typed("secret allow db --stack blog")
     with pytest.raises(Refused, match="no secret 'db' for the stack shop"):
-        admitted(desk.state, back)
+        admit_change(desk.state, back)
     await desk.typed("secret rm db")
     await desk.typed("secret create db --stack shop", "other")
     with pytest.raises(Refused, match="was removed"):
-        admitted(desk.state, back)
+        admit_change(desk.state, back)
 
 
 async def test_inspect_shows_the_versions_but_not_the_value(desk: Desk) -> None:
@@ -209,10 +209,10 @@ async def test_t6_8_who_reads_the_secrets_of_one_stack_sees_no_others(desk: Desk
 
 
 async def test_t6_9_a_sealed_value_is_taken_under_its_own_name_alone_and_whole(desk: Desk) -> None:
-    keys = desk.peer.vault.public_keys(desk.state)
-    recorded = sealed(keys, "secret/shop:key", VALUE.encode()).model_dump()
-    own = sealed(keys, "secret/blog:key", b"x").model_dump()
-    huge = sealed(keys, "secret/blog:key", bytes(VALUE_BYTES_MAX + 1)).model_dump()
+    keys = desk.peer.vault.voter_wrapping_keys(desk.state)
+    recorded = encrypt_secret_value(keys, "secret/shop:key", VALUE.encode()).model_dump()
+    own = encrypt_secret_value(keys, "secret/blog:key", b"x").model_dump()
+    huge = encrypt_secret_value(keys, "secret/blog:key", bytes(VALUE_BYTES_MAX + 1)).model_dump()
 
     for value in (recorded, huge, {**own, "text": "AAAA"}, {**own, "text": "é"}, {**own, "keys": {}}):
         reply = await desk.api.put("/v1/stacks/blog", json={"compose": OWN, "sealed": {"secret/blog:key": value}})
@@ -220,7 +220,7 @@ async def test_t6_9_a_sealed_value_is_taken_under_its_own_name_alone_and_whole(d
 
 
 async def test_t6_9_a_deploy_overwrites_no_secret_of_others(desk: Desk) -> None:
-    value = sealed(desk.peer.vault.public_keys(desk.state), "secret/db", b"mine").model_dump()
+    value = encrypt_secret_value(desk.peer.vault.voter_wrapping_keys(desk.state), "secret/db", b"mine").model_dump()
 
     assert (await desk.api.put("/v1/stacks/shop", json={"compose": EXTERNAL, "sealed": {"secret/db": value}})).ok
 

@@ -6,19 +6,19 @@ from msgspec.structs import replace
 
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
-from swarmlet.network.protocol.shown import ShownEndpoint, ShownPort
+from swarmlet.network.protocol.port_stats import EndpointStats, PortStats
 from tests.api.api_builders import NODE, a_peer, an_api
 
 
 async def test_a_nodes_traffic_is_shown_by_port_and_task(tmp_path: Path) -> None:
     asked: list[NodeId] = []
-    endpoint = ShownEndpoint("t1", NODE, 80, active=2, connected=7, failed=1, connect_ms=0.3, state="")
+    endpoint = EndpointStats("t1", NODE, 80, active=2, connected=7, failed=1, connect_ms=0.3, state="")
 
-    async def traffic(node: NodeId) -> list[ShownPort]:
+    async def traffic(node: NodeId) -> list[PortStats]:
         asked.append(node)
         if len(asked) > 1:
             raise SwarmletError("the traffic process does not answer")
-        return [ShownPort("", 8080, "tcp", "shop.web", 2, (endpoint,)), ShownPort("", 53, "udp", "shop.dns", 0, ())]
+        return [PortStats("", 8080, "tcp", "shop.web", 2, (endpoint,)), PortStats("", 53, "udp", "shop.dns", 0, ())]
 
     async with a_peer(tmp_path) as peer, an_api(replace(peer, traffic=traffic)) as api:
         web, dns = (await (await api.get("/v1/traffic")).json())["items"]

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmlet.api.peer import Moment
+from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.resources.networks import network_members
 from swarmlet.api.resources.nodes import node_views
 from swarmlet.api.resources.stacks import stack_view
@@ -15,7 +15,7 @@ from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.service_views import service_views
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId
-from swarmlet.model.objects import Desired, Node, NodeStatus, Service, Stack, Task, VirtualAddress
+from swarmlet.model.objects import DesiredTaskState, Node, NodeStatus, Service, ServiceIp, Stack, Task
 from swarmlet.model.observed import (
     Address,
     Health,
@@ -30,7 +30,7 @@ from swarmlet.model.observed import (
     TaskStatus,
 )
 from swarmlet.model.service.placement import Constraint, Placement
-from swarmlet.model.spec import Mode, Mount, MountKind, ServiceSpec, TaskTemplate
+from swarmlet.model.spec import Mount, MountKind, ServiceMode, ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 
 NOW = 1_000.0
@@ -61,10 +61,10 @@ def a_moment(
     statuses: list[TaskStatus],
     *,
     replicas: int = 2,
-    mode: Mode = Mode.REPLICATED,
+    mode: ServiceMode = ServiceMode.REPLICATED,
     liveness: dict[NodeId, Liveness] | None = None,
     problems: dict[ServiceId, ServiceProblem] | None = None,
-) -> Moment:
+) -> ClusterSnapshot:
     spec = ServiceSpec(name="web", template=TEMPLATE, replicas=replicas, mode=mode)
     stored = [
         Stack(name=StackName("hello"), services=("web",), deployed_at=900.0),
@@ -72,7 +72,7 @@ def a_moment(
         *(Node(id=node, name=f"host-{node}", status=NodeStatus.UP, status_since=1.0) for node in (N1, N2)),
         *tasks,
     ]
-    state = ClusterState.of(((thing.key, encode(thing), 1) for thing in stored), revision=7)
+    state = ClusterState.from_entries(((thing.key, encode(thing), 1) for thing in stored), revision=7)
     by_task = {status.task: status for status in statuses}
     observed = {
         node: ObservedNode(
@@ -85,7 +85,9 @@ def a_moment(
         )
         for node in (N1, N2)
     }
-    return Moment(state, ObservedState(observed), {N1: RaftRole.LEADER, N2: RaftRole.VOTER}, leader=N1, now=NOW)
+    return ClusterSnapshot(
+        state, ObservedState(observed), {N1: RaftRole.LEADER, N2: RaftRole.VOTER}, leader=N1, now=NOW
+    )
 
 
 def test_a_service_has_converged_when_every_wanted_task_is_ready() -> None:
@@ -131,7 +133,7 @@ def test_a_task_that_ended_badly_and_stays_ended_is_stuck() -> None:
 
 
 def test_a_global_service_wants_a_task_on_every_node_that_is_up() -> None:
-    (view,) = service_views(a_moment([], [], mode=Mode.GLOBAL))
+    (view,) = service_views(a_moment([], [], mode=ServiceMode.GLOBAL))
 
     assert view.wanted == 2
 
@@ -191,7 +193,7 @@ def test_a_task_of_a_dead_node_has_an_unknown_phase() -> None:
 
 
 def test_a_task_without_a_status_is_pending() -> None:
-    task = a_task(1, desired=Desired.STOP, stop_reason="scaled down")
+    task = a_task(1, desired=DesiredTaskState.STOP, stop_reason="scaled down")
 
     (view,) = task_views(a_moment([task], []), [task])
 
@@ -227,7 +229,7 @@ def test_a_tasks_use_is_told_as_its_living_node_measured_it() -> None:
 def test_a_node_tells_what_keeps_it_from_its_work_while_it_lives() -> None:
     moment = a_moment([], [], liveness={N2: Liveness.DEAD})
     problems = NodeProblems(messages=("podman does not answer",), ports={22: "address already in use"})
-    nodes = {id_: replace(node, own_problems=problems) for id_, node in moment.observed.nodes.items()}
+    nodes = {id_: replace(node, node_problems=problems) for id_, node in moment.observed.nodes.items()}
 
     alive, dead = node_views(replace(moment, observed=ObservedState(nodes)))
 
@@ -284,9 +286,11 @@ def test_networks_are_listed_with_whom_they_join_and_by_which_names() -> None:
     objects = [
         a_service("web"),
         a_service("db", networks={"hello_default": (), "back": ("data", "db")}),
-        VirtualAddress(address="10.211.0.5", service=WEB),
+        ServiceIp(address="10.211.0.5", service=WEB),
     ]
-    state = ClusterState.of([(each.key, encode(each), number) for number, each in enumerate(objects, 1)], len(objects))
+    state = ClusterState.from_entries(
+        [(each.key, encode(each), number) for number, each in enumerate(objects, 1)], len(objects)
+    )
 
     found = [(each.network, each.service, each.address, each.names) for each in network_members(state)]
     assert found == [

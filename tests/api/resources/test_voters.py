@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from swarmlet.api.peer import Moment
+from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.resources.voters import voters_view
 from swarmlet.api.schema.cluster import RaftRole, VotersView
 from swarmlet.cluster.raft.core.durable import Membership
@@ -30,8 +30,8 @@ def a_view(
         )
         nodes[node] = ObservedNode(node, f"node-{node}", Address("127.0.0.1", 1), liveness, facts)
     objects = [(VoterList(nodes=listed).key, encode(VoterList(nodes=listed)), 1)] if listed else []
-    moment = Moment(
-        state=ClusterState.of(objects, 1),
+    moment = ClusterSnapshot(
+        state=ClusterState.from_entries(objects, 1),
         observed=ObservedState(nodes),
         roles={N1: RaftRole.LEADER} if leads else {},
         leader=N1 if leads else None,

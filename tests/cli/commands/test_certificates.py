@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from swarmlet.api.schema import Listing
-from swarmlet.api.schema.certificates import AuthorityView, CertificateView
+from swarmlet.api.schema.certificates import CertificateView, IngressCaView
 from swarmlet.cli.main import app
 from tests.cli.cli_builders import JsonAnswers, asked_by_the_command
 
@@ -28,7 +28,7 @@ class Answers(JsonAnswers):
         if self.path == "/v1/certificates":
             self.reply(Listing[CertificateView](revision=3, items=SHOWN).model_dump_json())
         else:
-            self.reply(AuthorityView(certificate="-----BEGIN").model_dump_json())
+            self.reply(IngressCaView(certificate="-----BEGIN").model_dump_json())
 
     def do_PUT(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()

@@ -7,30 +7,30 @@ from http.server import ThreadingHTTPServer
 import pytest
 from typer.testing import CliRunner
 
-from swarmlet.api.schema.ingress import AnsweredPlace, AnsweringNode, FloatingAddress, IngressView, RequestTrace
+from swarmlet.api.schema.ingress import FloatingIpView, IngressNodeView, IngressRouteView, IngressView, RequestTrace
 from swarmlet.api.schema.services import TraceStep
 from swarmlet.cli.main import app
-from swarmlet.errors import Failed
+from swarmlet.errors import ActionFailed
 from tests.cli.cli_builders import JsonAnswers, asked_by_the_command
 
 SHOWN = IngressView(
     revision=3,
     places=[
-        AnsweredPlace(
+        IngressRouteView(
             host="a.example.org", path="/", exact=False, service="shop.web", port=80, ready=2, wanted=3, http="auto",
             canary="shop.next", canary_percent=10, certificate="CA",
         ),
-        AnsweredPlace(
+        IngressRouteView(
             host="b.example.org", path="/x", exact=True, service="shop.web", port=80, ready=2, wanted=3, http="auto",
             redirect="https://a.example.org",
         ),
     ],
     nodes=[
-        AnsweringNode(node="n1", address="192.0.2.1", problems=[]),
-        AnsweringNode(node="n2", address="192.0.2.2", problems=["port 80: another program listens there"]),
+        IngressNodeView(node="n1", address="192.0.2.1", problems=[]),
+        IngressNodeView(node="n2", address="192.0.2.2", problems=["port 80: another program listens there"]),
     ],
     round_robin=("192.0.2.1",),
-    vips=(FloatingAddress(address="192.0.2.9", holder="n1", standby=[], problems={"n2": "the node is drained"}),),
+    vips=(FloatingIpView(address="192.0.2.9", holder="n1", standby=[], problems={"n2": "the node is drained"}),),
 )  # fmt: skip
 
 
@@ -75,4 +75,4 @@ def test_a_request_that_nobody_answers_fails_the_command() -> None:
     shown = CliRunner().invoke(app, ["network", "ingress", "trace", "x"])
 
     assert shown.stdout == "rule  no service answers at x/\n"
-    assert isinstance(shown.exception, Failed)
+    assert isinstance(shown.exception, ActionFailed)

@@ -14,8 +14,8 @@ from swarmlet.api.schema import Listing
 from swarmlet.api.schema.services import LOG_LINES_TYPE, LogLineView, TaskView
 from swarmlet.api.server import LOCAL_CONNECTIONS_MAX
 from swarmlet.cli.log_streams import following
-from swarmlet.cli.log_streams.following import follow_tasks
-from swarmlet.cli.log_streams.printing import printer
+from swarmlet.cli.log_streams.following import follow_task_logs
+from swarmlet.cli.log_streams.printing import make_log_printer
 from swarmlet.cli.log_streams.reading import TASKS_MAX, LogOptions
 from swarmlet.cli.main import app
 from tests.cli.cli_builders import JsonAnswers, a_task, asked_by_the_command
@@ -72,7 +72,7 @@ class Answers(JsonAnswers):
 @pytest.fixture
 def peer(monkeypatch: pytest.MonkeyPatch) -> Iterator[Logs]:
     server = Logs()
-    monkeypatch.setattr(following, "NEW_TASKS_EVERY_S", 0.01)
+    monkeypatch.setattr(following, "NEW_TASK_POLL_S", 0.01)
     monkeypatch.setattr(following, "RECONNECT_S", 0.01)
     with asked_by_the_command(server, monkeypatch):
         before = set(threading.enumerate())
@@ -144,7 +144,7 @@ def test_tasks_that_begin_later_are_followed_too(peer: Logs) -> None:
         return [a_task("t2")] if seen else []
 
     with pytest.raises(Enough):
-        follow_tasks(ApiClient.from_environment(), [a_task("t1")], LogOptions(follow=True), say, later)
+        follow_task_logs(ApiClient.from_environment(), [a_task("t1")], LogOptions(follow=True), say, later)
 
     assert seen == ["t1", "t2"]
 
@@ -153,7 +153,7 @@ def test_a_log_goes_on_behind_its_last_line_when_the_node_of_its_task_is_back(pe
     peer.tasks, peer.lines, peer.restarts = [a_task("t1")], {"t1": [1, 2, 3]}, 2
     seen: list[LogLineView] = []
 
-    follow_tasks(ApiClient.from_environment(), peer.tasks, LogOptions(follow=True), seen.append)
+    follow_task_logs(ApiClient.from_environment(), peer.tasks, LogOptions(follow=True), seen.append)
 
     assert [line.at for line in seen if line.stream == "stdout"] == [1, 2, 3]
     assert [line.text[:15] for line in seen if line.stream == "gap"] == ["its log is inte", "its log goes on"]
@@ -163,7 +163,7 @@ def test_a_task_that_is_started_again_is_followed_through_all_its_runs(peer: Log
     peer.lines, peer.runs = {"t1": [1]}, 3
     seen: list[float] = []
 
-    follow_tasks(
+    follow_task_logs(
         ApiClient.from_environment(), [a_task("t1")], LogOptions(follow=True), lambda line: seen.append(line.at)
     )
 
@@ -174,7 +174,7 @@ def test_the_loss_of_a_logs_rest_is_said(peer: Logs) -> None:
     peer.lines, peer.restarts = {"t1": [1, 2]}, 1
     seen: list[LogLineView] = []
 
-    follow_tasks(ApiClient.from_environment(), [a_task("t1")], LogOptions(follow=True), seen.append)
+    follow_task_logs(ApiClient.from_environment(), [a_task("t1")], LogOptions(follow=True), seen.append)
 
     assert [line.text for line in seen] == ["at 1", "the rest of its log is missing: the task is gone"]
 
@@ -188,7 +188,7 @@ def test_a_tail_counts_the_lines_that_match_and_are_in_time(peer: Logs) -> None:
 
 
 def test_each_task_has_a_colour_and_only_a_programs_colours_pass(capsys: pytest.CaptureFixture[str]) -> None:
-    say = printer(False, {"t1": "a", "t2": "b"}, color=True)
+    say = make_log_printer(False, {"t1": "a", "t2": "b"}, color=True)
 
     for task, text in (("t1", "\x1b]52;c;eA==\x07\x1b[2Jx"), ("t2", "\x1b[31mred")):
         say(LogLineView(task=task, node="n", at=1, stream="stdout", text=text))

@@ -8,10 +8,10 @@ from typer.testing import CliRunner
 
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.cluster import DrainRequest, DrainView, NodeChange, NodeView, RaftRole
+from swarmlet.cli.arguments import InvalidArgument
 from swarmlet.cli.commands import node
 from swarmlet.cli.main import app
-from swarmlet.cli.words import BadWord
-from swarmlet.errors import Failed
+from swarmlet.errors import ActionFailed
 from tests.cli.cli_builders import JsonAnswers, asked_by_the_command
 
 
@@ -90,7 +90,7 @@ def test_taints_are_written_as_kubernetes_does_or_as_we_do(peer: OneNode) -> Non
 def test_words_that_are_not_understood_say_what_to_write(peer: OneNode, words: list[str]) -> None:
     shown = CliRunner().invoke(app, ["node", *words])
 
-    assert isinstance(shown.exception, BadWord)
+    assert isinstance(shown.exception, InvalidArgument)
     assert peer.asked == []
 
 
@@ -113,7 +113,7 @@ def test_a_drain_that_is_not_done_in_time_fails_and_says_what_is_left(peer: OneN
 
     shown = CliRunner().invoke(app, ["node", "drain", "node1", "--timeout", "0.1"])
 
-    assert isinstance(shown.exception, Failed) and shown.exception.kind == "NotDrained"
+    assert isinstance(shown.exception, ActionFailed) and shown.exception.kind == "NotDrained"
     assert "left there: 2 tasks of shop.web (no room)" in str(shown.exception)
 
 
@@ -121,7 +121,7 @@ def test_a_drain_that_is_not_done_in_time_fails_and_says_what_is_left(peer: OneN
 def test_a_drain_is_waited_for_beyond_its_deadline_by_the_declared_grace_period(
     peer: OneNode, monkeypatch: pytest.MonkeyPatch, grace_s: float, status: int
 ) -> None:
-    monkeypatch.setattr(node, "DEADLINE_PATIENCE_S", 0.0)
+    monkeypatch.setattr(node, "DRAIN_DEADLINE_MARGIN_S", 0.0)
     peer.grace_s, peer.lefts = grace_s, [*[{"shop.web": 1}] * 4, {}]
 
     assert CliRunner().invoke(app, ["node", "drain", "node1", "--deadline", "1ms"]).exit_code == status
@@ -131,7 +131,7 @@ def test_a_drain_that_somebody_ended_is_not_done(peer: OneNode) -> None:
     peer.drains = False
 
     failure = CliRunner().invoke(app, ["node", "drain", "node1"]).exception
-    assert isinstance(failure, Failed) and failure.kind == "DrainEnded"
+    assert isinstance(failure, ActionFailed) and failure.kind == "DrainEnded"
 
 
 def test_a_drain_is_left_to_itself(peer: OneNode) -> None:
@@ -147,7 +147,7 @@ def test_a_drain_is_left_to_itself(peer: OneNode) -> None:
 def test_a_deadline_that_is_no_duration_says_what_to_write(peer: OneNode, deadline: str) -> None:
     shown = CliRunner().invoke(app, ["node", "drain", "node1", f"--deadline={deadline}"])
 
-    assert isinstance(shown.exception, BadWord) and "90s, 5m or 1h" in str(shown.exception)
+    assert isinstance(shown.exception, InvalidArgument) and "90s, 5m or 1h" in str(shown.exception)
     assert peer.asked == []
 
 

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from swarmlet.api.schema.cluster import RaftRole, VotersReply, VotersRequest, VotersView, VoterView
 from swarmlet.cli.main import app
-from swarmlet.errors import Failed
+from swarmlet.errors import ActionFailed
 from tests.cli.cli_builders import JsonAnswers, asked_by_the_command
 
 FOLLOWED_AFTER = 2
@@ -88,7 +88,7 @@ def test_a_list_that_is_not_followed_in_time_says_why(peer: FewVoters) -> None:
 
     shown = CliRunner().invoke(app, ["cluster", "voters", "--set", "node1,node3", "--timeout", "0.1"])
 
-    assert isinstance(shown.exception, Failed) and shown.exception.kind == "NotFollowed"
+    assert isinstance(shown.exception, ActionFailed) and shown.exception.kind == "NotFollowed"
     assert str(shown.exception) == "committed, but not so after 0.1 s: node3 not yet"
 
 
@@ -103,4 +103,4 @@ def test_the_choice_is_given_back(peer: FewVoters) -> None:
 
 def test_only_one_of_both(peer: FewVoters) -> None:
     failure = CliRunner().invoke(app, ["cluster", "voters", "--auto", "--set", "node1"]).exception
-    assert isinstance(failure, Failed) and failure.kind == "BothWays"
+    assert isinstance(failure, ActionFailed) and failure.kind == "BothWays"

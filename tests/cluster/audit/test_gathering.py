@@ -7,8 +7,8 @@ import pytest
 
 from lab.certificates import CA
 from lab.ports import a_free_address
-from swarmlet.agent.peer_rights import RIGHTS, PeerKind
-from swarmlet.cluster.audit.gathering import FIND, AuditCalls, GatheredRecords
+from swarmlet.agent.peer_authorization import RPC_PERMISSIONS, PeerTrustLevel
+from swarmlet.cluster.audit.gathering import FIND, AuditAggregator, MergedAuditRecords
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.audit.records import AuditPage, AuditQuery, AuditRecord
 from swarmlet.cluster.transport import PeerNetwork
@@ -21,7 +21,7 @@ def a_page(at: float) -> bytes:
     return msgspec.msgpack.encode(AuditPage([AuditRecord(1, at, "voter", "ada", "DELETE", "shop", "done")], 1))
 
 
-async def gathered_with(answer: bytes, directory: Path) -> GatheredRecords:
+async def gathered_with(answer: bytes, directory: Path) -> MergedAuditRecords:
     async def lie(_sender: NodeId, _body: bytes) -> bytes:
         return answer
 
@@ -31,11 +31,11 @@ async def gathered_with(answer: bytes, directory: Path) -> GatheredRecords:
     audit = AuditLog(directory, "voter")
     audit.record("eve", "PUT", "shop", "done")
     async with voter, stolen:
-        return await AuditCalls(audit, voter).gather(NAMES, AuditQuery())
+        return await AuditAggregator(audit, voter).gather(NAMES, AuditQuery())
 
 
 def test_t5_6_only_voters_may_ask_for_records() -> None:
-    assert RIGHTS[FIND] is PeerKind.VOTER
+    assert RPC_PERMISSIONS[FIND] is PeerTrustLevel.VOTER
 
 
 async def test_t5_6_a_node_cannot_answer_in_another_s_name(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 
 from lab.openid import an_https_server
-from swarmlet._util.waiting import listening
+from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.cluster.audit import log as audit_log
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.audit.records import TEXT_LENGTH_MAX, AuditOutcome, AuditQuery
@@ -122,7 +122,7 @@ async def test_t5_5_on_a_full_disk_records_wait_and_losses_are_told(
     def no_space(_descriptor: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(audit_log, "WAITING_MAX", 2)
+    monkeypatch.setattr(audit_log, "BUFFERED_RECORDS_MAX", 2)
     async with a_log(tmp_path) as audit:
         with monkeypatch.context() as full:
             full.setattr("os.fdatasync", no_space)
@@ -132,7 +132,7 @@ async def test_t5_5_on_a_full_disk_records_wait_and_losses_are_told(
 
             assert "2 records wait in memory, 1 are lost" in audit.problems()[0]
             assert await targets(audit) == ["a", "b"]
-        with listening(audit.written) as written:
+        with subscribe_to_signals(audit.written) as written:
             while audit.problems():
                 written.clear()
                 await asyncio.wait_for(written.wait(), 30)

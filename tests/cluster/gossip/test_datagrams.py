@@ -11,8 +11,8 @@ import pytest
 from lab.certificates import CA, LabCa
 from lab.ports import a_free_port
 from swarmlet.cluster.gossip.datagrams import DATAGRAM_SIZE_BYTES_MAX, PAYLOAD_SIZE_BYTES_MAX, DatagramEndpoint
-from swarmlet.cluster.gossip.encryption.handshake import PairKind
-from swarmlet.cluster.gossip.encryption.pair_seal import HELLO_GAP_S, PairSealer
+from swarmlet.cluster.gossip.encryption.handshake import PacketType
+from swarmlet.cluster.gossip.encryption.pairwise_cipher import HELLO_GAP_S, PairwiseCipher
 from swarmlet.cluster.transport.errors import CannotListen
 from swarmlet.model.ids import new_node_id
 from swarmlet.model.observed import Address
@@ -25,7 +25,7 @@ class Witness:
     def __init__(self, ca: LabCa = CA, listen: Address = ANY_PORT) -> None:
         self.received: list[tuple[Address, bytes]] = []
         self.unreachable: list[Address] = []
-        self.sealer = PairSealer(ca.signers(new_node_id(SystemRandom())), asyncio.get_running_loop().time())
+        self.sealer = PairwiseCipher(ca.signers(new_node_id(SystemRandom())), asyncio.get_running_loop().time())
         self.endpoint = DatagramEndpoint(listen, self.sealer)
         self.endpoint.on_datagram = lambda sender, payload, _: self.received.append((sender, payload))
         self.endpoint.on_unreachable = self.unreachable.append
@@ -64,7 +64,7 @@ async def test_what_no_member_made_is_counted_and_dropped() -> None:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as raw:
             raw.sendto(b"", bob.endpoint.address)
             raw.sendto(b"\x01" * 100, bob.endpoint.address)
-            raw.sendto(PairKind.FINISH.prefix[:1] + b"\xff" * 100, bob.endpoint.address)
+            raw.sendto(PacketType.FINISH.prefix[:1] + b"\xff" * 100, bob.endpoint.address)
             raw.sendto(bytes(DATAGRAM_SIZE_BYTES_MAX + 1), bob.endpoint.address)
             raw.sendto(bytes(60_000), bob.endpoint.address)
         stranger.endpoint.send(bob.endpoint.address, b"let me in")

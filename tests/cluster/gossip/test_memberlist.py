@@ -26,8 +26,8 @@ def phase_of(node: Node, task: TaskId) -> Phase | None:
 async def test_a_large_cluster_hears_of_a_tasks_first_steps_only_where_they_last(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(memberlist, "SMALL_CLUSTER", 0)
-    monkeypatch.setattr(memberlist, "FIRST_STEPS_HELD_S", 0.05)
+    monkeypatch.setattr(memberlist, "SMALL_CLUSTER_NODES_MAX", 0)
+    monkeypatch.setattr(memberlist, "STARTUP_STATUS_DELAY_S", 0.05)
     async with nodes(tmp_path, count=1) as made:
         node = await made.led()
 

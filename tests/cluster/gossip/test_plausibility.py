@@ -10,12 +10,12 @@ import pytest
 import uvloop
 
 from swarmlet.cluster.gossip.memberlist import FAULTS_MAX
-from swarmlet.cluster.gossip.plausibility import implausible_field
-from swarmlet.cluster.transport.sockets import takes_connections
+from swarmlet.cluster.gossip.record_validation import find_invalid_field
+from swarmlet.cluster.transport.sockets import accepts_connections
 from swarmlet.model import observed as records
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.ids import Address, is_ip_address
-from swarmlet.model.releases.reading import Reading, read
+from swarmlet.model.releases.tolerant_decoding import DecodeResult, decode_tolerantly
 from tests.cluster.drivers_builders import nodes, until
 
 STATUS = records.TaskStatus(task="t", service="web.app", revision="r", phase=records.Phase.RUNNING, address="10.2.1.5")
@@ -34,21 +34,23 @@ RULES = " }; flush ruleset"
         (FACTS, "cpus", -1),
         (FACTS, "cpus", inf),
         (FACTS, "vips", {"10.0.0.1" + RULES: records.VipStatus()}),
-        (FACTS, "link", records.LinkOffer(unencrypted_networks=("everything",))),
+        (FACTS, "link", records.NodeLinkSettings(unencrypted_networks=("everything",))),
         (records.HostPorts(), "agent", (70_000,)),
         (records.CanaryCounts(window="1"), "requests", -1000),
         (records.NodeUsage(), "metrics", {"t": {"queue": nan}}),
     ],
 )
 def test_t3_12_a_value_that_no_agent_writes_is_found(record: Frozen, field: str, value: object) -> None:
-    assert implausible_field(record) == ""
-    assert implausible_field(record.model_copy(update={field: value})) == field
+    assert find_invalid_field(record) == ""
+    assert find_invalid_field(record.model_copy(update={field: value})) == field
 
 
 def test_t3_12_a_record_full_of_faults_is_given_up_at_once() -> None:
     crafted = msgpack.packb({"agent": [None] * 60_000})
 
-    assert read(records.HostPorts, crafted, faults_max=FAULTS_MAX) == Reading(None, "60000 parts are not understood")
+    assert decode_tolerantly(records.HostPorts, crafted, faults_max=FAULTS_MAX) == DecodeResult(
+        None, "60000 parts are not understood"
+    )
 
 
 async def test_t3_12_a_record_with_such_a_value_counts_as_absent(tmp_path: Path) -> None:
@@ -67,4 +69,4 @@ async def test_t3_12_a_record_with_such_a_value_counts_as_absent(tmp_path: Path)
 def test_t3_12_no_address_of_a_silent_node_ends_the_voter_that_probes_it(zone: str) -> None:
     if is_ip_address(host := f"::1%{zone}"):
         with suppress(OSError), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(takes_connections(Address(host, 1), 0.1))
+            runner.run(accepts_connections(Address(host, 1), 0.1))

@@ -7,9 +7,14 @@ import pytest
 
 from lab.certificates import CA
 from lab.ports import a_free_address
-from swarmlet._util.waiting import Signal
-from swarmlet.cluster.gossip import twins
-from swarmlet.cluster.gossip.twins import TOGETHER_S, TwinFound, Twins, gives_way
+from swarmlet._util.waiting import ChangeSignal
+from swarmlet.cluster.gossip import duplicate_nodes
+from swarmlet.cluster.gossip.duplicate_nodes import (
+    UPTIME_TIE_S,
+    DuplicateNodeFound,
+    DuplicateNodeGuard,
+    should_exit_as_duplicate,
+)
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
@@ -22,14 +27,14 @@ def a_network(node: NodeId, address: Address | None = None) -> PeerNetwork:
     return PeerNetwork(node, CA.credentials(node), address or a_free_address(), lambda _: None)
 
 
-def a_twin(network: PeerNetwork) -> Twins:
-    return Twins(network, network.address, "/data", lambda: None, Signal(), lambda _: None)
+def a_twin(network: PeerNetwork) -> DuplicateNodeGuard:
+    return DuplicateNodeGuard(network, network.address, "/data", lambda: None, ChangeSignal(), lambda _: None)
 
 
-@pytest.mark.parametrize(("ours", "theirs"), [(5.0, 3600.0), (10.0, 10.0 + TOGETHER_S / 2), (10.0, 10.0)])
+@pytest.mark.parametrize(("ours", "theirs"), [(5.0, 3600.0), (10.0, 10.0 + UPTIME_TIE_S / 2), (10.0, 10.0)])
 def test_of_two_twins_exactly_one_gives_way(ours: float, theirs: float) -> None:
-    assert gives_way(ours, HIGH, theirs, LOW)
-    assert not gives_way(theirs, LOW, ours, HIGH)
+    assert should_exit_as_duplicate(ours, HIGH, theirs, LOW)
+    assert not should_exit_as_duplicate(theirs, LOW, ours, HIGH)
 
 
 async def test_a_copy_finds_the_original_where_the_node_ran_last() -> None:
@@ -37,9 +42,11 @@ async def test_a_copy_finds_the_original_where_the_node_ran_last() -> None:
         original = a_twin(first)
         original._started_at -= 3600
         remembered: list[Address] = []
-        copy = Twins(second, second.address, "/copy", lambda: first.address, Signal(), remembered.append)
+        copy = DuplicateNodeGuard(
+            second, second.address, "/copy", lambda: first.address, ChangeSignal(), remembered.append
+        )
 
-        with pytest.raises(TwinFound, match=r"/copy is a copy of its data directory"):
+        with pytest.raises(DuplicateNodeFound, match=r"/copy is a copy of its data directory"):
             await copy.check(first.address)
         assert remembered == [first.address], "a supervisor's next start asks there before anything else"
         await original.check(second.address)  # the older one stays
@@ -62,7 +69,7 @@ async def test_what_is_no_answer_is_no_twin(answer: bytes) -> None:
         async def other(_sender: NodeId, _body: bytes) -> bytes:
             return answer
 
-        there.on_call(twins.IDENTITY, other)
+        there.on_call(duplicate_nodes.IDENTITY, other)
         assert not await a_twin(here).check(there.address)
 
 
@@ -72,16 +79,18 @@ async def test_t2_4_another_node_that_claims_to_be_an_older_twin_ends_nobody() -
         async def claim(_sender: NodeId, _body: bytes) -> bytes:
             return msgpack.packb((NODE, 3600.0))
 
-        liar.on_call(twins.IDENTITY, claim)
+        liar.on_call(duplicate_nodes.IDENTITY, claim)
         assert not await a_twin(here).check(liar.address)
 
 
 async def test_a_twin_is_asked_while_it_answers_and_anew_when_it_is_seen_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(twins, "LOOK_AGAIN_S", 0.01)
+    monkeypatch.setattr(duplicate_nodes, "RECHECK_INTERVAL_S", 0.01)
     asked = asyncio.Semaphore(0)
-    seen, where = Signal(), a_free_address()
+    seen, where = ChangeSignal(), a_free_address()
     async with a_network(NODE) as here:
-        original = Twins(here, here.address, "/data", lambda: (asked.release(), where)[1], seen, lambda _: None)
+        original = DuplicateNodeGuard(
+            here, here.address, "/data", lambda: (asked.release(), where)[1], seen, lambda _: None
+        )
         original._started_at -= 3600
         looking = asyncio.create_task(original.run())
         async with asyncio.timeout(30):

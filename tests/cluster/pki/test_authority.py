@@ -6,16 +6,22 @@ from contextlib import suppress
 
 import pytest
 
-from swarmlet.cluster.pki.authority import DAY_S, ClusterCa, UntrustedCertificate, read_node, verify_node
+from swarmlet.cluster.pki.authority import (
+    DAY_S,
+    ClusterCa,
+    UntrustedCertificate,
+    parse_node_certificate,
+    verify_node_certificate,
+)
 from swarmlet.cluster.pki.credentials import NodeCredentials
 from swarmlet.cluster.pki.host_certificates import key_pem
-from swarmlet.cluster.pki.joining import JoinGreeting, JoinRefused, check_greeting
-from swarmlet.cluster.pki.lifecycle import is_due, own_alarm
+from swarmlet.cluster.pki.joining import JoinGreeting, JoinRefused, verify_join_greeting
+from swarmlet.cluster.pki.lifecycle import is_renewal_due, local_certificate_warning
 from swarmlet.cluster.pki.node_key import NodeKey
-from swarmlet.cluster.pki.peer_tls import CALLS, Proof, UnknownPeer, proof_of
+from swarmlet.cluster.pki.peer_tls import ALPN_RPC, AuthenticatedPeer, UnknownPeer, identify_peer
 from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.cluster.pki.trust_file import TrustBundle
-from swarmlet.cluster.transport.join_stream import join_context
+from swarmlet.cluster.transport.join_stream import create_join_tls_context
 from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId
 
@@ -28,23 +34,23 @@ def showing(certificate: str) -> NodeCredentials:
     return NodeCredentials(KEY, TrustBundle(roots=(CA.certificate,), certificate=certificate))
 
 
-def shake(client: ssl.SSLContext, server: NodeCredentials | None = None) -> Proof:
+def shake(client: ssl.SSLContext, server: NodeCredentials | None = None) -> AuthenticatedPeer:
     """What the server makes of the client."""
     up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = client.wrap_bio(down, up), (server or showing(GOOD)).server_context.wrap_bio(up, down, server_side=True)
     for end in ends * 2:
         with suppress(ssl.SSLWantReadError):
             end.do_handshake()
-    return proof_of(ends[1])
+    return identify_peer(ends[1])
 
 
 def test_a_certificate_proves_id_role_and_key() -> None:
-    assert shake(showing(GOOD).client_context) == Proof(NODE.node, CALLS, "voter", KEY.public.signing)
+    assert shake(showing(GOOD).client_context) == AuthenticatedPeer(NODE.node, ALPN_RPC, "voter", KEY.public.signing)
 
 
 def test_t1_1_no_certificate() -> None:
     with pytest.raises(ssl.SSLError, match="PEER_DID_NOT_RETURN_A_CERTIFICATE"):
-        shake(join_context())
+        shake(create_join_tls_context())
 
 
 @pytest.mark.parametrize(("signed_days_ago", "told"), [(31, "has expired"), (-365, "not yet valid")])
@@ -64,7 +70,7 @@ def test_t1_3_a_foreign_certificate(forger: str) -> None:
     with pytest.raises(ssl.SSLCertVerificationError):
         shake(showing(forged).client_context)
     with pytest.raises(UntrustedCertificate):
-        verify_node(forged, [CA.certificate])
+        verify_node_certificate(forged, [CA.certificate])
 
 
 def test_t1_4_certificates_of_the_api_are_no_nodes() -> None:
@@ -77,7 +83,7 @@ def test_t1_4_certificates_of_the_api_are_no_nodes() -> None:
         shake(showing(server).client_context)
     for each in (client, server):
         with pytest.raises(UntrustedCertificate, match="not a node's"):
-            verify_node(each, [CA.certificate])
+            verify_node_certificate(each, [CA.certificate])
 
 
 def test_a_node_that_knows_only_an_older_root_accepts_the_newest() -> None:
@@ -85,17 +91,17 @@ def test_a_node_that_knows_only_an_older_root_accepts_the_newest() -> None:
     certificate = newest.sign_node(NODE, NOW)
 
     assert shake(showing(certificate).client_context).node == NODE.node
-    assert verify_node(certificate, [CA.certificate]).root == newest.id
+    assert verify_node_certificate(certificate, [CA.certificate]).root == newest.id
 
 
 @pytest.mark.parametrize(("days", "due", "alarm"), [
     (9, False, ""), (11, True, ""), (21, True, "not renewed"), (31, True, "ca recover"), (-365, True, "set the clock"),
 ])  # fmt: skip
 def test_renewal_is_due_at_a_third_and_the_alarm_at_two(days: int, due: bool, alarm: str) -> None:
-    shown, now = read_node(GOOD), NOW + days * DAY_S
+    shown, now = parse_node_certificate(GOOD), NOW + days * DAY_S
 
-    assert is_due(shown, TrustedNodes({NODE.node: NODE}), CA.id, now) is due
-    assert alarm in own_alarm(shown, now) if alarm else not own_alarm(shown, now)
+    assert is_renewal_due(shown, TrustedNodes({NODE.node: NODE}), CA.id, now) is due
+    assert alarm in local_certificate_warning(shown, now) if alarm else not local_certificate_warning(shown, now)
 
 
 @pytest.mark.parametrize(("days", "told"), [(365, "365 days ahead of node1"), (-365, "365 days behind node1")])
@@ -103,11 +109,11 @@ def test_a_clock_that_is_a_year_off_is_told_as_that(days: int, told: str) -> Non
     greeting = JoinGreeting(cluster="c", certificate=GOOD, roots=(), now=NOW, nonce="")
 
     with pytest.raises(JoinRefused, match=told):
-        check_greeting(greeting, KEY.public.signing, [CA.certificate], NOW + days * DAY_S)
+        verify_join_greeting(greeting, KEY.public.signing, [CA.certificate], NOW + days * DAY_S)
 
 
 def test_t1_6_a_man_in_the_middle_passes_on_a_voters_greeting() -> None:
     greeting = JoinGreeting(cluster="c", certificate=GOOD, roots=(), now=NOW, nonce="")
 
     with pytest.raises(JoinRefused, match="certificate of another node"):
-        check_greeting(greeting, NodeKey.generate().public.signing, [CA.certificate], NOW)
+        verify_join_greeting(greeting, NodeKey.generate().public.signing, [CA.certificate], NOW)

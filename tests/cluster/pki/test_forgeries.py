@@ -9,16 +9,16 @@ import pytest
 from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.cluster.identity.join_client import JoinClient, JoinUnanswered
 from swarmlet.cluster.identity.trust_store import TrustStore
-from swarmlet.cluster.pki.authority import ClusterCa, UntrustedCertificate, split_chain, verify_node
+from swarmlet.cluster.pki.authority import ClusterCa, UntrustedCertificate, split_node_chain, verify_node_certificate
 from swarmlet.cluster.pki.credentials import NodeCredentials
 from swarmlet.cluster.pki.host_certificates import key_pem
 from swarmlet.cluster.pki.joining import JoinGreeting
 from swarmlet.cluster.pki.node_key import NodeKey
-from swarmlet.cluster.pki.peer_gate import Barred, relay_id
-from swarmlet.cluster.pki.peer_tls import PeerContexts
+from swarmlet.cluster.pki.peer_gate import PeerRejection, relay_id
+from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
 from swarmlet.cluster.pki.trust_file import TrustBundle
 from swarmlet.cluster.transport import PeerNetwork, PeerUnavailable, RemoteError
-from swarmlet.cluster.transport.join_stream import join_context, join_stream
+from swarmlet.cluster.transport.join_stream import create_join_tls_context, join_stream
 from swarmlet.model.frozen import encode
 from swarmlet.model.identity import NodeIdentity, NodeRole, root_digest
 from swarmlet.model.ids import Address, NodeId
@@ -46,31 +46,31 @@ AFTER_DEMOTION = bundle_of(HERE, role=NodeRole.NODE, knows_roots=(root_digest(OL
 
 async def test_t9_13_a_traffic_process_relays_and_neither_makes_nor_answers_calls() -> None:
     own, other = (NodeCredentials(KEYS[each], bundle_of(each)) for each in (HERE, OTHER))
-    own.gate = bundle_of(HERE).trusted.gate(())
+    own.gate = bundle_of(HERE).trusted_nodes.build_authorizer(())
     assert key_pem(KEYS[OTHER].signing) not in other.relay_pem[0]
     async with (
         PeerNetwork(HERE, own, ANYWHERE, lambda _: None) as here,
-        PeerNetwork(OTHER, PeerContexts(*other.relay_pem), ANYWHERE, lambda _: here.address) as taken,
+        PeerNetwork(OTHER, PeerTlsContexts(*other.relay_pem), ANYWHERE, lambda _: here.address) as taken,
     ):
         with pytest.raises(RemoteError, match="relays nothing"):
             await taken.open_relay(HERE, b"", pytest.fail, WITHIN_S)
         with pytest.raises(PeerUnavailable):
             await taken.call(HERE, "any", b"", WITHIN_S)
-        with pytest.raises(PeerUnavailable, match=Barred.RELAYS_ONLY):
+        with pytest.raises(PeerUnavailable, match=PeerRejection.RELAYS_ONLY):
             await here.call(taken.address, "any", b"", WITHIN_S)
 
 
 def test_t9_13_its_certificate_counts_neither_in_a_join_nor_in_gossip() -> None:
     with pytest.raises(UntrustedCertificate, match="not a node's"):
-        verify_node(split_chain(bundle_of(OTHER).certificate)[1], [OLDER.certificate])
+        verify_node_certificate(split_node_chain(bundle_of(OTHER).certificate)[1], [OLDER.certificate])
 
 
 def test_t2_9_a_former_voter_uses_its_relay_key_for_its_own_relays_only() -> None:
-    gate, key = AFTER_DEMOTION.trusted.gate(AFTER_DEMOTION.roots), KEYS[OTHER].public_relay
+    gate, key = AFTER_DEMOTION.trusted_nodes.build_authorizer(AFTER_DEMOTION.roots), KEYS[OTHER].public_relay
 
-    assert gate.bars_relays(OTHER, key) is None
-    assert gate.bars_relays(HERE, key) and gate.bars_relays(INVENTED, key) and gate.bars(relay_id(OTHER), key)
-    assert gate._replace(removed=(OTHER,)).bars_relays(OTHER, key)
+    assert gate.check_relay(OTHER, key) is None
+    assert gate.check_relay(HERE, key) and gate.check_relay(INVENTED, key) and gate.check_agent(relay_id(OTHER), key)
+    assert gate._replace(removed=(OTHER,)).check_relay(OTHER, key)
 
 
 @pytest.mark.parametrize("claimed", [OTHER, INVENTED])
@@ -79,7 +79,7 @@ async def test_t2_9_a_node_without_a_leader_does_not_ask_a_former_voter_whom_to_
 
     async def greet(accepted: socket.socket, _source: str) -> None:
         greeting = JoinGreeting(cluster="c", certificate=bundle.certificate, roots=(), now=time.time(), nonce="")
-        async with join_stream(accepted, join_context(forged.pem[0])) as stream:
+        async with join_stream(accepted, create_join_tls_context(forged.pem[0])) as stream:
             stream.send(encode(greeting))
             await stream.wait_closed()
 
@@ -97,5 +97,5 @@ def test_t2_9_a_former_voter_invents_no_node_in_gossip(tmp_path: Path) -> None:
 
     for bundle, name in ((AFTER_DEMOTION, None), (bundle_of(HERE), INVENTED)):
         trust.take(bundle)
-        signers.introduce(INVENTED, bundle_of(INVENTED).certificate)
+        signers.add_peer_certificate(INVENTED, bundle_of(INVENTED).certificate)
         assert signers.name_of(INVENTED) == name

@@ -14,22 +14,22 @@ from cryptography.hazmat.primitives.serialization import (
 
 from swarmlet.cluster.pki.host_certificates import (
     CertificateRefused,
+    acme_renewal_id,
+    create_signing_request,
+    generate_server_key,
     key_pem,
-    new_key,
-    read_chain,
-    read_key,
-    renewal_id,
-    signing_request,
+    parse_certificate_chain,
+    parse_private_key,
 )
-from swarmlet.network.certificates.host_authority import HostAuthority, new_authority
+from swarmlet.network.certificates.internal_ca import IngressCa, create_ingress_ca
 
 NOW = datetime.datetime(2026, 3, 1, tzinfo=datetime.UTC).timestamp()
-ROOT, ROOT_KEY = new_authority("test")
-SIGNED = HostAuthority(ROOT, ROOT_KEY).sign(["shop.example.org", "*.shop.example.org"], NOW)
+ROOT, ROOT_KEY = create_ingress_ca("test")
+SIGNED = IngressCa(ROOT, ROOT_KEY).issue_certificate(["shop.example.org", "*.shop.example.org"], NOW)
 
 
 def test_a_certificate_is_read_whatever_the_order_and_without_its_root() -> None:
-    chain = read_chain(ROOT.encode() + SIGNED, read_key(SIGNED))
+    chain = parse_certificate_chain(ROOT.encode() + SIGNED, parse_private_key(SIGNED))
 
     assert chain.names == ("shop.example.org", "*.shop.example.org")
     assert chain.issuer == "swarmlet cluster test"
@@ -38,22 +38,25 @@ def test_a_certificate_is_read_whatever_the_order_and_without_its_root() -> None
 
 
 def test_what_is_of_no_use_is_refused_in_words_that_help() -> None:
-    other, locked = new_key(), new_key().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"x"))
+    other, locked = (
+        generate_server_key(),
+        generate_server_key().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"x")),
+    )
     modern = Ed25519PrivateKey.generate().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
     with pytest.raises(CertificateRefused, match="the private key is not the certificate's"):
-        read_chain(SIGNED, other)
+        parse_certificate_chain(SIGNED, other)
     with pytest.raises(CertificateRefused, match="there is no certificate"):
-        read_chain(b"what is this", other)
+        parse_certificate_chain(b"what is this", other)
     with pytest.raises(CertificateRefused, match="names no host"):
-        read_chain(ROOT.encode(), read_key(ROOT_KEY))
+        parse_certificate_chain(ROOT.encode(), parse_private_key(ROOT_KEY))
     for text, said in ((b"", "there is no private key"), (locked, "has a passphrase"), (modern, "use ECDSA or RSA")):
         with pytest.raises(CertificateRefused, match=said):
-            read_key(text)
+            parse_private_key(text)
 
 
 def test_a_request_names_all_hosts() -> None:
-    request = x509.load_der_x509_csr(signing_request(["a.example.org", "b.example.org"], new_key()))
+    request = x509.load_der_x509_csr(create_signing_request(["a.example.org", "b.example.org"], generate_server_key()))
 
     named = request.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert named.get_values_for_type(x509.DNSName) == ["a.example.org", "b.example.org"]
@@ -71,10 +74,10 @@ yNQwCgYIKoZIzj0EAwIDRwAwRAIge09+S5TZAlw5tgtiVvuERV6cT4mfutXIlwTb
 +FYN/8oCIClDsqBklhB9KAelFiYt9+6FDj3z4KGVelYM5MdsO3pK
 -----END CERTIFICATE-----"""
 
-    assert renewal_id(pem) == "aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE"
+    assert acme_renewal_id(pem) == "aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE"
 
 
 def test_keys_are_kept_without_a_passphrase() -> None:
-    key = new_key()
+    key = generate_server_key()
 
-    assert read_key(key_pem(key)).public_key() == key.public_key()
+    assert parse_private_key(key_pem(key)).public_key() == key.public_key()

@@ -4,18 +4,25 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.cluster.pki.node_key import NODE_KEY_FILE, BadNodeKey, NodeKey, NotForThisNode, is_signed_by, wrap_for
+from swarmlet.cluster.pki.node_key import (
+    NODE_KEY_FILE,
+    BadNodeKey,
+    KeyUnwrapError,
+    NodeKey,
+    is_signed_by,
+    wrap_for_node,
+)
 
 
 def test_a_node_keeps_its_key_and_refuses_one_that_is_open_or_damaged(tmp_path: Path) -> None:
-    assert NodeKey.load_or_make(tmp_path).public == NodeKey.load_or_make(tmp_path).public
+    assert NodeKey.load_or_create(tmp_path).public == NodeKey.load_or_create(tmp_path).public
     path = tmp_path / NODE_KEY_FILE
     path.write_bytes(path.read_bytes()[:48])
     with pytest.raises(BadNodeKey, match="damaged"):
-        NodeKey.load_or_make(tmp_path)
+        NodeKey.load_or_create(tmp_path)
     path.chmod(0o640)
     with pytest.raises(BadNodeKey, match="chmod 600"):
-        NodeKey.load_or_make(tmp_path)
+        NodeKey.load_or_create(tmp_path)
 
 
 def test_a_signature_holds_for_its_node_purpose_and_message() -> None:
@@ -30,8 +37,8 @@ def test_a_signature_holds_for_its_node_purpose_and_message() -> None:
 
 def test_what_is_wrapped_opens_for_its_node_and_purpose() -> None:
     key = NodeKey.generate()
-    wrapped = wrap_for(key.public, "data key", b"secret")
+    wrapped = wrap_for_node(key.public, "data key", b"secret")
     assert key.unwrap("data key", wrapped) == b"secret"
     for who, purpose, text in ((NodeKey.generate(), "data key", wrapped), (key, "x", wrapped), (key, "data key", b"")):
-        with pytest.raises(NotForThisNode):
+        with pytest.raises(KeyUnwrapError):
             who.unwrap(purpose, text)

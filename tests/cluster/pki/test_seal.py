@@ -3,7 +3,7 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmlet.cluster.pki.seal import WINDOW_SIZE, ReplayWindow
+from swarmlet.cluster.pki.datagram_security import WINDOW_SIZE, ReplayWindow
 from tests.tiers import scaled
 
 
@@ -14,6 +14,6 @@ def test_a_window_admits_each_counter_once_and_all_that_are_near(counters: list[
 
     for counter in counters:
         expected = counter not in taken and counter > highest - WINDOW_SIZE
-        assert window.admits(counter) == expected
+        assert window.accept_if_new(counter) == expected
         taken.add(counter)
         highest = max(highest, counter)

@@ -5,12 +5,12 @@ from base64 import b64decode
 import pytest
 
 from swarmlet.cluster.pki.node_key import NodeKey
-from swarmlet.cluster.pki.vault import SEALED_AT_ONCE, NoDataKey, SecretLost, Vault
-from swarmlet.model.certificates import CERTIFICATES, AcmeAccount, Certificate, CertificateOrder, Source
+from swarmlet.cluster.pki.vault import REENCRYPT_BATCH_SIZE, NoDataKey, SecretLost, Vault
+from swarmlet.model.certificates import CERTIFICATES, AcmeAccount, Certificate, CertificateOrder, CertificateSource
 from swarmlet.model.frozen import Stored, encode
 from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId
-from swarmlet.model.secrets import DATA_KEYS, Sealed
+from swarmlet.model.secrets import DATA_KEYS, Ciphertext
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Put, Transaction
 
@@ -23,7 +23,7 @@ class World:
     def __init__(self) -> None:
         self.state, self.vault = ClusterState(), Vault(KEYS["a"])
         self.enrol("a", NodeRole.VOTER)
-        self.commit(self.vault.needs(self.state))
+        self.commit(self.vault.plan_missing_data_key(self.state))
 
     def enrol(self, name: str, role: NodeRole, is_removed: bool = False) -> None:
         keys = KEYS[name].public
@@ -47,9 +47,15 @@ class World:
 
     def keep(self, number: int) -> None:
         name = f"h{number}.example.org"
-        sealed = self.vault.seal(self.state, name.encode())
+        sealed = self.vault.encrypt(self.state, name.encode())
         certificate = Certificate(
-            source=Source.IMPORTED, name=name, chain="", private_key=sealed, issuer="", begins_at=0, ends_at=0
+            source=CertificateSource.IMPORTED,
+            name=name,
+            chain="",
+            private_key=sealed,
+            issuer="",
+            begins_at=0,
+            ends_at=0,
         )
         self.write(certificate)
 
@@ -59,7 +65,7 @@ class World:
     def tend(self) -> int:
         """Until all is as it should be; in how many steps."""
         for steps in range(100):
-            transaction = self.vault.tended(self.state)
+            transaction = self.vault.plan_key_maintenance(self.state)
             if transaction is None:
                 return steps
             self.commit(transaction)
@@ -80,7 +86,7 @@ class World:
 
 def test_replacing_a_voter_keeps_secrets_readable_at_each_of_its_steps_and_the_old_key_opens_none_in_the_end() -> None:
     world = World()
-    for number in range(SEALED_AT_ONCE + 1):
+    for number in range(REENCRYPT_BATCH_SIZE + 1):
         world.keep(number)
     expected = world.read("a")
     assert world.tend() == 0
@@ -119,7 +125,7 @@ def test_what_was_sealed_with_keys_that_nobody_has_is_lost_and_new_secrets_are_n
     world.enrol("b", NodeRole.VOTER)
     world.replace_voter()
 
-    world.commit(world.vault.needs(world.state))
+    world.commit(world.vault.plan_missing_data_key(world.state))
     world.keep(2)
     assert world.tend() == 0, "what is lost stays as it is: the key may come back"
 
@@ -134,9 +140,9 @@ def test_two_data_keys_made_at_once_become_one() -> None:
     other, before = Vault(KEYS["a"]), world.state.copy()
     for stored in world.state.tables[DATA_KEYS].objects.values():
         before.delete(stored.key, before.revision)
-    world.commit(other.needs(before))
+    world.commit(other.plan_missing_data_key(before))
     world.keep(1)
-    by_other = other.seal(world.state, b"x")
+    by_other = other.encrypt(world.state, b"x")
     world.write(AcmeAccount(directory="https://ca/dir", private_key=by_other, thumbprint="t"))
     world.write(CertificateOrder(name="a", names=("a",), directory="https://ca/dir", private_key=by_other))
 
@@ -149,10 +155,10 @@ def test_two_data_keys_made_at_once_become_one() -> None:
 def test_a_sealed_text_shows_nothing_and_is_another_each_time() -> None:
     world = World()
 
-    one, two = (world.vault.seal(world.state, b"secret") for _ in range(2))
+    one, two = (world.vault.encrypt(world.state, b"secret") for _ in range(2))
 
     assert one != two and b"secret" not in b64decode(one.text)
-    assert isinstance(one, Sealed) and one.by == two.by
+    assert isinstance(one, Ciphertext) and one.by == two.by
 
 
 class Nodes(World):
@@ -177,7 +183,7 @@ def test_t6_1_a_worker_neither_opens_nor_makes_a_data_key() -> None:
 
     assert [name for name in "abw" if world.opens(world.vault_of(name))] == ["a", "b"]
     with pytest.raises(NoDataKey):
-        world.vault_of("w").needs(world.state)
+        world.vault_of("w").plan_missing_data_key(world.state)
 
 
 @pytest.mark.parametrize(("role", "is_removed"), [(NodeRole.VOTER, True), (NodeRole.NODE, False)])
@@ -187,7 +193,7 @@ def test_t6_2_a_former_voter_does_not_open_what_is_sealed_anew(role: NodeRole, i
     assert world.opens(former)
 
     world.enrol("b", role, is_removed)
-    assert former.tended(world.state) is None, "it would know the key that it makes"
+    assert former.plan_key_maintenance(world.state) is None, "it would know the key that it makes"
     world.tend()
 
     assert not world.opens(former) and world.opens(world.vault_of("a"))
@@ -197,17 +203,17 @@ def test_a_new_voter_that_leads_waits_for_the_data_key_and_any_holder_gives_it()
     world = Nodes()
     world.enrol("c", NodeRole.VOTER)
     new = world.vault_of("c")
-    assert new.is_waiting(world.state) and new.tended(world.state) is None
+    assert new.is_awaiting_data_key(world.state) and new.plan_key_maintenance(world.state) is None
 
     world.commit(world.vault_of("b").shared(world.state))
 
-    assert world.opens(new) and not new.is_waiting(world.state)
+    assert world.opens(new) and not new.is_awaiting_data_key(world.state)
 
 
 def test_a_founder_seals_before_there_is_a_log() -> None:
     own, state = NodeKey.generate(), ClusterState()
 
-    key, sealed = Vault(own).first(b"secret")
+    key, sealed = Vault(own).encrypt_with_new_data_key(b"secret")
     state.put(key.key, encode(key), 1)
 
     assert Vault(own).open(state, sealed) == b"secret"

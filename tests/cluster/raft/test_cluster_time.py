@@ -5,12 +5,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmlet.cluster.raft.cluster_time import (
-    COMPARED_EVERY_S,
-    HEARD_WITHIN_S,
-    OUTVOTED_EVERY_S,
+    COMPARE_INTERVAL_S,
+    CORRECTED_COMPARE_INTERVAL_S,
+    MAJORITY_TIMEOUT_S,
     TOLERANCE_S,
     ClusterTime,
-    is_confirmed,
+    majority_confirms_clock,
 )
 
 HOUR, YEAR = 3600.0, 365 * 86_400.0
@@ -37,18 +37,18 @@ def a_time(*others_ahead_s: float, wall: float = NOON, monotonic: float = 100.0)
     ids=["alone", "small differences", "one is wrong", "this one is wrong", "half", "most", "nobody can say"],
 )
 def test_what_most_clocks_show_counts(others_ahead_s: tuple[float, ...], correction_s: float) -> None:
-    assert a_time(*others_ahead_s).at(NOON) == NOON + correction_s
+    assert a_time(*others_ahead_s).from_local_time(NOON) == NOON + correction_s
 
 
 @pytest.mark.parametrize("leap_s", [2 * YEAR, HOUR, -HOUR])
 def test_of_two_clocks_the_one_that_has_leapt_is_wrong(leap_s: float) -> None:
     found = a_time(0.1)
-    assert not found.is_to_compare(NOON + 5, 105.0)
-    assert found.is_to_compare(NOON + 5 + leap_s, 105.0)
+    assert not found.is_comparison_due(NOON + 5, 105.0)
+    assert found.is_comparison_due(NOON + 5 + leap_s, 105.0)
 
     found.compare([0.1 - leap_s], 2, NOON + 5 + leap_s, 105.0)
 
-    assert found.at(NOON + 5 + leap_s) == pytest.approx(NOON + 5, abs=1)
+    assert found.from_local_time(NOON + 5 + leap_s) == pytest.approx(NOON + 5, abs=1)
     found.compare([0.1], 2, NOON + 9, 109.0)  # it is right again
     assert found.correction_s == 0.0
 
@@ -62,19 +62,19 @@ def test_it_is_told_when_the_time_that_counts_has_leapt_and_only_then(leap_s: fl
     outvoted.compare([leap_s, leap_s], 3, NOON + 5, 105.0)
     with_another.compare([0.0, -leap_s], 3, NOON + 65 + leap_s, 165.0)
 
-    assert with_another.leapt_at == outvoted.leapt_at == NOON + 5 + leap_s
-    assert alone.leapt_at == 0.0
+    assert with_another.clock_jumped_at == outvoted.clock_jumped_at == NOON + 5 + leap_s
+    assert alone.clock_jumped_at == 0.0
 
 
 def test_one_that_goes_by_other_clocks_soon_learns_that_they_were_set_right() -> None:
     outvoted = a_time(HOUR, HOUR)
-    later = NOON + OUTVOTED_EVERY_S, 100.0 + OUTVOTED_EVERY_S
+    later = NOON + CORRECTED_COMPARE_INTERVAL_S, 100.0 + CORRECTED_COMPARE_INTERVAL_S
 
-    assert outvoted.is_to_compare(*later)
+    assert outvoted.is_comparison_due(*later)
     outvoted.compare([0.0, 0.0], 3, *later)
 
     assert outvoted.correction_s == 0.0
-    assert not outvoted.is_to_compare(NOON + 30, 130.0)
+    assert not outvoted.is_comparison_due(NOON + 30, 130.0)
 
 
 def test_a_clock_that_is_set_right_is_followed() -> None:
@@ -83,28 +83,28 @@ def test_a_clock_that_is_set_right_is_followed() -> None:
     alone.compare([], 1, NOON + HOUR, 101.0)
     behind.compare([0.0], 2, NOON + HOUR, 101.0)
 
-    assert alone.at(NOON + HOUR) == behind.at(NOON + HOUR) == NOON + HOUR
+    assert alone.from_local_time(NOON + HOUR) == behind.from_local_time(NOON + HOUR) == NOON + HOUR
 
 
 def test_clocks_are_compared_now_and_then_and_in_each_term() -> None:
     found = ClusterTime(NOON, 0.0)
-    assert found.is_to_compare(NOON, 0.0)
+    assert found.is_comparison_due(NOON, 0.0)
     found.compare([], 1, NOON, 0.0)
-    assert not found.is_to_compare(NOON + COMPARED_EVERY_S - 1, COMPARED_EVERY_S - 1)
-    assert found.is_to_compare(NOON + COMPARED_EVERY_S, COMPARED_EVERY_S)
+    assert not found.is_comparison_due(NOON + COMPARE_INTERVAL_S - 1, COMPARE_INTERVAL_S - 1)
+    assert found.is_comparison_due(NOON + COMPARE_INTERVAL_S, COMPARE_INTERVAL_S)
     found.begin_term()
-    assert found.is_to_compare(NOON + 1, 1.0)
+    assert found.is_comparison_due(NOON + 1, 1.0)
 
 
 def test_before_most_voters_have_said_the_time_nobody_goes_by_an_own_clock_that_has_leapt() -> None:
     """It leads right after the others were started: they are too busy to answer at once."""
     found = ClusterTime(NOON, 100.0)
     assert not found.compare([], 3, NOON + HOUR + 5, 105.0)
-    assert found.is_to_compare(NOON + HOUR + 6, 106.0)
+    assert found.is_comparison_due(NOON + HOUR + 6, 106.0)
 
     assert found.compare([-HOUR], 3, NOON + HOUR + 6, 106.0)
 
-    assert found.at(NOON + HOUR + 6) == NOON + 6
+    assert found.from_local_time(NOON + HOUR + 6) == NOON + 6
 
 
 def test_each_term_waits_anew_for_the_voters() -> None:
@@ -117,7 +117,7 @@ def test_each_term_waits_anew_for_the_voters() -> None:
 def test_where_voters_never_say_the_time_it_goes_on_as_before() -> None:
     found = a_time(-HOUR, -HOUR)
     assert not found.compare([], 3, NOON + 70, 170.0)
-    assert found.compare([], 3, NOON + 70 + HEARD_WITHIN_S, 170.0 + HEARD_WITHIN_S)
+    assert found.compare([], 3, NOON + 70 + MAJORITY_TIMEOUT_S, 170.0 + MAJORITY_TIMEOUT_S)
     assert found.correction_s == pytest.approx(-HOUR, abs=1)
 
 
@@ -136,11 +136,11 @@ def test_a_minority_of_wrong_clocks_changes_nothing(
 
     found = a_time(*others_ahead_s, wall=NOON + clocks[leads])
 
-    assert abs(found.at(NOON + clocks[leads]) - NOON) <= 2 * TOLERANCE_S
+    assert abs(found.from_local_time(NOON + clocks[leads]) - NOON) <= 2 * TOLERANCE_S
 
 
 def test_whoever_is_confirmed_by_most_waits_for_nobody_else() -> None:
-    assert is_confirmed([], 1)
-    assert not is_confirmed([], 3)
-    assert is_confirmed([1.0], 3)
-    assert not is_confirmed([1.0, HOUR], 5)
+    assert majority_confirms_clock([], 1)
+    assert not majority_confirms_clock([], 3)
+    assert majority_confirms_clock([1.0], 3)
+    assert not majority_confirms_clock([1.0, HOUR], 5)

@@ -68,10 +68,10 @@ def small(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[FullFileSy
 async def fill_until_it_fails(small: FullFileSystem | FullLog, node: Node, made: Nodes) -> None:
     await small.fill(node, made)
     for number in range(40):
-        if not node.consensus.takes_part:
+        if not node.consensus.is_participating:
             break
         await made.by_name["b"].consensus.submit(puts(f"kv/last{number}/", 1, 60_000))
-    await until(lambda: not node.consensus.takes_part)
+    await until(lambda: not node.consensus.is_participating)
 
 
 async def test_a_leader_whose_disk_is_full_hands_over_and_comes_back_when_there_is_room(
@@ -89,11 +89,11 @@ async def test_a_leader_whose_disk_is_full_hands_over_and_comes_back_when_there_
         assert full.consensus.store.get("kv/before/0000") is not None
         await made.by_name["b"].consensus.submit(puts("kv/meanwhile/", 3))
         await until(lambda: full.consensus.store.get("kv/meanwhile/0000"))
-        assert not full.consensus.takes_part
+        assert not full.consensus.is_participating
 
         small.free(full)
 
-        await until(lambda: full.consensus.takes_part)
+        await until(lambda: full.consensus.is_participating)
         assert full.consensus.problems() == []
         await full.consensus.submit(puts("kv/after/", 1))
         await made.all_applied()
@@ -128,7 +128,7 @@ async def test_a_write_through_a_node_whose_disk_is_full_has_a_deadline_though_t
             with pytest.raises(NoLeader):
                 await full.consensus.submit(puts("kv/unheard/", 1), timeout_s=0.3)
 
-        assert not full.consensus.takes_part
+        assert not full.consensus.is_participating
 
 
 @pytest.mark.parametrize("small", [FullFileSystem], indirect=True)
@@ -142,9 +142,9 @@ async def test_a_node_that_starts_on_a_full_disk_learns_what_was_agreed_meanwhil
         await (await made.led()).consensus.submit(puts("kv/meanwhile/", 1))
 
         again = await made.start("c")
-        await again.consensus.barrier(DEADLINE_S)
+        await again.consensus.read_barrier(DEADLINE_S)
 
-        assert not again.consensus.takes_part
+        assert not again.consensus.is_participating
         assert again.consensus.store.get("kv/meanwhile/0000") is not None
 
 
@@ -159,8 +159,8 @@ async def test_the_only_voter_knows_what_is_agreed_when_it_starts_on_a_full_disk
         await small.fill(node, made)
 
         again = await made.start("a")
-        await until(lambda: again.consensus._rests)  # some turns after it has stopped taking part
-        await again.consensus.barrier()
+        await until(lambda: again.consensus._is_suspended)  # some turns after it has stopped taking part
+        await again.consensus.read_barrier()
         assert again.consensus.store.get("kv/before/0000") is not None
 
         small.free(again)
@@ -173,11 +173,11 @@ async def test_a_cluster_whose_disks_were_all_full_comes_back(tmp_path: Path) ->
         small, full = FullLog(tmp_path), made.by_name["a"]
         await small.fill(full, made)
         for number in range(40):
-            if not full.consensus.takes_part:
+            if not full.consensus.is_participating:
                 break
             with contextlib.suppress(Exception):  # also of a disk that is only slow, and has room still
                 await full.consensus.submit(puts(f"kv/last{number}/", 1, 60_000), timeout_s=0.5)
-        await until(lambda: not full.consensus.takes_part)
+        await until(lambda: not full.consensus.is_participating)
 
         small.free(full)
 

@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 
 from swarmlet.cluster.raft.consensus import SUBMIT
-from swarmlet.cluster.raft.leader_calls import NotTaken
-from swarmlet.cluster.store import Quota, StoreFull, TransactionResult, encode_transaction
+from swarmlet.cluster.raft.leader_calls import RaftRequestRejected
+from swarmlet.cluster.store import StoreFull, StoreQuota, TransactionResult, encode_transaction
 from swarmlet.cluster.store.codec import decode_result
 from swarmlet.cluster.transport import RemoteError
 from swarmlet.model.ids import ServiceId
-from swarmlet.model.objects import VirtualAddress
+from swarmlet.model.objects import ServiceIp
 from swarmlet.model.transaction import Delete, Put, RequestId, Transaction, put
 from tests.cluster.drivers_builders import Node, Nodes, nodes, puts, retry_until, until
 
@@ -22,7 +22,7 @@ async def ask(made: Nodes, node: Node, transaction: Transaction) -> TransactionR
         try:
             return decode_result(await node.network.call(leader.id, SUBMIT, encode_transaction(transaction), 5.0))
         except RemoteError as error:
-            if error.code != NotTaken.__name__:
+            if error.code != RaftRequestRejected.__name__:
                 raise
 
 
@@ -90,7 +90,7 @@ async def test_a_full_store_refuses_through_any_node_and_can_be_emptied(tmp_path
     async with nodes(tmp_path) as made:
         leader, other = await made.led(), made.follower()
         await leader.consensus.submit(puts("kv/", 10, 10_000))
-        leader.consensus.quota = Quota(size_bytes_max=leader.consensus.store.size_bytes + 5_000)
+        leader.consensus.quota = StoreQuota(size_bytes_max=leader.consensus.store.size_bytes + 5_000)
 
         with pytest.raises(StoreFull):
             await leader.consensus.submit(puts("more/", 1, 10_000))
@@ -103,7 +103,7 @@ async def test_a_full_store_refuses_through_any_node_and_can_be_emptied(tmp_path
 
 
 async def test_a_kind_that_only_the_leader_writes_is_taken_from_no_other_peer(tmp_path: Path) -> None:
-    address = VirtualAddress(address="10.211.0.5", service=ServiceId("web.app"))
+    address = ServiceIp(address="10.211.0.5", service=ServiceId("web.app"))
     body = encode_transaction(Transaction((), (put(address.key, address),)))
     async with nodes(tmp_path) as made:
         leader, other = await made.led(), made.follower()
@@ -111,5 +111,5 @@ async def test_a_kind_that_only_the_leader_writes_is_taken_from_no_other_peer(tm
         with pytest.raises(RemoteError) as refused:
             await other.network.call(leader.id, SUBMIT, body, 5.0)
 
-        assert refused.value.code == NotTaken.__name__
+        assert refused.value.code == RaftRequestRejected.__name__
         assert leader.consensus.store.get(address.key) is None

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from lab.certificates import CA
-from swarmlet.cluster.raft.core.events import Refusal
-from swarmlet.cluster.raft.leader_calls import LeaderCalls, NoLeader, NotTaken, TooManyWrites, interruptible
+from swarmlet.cluster.raft.core.events import RejectionReason
+from swarmlet.cluster.raft.leader_calls import LeaderClient, NoLeader, RaftRequestRejected, TooManyWrites, interruptible
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.cluster.transport.dial import CONNECT_TIMEOUT_S
 from swarmlet.model.ids import NodeId
@@ -23,7 +23,7 @@ NOBODY = NodeId("nobody")
 class Asked:
     """A peer that asks, and what it was told of the leader."""
 
-    calls: LeaderCalls
+    calls: LeaderClient
     leader: list[NodeId | None]
     begun: list[asyncio.Future[bytes]] = field(default_factory=list)
 
@@ -49,7 +49,7 @@ async def asked() -> AsyncIterator[Asked]:
     credentials = CA.credentials(OWN)
     leader: list[NodeId | None] = [OWN]
     async with PeerNetwork(OWN, credentials, Address("127.0.0.1", 0), lambda _: None) as network:
-        calls = LeaderCalls(OWN, network, lambda: leader[0])
+        calls = LeaderClient(OWN, network, lambda: leader[0])
         running = asyncio.create_task(calls.run())
         yield Asked(calls, leader)
         running.cancel()
@@ -84,7 +84,7 @@ async def test_a_call_that_was_not_taken_is_made_again(asked: Asked) -> None:
     call = asked.ask()
     await asked.begun_calls(1)
 
-    asked.begun[0].set_exception(NotTaken(Refusal.OVERLOADED, OWN))
+    asked.begun[0].set_exception(RaftRequestRejected(RejectionReason.OVERLOADED, OWN))
     await asked.begun_calls(2)
     asked.begun[1].set_result(b"taken")
 
@@ -113,7 +113,7 @@ async def test_a_leader_that_is_still_being_dialled_is_given_up_for_the_next() -
     with socket.create_server(("127.0.0.1", 0)) as silent:
         lost = Address(*silent.getsockname())
         async with PeerNetwork(OWN, credentials, Address("127.0.0.1", 0), lambda _: lost) as network:
-            calls = LeaderCalls(OWN, network, lambda: leader[0])
+            calls = LeaderClient(OWN, network, lambda: leader[0])
             call = asyncio.create_task(calls.call("method", b"", lambda: interruptible(_told(b"done")), 5.0))
             await asyncio.sleep(0.05)
 

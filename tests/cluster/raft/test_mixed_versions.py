@@ -10,14 +10,14 @@ from swarmlet.cluster.raft.consensus import SUBMIT
 from swarmlet.cluster.raft.core.durable import Entry, EntryKind, Membership
 from swarmlet.cluster.raft.core.messages import AppendEntries, InstallSnapshot
 from swarmlet.cluster.raft.leader_calls import NoLeader
-from swarmlet.cluster.raft.log_filter import LogFilter, newer_format
+from swarmlet.cluster.raft.log_filter import RaftMessageFilter, describe_unreadable_format
 from swarmlet.cluster.raft.storage import RaftStorage
 from swarmlet.cluster.store import Store, encode_transaction
 from swarmlet.cluster.transport import RemoteError
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Node, NodeStatus
 from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel
-from swarmlet.model.releases.versions import LEVEL, SNAPSHOT_FORMAT, TRANSACTION_FORMAT
+from swarmlet.model.releases.versions import SNAPSHOT_FORMAT, SUPPORTED_LEVEL, TRANSACTION_FORMAT
 from swarmlet.model.transaction import Put, Transaction, put
 from tests.cluster.drivers_builders import nodes, puts, until
 from tests.model.newer_builders import newer
@@ -27,7 +27,7 @@ NODE = Node(id=NodeId("x"), name="x", status=NodeStatus.UP, status_since=1.0)
 
 async def test_all_members_agree_on_the_level_that_the_last_of_them_understands(tmp_path: Path) -> None:
     async with nodes(tmp_path) as made:
-        await until(lambda: {node.consensus.replica.state.level for node in made} == {LEVEL})
+        await until(lambda: {node.consensus.replica.state.level for node in made} == {SUPPORTED_LEVEL})
 
 
 async def test_a_write_gives_back_what_its_writer_did_not_understand_and_status_tells(tmp_path: Path) -> None:
@@ -46,7 +46,7 @@ async def test_a_write_gives_back_what_its_writer_did_not_understand_and_status_
 
 
 async def test_nobody_but_the_leader_raises_the_level(tmp_path: Path) -> None:
-    raising = Transaction((), (put(FEATURE_LEVEL, FeatureLevel(level=LEVEL + 1)),))
+    raising = Transaction((), (put(FEATURE_LEVEL, FeatureLevel(level=SUPPORTED_LEVEL + 1)),))
     async with nodes(tmp_path) as made:
         leader = await made.led()
         other = next(node for node in made if node is not leader)
@@ -56,12 +56,12 @@ async def test_nobody_but_the_leader_raises_the_level(tmp_path: Path) -> None:
         with pytest.raises(NoLeader):  # its words are those of the last attempt, which the deadline may cut off
             await other.consensus.submit(raising, timeout_s=0.5)
 
-        assert leader.consensus.replica.state.level <= LEVEL
+        assert leader.consensus.replica.state.level <= SUPPORTED_LEVEL
 
 
 @pytest.mark.parametrize("data", [encode_transaction(puts("a", 1)), b"", b"\x95"])
 def test_entries_of_known_formats_are_taken(data: bytes) -> None:
-    assert newer_format(AppendEntries(1, 1, 1, 1, (Entry(2, 1, EntryKind.NORMAL, data),))) is None
+    assert describe_unreadable_format(AppendEntries(1, 1, 1, 1, (Entry(2, 1, EntryKind.NORMAL, data),))) is None
 
 
 def test_what_a_newer_release_formats_is_found_before_it_is_persisted() -> None:
@@ -72,9 +72,11 @@ def test_what_a_newer_release_formats_is_found_before_it_is_persisted() -> None:
     def chunk(data: bytes, offset: int = 0) -> InstallSnapshot:
         return InstallSnapshot(1, 7, 1, Membership(frozenset(), frozenset(), frozenset()), offset, data, True)
 
-    assert newer_format(AppendEntries(1, 1, 1, 1, (Entry(2, 1, EntryKind.NORMAL, transaction),))) is not None
-    assert newer_format(chunk(later)) == f"the snapshot at entry 7 has format {SNAPSHOT_FORMAT + 1}"
-    assert newer_format(chunk(snapshot)) is newer_format(chunk(later, offset=5)) is None
+    assert (
+        describe_unreadable_format(AppendEntries(1, 1, 1, 1, (Entry(2, 1, EntryKind.NORMAL, transaction),))) is not None
+    )
+    assert describe_unreadable_format(chunk(later)) == f"the snapshot at entry 7 has format {SNAPSHOT_FORMAT + 1}"
+    assert describe_unreadable_format(chunk(snapshot)) is describe_unreadable_format(chunk(later, offset=5)) is None
 
 
 def test_what_a_newer_release_formats_never_reaches_the_core_and_status_tells(tmp_path: Path) -> None:
@@ -82,11 +84,11 @@ def test_what_a_newer_release_formats_never_reaches_the_core_and_status_tells(tm
         return AppendEntries(1, 1, 1, 1, (Entry(2, 1, EntryKind.NORMAL, bytes([0x95, format_]) + b"..."),))
 
     with closing(RaftStorage.open(tmp_path / "raft.db")) as storage:
-        logs = LogFilter(storage)
+        logs = RaftMessageFilter(storage)
         known, later = (logs.wire.encode(NODE.id, entries(TRANSACTION_FORMAT + step)) for step in (0, 1))
 
-        assert logs.accepted(NODE.id, known, is_new=False) == entries(TRANSACTION_FORMAT)
+        assert logs.decode_message(NODE.id, known, is_new=False) == entries(TRANSACTION_FORMAT)
         assert logs.problems() == []
-        assert logs.accepted(NODE.id, later, is_new=False) is None
+        assert logs.decode_message(NODE.id, later, is_new=False) is None
         (problem,) = logs.problems()
         assert "entry 2 of the log has format" in problem and "before it is upgraded" in problem

@@ -4,15 +4,15 @@ import asyncio
 
 import pytest
 
-from swarmlet._util.waiting import Signal, listening, wait_at_most
-from swarmlet.cluster.raft.leader_calls import SESSIONS_MAX, Sessions, TooManyWrites
+from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_for_event
+from swarmlet.cluster.raft.leader_calls import SESSIONS_MAX, ClientSessionPool, TooManyWrites
 
 
 def test_a_session_counts_up_and_is_used_again() -> None:
-    sessions = Sessions("node-1")
+    sessions = ClientSessionPool("node-1")
 
     first = sessions.take()
-    sessions.give_back(first)
+    sessions.release(first)
     second = sessions.take()
 
     assert (first.client, first.sequence) == ("node-1-1", 1)
@@ -20,34 +20,34 @@ def test_a_session_counts_up_and_is_used_again() -> None:
 
 
 def test_requests_under_way_at_once_have_different_clients() -> None:
-    sessions = Sessions("node-1")
+    sessions = ClientSessionPool("node-1")
 
     assert sessions.take().client != sessions.take().client
 
 
 def test_writes_beyond_the_limit_are_refused() -> None:
-    sessions = Sessions("node-1")
+    sessions = ClientSessionPool("node-1")
     taken = [sessions.take() for _ in range(SESSIONS_MAX)]
 
     with pytest.raises(TooManyWrites):
         sessions.take()
-    sessions.give_back(taken[0])
+    sessions.release(taken[0])
     assert sessions.take().client == taken[0].client
 
 
 async def test_any_of_several_signals_wakes_a_listener() -> None:
-    first, second = Signal(), Signal()
-    with listening(first, second) as woken:
+    first, second = ChangeSignal(), ChangeSignal()
+    with subscribe_to_signals(first, second) as woken:
         second.set()
-        assert await wait_at_most(woken, 1.0)
+        assert await wait_for_event(woken, 1.0)
         woken.clear()
         first.set()
         assert woken.is_set()
 
 
 async def test_a_listener_that_went_away_is_not_kept() -> None:
-    signal = Signal()
-    with listening(signal) as woken:
+    signal = ChangeSignal()
+    with subscribe_to_signals(signal) as woken:
         pass
 
     signal.set()
@@ -56,4 +56,4 @@ async def test_a_listener_that_went_away_is_not_kept() -> None:
 
 
 async def test_waiting_ends_with_its_time() -> None:
-    assert not await wait_at_most(asyncio.Event(), 0.01)
+    assert not await wait_for_event(asyncio.Event(), 0.01)

@@ -8,14 +8,14 @@ import pytest
 from swarmlet.cluster.raft.core.events import Persist
 from swarmlet.cluster.raft.storage import RaftStorage
 from swarmlet.cluster.store import Store
-from swarmlet.cluster.store.agreement import HASH_EVERY
+from swarmlet.cluster.store.divergence import HASH_INTERVAL_ENTRIES
 from swarmlet.model.ids import NodeId
 from tests.cluster.drivers_builders import Nodes, nodes, puts, until
 
 
 async def write_past_an_agreed_index(made: Nodes) -> None:
     leader = await made.led()
-    for number in range(HASH_EVERY + 1):
+    for number in range(HASH_INTERVAL_ENTRIES + 1):
         await leader.consensus.submit(puts(f"kv/{number}/", 2))
     await made.all_applied()
 
@@ -104,7 +104,7 @@ def alter_snapshot(path: Path) -> None:
         snapshot = restored.snapshot
         assert snapshot is not None
         store = Store.restore(snapshot.data)
-        store._keep("kv/ghost", b"never written", 1, 1)
+        store._put_row("kv/ghost", b"never written", 1, 1)
         store._sorted_keys = sorted(store._rows)
         altered = type(snapshot)(snapshot.last_index, snapshot.last_term, snapshot.membership, store.snapshot())
         storage._database.write([Persist(0, None, None, (), altered, None)])

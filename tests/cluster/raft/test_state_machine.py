@@ -1,6 +1,6 @@
-from swarmlet._util.waiting import listening
+from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.cluster.raft.core.durable import Entry, EntryKind, Membership, Snapshot
-from swarmlet.cluster.raft.state_machine import Replica, StateMachine
+from swarmlet.cluster.raft.state_machine import ClusterStateReplica, StateMachine
 from swarmlet.cluster.store import Change, Store, encode_transaction
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId
@@ -51,7 +51,7 @@ def test_the_log_may_tell_the_same_once_more() -> None:
     behind, ahead = a_machine(applied=1), a_machine(applied=5)
     behind.catch_up(ahead.store, ahead.applied_index)
 
-    behind.receive(Snapshot(3, 1, Membership(), a_machine(applied=3).store.snapshot()))
+    behind.receive_snapshot(Snapshot(3, 1, Membership(), a_machine(applied=3).store.snapshot()))
     behind.apply(entries()[3:])
 
     assert (behind.received, behind.applied_index) == (None, 6)
@@ -62,16 +62,16 @@ def test_an_older_state_is_left_and_so_is_any_while_this_one_is_wrong() -> None:
     machine, store = a_machine(applied=3), Store()
 
     machine.catch_up(store, 3)
-    machine.distrusted = True
+    machine.is_diverged = True
     machine.catch_up(store, 4)
 
     assert machine.store is not store
 
 
 async def test_users_own_objects_raise_the_revision_and_wake_nobody() -> None:
-    replica, node = Replica(Store()), named("a", "one")
+    replica, node = ClusterStateReplica(Store()), named("a", "one")
 
-    with listening(replica.changed) as woken:
+    with subscribe_to_signals(replica.changed) as woken:
         replica.take([Change(2, "mine/a", b"1", ""), Change(3, "mine/a", None, ""), Change(1, "mine/b", b"1", "")])
         assert (replica.state.revision, woken.is_set()) == (3, False)
 

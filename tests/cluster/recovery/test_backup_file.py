@@ -11,22 +11,22 @@ import pytest
 from swarmlet.cluster.recovery.backup_file import (
     FRAME,
     MAGIC,
-    BackupHead,
+    BackupHeader,
     BadBackup,
-    backup_parts,
+    encode_backup,
     read_backup,
-    save,
+    save_backup,
 )
 from swarmlet.model.releases.versions import BACKUP_FORMAT
 
-HEAD = BackupHead("c", "node1", revision=7, index=9, term=2, taken_at=1.5, version="0.1")
+HEAD = BackupHeader("c", "node1", revision=7, index=9, term=2, taken_at=1.5, version="0.1")
 PIECES = [b"one", b"", b"three" * 1000]
 
-Read = tuple[BackupHead, list[bytes]]
+Read = tuple[BackupHeader, list[bytes]]
 
 
 def parts(pieces: Iterable[bytes] = PIECES) -> list[bytes]:
-    return list(backup_parts(HEAD, pieces))
+    return list(encode_backup(HEAD, pieces))
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def read(tmp_path: Path) -> Callable[[bytes], Read]:
 def test_what_was_saved_is_read_again_and_is_for_its_owner_only(tmp_path: Path) -> None:
     file = tmp_path / "b"
 
-    assert save(file, parts()) == HEAD
+    assert save_backup(file, parts()) == HEAD
 
     assert read_backup(file) == (HEAD, PIECES)
     assert file.stat().st_mode & 0o777 == 0o600
@@ -52,7 +52,7 @@ def test_what_was_saved_is_read_again_and_is_for_its_owner_only(tmp_path: Path) 
 def test_it_is_saved_from_any_parts(tmp_path: Path, size: int) -> None:
     content = b"".join(parts())
 
-    save(tmp_path / "b", (content[start : start + size] for start in range(0, len(content), size)))
+    save_backup(tmp_path / "b", (content[start : start + size] for start in range(0, len(content), size)))
 
     assert read_backup(tmp_path / "b") == (HEAD, PIECES)
 
@@ -95,7 +95,7 @@ def test_another_file_is_no_backup(read: Callable[[bytes], Read]) -> None:
 def test_a_backup_of_another_format_is_refused_with_what_to_do(
     read: Callable[[bytes], Read], found: int, writer: str
 ) -> None:
-    head = json.dumps({"format": found, **HEAD.shown()}).encode()
+    head = json.dumps({"format": found, **HEAD.public_fields()}).encode()
 
     with pytest.raises(BadBackup, match=rf"by {writer} version .*\(format {found}; .*use the version that wrote it"):
         read(MAGIC + a_frame(1, head))
@@ -103,11 +103,11 @@ def test_a_backup_of_another_format_is_refused_with_what_to_do(
 
 def test_a_backup_that_breaks_off_leaves_what_was_there(tmp_path: Path) -> None:
     file = tmp_path / "b"
-    save(file, parts())
+    save_backup(file, parts())
     before = file.read_bytes()
 
     with pytest.raises(BadBackup, match="its end is missing"):
-        save(file, parts()[:-1])
+        save_backup(file, parts()[:-1])
 
     assert file.read_bytes() == before
     assert list(tmp_path.iterdir()) == [file]

@@ -12,17 +12,22 @@ from swarmlet.cluster.raft.core.durable import (
     Entry,
     EntryKind,
     HardState,
-    LostTail,
+    LostLogTail,
     Membership,
     RestoredState,
     encode_membership,
 )
-from swarmlet.cluster.raft.storage import DataDirectory, Lineage, RaftStorage, set_log_aside
-from swarmlet.cluster.raft.storage.aside import NOTE_FILE, finish_setting_aside
+from swarmlet.cluster.raft.storage import DataDirectory, Lineage, RaftStorage, archive_raft_log
+from swarmlet.cluster.raft.storage.log_archive import INTENT_FILE, finish_log_archiving
 from swarmlet.cluster.raft.storage.log_database import last_known_progress
-from swarmlet.cluster.raft.storage.progress import LogProgress, mark_path
-from swarmlet.cluster.recovery.backup_file import BackupHead, backup_parts, save
-from swarmlet.cluster.recovery.recover import RecoveryRefused, recover_discard, recover_survivor, restore
+from swarmlet.cluster.raft.storage.progress import LogProgress, progress_file_path
+from swarmlet.cluster.recovery.backup_file import BackupHeader, encode_backup, save_backup
+from swarmlet.cluster.recovery.recover import (
+    RecoveryRefused,
+    discard_damaged_log,
+    recover_from_survivor,
+    restore_backup,
+)
 from swarmlet.cluster.store import Store, decode_transaction, encode_transaction
 from swarmlet.model.identity import IDENTITIES
 from swarmlet.model.ids import NodeId
@@ -82,7 +87,7 @@ def told_by_a_survivor(config: Config, yes: bool) -> list[str]:
         told.extend(found)
         return yes
 
-    recover_survivor(config, confirmed)
+    recover_from_survivor(config, confirmed)
     return told
 
 
@@ -100,7 +105,7 @@ def test_nothing_is_changed_before_it_is_confirmed(config: Config) -> None:
 def test_a_survivor_keeps_its_log_and_is_the_only_voter_of_a_new_epoch(config: Config) -> None:
     entries = a_voter(config)
 
-    recover_survivor(config, lambda _: True)
+    recover_from_survivor(config, lambda _: True)
 
     restored, lineage = on_disk(config)
     alone = Entry(6, 5, EntryKind.MEMBERSHIP, encode_membership(Membership(frozenset({node_id(config)}))))
@@ -134,7 +139,7 @@ def test_a_survivor_whose_disk_lost_entries_is_told_so_and_goes_on_without_them(
 
 def test_a_node_that_has_nothing_is_no_survivor(config: Config) -> None:
     with pytest.raises(RecoveryRefused, match="holds no cluster's state"):
-        recover_survivor(config, lambda _: True)
+        recover_from_survivor(config, lambda _: True)
 
 
 # A damaged log
@@ -143,20 +148,20 @@ def test_a_node_that_has_nothing_is_no_survivor(config: Config) -> None:
 @pytest.mark.parametrize("damage", ["database", "mark"])
 def test_who_gives_up_its_log_keeps_its_vote_and_what_it_owes(config: Config, damage: str) -> None:
     a_voter(config)
-    spoilt = log_of(config) if damage == "database" else mark_path(log_of(config))
+    spoilt = log_of(config) if damage == "database" else progress_file_path(log_of(config))
     spoilt.write_bytes(b"spoilt" * 1000)
 
-    kept = recover_discard(config, lambda _: True)
+    kept = discard_damaged_log(config, lambda _: True)
 
     assert kept is not None
     assert (kept / spoilt.name).read_bytes() == b"spoilt" * 1000
-    assert on_disk(config) == (RestoredState(HardState(4, B), None, (), LostTail(5, 4)), LINEAGE)
+    assert on_disk(config) == (RestoredState(HardState(4, B), None, (), LostLogTail(5, 4)), LINEAGE)
 
 
 def test_a_mark_that_can_not_even_be_opened_leaves_what_the_log_says(config: Config) -> None:
     a_voter(config)
-    mark_path(log_of(config)).unlink()
-    mark_path(log_of(config)).mkdir()
+    progress_file_path(log_of(config)).unlink()
+    progress_file_path(log_of(config)).mkdir()
 
     found = last_known_progress(log_of(config))
 
@@ -165,11 +170,11 @@ def test_a_mark_that_can_not_even_be_opened_leaves_what_the_log_says(config: Con
 
 def test_who_no_longer_knows_what_it_promised_cant_keep_its_id(config: Config) -> None:
     a_voter(config)
-    for file in (log_of(config), mark_path(log_of(config))):
+    for file in (log_of(config), progress_file_path(log_of(config))):
         file.write_bytes(b"spoilt" * 1000)
 
     with pytest.raises(RecoveryRefused, match="becomes a new node"):
-        recover_discard(config, lambda _: True)
+        discard_damaged_log(config, lambda _: True)
 
     assert log_of(config).read_bytes() == b"spoilt" * 1000
 
@@ -180,22 +185,22 @@ def test_a_crash_while_a_log_is_set_aside_is_made_good_at_the_next_start(
 ) -> None:
     a_voter(config)
     log = log_of(config)
-    names = [log.name, mark_path(log).name]
-    set_log_aside(log, "once", LogProgress(lineage=LINEAGE))  # to have a note as it is written
-    for file in (log, mark_path(log)):
+    names = [log.name, progress_file_path(log).name]
+    archive_raft_log(log, "once", LogProgress(lineage=LINEAGE))  # to have a note as it is written
+    for file in (log, progress_file_path(log)):
         file.unlink()
     (kept,) = (log.parent / "aside").iterdir()
     for name in names[moved:]:
         (kept / name).rename(log.parent / name)
     kept.rename(kept.with_name(kept.name + ".new"))
     note = '{"kept": "%s", "lineage": ["log", 3, "r"], "term": 4, "voted_for": "x", "lost_index": 5, "lost_term": 4}'
-    (log.parent / NOTE_FILE).write_text(note % kept.name)
+    (log.parent / INTENT_FILE).write_text(note % kept.name)
 
-    finish_setting_aside(log)
+    finish_log_archiving(log)
 
-    assert on_disk(config) == (RestoredState(HardState(4, NodeId("x")), None, (), LostTail(5, 4)), LINEAGE)
+    assert on_disk(config) == (RestoredState(HardState(4, NodeId("x")), None, (), LostLogTail(5, 4)), LINEAGE)
     assert sorted(file.name for file in kept.iterdir()) == sorted(names)
-    assert not (log.parent / NOTE_FILE).exists()
+    assert not (log.parent / INTENT_FILE).exists()
 
 
 # A backup
@@ -204,15 +209,15 @@ def test_a_crash_while_a_log_is_set_aside_is_made_good_at_the_next_start(
 def a_backup(path: Path, cluster: str = "swarmlet") -> Path:
     store = Store()
     store.apply(3, Transaction((), (Put("kv/kept", b"yes"), Put("nodes/old", b"x"), Put("tasks/old", b"x"))))
-    head = BackupHead(cluster, "node1", store.revision, index=9, term=2, taken_at=0.0, version="0")
-    save(path, backup_parts(head, store.view().pieces()))
+    head = BackupHeader(cluster, "node1", store.revision, index=9, term=2, taken_at=0.0, version="0")
+    save_backup(path, encode_backup(head, store.view().snapshot_chunks()))
     return path
 
 
 def test_a_backup_becomes_the_state_of_a_new_log_without_the_old_nodes_and_tasks(
     config: Config, tmp_path: Path
 ) -> None:
-    restore(config, a_backup(tmp_path / "b"))
+    restore_backup(config, a_backup(tmp_path / "b"))
 
     restored, lineage = on_disk(config)
     assert restored.snapshot is not None
@@ -228,7 +233,7 @@ def test_a_backup_is_not_restored_over_a_state(config: Config, tmp_path: Path) -
     entries = a_voter(config)
 
     with pytest.raises(RecoveryRefused, match="holds a cluster's state already"):
-        restore(config, a_backup(tmp_path / "b"))
+        restore_backup(config, a_backup(tmp_path / "b"))
 
     assert on_disk(config)[0].entries == entries
 
@@ -237,8 +242,8 @@ def test_a_backup_of_another_cluster_is_restored_only_when_that_is_asked_for(con
     file = a_backup(tmp_path / "b", cluster="other")
 
     with pytest.raises(RecoveryRefused, match="set `cluster` to 'other'"):
-        restore(config, file)
+        restore_backup(config, file)
     assert not config.data_dir.exists()
 
-    restore(config, file, other_cluster=True)
+    restore_backup(config, file, other_cluster=True)
     assert on_disk(config)[0].snapshot is not None

@@ -10,7 +10,7 @@ from random import Random
 
 from swarmlet.cluster.raft.core.durable import RestoredState
 from swarmlet.cluster.raft.core.events import Persist
-from swarmlet.cluster.raft.storage.log_database import LogDatabase, typed
+from swarmlet.cluster.raft.storage.log_database import LogDatabase, to_storage_error
 from swarmlet.cluster.raft.storage.progress import NO_LINEAGE
 from swarmlet.errors import SwarmletError
 from tests.cluster.simulation.sim_log_image import EMPTY, LogImage
@@ -71,7 +71,7 @@ class Disk:
             self._database.write(group)
         except (sqlite3.Error, UnicodeDecodeError) as error:
             check(self._rotten, "a sound disk takes what is written", error)
-            raise DiskUnusable(str(typed(self._path, error))) from error
+            raise DiskUnusable(str(to_storage_error(self._path, error))) from error
 
     # Crashes
 

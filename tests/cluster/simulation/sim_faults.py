@@ -5,10 +5,10 @@ from random import Random
 
 from msgspec.structs import replace
 
-from swarmlet.cluster.raft.core.events import Compact, LeaderUnreachable, TransferLeadership
+from swarmlet.cluster.raft.core.events import CompactLog, LeaderUnreachable, TransferLeadership
 from swarmlet.cluster.raft.core.settings import RaftSettings
 from swarmlet.model.ids import NodeId
-from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, Remove
+from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, RemoveMember
 from tests.cluster.simulation.sim_backups import Backups
 from tests.cluster.simulation.sim_clients import Client
 from tests.cluster.simulation.sim_cluster import SimCluster, running
@@ -22,7 +22,7 @@ CHANGES: tuple[Callable[[NodeId, frozenset[NodeId]], MembershipChange], ...] = (
     lambda node, voters: ChangeVoters(voters | {node}),
     lambda node, voters: ChangeVoters(voters | {node}),
     lambda node, voters: ChangeVoters(voters - {node}),
-    lambda node, _: Remove(node),
+    lambda node, _: RemoveMember(node),
 )
 JOINT_CHANGES = 0.4
 """So many of the changes are of several voters at once; many are refused, since not all are learners."""
@@ -171,7 +171,7 @@ class Faults:
 
     def _compact(self, server: SimServer) -> None:
         if server.is_awake and server.machine.index > 0:
-            server.step(Compact(server.machine.index, server.machine.snapshot()))
+            server.step(CompactLog(server.machine.index, server.machine.snapshot()))
 
     def _upgrade(self) -> None:
         """Or back. One server after the other starts again with the other version, and perhaps with other settings."""

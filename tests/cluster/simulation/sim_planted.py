@@ -13,18 +13,18 @@ from msgspec import Struct
 from swarmlet.cluster.raft.core import leader
 from swarmlet.cluster.raft.core import membership as raft_membership
 from swarmlet.cluster.raft.core.durable import Membership
-from swarmlet.cluster.raft.core.events import ApplyEntries, ReadReady, Refusal, Role, RoleChanged
+from swarmlet.cluster.raft.core.events import ApplyEntries, ReadReady, RejectionReason, Role, RoleChanged
 from swarmlet.cluster.raft.core.follower import Follower
 from swarmlet.cluster.raft.core.leader import Leader
 from swarmlet.cluster.raft.core.log import RaftLog
 from swarmlet.cluster.raft.core.messages import AppendEntries, InstallSnapshot
 from swarmlet.cluster.raft.core.outbox import Outbox
 from swarmlet.cluster.raft.core.rounds import HeartbeatRounds, PendingReads
-from swarmlet.cluster.raft.core.server import Server
+from swarmlet.cluster.raft.core.server import RaftState
 from swarmlet.cluster.raft.core.settings import RaftSettings
 from swarmlet.cluster.store import Store
 from swarmlet.cluster.store.history import ChangeHistory
-from swarmlet.cluster.store.requests import RequestTable
+from swarmlet.cluster.store.requests import RequestDeduplicationTable
 from swarmlet.model.ids import NodeId
 from swarmlet.model.voting import MembershipChange
 from tests.cluster.simulation.sim_profiles import PROFILES
@@ -68,19 +68,19 @@ def acknowledge_before_fsync(patch: Patch) -> None:
 
 
 def vote_without_remembering(patch: Patch) -> None:
-    def vote_for(server: Server, candidate: NodeId) -> None:
+    def vote_for(server: RaftState, candidate: NodeId) -> None:
         server.voted_for = candidate
 
-    patch.set(Server, "vote_for", vote_for)
+    patch.set(RaftState, "vote_for", vote_for)
 
 
 def apply_before_it_is_on_disk(patch: Patch) -> None:
-    def apply_committed(server: Server) -> None:
+    def apply_committed(server: RaftState) -> None:
         if server.commit_index > server.applied_index >= server.log.base_index:
-            server.outbox.apply(ApplyEntries(server.log.slice(server.applied_index + 1, server.commit_index)))
+            server.outbox.queue_apply(ApplyEntries(server.log.slice(server.applied_index + 1, server.commit_index)))
             server.applied_index = server.commit_index
 
-    patch.set(Server, "apply_committed", apply_committed)
+    patch.set(RaftState, "apply_committed", apply_committed)
 
 
 # Committing
@@ -136,7 +136,7 @@ def install_a_snapshot_over_a_newer_log(patch: Patch) -> None:
 
 
 def vote_for_a_shorter_log(patch: Patch) -> None:
-    patch.set(RaftLog, "is_behind", lambda log, last_index, last_term: last_term >= log.last_term)
+    patch.set(RaftLog, "is_no_newer_than", lambda log, last_index, last_term: last_term >= log.last_term)
 
 
 # Membership
@@ -145,7 +145,7 @@ def vote_for_a_shorter_log(patch: Patch) -> None:
 def change_the_membership_before_the_terms_first_commit(patch: Patch) -> None:
     original = Leader._change_refusal
 
-    def change_refusal(leader: Leader, change: MembershipChange) -> Refusal | None:
+    def change_refusal(leader: Leader, change: MembershipChange) -> RejectionReason | None:
         start, leader._term_start_index = leader._term_start_index, 0
         try:
             return original(leader, change)
@@ -171,7 +171,7 @@ def believe_a_lease_by_a_clock_that_stood_still(patch: Patch) -> None:
     """The server's own clock is cut while it is stopped; the lease runs out all the same."""
 
     def lease_holds(rounds: HeartbeatRounds) -> bool:
-        return rounds.unanswered_s() < rounds._server.settings.lease_s
+        return rounds.time_without_quorum_s() < rounds._server.settings.lease_s
 
     patch.set(HeartbeatRounds, "lease_holds", lease_holds)
 
@@ -190,13 +190,13 @@ def forget_requests_when_the_leader_changes(patch: Patch) -> None:
     def role_changed(server: SimServer, changed: RoleChanged) -> None:
         original(server, changed)
         if changed.role is Role.LEADER:
-            server.machine.store._requests = RequestTable()
+            server.machine.store._requests = RequestDeduplicationTable()
 
     patch.set(SimServer, "_role_changed", role_changed)
 
 
 def apply_every_retry(patch: Patch) -> None:
-    patch.set(RequestTable, "earlier_result", lambda _table, _request, _revision: None)
+    patch.set(RequestDeduplicationTable, "earlier_result", lambda _table, _request, _revision: None)
 
 
 def leave_the_requests_out_of_snapshots(patch: Patch) -> None:
@@ -204,19 +204,19 @@ def leave_the_requests_out_of_snapshots(patch: Patch) -> None:
 
     def restore(kind: type[Store], data: bytes) -> Store:
         store: Store = original.__get__(None, kind)(data)
-        store._requests = RequestTable()
+        store._requests = RequestDeduplicationTable()
         return store
 
     patch.set(Store, "restore", classmethod(restore))
 
 
 def hide_that_changes_are_compacted(patch: Patch) -> None:
-    original = ChangeHistory.since
+    original = ChangeHistory.changes_since
 
     def since(history: ChangeHistory, revision: int) -> Any:
         return original(history, max(revision, history.floor))
 
-    patch.set(ChangeHistory, "since", since)
+    patch.set(ChangeHistory, "changes_since", since)
 
 
 BUGS = (

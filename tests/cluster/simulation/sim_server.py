@@ -6,12 +6,12 @@ from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from swarmlet.cluster.raft.core.codec import VersionUnknown
+from swarmlet.cluster.raft.core.codec import UnsupportedMessageVersion
 from swarmlet.cluster.raft.core.durable import EntryKind
 from swarmlet.cluster.raft.core.events import (
     ApplyEntries,
     ApplySnapshot,
-    Compact,
+    CompactLog,
     Effect,
     Event,
     MessageReceived,
@@ -22,7 +22,7 @@ from swarmlet.cluster.raft.core.events import (
     RequestRefused,
     Role,
     RoleChanged,
-    Send,
+    SendMessage,
     Tick,
 )
 from swarmlet.cluster.raft.core.raft import Raft
@@ -156,13 +156,13 @@ class SimServer:
             self.cluster.note(self.node_id, event)
         led = self.is_leader
         commit_before = self.raft.commit_index
-        effects = self.raft.step_all(posted, self._clock())
+        effects = self.raft.step_batch(posted, self._clock())
         for effect in effects:
             self._carry_out(effect, led)
         if self.is_leader and self.raft.commit_index > commit_before:
             self._check_commit(self.raft)
         if self.raft is not None:
-            self._tick_within(self.raft.tick_within_s)  # any event may bring it forward, as the real shell knows
+            self._tick_within(self.raft.next_tick_in_s)  # any event may bring it forward, as the real shell knows
         return effects
 
     def receive(self, sender: NodeId, data: bytes) -> None:
@@ -172,9 +172,9 @@ class SimServer:
     def _handle_message(self, sender: NodeId, data: bytes) -> None:
         try:
             message = self._wire.decode(sender, data)
-        except VersionUnknown:
+        except UnsupportedMessageVersion:
             self.versions_unknown += 1
-            self._send(sender, self._wire.notice())
+            self._send(sender, self._wire.encode_version_notice())
             return
         if message is not None:
             self.post(MessageReceived(sender, message))
@@ -212,7 +212,7 @@ class SimServer:
 
     def _carry_out(self, effect: Effect, led: bool) -> None:
         match effect:
-            case Send(to, message):
+            case SendMessage(to, message):
                 self.cluster.invariants.said(self.node_id, to, message, self.disk.durable)
                 self._send(to, self._wire.encode(to, message))
             case Persist():
@@ -267,7 +267,7 @@ class SimServer:
         self.service.applied()
         snapshot = self._image.snapshot
         if self.machine.index - (snapshot.last_index if snapshot else 0) >= COMPACT_EVERY:
-            self.step(Compact(self.machine.index, self.machine.snapshot()))
+            self.step(CompactLog(self.machine.index, self.machine.snapshot()))
 
     def _synced(self, incarnation: int, sequence: int) -> None:
         if incarnation != self.incarnation or self.raft is None:

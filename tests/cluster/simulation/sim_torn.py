@@ -15,7 +15,7 @@ from random import Random
 
 from msgspec import Struct
 
-from swarmlet.cluster.raft.storage.progress import mark_path
+from swarmlet.cluster.raft.storage.progress import progress_file_path
 
 SECTOR_BYTES = 512
 WAL_HEADER_BYTES = 32
@@ -31,12 +31,12 @@ class Files(Struct, frozen=True):
     @classmethod
     def read(cls, path: Path) -> "Files":
         wal = wal_of(path)
-        return cls(path.read_bytes(), wal.read_bytes() if wal.exists() else b"", mark_path(path).read_bytes())
+        return cls(path.read_bytes(), wal.read_bytes() if wal.exists() else b"", progress_file_path(path).read_bytes())
 
     def write(self, path: Path) -> None:
         path.write_bytes(self.database)
         wal_of(path).write_bytes(self.wal)
-        mark_path(path).write_bytes(self.mark)
+        progress_file_path(path).write_bytes(self.mark)
 
 
 class Remains(Struct, frozen=True):

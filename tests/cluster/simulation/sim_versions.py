@@ -7,19 +7,19 @@ import msgpack
 from msgspec.structs import fields
 
 from swarmlet.cluster.raft.core.codec import (
-    DIALECTS,
-    NUMBERS,
+    MESSAGE_TYPE_NUMBERS,
     VERSION,
-    Dialect,
-    MessageInvalid,
-    Wire,
+    WIRE_FORMATS,
+    InvalidRaftMessage,
+    VersionedMessageCodec,
+    WireFormat,
     decode_message,
     encode_message,
 )
 from swarmlet.cluster.raft.core.messages import Message
 
 LATER = VERSION + 1
-NAMES = {number: [field.name for field in fields(kind)] for kind, number in NUMBERS.items()}
+NAMES = {number: [field.name for field in fields(kind)] for kind, number in MESSAGE_TYPE_NUMBERS.items()}
 
 
 def encode_named(message: Message) -> bytes:
@@ -34,10 +34,12 @@ def decode_named(data: bytes) -> Message:
         number = named["kind"]
         values = [named[name] for name in NAMES[number]]
     except (msgpack.UnpackException, ValueError, TypeError, KeyError) as error:
-        raise MessageInvalid(f"{type(error).__name__}: {error}") from error
+        raise InvalidRaftMessage(f"{type(error).__name__}: {error}") from error
     return decode_message(msgpack.packb([VERSION, number, *values]))
 
 
-def wire_of(later: bool) -> Wire:
+def wire_of(later: bool) -> VersionedMessageCodec:
     """What a server of the present release speaks, or one of the later."""
-    return Wire({**DIALECTS, LATER: Dialect(encode_named, decode_named)} if later else DIALECTS)
+    return VersionedMessageCodec(
+        {**WIRE_FORMATS, LATER: WireFormat(encode_named, decode_named)} if later else WIRE_FORMATS
+    )

@@ -7,7 +7,7 @@ compacted it is told so, reads everything, and goes on from there.
 from random import Random
 from typing import TYPE_CHECKING
 
-from swarmlet.cluster.store import Change, Compacted, Store, StoredObject
+from swarmlet.cluster.store import Change, RevisionCompacted, Store, StoredObject
 from tests.cluster.simulation.sim_machine import Content, content_of
 from tests.cluster.simulation.sim_violation import check
 
@@ -42,7 +42,7 @@ class Watcher:
     def _take(self, store: Store) -> None:
         try:
             changes = store.changes_since(self._revision)
-        except Compacted:
+        except RevisionCompacted:
             self.compacted += 1
             if store.revision < self._revision:
                 return  # this server is behind what the watcher has seen: another one may help

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from swarmlet.cluster.raft.core.events import TransferLeadership
 from swarmlet.cluster.raft.core.rounds import HeartbeatRounds
-from swarmlet.cluster.raft.core.server import Server
+from swarmlet.cluster.raft.core.server import RaftState
 from tests.cluster.simulation.sim_cluster import SMALL, SimCluster
 from tests.cluster.simulation.sim_profiles import PROFILES
 from tests.cluster.simulation.sim_schedule import run_schedule
@@ -96,7 +96,7 @@ def test_no_read_is_stale(scenario):
 
 def believe_a_clock_that_is_cut(patch: pytest.MonkeyPatch) -> None:
     def lease_holds(rounds: HeartbeatRounds) -> bool:
-        return rounds.unanswered_s() < rounds._server.settings.lease_s
+        return rounds.time_without_quorum_s() < rounds._server.settings.lease_s
 
     patch.setattr(HeartbeatRounds, "lease_holds", lease_holds)
 
@@ -106,8 +106,8 @@ def keep_the_lease_during_a_handover(patch: pytest.MonkeyPatch) -> None:
 
 
 def forget_the_leader_at_a_restart(patch: pytest.MonkeyPatch) -> None:
-    original = Server.hears_leader.fget
-    patch.setattr(Server, "hears_leader", property(lambda server: server.leader_id is not None and original(server)))
+    original = RaftState.hears_leader.fget
+    patch.setattr(RaftState, "hears_leader", property(lambda server: server.leader_id is not None and original(server)))
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 import pytest
 
-from swarmlet.cluster.store import Change, Compacted, Store
+from swarmlet.cluster.store import Change, RevisionCompacted, Store
 from swarmlet.cluster.store.history import CHANGE_OVERHEAD_BYTES, CHANGES_MAX, ChangeHistory
 from tests.cluster.store.store_builders import a_put, a_transaction
 
@@ -30,7 +30,7 @@ def test_the_oldest_transactions_are_dropped_whole_beyond_the_number_of_changes_
         history.record(changes_of(revision, 2))
 
     assert history.floor == 1
-    assert [change.revision for change in history.since(1)] == [2, 2, 3, 3]
+    assert [change.revision for change in history.changes_since(1)] == [2, 2, 3, 3]
 
 
 def test_the_oldest_transactions_are_dropped_beyond_the_size_kept() -> None:
@@ -39,7 +39,7 @@ def test_the_oldest_transactions_are_dropped_beyond_the_size_kept() -> None:
         history.record(changes_of(revision, 1, value=b"x" * 1_000))
 
     assert history.floor == 1
-    assert [change.revision for change in history.since(1)] == [2, 3]
+    assert [change.revision for change in history.changes_since(1)] == [2, 3]
 
 
 def test_asking_for_what_was_dropped_says_where_the_history_begins() -> None:
@@ -47,8 +47,8 @@ def test_asking_for_what_was_dropped_says_where_the_history_begins() -> None:
     history.record(changes_of(1, 1))
     history.record(changes_of(2, 1))
 
-    with pytest.raises(Compacted) as refused:
-        history.since(0)
+    with pytest.raises(RevisionCompacted) as refused:
+        history.changes_since(0)
 
     assert (refused.value.revision, refused.value.floor) == (0, 1)
 
@@ -59,5 +59,5 @@ def test_a_store_keeps_a_bounded_number_of_changes() -> None:
         store.apply(index, a_transaction(a_put(value=b"")))
 
     assert len(store.changes_since(10)) == CHANGES_MAX
-    with pytest.raises(Compacted):
+    with pytest.raises(RevisionCompacted):
         store.changes_since(9)

@@ -1,7 +1,7 @@
 import pytest
 
-from swarmlet.cluster.store import Quota, Store, StoreFull
-from swarmlet.cluster.store.limits import growth_of
+from swarmlet.cluster.store import Store, StoreFull, StoreQuota
+from swarmlet.cluster.store.limits import store_growth_bytes
 from swarmlet.cluster.store.objects import OBJECT_OVERHEAD_BYTES
 from swarmlet.model.transaction import Delete
 from tests.cluster.store.store_builders import a_put, a_transaction
@@ -9,7 +9,7 @@ from tests.cluster.store.store_builders import a_put, a_transaction
 OBJECT_BYTES = OBJECT_OVERHEAD_BYTES + 1 + 100
 
 
-def a_full_store(quota: Quota) -> Store:
+def a_full_store(quota: StoreQuota) -> Store:
     """Two objects, for which there is room, and none for a third."""
     store = Store()
     for index, key in enumerate("ab", start=1):
@@ -21,11 +21,11 @@ def a_full_store(quota: Quota) -> Store:
 
 
 @pytest.fixture
-def quota() -> Quota:
-    return Quota(size_bytes_max=2 * OBJECT_BYTES + 50)
+def quota() -> StoreQuota:
+    return StoreQuota(size_bytes_max=2 * OBJECT_BYTES + 50)
 
 
-def test_what_would_make_the_store_too_large_is_refused_with_the_figures(quota: Quota) -> None:
+def test_what_would_make_the_store_too_large_is_refused_with_the_figures(quota: StoreQuota) -> None:
     store = a_full_store(quota)
 
     told = f"holds {2 * OBJECT_BYTES} bytes, this would add {OBJECT_BYTES}, and {quota.size_bytes_max} are allowed"
@@ -33,7 +33,7 @@ def test_what_would_make_the_store_too_large_is_refused_with_the_figures(quota: 
         quota.take(store, a_transaction(a_put("c", b"x" * 100)))
 
 
-def test_a_full_store_takes_what_makes_it_no_larger(quota: Quota) -> None:
+def test_a_full_store_takes_what_makes_it_no_larger(quota: StoreQuota) -> None:
     store = a_full_store(quota)
 
     for transaction in (
@@ -47,7 +47,7 @@ def test_a_full_store_takes_what_makes_it_no_larger(quota: Quota) -> None:
         assert quota.take(store, transaction) == 0
 
 
-def test_quota_is_set_aside_until_it_is_used_or_given_back(quota: Quota) -> None:
+def test_quota_is_set_aside_until_it_is_used_or_given_back(quota: StoreQuota) -> None:
     store = Store()
     first, second, third = (a_transaction(a_put(key, b"x" * 100)) for key in "abc")
     quota.take(store, first)
@@ -64,11 +64,13 @@ def test_growth_counts_the_last_operation_on_each_key() -> None:
     store = Store()
     store.apply(1, a_transaction(a_put("a", b"x" * 100), a_put("b", b"x" * 100)))
 
-    grown = growth_of(store, a_transaction(a_put("a", b"x" * 130), Delete("b"), Delete("none"), a_put("c", b"x" * 100)))
+    grown = store_growth_bytes(
+        store, a_transaction(a_put("a", b"x" * 130), Delete("b"), Delete("none"), a_put("c", b"x" * 100))
+    )
 
     assert grown == 30 - OBJECT_BYTES + OBJECT_BYTES
 
 
-def test_people_are_told_when_it_is_nearly_full(quota: Quota) -> None:
-    assert quota.problem(Store()) is None
-    assert "store.size_max" in (quota.problem(a_full_store(quota)) or "")
+def test_people_are_told_when_it_is_nearly_full(quota: StoreQuota) -> None:
+    assert quota.nearly_full_warning(Store()) is None
+    assert "store.size_max" in (quota.nearly_full_warning(a_full_store(quota)) or "")

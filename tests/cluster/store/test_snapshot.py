@@ -3,10 +3,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmlet.cluster.store import Compacted, Restoring, Store, UnreadableSnapshot
+from swarmlet.cluster.store import RevisionCompacted, SnapshotLoader, Store, UnreadableSnapshot
 from swarmlet.cluster.store.objects import object_size_bytes
-from swarmlet.cluster.store.requests import RequestTable
-from swarmlet.model.pieces import PIECE_SIZE_BYTES, Pieces, pieces_of
+from swarmlet.cluster.store.requests import RequestDeduplicationTable
+from swarmlet.model.chunked_bytes import CHUNK_SIZE_BYTES, ChunkedBytes, iter_chunks
 from swarmlet.model.transaction import Compare, Delete, Put, RequestId, Transaction
 from tests.cluster.store.store_builders import TRANSACTIONS, a_put, a_transaction
 
@@ -46,13 +46,13 @@ def test_a_restored_store_has_its_floor_at_the_snapshots_revision() -> None:
     restored = Store.restore(a_store([a_transaction(a_put()), a_transaction(a_put())]).snapshot())
 
     assert restored.changes_since(2) == []
-    with pytest.raises(Compacted) as refused:
+    with pytest.raises(RevisionCompacted) as refused:
         restored.changes_since(1)
     assert refused.value.floor == 2
 
 
 def test_the_client_that_was_silent_for_longest_is_forgotten_first() -> None:
-    table = RequestTable(clients_max=2)
+    table = RequestDeduplicationTable(clients_max=2)
     store = Store()
     for client, sequence in (("alice", 1), ("bob", 1), ("alice", 2), ("carol", 1)):
         table.remember(RequestId(client, sequence), store.apply(store.applied_index + 1, a_transaction(a_put())))
@@ -70,8 +70,8 @@ def test_a_view_is_the_store_of_its_moment_in_whatever_pieces_it_is_read(
 
     for index, transaction in enumerate(after, start=len(before) + 1):
         store.apply(index, transaction)
-    restoring = Restoring()
-    for piece in pieces_of(Pieces(view.pieces()), size_bytes):
+    restoring = SnapshotLoader()
+    for piece in iter_chunks(ChunkedBytes(view.snapshot_chunks()), size_bytes):
         restoring.feed(piece)
 
     assert restoring.finish().snapshot() == snapshot
@@ -81,10 +81,10 @@ def test_a_snapshot_is_made_in_pieces_that_take_a_moment_each() -> None:
     store = a_store([a_transaction(*(a_put(f"kv/{n}/{m}", b"x" * 1_000) for m in range(100))) for n in range(20)])
     store.apply(30, a_transaction(*(a_put(f"small/{n}", b"") for n in range(1_500))))
 
-    sizes = [len(piece) for piece in store.view().pieces()]
+    sizes = [len(piece) for piece in store.view().snapshot_chunks()]
 
     assert sum(sizes) == len(store.snapshot())
-    assert max(sizes) < PIECE_SIZE_BYTES + 20_000
+    assert max(sizes) < CHUNK_SIZE_BYTES + 20_000
     assert len(sizes) >= 10
 
 

@@ -11,7 +11,7 @@ from swarmlet.cluster.transport.errors import BUSY, NOT_PERMITTED, PeerUnavailab
 from swarmlet.cluster.transport.peers import PeerNetwork
 from swarmlet.cluster.transport.rpc import client as rpc_client
 from swarmlet.cluster.transport.rpc import server as rpc_server
-from swarmlet.cluster.transport.rpc.bundles import BODY_BYTES_MAX, CALLS_MAX, Bundler, decode_bundle
+from swarmlet.cluster.transport.rpc.bundles import BODY_BYTES_MAX, CALLS_MAX, CallBatcher, decode_batch
 from swarmlet.cluster.transport.rpc.handlers import INTERNAL_ERROR
 from swarmlet.cluster.transport.rpc.requests import UNREADABLE
 from swarmlet.errors import SwarmletError
@@ -33,7 +33,7 @@ class Pair:
         bob.on_call("echo", self._echo)
 
     async def begin(self, *bodies: bytes) -> list[asyncio.Future[bytes]]:
-        answers = [self.alice.begin_call(BOB, "hold", body) for body in bodies]
+        answers = [self.alice.start_batched_call(BOB, "hold", body) for body in bodies]
         await until(lambda: set(bodies) <= {*self.held, b"at once"})
         return answers
 
@@ -52,7 +52,7 @@ async def a_pair() -> AsyncIterator[Pair]:
     """Connected: they have heard each other's hello."""
     async with asyncio.timeout(DEADLINE_S), a_cluster() as cluster:
         pair = Pair(await cluster.start(ALICE), await cluster.start(BOB))
-        await pair.alice.begin_call(BOB, "echo", b"")
+        await pair.alice.start_batched_call(BOB, "echo", b"")
         yield pair
 
 
@@ -75,14 +75,14 @@ async def test_each_call_of_a_bundle_counts_against_what_a_peer_may_have_running
     async with a_pair() as pair:
         answers = await pair.begin(b"1", b"2", b"3")
         with pytest.raises(RemoteError) as refused:
-            await pair.alice.begin_call(BOB, "echo", b"one too many")
+            await pair.alice.start_batched_call(BOB, "echo", b"one too many")
         assert refused.value.code == BUSY
 
         for held in pair.held.values():
             held.set_result(b"")
         await asyncio.gather(*answers)
         await pair.begin(b"4", b"5")
-        assert await pair.alice.begin_call(BOB, "echo", b"room again") == b"room again"
+        assert await pair.alice.start_batched_call(BOB, "echo", b"room again") == b"room again"
 
 
 async def test_a_refusal_or_a_fault_is_that_of_one_call() -> None:
@@ -103,9 +103,9 @@ async def test_a_refusal_or_a_fault_is_that_of_one_call() -> None:
 
 async def test_who_may_not_ask_may_not_in_a_bundle_either() -> None:
     async with a_pair() as pair:
-        pair.bob.permit(lambda _peer, _method: False)
+        pair.bob.set_authorizer(lambda _peer, _method: False)
 
-        for answer in [pair.alice.begin_call(BOB, "hold", body) for body in (b"1", b"2")]:
+        for answer in [pair.alice.start_batched_call(BOB, "hold", body) for body in (b"1", b"2")]:
             with pytest.raises(RemoteError) as refused:
                 await answer
             assert refused.value.code == NOT_PERMITTED
@@ -116,7 +116,7 @@ async def test_one_who_loses_interest_costs_the_others_nothing() -> None:
     async with a_pair() as pair:
         first, second = await pair.begin(b"1", b"2")
         second.cancel()
-        await pair.alice.begin_call(BOB, "echo", b"")
+        await pair.alice.start_batched_call(BOB, "echo", b"")
         for body, held in pair.held.items():
             held.set_result(body)
 
@@ -135,7 +135,7 @@ async def test_the_peer_stops_when_nobody_waits_any_longer() -> None:
 
 async def test_what_is_given_up_before_it_left_is_not_sent() -> None:
     async with a_pair() as pair:
-        pair.alice.begin_call(BOB, "hold", b"never").cancel()
+        pair.alice.start_batched_call(BOB, "hold", b"never").cancel()
         await pair.begin(b"wanted")
 
         assert list(pair.held) == [b"wanted"]
@@ -144,7 +144,7 @@ async def test_what_is_given_up_before_it_left_is_not_sent() -> None:
 @pytest.mark.parametrize("has_left", [False, True])
 async def test_all_fail_with_their_connection(has_left: bool) -> None:
     async with a_pair() as pair:
-        answers = [pair.alice.begin_call(BOB, "hold", body) for body in (b"1", b"2")]
+        answers = [pair.alice.start_batched_call(BOB, "hold", body) for body in (b"1", b"2")]
         if has_left:
             await until(lambda: len(pair.held) == 2)
         pair.alice._drop_link(BOB)
@@ -161,12 +161,12 @@ async def test_an_answer_that_does_not_fit_fails_the_calls(answered: bytes) -> N
     whole.set_result(answered)
 
     with pytest.raises(RemoteError, match="do not fit"):
-        await Bundler(lambda _method, _body: whole).call("echo", b"")
+        await CallBatcher(lambda _method, _body: whole).call("echo", b"")
 
 
 @pytest.mark.parametrize("bundle", [b"", b"\xc1", encode(["text"]), encode([]), encode([b""] * (CALLS_MAX + 1))])
 def test_what_is_no_bundle_is_refused(bundle: bytes) -> None:
     with pytest.raises(RemoteError) as refused:
-        decode_bundle(bundle)
+        decode_batch(bundle)
 
     assert refused.value.code == UNREADABLE

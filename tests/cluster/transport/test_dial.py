@@ -10,7 +10,7 @@ from lab.certificates import CA
 from lab.ports import a_free_address
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.cluster.transport import dial as dialling
-from swarmlet.cluster.transport.dial import DIALS_AT_ONCE, DialTurns, dial
+from swarmlet.cluster.transport.dial import CONCURRENT_DIALS_MAX, DialLimiter, dial
 from swarmlet.cluster.transport.errors import PeerUnavailable
 from swarmlet.cluster.transport.protocol import PeerProtocol
 from tests.cluster.transport.transport_builders import ALICE, BOB, a_cluster, until
@@ -39,7 +39,7 @@ async def test_a_protocol_hears_nothing_of_a_dial_that_was_called_off_whenever_t
         bob = await cluster.start(BOB)
         for turns in range(TURNS_MAX):
             protocol = Recording()
-            attempt = asyncio.create_task(dial(BOB, bob.address, context, protocol, credentials.bars))
+            attempt = asyncio.create_task(dial(BOB, bob.address, context, protocol, credentials.check_peer))
             for _ in range(turns):
                 await asyncio.sleep(0)
             if attempt.done():
@@ -80,21 +80,21 @@ async def test_an_agent_that_is_slow_to_answer_has_longer_than_its_host(monkeypa
         stack.push_async_callback(bob.close)
         asyncio.get_running_loop().call_later(1.0, bob.inbound.open)
 
-        await dial(BOB, bob.address, credentials.client_context, protocol, credentials.bars)
+        await dial(BOB, bob.address, credentials.client_context, protocol, credentials.check_peer)
 
         assert protocol.heard == ["made"]
     await until(lambda: protocol.heard == ["made", "lost"])
 
 
-@pytest.mark.parametrize(("turn_s", "begun"), [(3_600.0, DIALS_AT_ONCE), (0.01, 20)])
+@pytest.mark.parametrize(("turn_s", "begun"), [(3_600.0, CONCURRENT_DIALS_MAX), (0.01, 20)])
 async def test_a_few_dials_begin_at_a_time_and_those_that_wait_give_way(
     turn_s: float, begun: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dialling, "TURN_S", turn_s)
-    turns, answered, under_way = DialTurns(), asyncio.Event(), list[int]()
+    monkeypatch.setattr(dialling, "SLOT_HOLD_MAX_S", turn_s)
+    turns, answered, under_way = DialLimiter(), asyncio.Event(), list[int]()
 
     async def waiting_dial(number: int) -> None:
-        async with turns.taken():
+        async with turns.acquire_slot():
             under_way.append(number)
             await answered.wait()
 
@@ -105,4 +105,4 @@ async def test_a_few_dials_begin_at_a_time_and_those_that_wait_give_way(
         answered.set()
 
     assert under_way == list(range(20))
-    assert turns._free._value == DIALS_AT_ONCE, "each turn is given back once"
+    assert turns._free._value == CONCURRENT_DIALS_MAX, "each turn is given back once"

@@ -80,9 +80,9 @@ async def test_the_handler_is_cancelled_when_the_asker(cause: str, monkeypatch: 
         if cause == "leaves":
             asking.cancel()
         elif cause == "is lost":
-            bob.drop(ALICE)
+            bob.abort_connections(ALICE)
         else:
-            bob.permit(lambda _peer, _method: False)
+            bob.set_authorizer(lambda _peer, _method: False)
 
         await ended.wait()
         assert isinstance((await asyncio.gather(asking, return_exceptions=True))[0], BaseException)

@@ -5,7 +5,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
-from swarmlet.cluster.pki.peer_tls import CALLS
+from swarmlet.cluster.pki.peer_tls import ALPN_RPC
 from swarmlet.cluster.transport.peers import PeerNetwork
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
@@ -103,7 +103,7 @@ async def test_relays_are_always_encrypted() -> None:
             await say(alice)
 
             assert wire.heard[0] and SECRET not in wire.heard[0]
-            alice.drop(BOB)
+            alice.abort_connections(BOB)
 
 
 async def test_a_recorded_connection_opens_no_other_one() -> None:
@@ -111,7 +111,7 @@ async def test_a_recorded_connection_opens_no_other_one() -> None:
         alice, bob = await start(cluster, ALICE), await start(cluster, BOB)
         async with a_wire(cluster, bob) as wire:
             await say(alice)
-            alice.drop(BOB)
+            alice.abort_connections(BOB)
         accepted = bob.counters.inbound.accepted
 
         with socket.create_connection(bob.address) as again:
@@ -127,7 +127,7 @@ async def test_a_relay_ends_when_either_side_drops_the_peer() -> None:
         for network, peer in ((alice, BOB), (bob, ALICE)):
             client = await say(alice, ends=False)
 
-            network.drop(peer)
+            network.abort_connections(peer)
 
             await until(lambda client=client: client.is_over)
 
@@ -142,6 +142,6 @@ async def test_calls_are_always_encrypted() -> None:
         async with a_wire(cluster, bob) as wire:
             assert await alice.call(BOB, "echo", SECRET, timeout_s=5) == SECRET
 
-            assert CALLS.encode() in wire.heard[0]
+            assert ALPN_RPC.encode() in wire.heard[0]
             assert SECRET not in wire.heard[0]
             await alice.close()

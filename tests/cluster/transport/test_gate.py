@@ -9,7 +9,7 @@ import pytest
 from lab.stolen import certified
 from swarmlet.cluster.pki.authority import ClusterCa
 from swarmlet.cluster.pki.node_key import NodeKey
-from swarmlet.cluster.pki.peer_gate import Barred, PeerGate
+from swarmlet.cluster.pki.peer_gate import PeerAuthorizer, PeerRejection
 from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.cluster.transport import PeerNetwork, PeerUnavailable, RemoteError
 from swarmlet.model.identity import NodeIdentity, NodeRole, root_digest
@@ -21,12 +21,12 @@ KEYS = {node: NodeKey.generate() for node in (HERE, MEMBER, FORMER)}
 WITHIN_S = 20.0
 
 
-def a_gate(*, has_removed: bool, root: str = CA.certificate) -> PeerGate:
+def a_gate(*, has_removed: bool, root: str = CA.certificate) -> PeerAuthorizer:
     known = {id_: NodeIdentity(node=id_, name=id_, role=NodeRole.VOTER, keys=key.public) for id_, key in KEYS.items()}
     if has_removed:
         removed = {"is_removed": True, "knows_roots": (root_digest(CA.certificate),)}
         known[FORMER] = known[FORMER].model_copy(update=removed)
-    return TrustedNodes(known).gate([root])
+    return TrustedNodes(known).build_authorizer([root])
 
 
 @asynccontextmanager
@@ -54,16 +54,17 @@ async def test_t2_8_streams_end_in_both_directions_and_the_removed_node_learns_w
         for each in streams:
             with pytest.raises(PeerUnavailable):
                 await anext(each)
-        with pytest.raises(RemoteError, match=Barred.REMOVED):
+        with pytest.raises(RemoteError, match=PeerRejection.REMOVED):
             await former.call(here.address, "who", b"", WITHIN_S)
-        with pytest.raises(PeerUnavailable, match=Barred.REMOVED):
+        with pytest.raises(PeerUnavailable, match=PeerRejection.REMOVED):
             await here.call(former.address, "who", b"", WITHIN_S)
 
 
 @pytest.mark.parametrize(
-    ("claimed", "why"), [(MEMBER, Barred.OTHER_KEY), (HERE, Barred.OTHER_KEY), (NEW, Barred.UNKNOWN)]
+    ("claimed", "why"),
+    [(MEMBER, PeerRejection.OTHER_KEY), (HERE, PeerRejection.OTHER_KEY), (NEW, PeerRejection.UNKNOWN)],
 )
-async def test_t2_9_a_former_voter_signs_itself_a_certificate(claimed: NodeId, why: Barred) -> None:
+async def test_t2_9_a_former_voter_signs_itself_a_certificate(claimed: NodeId, why: PeerRejection) -> None:
     async with a_peer(HERE, KEYS[HERE]) as here, a_peer(claimed, KEYS[FORMER]) as forger:
         here.set_gate(a_gate(has_removed=True))
 
@@ -86,4 +87,4 @@ async def test_an_unknown_node_is_let_in_while_no_former_voter_can_sign() -> Non
 def test_t2_9_a_certificate_with_another_kind_of_key_opens_nothing() -> None:
     gate = a_gate(has_removed=False)
 
-    assert (gate.bars(MEMBER, ""), gate.bars(NEW, "")) == (Barred.OTHER_KEY, Barred.UNKNOWN)
+    assert (gate.check_agent(MEMBER, ""), gate.check_agent(NEW, "")) == (PeerRejection.OTHER_KEY, PeerRejection.UNKNOWN)

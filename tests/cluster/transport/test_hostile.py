@@ -9,7 +9,7 @@ import pytest
 
 from lab.certificates import CA
 from swarmlet.cluster.transport import dial as dialling
-from swarmlet.cluster.transport import handshakes, listener, peers
+from swarmlet.cluster.transport import handshake_limiter, listener, peers
 from swarmlet.cluster.transport.errors import PeerBusy, PeerTimeout, PeerUnavailable, RemoteError
 from swarmlet.cluster.transport.mux import connection as mux_connection
 from swarmlet.cluster.transport.rpc import client as rpc_client
@@ -69,7 +69,7 @@ async def test_a_peer_that_takes_connections_and_ends_them_is_not_dialled_in_a_s
 
 async def test_a_peer_that_stands_still_is_given_up_by_those_who_wait_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "HOUSEKEEPING_INTERVAL_S", 0.05)
-    monkeypatch.setattr(mux_connection, "ASK_AFTER_S", 2.0)  # the living peer must answer in time on a busy machine
+    monkeypatch.setattr(mux_connection, "PING_AFTER_S", 2.0)  # the living peer must answer in time on a busy machine
     async with a_cluster() as cluster, carol_as(say_nothing, cluster):
         alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
 
@@ -146,7 +146,7 @@ async def test_silent_connections_from_a_members_own_host_do_not_keep_it_out() -
 
 @pytest.mark.usefixtures("patient_listeners")
 async def test_nor_do_those_that_begin_a_handshake_and_never_end_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handshakes, "MEMBER_HANDSHAKES_MAX", 32)
+    monkeypatch.setattr(handshake_limiter, "MEMBER_HANDSHAKES_MAX", 32)
     async with a_cluster() as cluster:
         alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
         alice.on_call("echo", echo)
@@ -186,7 +186,7 @@ async def test_a_member_may_open_hundreds_of_relays_at_once() -> None:
 
         assert [each for each in opened if isinstance(each, BaseException)] == []
         assert bob.counters.inbound.over_limit == 0
-        alice.drop(BOB)
+        alice.abort_connections(BOB)
         await until(lambda: not alice._relays.connections and bob.counters.inbound.accepted == 300)
 
 

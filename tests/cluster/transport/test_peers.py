@@ -11,13 +11,13 @@ from structlog.testing import capture_logs
 
 from lab.certificates import CA
 from lab.ports import a_free_address
-from swarmlet.cluster.pki.peer_tls import CALLS, RELAYS
+from swarmlet.cluster.pki.peer_tls import ALPN_RELAY, ALPN_RPC
 from swarmlet.cluster.transport import listener
 from swarmlet.cluster.transport.errors import CannotListen, FrameTooLarge, PeerTimeout, PeerUnavailable, RemoteError
 from swarmlet.cluster.transport.mux.frames import DATA, ENDS_MESSAGE, HEADER, OPENS, encode_hello
 from swarmlet.cluster.transport.peers import PeerNetwork
 from swarmlet.cluster.transport.rpc import session
-from swarmlet.cluster.transport.rpc.requests import MESSAGE_BYTES_MAX, Form, encode_request
+from swarmlet.cluster.transport.rpc.requests import MESSAGE_BYTES_MAX, RequestKind, encode_request
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
@@ -402,12 +402,15 @@ async def said_to(network: PeerNetwork, protocol: str | None, bytes_sent: bytes)
 @pytest.mark.parametrize(
     ("protocol", "bytes_sent"),
     [
-        (CALLS, b"\xff" * 14),
-        (CALLS, HELLO + HELLO),
-        (CALLS, HELLO + a_request(b"no request")),
-        (CALLS, HELLO + a_request(encode_request(Form.RELAY, "", b"task"))),
-        (RELAYS, HELLO + a_request(encode_request(Form.CALL, "echo"))),
-        (RELAYS, HELLO + a_request(encode_request(Form.RELAY, "", b"task")) + HEADER.pack(DATA, 0, 1, 1) + b"x"),
+        (ALPN_RPC, b"\xff" * 14),
+        (ALPN_RPC, HELLO + HELLO),
+        (ALPN_RPC, HELLO + a_request(b"no request")),
+        (ALPN_RPC, HELLO + a_request(encode_request(RequestKind.RELAY, "", b"task"))),
+        (ALPN_RELAY, HELLO + a_request(encode_request(RequestKind.CALL, "echo"))),
+        (
+            ALPN_RELAY,
+            HELLO + a_request(encode_request(RequestKind.RELAY, "", b"task")) + HEADER.pack(DATA, 0, 1, 1) + b"x",
+        ),
     ],
 )
 async def test_what_is_not_the_protocol_closes_the_connection(protocol: str, bytes_sent: bytes) -> None:
@@ -432,7 +435,7 @@ async def test_a_peer_without_a_known_protocol_is_refused_and_told_as_that() -> 
         await until(lambda: not alice.inbound.connections)
 
 
-@pytest.mark.parametrize("protocol", [CALLS, RELAYS])
+@pytest.mark.parametrize("protocol", [ALPN_RPC, ALPN_RELAY])
 async def test_a_peer_that_says_no_hello_is_not_waited_for(protocol: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "HELLO_TIMEOUT_S", 0.1)
     async with a_cluster() as cluster:

@@ -2,7 +2,13 @@
 
 import pytest
 
-from swarmlet.cluster.transport.proxy_protocol import HEAD, OWN, header, parsed, rest_bytes
+from swarmlet.cluster.transport.proxy_protocol import (
+    HEAD,
+    LOCAL_HEADER,
+    encode_proxy_header,
+    parse_proxy_header,
+    remaining_header_bytes,
+)
 from swarmlet.model.ids import Address
 
 
@@ -15,18 +21,20 @@ from swarmlet.model.ids import Address
 )
 def test_a_client_is_told_as_the_protocol_says(client: tuple[str, int], asked: tuple[str, int], rest: str) -> None:
     signature = "0d0a0d0a000d0a515549540a"
-    assert header(Address(*client), Address(*asked)) == bytes.fromhex(signature + rest)
-    assert parsed(bytes.fromhex(signature + rest)) == (client, asked)
+    assert encode_proxy_header(Address(*client), Address(*asked)) == bytes.fromhex(signature + rest)
+    assert parse_proxy_header(bytes.fromhex(signature + rest)) == (client, asked)
 
 
-WHOLE = header(Address("192.0.2.7", 50_000), Address("10.0.0.1", 443))
+WHOLE = encode_proxy_header(Address("192.0.2.7", 50_000), Address("10.0.0.1", 443))
 
 
 def test_the_head_says_how_much_follows() -> None:
-    assert rest_bytes(WHOLE[: HEAD.size]) == len(WHOLE) - HEAD.size
+    assert remaining_header_bytes(WHOLE[: HEAD.size]) == len(WHOLE) - HEAD.size
 
 
-@pytest.mark.parametrize("odd", [b"", OWN, WHOLE[:-1], WHOLE + b"\x16", b"PROXY TCP4 192.0.2.7 10.0.0.1 1 2\r\n"])
+@pytest.mark.parametrize(
+    "odd", [b"", LOCAL_HEADER, WHOLE[:-1], WHOLE + b"\x16", b"PROXY TCP4 192.0.2.7 10.0.0.1 1 2\r\n"]
+)
 def test_what_names_no_client_is_refused(odd: bytes) -> None:
     with pytest.raises(ValueError, match="names a client"):
-        parsed(odd)
+        parse_proxy_header(odd)

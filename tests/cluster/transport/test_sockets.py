@@ -93,8 +93,8 @@ def test_a_connection_that_is_closed_already_is_not_lost() -> None:
     with socket.socket() as closed:
         pass
 
-    assert not sockets.is_lost(closed)
-    assert not sockets.is_lost(None), "what a TLS transport gives that has ended"
+    assert not sockets.is_connection_lost(closed)
+    assert not sockets.is_connection_lost(None), "what a TLS transport gives that has ended"
 
 
 @pytest.mark.skipif(why_no_links() is not None, reason=str(why_no_links()))
@@ -129,5 +129,5 @@ def test_a_connection_that_both_have_ended_is_not_lost_while_its_last_bytes_wait
         ended.register(slow, select.POLLHUP)
         assert ended.poll(10_000)
 
-        assert not sockets.is_lost(slow)
+        assert not sockets.is_connection_lost(slow)
         assert slow.recv(100) == b"the rest"

@@ -8,19 +8,19 @@ from itertools import pairwise
 import pytest
 
 from lab.ports import a_free_address
-from swarmlet.cluster.transport import takes_connections
+from swarmlet.cluster.transport import accepts_connections
 from swarmlet.model.observed import Address
 from tests.cluster.transport.transport_builders import ALICE, DEADLINE_S, a_cluster, until
 
 
 async def test_a_process_that_stands_still_takes_connections() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:  # and never accepts
-        assert await takes_connections(Address(*listening.getsockname()), DEADLINE_S)
+        assert await accepts_connections(Address(*listening.getsockname()), DEADLINE_S)
 
 
 async def test_where_nobody_listens_the_host_says_so() -> None:
     with pytest.raises(ConnectionRefusedError):
-        await takes_connections(a_free_address(), DEADLINE_S)
+        await accepts_connections(a_free_address(), DEADLINE_S)
 
 
 async def test_who_has_no_descriptor_left_says_nothing_about_the_other_host() -> None:
@@ -29,7 +29,7 @@ async def test_who_has_no_descriptor_left_says_nothing_about_the_other_host() ->
     resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
     try:
         with pytest.raises(OSError, match="Too many open files"):
-            await takes_connections(address, DEADLINE_S)
+            await accepts_connections(address, DEADLINE_S)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
@@ -38,14 +38,14 @@ async def test_a_full_queue_looks_like_a_lost_host() -> None:
     with socket.create_server(("127.0.0.1", 0), backlog=0) as full, socket.socket() as first:
         first.connect(full.getsockname())
 
-        assert not await takes_connections(Address(*full.getsockname()), 0.3)
+        assert not await accepts_connections(Address(*full.getsockname()), 0.3)
 
 
 async def test_a_peer_counts_knocks_apart_from_strangers() -> None:
     async with a_cluster() as cluster:
         alice = await cluster.start(ALICE)
 
-        assert await takes_connections(alice.address, DEADLINE_S)
+        assert await accepts_connections(alice.address, DEADLINE_S)
 
         await until(lambda: alice.counters.inbound.knocks >= 1)
         assert alice.counters.inbound.strangers == 0

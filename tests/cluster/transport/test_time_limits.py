@@ -3,17 +3,17 @@ import asyncio
 import pytest
 
 from swarmlet.cluster.transport import time_limits
-from swarmlet.cluster.transport.time_limits import TimeLimits
+from swarmlet.cluster.transport.time_limits import CoarseTimeouts
 from tests.cluster.transport.transport_builders import until
 
 
 @pytest.fixture(autouse=True)
 def a_fine_grain(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(time_limits, "GRAIN_S", 0.005)
+    monkeypatch.setattr(time_limits, "RESOLUTION_S", 0.005)
 
 
 async def test_what_takes_too_long_is_cancelled_and_the_rest_goes_on() -> None:
-    limits, ended = TimeLimits(), list[str]()
+    limits, ended = CoarseTimeouts(), list[str]()
 
     async def work(name: str, done: asyncio.Event) -> str:
         try:
@@ -23,31 +23,31 @@ async def test_what_takes_too_long_is_cancelled_and_the_rest_goes_on() -> None:
             ended.append(name)
 
     done = asyncio.Event()
-    patient = asyncio.create_task(limits.within(60, work("patient", done)))
+    patient = asyncio.create_task(limits.wait_for(60, work("patient", done)))
     with pytest.raises(TimeoutError):
-        await limits.within(0.01, work("hasty", asyncio.Event()))
+        await limits.wait_for(0.01, work("hasty", asyncio.Event()))
     assert ended == ["hasty"]
     done.set()
     assert await patient == "patient"
 
 
 async def test_a_failure_and_a_cancellation_stay_what_they_are() -> None:
-    limits = TimeLimits()
+    limits = CoarseTimeouts()
 
     async def fail() -> None:
         raise ConnectionRefusedError
 
     with pytest.raises(ConnectionRefusedError):
-        await limits.within(1, fail())
-    waiting = asyncio.create_task(limits.within(60, asyncio.Event().wait()))
-    await until(lambda: bool(limits._until))
+        await limits.wait_for(1, fail())
+    waiting = asyncio.create_task(limits.wait_for(60, asyncio.Event().wait()))
+    await until(lambda: bool(limits._deadlines))
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await waiting
 
 
 async def test_one_who_cleans_up_for_long_is_cancelled_once() -> None:
-    limits, cancelled = TimeLimits(), 0
+    limits, cancelled = CoarseTimeouts(), 0
 
     async def stubborn() -> None:
         nonlocal cancelled
@@ -59,12 +59,12 @@ async def test_one_who_cleans_up_for_long_is_cancelled_once() -> None:
             raise
 
     with pytest.raises(TimeoutError):
-        await limits.within(0.01, stubborn())
+        await limits.wait_for(0.01, stubborn())
     assert cancelled == 1
 
 
 async def test_nothing_ticks_when_nobody_waits() -> None:
-    limits = TimeLimits()
-    assert await limits.within(1, asyncio.sleep(0, "done")) == "done"
+    limits = CoarseTimeouts()
+    assert await limits.wait_for(1, asyncio.sleep(0, "done")) == "done"
 
     await until(lambda: limits._timer is None)

@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from lab.certificates import CA, LabCa
 from swarmlet._util.connection_budget import ConnectionBudget
-from swarmlet.cluster.transport.peers import DESCRIPTORS_USUAL, PeerNetwork
+from swarmlet.cluster.transport.peers import DEFAULT_DESCRIPTOR_LIMIT, PeerNetwork
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 
@@ -25,7 +25,7 @@ async def until(condition: Callable[[], bool], deadline_s: float = DEADLINE_S) -
 class Cluster:
     """Some agents that know each other's addresses."""
 
-    descriptors = DESCRIPTORS_USUAL
+    descriptors = DEFAULT_DESCRIPTOR_LIMIT
     """The limit of agents that are started from now on."""
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class Cluster:
 
     def make(self, node_id: NodeId, ca: LabCa = CA, listen: Address = ANY_PORT) -> PeerNetwork:
         credentials = ca.credentials(node_id)
-        budget = ConnectionBudget.of(self.descriptors)
+        budget = ConnectionBudget.from_descriptor_limit(self.descriptors)
         return PeerNetwork(node_id, credentials, listen, self.addresses.get, budget=budget)
 
     async def start_old(self, node_id: NodeId) -> PeerNetwork:

@@ -18,12 +18,12 @@ from lab.openid import an_https_server
 from lab.registry import INSECURE, registry
 from lab.signing import FORGERIES, OTHER_KEY, Repository, public_pem, signature_of
 from swarmlet.api.deploy.admission import DeployAdmission
-from swarmlet.images.signing.signatures import is_signed_by, mismatch
+from swarmlet.images.signing.signatures import describe_payload_mismatch, is_signed_by
 from swarmlet.images.signing.verifier import verify_images
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.policy import CLUSTER_SCOPE, ImageSigner, SecurityPolicy
 from swarmlet.model.spec import TaskTemplate
-from swarmlet.workloads.admission import NOTHING_KNOWN
+from swarmlet.workloads.admission import EMPTY_ADMISSION_CONTEXT
 from swarmlet.workloads.admission.policies import commands
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, refused
@@ -63,7 +63,9 @@ def trusting(signer: ImageSigner = SIGNER) -> FakeCluster:
 
 async def deploy(cluster: FakeCluster, image: str, *lines: str) -> TaskTemplate:
     spec = written(f"image: {image}", *lines).spec
-    assert cluster.commit(await DeployAdmission().deploy(cluster.state, spec, NOTHING_KNOWN, "salt"))
+    assert cluster.commit(
+        await DeployAdmission().build_transaction(cluster.state, spec, EMPTY_ADMISSION_CONTEXT, "salt")
+    )
     return cluster.state.services[APP].value.spec.template
 
 
@@ -86,7 +88,7 @@ def test_a_signature_that_cosign_3_made_is_accepted() -> None:
     image, payload = ImageReference.parse(recorded["image"]), recorded["payload"].encode()
 
     assert is_signed_by(recorded["key"], payload, recorded["signature"])
-    assert mismatch(payload, image, image.digest) == ""
+    assert describe_payload_mismatch(payload, image, image.digest) == ""
 
 
 @pytest.mark.parametrize("name", FORGERIES)
@@ -120,14 +122,14 @@ async def test_t8_5_neither_a_cached_image_nor_a_withdrawn_key_will_do(repositor
     with refused("policy:signature", match="remove 'pull_policy'"):
         await deploy(cluster, repository.pinned, "pull_policy: never")
     await deploy(cluster, repository.pinned)
-    assert cluster.commit(stacks.scale(cluster.state, APP, 2))
+    assert cluster.commit(stacks.build_scale(cluster.state, APP, 2))
 
     next_key = ImageSigner(name="ci", public_key=public_pem(OTHER_KEY))
     cluster.commit(commands.add_signer(cluster.state, CLUSTER_SCOPE, next_key))
 
     with refused("policy:signature"):
-        stacks.scale(cluster.state, APP, 3)
-    assert cluster.commit(stacks.restart(cluster.state, APP, "other"))
+        stacks.build_scale(cluster.state, APP, 3)
+    assert cluster.commit(stacks.build_restart(cluster.state, APP, "other"))
 
 
 @asynccontextmanager

@@ -5,11 +5,11 @@ from typing import Any
 import pytest
 
 from swarmlet.machines.doctor.cluster.checks import DAY_S, check_cluster
-from swarmlet.machines.doctor.cluster.facts import ExaminedCluster, ExaminedNode, LinkTrial, NodeSurvey
-from swarmlet.machines.doctor.cluster.survey import EACH_SIDE, neighbours
+from swarmlet.machines.doctor.cluster.facts import ConnectivityResult, ExaminedCluster, ExaminedNode, NodeProbeResult
+from swarmlet.machines.doctor.cluster.survey import NEIGHBOURS_PER_SIDE, ring_neighbours
 from swarmlet.machines.doctor.host.checks import GIB, check_basics, check_clock, check_disk_speed, check_kernel
-from swarmlet.machines.doctor.host.facts import BasicFacts, DiskFacts, KernelFacts, PodmanFacts
-from swarmlet.machines.doctor.host.podman import idle_timeout_s
+from swarmlet.machines.doctor.host.facts import BasicHostFacts, DiskFacts, KernelFacts, PodmanFacts
+from swarmlet.machines.doctor.host.podman import parse_idle_timeout_s
 from swarmlet.machines.doctor.host.podman_checks import check_podman
 from swarmlet.machines.doctor.results import CheckResult
 
@@ -19,7 +19,7 @@ DOWN = {"is_alive": False}
 
 def host(**changed: Any) -> Results:
     good = {"disk": DiskFacts("/d", 50 * GIB, 9 * GIB), "descriptors": 65_536, "mtu": 1_500}
-    return check_basics(BasicFacts(**good | {"controllers": frozenset({"cpu", "memory", "pids"})} | changed))
+    return check_basics(BasicHostFacts(**good | {"controllers": frozenset({"cpu", "memory", "pids"})} | changed))
 
 
 def podman(version: str = "5.4.2", **changed: Any) -> Results:
@@ -27,13 +27,17 @@ def podman(version: str = "5.4.2", **changed: Any) -> Results:
 
 
 def cluster(names: str = "abc", leader: str | None = "a", ingress: tuple[str, ...] = (), **changed: Any) -> Results:
-    good = {"port": 8421, "version": "1.0", "survey": NodeSurvey(0.0, links=dict.fromkeys(names, LinkTrial()))}
+    good = {
+        "port": 8421,
+        "version": "1.0",
+        "survey": NodeProbeResult(0.0, links=dict.fromkeys(names, ConnectivityResult())),
+    }
     nodes = tuple(ExaminedNode(name, name, **good | changed.get(name, {})) for name in names)
     return check_cluster(ExaminedCluster(nodes, leader, 10 * DAY_S, ingress))
 
 
-def surveyed(ahead_s: float | None = 0.0, **found: Any) -> dict[str, NodeSurvey]:
-    return {"survey": NodeSurvey(ahead_s, **found)}
+def surveyed(ahead_s: float | None = 0.0, **found: Any) -> dict[str, NodeProbeResult]:
+    return {"survey": NodeProbeResult(ahead_s, **found)}
 
 
 FINE = {
@@ -46,7 +50,7 @@ FINE = {
     "Podman 5 is told to copy no hosts file": podman(copies_hosts_file=True),
     "a cluster": cluster(),
     "a late answer is no wrong clock": cluster(b=surveyed(2.0, uncertainty_s=2.0)),
-    "a link to a stranger": cluster(b=surveyed(links={"z": LinkTrial(hears=False)})),
+    "a link to a stranger": cluster(b=surveyed(links={"z": ConnectivityResult(hears=False)})),
 }
 LIAR = {"votes": False, **surveyed(99.0)}
 FLAWED = {
@@ -85,7 +89,9 @@ FLAWED = {
     "failure: the certificate of b has expired": cluster(b={"certificate_left_s": -1.0}),
     "warning: shop.example ends": cluster(ingress=("shop.example ends",)),
     "skipped: b has not tried its links: old": cluster(b=surveyed(problem="old")),
-    "failure: a can't reach b at UDP port 8421, though": cluster(b=surveyed(links={"a": LinkTrial(hears=False)})),
+    "failure: a can't reach b at UDP port 8421, though": cluster(
+        b=surveyed(links={"a": ConnectivityResult(hears=False)})
+    ),
 }
 
 
@@ -104,18 +110,18 @@ def test_a_flaw_is_told_with_its_fix(expected: str) -> None:
 
 @pytest.mark.parametrize(("options", "expected"), [("", 5), ("--time=0", 0), ("-t 30", 30), ("--timeout 7", 7)])
 def test_the_command_line_overrides_the_idle_timeout(options: str, expected: int) -> None:
-    assert idle_timeout_s(f"podman --tmpdir 9 system service {options}", 5) == expected
+    assert parse_idle_timeout_s(f"podman --tmpdir 9 system service {options}", 5) == expected
 
 
 def test_a_socket_of_systemd_has_no_idle_timeout() -> None:
-    assert idle_timeout_s("/lib/systemd/systemd --system", 5) is None
+    assert parse_idle_timeout_s("/lib/systemd/systemd --system", 5) is None
 
 
 @pytest.mark.parametrize("size", [1, 2, 9, 100])
 def test_each_link_is_tried_from_both_ends_and_the_work_is_bounded(size: int) -> None:
     ring = [f"n{number}" for number in range(size)]
 
-    tried = {(node, other) for place, node in enumerate(ring) for other in neighbours(ring, place)}
+    tried = {(node, other) for place, node in enumerate(ring) for other in ring_neighbours(ring, place)}
 
     assert tried == {(other, node) for node, other in tried}
-    assert len(tried) == size * min(size - 1, 2 * EACH_SIDE)
+    assert len(tried) == size * min(size - 1, 2 * NEIGHBOURS_PER_SIDE)

@@ -9,24 +9,24 @@ from msgspec.msgpack import encode
 
 from lab.certificates import CA
 from lab.ports import a_free_address
-from swarmlet.agent.peer_rights import RIGHTS, PeerKind
+from swarmlet.agent.peer_authorization import RPC_PERMISSIONS, PeerTrustLevel
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.settings import GossipSettings
 from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
-from swarmlet.cluster.gossip.encryption.pair_seal import PairSealer
+from swarmlet.cluster.gossip.encryption.pairwise_cipher import PairwiseCipher
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.voter_clocks import CLOCK, SECONDS
 from swarmlet.cluster.transport import PeerNetwork
-from swarmlet.machines.doctor.cluster.facts import LinkTrial, NodeSurvey
-from swarmlet.machines.doctor.cluster.survey import TRY_LINKS, Surveyor
+from swarmlet.machines.doctor.cluster.facts import ConnectivityResult, NodeProbeResult
+from swarmlet.machines.doctor.cluster.survey import TRY_LINKS, ClusterProber
 from swarmlet.model.ids import NodeId
 
 NODES = VOTER, OTHER = NodeId("a" * 16), NodeId("b" * 16)
 A_TIME = SECONDS.pack(1e9)
 
 
-async def surveyed(answers: dict[str, bytes]) -> NodeSurvey:
+async def surveyed(answers: dict[str, bytes]) -> NodeProbeResult:
     async def give(answer: bytes, _sender: NodeId, _body: bytes) -> bytes:
         return answer
 
@@ -35,13 +35,13 @@ async def surveyed(answers: dict[str, bytes]) -> NodeSurvey:
     for method, answer in answers.items():
         other.on_call(method, partial(give, answer))
     gossip = Gossip(Member(VOTER, "voter", at[VOTER], 1), "test", GossipSettings(), Random(1), now)
-    membership = Memberlist(gossip, DatagramEndpoint(at[VOTER], PairSealer(CA.signers(VOTER), now)), voter)
+    membership = Memberlist(gossip, DatagramEndpoint(at[VOTER], PairwiseCipher(CA.signers(VOTER), now)), voter)
     async with voter, other:
-        return (await Surveyor(voter, membership).survey(NODES))[OTHER]
+        return (await ClusterProber(voter, membership).probe_nodes(NODES))[OTHER]
 
 
 def test_only_voters_may_have_links_tried() -> None:
-    assert RIGHTS[TRY_LINKS] is PeerKind.VOTER
+    assert RPC_PERMISSIONS[TRY_LINKS] is PeerTrustLevel.VOTER
 
 
 async def test_a_node_that_cannot_try_its_links_still_tells_the_time() -> None:
@@ -51,11 +51,11 @@ async def test_a_node_that_cannot_try_its_links_still_tells_the_time() -> None:
 
 
 async def test_a_time_that_is_no_number_and_links_that_nobody_asked_about_are_left_out() -> None:
-    links = encode({VOTER: LinkTrial(), "stranger": LinkTrial(hears=False)})
+    links = encode({VOTER: ConnectivityResult(), "stranger": ConnectivityResult(hears=False)})
 
     found = await surveyed({CLOCK: SECONDS.pack(float("nan")), TRY_LINKS: links})
 
-    assert found == NodeSurvey(links={VOTER: LinkTrial()})
+    assert found == NodeProbeResult(links={VOTER: ConnectivityResult()})
 
 
 @pytest.mark.parametrize("method", [CLOCK, TRY_LINKS])

@@ -5,7 +5,7 @@ import msgpack
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
 from swarmlet.model.objects import TASKS, Node, NodeStatus, Taint, Task
-from swarmlet.model.releases.reading import carried_over, read
+from swarmlet.model.releases.tolerant_decoding import decode_tolerantly, preserve_unknown_fields
 from swarmlet.model.service.placement import TaintEffect
 from swarmlet.model.spec import HealthCheck, HttpProbe, PublishedPort, TaskTemplate
 from swarmlet.model.state import ClusterState
@@ -21,22 +21,22 @@ TASK = Task(
 
 
 def test_unknown_fields_and_values_cost_no_more_than_themselves() -> None:
-    assert read(Task, newer(TASK, gadget=1, template__ports__0__colour="red")).value == TASK
-    assert read(Task, newer(TASK, outcome="postponed")).value == TASK
+    assert decode_tolerantly(Task, newer(TASK, gadget=1, template__ports__0__colour="red")).value == TASK
+    assert decode_tolerantly(Task, newer(TASK, outcome="postponed")).value == TASK
     one_port = TASK.model_copy(update={"template": TEMPLATE.model_copy(update={"ports": PORTS[1:]})})
-    assert read(Task, newer(TASK, template__ports__0__published="any")).value == one_port
+    assert decode_tolerantly(Task, newer(TASK, template__ports__0__published="any")).value == one_port
     unchecked = TASK.model_copy(update={"template": TEMPLATE.model_copy(update={"health_check": None})})
-    assert read(Task, newer(TASK, template__health_check__probe__kind="grpc")).value == unchecked
+    assert decode_tolerantly(Task, newer(TASK, template__health_check__probe__kind="grpc")).value == unchecked
 
-    assert read(Task, encode(TASK)).problem == ""
-    assert read(Task, newer(TASK, gadget=1)).problem == "gadget: Extra inputs are not permitted"
+    assert decode_tolerantly(Task, encode(TASK)).problem == ""
+    assert decode_tolerantly(Task, newer(TASK, gadget=1)).problem == "gadget: Extra inputs are not permitted"
 
 
 def test_what_makes_no_sense_without_a_part_is_told_and_not_guessed() -> None:
-    assert read(Task, newer(TASK, service=7)).value is None
-    assert read(Task, msgpack.packb([1, 2])).value is None
-    assert read(Task, b"\xc1").value is None
-    assert read(Task, b"\xc1").problem
+    assert decode_tolerantly(Task, newer(TASK, service=7)).value is None
+    assert decode_tolerantly(Task, msgpack.packb([1, 2])).value is None
+    assert decode_tolerantly(Task, b"\xc1").value is None
+    assert decode_tolerantly(Task, b"\xc1").problem
 
 
 def test_an_object_that_becomes_unreadable_stays_as_it_was_last_read() -> None:
@@ -60,10 +60,12 @@ def test_whoever_writes_an_object_gives_back_what_it_did_not_understand() -> Non
         taints=(Taint(key="a", effect=TaintEffect.NO_SCHEDULE),),
     )  # fmt: skip
     before = newer(node, maintenance={"until": 5}, taints__0__effect="slow-down")
-    found = read(Node, before).value
+    found = decode_tolerantly(Node, before).value
     assert found == node
 
-    down = carried_over(Node, before, encode(found.model_copy(update={"status": NodeStatus.DOWN, "labels": {}})))
+    down = preserve_unknown_fields(
+        Node, before, encode(found.model_copy(update={"status": NodeStatus.DOWN, "labels": {}}))
+    )
 
     expected = newer(node.model_copy(update={"status": NodeStatus.DOWN, "labels": {}}), maintenance={"until": 5})
     assert msgpack.unpackb(down) == {**msgpack.unpackb(expected), "taints": [{"key": "a", "effect": "slow-down"}]}

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from lab.webhook import Webhook
 from lab.workspace import run
 from swarmlet.model.alerts import ReceiverAddress
-from swarmlet.monitoring.alerts.sending import AlertNotification, NotDelivered, send
+from swarmlet.monitoring.alerts.sending import AlertNotification, NotificationNotDelivered, send_notification
 
 ALERT = AlertNotification(
     "i", "firing", "prod", "crash-loop", "a.b", "it loops…", "swarmlet x", 7, "critical", "no memory"
@@ -29,7 +29,7 @@ def webhook() -> Iterator[Webhook]:
 
 
 async def test_a_webhook_gets_json_with_its_token(webhook: Webhook) -> None:
-    await send(ReceiverAddress(**webhook.address, password="t0ken"), ALERT)
+    await send_notification(ReceiverAddress(**webhook.address, password="t0ken"), ALERT)
 
     (got,) = webhook.posts
     assert (got.headers["Authorization"], got.headers["Idempotency-Key"]) == ("Bearer t0ken", "i-7-firing")
@@ -37,7 +37,7 @@ async def test_a_webhook_gets_json_with_its_token(webhook: Webhook) -> None:
 
 
 async def test_ntfy_gets_json_at_its_root(webhook: Webhook) -> None:
-    await send(ReceiverAddress(**{**webhook.address, "kind": "ntfy"}, user="a", password="b"), ALERT)
+    await send_notification(ReceiverAddress(**{**webhook.address, "kind": "ntfy"}, user="a", password="b"), ALERT)
 
     (got,) = webhook.posts
     assert (got.path, got.headers["Authorization"]) == ("/hooks/", "Basic YTpi")
@@ -50,8 +50,8 @@ async def test_a_failure_names_no_url_and_follows_no_redirect(webhook: Webhook, 
     if status is None:
         webhook.close()
 
-    with pytest.raises(NotDelivered) as caught:
-        await send(ReceiverAddress(**webhook.address), ALERT)
+    with pytest.raises(NotificationNotDelivered) as caught:
+        await send_notification(ReceiverAddress(**webhook.address), ALERT)
 
     assert "secret" not in str(caught.value)
     assert len(webhook.posts) == (status is not None)
@@ -101,7 +101,7 @@ def server(tmp_path) -> MailServer:
 @pytest.mark.parametrize("mode", ["starttls", "tls", "plain"])
 async def test_mail_arrives(server: MailServer, mode: str) -> None:
     async with server.at(mode, plaintext=mode == "plain") as address:
-        await send(address, ALERT)
+        await send_notification(address, ALERT)
 
     (mail,) = server.mails
     assert (mail["Subject"], mail["Message-ID"], server.logins) == (ALERT.title, "<i-7-firing@x.org>", 1)
@@ -111,8 +111,8 @@ async def test_mail_arrives(server: MailServer, mode: str) -> None:
 @pytest.mark.parametrize(("mode", "why"), [("plain", "STARTTLS"), ("starttls", "verify"), ("tls", "verify")])
 async def test_no_password_goes_to_a_server_that_has_not_proved_itself(server: MailServer, mode: str, why: str) -> None:
     async with server.at(mode, ca="") as address:
-        with pytest.raises(NotDelivered, match=why):
-            await send(address, ALERT)
+        with pytest.raises(NotificationNotDelivered, match=why):
+            await send_notification(address, ALERT)
 
     assert not server.logins
 
@@ -122,8 +122,8 @@ async def test_no_password_goes_to_a_server_that_has_not_proved_itself(server: M
 )
 async def test_a_test_says_what_the_mail_server_refuses(server: MailServer, changes: dict, why: str) -> None:
     async with server.at("plain", plaintext=True, **changes) as address:
-        with pytest.raises(NotDelivered, match=why):
-            await send(address, replace(ALERT, status="test"))
+        with pytest.raises(NotificationNotDelivered, match=why):
+            await send_notification(address, replace(ALERT, status="test"))
 
 
 @pytest.mark.parametrize(

@@ -8,49 +8,49 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.model.evidence import EndedBy, NodePressure, TaskEnd, TaskGauges, TaskSnapshot
+from swarmlet.model.evidence import NodePressure, TaskGauges, TaskSnapshot, TaskTermination, TerminationCause
 from swarmlet.monitoring.crashes import archive
-from swarmlet.monitoring.crashes.archive import KEPT_S, DeathArchive
-from swarmlet.monitoring.crashes.host import node_pressure
+from swarmlet.monitoring.crashes.archive import RETENTION_S, CrashArchive
+from swarmlet.monitoring.crashes.host import read_node_pressure
 from swarmlet.monitoring.crashes.journal import SAMPLES_MAX, RunJournal
-from swarmlet.monitoring.crashes.masking import Mask
+from swarmlet.monitoring.crashes.masking import SecretRedactor
 from tests.node.node_builders import a_task
 
 
-def a_death(at: float = 1.0, by: EndedBy = EndedBy.SIGNAL) -> TaskSnapshot:
-    return TaskSnapshot(at=at, end=TaskEnd(by=by))
+def a_death(at: float = 1.0, by: TerminationCause = TerminationCause.SIGNAL) -> TaskSnapshot:
+    return TaskSnapshot(at=at, end=TaskTermination(by=by))
 
 
 def test_many_ends_of_one_service_displace_no_rare_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(archive, "TASKS_MAX", 4)
-    kept = DeathArchive(tmp_path)
-    kept.add(a_task("other").model_copy(update={"service": "demo.db"}), a_death())
-    kept.add(a_task("crashed"), a_death())
+    kept = CrashArchive(tmp_path)
+    kept.add_record(a_task("other").model_copy(update={"service": "demo.db"}), a_death())
+    kept.add_record(a_task("crashed"), a_death())
 
     for number in range(2, 10):
-        kept.add(a_task(f"t{number}"), a_death(number, EndedBy.STOP))
+        kept.add_record(a_task(f"t{number}"), a_death(number, TerminationCause.STOP))
 
     assert {each.stem for each in tmp_path.iterdir()} == {"other", "crashed", "t8", "t9"}
 
 
 def test_old_and_torn_files_are_dropped(tmp_path: Path) -> None:
-    DeathArchive(tmp_path).add(a_task("old"), a_death(1))
-    DeathArchive(tmp_path).add(a_task("young"), a_death(3))
+    CrashArchive(tmp_path).add_record(a_task("old"), a_death(1))
+    CrashArchive(tmp_path).add_record(a_task("young"), a_death(3))
     (tmp_path / "torn.json").write_bytes(bytes(100))
 
-    kept = DeathArchive(tmp_path)
+    kept = CrashArchive(tmp_path)
     kept.load()
-    kept.expire(KEPT_S + 2)
+    kept.expire(RETENTION_S + 2)
 
     assert [each.stem for each in tmp_path.iterdir()] == list(kept.index) == ["young"]
 
 
 def test_a_record_that_the_disk_does_not_take_can_be_read() -> None:
-    kept = DeathArchive(Path("/proc/takes-nothing"))
+    kept = CrashArchive(Path("/proc/takes-nothing"))
 
-    kept.add(a_task(), a_death())
+    kept.add_record(a_task(), a_death())
 
-    assert kept.of(a_task()).deaths == (a_death(),)
+    assert kept.records_for_task(a_task()).deaths == (a_death(),)
 
 
 @contextmanager
@@ -64,41 +64,43 @@ def without_descriptors() -> Iterator[None]:
 
 
 def test_deaths_while_the_agent_has_no_descriptors_cost_no_earlier_record(tmp_path: Path) -> None:
-    kept, task = DeathArchive(tmp_path), a_task()
-    kept.add(task, a_death(1))
+    kept, task = CrashArchive(tmp_path), a_task()
+    kept.add_record(task, a_death(1))
 
     with without_descriptors():
         for at in range(2, 8):
-            kept.add(task, a_death(at, EndedBy.STOP))
+            kept.add_record(task, a_death(at, TerminationCause.STOP))
 
-    assert [each.at for each in kept.of(task).deaths] == [7, 6, 5, 4, 1] and kept.index[task.id].has_failed
-    kept.add(task, a_death(8))
-    restarted = DeathArchive(tmp_path)
+    assert [each.at for each in kept.records_for_task(task).deaths] == [7, 6, 5, 4, 1] and kept.index[
+        task.id
+    ].has_failed
+    kept.add_record(task, a_death(8))
+    restarted = CrashArchive(tmp_path)
     restarted.load()
-    assert [each.at for each in restarted.of(task).deaths] == [8, 7, 6, 5, 1]
+    assert [each.at for each in restarted.records_for_task(task).deaths] == [8, 7, 6, 5, 1]
 
 
 def test_an_unwritten_record_is_not_joined_to_the_file_of_an_old_task_with_its_id(tmp_path: Path) -> None:
-    kept, new = DeathArchive(tmp_path), a_task().model_copy(update={"created_at": 12_345.0})
-    kept.add(a_task(), a_death(1))
+    kept, new = CrashArchive(tmp_path), a_task().model_copy(update={"created_at": 12_345.0})
+    kept.add_record(a_task(), a_death(1))
 
     with without_descriptors():
-        kept.add(new, a_death(2))
+        kept.add_record(new, a_death(2))
 
-    assert kept.of(new).deaths == (a_death(2),)
+    assert kept.records_for_task(new).deaths == (a_death(2),)
 
 
 def test_a_new_task_does_not_inherit_the_deaths_of_an_old_one_with_its_id(tmp_path: Path) -> None:
-    kept = DeathArchive(tmp_path)
-    kept.add(a_task(), a_death())
+    kept = CrashArchive(tmp_path)
+    kept.add_record(a_task(), a_death())
 
-    assert not kept.of(a_task().model_copy(update={"created_at": 12_345.0})).deaths
+    assert not kept.records_for_task(a_task().model_copy(update={"created_at": 12_345.0})).deaths
 
 
 def test_the_history_of_memory_spans_the_whole_run() -> None:
     journal = RunJournal()
     for at in range(1000):
-        journal.measured(TaskGauges(memory_bytes=at), at)
+        journal.record_gauges(TaskGauges(memory_bytes=at), at)
 
     times = [each.at for each in journal.memory_history()]
 
@@ -109,7 +111,7 @@ def test_the_history_of_memory_spans_the_whole_run() -> None:
 def test_pressure_is_read_where_the_kernel_has_it(tmp_path: Path) -> None:
     (tmp_path / "io").write_text("some avg10=12.50 avg60=3.00 avg300=1.00 total=9\nfull avg10=1.00\n")
 
-    assert node_pressure(tmp_path) == NodePressure(io=12.5)
+    assert read_node_pressure(tmp_path) == NodePressure(io=12.5)
 
 
 @pytest.mark.parametrize(
@@ -124,17 +126,17 @@ def test_pressure_is_read_where_the_kernel_has_it(tmp_path: Path) -> None:
 def test_values_are_taken_out_of_quoted_text(printed: str, quoted: str) -> None:
     environment = {"HOST": "database", "PORT": "5432", "URL": "pg://me:s3cret@db/x", "API_KEY": "open"}
 
-    assert Mask(environment, [b"first line\nsecond line\n"])(printed) == quoted
+    assert SecretRedactor(environment, [b"first line\nsecond line\n"])(printed) == quoted
 
 
 def test_a_name_that_stands_for_a_value_is_not_replaced_again() -> None:
-    mask = Mask({"KEY_" + "b" * 1000: "aaaa", "KEY_" + "c" * 1000: "bbbb"}, [])
+    mask = SecretRedactor({"KEY_" + "b" * 1000: "aaaa", "KEY_" + "c" * 1000: "bbbb"}, [])
 
     assert mask("aaaa") == "${KEY_" + "b" * 60 + "}"
 
 
 def test_neither_an_overlap_nor_the_cut_nor_a_resolver_leaves_a_part_of_a_secret() -> None:
-    mask = Mask({}, [b"ABCDEF", b"DEFGHI"])
+    mask = SecretRedactor({}, [b"ABCDEF", b"DEFGHI"])
 
     assert mask("<ABCDEFGHI>") == "<${secret}>"
     assert "A" not in mask("." * 997 + "ABCDEF")

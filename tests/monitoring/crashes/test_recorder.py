@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.model.evidence import EndedBy, EvidenceQuery, TaskEvidence
+from swarmlet.model.evidence import EvidenceQuery, TaskEvidence, TerminationCause
 from swarmlet.model.objects import Task
 from swarmlet.model.spec import RestartCondition, RestartPolicy
 from swarmlet.monitoring.crashes import recorder
-from swarmlet.monitoring.crashes.archive import DeathArchive
-from swarmlet.monitoring.crashes.recorder import DeathRecorder
-from swarmlet.monitoring.crashes.snapshots import UNSEEN, EvidenceSources
-from swarmlet.node.loop import NodeLoop
-from swarmlet.node.runtime.interface import ContainerId, RunVitals
+from swarmlet.monitoring.crashes.archive import CrashArchive
+from swarmlet.monitoring.crashes.recorder import CrashRecorder
+from swarmlet.monitoring.crashes.snapshots import AGENT_ABSENT_MESSAGE, EvidenceSources
+from swarmlet.node.loop import NodeReconciler
+from swarmlet.node.runtime.interface import ContainerId, RunDiagnostics
 from swarmlet.node.settings import Backoff, NodeSettings
 from tests.node.node_builders import NODE, a_task, stopped
 from tests.node.runtime.fake_runtime import FakeRuntime
@@ -34,8 +34,10 @@ class RecordedNode:
         self.runtime, self._records = runtime, asyncio.Queue[TaskEvidence]()
         self.secrets: list[bytes] | None = [b"hunter2\n"]
         sources = EvidenceSources(runtime, str(folder), lambda _: (), lambda _: self.secrets, no_notes)
-        self.recorder = DeathRecorder(sources, DeathArchive(folder), self._records.put_nowait)
-        self.loop = NodeLoop(NODE, "alpha", runtime, lambda *_: None, settings=QUICK, stepped=self.recorder.stepped)
+        self.recorder = CrashRecorder(sources, CrashArchive(folder), self._records.put_nowait)
+        self.loop = NodeReconciler(
+            NODE, "alpha", runtime, lambda *_: None, settings=QUICK, stepped=self.recorder.on_task_step
+        )
 
     async def running(self) -> None:
         await self.runtime.until(lambda: self.runtime.running(TASK.id) is not None, 20)
@@ -53,7 +55,7 @@ class RecordedNode:
 @asynccontextmanager
 async def a_node(folder: Path, task: Task = TASK, runtime: FakeRuntime | None = None) -> AsyncIterator[RecordedNode]:
     node = RecordedNode(folder, runtime or FakeRuntime(clock=time.time))
-    node.loop.desired([task])
+    node.loop.set_desired_tasks([task])
     async with asyncio.TaskGroup() as group:
         parts = group.create_task(node.loop.run()), group.create_task(node.recorder.run())
         yield node
@@ -68,7 +70,7 @@ async def a_node(folder: Path, task: Task = TASK, runtime: FakeRuntime | None = 
 async def test_a_death_says_who_ended_the_run(tmp_path: Path, exit_code: int | None, by: str, signal: str) -> None:
     async with a_node(tmp_path) as node:
         (death,) = (await node.crash("bye", exit_code)).deaths
-        status = node.recorder.with_last_death(TASK.id, node.loop.statuses()[TASK.id])
+        status = node.recorder.attach_last_crash(TASK.id, node.loop.statuses()[TASK.id])
 
     assert death.end is not None and (death.end.by, death.end.signal) == (by, signal)
     assert status is not None and status.last_death is not None and status.last_death.by == by
@@ -85,21 +87,21 @@ async def test_a_crash_loop_keeps_its_first_and_its_latest_deaths_each_with_its_
 async def test_an_ordinary_stop_is_recorded_and_not_gossiped(tmp_path: Path) -> None:
     async with a_node(tmp_path) as node:
         await node.running()
-        node.loop.desired([stopped(TASK)])
+        node.loop.set_desired_tasks([stopped(TASK)])
         (death,) = (await node.record()).deaths
         status = node.loop.statuses()[TASK.id]
 
-        assert node.recorder.with_last_death(TASK.id, status) == status
-    assert death.end is not None and death.end.by is EndedBy.STOP and not death.end.ignored_stop_signal
+        assert node.recorder.attach_last_crash(TASK.id, status) == status
+    assert death.end is not None and death.end.by is TerminationCause.STOP and not death.end.ignored_stop_signal
 
 
 class HangingRuntime(FakeRuntime):
-    async def vitals(self, container_id: ContainerId) -> RunVitals:
-        return await asyncio.Future[RunVitals]()
+    async def vitals(self, container_id: ContainerId) -> RunDiagnostics:
+        return await asyncio.Future[RunDiagnostics]()
 
 
 async def test_a_restart_does_not_wait_for_the_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recorder, "RECORDED_WITHIN_S", 3600)
+    monkeypatch.setattr(recorder, "RECORD_TIMEOUT_S", 3600)
     async with a_node(tmp_path, runtime=HangingRuntime()) as node:
         await node.running()
 
@@ -109,7 +111,7 @@ async def test_a_restart_does_not_wait_for_the_record(tmp_path: Path, monkeypatc
 
 
 async def test_a_source_that_hangs_costs_its_own_facts_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recorder, "RECORDED_WITHIN_S", 0.1)
+    monkeypatch.setattr(recorder, "RECORD_TIMEOUT_S", 0.1)
     async with a_node(tmp_path, runtime=HangingRuntime(clock=time.time)) as node:
         (death,) = (await node.crash("bye")).deaths
 
@@ -132,7 +134,7 @@ async def test_the_next_agent_does_not_record_a_death_again(tmp_path: Path) -> N
 
     async with a_node(tmp_path, ONCE, node.runtime) as node:
         recalled, met_again = await node.record(), await node.record()
-        (told,) = (await node.recorder.answer(EvidenceQuery(services=("demo.*",)))).tasks
+        (told,) = (await node.recorder.query_evidence(EvidenceQuery(services=("demo.*",)))).tasks
 
     assert recalled == met_again == before and told.deaths == before.deaths and told.now is not None
 
@@ -145,4 +147,4 @@ async def test_a_death_that_no_agent_saw_does_not_get_the_nodes_later_state(tmp_
     async with a_node(tmp_path, ONCE, node.runtime) as node:
         (death,) = (await node.record()).deaths
 
-    assert UNSEEN in death.missing and not death.disks
+    assert AGENT_ABSENT_MESSAGE in death.missing and not death.disks

@@ -6,8 +6,14 @@ import pytest
 
 import swarmlet
 from swarmlet.model.evidence import SignalSender
-from swarmlet.monitoring.crashes.signal_trace import INSTANCE, SETTINGS, SignalTrace, sender_of, traced_signals
-from swarmlet.node.runtime.interface import EndedProcess
+from swarmlet.monitoring.crashes.signal_trace import (
+    SETTINGS,
+    TRACEFS_INSTANCE,
+    SignalTrace,
+    find_signal_sender,
+    parse_signal_trace,
+)
+from swarmlet.node.runtime.interface import ExitedProcess
 
 FIRST, CHILD = 500, 501
 REAPER = SignalSender(pid=77, name="reaper")
@@ -21,8 +27,8 @@ def a_line(
 
 
 def named(*lines: bytes, sig: int = 9, seen_at: float = 1.0, is_init: bool = False) -> SignalSender | None:
-    trace = traced_signals(b"# tracer: nop\n#\n" + b"".join(lines))
-    return sender_of(sig, EndedProcess(FIRST, seen_at, 100.0), trace, is_init=is_init)
+    trace = parse_signal_trace(b"# tracer: nop\n#\n" + b"".join(lines))
+    return find_signal_sender(sig, ExitedProcess(FIRST, seen_at, 100.0), trace, is_init=is_init)
 
 
 def test_the_sender_of_that_signal_to_that_process_is_named() -> None:
@@ -80,4 +86,4 @@ def test_the_unit_opens_only_the_files_that_the_agent_writes() -> None:
 
     opened = [line for line in unit if line.startswith("ReadWritePaths") and "/sys" in line]
 
-    assert opened == [f"ReadWritePaths=-{INSTANCE / name}" for name in SETTINGS]
+    assert opened == [f"ReadWritePaths=-{TRACEFS_INSTANCE / name}" for name in SETTINGS]

@@ -4,7 +4,7 @@ from typing import Any
 
 from swarmlet.model.evidence import TaskSnapshot
 from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts, DiagnosisScope, HostFacts, ServiceFacts, TaskFacts
-from swarmlet.monitoring.diagnosis.findings import CauseFinding, findings_of
+from swarmlet.monitoring.diagnosis.findings import RootCauseFinding, find_root_causes
 
 NOW = 100_000.0
 MIB = 2**20
@@ -53,11 +53,11 @@ def memory(*sizes_mib: int) -> list[dict[str, Any]]:
     return [{"at": NOW + 10 * n, "memory_bytes": size * MIB} for n, size in enumerate(sizes_mib, -len(sizes_mib))]
 
 
-def diagnosed(*services: ServiceFacts, ask: str = "", **host: Any) -> list[CauseFinding]:
+def diagnosed(*services: ServiceFacts, ask: str = "", **host: Any) -> list[RootCauseFinding]:
     by_id = {each.id: each for each in services}
     scope = DiagnosisScope(services=(ask,)) if ask else DiagnosisScope(services=tuple(by_id), hosts=("node1",))
     hosts = {"node1": HostFacts(name="node1", **host)}
-    return findings_of(DiagnosisFacts(at=NOW, scope=scope, services=by_id, hosts=hosts))
+    return find_root_causes(DiagnosisFacts(at=NOW, scope=scope, services=by_id, hosts=hosts))
 
 
 def causes(*services: ServiceFacts, **asked: Any) -> list[str]:

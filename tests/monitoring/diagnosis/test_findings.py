@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts
-from swarmlet.monitoring.diagnosis.remarks import remarks_of
+from swarmlet.monitoring.diagnosis.remarks import find_performance_remarks
 from tests.monitoring.diagnosis.diagnosis_builders import (
     NOW,
     a_run,
@@ -149,7 +149,7 @@ def test_a_throttled_service_is_a_remark_with_the_change_of_its_limit() -> None:
     db = a_service("db", serving(gauges={"cpu_periods": 100, "cpu_periods_throttled": 90}), revisions=[second])
     services = {"shop.db": db, "shop.web": a_service("web", serving())}
 
-    remarks = remarks_of(DiagnosisFacts(at=NOW, scope={"services": ["shop.web"]}, services=services))
+    remarks = find_performance_remarks(DiagnosisFacts(at=NOW, scope={"services": ["shop.web"]}, services=services))
 
     assert remarks == [f"shop.db: its CPU limit throttled it 90% of the time; revision 2 changed {change}"]
     assert causes(db) == []

@@ -9,7 +9,7 @@ import pytest
 from swarmlet.model.objects import Task
 from swarmlet.monitoring.diagnosis.facts import TaskFacts
 from swarmlet.monitoring.diagnosis.hypotheses import RootCause
-from swarmlet.monitoring.diagnosis.rules import verdict_of_death
+from swarmlet.monitoring.diagnosis.rules import diagnose_crash
 from tests.monitoring.diagnosis.diagnosis_builders import (
     MIB,
     NOW,
@@ -131,7 +131,7 @@ def test_a_fact_that_agrees_raises_the_confidence() -> None:
 
 
 def test_a_gossiped_verdict_quotes_nothing() -> None:
-    verdicts = {verdict_of_death(TASK, a_death(f"{line} hunter2")) for _, line in LAST_WORDS}
+    verdicts = {diagnose_crash(TASK, a_death(f"{line} hunter2")) for _, line in LAST_WORDS}
 
     assert "it needs an environment variable that is not set" in verdicts
     assert not any("hunter2" in each or "DATABASE_URL" in each for each in verdicts)

@@ -15,21 +15,21 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from swarmlet.cluster.pki.host_certificates import key_pem, new_key
+from swarmlet.cluster.pki.host_certificates import generate_server_key, key_pem
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.model.certificates import CERTIFICATES, ORDERS, Certificate, CertificateOrder, Challenge, Method
+from swarmlet.model.certificates import CERTIFICATES, ORDERS, Certificate, CertificateOrder, Challenge, ChallengeType
 from swarmlet.model.frozen import encode
 from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Put, Transaction
-from swarmlet.network.certificates.acme import AuthorityRefuses, AuthorityUnreachable, Renewal, thumbprint_of
-from swarmlet.network.certificates.core.hosts import served
-from swarmlet.network.certificates.core.orders import Offer, OrderStatus, Question
-from swarmlet.network.certificates.core.wishes import Acme
-from swarmlet.network.certificates.dns import DnsRecords
-from swarmlet.network.certificates.ordering import AT_REST_S, Ordering
+from swarmlet.network.certificates.acme import CaRejectedRequest, CaUnreachable, RenewalInfo, jwk_thumbprint
+from swarmlet.network.certificates.core.hosts import select_certificates
+from swarmlet.network.certificates.core.orders import AcmeAuthorization, AcmeChallengeOffer, AcmeOrderStatus
+from swarmlet.network.certificates.core.planning import AcmeOptions
+from swarmlet.network.certificates.dns import DnsChallengeRecords
+from swarmlet.network.certificates.ordering import IDLE_INTERVAL_S, AcmeOrderManager
 from tests.workloads.controllers.certificates_builders import AUTHORITY, DAY_S, NOW, a_service
 
 HOUR_S = 3600.0
@@ -37,7 +37,7 @@ DIRECTORY = AUTHORITY
 FAILURES_AN_HOUR_MAX, ORDERS_IN_3_HOURS_MAX = 5, 300
 """Let's Encrypt's."""
 T = TypeVar("T")
-ACME = Acme(DIRECTORY)
+ACME = AcmeOptions(DIRECTORY)
 
 
 def vault_of_only_voter(state: ClusterState) -> Vault:
@@ -88,17 +88,24 @@ class World:
         return [each.value for each in self.state.tables[CERTIFICATES].objects.values()]
 
     def is_served(self, host: str) -> bool:
-        found = served(self.state, [host], self.now).get(host)
+        found = select_certificates(self.state, [host], self.now).get(host)
         return found is not None and found.begins_at <= self.now < found.ends_at
 
 
 class Leader:
     """What it knows by heart dies with it. `ends_at`: at which half of which effect, counted from 2; never if 0."""
 
-    def __init__(self, world: World, acme: Acme = ACME, ends_at: int = 0) -> None:
+    def __init__(self, world: World, acme: AcmeOptions = ACME, ends_at: int = 0) -> None:
         self._world, self._ends_at, self._moment = world, ends_at, 0
-        self.ordering = Ordering(
-            acme, "ops@example.org", self._connect, DnsRecords(None), self, world.vault, lambda: world.now, world.rng
+        self.ordering = AcmeOrderManager(
+            acme,
+            "ops@example.org",
+            self._connect,
+            DnsChallengeRecords(None),
+            self,
+            world.vault,
+            lambda: world.now,
+            world.rng,
         )
 
     @property
@@ -128,8 +135,8 @@ class Leader:
         """`idle_s`: how far time goes on when there is nothing to do."""
         until = self._world.now + for_s
         while self._world.now < until:
-            wait_s = await self.ordering.look()
-            self._world.now += idle_s if wait_s == AT_REST_S else max(wait_s, 0.1)
+            wait_s = await self.ordering.reconcile()
+            self._world.now += idle_s if wait_s == IDLE_INTERVAL_S else max(wait_s, 0.1)
             self._world.observe()
 
 
@@ -158,7 +165,7 @@ class SimulatedAuthority:
     def __init__(self, world: World) -> None:
         self._world, self._numbers = world, count(1)
         self._tokens = (f"token{number}" for number in count(1))
-        self._key, self._name = new_key(), x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Simulated")])
+        self._key, self._name = generate_server_key(), x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Simulated")])
         self.accounts: dict[bytes, str] = {}
         self.orders: dict[str, Pending] = {}
         self.issued: list[tuple[str, ...]] = []
@@ -177,7 +184,7 @@ class SimulatedAuthority:
     def reached(self) -> None:
         self._world.now += 0.2
         if self.is_down:
-            raise AuthorityUnreachable("no route to host")
+            raise CaUnreachable("no route to host")
 
     def order(self, account: str, names: Sequence[str]) -> Pending:
         now = self._world.now
@@ -185,7 +192,7 @@ class SimulatedAuthority:
         made_lately = sum(each.made_at > now - 3 * HOUR_S for each in self.orders.values())
         if len(recent) >= FAILURES_AN_HOUR_MAX or made_lately >= ORDERS_IN_3_HOURS_MAX:
             self.limited += 1
-            raise AuthorityRefuses("rateLimited", "too many failures or new orders", {}, HOUR_S)
+            raise CaRejectedRequest("rateLimited", "too many failures or new orders", {}, HOUR_S)
         same = (each for each in self.open_orders if each.names == tuple(names) and each.account == account)
         if self.reuses_orders and (found := next(same, None)):
             return found
@@ -240,24 +247,24 @@ class Client:
     async def register(self, email: str) -> str:
         return await self._leader.effect(self._register())
 
-    async def order(self, names: Sequence[str], replaces: str) -> OrderStatus:
+    async def create_order(self, names: Sequence[str], replaces: str) -> AcmeOrderStatus:
         return await self._leader.effect(self._order(names))
 
-    async def look(self, url: str) -> OrderStatus:
+    async def fetch_order(self, url: str) -> AcmeOrderStatus:
         return await self._leader.effect(self._look(url))
 
-    async def prove(self, url: str) -> None:
+    async def validate_challenge(self, url: str) -> None:
         return await self._leader.effect(self._prove(url))
 
-    async def finish(self, url: str, signing_request: bytes) -> None:
+    async def finalize_order(self, url: str, signing_request: bytes) -> None:
         return await self._leader.effect(self._finish(url, signing_request))
 
     async def take(self, url: str) -> bytes:
         return await self._leader.effect(self._take(url))
 
-    async def renewal(self, certificate: str) -> Renewal | None:
+    async def fetch_renewal_info(self, certificate: str) -> RenewalInfo | None:
         self._authority.reached()
-        return Renewal(self._authority.window, HOUR_S) if self._authority.window else None
+        return RenewalInfo(self._authority.window, HOUR_S) if self._authority.window else None
 
     async def close(self) -> None:
         return
@@ -268,27 +275,28 @@ class Client:
         self._account = self._authority.accounts.setdefault(key_pem(self._key), made)
         return self._account
 
-    async def _order(self, names: Sequence[str]) -> OrderStatus:
+    async def _order(self, names: Sequence[str]) -> AcmeOrderStatus:
         self._authority.reached()
         if self._account not in self._authority.accounts.values():
-            raise AuthorityRefuses("accountDoesNotExist", "who is that", {}, 0.0)
-        return OrderStatus(self._authority.order(self._account, names).url, "pending")
+            raise CaRejectedRequest("accountDoesNotExist", "who is that", {}, 0.0)
+        return AcmeOrderStatus(self._authority.order(self._account, names).url, "pending")
 
-    async def _look(self, url: str) -> OrderStatus:
+    async def _look(self, url: str) -> AcmeOrderStatus:
         self._authority.reached()
         order = self._authority.orders[url]
-        self._authority.look(order, thumbprint_of(self._key))
-        return OrderStatus(
-            url, order.status, tuple(self._question(order, name) for name in order.names), url, url, look_again_s=1.0
+        self._authority.look(order, jwk_thumbprint(self._key))
+        return AcmeOrderStatus(
+            url, order.status, tuple(self._question(order, name) for name in order.names), url, url, retry_after_s=1.0
         )
 
-    def _question(self, order: Pending, name: str) -> Question:
+    def _question(self, order: Pending, name: str) -> AcmeAuthorization:
         problem = order.proved.get(name)
         status = "pending" if problem is None else "invalid" if problem else "valid"
         offers = tuple(
-            Offer(method, f"{order.url} {name}", order.tokens[name], status == "pending") for method in Method
+            AcmeChallengeOffer(method, f"{order.url} {name}", order.tokens[name], status == "pending")
+            for method in ChallengeType
         )
-        return Question(name, status, offers, problem or "")
+        return AcmeAuthorization(name, status, offers, problem or "")
 
     async def _prove(self, url: str) -> None:
         self._authority.reached()
@@ -305,7 +313,7 @@ class Client:
         return self._authority.orders[url].pem
 
 
-def run(world: World, *lives: int, for_s: float = DAY_S, idle_s: float = 60.0, acme: Acme = ACME) -> None:
+def run(world: World, *lives: int, for_s: float = DAY_S, idle_s: float = 60.0, acme: AcmeOptions = ACME) -> None:
     """Leaders one after the other, each until its end; the last one has none."""
 
     async def reign() -> None:

@@ -14,20 +14,20 @@ from aiohttp.test_utils import TestServer
 
 from lab.pebble import CertificateAuthority, certificate_authority, why_no_authority
 from lab.ports import a_free_port
-from swarmlet.cluster.pki.host_certificates import new_key
-from swarmlet.network.certificates.acme import AcmeClient, AuthorityRefuses, AuthorityUnreachable, Renewal
-from swarmlet.network.certificates.core.problems import problems_of_certificates
-from swarmlet.network.certificates.core.wishes import Acme
-from swarmlet.network.certificates.dns import DnsRecords
-from swarmlet.network.certificates.host import HostCertificates
-from swarmlet.network.certificates.host_authority import HostAuthority, new_authority
-from swarmlet.network.certificates.ordering import Ordering
+from swarmlet.cluster.pki.host_certificates import generate_server_key
+from swarmlet.network.certificates.acme import AcmeClient, CaRejectedRequest, CaUnreachable, RenewalInfo
+from swarmlet.network.certificates.core.planning import AcmeOptions
+from swarmlet.network.certificates.core.problems import list_certificate_problems
+from swarmlet.network.certificates.dns import DnsChallengeRecords
+from swarmlet.network.certificates.host import IngressCertificates
+from swarmlet.network.certificates.internal_ca import IngressCa, create_ingress_ca
+from swarmlet.network.certificates.ordering import AcmeOrderManager
 from swarmlet.network.ingress.certificates import Certificates
 from swarmlet.network.protocol.messages import ControlKind
 from tests.network.certificates.certificates_world import World
 
 HTTP_PORT, HTTPS_PORT = a_free_port(), a_free_port()
-AUTHORITY, KEY = new_authority("test")
+AUTHORITY, KEY = create_ingress_ca("test")
 SHOP, WILDCARD = "shop.example.org", "*.example.org"
 DNS_PROGRAM = """#!{python}
 import json, sys, urllib.request
@@ -41,7 +41,7 @@ urllib.request.urlopen("{management}/" + path, json.dumps({{"host": name, **said
 def authority(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CertificateAuthority]:
     if (missing := why_no_authority()) is not None:
         pytest.skip(missing)
-    pem = HostAuthority(AUTHORITY, KEY).sign(["localhost"], time.time())
+    pem = IngressCa(AUTHORITY, KEY).issue_certificate(["localhost"], time.time())
     with certificate_authority(tmp_path_factory.mktemp("pebble"), pem, AUTHORITY, HTTP_PORT, HTTPS_PORT) as made:
         yield made
 
@@ -49,16 +49,16 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CertificateA
 @asynccontextmanager
 async def a_host(world: World, *, has_http: bool = True) -> AsyncIterator[None]:
     """It answers authorities by what is on record."""
-    told, certificates = HostCertificates(world.vault, ()), Certificates()
+    told, certificates = IngressCertificates(world.vault, ()), Certificates()
 
     def learn() -> None:
-        for kind, *what in told.news(world.state, [SHOP], True):
-            (certificates.learn if kind == ControlKind.HOST_CERTIFICATES else certificates.learn_challenges)(*what)
+        for kind, *what in told.pending_updates(world.state, [SHOP], True):
+            (certificates.learn if kind == ControlKind.HOST_CERTIFICATES else certificates.set_challenges)(*what)
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         learn()
         path = (await reader.readline()).split()[1]
-        body = certificates.challenges.answer(path) or b""
+        body = certificates.challenges.http01_response(path) or b""
         writer.write(b"HTTP/1.0 %d -\r\n\r\n%s" % (200 if body else 404, body))
         writer.close()
 
@@ -76,12 +76,12 @@ async def a_host(world: World, *, has_http: bool = True) -> AsyncIterator[None]:
         yield
 
 
-def an_ordering(world: World, authority: CertificateAuthority, program: Path | None = None) -> Ordering:
-    return Ordering(
-        Acme(authority.url, program is not None),
+def an_ordering(world: World, authority: CertificateAuthority, program: Path | None = None) -> AcmeOrderManager:
+    return AcmeOrderManager(
+        AcmeOptions(authority.url, program is not None),
         "ops@example.org",
         lambda key, account: AcmeClient(authority.url, key, account, authority.ca_file),
-        DnsRecords(program),
+        DnsChallengeRecords(program),
         world,
         world.vault,
         time.time,
@@ -89,11 +89,11 @@ def an_ordering(world: World, authority: CertificateAuthority, program: Path | N
     )
 
 
-async def work(ordering: Ordering, world: World) -> None:
+async def work(ordering: AcmeOrderManager, world: World) -> None:
     """Until there is a certificate, or a problem."""
     async with asyncio.timeout(60):
         while not world.certificates and not any(each.problem for each in world.orders):
-            wait_s = await ordering.look()
+            wait_s = await ordering.reconcile()
             world.observe()
             await asyncio.sleep(min(wait_s, 0.05))
     await ordering.close()
@@ -119,9 +119,9 @@ async def test_where_port_80_is_closed_the_next_attempt_is_by_tls(authority: Cer
 
     async with a_host(world, has_http=False):
         await work(ordering, world)
-        assert "no new certificate" in problems_of_certificates(world.state, time.time())[0]
+        assert "no new certificate" in list_certificate_problems(world.state, time.time())[0]
         (order,) = world.state.tables["certificate_orders/"].objects.values()
-        await world.commit(order.changed(wait_until=0.0, problem=""))
+        await world.commit(order.build_update(wait_until=0.0, problem=""))
         await work(ordering, world)
 
     assert [each.names for each in world.certificates] == [(SHOP,)]
@@ -139,15 +139,15 @@ async def test_a_wildcard_is_got_by_dns(authority: CertificateAuthority, tmp_pat
 
 
 async def test_what_an_authority_refuses_and_that_it_is_away_are_two_things(authority: CertificateAuthority) -> None:
-    client = AcmeClient(authority.url, new_key(), "", authority.ca_file)
-    with pytest.raises(AuthorityRefuses) as refused:
+    client = AcmeClient(authority.url, generate_server_key(), "", authority.ca_file)
+    with pytest.raises(CaRejectedRequest) as refused:
         await client.register("no address at all")
     assert refused.value.kind == "invalidContact"
     await client.close()
 
     for url, ca_file in ((authority.url, None), (f"https://localhost:{a_free_port()}/dir", authority.ca_file)):
-        away = AcmeClient(url, new_key(), "", ca_file)
-        with pytest.raises(AuthorityUnreachable):
+        away = AcmeClient(url, generate_server_key(), "", ca_file)
+        with pytest.raises(CaUnreachable):
             await away.register("")
         await away.close()
 
@@ -167,10 +167,10 @@ async def test_an_authority_says_when_to_renew_if_it_says_anything_of_that() -> 
     app = web.Application()
     app.router.add_get("/{what:.*}", tell)
     async with TestServer(app) as server:
-        client = AcmeClient(str(server.make_url("/directory")), new_key(), "")
-        found = await client.renewal("known")
-        with pytest.raises(AuthorityRefuses, match="it answers with status 404"):
-            await client.renewal("unknown")
+        client = AcmeClient(str(server.make_url("/directory")), generate_server_key(), "")
+        found = await client.fetch_renewal_info("known")
+        with pytest.raises(CaRejectedRequest, match="it answers with status 404"):
+            await client.fetch_renewal_info("unknown")
         await client.close()
 
-    assert found == Renewal((1_767_398_400.0, 1_767_744_000.123457), 21_600.0)
+    assert found == RenewalInfo((1_767_398_400.0, 1_767_744_000.123457), 21_600.0)

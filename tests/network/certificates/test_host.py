@@ -4,13 +4,13 @@ from typing import Any
 
 from cryptography import x509
 
-from swarmlet.model.certificates import AcmeAccount, Certificate, Challenge, Method, Source
+from swarmlet.model.certificates import AcmeAccount, Certificate, CertificateSource, Challenge, ChallengeType
 from swarmlet.model.frozen import Stored, encode
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Put
-from swarmlet.network.certificates.host import SIGNED_AGAIN_S, HostCertificates
-from swarmlet.network.certificates.host_authority import new_authority
-from swarmlet.network.ingress.challenges import PATH, Challenges
+from swarmlet.network.certificates.host import REISSUE_AFTER_S, IngressCertificates
+from swarmlet.network.certificates.internal_ca import create_ingress_ca
+from swarmlet.network.ingress.challenges import PATH, AcmeChallenges
 from swarmlet.network.protocol.messages import ControlKind
 from tests.network.certificates.certificates_world import vault_of_only_voter
 from tests.workloads.controllers.certificates_builders import (
@@ -30,25 +30,25 @@ class Host:
     def __init__(self) -> None:
         self.state, self.now = ClusterState(), NOW
         self.vault = vault_of_only_voter(self.state)
-        self.certificates = HostCertificates(self.vault, ("node1", "192.0.2.1"), lambda: self.now)
-        first = self.vault.needs(self.state)
+        self.certificates = IngressCertificates(self.vault, ("node1", "192.0.2.1"), lambda: self.now)
+        first = self.vault.plan_missing_data_key(self.state)
         assert first is not None
         for each in first.operations:
             assert isinstance(each, Put)
             self.state.put(each.key, each.value, 1)
-        pem, key = new_authority("test")
-        own = a_certificate("own", source=Source.AUTHORITY, names=(), chain=pem)
-        self.write(a_service(SHOP), own.model_copy(update={"private_key": self.vault.seal(self.state, key)}))
+        pem, key = create_ingress_ca("test")
+        own = a_certificate("own", source=CertificateSource.AUTHORITY, names=(), chain=pem)
+        self.write(a_service(SHOP), own.model_copy(update={"private_key": self.vault.encrypt(self.state, key)}))
 
     def write(self, *objects: Stored) -> None:
         for each in objects:
             self.state.put(each.key, encode(each), self.state.revision + 1)
 
     def certificate(self, *names: str, **others: Any) -> Certificate:
-        return a_certificate(*names, private_key=self.vault.seal(self.state, b"KEY"), chain="CHAIN", **others)
+        return a_certificate(*names, private_key=self.vault.encrypt(self.state, b"KEY"), chain="CHAIN", **others)
 
     def told(self, *hosts: str) -> dict[str, tuple[Any, ...]]:
-        return {kind: what for kind, *what in self.certificates.news(self.state, hosts or (SHOP,), True)}
+        return {kind: what for kind, *what in self.certificates.pending_updates(self.state, hosts or (SHOP,), True)}
 
 
 def names_in(pem: bytes) -> list[str]:
@@ -78,7 +78,7 @@ def test_only_what_changes_is_told_and_all_of_it_to_another_process() -> None:
     host.state.delete(host.certificate(SHOP).key, host.state.revision + 1)
     assert not host.told()[ControlKind.HOST_CERTIFICATES][0][SHOP][1]
 
-    host.certificates.begin()
+    host.certificates.reset_sent_state()
     assert host.told()[ControlKind.HOST_CERTIFICATES][0].keys() == {SHOP, "*"}
     assert host.told("b.example.org")[ControlKind.HOST_CERTIFICATES][0][SHOP] is None
 
@@ -90,18 +90,20 @@ def test_a_certificate_that_ends_is_no_longer_trusted_and_own_ones_are_signed_ag
 
     host.now += 61 * DAY_S
     assert host.told()[ControlKind.HOST_CERTIFICATES] == [{SHOP: (b"CHAINKEY", False)}, False]
-    host.now += SIGNED_AGAIN_S
+    host.now += REISSUE_AFTER_S
     assert host.told()[ControlKind.HOST_CERTIFICATES][0].keys() == {"*"}
 
 
 def test_a_certificate_whose_key_is_lost_is_none() -> None:
     host = Host()
     host.write(host.certificate(SHOP))
-    elsewhere = HostCertificates(vault_of_only_voter(host.state), (), lambda: NOW)
+    elsewhere = IngressCertificates(vault_of_only_voter(host.state), (), lambda: NOW)
 
-    assert ControlKind.HOST_CERTIFICATES not in [kind for kind, *_ in elsewhere.news(host.state, (SHOP,), True)]
+    assert ControlKind.HOST_CERTIFICATES not in [
+        kind for kind, *_ in elsewhere.pending_updates(host.state, (SHOP,), True)
+    ]
     assert elsewhere.problems(host.state) == []
-    host.write(host.certificate(SHOP, source=Source.IMPORTED))
+    host.write(host.certificate(SHOP, source=CertificateSource.IMPORTED))
     assert elsewhere.problems(host.state) == [
         f"{SHOP}: its certificate's key is sealed with a data key that is not here: import it again"
     ]
@@ -112,7 +114,7 @@ def test_open_challenges_are_told_to_every_host() -> None:
     host.told()
     by_http, by_tls, by_dns = (
         Challenge(name=f"{method}.example.org", method=method, token=method, answer=f"{method}.key")
-        for method in (Method.HTTP, Method.TLS, Method.DNS)
+        for method in (ChallengeType.HTTP, ChallengeType.TLS, ChallengeType.DNS)
     )
 
     host.write(an_order(SHOP, challenges=(by_http, by_tls, by_dns)))
@@ -130,11 +132,11 @@ def test_a_host_whose_agent_dies_before_the_token_is_known_answers_the_challenge
     account = AcmeAccount(directory=AUTHORITY, private_key=SEALED, thumbprint="print")
     host.write(account, an_order(SHOP), an_order("later.example.org", wait_until=NOW + 1))
 
-    challenges = Challenges(*host.told()[ControlKind.CHALLENGES])
+    challenges = AcmeChallenges(*host.told()[ControlKind.CHALLENGES])
 
-    assert challenges.answer(PATH + token, SHOP.encode()) == token + b".print"
-    assert challenges.answer(PATH + token + b"<script>", SHOP.encode()) is None
-    assert challenges.answer(PATH + token, b"later.example.org") is None
+    assert challenges.http01_response(PATH + token, SHOP.encode()) == token + b".print"
+    assert challenges.http01_response(PATH + token + b"<script>", SHOP.encode()) is None
+    assert challenges.http01_response(PATH + token, b"later.example.org") is None
 
 
 def test_a_new_agent_takes_back_the_challenges_of_the_agent_before() -> None:

@@ -4,30 +4,30 @@ import asyncio
 from pathlib import Path
 
 from swarmlet.network.certificates import imports
-from swarmlet.network.certificates.host_authority import HostAuthority, new_authority
-from swarmlet.network.certificates.imports import CertificateFilesLoop, Imports
+from swarmlet.network.certificates.imports import CertificateFileWatcher, CertificateImporter
+from swarmlet.network.certificates.internal_ca import IngressCa, create_ingress_ca
 from tests.cluster.drivers_builders import until
 from tests.network.certificates.certificates_world import World
 from tests.workloads.controllers.certificates_builders import DAY_S, NOW
 
 SHOP = "shop.example.org"
-SIGNER = HostAuthority(*new_authority("company"))
+SIGNER = IngressCa(*create_ingress_ca("company"))
 
 
 async def test_files_are_imported_again_when_they_are_newer_and_never_when_they_are_older(tmp_path: Path) -> None:
-    imports.LOOK_EVERY_S = 0.01
+    imports.POLL_INTERVAL_S = 0.01
     world, file = World(), tmp_path / "both.pem"
-    files = CertificateFilesLoop([(file, file)], Imports(world, world.vault))
+    files = CertificateFileWatcher([(file, file)], CertificateImporter(world, world.vault))
     running = asyncio.create_task(files.run())
 
     await until(files.problems)
     assert files.problems() == [f"{file} is not imported: [Errno 2] No such file or directory: '{file}'"]
-    file.write_bytes(SIGNER.sign([SHOP], NOW))
+    file.write_bytes(SIGNER.issue_certificate([SHOP], NOW))
     await until(lambda: world.certificates and not files.problems())
-    file.write_bytes(SIGNER.sign([SHOP], NOW + 30 * DAY_S))
+    file.write_bytes(SIGNER.issue_certificate([SHOP], NOW + 30 * DAY_S))
     await until(lambda: world.certificates[0].begins_at > NOW)
     (newer,) = world.certificates
-    file.write_bytes(SIGNER.sign([SHOP], NOW))
+    file.write_bytes(SIGNER.issue_certificate([SHOP], NOW))
     await until(lambda: files._seen[file][0] == file.read_bytes())
 
     assert world.certificates == [newer]

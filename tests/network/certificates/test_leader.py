@@ -10,10 +10,10 @@ from swarmlet.model.frozen import encode
 from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId
 from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel
-from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from swarmlet.model.transaction import Transaction, put
-from swarmlet.network.certificates.core.hosts import own_authority
-from swarmlet.network.certificates.leader import CertificateKeeper
+from swarmlet.network.certificates.core.hosts import find_internal_ca
+from swarmlet.network.certificates.leader import CertificateController
 from tests.cluster.drivers_builders import CA, nodes, until
 from tests.workloads.controllers.certificates_builders import a_service
 
@@ -22,14 +22,14 @@ async def test_an_authority_comes_with_the_first_route_and_its_key_is_wrapped_fo
     async with nodes(tmp_path, 1) as made:
         consensus = (await made.led()).consensus
         state = consensus.replica.state
-        state.put(FEATURE_LEVEL, encode(FeatureLevel(level=LEVEL)), 0)
+        state.put(FEATURE_LEVEL, encode(FeatureLevel(level=SUPPORTED_LEVEL)), 0)
         vault = Vault(CA.key(consensus.node_id))
-        keeper = CertificateKeeper(consensus, vault, "test", None, time.time)
+        keeper = CertificateController(consensus, vault, "test", None, time.time)
         running = asyncio.create_task(keeper.run())
 
         service = a_service("localhost")
         await consensus.submit(Transaction((), (put(service.key, service),)))
-        await until(lambda: own_authority(state))
+        await until(lambda: find_internal_ca(state))
         key = NodeKey.generate()
         assert not Vault(key).is_ready(state)
 

@@ -4,7 +4,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmlet.model.certificates import ACCOUNTS
-from swarmlet.network.certificates.core.problems import problems_of_certificates
+from swarmlet.network.certificates.core.problems import list_certificate_problems
 from tests.network.certificates.certificates_world import (
     DAY_S,
     DIRECTORY,
@@ -22,7 +22,7 @@ EFFECTS = 40
 
 
 def told(world: World) -> str:
-    return "\n".join(problems_of_certificates(world.state, world.now))
+    return "\n".join(list_certificate_problems(world.state, world.now))
 
 
 def test_a_leader_that_ends_between_any_two_steps_leaves_one_order_and_one_certificate() -> None:

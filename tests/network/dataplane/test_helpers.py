@@ -7,9 +7,9 @@ from pathlib import Path
 
 from lab.ports import a_free_port
 from swarmlet.model.ids import Address
-from swarmlet.network.protocol.messages import ControlKind, write
-from swarmlet.network.protocol.shown import ShownPort, shown_ports
-from swarmlet.network.protocol.table import Stamp, Update
+from swarmlet.network.protocol.messages import ControlKind, write_message
+from swarmlet.network.protocol.port_stats import PortStats, decode_port_stats
+from swarmlet.network.protocol.table import RoutingUpdate, StateVersion
 from tests.network.traffic_builders import DEADLINE_S, a_backend, a_table, an_endpoint, until
 from tests.network.traffic_host import Host, Said, heard
 
@@ -50,7 +50,9 @@ def is_running(process: int) -> bool:
 
 def publish(agent: asyncio.StreamWriter, revision: int, backend: Address, *ports: int) -> None:
     table = {port: route for number in ports for port, route in a_table(number, an_endpoint("a", backend)).items()}
-    write(agent, ControlKind.UPDATE, Update(Stamp(("log", 1, ""), revision), True, True, table).pack())
+    write_message(
+        agent, ControlKind.UPDATE, RoutingUpdate(StateVersion(("log", 1, ""), revision), True, True, table).pack()
+    )
 
 
 async def helped(said: Said) -> int:
@@ -59,12 +61,12 @@ async def helped(said: Said) -> int:
     return int(fields["pid"])
 
 
-async def shown_with(agent: asyncio.StreamWriter, said: Said, clients: int) -> ShownPort:
+async def shown_with(agent: asyncio.StreamWriter, said: Said, clients: int) -> PortStats:
     """The only port, once it has so many: of a helper that answers late, what it said before is shown."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
-            write(agent, ControlKind.SHOW)
-            (shown,) = shown_ports((await heard(said, ControlKind.SHOWN))[0])
+            write_message(agent, ControlKind.SHOW)
+            (shown,) = decode_port_stats((await heard(said, ControlKind.SHOWN))[0])
             if shown.active >= clients:
                 return shown
 
@@ -75,7 +77,7 @@ async def test_clients_are_served_in_turn_and_a_lost_helper_costs_its_own_alone(
     port = a_free_port()
     async with a_backend("1") as backend, host.agent() as (agent, said):
         helper = await helped(said)
-        write(agent, "of a later release", 1)  # passed over by both
+        write_message(agent, "of a later release", 1)  # passed over by both
         publish(agent, 1, backend.address, port)
         await heard(said, ControlKind.REPORT, "'ports': 1")
         clients = [await Client.of(port) for _ in range(CLIENTS)]

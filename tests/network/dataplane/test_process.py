@@ -9,13 +9,13 @@ import pytest
 from lab.certificates import CA
 from lab.ports import a_free_port
 from lab.stolen import hold_relay
-from swarmlet.cluster.pki.peer_gate import PeerGate
+from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
 from swarmlet.cluster.transport import PeerNetwork, PeerUnavailable
 from swarmlet.model.ids import Address, NodeId
-from swarmlet.network.dataplane.launch import KEPT_SUFFIX, OUTPUT_NAME
-from swarmlet.network.protocol.messages import SOCKET_NAME, ControlKind, write
-from swarmlet.network.protocol.shown import shown_ports
-from swarmlet.network.protocol.table import HERE, UDP, PublishedAddress, Route, Stamp, Update
+from swarmlet.network.dataplane.launch import OUTPUT_FILE_NAME, PREVIOUS_OUTPUT_SUFFIX
+from swarmlet.network.protocol.messages import SOCKET_NAME, ControlKind, write_message
+from swarmlet.network.protocol.port_stats import decode_port_stats
+from swarmlet.network.protocol.table import LOCAL_TASKS_KEY, UDP, PublishedAddress, Route, RoutingUpdate, StateVersion
 from tests.network.traffic_builders import DEADLINE_S, WEB, a_backend, a_table, an_endpoint, ask, until
 from tests.network.traffic_host import Host, heard
 
@@ -40,16 +40,16 @@ async def test_where_a_process_crashed_can_be_read_after_the_next_one_has_starte
 
     host.start()
 
-    assert "__main__.py" in (host.directory / f"{OUTPUT_NAME}{KEPT_SUFFIX}").read_text()
+    assert "__main__.py" in (host.directory / f"{OUTPUT_FILE_NAME}{PREVIOUS_OUTPUT_SUFFIX}").read_text()
 
 
 async def test_a_successor_that_does_not_start_costs_nothing(host: Host) -> None:
     host.start()
     port = a_free_port()
     async with a_backend("1") as one, host.agent() as (agent, said):
-        table = Update(Stamp(("log", 1, ""), 1), True, True, a_table(port, an_endpoint("a", one.address)))
-        write(agent, ControlKind.UPDATE, table.pack())
-        write(
+        table = RoutingUpdate(StateVersion(("log", 1, ""), 1), True, True, a_table(port, an_endpoint("a", one.address)))
+        write_message(agent, ControlKind.UPDATE, table.pack())
+        write_message(
             agent, ControlKind.SUCCEED, (*host.setup, "added by the next release"), ["false"], {"PATH": "/bin:/usr/bin"}
         )
 
@@ -64,15 +64,17 @@ async def test_it_shows_what_it_carries(host: Host) -> None:
     async with a_backend("1") as one, host.agent() as (agent, said):
         routes = a_table(port, an_endpoint("a", one.address), an_endpoint("b", Address("127.0.0.1", a_free_port())))
         routes[nobody] = Route(WEB, ())
-        write(agent, ControlKind.UPDATE, Update(Stamp(("log", 1, ""), 1), True, True, routes).pack())
+        write_message(
+            agent, ControlKind.UPDATE, RoutingUpdate(StateVersion(("log", 1, ""), 1), True, True, routes).pack()
+        )
         await heard(said, ControlKind.REPORT, "'ports': 2")
         for _ in range(3):
             assert await ask(port, b"x") == b"1x"
 
-        write(agent, ControlKind.SHOW)
+        write_message(agent, ControlKind.SHOW)
         (told,) = await heard(said, ControlKind.SHOWN)
 
-    served, empty = sorted(shown_ports(told), key=lambda each: not each.endpoints)
+    served, empty = sorted(decode_port_stats(told), key=lambda each: not each.endpoints)
     assert (empty.port, empty.service, empty.endpoints) == (nobody.port, WEB, ())
     found = {each.task: each for each in served.endpoints}
     assert (found["a"].connected, found["a"].failed, found["a"].state) == (3, 0, "")
@@ -82,38 +84,46 @@ async def test_it_shows_what_it_carries(host: Host) -> None:
 
 async def test_a_client_of_a_service_that_sleeps_waits_for_its_first_task(host: Host) -> None:
     host.start()
-    published, stamp = PublishedAddress("", a_free_port()), Stamp(("log", 1, ""), 1)
+    published, stamp = PublishedAddress("", a_free_port()), StateVersion(("log", 1, ""), 1)
     async with a_backend("1") as one, host.agent() as (agent, said):
-        write(agent, ControlKind.UPDATE, Update(stamp, True, True, {published: Route(WEB, (), sleeps=True)}).pack())
+        write_message(
+            agent,
+            ControlKind.UPDATE,
+            RoutingUpdate(stamp, True, True, {published: Route(WEB, (), scales_to_zero=True)}).pack(),
+        )
         await heard(said, ControlKind.REPORT, "'ports': 1")
         asking = asyncio.create_task(ask(published.port, b"x"))
         assert await heard(said, ControlKind.USED) == (WEB,)
 
-        awake = Route(WEB, (an_endpoint("a", one.address),), sleeps=True)
-        write(agent, ControlKind.UPDATE, Update(stamp, True, False, {published: awake}).pack())
+        awake = Route(WEB, (an_endpoint("a", one.address),), scales_to_zero=True)
+        write_message(agent, ControlKind.UPDATE, RoutingUpdate(stamp, True, False, {published: awake}).pack())
 
         assert await asking == b"1x"
 
 
 async def test_a_datagram_that_finds_nobody_awake_is_kept(host: Host) -> None:
     host.start()
-    published, stamp = PublishedAddress("", a_free_port(), UDP), Stamp(("log", 1, ""), 1)
+    published, stamp = PublishedAddress("", a_free_port(), UDP), StateVersion(("log", 1, ""), 1)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as task, socket.socket(type=socket.SOCK_DGRAM) as client:
         task.bind(("127.0.0.1", 0))
         task.setblocking(False)
         async with host.agent() as (agent, said):
-            write(agent, ControlKind.UPDATE, Update(stamp, True, True, {published: Route(WEB, (), sleeps=True)}).pack())
+            write_message(
+                agent,
+                ControlKind.UPDATE,
+                RoutingUpdate(stamp, True, True, {published: Route(WEB, (), scales_to_zero=True)}).pack(),
+            )
             await heard(said, ControlKind.REPORT, "'ports': 1")
             for _ in range(3):
                 client.sendto(b"wake up", ("127.0.0.1", published.port))
             assert await heard(said, ControlKind.USED) == (WEB,)
 
-            awake = Route(WEB, (an_endpoint("a", Address(*task.getsockname())),), sleeps=True)
-            write(agent, ControlKind.UPDATE, Update(stamp, True, False, {published: awake}).pack())
+            awake = Route(WEB, (an_endpoint("a", Address(*task.getsockname())),), scales_to_zero=True)
+            write_message(agent, ControlKind.UPDATE, RoutingUpdate(stamp, True, False, {published: awake}).pack())
 
             async with asyncio.timeout(DEADLINE_S):
                 assert await asyncio.get_running_loop().sock_recv(task, 100) == b"wake up"
-            write(agent, ControlKind.SHOW)
+            write_message(agent, ControlKind.SHOW)
             await heard(said, ControlKind.SHOWN)
             with pytest.raises(BlockingIOError):
                 task.recv(100)
@@ -122,7 +132,7 @@ async def test_a_datagram_that_finds_nobody_awake_is_kept(host: Host) -> None:
 async def test_what_an_agent_says_that_is_no_sense_ends_that_agents_connection_alone(host: Host) -> None:
     process = host.start()
     async with host.agent() as (agent, said):
-        write(agent, ControlKind.UPDATE, b"rubbish")
+        write_message(agent, ControlKind.UPDATE, b"rubbish")
         async with asyncio.timeout(DEADLINE_S):
             assert ControlKind.SETUP in [kind async for kind, _ in said]
 
@@ -161,9 +171,9 @@ async def test_t2_8_a_removed_nodes_relay_ends_also_in_a_process_that_drains(hos
     async with a_backend("1") as one, thief, asyncio.timeout(DEADLINE_S):
         async with host.agent() as (agent, said):
             task = an_endpoint("a", one.address)
-            table = Update(Stamp(("log", 1, ""), 1), True, True, {HERE: Route(WEB, (task,))})
-            write(agent, ControlKind.UPDATE, table.pack())
-            write(agent, ControlKind.SHOW)
+            table = RoutingUpdate(StateVersion(("log", 1, ""), 1), True, True, {LOCAL_TASKS_KEY: Route(WEB, (task,))})
+            write_message(agent, ControlKind.UPDATE, table.pack())
+            write_message(agent, ControlKind.SHOW)
             await heard(said, ControlKind.SHOWN)
             relay = await hold_relay(thief, host.setup.node, task.task, task.target_port)
             if drains:
@@ -173,7 +183,7 @@ async def test_t2_8_a_removed_nodes_relay_ends_also_in_a_process_that_drains(hos
 
         async with host.agent() as (agent, _):
             assert not relay.ended.done()
-            write(agent, ControlKind.GATE, *PeerGate(removed=(stolen,)))
+            write_message(agent, ControlKind.GATE, *PeerAuthorizer(removed=(stolen,)))
 
             await relay.ended
             with pytest.raises(PeerUnavailable):

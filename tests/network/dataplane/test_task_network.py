@@ -1,37 +1,37 @@
 """What the process that answers names remembers of this node's tasks, and when it says so."""
 
 from swarmlet.model.ids import ServiceId
-from swarmlet.network.dataplane.task_network import HostNames
-from swarmlet.network.protocol.directory import NamedService
+from swarmlet.network.dataplane.task_network import TaskNetwork
+from swarmlet.network.protocol.directory import ServiceEntry
 from swarmlet.network.protocol.egress import EgressPolicy
-from swarmlet.network.protocol.table import ReceivedTable, Stamp
+from swarmlet.network.protocol.table import RoutingTable, StateVersion
 from tests.network.own_network import said_in_own_network
 
-WEB = NamedService(ServiceId("shop.web"), "10.211.0.5", {"shop_default": ()})
+WEB = ServiceEntry(ServiceId("shop.web"), "10.211.0.5", {"shop_default": ()})
 
 
 async def test_nobody_is_forgotten_for_an_agent_that_has_just_started() -> None:
-    names = HostNames("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, ReceivedTable(), shared=())
-    names.learn_services(Stamp(("log", 1, ""), 1), True, (tuple(WEB),))
+    names = TaskNetwork("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, RoutingTable(), shared=())
+    names.learn_services(StateVersion(("log", 1, ""), 1), True, (tuple(WEB),))
     names.learn_clients({"10.88.0.5": WEB.id})
 
     names.learn_clients({"10.88.0.6": WEB.id}, False)
-    assert names.told[1] == ({"10.88.0.5": WEB.id, "10.88.0.6": WEB.id}, True, "")
+    assert names.handover_state[1] == ({"10.88.0.5": WEB.id, "10.88.0.6": WEB.id}, True, "")
 
     names.learn_clients({"10.88.0.6": WEB.id}, True, "10.210.7.0/24")
-    assert names.told[1] == ({"10.88.0.6": WEB.id}, True, "10.210.7.0/24")
+    assert names.handover_state[1] == ({"10.88.0.6": WEB.id}, True, "10.210.7.0/24")
 
 
 async def test_an_agent_that_has_just_started_does_not_replace_the_egress_policy() -> None:
-    names = HostNames("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, ReceivedTable(), shared=())
-    names.learn_services(Stamp(("log", 1, ""), 1), True, (tuple(WEB),))
-    assert names.told[3:] == (), "a successor would enforce an empty policy, and close published ports"
+    names = TaskNetwork("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, RoutingTable(), shared=())
+    names.learn_services(StateVersion(("log", 1, ""), 1), True, (tuple(WEB),))
+    assert names.handover_state[3:] == (), "a successor would enforce an empty policy, and close published ports"
     policy = EgressPolicy(nodes=("192.0.2.1",))
-    names.learn_egress(policy, True)
+    names.update_egress_policy(policy, True)
 
-    names.learn_egress(EgressPolicy(), False)
+    names.update_egress_policy(EgressPolicy(), False)
 
-    assert names.told[3] == (policy, True)
+    assert names.handover_state[3] == (policy, True)
 
 
 ASKS_AT_ONCE = """
@@ -50,17 +50,17 @@ import asyncio, subprocess, sys
 from lab.bridge import inside, join
 from lab.cluster import eventually
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
-from swarmlet.network.dataplane.task_network import HostNames
+from swarmlet.network.dataplane.task_network import TaskNetwork
 from swarmlet.network.protocol.table import ANY_PORT, PublishedAddress, Route, RoutedEndpoint
-from swarmlet.network.protocol.table import Stamp, ReceivedTable, Update
+from swarmlet.network.protocol.table import StateVersion, RoutingTable, RoutingUpdate
 
-DB, AT, STAMP = ServiceId("shop.db"), "10.210.7.3", Stamp(("log", 1, ""), 1)
+DB, AT, STAMP = ServiceId("shop.db"), "10.210.7.3", StateVersion(("log", 1, ""), 1)
 
 async def main(client):
-    table = ReceivedTable()
+    table = RoutingTable()
     task = RoutedEndpoint(NodeId("a"), TaskId("t"), ANY_PORT, Address(AT, ANY_PORT), own_address=AT, slot=1)
-    table.take(Update(STAMP, True, True, {PublishedAddress("10.211.0.5", ANY_PORT): Route(DB, (task,))}))
-    names = HostNames(
+    table.take(RoutingUpdate(STAMP, True, True, {PublishedAddress("10.211.0.5", ANY_PORT): Route(DB, (task,))}))
+    names = TaskNetwork(
         "10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, table, containers="10.210.0.0/16", shared=()
     )
     names.learn_services(STAMP, True, [(DB, "10.211.0.5", {"shop": ()}), ("shop.web", "10.211.0.6", {"shop": ()})])
@@ -92,12 +92,12 @@ def test_a_task_that_is_told_where_another_one_is_reaches_it_at_once() -> None:
 
 SUCCEEDS = """
 import asyncio
-from swarmlet.network.dataplane.task_network import HostNames
-from swarmlet.network.protocol.table import Stamp, ReceivedTable
+from swarmlet.network.dataplane.task_network import TaskNetwork
+from swarmlet.network.protocol.table import StateVersion, RoutingTable
 
 async def main():
-    names = HostNames("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, ReceivedTable(), shared=())
-    names.learn_services(Stamp(("log", 1, ""), 1), False, [("shop.web", "10.211.0.5", {"shop": ()})])
+    names = TaskNetwork("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, RoutingTable(), shared=())
+    names.learn_services(StateVersion(("log", 1, ""), 1), False, [("shop.web", "10.211.0.5", {"shop": ()})])
     names.learn_clients({"10.210.7.2": "shop.web"}, True, "10.210.7.0/24")
     opening = asyncio.create_task(names.open(None))
     await asyncio.sleep(0)  # its ports are open, and the kernel has yet to answer

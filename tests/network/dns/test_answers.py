@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmlet.model.ids import NodeId, TaskId
-from swarmlet.network.dns.answers import TTL_S, Elsewhere, answer, fitting
-from swarmlet.network.protocol.directory import Directory
+from swarmlet.network.dns.resolver import TTL_S, QueryAction, resolve_query, truncate_for_udp
+from swarmlet.network.protocol.directory import ServiceDirectory
 from swarmlet.network.protocol.table import ANY_PORT, PublishedAddress, Route, RoutedEndpoint
 from tests.network.protocol.test_directory import DB, DIRECTORY, WEB
 
@@ -21,7 +21,7 @@ ROUTES = {PublishedAddress(DB.address, ANY_PORT): Route(DB.id, TASKS)}
 
 
 def asked(name: str, kind: str = "A") -> DNSRecord:
-    found = answer(DNSRecord.question(name, kind).pack(), WEB, DIRECTORY, ROUTES)
+    found = resolve_query(DNSRecord.question(name, kind).pack(), WEB, DIRECTORY, ROUTES)
     assert isinstance(found, bytes)
     return DNSRecord.parse(found)
 
@@ -54,29 +54,29 @@ def test_tasks_have_names_too(name: str, addresses: list[str]) -> None:
 
 def test_nodes_have_names_below_those_of_services() -> None:
     """For everybody, in whatever networks he is."""
-    directory = Directory([WEB], nodes={"Node1": "192.0.2.1"})
+    directory = ServiceDirectory([WEB], nodes={"Node1": "192.0.2.1"})
     for name in ("node1.node", "node1.node.swarmlet.internal"):
-        found = answer(DNSRecord.question(name).pack(), WEB, directory)
+        found = resolve_query(DNSRecord.question(name).pack(), WEB, directory)
         assert isinstance(found, bytes)
         assert [str(record.rdata) for record in DNSRecord.parse(found).rr] == ["192.0.2.1"]
-    assert answer(DNSRecord.question("node1").pack(), WEB, directory) is Elsewhere.FORWARD
+    assert resolve_query(DNSRecord.question("node1").pack(), WEB, directory) is QueryAction.FORWARD
 
 
 def test_a_service_may_be_known_by_its_tasks_and_each_comes_first_in_its_turn() -> None:
     """Until it has any its own address stands for it: there a client can wait, or wake it."""
-    chosen = Directory([WEB, DB._replace(has_dns_round_robin=True)])
+    chosen = ServiceDirectory([WEB, DB._replace(has_dns_round_robin=True)])
     first = set()
     for number in range(4):
         question = DNSRecord.question("db")
         question.header.id = number
-        found = answer(question.pack(), WEB, chosen, ROUTES)
+        found = resolve_query(question.pack(), WEB, chosen, ROUTES)
         assert isinstance(found, bytes)
         records = DNSRecord.parse(found).rr
         assert len(records) == 2
         first.add(str(records[0].rdata))
     assert first == {"10.210.1.2", "10.210.2.2"}
 
-    found = answer(DNSRecord.question("db").pack(), WEB, chosen)
+    found = resolve_query(DNSRecord.question("db").pack(), WEB, chosen)
     assert isinstance(found, bytes)
     assert [str(record.rdata) for record in DNSRecord.parse(found).rr] == [DB.address]
 
@@ -87,7 +87,7 @@ def test_while_no_task_serves_those_that_run_have_names() -> None:
     def found(name: str, **is_unready: bool) -> list[str]:
         tasks = tuple(each._replace(is_unready=is_unready.get(each.task, True)) for each in TASKS)
         routes = {PublishedAddress(DB.address, ANY_PORT): Route(DB.id, tasks)}
-        reply = answer(DNSRecord.question(name).pack(), WEB, DIRECTORY, routes)
+        reply = resolve_query(DNSRecord.question(name).pack(), WEB, DIRECTORY, routes)
         assert isinstance(reply, bytes)
         return sorted(str(record.rdata) for record in DNSRecord.parse(reply).rr)
 
@@ -101,7 +101,9 @@ def test_an_only_task_finds_itself_at_its_own_address() -> None:
 
     def found(is_single: bool) -> str:
         service = DB._replace(is_single=is_single)
-        reply = answer(DNSRecord.question("db").pack(), service, Directory([service]), ROUTES, "10.210.1.2")
+        reply = resolve_query(
+            DNSRecord.question("db").pack(), service, ServiceDirectory([service]), ROUTES, "10.210.1.2"
+        )
         assert isinstance(reply, bytes)
         return str(DNSRecord.parse(reply).rr[0].rdata)
 
@@ -118,19 +120,19 @@ def test_services_say_at_which_ports_their_tasks_answer() -> None:
     ("name", "port"), [("_sql._tcp.db", 5432), ("_9100._tcp.db.shop", 9100), ("_sql._udp.db", 0), ("_80._tcp.db", 0)]
 )
 def test_one_port_is_found_by_its_name_or_its_number(name: str, port: int) -> None:
-    directory = Directory([WEB, DB._replace(ports=(5432, 9100), port_names={"_sql._tcp": 5432})])
+    directory = ServiceDirectory([WEB, DB._replace(ports=(5432, 9100), port_names={"_sql._tcp": 5432})])
 
-    found = answer(DNSRecord.question(name, "SRV").pack(), WEB, directory, ROUTES)
+    found = resolve_query(DNSRecord.question(name, "SRV").pack(), WEB, directory, ROUTES)
 
     if port:
         assert [record.rdata.port for record in DNSRecord.parse(found).rr] == [port, port]
     else:
-        assert found is Elsewhere.FORWARD
+        assert found is QueryAction.FORWARD
 
 
 def test_a_long_answer_that_can_not_be_read_is_cut_to_its_question() -> None:
     question = DNSRecord.question("example.org")
-    cut = DNSRecord.parse(fitting(b"\xff" * 600, question.pack()))
+    cut = DNSRecord.parse(truncate_for_udp(b"\xff" * 600, question.pack()))
     assert cut.header.tc and cut.q == question.q
 
 
@@ -141,16 +143,16 @@ def test_what_is_beside_a_long_answer_is_left_out() -> None:
     reply.header.rcode = RCODE.NXDOMAIN
     reply.add_auth(*RR.fromZone("example.org 60 IN TXT " + " ".join(f'"{"x" * 200}"' for _ in range(4))))
 
-    cut = DNSRecord.parse(fitting(reply.pack(), question.pack()))
+    cut = DNSRecord.parse(truncate_for_udp(reply.pack(), question.pack()))
 
     assert cut.header.tc and cut.header.rcode == RCODE.NXDOMAIN and not cut.auth
 
 
 def test_a_long_answer_is_cut_for_whom_takes_less() -> None:
     question, long = DNSRecord.question("db"), bytes(2_000)
-    assert DNSRecord.parse(fitting(long, question.pack())).header.tc
+    assert DNSRecord.parse(truncate_for_udp(long, question.pack())).header.tc
     question.add_ar(EDNS0(udp_len=4096))
-    assert fitting(long, question.pack()) == long
+    assert truncate_for_udp(long, question.pack()) == long
 
 
 @pytest.mark.parametrize("kind", ["AAAA", "MX", "TXT", "HTTPS"])
@@ -164,12 +166,12 @@ def test_a_service_without_such_a_record_is_there_all_the_same(kind: str) -> Non
 def test_nobody_else_is_asked_about_the_clusters_own_names() -> None:
     assert asked("nobody.shop.swarmlet.internal").header.rcode == RCODE.NXDOMAIN
     for name in ("example.org", "nobody", "notswarmlet.internal"):
-        assert answer(DNSRecord.question(name).pack(), WEB, DIRECTORY) is Elsewhere.FORWARD
+        assert resolve_query(DNSRecord.question(name).pack(), WEB, DIRECTORY) is QueryAction.FORWARD
 
 
 def test_who_has_no_way_out_gets_no_word_out_either() -> None:
     question = DNSRecord.question("secret.example.org")
-    found = answer(question.pack(), WEB._replace(isolated=True), DIRECTORY)
+    found = resolve_query(question.pack(), WEB._replace(isolated=True), DIRECTORY)
     assert isinstance(found, bytes)
     assert DNSRecord.parse(found).header.rcode == RCODE.REFUSED
 
@@ -178,7 +180,10 @@ def test_an_address_leads_back_to_its_name_for_those_who_may_reach_it() -> None:
     reply = asked("6.0.211.10.in-addr.arpa", "PTR")
     assert str(reply.rr[0].rdata) == "db.shop.swarmlet.internal."
 
-    assert answer(DNSRecord.question("8.0.211.10.in-addr.arpa", "PTR").pack(), WEB, DIRECTORY) is Elsewhere.FORWARD
+    assert (
+        resolve_query(DNSRecord.question("8.0.211.10.in-addr.arpa", "PTR").pack(), WEB, DIRECTORY)
+        is QueryAction.FORWARD
+    )
 
 
 @pytest.mark.parametrize(
@@ -192,17 +197,17 @@ def test_an_address_leads_back_to_its_name_for_those_who_may_reach_it() -> None:
 )
 def test_nobody_else_is_asked_whose_the_clusters_addresses_are(reverse: str, name: str | None) -> None:
     """Databases look up each client, and wait for the answer."""
-    directory = Directory((WEB, DB), ranges=(IPv4Network("10.210.0.0/16"), IPv4Network("10.211.0.0/16")))
+    directory = ServiceDirectory((WEB, DB), ranges=(IPv4Network("10.210.0.0/16"), IPv4Network("10.211.0.0/16")))
     question = DNSRecord.question(f"{reverse}.in-addr.arpa", "PTR").pack()
 
-    found = answer(question, WEB, directory, ROUTES)
+    found = resolve_query(question, WEB, directory, ROUTES)
 
     assert isinstance(found, bytes)
     reply = DNSRecord.parse(found)
     assert [str(record.rdata) for record in reply.rr] == ([name] if name else [])
     assert reply.header.rcode == (RCODE.NOERROR if name else RCODE.NXDOMAIN)
     for elsewhere in ("1.2.0.192.in-addr.arpa", "1.0.10.in-addr.arpa"):
-        assert answer(DNSRecord.question(elsewhere, "PTR").pack(), WEB, directory, ROUTES) is Elsewhere.FORWARD
+        assert resolve_query(DNSRecord.question(elsewhere, "PTR").pack(), WEB, directory, ROUTES) is QueryAction.FORWARD
 
 
 @pytest.mark.parametrize(("labels", "records"), [(200, 0), (100, 200)])
@@ -211,22 +216,22 @@ def test_a_name_that_is_too_long_or_repeated_too_often_is_not_read(labels: int, 
     beside = bytes.fromhex("c00c 0001 0001 00000000 0004 00000000") * records
     head = bytes.fromhex("0001 0100 0001 0000 0000") + records.to_bytes(2)
 
-    assert answer(head + question + beside, WEB, DIRECTORY) is Elsewhere.IGNORE
+    assert resolve_query(head + question + beside, WEB, DIRECTORY) is QueryAction.IGNORE
 
 
 @given(st.binary(max_size=80))
 def test_what_is_no_question_is_passed_over(noise: bytes) -> None:
     """A reply is none, either: two servers would answer each other without end."""
-    found = answer(noise, WEB, DIRECTORY)
-    assert isinstance(found, bytes | Elsewhere)
+    found = resolve_query(noise, WEB, DIRECTORY)
+    assert isinstance(found, bytes | QueryAction)
 
     reply = DNSRecord.question("db").reply().pack()
-    assert answer(reply, WEB, DIRECTORY) is Elsewhere.IGNORE
+    assert resolve_query(reply, WEB, DIRECTORY) is QueryAction.IGNORE
 
 
 def test_the_id_and_the_question_come_back() -> None:
     question = DNSRecord.question("DB.shop", QTYPE[1])
-    found = answer(question.pack(), WEB, DIRECTORY)
+    found = resolve_query(question.pack(), WEB, DIRECTORY)
     assert isinstance(found, bytes)
     assert found[:2] == question.pack()[:2]
     assert str(DNSRecord.parse(found).q.qname) == "DB.shop."

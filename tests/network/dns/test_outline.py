@@ -6,8 +6,8 @@ from dnslib import RR, A, DNSRecord
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmlet.network.dns.answers import DATAGRAM_BYTES, fitting
-from swarmlet.network.dns.outline import outline_of
+from swarmlet.network.dns.outline import scan_dns_records
+from swarmlet.network.dns.resolver import DATAGRAM_BYTES, truncate_for_udp
 
 QUESTION = DNSRecord.question("example.org")
 
@@ -20,8 +20,8 @@ def test_it_agrees_with_dnslib(ttls_s: list[int]) -> None:
         reply.add_answer(RR(f"n{ttl_s}.example.org", rdata=A("192.0.2.1"), ttl=ttl_s))
         ends.append(len(reply.pack()))
 
-    assert outline_of(reply.pack()) == (ends, ttls_s)
-    assert outline_of(reply.pack()[:-1]) is None
+    assert scan_dns_records(reply.pack()) == (ends, ttls_s)
+    assert scan_dns_records(reply.pack()[:-1]) is None
 
 
 def test_an_answer_whose_names_point_to_each_other_is_cut_like_any_other() -> None:
@@ -30,7 +30,7 @@ def test_an_answer_whose_names_point_to_each_other_is_cut_like_any_other() -> No
     before = [12, *range(len(query), len(query) + (count - 1) * record.size, record.size)]
     records = b"".join(record.pack(0xC000 | at, 10, 1, 60, 1) for at in before)
 
-    cut = fitting(query[:2] + struct.pack("!5H", 0x8000, 1, count, 0, 0) + query[12:] + records, query)
+    cut = truncate_for_udp(query[:2] + struct.pack("!5H", 0x8000, 1, count, 0, 0) + query[12:] + records, query)
 
     found = DNSRecord.parse(cut)
     assert found.header.tc and len(found.rr) == (DATAGRAM_BYTES - len(query)) // record.size

@@ -17,17 +17,17 @@ from swarmlet.cluster.transport.sockets import open_listener
 from swarmlet.model.ids import Address
 from swarmlet.network.dns import server as name_server
 from swarmlet.network.dns import upstream
-from swarmlet.network.dns.server import STREAMS_OF_A_TASK_MAX, Known, NameServer
-from swarmlet.network.dns.upstream import LENGTH, UpstreamResolver, servers_of
-from swarmlet.network.protocol.directory import Directory
+from swarmlet.network.dns.server import CONNECTIONS_PER_TASK_MAX, DiscoveryState, DnsServer
+from swarmlet.network.dns.upstream import LENGTH, UpstreamResolver, parse_resolv_conf
+from swarmlet.network.protocol.directory import ServiceDirectory
 from swarmlet.network.protocol.egress import EgressPolicy, ServiceEgress
-from swarmlet.network.protocol.table import ANY_PORT, PublishedAddress, ReceivedTable, Route, Stamp, Update
+from swarmlet.network.protocol.table import ANY_PORT, PublishedAddress, Route, RoutingTable, RoutingUpdate, StateVersion
 from tests.network.dns.test_answers import TASKS
 from tests.network.protocol.test_directory import DB, WEB
 from tests.network.traffic_builders import until
 
 HOME = "127.0.0.1"
-HERE = Directory((WEB, DB), {HOME: WEB.id})
+HERE = ServiceDirectory((WEB, DB), {HOME: WEB.id})
 """Whoever asks from loopback is a task of `shop.web`."""
 
 
@@ -59,15 +59,19 @@ def answered(query: bytes, code: int = RCODE.NOERROR) -> bytes:
 
 
 class Bench:
-    def __init__(self, names: NameServer, known: Known, elsewhere: Elsewhere, port: int, table: ReceivedTable) -> None:
+    def __init__(
+        self, names: DnsServer, known: DiscoveryState, elsewhere: Elsewhere, port: int, table: RoutingTable
+    ) -> None:
         self.names, self.known, self.elsewhere, self.port = names, known, elsewhere, port
         self._table = table
         self.woken: list[str] = []
         names.wake = self.woken.append
 
     def route_db(self, route: Route) -> None:
-        self._table.take(Update(Stamp(("log", 1, ""), 1), True, True, {PublishedAddress(DB.address, ANY_PORT): route}))
-        self.known.note_change()
+        self._table.take(
+            RoutingUpdate(StateVersion(("log", 1, ""), 1), True, True, {PublishedAddress(DB.address, ANY_PORT): route})
+        )
+        self.known.notify_change()
 
     async def ask(self, name: str, source: str = HOME) -> DNSRecord:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
@@ -81,7 +85,7 @@ class Bench:
 
 
 @asynccontextmanager
-async def a_bench(tmp_path: Path, directory: Directory = HERE) -> AsyncIterator[Bench]:
+async def a_bench(tmp_path: Path, directory: ServiceDirectory = HERE) -> AsyncIterator[Bench]:
     loop = asyncio.get_running_loop()
     elsewhere, port, listens = Elsewhere(), a_free_port(), a_free_port()
     transport, _ = await loop.create_datagram_endpoint(lambda: elsewhere, local_addr=(HOME, port))
@@ -95,9 +99,9 @@ async def a_bench(tmp_path: Path, directory: Directory = HERE) -> AsyncIterator[
     streams = await asyncio.start_server(by_stream, HOME, port)
     config = tmp_path / "resolv.conf"
     config.write_text(f"# ours\nsearch example.org\nnameserver {HOME}\n")
-    known = Known(table := ReceivedTable())
+    known = DiscoveryState(table := RoutingTable())
     known.learn(directory)
-    names = NameServer(known, UpstreamResolver(config, port))
+    names = DnsServer(known, UpstreamResolver(config, port))
     names.open(HOME, listens)
     try:
         yield Bench(names, known, elsewhere, listens, table)
@@ -130,14 +134,14 @@ async def test_a_services_own_name_servers_are_asked_instead_of_the_nodes(tmp_pa
 
 
 def test_own_name_servers_are_those_that_the_task_itself_would_reach() -> None:
-    known, stranger = Known(ReceivedTable()), DB._replace(networks={"elsewhere": ()})
+    known, stranger = DiscoveryState(RoutingTable()), DB._replace(networks={"elsewhere": ()})
     written = ("172.20.0.2", "127.0.0.1", "127.0.0.11", "192.0.2.53")
     known.egress = EgressPolicy(services={WEB.id: ServiceEgress((), {"172.20.0.2": DB.address}, written)})
 
-    known.learn(Directory((WEB, DB)))
+    known.learn(ServiceDirectory((WEB, DB)))
     assert known.name_servers(WEB, "10.210.7.2") == [DB.address, "10.210.7.2", "192.0.2.53"]
 
-    known.learn(Directory((WEB, stranger)))
+    known.learn(ServiceDirectory((WEB, stranger)))
     assert known.name_servers(WEB, "10.210.7.2") == ["10.210.7.2", "192.0.2.53"]
 
     known.egress = EgressPolicy(services={WEB.id: ServiceEgress(name_servers=("0.0.0.0", "::", "::1%1"))})
@@ -145,7 +149,7 @@ def test_own_name_servers_are_those_that_the_task_itself_would_reach() -> None:
 
 
 async def test_a_task_that_is_not_known_yet_is_waited_for(tmp_path: Path) -> None:
-    async with a_bench(tmp_path, Directory((WEB, DB))) as bench:
+    async with a_bench(tmp_path, ServiceDirectory((WEB, DB))) as bench:
         asking = asyncio.create_task(bench.ask("db"))
         await asyncio.sleep(0.05)
         assert not asking.done()
@@ -156,13 +160,13 @@ async def test_a_task_that_is_not_known_yet_is_waited_for(tmp_path: Path) -> Non
 
 
 async def test_in_a_cluster_without_names_tasks_still_find_all_others(tmp_path: Path) -> None:
-    async with a_bench(tmp_path, Directory(())) as bench:
+    async with a_bench(tmp_path, ServiceDirectory(())) as bench:
         assert str((await bench.ask("example.org")).rr[0].rdata) == "192.0.2.1"
 
 
 async def test_strangers_get_no_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(name_server, "INTRODUCED_WITHIN_S", 0.05)
-    async with a_bench(tmp_path, Directory((WEB, DB))) as bench:
+    monkeypatch.setattr(name_server, "NEW_TASK_WAIT_S", 0.05)
+    async with a_bench(tmp_path, ServiceDirectory((WEB, DB))) as bench:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.3):
                 await bench.ask("example.org")
@@ -173,13 +177,13 @@ async def test_strangers_get_no_answer(tmp_path: Path, monkeypatch: pytest.Monke
 async def test_a_changed_directory_is_answered_from_at_once(tmp_path: Path) -> None:
     async with a_bench(tmp_path) as bench:
         assert (await bench.ask("db")).rr
-        bench.known.learn(Directory((WEB,), {HOME: WEB.id}))
+        bench.known.learn(ServiceDirectory((WEB,), {HOME: WEB.id}))
 
         assert str((await bench.ask("db")).rr[0].rdata) == "192.0.2.1", "it is a name like any other now"
 
 
 async def test_silent_servers_are_told_as_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upstream, "ANSWER_WITHIN_S", 1.0)
+    monkeypatch.setattr(upstream, "QUERY_TIMEOUT_S", 1.0)
     async with a_bench(tmp_path) as bench:
         bench.elsewhere.is_silent = True
         assert (await bench.ask("example.org")).header.rcode == RCODE.SERVFAIL
@@ -202,8 +206,8 @@ async def test_a_server_that_fails_is_passed_over_and_no_failure_is_kept(tmp_pat
 async def test_a_task_neither_chooses_ids_nor_takes_the_open_questions_of_all_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(name_server, "WAITING_OF_A_TASK_MAX", 5)
-    async with a_bench(tmp_path, Directory((WEB, DB), {HOME: WEB.id, "127.0.0.2": DB.id})) as bench:
+    monkeypatch.setattr(name_server, "PENDING_PER_TASK_MAX", 5)
+    async with a_bench(tmp_path, ServiceDirectory((WEB, DB), {HOME: WEB.id, "127.0.0.2": DB.id})) as bench:
         bench.elsewhere.is_silent = True
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as greedy:
             for number in range(8):
@@ -215,7 +219,7 @@ async def test_a_task_neither_chooses_ids_nor_takes_the_open_questions_of_all_ot
 
 
 async def test_each_look_up_wakes_a_service_while_it_sleeps(tmp_path: Path) -> None:
-    asleep = Route(DB.id, (), sleeps=True)
+    asleep = Route(DB.id, (), scales_to_zero=True)
     async with a_bench(tmp_path) as bench:
         for route, woken in (asleep._replace(endpoints=TASKS), 0), (asleep, 2):
             bench.route_db(route)
@@ -226,11 +230,11 @@ async def test_each_look_up_wakes_a_service_while_it_sleeps(tmp_path: Path) -> N
 
 async def test_a_question_for_tasks_waits_for_the_one_that_it_woke(tmp_path: Path) -> None:
     async with a_bench(tmp_path) as bench:
-        bench.route_db(Route(DB.id, (), sleeps=True))
+        bench.route_db(Route(DB.id, (), scales_to_zero=True))
         asking = asyncio.create_task(bench.ask("tasks.db"))
         await until(lambda: bool(bench.woken))
 
-        bench.route_db(Route(DB.id, TASKS[:1], sleeps=True))
+        bench.route_db(Route(DB.id, TASKS[:1], scales_to_zero=True))
 
         assert str((await asking).rr[0].rdata) == TASKS[0].own_address
 
@@ -250,7 +254,9 @@ async def test_dig_gets_as_much_as_it_takes_and_the_rest_by_a_stream(tmp_path: P
         many = (TASKS[0]._replace(task=f"t{number}", own_address=f"10.210.1.{number}") for number in range(100))
         bench.route_db(Route(DB.id, tuple(many)))
         listener = open_listener(Address(HOME, bench.port))
-        with closing(Acceptor(listener, lambda client, _: streams.create_task(bench.names.serve(client, WEB, HOME)))):
+        with closing(
+            Acceptor(listener, lambda client, _: streams.create_task(bench.names.serve_tcp(client, WEB, HOME)))
+        ):
             for option, most in ("+noedns", 512), ("+bufsize=1232", 1232):
                 said = await dig(option, "+ignore")
                 assert " tc " in said and int(said.split()[-1]) <= most
@@ -262,7 +268,7 @@ async def test_dig_gets_as_much_as_it_takes_and_the_rest_by_a_stream(tmp_path: P
 async def test_long_answers_are_had_by_a_stream(tmp_path: Path) -> None:
     async with a_bench(tmp_path) as bench:
         ours, theirs = socket.socketpair()
-        serving = asyncio.create_task(bench.names.serve(theirs, WEB, HOME))
+        serving = asyncio.create_task(bench.names.serve_tcp(theirs, WEB, HOME))
         reader, writer = await asyncio.open_connection(sock=ours)
         for name, address in (("example.org", "192.0.2.1"), ("db", DB.address)):
             question = bytes(DNSRecord.question(name).pack())
@@ -287,20 +293,20 @@ async def test_a_client_that_reads_no_answers_loses_its_connection(
             if has_ended:
                 ours.shutdown(socket.SHUT_WR)
 
-            await bench.names.serve(theirs, WEB, HOME)
+            await bench.names.serve_tcp(theirs, WEB, HOME)
 
             await until(lambda: theirs.fileno() < 0)
 
 
 async def test_no_task_takes_the_connections_of_all_others(tmp_path: Path) -> None:
     async with a_bench(tmp_path) as bench:
-        pairs = [socket.socketpair() for _ in range(STREAMS_OF_A_TASK_MAX)]
-        held = [asyncio.create_task(bench.names.serve(theirs, WEB, HOME)) for _, theirs in pairs]
+        pairs = [socket.socketpair() for _ in range(CONNECTIONS_PER_TASK_MAX)]
+        held = [asyncio.create_task(bench.names.serve_tcp(theirs, WEB, HOME)) for _, theirs in pairs]
         question = bytes(DNSRecord.question("db").pack())
 
         async def is_answered(source: str) -> bool:
             ours, theirs = socket.socketpair()
-            serving = asyncio.create_task(bench.names.serve(theirs, WEB, source))
+            serving = asyncio.create_task(bench.names.serve_tcp(theirs, WEB, source))
             reader, writer = await asyncio.open_connection(sock=ours)
             writer.write(LENGTH.pack(len(question)) + question)
             try:
@@ -328,4 +334,4 @@ async def test_no_task_takes_the_connections_of_all_others(tmp_path: Path) -> No
     ],
 )
 def test_name_servers_are_those_of_the_host(text: str, servers: list[str]) -> None:
-    assert servers_of(text) == servers
+    assert parse_resolv_conf(text) == servers

@@ -14,7 +14,7 @@ from lab.bridge import inside, join
 from lab.cluster import eventually
 from lab.workspace import run
 from swarmlet.network.floating_ips import interfaces
-from swarmlet.network.floating_ips.binding import CannotHold, KernelBinding
+from swarmlet.network.floating_ips.binding import CannotHoldFloatingIp, KernelFloatingIpBinding
 
 OWN, NEIGHBOUR, VIP = (SUBNET + last for last in "123")
 WRONG_MAC = "02:00:00:00:00:99"
@@ -23,12 +23,12 @@ run("ip", "address", "add", "2001:db8::1/64", "dev", "sw-tasks", "nodad")
 run(*inside(2), "ip", "address", "add", "2001:db8::2/64", "dev", "eth0", "nodad")
 listener = socket.create_server(("::", 80), family=socket.AF_INET6, dualstack_ipv6=True)
 interfaces.LIFETIME_S = 600
-binding = KernelBinding(VIP)
+binding = KernelFloatingIpBinding(VIP)
 
 def problem(binding):
     try:
         binding.check()
-    except CannotHold as error:
+    except CannotHoldFloatingIp as error:
         return str(error)
     return ""
 

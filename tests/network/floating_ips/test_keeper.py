@@ -14,10 +14,10 @@ from swarmlet.model import objects
 from swarmlet.model.frozen import encode
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.state import ClusterState
-from swarmlet.network.floating_ips.binding import Binding, KernelBinding
-from swarmlet.network.floating_ips.calls import VipCalls, keep_voters_connected
-from swarmlet.network.floating_ips.keeper import DRAINED, VipKeeper, why_ineligible
-from swarmlet.network.floating_ips.lease import LeaseRequest, Verb
+from swarmlet.network.floating_ips.binding import FloatingIpBinding, KernelFloatingIpBinding
+from swarmlet.network.floating_ips.controller import DRAINED, FloatingIpController, floating_ip_ineligibility_reason
+from swarmlet.network.floating_ips.lease import LeaseOperation, LeaseRequest
+from swarmlet.network.floating_ips.rpc import FloatingIpLeaseRpc, keep_voters_connected
 from swarmlet.node.runtime.lease_files import boot_clock_s
 from tests.cluster.drivers_builders import Node, nodes, until
 from tests.network.floating_ips.vip_world import ADDRESS
@@ -25,11 +25,11 @@ from tests.workloads.controllers.controllers_builders import an_observed_node
 
 
 class Host:
-    def __init__(self, node: Node, link: list["Host"], binding: Binding | None = None) -> None:
+    def __init__(self, node: Node, link: list["Host"], binding: FloatingIpBinding | None = None) -> None:
         self.problem, self.is_broken, self._link = "", False, link
         self._timer = self._until = 0.0
-        calls = VipCalls(node.consensus, node.network)
-        self.keeper = VipKeeper(ADDRESS, binding or self, calls, lambda _: self.problem, lambda *_: None)
+        calls = FloatingIpLeaseRpc(node.consensus, node.network)
+        self.keeper = FloatingIpController(ADDRESS, binding or self, calls, lambda _: self.problem, lambda *_: None)
         link.append(self)
 
     def holds(self) -> bool:
@@ -84,27 +84,27 @@ async def test_the_address_leaves_a_node_that_is_unhealthy_or_cannot_bind_or_sto
 async def test_a_leader_without_a_quorum_renews_nothing(tmp_path: Path) -> None:
     async with nodes(tmp_path) as made:
         leader = await made.led()
-        calls = VipCalls(leader.consensus, leader.network)
+        calls = FloatingIpLeaseRpc(leader.consensus, leader.network)
 
         for node in [each for each in made if each is not leader]:
             await made.stop(made.name_of(node))
 
-        assert await calls.ask(LeaseRequest(Verb.RENEW, ADDRESS, "a")) is None
+        assert await calls.request_lease(LeaseRequest(LeaseOperation.RENEW, ADDRESS, "a")) is None
 
 
 async def test_t2_7_nobody_releases_or_renews_the_lease_of_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("swarmlet.network.floating_ips.lease.LEASE_S", 600.0)
-    monkeypatch.setattr("swarmlet.network.floating_ips.calls.CALL_TIMEOUT_S", 20.0)
+    monkeypatch.setattr("swarmlet.network.floating_ips.rpc.CALL_TIMEOUT_S", 20.0)
     async with nodes(tmp_path) as made:
         await made.led()
-        holder, thief, _ = (VipCalls(each.consensus, each.network) for each in made)
-        assert await holder.ask(LeaseRequest(Verb.RENEW, ADDRESS, "a")) == 0
+        holder, thief, _ = (FloatingIpLeaseRpc(each.consensus, each.network) for each in made)
+        assert await holder.request_lease(LeaseRequest(LeaseOperation.RENEW, ADDRESS, "a")) == 0
 
-        await thief.ask(LeaseRequest(Verb.RELEASE, ADDRESS, "a"))
+        await thief.request_lease(LeaseRequest(LeaseOperation.RELEASE, ADDRESS, "a"))
 
-        assert await thief.ask(LeaseRequest(Verb.RENEW, ADDRESS, "a")) > 0
+        assert await thief.request_lease(LeaseRequest(LeaseOperation.RENEW, ADDRESS, "a")) > 0
 
 
 async def test_a_leader_that_freezes_judges_as_of_the_arrival(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -116,12 +116,15 @@ async def test_a_leader_that_freezes_judges_as_of_the_arrival(tmp_path: Path, mo
 
     async with nodes(tmp_path, 1) as made:
         leader = await made.led()
-        monkeypatch.setattr(
-            "swarmlet.network.floating_ips.calls.time", SimpleNamespace(monotonic=lambda: sum(frozen_s))
-        )
-        monkeypatch.setattr(leader.consensus, "barrier", confirm_and_freeze)
+        monkeypatch.setattr("swarmlet.network.floating_ips.rpc.time", SimpleNamespace(monotonic=lambda: sum(frozen_s)))
+        monkeypatch.setattr(leader.consensus, "read_barrier", confirm_and_freeze)
 
-        assert await VipCalls(leader.consensus, leader.network).ask(LeaseRequest(Verb.ACQUIRE, ADDRESS, "a")) != 0
+        assert (
+            await FloatingIpLeaseRpc(leader.consensus, leader.network).request_lease(
+                LeaseRequest(LeaseOperation.ACQUIRE, ADDRESS, "a")
+            )
+            != 0
+        )
 
 
 async def test_a_follower_connects_to_the_other_before_any_election(tmp_path: Path) -> None:
@@ -145,7 +148,7 @@ async def test_a_follower_connects_to_the_other_before_any_election(tmp_path: Pa
 async def test_an_agent_without_root_says_so_and_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with nodes(tmp_path, 1) as made:
         monkeypatch.setattr(os, "geteuid", lambda: 1000)
-        host = Host(await made.led(), [], KernelBinding(ADDRESS))
+        host = Host(await made.led(), [], KernelFloatingIpBinding(ADDRESS))
 
         async with running([host]):
             await until(lambda: "does not run as root" in "".join(host.keeper.problems()))
@@ -157,9 +160,9 @@ def test_a_node_is_eligible_as_an_undrained_member() -> None:
 
     def why(stored: objects.Node, address: str = ADDRESS) -> str:
         state.put(stored.key, encode(stored), state.revision + 1)
-        return why_ineligible(address, seen.id, state, ObservedState({seen.id: seen}))
+        return floating_ip_ineligibility_reason(address, seen.id, state, ObservedState({seen.id: seen}))
 
-    assert "not joined" in why_ineligible(ADDRESS, seen.id, state, ObservedState())
+    assert "not joined" in floating_ip_ineligibility_reason(ADDRESS, seen.id, state, ObservedState())
     assert why(node) == ""
     assert "address of a" in why(node, seen.address.host)
     assert why(node.model_copy(update={"drain": objects.Drain(since=0)})) == DRAINED

@@ -10,26 +10,26 @@ from swarmlet.network.floating_ips.lease import (
     LEASE_S,
     MARGIN_S,
     RENEW_S,
+    LeaseClient,
+    LeaseGrantor,
+    LeaseOperation,
     LeaseRequest,
-    Lessee,
-    Lessor,
-    Verb,
 )
 from tests.network.floating_ips.vip_world import ADDRESS, Bug, TwoHolders, World
 
 SEEDS, DURATION_S = range(30), 600
 
 
-def gets(lessee: Lessee, lessor: Lessor, now: float) -> bool:
+def gets(lessee: LeaseClient, lessor: LeaseGrantor, now: float) -> bool:
     """A standby node needs two requests."""
-    requests = (lessee.ask(now) for _ in range(2))
-    return any(lessee.answered(each, lessor.answer(each, now), now) for each in requests)
+    requests = (lessee.next_request(now) for _ in range(2))
+    return any(lessee.handle_response(each, lessor.handle_request(each, now), now) for each in requests)
 
 
-def held_at_ten() -> tuple[Lessor, Lessee, Lessee]:
-    lessor, holder = Lessor(1, 0), Lessee(ADDRESS, "a")
+def held_at_ten() -> tuple[LeaseGrantor, LeaseClient, LeaseClient]:
+    lessor, holder = LeaseGrantor(1, 0), LeaseClient(ADDRESS, "a")
     assert gets(holder, lessor, 10)
-    return lessor, holder, Lessee(ADDRESS, "b")
+    return lessor, holder, LeaseClient(ADDRESS, "b")
 
 
 def simulate(bug: Bug | None = None) -> None:
@@ -49,13 +49,13 @@ def test_a_standby_node_asks_again_just_when_the_address_is_free() -> None:
     lessor, _, standby = held_at_ten()
 
     assert not gets(standby, lessor, 10 + LEASE_S)
-    assert standby.ask_at == pytest.approx(10 + LEASE_S + MARGIN_S)
-    assert gets(standby, lessor, standby.ask_at)
+    assert standby.next_request_at == pytest.approx(10 + LEASE_S + MARGIN_S)
+    assert gets(standby, lessor, standby.next_request_at)
 
 
 def test_a_new_leader_renews_at_once_and_lets_nobody_acquire() -> None:
     _, holder, standby = held_at_ten()
-    successor = Lessor(2, 11)
+    successor = LeaseGrantor(2, 11)
 
     assert not gets(standby, successor, 11)
     assert gets(holder, successor, 11)
@@ -64,7 +64,7 @@ def test_a_new_leader_renews_at_once_and_lets_nobody_acquire() -> None:
 def test_a_released_address_is_free_at_once() -> None:
     lessor, holder, standby = held_at_ten()
 
-    lessor.answer(holder.release(), 10)
+    lessor.handle_request(holder.release(), 10)
 
     assert gets(standby, lessor, 10)
 
@@ -74,15 +74,17 @@ def test_a_late_release_does_not_end_a_later_lease() -> None:
     late = holder.release()
     assert gets(holder, lessor, 20)
 
-    lessor.answer(late, 20)
+    lessor.handle_request(late, 20)
 
     assert not gets(standby, lessor, 20)
 
 
 def test_each_address_has_its_own_lease_up_to_a_limit() -> None:
-    lessor = Lessor(1, 0)
+    lessor = LeaseGrantor(1, 0)
 
-    waits = [lessor.answer(LeaseRequest(Verb.ACQUIRE, str(n), str(n)), 10) for n in range(GRANTS_MAX + 1)]
+    waits = [
+        lessor.handle_request(LeaseRequest(LeaseOperation.ACQUIRE, str(n), str(n)), 10) for n in range(GRANTS_MAX + 1)
+    ]
 
     assert waits.count(0) == GRANTS_MAX
 

@@ -11,7 +11,7 @@ from itertools import count
 from random import Random
 
 from swarmlet.model.exclusive import DRIFT_MAX
-from swarmlet.network.floating_ips.lease import LEASE_S, LeaseRequest, Lessee, Lessor
+from swarmlet.network.floating_ips.lease import LEASE_S, LeaseClient, LeaseGrantor, LeaseRequest
 
 HOSTS, ADDRESS = 3, "192.0.2.10"
 POLL_S, POLLS = 0.05, 20
@@ -41,7 +41,7 @@ class World:
         self._open_until = [0.0] * HOSTS
         """Each kernel's fence, in true time."""
         self._cut: set[tuple[int, int]] = set()
-        self._leaders = [(0, Lessor(0, 0.0))]
+        self._leaders = [(0, LeaseGrantor(0, 0.0))]
         self._known = [0] * HOSTS
         """The term whose leader each host asks."""
         self._order = count()
@@ -79,28 +79,28 @@ class World:
             if self._happens(0.4):
                 host = self.rng.randrange(HOSTS)
                 began_at = self._clock(host) - (10 if self.bug is Bug.NEW_LEADER_DOES_NOT_WAIT else 0)
-                self._leaders.append((host, Lessor(len(self._leaders), began_at)))
+                self._leaders.append((host, LeaseGrantor(len(self._leaders), began_at)))
             self._known = [term if self._happens(0.3) else len(self._leaders) - 1 for term in self._known]
 
     def _node(self, host: int) -> Iterator[float]:
         for start in count():
-            lessee = Lessee(ADDRESS, f"{host}.{start}")
+            lessee = LeaseClient(ADDRESS, f"{host}.{start}")
             while not self._happens(0.01):  # else the agent is killed, and its kernel goes on
-                yield max(lessee.ask_at - self._clock(host), 0.001) / self._rates[host]
+                yield max(lessee.next_request_at - self._clock(host), 0.001) / self._rates[host]
                 yield from self._ask(host, lessee)
                 if self._happens(0.03):
                     if self.bug is not Bug.RELEASED_WHILE_BOUND:
                         self._open_until[host] = 0.0
                     yield from self._call(host, lessee.release())
 
-    def _ask(self, host: int, lessee: Lessee) -> Iterator[float]:
+    def _ask(self, host: int, lessee: LeaseClient) -> Iterator[float]:
         asked_at, lease_s = self._clock(host), LEASE_S / self._rates[host]
-        request = lessee.ask(asked_at)
+        request = lessee.next_request(asked_at)
         yield self._delay()
         timer_ends_at = self.now + lease_s
         wait_s = yield from self._call(host, request)
         now = asked_at if self.bug is Bug.LATE_RENEWAL_COUNTS else self._clock(host)
-        if wait_s is None or not lessee.answered(request, wait_s, now):
+        if wait_s is None or not lessee.handle_response(request, wait_s, now):
             return
         yield self._delay()
         self._open_until[host] = self.now + lease_s if self.bug is Bug.TIMER_STARTS_AFTER_THE_GRANT else timer_ends_at
@@ -128,7 +128,7 @@ class World:
             if lessor.term != len(self._leaders) - 1 and self.bug is not Bug.LEADER_IS_NOT_CONFIRMED:
                 return
             yield self._delay()
-        wait_s = lessor.answer(request, arrived_at)
+        wait_s = lessor.handle_request(request, arrived_at)
         yield self._delay()
         if (leader, host) not in self._cut:
             answers.append(wait_s)

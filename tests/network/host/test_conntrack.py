@@ -6,12 +6,12 @@ IN_A_NETWORK_OF_ITS_OWN = """
 import socket, subprocess
 from swarmlet.model.ids import Address
 from swarmlet.network.host.conntrack import Conntrack
-from swarmlet._util.nftables import quickest_nftables
-from swarmlet.network.service_ips.kernel import KernelTable, rules
+from swarmlet._util.nftables import open_nftables
+from swarmlet.network.service_ips.kernel import NftablesTable, render_redirect_rules
 
 for words in ("link set lo up", "route add default dev lo"):
     subprocess.run(["ip", *words.split()], check=True)
-KernelTable(quickest_nftables(), "ip", "swarmlet_8423").hold(rules("10.211.0.0/16", 8423, 8424))
+NftablesTable(open_nftables(), "ip", "swarmlet_8423").hold(render_redirect_rules("10.211.0.0/16", 8423, 8424))
 at = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 at.bind(("127.0.0.1", 8424))
 at.settimeout(5)

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from lab.workspace import Workspace
-from swarmlet.network.dataplane.launch import OUTPUT_NAME
-from swarmlet.network.host.privileges import DIRECTORY_NAME, USER, _is_installed_for_all
-from swarmlet.network.protocol.messages import ControlKind, write
+from swarmlet.network.dataplane.launch import OUTPUT_FILE_NAME
+from swarmlet.network.host.privileges import DATA_PLANE_UID, DIRECTORY_NAME, _is_world_readable
+from swarmlet.network.protocol.messages import ControlKind, write_message
 from tests.network.traffic_host import Host, heard
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, who alone can become another user")
@@ -41,16 +41,18 @@ def host() -> Iterator[Host]:
 async def refused(host: Host, attempts: list[str]) -> list[str]:
     host.start()
     async with host.agent() as (agent, said):
-        write(agent, ControlKind.SUCCEED, host.setup, [sys.executable, "-uc", INTRUDER, "os.listdir()", *attempts], {})
+        write_message(
+            agent, ControlKind.SUCCEED, host.setup, [sys.executable, "-uc", INTRUDER, "os.listdir()", *attempts], {}
+        )
         await heard(said, ControlKind.LOG, "traffic_successor_failed")
-    return (host.directory / DIRECTORY_NAME / OUTPUT_NAME).read_text().splitlines()
+    return (host.directory / DIRECTORY_NAME / OUTPUT_FILE_NAME).read_text().splitlines()
 
 
 def of_process(pid: int, name: str) -> str:
     return " ".join(Path(f"/proc/{pid}/{name}").read_text().split())
 
 
-@pytest.mark.skipif(not _is_installed_for_all(), reason="only root can read this checkout or its Python")
+@pytest.mark.skipif(not _is_world_readable(), reason="only root can read this checkout or its Python")
 async def test_t9_6_an_intruder_reads_no_key_and_no_log(host: Host) -> None:
     (host.directory / "node.key").touch(mode=0o600)
     attempts = ["open('../node.key')", "os.listdir('..')", "open('/etc/shadow')", f"open('/proc/{os.getpid()}/mem')"]
@@ -86,7 +88,10 @@ async def test_t9_8_it_has_no_credentials_of_the_agent_and_dumps_no_core(
         await heard(said, ControlKind.SETUP)
 
     status = of_process(pid, "status")
-    assert f"Uid: {USER} {USER} {USER} {USER}" in status and "NoNewPrivs: 1" in status
-    assert f"CapBnd: {0x1400 if _is_installed_for_all() else 0x1404:016x}" in status
+    assert (
+        f"Uid: {DATA_PLANE_UID} {DATA_PLANE_UID} {DATA_PLANE_UID} {DATA_PLANE_UID}" in status
+        and "NoNewPrivs: 1" in status
+    )
+    assert f"CapBnd: {0x1400 if _is_world_readable() else 0x1404:016x}" in status
     assert "planted" not in of_process(pid, "environ")
     assert "Max core file size 0 " in of_process(pid, "limits")

@@ -12,13 +12,13 @@ from types import MappingProxyType
 import pytest
 
 from lab.ports import a_free_port
-from swarmlet._util.connection_budget import Account
+from swarmlet._util.connection_budget import DescriptorQuota
 from swarmlet.model.ids import Address
-from swarmlet.network.certificates.host_authority import HostAuthority, new_authority
+from swarmlet.network.certificates.internal_ca import IngressCa, create_ingress_ca
 from swarmlet.network.ingress.engine import Ingress
 from swarmlet.network.ingress.rules import Backend, Rule
-from swarmlet.network.protocol.messages import Setup
-from swarmlet.network.protocol.table import Route, Stamp, backend, trimmed
+from swarmlet.network.protocol.messages import DataPlaneConfig
+from swarmlet.network.protocol.table import Route, StateVersion, backend_route_key, trim_default_fields
 from swarmlet.network.proxy.proxy import Proxy
 from tests.network.traffic_builders import ALICE, ANY_PORT, DEADLINE_S, WEB, an_endpoint, no_relay
 
@@ -27,8 +27,8 @@ PORT = 80
 """Of the service's tasks."""
 TO_WEB = (Backend(WEB, PORT),)
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
-AUTHORITY, KEY = new_authority("test")
-PEM = HostAuthority(AUTHORITY, KEY).sign([HOST], time.time())
+AUTHORITY, KEY = create_ingress_ca("test")
+PEM = IngressCa(AUTHORITY, KEY).issue_certificate([HOST], time.time())
 OWN_CERTIFICATE = MappingProxyType({HOST: (PEM, False)})
 has_envoy = False
 """Set by the fixture `engine`."""
@@ -111,18 +111,18 @@ class Served:
 
     def learn(self, *rules: Rule) -> None:
         self.revision += 1
-        self.ingress.learn(Stamp(("log", 1, ""), self.revision), True, [told(each) for each in rules])
+        self.ingress.learn(StateVersion(("log", 1, ""), self.revision), True, [told(each) for each in rules])
 
     def route(self, *tasks: Address, service: str = WEB, **others: object) -> None:
         """The service's tasks are there from now on."""
         endpoints = tuple(an_endpoint(str(number), at) for number, at in enumerate(tasks))
         route = Route(WEB, endpoints)._replace(service=service, **others)  # type: ignore[arg-type]
-        self.ingress.follow({**self.ingress._routes, backend(route.service, PORT): route})
+        self.ingress.update_routes({**self.ingress._routes, backend_route_key(route.service, PORT): route})
 
     async def settled(self) -> None:
         """Until the engine follows all that it was told."""
         if (front := self.ingress.front) is not None:
-            await front.wait_until_it_serves()
+            await front.wait_until_serving()
             assert not front.problem, front.problem
 
     async def ask(self, request: bytes, until: bytes = b"", *, ends: bool = False) -> bytes:
@@ -144,7 +144,7 @@ def is_listening(port: int) -> bool:
 
 
 def told(rule: Rule) -> tuple[object, ...]:
-    return trimmed(rule._replace(backends=tuple(tuple(each) for each in rule.backends)))  # type: ignore[arg-type]
+    return trim_default_fields(rule._replace(backends=tuple(tuple(each) for each in rule.backends)))  # type: ignore[arg-type]
 
 
 @asynccontextmanager
@@ -157,9 +157,9 @@ async def an_ingress(
     proxy: Proxy | None = None,
 ) -> AsyncIterator[Served]:
     http, https = a_free_port(), a_free_port() if certificates else 0
-    setup = Setup("1", ALICE, "127.0.0.1", Address("127.0.0.1", 1), 60.0, 1_024)
+    setup = DataPlaneConfig("1", ALICE, "127.0.0.1", Address("127.0.0.1", 1), 60.0, 1_024)
     setup = setup._replace(http_port=http, https_port=https, trusted_proxies=trusted, has_envoy=has_envoy)
-    account = Account("published ports", descriptors)
+    account = DescriptorQuota("published ports", descriptors)
     proxy = proxy or Proxy(ALICE, "127.0.0.1", no_relay, account)
     ingress = Ingress(setup, proxy, account)
     ingress.certificates.learn(certificates)

@@ -5,7 +5,7 @@ import time
 import pytest
 from structlog.testing import capture_logs
 
-from swarmlet.network.ingress.access_log import A_SECOND_MAX, AccessLog
+from swarmlet.network.ingress.access_log import ENTRIES_PER_SECOND_MAX, AccessLog
 from tests.network.ingress.ingress_builders import a_request, a_service, an_ingress, both_engines
 from tests.network.traffic_builders import until
 
@@ -14,17 +14,17 @@ def test_a_part_of_all_requests_is_told(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr("random.random", iter(number / 100 for number in range(100)).__next__)
     log = AccessLog(0.1)
 
-    assert sum(log.wants() for _ in range(100)) == 10
+    assert sum(log.should_log() for _ in range(100)) == 10
 
 
 def test_what_is_too_much_for_a_second_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     log = AccessLog(1.0)
     monkeypatch.setattr(time, "monotonic", lambda: 1.0)
-    assert sum(log.wants() for _ in range(A_SECOND_MAX + 7)) == A_SECOND_MAX
+    assert sum(log.should_log() for _ in range(ENTRIES_PER_SECOND_MAX + 7)) == ENTRIES_PER_SECOND_MAX
 
     monkeypatch.setattr(time, "monotonic", lambda: 2.0)
     with capture_logs() as told:
-        assert log.wants()
+        assert log.should_log()
 
     assert [(each["event"], each["count"]) for each in told] == [("requests_not_logged", 7)]
 

@@ -9,18 +9,18 @@ from typing import NamedTuple
 import pytest
 from cryptography import x509
 
-from swarmlet.network.certificates.host_authority import (
+from swarmlet.network.certificates.internal_ca import (
     ACME_IDENTIFIER,
-    HostAuthority,
-    challenge_certificate,
-    new_authority,
+    IngressCa,
+    create_alpn_challenge_certificate,
+    create_ingress_ca,
 )
 from swarmlet.network.ingress.certificates import CONTEXTS_MAX, PROTOCOLS, Certificates
-from swarmlet.network.ingress.challenges import ALPN, PATH, Challenges
+from swarmlet.network.ingress.challenges import ALPN, PATH, AcmeChallenges
 
 NOW = 1_772_323_200.0
-AUTHORITY, KEY = new_authority("test")
-SIGNER = HostAuthority(AUTHORITY, KEY)
+AUTHORITY, KEY = create_ingress_ca("test")
+SIGNER = IngressCa(AUTHORITY, KEY)
 
 
 class Seen(NamedTuple):
@@ -59,7 +59,7 @@ async def serving(certificates: Certificates) -> AsyncIterator[Server]:
 
 
 def signed(*hosts: str) -> tuple[bytes, bool]:
-    return SIGNER.sign(hosts, NOW), False
+    return SIGNER.issue_certificate(hosts, NOW), False
 
 
 async def test_the_hosts_own_comes_before_its_parents_and_that_before_any() -> None:
@@ -91,7 +91,7 @@ async def test_a_renewed_certificate_is_shown_at_the_next_connection_and_one_tha
 async def test_an_authority_is_shown_its_proof_while_all_others_get_the_certificate() -> None:
     certificates = Certificates()
     certificates.learn({"a.example.org": signed("a.example.org")})
-    certificates.learn_challenges({}, {"a.example.org": challenge_certificate("a.example.org", "token.key")})
+    certificates.set_challenges({}, {"a.example.org": create_alpn_challenge_certificate("a.example.org", "token.key")})
 
     async with serving(certificates) as server:
         proved, other = await server.ask("a.example.org", ALPN), await server.ask("a.example.org", "h2")
@@ -120,17 +120,20 @@ def test_contexts_are_made_when_they_are_needed_and_few_are_kept() -> None:
     assert not certificates._contexts
 
     for number in range(CONTEXTS_MAX + 10):
-        certificates.for_host(f"h{number}")
+        certificates.context_for_host(f"h{number}")
 
     assert len(certificates._contexts) == CONTEXTS_MAX
 
 
 def test_a_challenge_is_answered_at_its_own_path_alone() -> None:
-    challenges = Challenges({"token": "token.key"}, {})
+    challenges = AcmeChallenges({"token": "token.key"}, {})
 
-    assert challenges.answer(PATH + b"token") == b"token.key"
+    assert challenges.http01_response(PATH + b"token") == b"token.key"
     assert (
-        challenges.answer(PATH + b"other") is challenges.answer(b"/token") is challenges.answer(PATH + b"\xff") is None
+        challenges.http01_response(PATH + b"other")
+        is challenges.http01_response(b"/token")
+        is challenges.http01_response(PATH + b"\xff")
+        is None
     )
 
 

@@ -21,12 +21,12 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from structlog.testing import capture_logs
 
 from lab.ports import a_free_port
-from swarmlet.network.certificates.host_authority import HostAuthority, challenge_certificate
-from swarmlet.network.dataplane.launch import command, environment
+from swarmlet.network.certificates.internal_ca import IngressCa, create_alpn_challenge_certificate
+from swarmlet.network.dataplane.launch import build_command_line, build_environment
 from swarmlet.network.ingress.matching import RuleIndex
-from swarmlet.network.ingress.targets import host_of, judged
-from swarmlet.network.protocol.messages import ControlKind, write
-from swarmlet.network.protocol.table import Route, backend
+from swarmlet.network.ingress.targets import normalize_path, parse_host
+from swarmlet.network.protocol.messages import ControlKind, write_message
+from swarmlet.network.protocol.table import Route, backend_route_key
 from tests.network.ingress.http2_client import a_block
 from tests.network.ingress.ingress_builders import (
     AUTHORITY,
@@ -75,7 +75,7 @@ async def test_a_plain_request_goes_past_the_traffic_process_and_is_counted_ther
         assert b"6.6.6.6" not in web.asked[0] and b"\r\nX-Forwarded-For: 127.0.0.1\r\n" in web.asked[0]
         assert b"\r\nX-Forwarded-Proto: http\r\n" in web.asked[0]
         assert b": %ENVIRONMENT(HOME)%\r\n" in web.asked[0]
-        await until(lambda: [each.by_status for each in served.ingress.measured()] == [(0, 1, 0, 0, 0)])
+        await until(lambda: [each.by_status for each in served.ingress.collect_metrics()] == [(0, 1, 0, 0, 0)])
         assert served.ingress.canaries.poll({}) == {"0": (1, 0, 0)}
 
 
@@ -94,12 +94,12 @@ async def test_it_finds_the_same_rule_as_the_embedded_engine() -> None:
         for _ in range(5):
             chosen = enumerate(rng.sample([each for each in places if each[1:] != ("/a/", False)], 14))
             served.learn(*(a_rule(p, h, is_exact=e, response_headers=(("Rule", f"<{n}>"),)) for n, (h, p, e) in chosen))
-            index = RuleIndex(served.ingress.served_rules())
+            index = RuleIndex(served.ingress.active_rules())
             for _ in range(150):
                 host, path = rng.choice(hosts), rng.choice((*paths, "/b", "/aXb")) + rng.choice(("", "", "/b", ";x"))
                 answer = await served.ask(a_request(path + rng.choice(("", "?/b")), "GET", host), HEAD_ENDS)
 
-                found = index.find(host_of(host.encode()), judged(path.encode()))
+                found = index.find(parse_host(host.encode()), normalize_path(path.encode()))
                 assert (found.rule.response_headers[0][1] if found else " 404 ") in answer.decode(), (host, path)
         assert sum(b'for="127.0.0.1:' in each for each in web.asked) > 50, "Envoy took these itself"
 
@@ -107,7 +107,9 @@ async def test_it_finds_the_same_rule_as_the_embedded_engine() -> None:
 async def test_a_post_goes_to_another_task_where_one_on_another_node_is_gone() -> None:
     async with two_nodes() as nodes, a_service() as web, an_ingress(proxy=nodes.proxy) as served:
         nodes.serving["t2", 80] = web.address
-        served.ingress.follow({backend(WEB, 80): Route(WEB, tuple(an_endpoint(t, node=BOB) for t in ("t1", "t2")))})
+        served.ingress.update_routes(
+            {backend_route_key(WEB, 80): Route(WEB, tuple(an_endpoint(t, node=BOB) for t in ("t1", "t2")))}
+        )
         for _ in range(12):
             assert b" 200 " in await served.ask(a_request("/", "POST", HOST, "Content-Length: 0"), HEAD_ENDS)
 
@@ -140,11 +142,11 @@ async def test_it_speaks_http_3() -> None:
 
 async def test_an_authority_is_shown_its_challenge_and_all_others_the_wildcard() -> None:
     wildcard, proof = (
-        HostAuthority(AUTHORITY, KEY).sign(["*.example.org"], time.time()),
-        challenge_certificate(HOST, "x"),
+        IngressCa(AUTHORITY, KEY).issue_certificate(["*.example.org"], time.time()),
+        create_alpn_challenge_certificate(HOST, "x"),
     )
     async with an_ingress(certificates={"*.example.org": (wildcard, False)}) as served:
-        served.ingress.certificates.learn_challenges({}, {HOST: proof})
+        served.ingress.certificates.set_challenges({}, {HOST: proof})
         await served.settled()
 
         assert await shown(served, HOST, "acme-tls/1") == x509.load_pem_x509_certificate(proof)
@@ -205,8 +207,8 @@ async def test_a_successor_whose_envoy_does_not_start_takes_nothing_over(host: H
     host.start()
     async with a_service() as web, host.agent() as (agent, said):
         tell(agent, an_endpoint("a", web.address))
-        setup, broken = host.setup._replace(has_envoy=True), environment() | {"PATH": "/nowhere"}
-        write(agent, ControlKind.SUCCEED, (*setup,), command(host.directory), broken)
+        setup, broken = host.setup._replace(has_envoy=True), build_environment() | {"PATH": "/nowhere"}
+        write_message(agent, ControlKind.SUCCEED, (*setup,), build_command_line(host.directory), broken)
 
         await heard(said, ControlKind.LOG, "traffic_successor_failed")
         assert (await ask(setup.http_port)).endswith(b"ok")
@@ -220,7 +222,9 @@ async def test_the_engine_can_be_changed_there_and_back(host: Host) -> None:
             setup = host.setup._replace(has_envoy=has_envoy)
             async with host.agent() as (agent, said):
                 tell(agent, an_endpoint("a", web.address))
-                write(agent, ControlKind.SUCCEED, (*setup,), command(host.directory), environment())
+                write_message(
+                    agent, ControlKind.SUCCEED, (*setup,), build_command_line(host.directory), build_environment()
+                )
                 await heard(said, ControlKind.LOG, "traffic_process_drains")
 
             while not web.asked or (b"Envoy" in web.asked[-1]) != has_envoy:
@@ -240,7 +244,9 @@ async def test_it_finishes_requests_beside_a_successor_and_ends_with_its_traffic
             await until(lambda: is_listening(port))
             under_way = asyncio.create_task(ask(port))
             await until(lambda: web.asked)
-            write(agent, ControlKind.SUCCEED, (*host.setup,), command(host.directory), environment())
+            write_message(
+                agent, ControlKind.SUCCEED, (*host.setup,), build_command_line(host.directory), build_environment()
+            )
             await heard(said, ControlKind.LOG, "traffic_process_drains")
         async with host.agent() as (_, said):
             _, successor = await heard(said, ControlKind.SETUP)

@@ -12,13 +12,13 @@ from random import Random
 import pytest
 from cryptography import x509
 
-from swarmlet.network.certificates.host_authority import HostAuthority
+from swarmlet.network.certificates.internal_ca import IngressCa
 from swarmlet.network.ingress import limits
-from swarmlet.network.ingress.envoy import files, xds
+from swarmlet.network.ingress.envoy import config_sync, xds
 from swarmlet.network.ingress.envoy.clusters import embedded_clusters
-from swarmlet.network.ingress.envoy.files import Gathering
+from swarmlet.network.ingress.envoy.config_sync import ReloadDebounce
 from swarmlet.network.ingress.envoy.process import EnvoyProcess
-from swarmlet.network.ingress.envoy.routes import outdated
+from swarmlet.network.ingress.envoy.routes import outdated_route_switches
 from swarmlet.network.ingress.matching import RuleIndex
 from tests.network.ingress.ingress_builders import (
     AUTHORITY,
@@ -42,7 +42,7 @@ pytestmark = [
     pytest.mark.parametrize("engine", ["envoy"], indirect=True),
 ]
 NEW = "new.example.org"
-NEW_CERTIFICATE = {NEW: (HostAuthority(AUTHORITY, KEY).sign([NEW], time.time()), False)}
+NEW_CERTIFICATE = {NEW: (IngressCa(AUTHORITY, KEY).issue_certificate([NEW], time.time()), False)}
 BY_ENVOY = b'for="127.0.0.1:'
 """Only Envoy names the client's port."""
 
@@ -50,8 +50,8 @@ BY_ENVOY = b'for="127.0.0.1:'
 @pytest.fixture
 def gathers_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     """Envoy reads a large file again only when the test waits for it to settle."""
-    monkeypatch.setattr(files, "GATHER_FACTOR", 1e9)
-    monkeypatch.setattr(files, "GATHER_MAX_S", 1e9)
+    monkeypatch.setattr(config_sync, "DEBOUNCE_FACTOR", 1e9)
+    monkeypatch.setattr(config_sync, "DEBOUNCE_MAX_S", 1e9)
 
 
 @asynccontextmanager
@@ -131,7 +131,7 @@ async def test_whatever_it_has_read_a_request_finds_the_rule_of_now() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
 
         async def all_agree() -> bool:
-            index = RuleIndex(served.ingress.served_rules())
+            index = RuleIndex(served.ingress.active_rules())
             for host, path in product(("a.org", "x.a.org", "y.x.a.org", "z.a.org", "b.org"), paths):
                 found = index.find(host.encode(), path.encode())
                 if (found.rule.response_headers[0][1] if found else " 404 ") not in await head(served, host, path):
@@ -150,7 +150,7 @@ async def test_whatever_it_has_read_a_request_finds_the_rule_of_now() -> None:
 @pytest.mark.usefixtures("gathers_for_ever")
 @pytest.mark.parametrize("before", [HOST, "*.example.org", "*.org", "*"])
 async def test_a_certificate_in_place_of_one_that_envoy_shows_does_not_wait(before: str) -> None:
-    old, new = (HostAuthority(AUTHORITY, KEY).sign([name], time.time()) for name in ("old.org", HOST))
+    old, new = (IngressCa(AUTHORITY, KEY).issue_certificate([name], time.time()) for name in ("old.org", HOST))
     async with an_ingress(a_rule(host=before), certificates={before: (old, False)}) as served:
 
         async def is_shown(pem: bytes) -> bool:
@@ -191,8 +191,8 @@ async def test_a_request_that_was_passed_through_is_finished_when_envoy_drains()
 
 
 async def test_who_speaks_no_tls_and_then_stays_silent_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "IDLE_MAX_S", 1.0)
-    monkeypatch.setattr(limits, "HANDSHAKE_WITHIN_S", 1.0)
+    monkeypatch.setattr(limits, "IDLE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_S", 1.0)
     async with an_ingress(certificates=OWN_CERTIFICATE) as served:
         _, writer = await asyncio.open_connection("127.0.0.1", served.https_port)
         writer.write(a_request())
@@ -222,17 +222,19 @@ async def test_a_route_that_is_outdated_while_clusters_are_read_stays_off(monkey
         served.route(web.address)
         await served.settled()
 
-    assert xds.routes_of("http") in applied
+    assert xds.route_subscription("http") in applied
 
 
 def test_routes_that_are_being_read_arrive_turned_off() -> None:
     wanted = {a_rule(): True, a_rule(host=NEW): True}
 
-    assert len(outdated("http", {a_rule(): True}, wanted)) == 1 and not outdated("http", wanted, wanted)
+    assert len(outdated_route_switches("http", {a_rule(): True}, wanted)) == 1 and not outdated_route_switches(
+        "http", wanted, wanted
+    )
 
 
 def test_changes_that_go_on_do_not_put_a_reading_off() -> None:
-    gathering = Gathering(took_s=0.5)
+    gathering = ReloadDebounce(took_s=0.5)
 
     assert gathering.due_at(100.0) == gathering.due_at(104.0) == 105.0
-    assert Gathering(took_s=math.inf).due_at(100.0) == 100.0 + files.GATHER_MAX_S
+    assert ReloadDebounce(took_s=math.inf).due_at(100.0) == 100.0 + config_sync.DEBOUNCE_MAX_S

@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from lab.ports import a_free_port
-from swarmlet.cluster.transport.sockets import borrowed
+from swarmlet.cluster.transport.sockets import borrow_socket
 from swarmlet.model.ids import Address
 from swarmlet.network.ingress import limits
 from swarmlet.network.proxy import endpoints
@@ -122,8 +122,8 @@ async def test_a_request_waits_for_a_task_to_come() -> None:
 
 
 async def test_a_head_that_does_not_end_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "HEAD_WITHIN_S", 0.2)
-    monkeypatch.setattr(limits, "IDLE_MAX_S", 1.0)
+    monkeypatch.setattr(limits, "HEAD_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(limits, "IDLE_TIMEOUT_S", 1.0)
     async with an_ingress() as served:
         silent, slow = await asyncio.gather(served.ask(b""), served.ask(a_request()[:-2]))
 
@@ -133,7 +133,7 @@ async def test_a_head_that_does_not_end_is_given_up(monkeypatch: pytest.MonkeyPa
 
 
 async def test_a_body_that_does_not_come_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "STILL_MAX_S", 0.2)
+    monkeypatch.setattr(limits, "STALL_TIMEOUT_S", 0.2)
     async with a_service() as web, an_ingress(a_rule(answer_within_s=0.2), to=[web.address]) as served:
         answer = await served.ask(a_request("/", "POST", HOST, "Content-Length: 4") + b"bo")
 
@@ -187,7 +187,7 @@ async def test_what_can_not_be_repeated_is_not_sent_to_a_task_that_has_just_ende
         writer.write(a_request())
         await reader.readuntil(b"ok")
         writer.write(a_request("/buy", "POST", HOST, "Content-Length: 0"))
-        with borrowed(web.connections[0].get_extra_info("socket")) as connection:
+        with borrow_socket(web.connections[0].get_extra_info("socket")) as connection:
             connection.shutdown(socket.SHUT_WR)  # both are there when the ingress looks, the request first
         answer = await reader.readuntil(b"\r\n\r\n")
         writer.close()

@@ -3,20 +3,20 @@
 import re
 from ipaddress import ip_network
 
-from swarmlet.network.ingress.forwarding import Asker, forwarding
+from swarmlet.network.ingress.forwarding import ClientInfo, resolve_forwarding
 
 PROXIES = [ip_network("10.0.0.0/8")]
 HOST = b"shop.example.org"
 
 
-def told(asker: Asker, **said: bytes) -> tuple[Asker, dict[bytes, bytes]]:
+def told(asker: ClientInfo, **said: bytes) -> tuple[ClientInfo, dict[bytes, bytes]]:
     apart = {name.replace("_", "-").encode(): value for name, value in said.items()}
-    found = forwarding(asker, HOST, apart, PROXIES)
+    found = resolve_forwarding(asker, HOST, apart, PROXIES)
     return found.asker, dict(found.fields)
 
 
 def test_a_client_can_say_nothing_of_itself() -> None:
-    client = Asker("192.0.2.1", is_secure=True, port=443)
+    client = ClientInfo("192.0.2.1", is_secure=True, port=443)
 
     asker, fields = told(client, x_forwarded_for=b"10.1.1.1", forwarded=b"for=10.1.1.1", x_request_id=b"mine")
 
@@ -33,13 +33,13 @@ def test_a_client_can_say_nothing_of_itself() -> None:
 
 
 def test_a_trusted_proxy_says_for_whom_it_asks() -> None:
-    proxy = Asker("10.0.0.9", is_secure=False, port=80)
+    proxy = ClientInfo("10.0.0.9", is_secure=False, port=80)
 
     asker, fields = told(
         proxy, x_forwarded_for=b"1.1.1.1, 192.0.2.1, 10.0.0.8", x_forwarded_proto=b"https", x_request_id=b"theirs"
     )
 
-    assert asker == Asker("192.0.2.1", is_secure=True, port=443), "who came before could have been made up by it"
+    assert asker == ClientInfo("192.0.2.1", is_secure=True, port=443), "who came before could have been made up by it"
     assert fields[b"X-Forwarded-For"] == b"1.1.1.1, 192.0.2.1, 10.0.0.8, 10.0.0.9"
     assert (fields[b"X-Forwarded-Proto"], fields[b"X-Real-IP"]) == (b"https", b"192.0.2.1")
     assert fields[b"X-Request-Id"] == b"theirs"
@@ -48,7 +48,7 @@ def test_a_trusted_proxy_says_for_whom_it_asks() -> None:
 
 
 def test_nobody_gets_another_address_by_what_a_trusted_proxy_passes_on() -> None:
-    proxy = Asker("10.0.0.9", is_secure=False, port=80)
+    proxy = ClientInfo("10.0.0.9", is_secure=False, port=80)
 
     for said, client in (
         (b"1.1.1.1, 192.0.2.1:50123", "192.0.2.1"),
@@ -63,12 +63,12 @@ def test_nobody_gets_another_address_by_what_a_trusted_proxy_passes_on() -> None
 
 
 def test_addresses_of_ipv6_are_quoted() -> None:
-    _, fields = told(Asker("2001:db8::1", is_secure=False, port=80))
+    _, fields = told(ClientInfo("2001:db8::1", is_secure=False, port=80))
 
     assert fields[b"Forwarded"].startswith(b'for="[2001:db8::1]";')
     assert fields[b"X-Forwarded-For"] == b"2001:db8::1"
 
 
 def test_requests_have_ids_of_their_own() -> None:
-    client = Asker("192.0.2.1", is_secure=True, port=443)
-    assert len({forwarding(client, HOST, {}, ()).request_id for _ in range(100)}) == 100
+    client = ClientInfo("192.0.2.1", is_secure=True, port=443)
+    assert len({resolve_forwarding(client, HOST, {}, ()).request_id for _ in range(100)}) == 100

@@ -236,11 +236,11 @@ async def test_a_port_that_drains_finishes_its_streams_and_refuses_new_ones() ->
 
 
 async def test_streams_that_stand_still_fill_no_memory_and_are_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "STILL_MAX_S", 0.5)
+    monkeypatch.setattr(limits, "STALL_TIMEOUT_S", 0.5)
     endless = b"HTTP/1.1 200 OK\r\n\r\n" + bytes(32 << 20)
     async with a_service(endless) as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
         ended = []
-        monkeypatch.setattr(served.ingress, "ended", ended.append)
+        monkeypatch.setattr(served.ingress, "record_finished_request", ended.append)
         client.send(GET + post(stream=3))
 
         assert (await client.answer(1)).reset is not None

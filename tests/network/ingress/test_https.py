@@ -52,7 +52,7 @@ async def test_an_end_of_another_protocol_by_tls_is_nothing_to_log(caplog: pytes
 async def test_an_authority_is_answered_whatever_rules_say() -> None:
     rule = a_rule(plain="redirect", allow_from=("192.0.2.0/24",))
     async with an_ingress(rule, certificates={HOST: (PEM, True)}) as served:
-        served.ingress.certificates.learn_challenges({"token": "token.key"}, {})
+        served.ingress.certificates.set_challenges({"token": "token.key"}, {})
 
         answer = await served.ask(a_request("/.well-known/acme-challenge/token"), b"token.key")
         other = await served.ask(a_request("/.well-known/acme-challenge/other"), b"\r\n\r\n")

@@ -4,11 +4,11 @@ from random import Random
 
 import pytest
 
+from swarmlet.network.ingress.active_rule import ActiveRule
 from swarmlet.network.ingress.matching import RuleIndex
-from swarmlet.network.ingress.replies import OwnReply
+from swarmlet.network.ingress.replies import LocalReply
 from swarmlet.network.ingress.rules import Rule
-from swarmlet.network.ingress.serving import ServedRule
-from swarmlet.network.ingress.targets import below, judged, read_target
+from swarmlet.network.ingress.targets import normalize_path, parse_request_target, strip_path_prefix
 
 RULES = [
     Rule("a.org", "/", ()),
@@ -48,7 +48,7 @@ RULES = [
 def test_the_most_exact_rule_wins(host: str, path: str, place: str | None) -> None:
     for seed in range(5):
         rules = Random(seed).sample(RULES, len(RULES))
-        found = RuleIndex([ServedRule(each, ()) for each in rules]).find(host.encode(), path.encode())
+        found = RuleIndex([ActiveRule(each, ()) for each in rules]).find(host.encode(), path.encode())
         assert (found.name if found else None) == place
 
 
@@ -66,7 +66,7 @@ def test_the_most_exact_rule_wins(host: str, path: str, place: str | None) -> No
     ],
 )
 def test_paths_mean_what_the_most_eager_service_makes_of_them(path: bytes, means: bytes) -> None:
-    assert judged(path) == means
+    assert normalize_path(path) == means
 
 
 @pytest.mark.parametrize(
@@ -74,19 +74,23 @@ def test_paths_mean_what_the_most_eager_service_makes_of_them(path: bytes, means
 )
 def test_a_path_that_leads_up_again_is_refused(path: bytes) -> None:
     """PHP takes `/admin/a.php/..;/..` for `/admin/a.php`, and Java for `/`."""
-    with pytest.raises(OwnReply, match="different ways"):
-        judged(path)
+    with pytest.raises(LocalReply, match="different ways"):
+        normalize_path(path)
 
 
 def test_what_is_left_below_a_prefix_is_as_the_client_wrote_it() -> None:
-    assert below(b"/api/a%2Fb//c", b"/api") == b"/a%2Fb//c"
-    assert below(b"/api", b"/api") == b"/"
-    assert below(b"/%61pi/a%20b", b"/api") == b"/a%20b"
-    assert below(b"/caf%c3%a9/a", b"/caf%C3%A9") == b"/a"
-    assert below(b"/api//other.org/a", b"/api") == b"/other.org/a"
+    assert strip_path_prefix(b"/api/a%2Fb//c", b"/api") == b"/a%2Fb//c"
+    assert strip_path_prefix(b"/api", b"/api") == b"/"
+    assert strip_path_prefix(b"/%61pi/a%20b", b"/api") == b"/a%20b"
+    assert strip_path_prefix(b"/caf%c3%a9/a", b"/caf%C3%A9") == b"/a"
+    assert strip_path_prefix(b"/api//other.org/a", b"/api") == b"/other.org/a"
 
 
 @pytest.mark.parametrize("path", [b"//x/admin", b"///x/admin", b"/\\x/admin"])
 def test_no_service_takes_the_beginning_of_a_path_for_a_host(path: bytes) -> None:
     """`new URL("//x/admin", "http://shop.example.org").pathname` is `/admin`."""
-    assert read_target(b"GET", path + b"?a=//b", b"shop.example.org") == (b"shop.example.org", b"/x/admin", b"?a=//b")
+    assert parse_request_target(b"GET", path + b"?a=//b", b"shop.example.org") == (
+        b"shop.example.org",
+        b"/x/admin",
+        b"?a=//b",
+    )

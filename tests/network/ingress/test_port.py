@@ -4,7 +4,7 @@ import asyncio
 from contextlib import closing
 
 from swarmlet.model.ids import TaskId
-from swarmlet.network.protocol.table import Route, backend
+from swarmlet.network.protocol.table import Route, backend_route_key
 from tests.network.ingress.ingress_builders import (
     HOST,
     a_request,
@@ -26,7 +26,9 @@ async def test_a_task_on_another_node_is_asked_by_a_relay_that_is_kept() -> None
     body = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(BIG), BIG)
     async with two_nodes() as nodes, a_service(body) as web, an_ingress(proxy=nodes.proxy) as served:
         nodes.serving[TaskId("t1"), 80] = web.address
-        served.ingress.follow({backend("shop.web", 80): Route("shop.web", (an_endpoint("t1", node=BOB),))})
+        served.ingress.update_routes(
+            {backend_route_key("shop.web", 80): Route("shop.web", (an_endpoint("t1", node=BOB),))}
+        )
 
         for method in ("GET", "PUT", "GET"):
             fields = (f"Content-Length: {len(BIG)}",) if method == "PUT" else ()

@@ -4,15 +4,15 @@ import asyncio
 from pathlib import Path
 
 from lab.ports import a_free_port
-from swarmlet.network.dataplane.launch import command, environment
-from swarmlet.network.ingress.measures import Measured
-from swarmlet.network.protocol.messages import ControlKind, write
-from swarmlet.network.protocol.table import Route, Stamp, Update, backend
+from swarmlet.network.dataplane.launch import build_command_line, build_environment
+from swarmlet.network.ingress.route_metrics import RouteMetrics
+from swarmlet.network.protocol.messages import ControlKind, write_message
+from swarmlet.network.protocol.table import Route, RoutingUpdate, StateVersion, backend_route_key
 from tests.network.ingress.ingress_builders import HOST, OK, a_request, a_rule, a_server, a_service, told
 from tests.network.traffic_builders import DEADLINE_S, WEB, an_endpoint, until
 from tests.network.traffic_host import Host, heard
 
-STAMP = Stamp(("log", 1, ""), 1)
+STAMP = StateVersion(("log", 1, ""), 1)
 
 
 def modules_of(process: int) -> str:
@@ -21,9 +21,9 @@ def modules_of(process: int) -> str:
 
 
 def tell(agent: asyncio.StreamWriter, *endpoints: object) -> None:
-    routes = {backend(WEB, 80): Route(WEB, endpoints)}  # type: ignore[arg-type]
-    write(agent, ControlKind.UPDATE, Update(STAMP, True, True, routes).pack())
-    write(agent, ControlKind.INGRESS, STAMP, True, [told(a_rule())])
+    routes = {backend_route_key(WEB, 80): Route(WEB, endpoints)}  # type: ignore[arg-type]
+    write_message(agent, ControlKind.UPDATE, RoutingUpdate(STAMP, True, True, routes).pack())
+    write_message(agent, ControlKind.INGRESS, STAMP, True, [told(a_rule())])
 
 
 async def ask(port: int, path: str = "/") -> bytes:
@@ -38,7 +38,7 @@ async def test_nothing_of_it_is_loaded_before_there_is_a_rule(host: Host) -> Non
     host.setup = host.setup._replace(http_port=a_free_port())
     process = host.start()
     async with a_service() as web, host.agent() as (agent, said):
-        write(agent, ControlKind.INGRESS, STAMP, True, [])
+        write_message(agent, ControlKind.INGRESS, STAMP, True, [])
         await heard(said, ControlKind.REPORT)
         assert "httptools" not in modules_of(process.pid)
 
@@ -58,9 +58,11 @@ async def test_a_successor_goes_on_at_the_same_port_and_counts_are_told(host: Ho
             await heard(said, ControlKind.REPORT, "'ports': 1")
             assert (await ask(port)).endswith(b"ok")
             (served,) = await heard(said, ControlKind.SERVED)
-            assert Measured(*served[0]).by_status == (0, 1, 0, 0, 0)
+            assert RouteMetrics(*served[0]).by_status == (0, 1, 0, 0, 0)
 
-            write(agent, ControlKind.SUCCEED, (*host.setup,), command(host.directory), environment())
+            write_message(
+                agent, ControlKind.SUCCEED, (*host.setup,), build_command_line(host.directory), build_environment()
+            )
             await heard(said, ControlKind.LOG, "traffic_process_drains")
 
         assert (await ask(port)).endswith(b"ok"), "by the successor, which nobody has told anything"
@@ -104,7 +106,9 @@ async def test_a_kept_connection_ends_after_its_next_answer_when_there_is_a_succ
         reader, busy = await asyncio.open_connection("127.0.0.1", host.setup.http_port)
         busy.write(a_request())
         await until(lambda: asked)
-        write(agent, ControlKind.SUCCEED, (*host.setup,), command(host.directory), environment())
+        write_message(
+            agent, ControlKind.SUCCEED, (*host.setup,), build_command_line(host.directory), build_environment()
+        )
         await heard(said, ControlKind.LOG, "traffic_process_drains")
 
         assert await idle.read(-1) == b""
@@ -129,7 +133,7 @@ async def test_helping_processes_serve_clients_too_and_all_are_counted(host: Hos
         counted = 0
         while counted < 8:
             (served,) = await heard(said, ControlKind.SERVED)
-            counted = Measured(*served[0]).by_status[1]
+            counted = RouteMetrics(*served[0]).by_status[1]
         assert counted == 8
 
 
@@ -142,7 +146,7 @@ async def test_each_process_reports_its_requests_to_a_canary(host: Host) -> None
         tell(agent, canary)
 
         async def poll() -> list[object]:
-            write(agent, ControlKind.CANARIES, {canary.task: 0.0})
+            write_message(agent, ControlKind.CANARIES, {canary.task: 0.0})
             return [(await heard(said, ControlKind.COUNTED))[0] for _ in range(2)]
 
         await poll()

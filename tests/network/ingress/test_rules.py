@@ -7,7 +7,7 @@ import bcrypt
 import pytest
 
 from swarmlet.model.ids import ServiceId
-from swarmlet.network.ingress.rules import Backend, Rate, Rule
+from swarmlet.network.ingress.rules import Backend, RateLimit, Rule
 from tests.network.ingress.ingress_builders import (
     HOST,
     a_request,
@@ -113,7 +113,7 @@ async def test_a_password_that_was_right_is_remembered(monkeypatch: pytest.Monke
 
 
 async def test_a_client_that_asks_too_often_is_told_when_to_come_again() -> None:
-    async with a_service() as web, an_ingress(a_rule(rate=Rate(0.1, 3)), to=[web.address]) as served:
+    async with a_service() as web, an_ingress(a_rule(rate=RateLimit(0.1, 3)), to=[web.address]) as served:
         answers = [await served.ask(a_request("/", "GET", HOST, CLOSE)) for _ in range(4)]
 
     assert [status_of(each) for each in answers] == [200, 200, 200, 429]

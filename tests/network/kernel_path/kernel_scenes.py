@@ -10,24 +10,24 @@ from typing import Any
 
 from lab.bridge import filter_bridges, join, within
 from lab.workspace import run
-from swarmlet._util.connection_budget import Account
+from swarmlet._util.connection_budget import DescriptorQuota
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
-from swarmlet.network.dataplane.task_network import HostNames
-from swarmlet.network.host.conntrack import KERNEL_PATH, Conntrack
+from swarmlet.network.dataplane.task_network import TaskNetwork
+from swarmlet.network.host.conntrack import KERNEL_PATH_MARK, Conntrack
 from swarmlet.network.protocol.table import (
     ANY_PORT,
     AllowedCaller,
-    Choice,
+    BalancingOptions,
     PublishedAddress,
-    ReceivedTable,
     Route,
     RoutedEndpoint,
-    Stamp,
-    Update,
+    RoutingTable,
+    RoutingUpdate,
+    StateVersion,
 )
 from swarmlet.network.proxy.proxy import Proxy
 
-SUBNET, STAMP, NODE = "10.210.7.0/24", Stamp(("log", 1, ""), 1), NodeId("node")
+SUBNET, STAMP, NODE = "10.210.7.0/24", StateVersion(("log", 1, ""), 1), NodeId("node")
 DB, PORT = "10.211.0.3", 80
 GATEWAY, WEB, FIRST, SECOND, STRANGER = 1, 2, 3, 4, 5
 OWNERS = {WEB: "shop.web", FIRST: "shop.db", SECOND: "shop.db", STRANGER: "blog.web"}
@@ -107,7 +107,7 @@ def listed(what: str) -> str:
 
 def flows(protocol: str = "udp") -> set[bytes]:
     with Conntrack() as conntrack:
-        return {each.key for each in conntrack.tracked(protocol, mark=KERNEL_PATH)}
+        return {each.key for each in conntrack.list_flows(protocol, mark=KERNEL_PATH_MARK)}
 
 
 async def no_relay(*_: object) -> asyncio.Transport:
@@ -119,20 +119,20 @@ class SceneHost:
         self.servers: dict[int, asyncio.Server] = {}
 
     async def start(self, *, is_direct: bool = True) -> None:
-        self.table, self.is_direct = ReceivedTable(), is_direct
-        self.proxy = Proxy(NODE, "0.0.0.0", no_relay, Account("published ports", 1_000))
-        self.names = HostNames(
+        self.table, self.is_direct = RoutingTable(), is_direct
+        self.proxy = Proxy(NODE, "0.0.0.0", no_relay, DescriptorQuota("published ports", 1_000))
+        self.names = TaskNetwork(
             "10.211.0.0/16",
             8423,
             lambda asked, client: self.proxy.take(PublishedAddress(*asked), client),
-            self.proxy.take_datagram,
+            self.proxy.forward_datagram,
             self.table,
             containers="10.210.0.0/16",
             is_direct=is_direct,
             shared=(),
         )
         fenced = asyncio.Event()
-        self.names.on_fenced = fenced.set
+        self.names.on_firewall_installed = fenced.set
         await self.names.open(None)
         assert not fenced.is_set()
         self.names.learn_services(STAMP, True, SERVICES)
@@ -150,13 +150,13 @@ class SceneHost:
 
     async def be_led(self) -> None:
         while True:
-            self.names.note_agent()
+            self.names.mark_agent_connected()
             await asyncio.sleep(0.2)
 
     def tell(self, route: Route | None) -> None:
-        self.table.take(Update(STAMP, True, True, {PublishedAddress(DB, ANY_PORT): route}))
-        self.proxy.update(self.table.routes, self.table.owners)
-        self.names.table_changed()
+        self.table.take(RoutingUpdate(STAMP, True, True, {PublishedAddress(DB, ANY_PORT): route}))
+        self.proxy.update(self.table.routes, self.table.service_ip_by_task_ip)
+        self.names.on_table_changed()
 
     async def route(self, *tasks: int, **more: Any) -> None:
         endpoints = (
@@ -177,7 +177,11 @@ async def tasks_see_their_clients_and_reach_themselves(host: SceneHost) -> None:
         assert await calls(WEB, kind) == {(FIRST, WEB), (SECOND, WEB)}
 
     assert host.carried == 0
-    await until(lambda: sum(each.endpoints[0].connected for each in host.names.show() if each.protocol == "tcp") == 40)
+    await until(
+        lambda: (
+            sum(each.endpoints[0].connected for each in host.names.list_kernel_ports() if each.protocol == "tcp") == 40
+        )
+    )
     for kind in (TCP, UDP):
         assert await calls(FIRST, kind) == {(FIRST, GATEWAY), (SECOND, FIRST)}
 
@@ -201,13 +205,13 @@ async def only_those_are_let_in_who_may_call(host: SceneHost) -> None:
 
 
 async def a_sticky_client_has_the_same_task_by_kernel_and_process(host: SceneHost) -> None:
-    await host.route(FIRST, SECOND, choice=Choice(is_sticky=True))
+    await host.route(FIRST, SECOND, choice=BalancingOptions(is_sticky=True))
     await until(lambda: DB in listed("map sticky"))
     by_kernel = await calls(WEB) | await calls(WEB, UDP)
     assert len(by_kernel) == 1 and host.carried == 0
 
     await host.restart(is_direct=False)
-    await host.route(FIRST, SECOND, choice=Choice(is_sticky=True))
+    await host.route(FIRST, SECOND, choice=BalancingOptions(is_sticky=True))
 
     assert await calls(WEB) == by_kernel and host.carried
     assert not flows(), "nobody would look after them"
@@ -268,7 +272,7 @@ async def a_restart_ends_nothing(host: SceneHost) -> None:
     await host.restart()
     await until(lambda: "counter" not in listed("set counts") and DB in listed("map sizes"))
     await calls(WEB)
-    await until(host.names.show)  # it has swept by then
+    await until(host.names.list_kernel_ports)  # it has swept by then
 
     assert [await ask(each) for each in clients] == answers and flows() == before
 

@@ -7,16 +7,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
-from swarmlet.network.host.conntrack import Tracked
-from swarmlet.network.kernel_path.plan import KernelPlanner
-from swarmlet.network.kernel_path.stale import DATAGRAMS_WAIT_S, STREAMS_WAIT_S, LinkHistory, Ways
-from swarmlet.network.protocol.directory import Directory, NamedService
+from swarmlet.network.host.conntrack import ConntrackEntry
+from swarmlet.network.kernel_path.plan import KernelPathPlanner
+from swarmlet.network.kernel_path.stale import DATAGRAMS_WAIT_S, STREAMS_WAIT_S, LinkHistory, RoutingSnapshot
+from swarmlet.network.protocol.directory import ServiceDirectory, ServiceEntry
 from swarmlet.network.protocol.table import (
     ANY_PORT,
     TCP,
     UDP,
     AllowedCaller,
-    Choice,
+    BalancingOptions,
     PublishedAddress,
     Route,
     RoutedEndpoint,
@@ -24,10 +24,10 @@ from swarmlet.network.protocol.table import (
 
 SUBNET, LINKED = "10.210.7.0/24", frozenset({"10.210.8.0/24"})
 CLIENT, HERE, BEHIND_A_LINK, BEHIND_TLS = "10.210.7.2", "10.210.7.3", "10.210.8.3", "10.210.9.3"
-DB = NamedService(ServiceId("shop.db"), "10.211.0.5", {"shop": ()})
-WEB = NamedService(ServiceId("shop.web"), "10.211.0.6", {"shop": ()})
+DB = ServiceEntry(ServiceId("shop.db"), "10.211.0.5", {"shop": ()})
+WEB = ServiceEntry(ServiceId("shop.web"), "10.211.0.6", {"shop": ()})
 AT_DB = PublishedAddress(DB.address, ANY_PORT)
-DIRECTORY = Directory((DB, WEB), {CLIENT: WEB.id, HERE: DB.id})
+DIRECTORY = ServiceDirectory((DB, WEB), {CLIENT: WEB.id, HERE: DB.id})
 
 
 def task(address: str, **more: Any) -> RoutedEndpoint:
@@ -40,21 +40,21 @@ def route(*tasks: RoutedEndpoint, **more: Any) -> Route:
 
 def planned(to: Route, name: str) -> set[str]:
     """The last word of each element of a set."""
-    groups = KernelPlanner().plan({AT_DB: to}, DIRECTORY, SUBNET, LINKED)
+    groups = KernelPathPlanner().plan({AT_DB: to}, DIRECTORY, SUBNET, LINKED)
     return {element.split()[-1] for each in groups for set_, element in each.elements() if set_ == name}
 
 
 CASES = [
     (route(task(HERE), task(BEHIND_A_LINK)), {HERE, BEHIND_A_LINK}),
     (route(task(HERE), task(BEHIND_TLS)), set()),
-    (route(task(HERE), task(BEHIND_TLS, is_far=True), choice=Choice(prefers_near=True)), {HERE}),
+    (route(task(HERE), task(BEHIND_TLS, is_far=True), choice=BalancingOptions(prefers_near=True)), {HERE}),
     (route(task(HERE), task(BEHIND_A_LINK, is_doubtful=True)), {HERE}),
-    (route(task(HERE), choice=Choice(is_sticky=True), callers=(AllowedCaller(WEB.id),)), {HERE}),
+    (route(task(HERE), choice=BalancingOptions(is_sticky=True), callers=(AllowedCaller(WEB.id),)), {HERE}),
     (route(task(HERE, is_unready=True)), set()),
     (route(task(HERE), task("")), set()),
     (route(task(HERE, header_ports=(80,))), set()),
     (route(task(HERE), sleeps=True), set()),
-    (route(task(HERE), choice=Choice(slow_start_s=1)), set()),
+    (route(task(HERE), choice=BalancingOptions(slow_start_s=1)), set()),
     (route(), set()),
 ]
 
@@ -72,31 +72,37 @@ def test_a_tasks_own_address_needs_a_link_to_its_node_alone() -> None:
     st.lists(
         st.tuples(
             st.sampled_from([{}, *({AT_DB: each} for each, _ in CASES)]),
-            st.sampled_from([DIRECTORY, Directory((DB, WEB), {HERE: WEB.id}), Directory((WEB,), {CLIENT: WEB.id})]),
+            st.sampled_from(
+                [DIRECTORY, ServiceDirectory((DB, WEB), {HERE: WEB.id}), ServiceDirectory((WEB,), {CLIENT: WEB.id})]
+            ),
             st.just(SUBNET),
             st.sampled_from([LINKED, frozenset[str]()]),
         )
     )
 )
 def test_a_plan_does_not_depend_on_those_before_it(steps: list[Any]) -> None:
-    planner = KernelPlanner()
+    planner = KernelPathPlanner()
     for step in steps:
-        assert planner.plan(*step) == KernelPlanner().plan(*step)
+        assert planner.plan(*step) == KernelPathPlanner().plan(*step)
 
 
 @pytest.mark.parametrize(
     ("protocol", "is_answered", "wait_s"), [(TCP, False, 0), (UDP, True, DATAGRAMS_WAIT_S), (TCP, True, STREAMS_WAIT_S)]
 )
 def test_a_flow_waits_a_while_for_a_closed_link(protocol: str, is_answered: bool, wait_s: float) -> None:
-    flow = Tracked(protocol, Address(CLIENT, 1), Address(DB.address, 80), Address(BEHIND_A_LINK, 80), is_answered)
-    opened = Ways({AT_DB: route(task(BEHIND_A_LINK))}, {}, DIRECTORY, SUBNET, LinkHistory(0).with_open(LINKED, 1))
+    flow = ConntrackEntry(
+        protocol, Address(CLIENT, 1), Address(DB.address, 80), Address(BEHIND_A_LINK, 80), is_answered
+    )
+    opened = RoutingSnapshot(
+        {AT_DB: route(task(BEHIND_A_LINK))}, {}, DIRECTORY, SUBNET, LinkHistory(0).with_open(LINKED, 1)
+    )
     closed, due = opened._replace(links=opened.links.with_open(frozenset(), 100)), 100 + wait_s
 
     assert not opened.is_stale(flow, due) and not closed.is_stale(flow, due - 0.1)
-    assert closed.is_stale(flow, due) and closed.links.has_wait_ended(wait_s, due - 0.1, due)
+    assert closed.is_stale(flow, due) and closed.links.has_grace_period_expired(wait_s, due - 0.1, due)
 
 
 def test_a_flow_from_another_node_is_left_to_that_node() -> None:
-    flow = Tracked(UDP, Address(BEHIND_A_LINK, 1), Address(HERE, 80), Address(HERE, 80))
+    flow = ConntrackEntry(UDP, Address(BEHIND_A_LINK, 1), Address(HERE, 80), Address(HERE, 80))
 
-    assert not Ways({}, {}, DIRECTORY, SUBNET, LinkHistory(0)).is_stale(flow, 100)
+    assert not RoutingSnapshot({}, {}, DIRECTORY, SUBNET, LinkHistory(0)).is_stale(flow, 100)

@@ -22,16 +22,16 @@ import uvloop
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from swarmlet.model.ids import Address, NodeId
-from swarmlet.network.host.conntrack import KERNEL_PATH
-from swarmlet.network.links.keeper import LinkKeeper
+from swarmlet.network.host.conntrack import KERNEL_PATH_MARK
+from swarmlet.network.links.manager import LinkManager
 from swarmlet.network.links.packets import probe_address
-from swarmlet.network.protocol.messages import Setup
+from swarmlet.network.protocol.messages import DataPlaneConfig
 
 CLONE_NEWNET = 0x40000000
 TRUSTED = ("192.0.2.0/24",)
 PATIENCE_S = 60
 ADMIT_ALL = f"""nft 'table ip admitted {{
-  chain calls {{ type filter hook prerouting priority 0; iifname "sw-tasks" ct mark set {KERNEL_PATH}; }}
+  chain calls {{ type filter hook prerouting priority 0; iifname "sw-tasks" ct mark set {KERNEL_PATH_MARK}; }}
 }}'"""
 """In place of the kernel path."""
 
@@ -98,8 +98,8 @@ class SwitchedHost(Namespace):
 async def keep(directory: Path, *, is_direct: bool = True, trusts: bool = True, nodes: str = "12") -> None:
     """`nodes`: of which its agent tells; empty where there is no agent."""
     own, trusted, told = NodeId(directory.name), TRUSTED if trusts else (), []
-    setup = Setup("", own, "", Address("0.0.0.0", 8422), 0, 0, 1, "", "10.210.0.0/16", is_direct, trusted)
-    keeper = LinkKeeper(directory, setup, lambda *subnets: told.append([sorted(each) for each in subnets]))
+    setup = DataPlaneConfig("", own, "", Address("0.0.0.0", 8422), 0, 0, 1, "", "10.210.0.0/16", is_direct, trusted)
+    keeper = LinkManager(directory, setup, lambda *subnets: told.append([sorted(each) for each in subnets]))
     if nodes:
         roster = {
             each: (f"10.210.{each}.0/24", (f"192.0.2.{each}", 8421, True, trusted), _public(each)) for each in nodes

@@ -2,16 +2,16 @@
 
 import pytest
 
-from swarmlet.api.schema.cluster import LinkView
-from swarmlet.cli.commands.status import link_lines
+from swarmlet.api.schema.cluster import NodeLinkView
+from swarmlet.cli.commands.status import format_node_links
 from swarmlet.model.ids import Address, NodeId
-from swarmlet.model.observed import LinkOffer, Liveness, NodeFacts, ObservedNode, ObservedState
-from swarmlet.network.links.choice import LinkEnd, LinkNode, LinkRoster, kinds_between
-from swarmlet.network.links.offers import is_encrypted, way_to
+from swarmlet.model.observed import Liveness, NodeFacts, NodeLinkSettings, ObservedNode, ObservedState
+from swarmlet.network.links.roster import describe_peer_transport, is_encrypted
+from swarmlet.network.links.selection import LinkEndpoint, LinkNode, LinkRoster, select_link_kinds
 
 A, B = NodeId("a"), NodeId("b")
 LAN = ("10.1.0.0/16",)
-OWN, PEER = LinkEnd("10.1.0.1", 8421, True, LAN), LinkEnd("10.1.0.2", 8421, True, LAN)
+OWN, PEER = LinkEndpoint("10.1.0.1", 8421, True, LAN), LinkEndpoint("10.1.0.2", 8421, True, LAN)
 
 
 @pytest.mark.parametrize(
@@ -26,23 +26,23 @@ OWN, PEER = LinkEnd("10.1.0.1", 8421, True, LAN), LinkEnd("10.1.0.2", 8421, True
         (OWN._replace(agent_port=9421), True, ()),
     ],
 )
-def test_both_ends_choose_alike(peer: LinkEnd, is_neighbour: bool, kinds: tuple[str, ...]) -> None:
-    assert kinds_between(OWN, peer, is_neighbour=is_neighbour) == kinds
-    assert kinds_between(peer, OWN, is_neighbour=is_neighbour) == kinds
+def test_both_ends_choose_alike(peer: LinkEndpoint, is_neighbour: bool, kinds: tuple[str, ...]) -> None:
+    assert select_link_kinds(OWN, peer, is_neighbour=is_neighbour) == kinds
+    assert select_link_kinds(peer, OWN, is_neighbour=is_neighbour) == kinds
 
 
-def a_roster(**ends: LinkEnd | None) -> LinkRoster:
+def a_roster(**ends: LinkEndpoint | None) -> LinkRoster:
     return LinkRoster({NodeId(id_): LinkNode("10.210.1.0/24", end, "") for id_, end in ends.items()})
 
 
 def test_a_peer_that_is_not_heard_of_keeps_its_offer_and_one_that_is_gone_does_not() -> None:
-    assert a_roster(a=OWN, b=PEER).followed_by(a_roster(a=None), is_certain=True) == a_roster(a=OWN)
+    assert a_roster(a=OWN, b=PEER).merge_update(a_roster(a=None), is_certain=True) == a_roster(a=OWN)
 
 
 def test_an_agent_that_is_behind_changes_offers_but_no_members() -> None:
     wary = PEER._replace(trusted=())
 
-    assert a_roster(a=OWN, b=PEER).followed_by(a_roster(b=wary, c=PEER), is_certain=False) == a_roster(a=OWN, b=wary)
+    assert a_roster(a=OWN, b=PEER).merge_update(a_roster(b=wary, c=PEER), is_certain=False) == a_roster(a=OWN, b=wary)
 
 
 @pytest.mark.parametrize(
@@ -61,18 +61,20 @@ def test_only_a_link_between_nodes_that_trust_each_other_is_in_plaintext(
 ) -> None:
     nodes = {}
     for id_, end, trusted in ((A, OWN, own), (B, PEER, peer)):
-        offer = None if trusted is None else LinkOffer(is_direct=is_direct, unencrypted_networks=trusted)
+        offer = None if trusted is None else NodeLinkSettings(is_direct=is_direct, unencrypted_networks=trusted)
         facts = NodeFacts(name=id_, version="", runtime="", cpus=1, memory_bytes=1, link=offer)
         nodes[id_] = ObservedNode(id_, id_, Address(*end[:2]), Liveness.ALIVE, facts)
 
     assert is_encrypted(ObservedState(nodes), A, B) is expected
-    assert way_to(ObservedState(nodes), A, B, {}).way == "tls"
+    assert describe_peer_transport(ObservedState(nodes), A, B, {}).way == "tls"
 
 
 def test_status_has_one_line_for_all_nodes_that_are_reached_alike() -> None:
-    links = [LinkView(node=f"n{number}", way="route", mtu=1500) for number in range(99)]
+    links = [NodeLinkView(node=f"n{number}", way="route", mtu=1500) for number in range(99)]
 
-    assert list(link_lines([*links, LinkView(node="far", way="tls", why_not_direct="proxy.direct is off there")])) == [
+    assert list(
+        format_node_links([*links, NodeLinkView(node="far", way="tls", why_not_direct="proxy.direct is off there")])
+    ) == [
         "n0, n1, n2, n3, n4 and 94 more: route, in clear, MTU 1500",
         "far: tls, proxy.direct is off there",
     ]

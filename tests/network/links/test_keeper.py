@@ -11,8 +11,8 @@ import pytest
 
 from lab.cluster import NotYet, eventually
 from lab.hosts import why_no_links
-from swarmlet.network.host.host_networks import has_links, network_within
-from swarmlet.network.links.packets import BODY_AT, PORT, ProbePacket
+from swarmlet.network.host.host_networks import find_overlapping_network, has_link_routes
+from swarmlet.network.links.packets import BODY_OFFSET, PORT, ProbePacket
 from swarmlet.network.links.probing import LinkProbe
 from tests.network.links.linked_hosts import PATIENCE_S, Namespace, SwitchedHost
 
@@ -151,8 +151,8 @@ def test_nothing_leaves_in_clear_once_a_link_is_withdrawn(pair: HostPair) -> Non
         pair.one.start()
         eventually("there is a link", lambda: has_route() and pair.one.said["told"] and pair.leaks(), PATIENCE_S)
         routes = pair.one.sh("cat /proc/net/route")
-        assert has_links(8421, routes)
-        assert not network_within("10.210.0.0/16", routes)
+        assert has_link_routes(8421, routes)
+        assert not find_overlapping_network("10.210.0.0/16", routes)
 
         pair.one.start(**withdrawal)
 
@@ -203,7 +203,7 @@ def test_nobody_but_the_peer_sends_in_the_name_of_its_tasks(pair: HostPair) -> N
     ):
         sender.socket(socket.SOCK_DGRAM).sendto(heads + inner, ("192.0.2.2", 8422))
 
-    assert len(receiver.recv(1000)) == 200 - BODY_AT
+    assert len(receiver.recv(1000)) == 200 - BODY_OFFSET
 
 
 def test_hosts_that_do_not_trust_their_network_use_wireguard(pair: HostPair) -> None:

@@ -11,8 +11,8 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Node, NodeStatus, Subnet
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.state import ClusterState
-from swarmlet.network.links.choice import LinkRoster
-from swarmlet.network.links.offers import roster_of
+from swarmlet.network.links.roster import build_link_roster
+from swarmlet.network.links.selection import LinkRoster
 from tests.cluster.gossip.encryption.certified_nodes import certified_nodes
 
 NODES = certified_nodes("a", "bc")
@@ -29,10 +29,12 @@ def roster_at(name: str, **of_c: object) -> LinkRoster:
             Node(id=identity.node, name=identity.name, status=NodeStatus.UP, status_since=0),
             Subnet(node=identity.node, subnet=address),
         ]
-    state = ClusterState.of([(each.key, encode(each), number) for number, each in enumerate(objects, 1)], len(objects))
+    state = ClusterState.from_entries(
+        [(each.key, encode(each), number) for number, each in enumerate(objects, 1)], len(objects)
+    )
     own = NODES[name]
-    roster = roster_of("10.210.0.0/16", own.key, state, ObservedState())
-    return LinkRoster.of(msgpack.unpackb(msgpack.packb(roster), use_list=False))
+    roster = build_link_roster("10.210.0.0/16", own.key, state, ObservedState())
+    return LinkRoster.from_message(msgpack.unpackb(msgpack.packb(roster), use_list=False))
 
 
 def test_each_node_has_its_own_key_and_each_pair_one_for_probes() -> None:

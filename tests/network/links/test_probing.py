@@ -3,9 +3,9 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmlet.network.links.choice import LinkKind
 from swarmlet.network.links.packets import ProbePacket
-from swarmlet.network.links.probing import CLOSES_AFTER, LinkProbe, LinkProber
+from swarmlet.network.links.probing import MISSED_ROUNDS_TO_CLOSE, LinkProbe, LinkProber
+from swarmlet.network.links.selection import LinkKind
 
 A_PACKET = ProbePacket("10.210.1.0", "10.210.2.0", LinkProbe(7, 1400))
 
@@ -17,7 +17,7 @@ def run(prober: LinkProber, rounds: int, **mtus: int) -> list[LinkProbe]:
         for probe in prober.next_round():
             sent.append(probe)
             if probe.size_bytes <= mtus.get(probe.kind or prober.path.kind, 0):
-                prober.answered(probe)
+                prober.record_response(probe)
     return sent
 
 
@@ -31,7 +31,7 @@ def an_open_link(**mtus: int) -> LinkProber:
 def test_a_link_survives_two_lost_probes_and_closes_after_three() -> None:
     prober = an_open_link(route=1500)
 
-    run(prober, CLOSES_AFTER)
+    run(prober, MISSED_ROUNDS_TO_CLOSE)
     assert prober.is_open, "the third may yet be answered"
     run(prober, 1)
     assert not prober.is_open
@@ -54,7 +54,7 @@ def test_recorded_answers_open_nothing() -> None:
     run(prober, 10)
 
     for probe in recorded:
-        prober.answered(probe)
+        prober.record_response(probe)
 
     assert not prober.is_open
 
@@ -64,7 +64,7 @@ def test_an_open_link_does_not_move_because_its_searches_are_lost() -> None:
 
     for probe in (probe for _ in range(200) for probe in prober.next_round()):
         if probe.kind is not LinkKind.ROUTE:
-            prober.answered(probe)
+            prober.record_response(probe)
 
     assert prober.path == ("route", 1500)
 
@@ -85,7 +85,7 @@ def test_only_a_node_can_write_a_probe_or_turn_one_into_an_answer() -> None:
     reflected = packed[:12] + packed[16:20] + packed[12:16] + packed[20:]
 
     assert (len(packed), ProbePacket.unpack(packed, b"key")) == (1400, A_PACKET)
-    for forged in (reflected, A_PACKET.answer().pack(b"guess"), packed[:30], b""):
+    for forged in (reflected, A_PACKET.make_response().pack(b"guess"), packed[:30], b""):
         assert ProbePacket.unpack(forged, b"key") is None
 
 

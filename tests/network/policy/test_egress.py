@@ -3,7 +3,7 @@
 import json
 
 from swarmlet.model.ids import Address, ServiceId
-from swarmlet.network.protocol.egress import ANY_NODE, OWN_NODE, EgressPolicy, OpenPort, ServiceEgress
+from swarmlet.network.protocol.egress import ANY_NODE, OWN_NODE, AllowedNodePort, EgressPolicy, ServiceEgress
 from swarmlet.network.protocol.table import ANY_PORT, TCP, UDP
 from tests.network.own_network import said_in_own_network
 
@@ -14,11 +14,11 @@ UNKNOWN = 6
 POLICY = EgressPolicy(
     nodes=(OWN, OTHER),
     agent_ports=(8420,),
-    public=(OpenPort(ANY_NODE, 8080, protocol=TCP), OpenPort(OTHER, 8081, protocol=UDP)),
+    public=(AllowedNodePort(ANY_NODE, 8080, protocol=TCP), AllowedNodePort(OTHER, 8081, protocol=UDP)),
     services={
-        ServiceId("a.gateway"): ServiceEgress((OpenPort(OWN_NODE, ANY_PORT),)),
-        ServiceId("a.scraper"): ServiceEgress((OpenPort(ANY_NODE, 8420), OpenPort(OTHER, 9100))),
-        ServiceId("a.neighbour"): ServiceEgress((OpenPort(OTHER, ANY_PORT),), {"172.20.0.2": "10.211.0.9"}),
+        ServiceId("a.gateway"): ServiceEgress((AllowedNodePort(OWN_NODE, ANY_PORT),)),
+        ServiceId("a.scraper"): ServiceEgress((AllowedNodePort(ANY_NODE, 8420), AllowedNodePort(OTHER, 9100))),
+        ServiceId("a.neighbour"): ServiceEgress((AllowedNodePort(OTHER, ANY_PORT),), {"172.20.0.2": "10.211.0.9"}),
     },
 )
 PROGRAM = """
@@ -27,8 +27,8 @@ from pathlib import Path
 from lab.bridge import join, within
 from lab.workspace import run
 from swarmlet.network.protocol.egress import EgressPolicy
-from swarmlet.network.policy.egress import egress_rules
-from swarmlet.network.protocol.directory import NamedService
+from swarmlet.network.policy.egress import render_egress_rules
+from swarmlet.network.protocol.directory import ServiceEntry
 from swarmlet._util.nftables import Nftables
 
 def echo(at):
@@ -67,8 +67,8 @@ for host in hosts:
             datagrams = socket.socket(type=socket.SOCK_DGRAM)
         datagrams.bind((host, port))
         threading.Thread(target=echo, args=(datagrams,), daemon=True).start()
-known = {f"10.210.7.{number}": NamedService(id_, "", {}) for number, id_ in tasks.items()}
-rules = egress_rules(EgressPolicy.unpack(policy), "10.210.7.0/24", known, 8423, 8424)
+known = {f"10.210.7.{number}": ServiceEntry(id_, "", {}) for number, id_ in tasks.items()}
+rules = render_egress_rules(EgressPolicy.unpack(policy), "10.210.7.0/24", known, 8423, 8424)
 Nftables().run(f"table ip egress {{\\n{rules}\\n}}")
 print(json.dumps([call(*each) for each in calls]))
 """
@@ -76,7 +76,7 @@ print(json.dumps([call(*each) for each in calls]))
 
 def expected(number: int, protocol: str, host: str, port: int) -> str:
     service, is_own = ServiceId(TASKS.get(number, "")), host in (GATEWAY, OWN)
-    if host == OUTSIDE or POLICY.opening(service, Address(host, port), protocol, is_own_node=is_own):
+    if host == OUTSIDE or POLICY.find_allow_rule(service, Address(host, port), protocol, is_own_node=is_own):
         return "answered"
     return "dropped" if number == UNKNOWN else "refused"
 

@@ -1,6 +1,6 @@
 """Which containers of a host may talk to each other: real bridges, in networks of the test's own."""
 
-from swarmlet.network.host.host_networks import network_of
+from swarmlet.network.host.host_networks import find_host_network
 from tests.network.own_network import said_in_own_network
 
 IN_A_NETWORK_OF_ITS_OWN = """
@@ -8,22 +8,23 @@ import itertools, subprocess
 from ipaddress import IPv4Network
 from lab.bridge import inside, join
 from swarmlet.model.ids import ServiceId
-from swarmlet.network.protocol.directory import NamedService
-from swarmlet.network.policy.fences import fences
-from swarmlet._util.nftables import quickest_nftables
-from swarmlet.network.service_ips.kernel import KernelTable
+from swarmlet.network.protocol.directory import ServiceEntry
+from swarmlet.network.policy.isolation import render_isolation_rules
+from swarmlet._util.nftables import open_nftables
+from swarmlet.network.service_ips.kernel import NftablesTable
 from swarmlet.network.protocol.table import AllowedCaller
 
 IN = {2: ("front",), 3: ("front", "back"), 4: ("back",), 5: ("other",), 6: None, 7: None, 8: ("front",)}
 join("10.88.0", 16, IN)
 tasks = {
-    f"10.88.0.{number}": NamedService(ServiceId(f"s.{number}"), "", {name: () for name in networks})
+    f"10.88.0.{number}": ServiceEntry(ServiceId(f"s.{number}"), "", {name: () for name in networks})
     for number, networks in IN.items()
     if networks is not None
 }
 callers = {ServiceId("s.8"): (AllowedCaller(service="s.2"), AllowedCaller(network="back", ports=(80, 443)))}
 networks = [IPv4Network("10.88.0.0/16")]
-KernelTable(quickest_nftables(), "bridge", "fences").hold(fences("", networks, tasks, callers, is_bridged=True))
+NftablesTable(open_nftables(), "bridge", "fences").hold(
+    render_isolation_rules("", networks, tasks, callers, is_bridged=True))
 pings = {
     pair: subprocess.Popen(
         [*inside(pair[0]), "busybox", "ping", "-c", "2", "-W", "1", f"10.88.0.{pair[1]}"],
@@ -72,19 +73,19 @@ import subprocess
 from lab.bridge import inside, join
 from lab.workspace import run
 from swarmlet.model.ids import ServiceId
-from swarmlet.network.protocol.directory import NamedService
-from swarmlet.network.policy.fences import SHUT_IN_LINKS
-from swarmlet.network.service_ips.host_rules import HostRules, DesiredRules
+from swarmlet.network.protocol.directory import ServiceEntry
+from swarmlet.network.policy.isolation import ISOLATED_MAC_PREFIX
+from swarmlet.network.service_ips.host_rules import NftablesReconciler, DesiredRules
 
 OUTSIDE, HOST, BY_NAME = "198.51.100.9:80", "10.210.7.1:80", "10.211.0.5:5432"
 join("10.210.7", 24, (2, 3))
-run("ip", "-n", "c2", "link", "set", "eth0", "address", f"{SHUT_IN_LINKS}:00:00:00:02")
+run("ip", "-n", "c2", "link", "set", "eth0", "address", f"{ISOLATED_MAC_PREFIX}:00:00:00:02")
 run("ip", "netns", "add", "outside")
 run("ip", "link", "add", "out", "type", "veth", "peer", "name", "eth0", "netns", "outside")
 for where, address, link in ((), "198.51.100.1/24", "out"), (("-n", "outside"), "198.51.100.9/24", "eth0"):
     run("ip", *where, "address", "add", address, "dev", link)
     run("ip", *where, "link", "set", link, "up")
-run("ip", "-n", "outside", "link", "set", "eth0", "address", f"{SHUT_IN_LINKS}:12:34:56:78")
+run("ip", "-n", "outside", "link", "set", "eth0", "address", f"{ISOLATED_MAC_PREFIX}:12:34:56:78")
 run("ip", "-n", "outside", "route", "add", "default", "via", "198.51.100.1")
 servers = [
     subprocess.Popen([*where, "busybox", "httpd", "-f", "-p", port])
@@ -100,9 +101,9 @@ def reached(number):
     }
     return {place for place, call in calls.items() if call.wait() == 0}
 
-rules = HostRules("10.211.0.0/16", "10.210.0.0/16", 8423)
-back = NamedService(ServiceId("shop.back"), "", {"back": ()}, isolated=True)
-front = NamedService(ServiceId("shop.front"), "", {"back": (), "front": ()})
+rules = NftablesReconciler("10.211.0.0/16", "10.210.0.0/16", 8423)
+back = ServiceEntry(ServiceId("shop.back"), "", {"back": ()}, isolated=True)
+front = ServiceEntry(ServiceId("shop.front"), "", {"back": (), "front": ()})
 
 def told(**tasks):
     by_address = {f"10.210.7.{name[1:]}": each for name, each in tasks.items()}
@@ -137,6 +138,6 @@ eth0 00000000 0100000A 0003 0 0 0 00000000 0 0 0
 eth0 0000000A 00000000 0001 0 0 0 000000FF 0 0 0
 podman0 0000580A 00000000 0001 0 0 0 0000FFFF 0 0 0
 """
-    assert str(network_of("10.88.0.5", routes)) == "10.88.0.0/16"
-    assert str(network_of("10.1.0.5", routes)) == "10.0.0.0/8"
-    assert network_of("192.168.0.5", routes) is None
+    assert str(find_host_network("10.88.0.5", routes)) == "10.88.0.0/16"
+    assert str(find_host_network("10.1.0.5", routes)) == "10.0.0.0/8"
+    assert find_host_network("192.168.0.5", routes) is None

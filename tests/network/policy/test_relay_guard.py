@@ -7,43 +7,43 @@ import pytest
 
 from lab.ports import a_free_port
 from swarmlet.model.ids import Address, TaskId
-from swarmlet.network.policy.relay_guard import RelayGuard
+from swarmlet.network.policy.relay_guard import RelayPolicyChecker
 from swarmlet.network.protocol.table import (
     ANY_PORT,
     UDP,
     AllowedCaller,
     PublishedAddress,
-    ReceivedTable,
     Route,
-    Stamp,
-    Update,
+    RoutingTable,
+    RoutingUpdate,
+    StateVersion,
 )
 from swarmlet.network.proxy.relay import RelayHeader
 from tests.network.protocol.test_directory import BLOG_WEB, DB, WEB
 from tests.network.traffic_builders import BOB, DEADLINE_S, a_backend, a_table, an_endpoint, ask, until
 from tests.network.traffic_nodes import TwoNodes, two_nodes
 
-TASK, STAMP = TaskId("t1"), Stamp(("log", 1, ""), 1)
+TASK, STAMP = TaskId("t1"), StateVersion(("log", 1, ""), 1)
 PUBLISHED = an_endpoint(TASK, node=BOB)
 NAMED = PUBLISHED._replace(own_address="10.210.2.2")
 
 
-def a_guard(callers: tuple[AllowedCaller, ...] | None = None) -> RelayGuard:
-    table, route = ReceivedTable(), Route(DB.id, (an_endpoint(TASK, Address("10.210.2.2", ANY_PORT)),), callers=callers)
-    table.take(Update(STAMP, True, True, {PublishedAddress(DB.address, ANY_PORT): route}))
-    guard = RelayGuard(table)
+def a_guard(callers: tuple[AllowedCaller, ...] | None = None) -> RelayPolicyChecker:
+    table, route = RoutingTable(), Route(DB.id, (an_endpoint(TASK, Address("10.210.2.2", ANY_PORT)),), callers=callers)
+    table.take(RoutingUpdate(STAMP, True, True, {PublishedAddress(DB.address, ANY_PORT): route}))
+    guard = RelayPolicyChecker(table)
     guard.learn_services(STAMP, True, (WEB, DB, BLOG_WEB))
     return guard
 
 
-def call_from_another_network(nodes: TwoNodes, task: Address) -> RelayGuard:
+def call_from_another_network(nodes: TwoNodes, task: Address) -> RelayPolicyChecker:
     guard, tasks = a_guard(), nodes.proxy.tasks
     guard.learn_clients({"127.0.0.1": BLOG_WEB.id}, is_whole=True)
-    nodes.relay_server.admits, tasks.caller_at, nodes.serving[TASK, 80] = guard.admits, guard.caller_at, task
+    nodes.relay_server.admits, tasks.caller_at, nodes.serving[TASK, 80] = guard.is_allowed, guard.caller_at, task
     return guard
 
 
-def join_networks(guard: RelayGuard) -> None:
+def join_networks(guard: RelayPolicyChecker) -> None:
     guard.learn_services(STAMP, True, (DB, BLOG_WEB._replace(networks=DB.networks)))
 
 
@@ -63,7 +63,7 @@ def join_networks(guard: RelayGuard) -> None:
 def test_a_caller_is_judged_by_its_service(
     caller: str, callers: tuple[AllowedCaller, ...] | None, is_admitted: bool
 ) -> None:
-    assert a_guard(callers).admits(RelayHeader(TASK, 80, caller=caller), "10.210.1.9") is is_admitted
+    assert a_guard(callers).is_allowed(RelayHeader(TASK, 80, caller=caller), "10.210.1.9") is is_admitted
 
 
 async def test_a_connection_by_name_waits_until_both_nodes_allow_it() -> None:

@@ -3,11 +3,11 @@
 import pytest
 
 from swarmlet.model.ids import ServiceId
-from swarmlet.network.protocol.callers import may_call
-from swarmlet.network.protocol.directory import NOBODY, NamedService
-from swarmlet.network.protocol.table import AllowedCaller, callers_at
+from swarmlet.network.protocol.callers import is_caller_allowed
+from swarmlet.network.protocol.directory import ANONYMOUS_CLIENT, ServiceEntry
+from swarmlet.network.protocol.table import AllowedCaller, callers_for_ports
 
-WEB = NamedService(ServiceId("shop.web"), "10.211.0.5", {"shop_default": (), "edge": ()})
+WEB = ServiceEntry(ServiceId("shop.web"), "10.211.0.5", {"shop_default": (), "edge": ()})
 OFFICE, EDGE = AllowedCaller(addresses="192.0.2.0/24"), AllowedCaller(network="edge", ports=(80, 443))
 
 
@@ -20,7 +20,7 @@ OFFICE, EDGE = AllowedCaller(addresses="192.0.2.0/24"), AllowedCaller(network="e
         ((AllowedCaller("shop.web"),), "10.210.1.2", WEB, True),
         ((AllowedCaller("shop.web"),), "10.210.1.2", None, False),
         ((AllowedCaller("shop.db"), EDGE), "10.210.1.2", WEB, True),
-        ((EDGE,), "203.0.113.9", NOBODY, False),
+        ((EDGE,), "203.0.113.9", ANONYMOUS_CLIENT, False),
         ((OFFICE,), "192.0.2.9", None, True),
         ((OFFICE,), "::ffff:192.0.2.9", None, True),
         ((OFFICE,), "2001:db8::1%eth0", None, False),
@@ -28,13 +28,13 @@ OFFICE, EDGE = AllowedCaller(addresses="192.0.2.0/24"), AllowedCaller(network="e
     ],
 )
 def test_callers_are_told_by_their_service_network_or_address(
-    callers: tuple[AllowedCaller, ...] | None, host: str, client: NamedService | None, is_allowed: bool
+    callers: tuple[AllowedCaller, ...] | None, host: str, client: ServiceEntry | None, is_allowed: bool
 ) -> None:
-    assert may_call(callers, host, client) is is_allowed
+    assert is_caller_allowed(callers, host, client) is is_allowed
 
 
 def test_some_are_callers_of_some_ports_alone() -> None:
-    assert callers_at((OFFICE, EDGE), 443) == (OFFICE, AllowedCaller(network="edge"))
-    assert callers_at((OFFICE, EDGE), 22) == (OFFICE,)
-    assert callers_at((), 22) == ()
-    assert callers_at(None, 22) is None
+    assert callers_for_ports((OFFICE, EDGE), 443) == (OFFICE, AllowedCaller(network="edge"))
+    assert callers_for_ports((OFFICE, EDGE), 22) == (OFFICE,)
+    assert callers_for_ports((), 22) == ()
+    assert callers_for_ports(None, 22) is None

@@ -3,21 +3,21 @@
 import pytest
 
 from swarmlet.model.ids import ServiceId
-from swarmlet.network.protocol.directory import DOMAIN, NOBODY, Directory, NamedService
+from swarmlet.network.protocol.directory import ANONYMOUS_CLIENT, DOMAIN, ServiceDirectory, ServiceEntry
 
 SHOP, BLOG, BOTH = "shop_default", "blog_default", "edge"
 
 
-def a_service(id_: str, address: str, *networks: str, aliases: tuple[str, ...] = (), **links: str) -> NamedService:
+def a_service(id_: str, address: str, *networks: str, aliases: tuple[str, ...] = (), **links: str) -> ServiceEntry:
     joined = dict.fromkeys(networks, aliases)
-    return NamedService(ServiceId(id_), address, joined, {alias: ServiceId(other) for alias, other in links.items()})
+    return ServiceEntry(ServiceId(id_), address, joined, {alias: ServiceId(other) for alias, other in links.items()})
 
 
 WEB = a_service("shop.web", "10.211.0.5", SHOP, BOTH, database="shop.db")
 DB = a_service("shop.db", "10.211.0.6", SHOP, aliases=("Postgres",))._replace(ports=(5432,))
 BLOG_WEB = a_service("blog.web", "10.211.0.7", BLOG, BOTH, aliases=("blog",))
 BLOG_DB = a_service("blog.db", "10.211.0.8", BLOG)
-DIRECTORY = Directory((WEB, DB, BLOG_WEB, BLOG_DB), {"10.88.0.2": WEB.id, "10.88.0.3": BLOG_DB.id})
+DIRECTORY = ServiceDirectory((WEB, DB, BLOG_WEB, BLOG_DB), {"10.88.0.2": WEB.id, "10.88.0.3": BLOG_DB.id})
 
 
 @pytest.mark.parametrize(
@@ -43,33 +43,33 @@ DIRECTORY = Directory((WEB, DB, BLOG_WEB, BLOG_DB), {"10.88.0.2": WEB.id, "10.88
     ],
 )
 def test_a_name_means_a_service_that_the_client_may_reach(
-    asked: str, client: NamedService | None, meant: NamedService | None
+    asked: str, client: ServiceEntry | None, meant: ServiceEntry | None
 ) -> None:
-    assert DIRECTORY.find(asked, client) == meant
+    assert DIRECTORY.resolve_service(asked, client) == meant
 
 
 def test_clients_and_services_are_known_by_their_addresses() -> None:
     assert DIRECTORY.client("10.88.0.2") == WEB
     assert DIRECTORY.client("10.88.0.9") is None
-    assert DIRECTORY.at("10.211.0.8") == BLOG_DB
+    assert DIRECTORY.service_by_ip("10.211.0.8") == BLOG_DB
 
 
 def test_before_there_are_names_everybody_may_ask_who_is_elsewhere() -> None:
-    assert Directory().client("10.88.0.2") is None, "nobody has said that there are none"
-    assert Directory(()).client("10.88.0.2") == NOBODY
-    assert not Directory.may_reach(NOBODY, DB)
+    assert ServiceDirectory().client("10.88.0.2") is None, "nobody has said that there are none"
+    assert ServiceDirectory(()).client("10.88.0.2") == ANONYMOUS_CLIENT
+    assert not ServiceDirectory.may_reach(ANONYMOUS_CLIENT, DB)
 
 
 def test_services_whose_names_have_dots_and_capitals_are_found() -> None:
     api = a_service("shop.Api.v2", "10.211.0.9", SHOP)
-    directory = Directory((api, DB))
+    directory = ServiceDirectory((api, DB))
 
-    assert directory.find("api.v2", DB) == api
-    assert directory.find("api.v2.shop", None) == api
+    assert directory.resolve_service("api.v2", DB) == api
+    assert directory.resolve_service("api.v2.shop", None) == api
 
 
 def test_t4_21_a_neighbour_cannot_take_the_whole_name_of_another_stacks_service() -> None:
     thief = a_service("aaa.web.blog", "10.211.0.9", BOTH, aliases=("db.shop",))
-    directory = Directory((WEB, DB, BLOG_WEB, thief))
+    directory = ServiceDirectory((WEB, DB, BLOG_WEB, thief))
 
-    assert [directory.find(name, WEB) for name in ("web.blog", f"db.shop.{DOMAIN}")] == [BLOG_WEB, DB]
+    assert [directory.resolve_service(name, WEB) for name in ("web.blog", f"db.shop.{DOMAIN}")] == [BLOG_WEB, DB]

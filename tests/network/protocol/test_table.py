@@ -7,24 +7,24 @@ from hypothesis import strategies as st
 from swarmlet.model.ids import Address, ServiceId, TaskId
 from swarmlet.network.protocol.table import (
     ANY_PORT,
-    HERE,
+    DEFAULT_BALANCING,
+    LOCAL_TASKS_KEY,
     UDP,
-    USUAL,
     AllowedCaller,
-    Choice,
+    BalancingOptions,
     PublishedAddress,
-    ReceivedTable,
     Route,
     RoutedEndpoint,
-    Stamp,
-    Update,
+    RoutingTable,
+    RoutingUpdate,
+    StateVersion,
 )
 from tests.network.traffic_builders import ALICE, BOB
 
 PORTS = [
     PublishedAddress("10.211.0.5", ANY_PORT),
     PublishedAddress("10.211.0.6", ANY_PORT),
-    HERE,
+    LOCAL_TASKS_KEY,
     PublishedAddress("", 80),
     PublishedAddress("10.0.0.1", 443),
     PublishedAddress("", 80, UDP),
@@ -57,13 +57,13 @@ def routes(draw: st.DrawFn) -> Route:
     silent = draw(st.sets(st.sampled_from(TASKS))) - {each.task for each in served}
     by_task = tuple(sorted(served, key=lambda each: each.task))
     named = draw(st.none() | st.lists(callers, max_size=2).map(tuple))
-    choice = draw(st.sampled_from([USUAL, Choice(is_sticky=True, slow_start_s=3.0)]))
+    choice = draw(st.sampled_from([DEFAULT_BALANCING, BalancingOptions(is_sticky=True, slow_start_s=3.0)]))
     return Route(ServiceId("shop.web"), by_task, tuple(sorted(silent)), named, draw(st.booleans()), choice)
 
 
 updates = st.builds(
-    Update,
-    st.builds(Stamp, st.sampled_from([OURS, OTHER]), st.integers(0, 5)),
+    RoutingUpdate,
+    st.builds(StateVersion, st.sampled_from([OURS, OTHER]), st.integers(0, 5)),
     st.booleans(),
     st.booleans(),
     st.dictionaries(st.sampled_from(PORTS), st.none() | routes()),
@@ -71,45 +71,45 @@ updates = st.builds(
 
 
 @given(updates)
-def test_an_update_arrives_as_it_was_sent(update: Update) -> None:
-    assert Update.unpack(update.pack()) == update
+def test_an_update_arrives_as_it_was_sent(update: RoutingUpdate) -> None:
+    assert RoutingUpdate.unpack(update.pack()) == update
 
 
 def test_trailing_default_fields_are_not_sent() -> None:
     """So a process of the previous release can read a table that uses nothing new."""
     route = Route(ServiceId("shop.web"), (RoutedEndpoint(ALICE, TASKS[0], 80, None),))
-    packed = msgpack.unpackb(Update(Stamp(OURS, 1), True, True, {PORTS[3]: route}).pack())
+    packed = msgpack.unpackb(RoutingUpdate(StateVersion(OURS, 1), True, True, {PORTS[3]: route}).pack())
 
     assert packed[-1] == [[["", 80, "tcp"], ["shop.web", [[ALICE, "a", 80, None]]]]]
 
 
 def test_a_restarted_task_does_not_keep_its_old_address_until_it_is_healthy() -> None:
-    table, old = ReceivedTable(), RoutedEndpoint(ALICE, TASKS[0], 0, None, own_address="10.210.1.2")
+    table, old = RoutingTable(), RoutedEndpoint(ALICE, TASKS[0], 0, None, own_address="10.210.1.2")
     new = old._replace(own_address="10.210.1.3", is_unready=True)
 
     for route in (Route(ServiceId("shop.web"), (old,)), Route(ServiceId("shop.web"), (new,), unheard=(new.task,))):
-        table.take(Update(Stamp(OURS, 1), True, True, {PORTS[0]: route}))
+        table.take(RoutingUpdate(StateVersion(OURS, 1), True, True, {PORTS[0]: route}))
 
     assert table.routes[PORTS[0]].endpoints == (new,)
 
 
 def test_a_task_on_its_nodes_own_network_owns_no_address() -> None:
-    table, node = ReceivedTable(), "192.0.2.7"
+    table, node = RoutingTable(), "192.0.2.7"
     route = Route(ServiceId("shop.web"), (RoutedEndpoint(ALICE, TASKS[0], 9100, None, own_address=node),))
-    assert table.take(Update(Stamp(OURS, 1), True, True, {PORTS[0]: route}))
-    assert table.owners == {}
+    assert table.take(RoutingUpdate(StateVersion(OURS, 1), True, True, {PORTS[0]: route}))
+    assert table.service_ip_by_task_ip == {}
 
 
 @given(st.lists(updates, max_size=8))
-def test_no_endpoint_goes_without_a_word_about_its_task_or_its_port(sent: list[Update]) -> None:
-    table = ReceivedTable()
+def test_no_endpoint_goes_without_a_word_about_its_task_or_its_port(sent: list[RoutingUpdate]) -> None:
+    table = RoutingTable()
     for update in sent:
         before = dict(table.routes)
         if not table.take(update):
             assert table.routes == before
             continue
         for published, route in before.items():
-            told = update.routes.get(published) if update.is_whole else update.routes.get(published, route)
+            told = update.routes.get(published) if update.is_full else update.routes.get(published, route)
             if told is None:
                 assert published not in table.routes
                 continue
@@ -120,32 +120,34 @@ def test_no_endpoint_goes_without_a_word_about_its_task_or_its_port(sent: list[U
 
 
 @given(st.lists(updates, max_size=8))
-def test_an_older_table_or_one_of_another_log_is_taken_only_from_who_is_certain(sent: list[Update]) -> None:
-    table = ReceivedTable()
+def test_an_older_table_or_one_of_another_log_is_taken_only_from_who_is_certain(sent: list[RoutingUpdate]) -> None:
+    table = RoutingTable()
     for update in sent:
         before = table.stamp
-        if table.take(update) and before is not None and not update.is_certain:
+        if table.take(update) and before is not None and not update.is_up_to_date:
             assert update.stamp.lineage == before.lineage and update.stamp.revision >= before.revision
 
 
 @given(st.lists(updates, max_size=8))
-def test_whose_task_has_an_address_follows_from_the_routes(sent: list[Update]) -> None:
-    table = ReceivedTable()
+def test_whose_task_has_an_address_follows_from_the_routes(sent: list[RoutingUpdate]) -> None:
+    table = RoutingTable()
     for update in sent:
         table.take(update)
-        for address, owner in table.owners.items():
+        for address, owner in table.service_ip_by_task_ip.items():
             assert address in {each.own_address for each in table.routes[owner].endpoints}
 
 
 def test_a_difference_is_taken_by_whom_knows_what_it_differs_from() -> None:
-    table, route = ReceivedTable(), Route(ServiceId("shop.web"), ())
-    whole, change = (Update(Stamp(OURS, 5), False, is_whole, {PORTS[3]: route}) for is_whole in (True, False))
+    table, route = RoutingTable(), Route(ServiceId("shop.web"), ())
+    whole, change = (
+        RoutingUpdate(StateVersion(OURS, 5), False, is_whole, {PORTS[3]: route}) for is_whole in (True, False)
+    )
     assert not table.take(change)
     assert table.take(whole) and table.take(change)
 
-    older = change._replace(stamp=Stamp(OURS, 4))
+    older = change._replace(stamp=StateVersion(OURS, 4))
     assert not table.take(older)
     assert not table.take(change), "the one before it is missing"
     assert table.take(whole)
-    table.expect_sender()
+    table.require_full_update()
     assert not table.take(change)

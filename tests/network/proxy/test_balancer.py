@@ -6,15 +6,15 @@ from itertools import pairwise
 import pytest
 
 from swarmlet.model.ids import TaskId
-from swarmlet.network.protocol.table import Choice, RoutedEndpoint
-from swarmlet.network.proxy.balancer import OPEN_AFTER_S, PENALTY, REFUSED_S, Balancer, EndpointLoad
+from swarmlet.network.protocol.table import BalancingOptions, RoutedEndpoint
+from swarmlet.network.proxy.balancer import FAILURE_BACKOFF, OPEN_AFTER_S, REFUSED_S, Balancer, EndpointLoad
 from tests.network.traffic_builders import an_endpoint
 
 
 def choose_and_hold(balancer: Balancer, count: int, now: float = 0.0) -> list[str]:
     chosen = []
     for _ in range(count):
-        load = balancer.choose(now, ())
+        load = balancer.select_endpoint(now, ())
         assert load is not None
         load.active += 1
         chosen.append(load.endpoint.task)
@@ -36,7 +36,7 @@ def test_short_connections_take_turns_and_nodes_begin_differently() -> None:
     for first_turn in range(3):
         balancer = Balancer(first_turn)
         balancer.update([an_endpoint(name) for name in "abc"])
-        chosen = [balancer.choose(0.0, ()) for _ in range(6)]
+        chosen = [balancer.select_endpoint(0.0, ()) for _ in range(6)]
         names = [load.endpoint.task for load in chosen if load]
         assert sorted(names[:3]) == list("abc") == sorted(names[3:])
         first.append(names[0])
@@ -45,16 +45,16 @@ def test_short_connections_take_turns_and_nodes_begin_differently() -> None:
 
 
 def test_a_new_endpoint_gets_its_share_little_by_little_where_it_is_to() -> None:
-    choice = Choice(slow_start_s=100.0)
+    choice = BalancingOptions(slow_start_s=100.0)
     for count in (2, 10):
         balancer, old = Balancer(), [an_endpoint(f"old{number}") for number in range(1, count)]
         balancer.update(old, 0.0, choice)
-        balancer.choose(0.0, ())
+        balancer.select_endpoint(0.0, ())
         balancer.update([*old, an_endpoint("new")], 1_000.0, choice)
 
         def share(now: float, count: int = count, balancer: Balancer = balancer) -> float:
             """Of connections that end at once, and of what is its due in the end."""
-            chosen = [load.endpoint.task for _ in range(2_000) if (load := balancer.choose(now, ()))]
+            chosen = [load.endpoint.task for _ in range(2_000) if (load := balancer.select_endpoint(now, ()))]
             return chosen.count("new") * count / len(chosen)
 
         assert share(1_000.0) < 0.12
@@ -63,21 +63,21 @@ def test_a_new_endpoint_gets_its_share_little_by_little_where_it_is_to() -> None
 
 
 def test_a_new_endpoint_that_answers_comes_before_old_ones_that_do_not() -> None:
-    balancer, choice = Balancer(), Choice(slow_start_s=100.0)
+    balancer, choice = Balancer(), BalancingOptions(slow_start_s=100.0)
     balancer.update([an_endpoint("old")], 0.0, choice)
-    balancer.choose(0.0, ())
-    balancer.update([an_endpoint("old")._replace(is_doubtful=True), an_endpoint("new")], 10.0, choice)
+    balancer.select_endpoint(0.0, ())
+    balancer.update([an_endpoint("old")._replace(is_unconfirmed=True), an_endpoint("new")], 10.0, choice)
 
     assert choose_and_hold(balancer, 100, now=10.0) == ["new"] * 100
 
 
 def test_a_client_stays_with_its_endpoint_where_its_address_decides() -> None:
-    balancer, choice = Balancer(), Choice(is_sticky=True, slow_start_s=100.0)
+    balancer, choice = Balancer(), BalancingOptions(is_sticky=True, slow_start_s=100.0)
     ids = [f"0c9d1e77ab{number:02}" for number in range(5)]
     clients = [f"192.0.{number // 250}.{number % 250}" for number in range(1_000)]
 
     def chosen(now: float = 0.0) -> dict[str, str]:
-        found = {client: balancer.choose(now, (), client) for client in clients}
+        found = {client: balancer.select_endpoint(now, (), client) for client in clients}
         return {client: load.endpoint.task for client, load in found.items() if load}
 
     balancer.update([an_endpoint(name) for name in ids], 0.0, choice)
@@ -104,7 +104,7 @@ def test_what_is_near_comes_first_where_it_is_to() -> None:
     balancer.update([far_away, an_endpoint("b")])
 
     assert choose_and_hold(balancer, 3) == ["b"] * 3
-    near = balancer.choose(0.0, ())
+    near = balancer.select_endpoint(0.0, ())
     assert near is not None
     balancer.penalize(near, 0.0)
     assert choose_and_hold(balancer, 1) == ["a"]
@@ -112,10 +112,10 @@ def test_what_is_near_comes_first_where_it_is_to() -> None:
 
 def test_what_nobody_vouches_for_gets_what_no_other_can_take() -> None:
     balancer = Balancer()
-    balancer.update([an_endpoint("a")._replace(is_doubtful=True), an_endpoint("b")])
+    balancer.update([an_endpoint("a")._replace(is_unconfirmed=True), an_endpoint("b")])
 
     assert choose_and_hold(balancer, 3) == list("bbb")
-    vouched = balancer.choose(0.0, ())
+    vouched = balancer.select_endpoint(0.0, ())
     assert vouched is not None
     balancer.penalize(vouched, 0.0)
     assert choose_and_hold(balancer, 1) == ["a"]
@@ -124,56 +124,56 @@ def test_what_nobody_vouches_for_gets_what_no_other_can_take() -> None:
 def test_a_failed_endpoint_is_the_last_choice_for_a_while() -> None:
     balancer = Balancer()
     balancer.update([an_endpoint("a"), an_endpoint("b")])
-    failed = balancer.choose(0.0, ())
+    failed = balancer.select_endpoint(0.0, ())
     assert failed is not None
     balancer.penalize(failed, 0.0)
 
     assert failed.endpoint.task not in choose_and_hold(balancer, 4, now=0.1)
-    assert balancer.choose(PENALTY.first_s + 0.1, ()) is failed
+    assert balancer.select_endpoint(FAILURE_BACKOFF.initial_s + 0.1, ()) is failed
     balancer.update([failed.endpoint])
     balancer.penalize(failed, 0.0)
-    assert balancer.choose(0.1, ()) is failed
-    assert balancer.choose(0.1, {failed}) is None
+    assert balancer.select_endpoint(0.1, ()) is failed
+    assert balancer.select_endpoint(0.1, {failed}) is None
 
 
 def test_one_that_fails_again_and_again_is_left_alone_for_longer() -> None:
     balancer = Balancer()
     balancer.update([an_endpoint("a"), an_endpoint("b")])
-    failed = balancer.choose(0.0, ())
+    failed = balancer.select_endpoint(0.0, ())
     assert failed is not None
     for _ in range(3):
         balancer.penalize(failed, 0.0)
-    assert failed.endpoint.task not in choose_and_hold(balancer, 4, now=3 * PENALTY.first_s)
-    assert {each.task: each.state for each in balancer.show(0.1)}[failed.endpoint.task] == "passed over"
+    assert failed.endpoint.task not in choose_and_hold(balancer, 4, now=3 * FAILURE_BACKOFF.initial_s)
+    assert {each.task: each.state for each in balancer.endpoint_stats(0.1)}[failed.endpoint.task] == "passed over"
 
     for _ in range(2_000):
         balancer.penalize(failed, 0.0)
-    assert balancer.choose(PENALTY.longest_s + 0.1, ()) is failed
-    balancer.succeeded(failed, 0.002)
+    assert balancer.select_endpoint(FAILURE_BACKOFF.max_s + 0.1, ()) is failed
+    balancer.record_success(failed, 0.002)
     balancer.penalize(failed, 0.0)
-    assert balancer.choose(PENALTY.first_s + 0.1, ()) is failed
+    assert balancer.select_endpoint(FAILURE_BACKOFF.initial_s + 0.1, ()) is failed
 
 
 def test_one_that_is_not_ready_gets_who_has_waited_and_finds_no_other() -> None:
     balancer, starting = Balancer(), an_endpoint("a")._replace(is_unready=True)
     balancer.update([starting])
-    assert balancer.choose(0.0, (), has_waited=False) is None
-    found = balancer.choose(0.0, ())
+    assert balancer.select_endpoint(0.0, (), has_waited=False) is None
+    found = balancer.select_endpoint(0.0, ())
     assert found is not None
     for _ in range(5):
         balancer.penalize(found, 0.0)
 
     balancer.update([an_endpoint("a"), starting._replace(task=TaskId("b"))], 1.0)
-    ready = balancer.choose(1.0, ())
+    ready = balancer.select_endpoint(1.0, ())
     assert ready is found, "what it did while it started says nothing"
-    assert balancer.choose(1.0, {ready}) is None, "who was refused tries it again"
+    assert balancer.select_endpoint(1.0, {ready}) is None, "who was refused tries it again"
 
 
 def a_refused_port(*endpoints: RoutedEndpoint) -> Balancer:
     """Since the moment 0."""
     balancer, tried = Balancer(), list[EndpointLoad]()
     balancer.update(endpoints)
-    while (load := balancer.choose(0.0, tried)) is not None:
+    while (load := balancer.select_endpoint(0.0, tried)) is not None:
         balancer.penalize(load, 0.0, is_refused=True)
         tried.append(load)
     return balancer
@@ -184,30 +184,30 @@ def test_a_port_is_nobodys_when_all_have_refused_it_for_a_moment() -> None:
     settled_at = 1_000.0 + OPEN_AFTER_S
     balancer = a_refused_port(*ready)
 
-    assert not balancer.is_nobodys(0.0, settled_at), "one that has just ended is soon told of"
-    assert balancer.is_nobodys(REFUSED_S, settled_at)
-    assert not balancer.is_nobodys(REFUSED_S, settled_at - 1), "it may be starting"
+    assert not balancer.is_port_closed(0.0, settled_at), "one that has just ended is soon told of"
+    assert balancer.is_port_closed(REFUSED_S, settled_at)
+    assert not balancer.is_port_closed(REFUSED_S, settled_at - 1), "it may be starting"
 
-    first = balancer.choose(0.0, ())
+    first = balancer.select_endpoint(0.0, ())
     assert first is not None
     balancer.penalize(first, 0.0)
-    assert not balancer.is_nobodys(REFUSED_S, settled_at), "it can't be reached at all"
+    assert not balancer.is_port_closed(REFUSED_S, settled_at), "it can't be reached at all"
 
 
 def test_a_port_is_somebodys_where_one_may_still_listen() -> None:
     ready, later = an_endpoint("a")._replace(ready_at=1), 1_000_000.0
 
-    for other in (an_endpoint("b"), an_endpoint("b")._replace(ready_at=1, is_doubtful=True)):
-        assert not a_refused_port(ready, other).is_nobodys(later, later)
-    assert not Balancer().is_nobodys(later, later)
+    for other in (an_endpoint("b"), an_endpoint("b")._replace(ready_at=1, is_unconfirmed=True)):
+        assert not a_refused_port(ready, other).is_port_closed(later, later)
+    assert not Balancer().is_port_closed(later, later)
 
     balancer = Balancer()
     balancer.update([ready])
-    load = balancer.choose(0.0, ())
+    load = balancer.select_endpoint(0.0, ())
     assert load is not None
-    balancer.succeeded(load, 0.001)
+    balancer.record_success(load, 0.001)
     balancer.penalize(load, 0.0, is_refused=True)
-    assert not balancer.is_nobodys(later, later), "it has answered there before, and is being restarted"
+    assert not balancer.is_port_closed(later, later), "it has answered there before, and is being restarted"
 
 
 @pytest.mark.parametrize("is_round_robin", [False, True])
@@ -215,16 +215,16 @@ def test_a_port_is_somebodys_where_one_may_still_listen() -> None:
 def test_shares_follow_weights(is_round_robin: bool, are_held: bool) -> None:
     balancer, weights = Balancer(), {"a": 3, "b": 2, "c": 1}
     endpoints = [an_endpoint(name)._replace(weight=weight) for name, weight in weights.items()]
-    balancer.update(endpoints, choice=Choice(is_round_robin=is_round_robin, is_weighted=True))
+    balancer.update(endpoints, choice=BalancingOptions(is_round_robin=is_round_robin, is_weighted=True))
 
-    short = (load.endpoint.task for _ in range(600) if (load := balancer.choose(0.0, ())))
+    short = (load.endpoint.task for _ in range(600) if (load := balancer.select_endpoint(0.0, ())))
     shares = Counter(choose_and_hold(balancer, 600) if are_held else short)
 
     assert shares == pytest.approx({"a": 300, "b": 200, "c": 100}, abs=2)
 
 
 def test_round_robin_does_not_count_connections() -> None:
-    balancer, choice = Balancer(), Choice(is_round_robin=True)
+    balancer, choice = Balancer(), BalancingOptions(is_round_robin=True)
     balancer.update([an_endpoint("a")], choice=choice)
     choose_and_hold(balancer, 10)
     balancer.update([an_endpoint("a"), an_endpoint("b")], choice=choice)

@@ -8,19 +8,26 @@ import msgpack
 import pytest
 
 from lab.ports import a_free_port
-from swarmlet.network.protocol.table import Choice, PublishedAddress, Route, RoutesByPort, Stamp, Update
+from swarmlet.network.protocol.table import (
+    BalancingOptions,
+    PublishedAddress,
+    Route,
+    RoutesByPort,
+    RoutingUpdate,
+    StateVersion,
+)
 from tests.network.traffic_builders import DEADLINE_S, WEB, Backend, a_backend, a_proxy, an_endpoint, ask, until
 
 IDLE_S = 0.3
 
 
-def a_table(port: int, backend: Backend, choice: Choice) -> RoutesByPort:
+def a_table(port: int, backend: Backend, choice: BalancingOptions) -> RoutesByPort:
     return {PublishedAddress("", port): Route(WEB, (an_endpoint("a", backend.address),), choice=choice)}
 
 
 async def test_a_client_beyond_the_limit_is_reset_until_another_one_leaves() -> None:
     port = a_free_port()
-    async with a_backend("a") as a, a_proxy(a_table(port, a, Choice(connections_max=2))) as proxy:
+    async with a_backend("a") as a, a_proxy(a_table(port, a, BalancingOptions(connections_max=2))) as proxy:
         with ExitStack() as clients:
             for _ in range(2):
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -33,12 +40,16 @@ async def test_a_client_beyond_the_limit_is_reset_until_another_one_leaves() -> 
         await until(lambda: proxy.counters.active == 0)
 
         assert await ask(port) == b"a"
-        assert proxy.counters.over_limit == 1 and proxy.is_limited(PublishedAddress("", port))
+        assert proxy.counters.over_limit == 1 and proxy.has_connection_limit(PublishedAddress("", port))
 
 
 async def test_an_idle_connection_is_reset_and_its_time_counts_from_the_last_byte() -> None:
     port = a_free_port()
-    async with a_backend("a") as a, a_proxy(a_table(port, a, Choice(idle_s=IDLE_S))), asyncio.timeout(DEADLINE_S):
+    async with (
+        a_backend("a") as a,
+        a_proxy(a_table(port, a, BalancingOptions(idle_s=IDLE_S))),
+        asyncio.timeout(DEADLINE_S),
+    ):
         began = passed_at = time.monotonic()
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         with closing(writer), pytest.raises(ConnectionError):
@@ -54,6 +65,6 @@ async def test_an_idle_connection_is_reset_and_its_time_counts_from_the_last_byt
 
 
 def test_trailing_default_fields_of_a_choice_are_not_sent() -> None:
-    table = a_table(80, Backend(b"a"), Choice(prefers_near=True))
-    ((_, route),) = msgpack.unpackb(Update(Stamp(("log", 1, ""), 1), True, True, table).pack())[-1]
+    table = a_table(80, Backend(b"a"), BalancingOptions(prefers_near=True))
+    ((_, route),) = msgpack.unpackb(RoutingUpdate(StateVersion(("log", 1, ""), 1), True, True, table).pack())[-1]
     assert route[-1] == [False, 0.0, True]

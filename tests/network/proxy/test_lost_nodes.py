@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from lab.ports import a_free_port
-from swarmlet.cluster.transport.sockets import end_lost, refuse
+from swarmlet.cluster.transport.sockets import abort_lost_connections, reject_connection
 from swarmlet.model.observed import Address
 from swarmlet.network.proxy.pipe import Pipe
 from tests.network.traffic_builders import a_backend, a_proxy, a_table, an_endpoint, until
@@ -21,14 +21,14 @@ async def test_a_client_that_is_gone_is_found_though_the_endpoint_ignores_its_en
             client.shutdown(socket.SHUT_WR)
             endpoint, _ = await asyncio.to_thread(deaf.accept)
             assert await asyncio.to_thread(endpoint.recv, 100, socket.MSG_WAITALL) == waiting
-            await end_lost(proxy.connections())
+            await abort_lost_connections(proxy.connections())
             assert proxy.counters.active == 1
 
-            refuse(client)
+            reject_connection(client)
 
             async with asyncio.timeout(10):
                 while proxy.counters.active:
-                    await end_lost(proxy.connections())
+                    await abort_lost_connections(proxy.connections())
                     await asyncio.sleep(0)
             endpoint.close()
 
@@ -46,7 +46,7 @@ async def test_one_connection_that_can_not_be_looked_at_ends_nothing(monkeypatch
         clients = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
         await until(lambda: proxy.counters.connected == 2)
 
-        await end_lost(proxy.connections())
+        await abort_lost_connections(proxy.connections())
 
         assert len(looked) == len(proxy.connections()) >= 2
         for reader, writer in clients:

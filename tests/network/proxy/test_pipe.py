@@ -4,7 +4,7 @@ import asyncio
 import socket
 
 from swarmlet._util.connection_budget import BUFFER_BYTES_MIN
-from swarmlet.network.proxy.pipe import Pipe, join
+from swarmlet.network.proxy.pipe import Pipe, join_pipes
 from tests.network.traffic_builders import until
 
 
@@ -18,7 +18,7 @@ async def test_early_bytes_that_fill_the_buffer_hold_their_sender_back() -> None
         await asyncio.get_running_loop().connect_accepted_socket(lambda: sink, reading)
         source.data_received(bytes(8 * BUFFER_BYTES_MIN))
 
-        join(source, sink)
+        join_pipes(source, sink)
 
         is_read = transport.is_reading()
         transport.abort()

@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 
 from lab.ports import a_free_port
-from swarmlet.cluster.transport.proxy_protocol import header
+from swarmlet.cluster.transport.proxy_protocol import encode_proxy_header
 from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import Address
 from swarmlet.network.protocol.table import ANY_PORT, PortProblem, PublishedAddress, Route
 from swarmlet.network.proxy import balancer, endpoints
 from swarmlet.network.proxy import proxy as proxying
-from swarmlet.network.proxy.pipe import reset
+from swarmlet.network.proxy.pipe import reset_transport
 from swarmlet.network.proxy.proxy import Proxy
 from tests.network.traffic_builders import DEADLINE_S, WEB, a_backend, a_proxy, a_table, an_endpoint, ask, until
 
@@ -40,13 +40,16 @@ async def test_large_transfers_arrive_byte_by_byte_in_both_directions() -> None:
 
 async def test_a_task_hears_first_who_the_client_is_where_it_wants_to() -> None:
     port = a_free_port()
-    async with a_backend("") as one, a_proxy(a_table(port, an_endpoint("a", one.address)._replace(header_ports=(80,)))):
+    async with (
+        a_backend("") as one,
+        a_proxy(a_table(port, an_endpoint("a", one.address)._replace(proxy_protocol_ports=(80,)))),
+    ):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         client, asked = Address(*writer.get_extra_info("sockname")), Address("127.0.0.1", port)
         writer.write(b"question")
         writer.write_eof()
 
-        assert await reader.read(-1) == header(client, asked) + b"question"
+        assert await reader.read(-1) == encode_proxy_header(client, asked) + b"question"
         writer.close()
 
 
@@ -190,12 +193,12 @@ async def test_an_endpoints_reset_reaches_the_client() -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         await reader.readexactly(4)
 
-        reset(one.writers[0].transport)
+        reset_transport(one.writers[0].transport)
 
         with pytest.raises(ConnectionResetError):
             await reader.read(-1)
         await until(lambda: proxy.counters.active == 0)
-        assert [each.active for each in proxy.show()[0].endpoints] == [0]
+        assert [each.active for each in proxy.port_stats()[0].endpoints] == [0]
         writer.transport.abort()
 
 
@@ -227,7 +230,7 @@ async def test_clients_that_come_in_one_turn_are_spread_too() -> None:
                 clients.enter_context(socket.create_connection(("127.0.0.1", port)))
 
             await until(lambda: one.accepted + two.accepted == 10)
-            assert [each.active for each in p.show()[0].endpoints] == [5, 5]
+            assert [each.active for each in p.port_stats()[0].endpoints] == [5, 5]
 
 
 async def test_a_task_whose_backlog_is_full_gets_its_client_later_and_once() -> None:
@@ -363,7 +366,7 @@ async def test_a_proxy_without_a_descriptor_left_lives_on_and_loses_none(monkeyp
         with descriptors_left(16):
             async with beside(FLOOD, port, FLOODING):
                 await until(lambda: proxy.counters.attempts_failed > 0)
-                assert [each.failed for each in proxy.show()[0].endpoints] == [0], "the task is not to blame"
+                assert [each.failed for each in proxy.port_stats()[0].endpoints] == [0], "the task is not to blame"
                 both = a_table(port, endpoint) | a_table(late_port, endpoint)
                 proxy.update(both)
                 assert [str(problem) for problem in proxy.problems()] == [
@@ -453,7 +456,7 @@ async def test_a_virtual_address_leads_to_whichever_port_of_the_task_is_asked_fo
         assert not proxy.problems()
 
         proxy.update({})
-        assert not proxy.listening()
+        assert not proxy.listening_sockets()
         assert proxy.counters.ports == 0
 
 

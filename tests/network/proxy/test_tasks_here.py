@@ -4,9 +4,9 @@ import select
 import socket
 from pathlib import Path
 
-from swarmlet.cluster.transport.sockets import refuse
+from swarmlet.cluster.transport.sockets import reject_connection
+from swarmlet.network.proxy.local_connector import attach_socket
 from swarmlet.network.proxy.pipe import Pipe
-from swarmlet.network.proxy.tasks_here import hand_over
 from tests.network.own_network import said_in_own_network
 from tests.network.traffic_builders import DEADLINE_S, until
 
@@ -38,10 +38,10 @@ print(at.recv(99).decode())
 HOST = """
 import asyncio, socket, subprocess, sys
 import uvloop
-from swarmlet._util.connection_budget import Account
+from swarmlet._util.connection_budget import DescriptorQuota
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
-from swarmlet.network.protocol.directory import NamedService
-from swarmlet.network.service_ips.host_rules import HostRules, DesiredRules
+from swarmlet.network.protocol.directory import ServiceEntry
+from swarmlet.network.service_ips.host_rules import NftablesReconciler, DesiredRules
 from swarmlet.network.proxy.proxy import Proxy
 from swarmlet.network.protocol.table import UDP, PublishedAddress, Route, RoutedEndpoint
 
@@ -90,14 +90,14 @@ async def reaches_out(name):
     return await ping.wait() == 0
 
 async def look():
-    proxy = Proxy(NodeId("a" * 16), "0.0.0.0", None, Account("published ports", 1_000))
+    proxy = Proxy(NodeId("a" * 16), "0.0.0.0", None, DescriptorQuota("published ports", 1_000))
     endpoint = RoutedEndpoint(NodeId("a" * 16), TaskId("t"), 80, Address("10.210.7.2", 80))
     route = Route(ServiceId("shop.web"), (endpoint,))
     proxy.update({PublishedAddress("", 8080): route, PublishedAddress("", 8080, UDP): route})
     before = await seen_through(proxy)
     assert await reaches_out("web")
-    rules = HostRules("10.211.0.0/16", CONTAINERS, 8423)
-    friend = NamedService(ServiceId("shop.friend"), "", {"shop_default": ()})
+    rules = NftablesReconciler("10.211.0.0/16", CONTAINERS, 8423)
+    friend = ServiceEntry(ServiceId("shop.friend"), "", {"shop_default": ()})
     shut_in = friend._replace(id=ServiceId("shop.web"), isolated=True)
     rules.hold(DesiredRules(True, 8424, SUBNET, {"10.210.7.2": shut_in, "10.210.7.3": friend}, {}))
     assert await reaches_out("friend") and not await reaches_out("web")
@@ -152,12 +152,12 @@ async def test_a_socket_that_is_reset_before_its_greeting_is_closed_only_once() 
     lost: list[Pipe] = []
     with socket.create_server(("127.0.0.1", 0)) as task:
         connected = socket.create_connection(task.getsockname())
-        refuse(task.accept()[0])
+        reject_connection(task.accept()[0])
     reset = select.poll()
     reset.register(connected, select.POLLERR)
     assert reset.poll(1000 * DEADLINE_S)
 
-    await hand_over(connected, Pipe(lost.append, greeting=b"PROXY"))
+    await attach_socket(connected, Pipe(lost.append, greeting=b"PROXY"))
 
     await until(lambda: bool(lost))
     assert connected.detach() == -1

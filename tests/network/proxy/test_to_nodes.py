@@ -15,9 +15,9 @@ from swarmlet._util.connection_budget import ConnectionBudget
 from swarmlet.cluster.transport import PeerNetwork, PeerUnavailable, RemoteError
 from swarmlet.model.ids import Address, NodeId, TaskId
 from swarmlet.network.proxy import detours
-from swarmlet.network.proxy.detours import AGAIN, Detours
+from swarmlet.network.proxy.detours import DIRECT_RETRY_BACKOFF, RelayDetours
+from swarmlet.network.proxy.node_connector import NodeConnector
 from swarmlet.network.proxy.relay import RelayHeader, RelayServer, encode_header
-from swarmlet.network.proxy.to_nodes import ToNodes
 from tests.network.traffic_builders import ALICE, BOB, CAROL, a_backend
 
 TASK = TaskId("t1")
@@ -34,10 +34,10 @@ class Word(asyncio.Protocol):
 
 
 @asynccontextmanager
-async def three_nodes(serving: Address) -> AsyncIterator[ToNodes]:
+async def three_nodes(serving: Address) -> AsyncIterator[NodeConnector]:
     """Alice's ends; a task is on Bob's node."""
     addresses: dict[NodeId, Address] = {}
-    to_nodes = ToNodes(ALICE, lambda: [BOB, CAROL])
+    to_nodes = NodeConnector(ALICE, lambda: [BOB, CAROL])
 
     def network(node: NodeId, resolve: object = None) -> PeerNetwork:
         credentials = CA.credentials(node)
@@ -49,20 +49,26 @@ async def three_nodes(serving: Address) -> AsyncIterator[ToNodes]:
         )
 
     alice, bob, carol = network(ALICE, to_nodes.addresses.get), network(BOB), network(CAROL)
-    bob.on_relay(RelayServer(lambda task, *_: serving if task == TASK else None, ConnectionBudget.of(1_024)))
-    carol.on_relay(RelayServer(lambda *_: None, ConnectionBudget.of(1_024), open_relay=carol.open_relay))
+    bob.on_relay(
+        RelayServer(lambda task, *_: serving if task == TASK else None, ConnectionBudget.from_descriptor_limit(1_024))
+    )
+    carol.on_relay(
+        RelayServer(lambda *_: None, ConnectionBudget.from_descriptor_limit(1_024), open_relay=carol.open_relay)
+    )
     async with alice, bob, carol:
         addresses.update({BOB: bob.address, CAROL: carol.address})
         to_nodes.addresses.update({BOB: Address("127.0.0.1", a_free_port()), CAROL: carol.address})
-        to_nodes.open_straight = alice.open_relay
+        to_nodes.open_direct_relay = alice.open_relay
         yield to_nodes
 
 
 async def test_a_node_that_is_cut_off_is_reached_by_a_third(monkeypatch: pytest.MonkeyPatch) -> None:
     async with a_backend("bob") as backend, three_nodes(backend.address) as to_nodes:
         ask = partial(to_nodes.open_relay, BOB)
-        monkeypatch.setattr(detours, "ONE_FAILURE_S", 0.0)
-        monkeypatch.setattr(detours, "AGAIN", Backoff(first_s=60.0, longest_s=60.0))  # this machine may be busy
+        monkeypatch.setattr(detours, "FAILURE_WINDOW_S", 0.0)
+        monkeypatch.setattr(
+            detours, "DIRECT_RETRY_BACKOFF", Backoff(initial_s=60.0, max_s=60.0)
+        )  # this machine may be busy
         for _ in range(2):
             with pytest.raises(PeerUnavailable):
                 await ask(encode_header(RelayHeader(TASK, 80)), Word, 3.0)
@@ -77,28 +83,28 @@ async def test_a_node_that_is_cut_off_is_reached_by_a_third(monkeypatch: pytest.
 
 
 def test_the_straight_way_is_tried_again_by_one_client_at_a_time() -> None:
-    found = Detours(ALICE, Random(1))
+    found = RelayDetours(ALICE, Random(1))
     for _ in range(100):
-        found.failed(BOB, 0.0)
-    assert not found.is_needed(BOB, 0.0), "many clients have met one failure, and it has another port"
-    found.failed(BOB, 1.0)
-    assert found.is_needed(BOB, 1.0)
-    again_at = 1.0 + AGAIN.first_s
-    assert not found.is_needed(BOB, again_at)
-    found.try_again(BOB, again_at)
-    assert found.is_needed(BOB, again_at), "the others wait for him"
+        found.record_failure(BOB, 0.0)
+    assert not found.needs_detour(BOB, 0.0), "many clients have met one failure, and it has another port"
+    found.record_failure(BOB, 1.0)
+    assert found.needs_detour(BOB, 1.0)
+    again_at = 1.0 + DIRECT_RETRY_BACKOFF.initial_s
+    assert not found.needs_detour(BOB, again_at)
+    found.record_direct_attempt(BOB, again_at)
+    assert found.needs_detour(BOB, again_at), "the others wait for him"
 
-    found.reached(BOB)
-    assert not found.is_needed(BOB, again_at)
+    found.record_success(BOB)
+    assert not found.needs_detour(BOB, again_at)
 
 
 def test_who_has_helped_is_asked_first_and_who_is_cut_off_himself_not_at_all() -> None:
     nodes = [NodeId(letter * 16) for letter in "abcdefg"]
-    found = Detours(ALICE, Random(1))
-    found.reached(BOB, nodes[5])
+    found = RelayDetours(ALICE, Random(1))
+    found.record_success(BOB, nodes[5])
     for now in (0.0, 1.0):
-        found.failed(nodes[6], now)
+        found.record_failure(nodes[6], now)
 
-    asked = found.thirds(BOB, nodes, nodes[2:4], 1.0)
+    asked = found.select_intermediates(BOB, nodes, nodes[2:4], 1.0)
     assert asked[0] == nodes[5], "who has helped"
     assert {*asked[1:]} == {*nodes[2:4]}, "who lives"

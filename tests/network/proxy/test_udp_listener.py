@@ -11,14 +11,23 @@ from contextlib import asynccontextmanager
 import pytest
 
 from lab.ports import a_free_port
-from swarmlet._util.connection_budget import Account
+from swarmlet._util.connection_budget import DescriptorQuota
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.observed import Address
-from swarmlet.network.dataplane.launch import command, environment
-from swarmlet.network.protocol.messages import ControlKind, write
-from swarmlet.network.protocol.table import UDP, USUAL, Choice, PublishedAddress, Route, RoutedEndpoint, Stamp, Update
+from swarmlet.network.dataplane.launch import build_command_line, build_environment
+from swarmlet.network.protocol.messages import ControlKind, write_message
+from swarmlet.network.protocol.table import (
+    DEFAULT_BALANCING,
+    UDP,
+    BalancingOptions,
+    PublishedAddress,
+    Route,
+    RoutedEndpoint,
+    RoutingUpdate,
+    StateVersion,
+)
 from swarmlet.network.proxy.proxy import Proxy
-from swarmlet.network.proxy.udp_carrier import AGAIN_S
+from swarmlet.network.proxy.udp_forwarder import RETRY_DELAY_S
 from tests.network.traffic_builders import ALICE, BOB, DEADLINE_S, WEB, a_proxy, an_endpoint, no_relay, until
 from tests.network.traffic_host import Host, heard
 from tests.network.traffic_nodes import two_nodes
@@ -83,7 +92,9 @@ def connect() -> Iterator[Connect]:
         client.socket.close()
 
 
-def a_table(port: int, *endpoints: RoutedEndpoint, choice: Choice = USUAL) -> dict[PublishedAddress, Route]:
+def a_table(
+    port: int, *endpoints: RoutedEndpoint, choice: BalancingOptions = DEFAULT_BALANCING
+) -> dict[PublishedAddress, Route]:
     return {PublishedAddress("", port, UDP): Route(WEB, endpoints, choice=choice)}
 
 
@@ -113,7 +124,7 @@ async def test_datagrams_keep_their_boundaries_and_may_be_empty_or_large(connect
 @pytest.mark.parametrize("listens, asked", [("0.0.0.0", "127.0.0.7"), ("::", "127.0.0.7"), ("::", "::1")])
 async def test_the_answer_comes_from_the_address_that_was_asked(connect: Connect, listens: str, asked: str) -> None:
     port = a_free_port()
-    proxy = Proxy(ALICE, listens, no_relay, Account("published ports", 10))
+    proxy = Proxy(ALICE, listens, no_relay, DescriptorQuota("published ports", 10))
     async with an_echo("a") as a:
         proxy.update(a_table(port, an_endpoint("a", a.address)))
         assert (await connect(port, asked).ask(b"?"))[2] == b"?"
@@ -169,7 +180,7 @@ async def test_a_port_that_is_let_go_answers_what_it_was_asked_and_leaves_the_re
     async with an_echo("next") as following, a_proxy(a_table(port, an_endpoint("a", slow.address))) as before:
         waiting = asyncio.create_task(connect(port).ask(b"?"))
         await until(lambda: slow.asked == 1)
-        shared = before.share()
+        shared = before.share_udp_ports()
         async with a_proxy(a_table(port, an_endpoint("b", following.address)), shared=shared):
             before.stop_accepting()
             for _ in range(20):
@@ -215,7 +226,7 @@ async def test_an_unanswered_client_leaves_a_node_that_is_silent(connect: Connec
             client = connect(port)
             client.socket.send(b"1")
             await until(lambda: proxy.counters.datagram_clients == 1)
-            proxy.update(a_table(port, silent._replace(is_doubtful=True), an_endpoint("b", b.address)))
+            proxy.update(a_table(port, silent._replace(is_unconfirmed=True), an_endpoint("b", b.address)))
 
             assert (await client.ask(b"2"))[2] == b"2"
 
@@ -236,7 +247,7 @@ async def test_where_nobody_listens_elsewhere_the_question_goes_to_the_next_task
 async def test_a_datagram_waits_until_the_task_listens_that_was_woken_for_it(connect: Connect) -> None:
     port, task = a_free_port(), Address("127.0.0.1", a_free_port())
     ((published, route),) = a_table(port, an_endpoint("a", task)).items()
-    async with a_proxy({published: route._replace(sleeps=True)}) as proxy:
+    async with a_proxy({published: route._replace(scales_to_zero=True)}) as proxy:
         connect(port).socket.send(b"wake up")
         await until(lambda: proxy.counters.datagram_clients == 1)
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as listening:
@@ -249,18 +260,18 @@ async def test_a_datagram_waits_until_the_task_listens_that_was_woken_for_it(con
 async def test_a_client_who_says_much_to_a_port_of_nobodys_is_tried_again_at_the_same_pace(connect: Connect) -> None:
     port = a_free_port()
     ((published, route),) = a_table(port, an_endpoint("a", Address("127.0.0.1", a_free_port()))).items()
-    async with a_proxy({published: route._replace(sleeps=True)}) as proxy:
+    async with a_proxy({published: route._replace(scales_to_zero=True)}) as proxy:
 
         async def refused(times: int) -> None:
-            await until(lambda: proxy.show()[0].endpoints[0].failed >= times)
+            await until(lambda: proxy.port_stats()[0].endpoints[0].failed >= times)
 
         client = connect(port).socket
         for _ in range(20):
             client.send(b"wake up")
-            await refused(proxy.show()[0].endpoints[0].failed + 1)  # the proxy's own attempts count as well
-        tried, began = proxy.show()[0].endpoints[0].failed, time.monotonic()
+            await refused(proxy.port_stats()[0].endpoints[0].failed + 1)  # the proxy's own attempts count as well
+        tried, began = proxy.port_stats()[0].endpoints[0].failed, time.monotonic()
         await refused(tried + 5)
-        assert time.monotonic() - began > 3 * AGAIN_S
+        assert time.monotonic() - began > 3 * RETRY_DELAY_S
 
 
 async def test_datagrams_take_nothing_from_connections_and_the_silent_make_room(
@@ -294,7 +305,7 @@ async def test_a_client_stays_with_its_only_task_though_nobody_vouches_for_it(co
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
         silent.bind(("127.0.0.1", 0))
         silent.settimeout(5)
-        endpoint = an_endpoint("silent", Address(*silent.getsockname()))._replace(is_doubtful=True)
+        endpoint = an_endpoint("silent", Address(*silent.getsockname()))._replace(is_unconfirmed=True)
         async with a_proxy(a_table(port, endpoint)):
             client = connect(port)
             for _ in range(5):
@@ -321,7 +332,7 @@ async def test_clients_of_a_relay_that_is_lost_go_on_by_another(connect: Connect
         nodes.proxy.update(a_table(port, an_endpoint("t1", node=BOB)))
         client = connect(port)
         assert (await client.ask(b"one"))[2] == b"one"
-        nodes.alice.drop(BOB)
+        nodes.alice.abort_connections(BOB)
         await until(lambda: nodes.relay_server.accepted == 1)
 
         assert (await client.ask(b"two"))[2] == b"two"
@@ -329,9 +340,9 @@ async def test_clients_of_a_relay_that_is_lost_go_on_by_another(connect: Connect
 
 
 async def test_silent_clients_and_unused_relays_cost_nothing(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmlet.network.proxy.udp_carrier.TICK_S", 0.01)
+    monkeypatch.setattr("swarmlet.network.proxy.udp_forwarder.TICK_S", 0.01)
     monkeypatch.setattr("swarmlet.network.proxy.udp.relay.TICK_S", 0.01)
-    monkeypatch.setattr("swarmlet.network.proxy.udp.flows.QUESTION_IDLE_S", 2.0)  # the answer has to come first
+    monkeypatch.setattr("swarmlet.network.proxy.udp.flows.SHORT_FLOW_IDLE_S", 2.0)  # the answer has to come first
     port = a_free_port()
     async with an_echo("bob") as bob, two_nodes() as nodes:
         nodes.serving[TaskId("t1"), 80] = bob.address
@@ -345,10 +356,16 @@ async def test_silent_clients_and_unused_relays_cost_nothing(connect: Connect, m
 async def test_a_port_answers_all_along_while_one_process_succeeds_another(host: Host, connect: Connect) -> None:
     port, first = a_free_port(), host.start()
     async with an_echo("a") as a, host.agent() as (agent, said):
-        table = Update(Stamp(("log", 1, ""), 1), True, True, a_table(port, an_endpoint("a", a.address)))
-        write(agent, ControlKind.UPDATE, table.pack())
+        table = RoutingUpdate(StateVersion(("log", 1, ""), 1), True, True, a_table(port, an_endpoint("a", a.address)))
+        write_message(agent, ControlKind.UPDATE, table.pack())
         await heard(said, ControlKind.REPORT, "'ports': 1")
-        write(agent, ControlKind.SUCCEED, host.setup._replace(version="2"), command(host.directory), environment())
+        write_message(
+            agent,
+            ControlKind.SUCCEED,
+            host.setup._replace(version="2"),
+            build_command_line(host.directory),
+            build_environment(),
+        )
 
         answered, clients = 0, [connect(port) for _ in range(20)]
         async with asyncio.timeout(3 * DEADLINE_S):
@@ -364,7 +381,7 @@ async def test_a_port_answers_all_along_while_one_process_succeeds_another(host:
 
 
 async def test_flows_from_one_address_stick_to_one_task_and_are_limited(connect: Connect) -> None:
-    port, choice = a_free_port(), Choice(is_sticky=True, connections_max=4)
+    port, choice = a_free_port(), BalancingOptions(is_sticky=True, connections_max=4)
     async with an_echo("a") as a, an_echo("b") as b:
         endpoints = an_endpoint("a", a.address), an_endpoint("b", b.address)
         async with a_proxy(a_table(port, *endpoints, choice=choice)) as proxy:
@@ -378,13 +395,13 @@ async def test_flows_from_one_address_stick_to_one_task_and_are_limited(connect:
 async def test_both_nodes_keep_a_flow_as_long_as_its_service_says(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in "udp_carrier.TICK_S", "udp.relay.TICK_S", "udp.flows.QUESTION_IDLE_S":
+    for name in "udp_forwarder.TICK_S", "udp.relay.TICK_S", "udp.flows.SHORT_FLOW_IDLE_S":
         monkeypatch.setattr(f"swarmlet.network.proxy.{name}", 0.01)
     patient, usual, task = a_free_port(), a_free_port(), an_endpoint("t1", node=BOB)
     async with an_echo("bob") as bob, two_nodes() as nodes:
         nodes.serving[task.task, 80] = bob.address
-        near = a_table(usual, an_endpoint("t2", bob.address), choice=Choice(udp_idle_s=0.1))
-        nodes.proxy.update(a_table(patient, task, choice=Choice(udp_idle_s=600.0)) | near)
+        near = a_table(usual, an_endpoint("t2", bob.address), choice=BalancingOptions(udp_idle_s=0.1))
+        nodes.proxy.update(a_table(patient, task, choice=BalancingOptions(udp_idle_s=600.0)) | near)
         client = connect(patient)
         before = await client.ask(LARGE)
 

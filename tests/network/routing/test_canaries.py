@@ -22,12 +22,12 @@ class Node:
         self.polls: list[Mapping[TaskId, float]] = []
         self.published: list[CanaryCounts | None] = []
         self.reporter = CanaryReporter(self.polls.append, lambda _, each: self.published.append(each), lambda: nodes)
-        self.reporter.step(self.cluster.state, 0.0)
+        self.reporter.poll_and_publish(self.cluster.state, 0.0)
 
     def serve(self, now: float) -> None:
         """Ten requests to each task."""
-        self.reporter.add({task.id: (10, 0, 0) for task in self.cluster.running()})
-        self.reporter.step(self.cluster.state, now)
+        self.reporter.add_counts({task.id: (10, 0, 0) for task in self.cluster.running()})
+        self.reporter.poll_and_publish(self.cluster.state, now)
 
     @property
     def requests(self) -> list[int | None]:
@@ -48,7 +48,7 @@ def test_each_step_counts_its_new_tasks_from_zero_and_the_end_leaves_nothing() -
     for now in (10.0, 20.0):
         node.serve(now)
         node.serve(now + 1)
-        node.cluster.commit(revision_history.resume(node.cluster.state, APP, node.cluster.now))
+        node.cluster.commit(revision_history.resume_rollout(node.cluster.state, APP, node.cluster.now))
         node.cluster.settle()
         node.serve(now + 2)
 

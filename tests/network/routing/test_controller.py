@@ -10,12 +10,12 @@ import pytest
 
 from lab.certificates import CA
 from lab.ports import a_free_port
-from swarmlet._util.waiting import Signal
+from swarmlet._util.waiting import ChangeSignal
 from swarmlet.model.frozen import encode
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
 from swarmlet.model.state import ClusterState
-from swarmlet.network.dataplane.launch import launch
+from swarmlet.network.dataplane.launch import launch_process
 from swarmlet.network.protocol.messages import ControlKind
 from swarmlet.network.routing import controller, supervisor
 from tests.network.traffic_builders import ALICE, a_service, a_state, a_template, until
@@ -26,9 +26,11 @@ async def test_a_process_that_hangs_is_ended_and_another_one_started(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every published port of the node would be dead until somebody looked."""
-    monkeypatch.setattr(supervisor, "ALIVE_EVERY_S", 1.0)
+    monkeypatch.setattr(supervisor, "HEARTBEAT_INTERVAL_S", 1.0)
     monkeypatch.setattr(supervisor, "SILENT_CHECKS_MAX", 8)
-    monkeypatch.setattr(supervisor, "launch", lambda *words: host.started.append(launch(*words)) or host.started[-1])
+    monkeypatch.setattr(
+        supervisor, "launch_process", lambda *words: host.started.append(launch_process(*words)) or host.started[-1]
+    )
     contexts = CA.credentials(ALICE)
     traffic = controller.DataPlaneController(host.directory, host.setup, contexts, lambda: ("log", 1, ""))
     traffic.supervisor.needed.set()
@@ -49,21 +51,23 @@ async def test_a_process_that_hangs_is_ended_and_another_one_started(
 async def test_the_process_answers_at_hosts_of_services_and_at_no_port_where_there_are_none(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(supervisor, "launch", lambda *words: host.started.append(launch(*words)) or host.started[-1])
+    monkeypatch.setattr(
+        supervisor, "launch_process", lambda *words: host.started.append(launch_process(*words)) or host.started[-1]
+    )
     setup = host.setup._replace(http_port=a_free_port())
     contexts = CA.credentials(ALICE)
     traffic = controller.DataPlaneController(host.directory, setup, contexts, lambda: ("log", 1, ""))
     away = HttpRoute(host="a.example.org", port=80, policy=HttpPolicy(redirect="https://b.example.org"))
-    service, changed = a_service("web", a_template()), Signal()
+    service, changed = a_service("web", a_template()), ChangeSignal()
     answering = service.model_copy(update={"spec": service.spec.model_copy(update={"ingress": (away,)})})
     state = a_state(answering)
     running = asyncio.create_task(traffic.run(lambda: state, ObservedState, dict, changed))
     try:
         await until(lambda: _status(setup.http_port, "a.example.org") == 308, 30)
         assert _status(setup.http_port, "c.example.org") == 404
-        assert "not caught up" in traffic.why_no_ingress()
+        assert "not caught up" in traffic.ingress_unavailable_reason()
         traffic.mark_caught_up()
-        assert traffic.why_no_ingress() == ""
+        assert traffic.ingress_unavailable_reason() == ""
 
         state.put(service.key, encode(service), 2)
         changed.set()

@@ -7,15 +7,15 @@ import pytest
 from msgspec.structs import replace
 
 from swarmlet.model.ids import Address
-from swarmlet.model.objects import Service, Subnet, VirtualAddress
+from swarmlet.model.objects import Service, ServiceIp, Subnet
 from swarmlet.model.observed import HostPorts, NodeFacts, ObservedState, VipStatus
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.network.protocol.egress import EgressPolicy
-from swarmlet.network.routing.egress_policy import EgressBuilder
+from swarmlet.network.routing.egress_policy import EgressPolicyBuilder
 from swarmlet.network.routing.routes import RouteTable
-from swarmlet.network.routing.tracing import Destination, Step, trace
+from swarmlet.network.routing.tracing import TraceDestination, TraceStep, trace_task_connection
 from tests.network.traffic_builders import ALICE, BOB, a_service, a_state, a_status, a_task, a_template, observed_nodes
 
 HOSTS, FLOATING = {ALICE: "192.0.2.1", BOB: "192.0.2.2"}, "192.0.2.100"
@@ -43,7 +43,7 @@ TASKS = {each.spec.name: a_task(each.spec.name, ALICE, each.spec.template, each.
 
 
 def a_cluster() -> tuple[ClusterState, ObservedState]:
-    addresses = [VirtualAddress(address=f"10.211.0.{at}", service=each.id) for at, each in enumerate(SERVICES, 5)]
+    addresses = [ServiceIp(address=f"10.211.0.{at}", service=each.id) for at, each in enumerate(SERVICES, 5)]
     subnet = Subnet(subnet="10.210.1.0", node=ALICE)
     statuses = [a_status(TASKS[name], (at, Address("127.0.0.1", at))) for name, at in (("web", 80), ("exporter", 9100))]
     facts = NodeFacts(name="", version="", runtime="", cpus=1, memory_bytes=1, vips={FLOATING: VipStatus()})
@@ -54,8 +54,8 @@ def a_cluster() -> tuple[ClusterState, ObservedState]:
     return a_state(*SERVICES, *TASKS.values(), *addresses, subnet), ObservedState(nodes)
 
 
-def traced(service: str, to: str) -> list[Step]:
-    return trace(*a_cluster(), TASKS[service], Destination.of(to), (80, 443))
+def traced(service: str, to: str) -> list[TraceStep]:
+    return trace_task_connection(*a_cluster(), TASKS[service], TraceDestination.parse(to), (80, 443))
 
 
 @pytest.mark.parametrize(
@@ -91,6 +91,6 @@ def test_a_port_of_a_node_is_open_only_where_asked(service: str, to: str, said: 
 
 def test_the_traffic_process_reads_the_policy_that_its_agent_wrote() -> None:
     state, observed = a_cluster()
-    policy = EgressBuilder(ALICE).update(state, observed, RouteTable.of(state, observed, ALICE), ())
+    policy = EgressPolicyBuilder(ALICE).update(state, observed, RouteTable.from_state(state, observed, ALICE), ())
 
     assert EgressPolicy.unpack(msgpack.unpackb(msgpack.packb(policy), use_list=False)) == policy

@@ -6,11 +6,11 @@ from swarmlet.model.frozen import encode
 from swarmlet.model.ids import Address, ServiceId, TaskId
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import Health
-from swarmlet.model.service.callers import Caller
-from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary, RequestRate
+from swarmlet.model.service.callers import AllowedSource
+from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary, RequestRateLimit
 from swarmlet.model.spec import TaskTemplate
-from swarmlet.network.ingress.rules import Backend, Rate, Rule
-from swarmlet.network.protocol.table import ANY_PORT, PublishedAddress, RoutedEndpoint, backend
+from swarmlet.network.ingress.rules import Backend, RateLimit, Rule
+from swarmlet.network.protocol.table import ANY_PORT, PublishedAddress, RoutedEndpoint, backend_route_key
 from swarmlet.network.routing.routes import RouteTable
 from tests.network.traffic_builders import (
     ALICE,
@@ -35,7 +35,7 @@ def answering(*routes: HttpRoute, name: str = "web", template: TaskTemplate = TE
 
 
 def rules_of(*services: Service) -> list[Rule]:
-    return list(RouteTable.of(a_state(*services), observed_nodes({}), ALICE).rules)
+    return list(RouteTable.from_state(a_state(*services), observed_nodes({}), ALICE).rules)
 
 
 def test_a_route_is_a_rule_with_a_way_to_healthy_tasks_also_of_nodes_without_names() -> None:
@@ -44,23 +44,23 @@ def test_a_route_is_a_rule_with_a_way_to_healthy_tasks_also_of_nodes_without_nam
     statuses[2] = statuses[2].model_copy(update={"health": Health.UNKNOWN, "endpoints": (), "address": "10.88.0.4"})
     observed = observed_nodes({ALICE: statuses[:1], BOB: statuses[1:]})
 
-    table = RouteTable.of(a_state(answering(SHOP), here, there, starting), observed, ALICE)
+    table = RouteTable.from_state(a_state(answering(SHOP), here, there, starting), observed, ALICE)
 
     assert table.rules == (Rule("shop.example.org", "/", (Backend(WEB, 8080),)),)
-    assert table.routes[backend(WEB, 8080)].endpoints == (
+    assert table.routes[backend_route_key(WEB, 8080)].endpoints == (
         RoutedEndpoint(ALICE, TaskId("t1"), 8080, Address("127.0.0.1", 5001)),
         RoutedEndpoint(BOB, TaskId("t2"), 8080, None),
     )
-    assert table.routes[backend(WEB, 8080)].unheard == ("t3",)
+    assert table.routes[backend_route_key(WEB, 8080)].unheard == ("t3",)
 
 
 def test_a_container_is_asked_at_its_own_address_whatever_ports_it_names() -> None:
     task = a_task("t1", ALICE, a_template())
     status = a_status(task).model_copy(update={"address": "10.88.0.2"})
 
-    table = RouteTable.of(a_state(answering(SHOP), task), observed_nodes({ALICE: [status]}), ALICE)
+    table = RouteTable.from_state(a_state(answering(SHOP), task), observed_nodes({ALICE: [status]}), ALICE)
 
-    (endpoint,) = table.routes[backend(WEB, 8080)].endpoints
+    (endpoint,) = table.routes[backend_route_key(WEB, 8080)].endpoints
     assert (endpoint.target_port, endpoint.local_address) == (8080, Address("10.88.0.2", 8080))
     assert PublishedAddress("", ANY_PORT) not in table.routes
 
@@ -71,18 +71,18 @@ def test_all_that_a_policy_says_is_told() -> None:
         request_headers={"X-Env": "prod"},
         users={"ann": "$2y$…"},
         allow_from=("192.0.2.0/24",),
-        rate=RequestRate(requests_per_s=5, burst=10),
+        rate=RequestRateLimit(requests_per_s=5, burst=10),
     )
 
     (rule,) = rules_of(answering(HttpRoute(path="/api", port=8080, policy=policy)))
 
     assert (rule.host, rule.path, rule.is_exact) == ("*", "/api", True)
     assert (rule.request_headers, rule.users) == ((("X-Env", "prod"),), (("ann", "$2y$…"),))
-    assert (rule.allow_from, rule.rate) == (("192.0.2.0/24",), Rate(5, 10))
+    assert (rule.allow_from, rule.rate) == (("192.0.2.0/24",), RateLimit(5, 10))
 
 
 def test_what_was_deployed_for_exports_alone_is_not_answered() -> None:
-    table = RouteTable.of(
+    table = RouteTable.from_state(
         a_state(answering(SHOP.model_copy(update={"policy": None}), template=a_template())), observed_nodes({}), ALICE
     )
 
@@ -93,7 +93,7 @@ def test_a_redirect_asks_nobody() -> None:
     away = HttpRoute(host="old.example.org", port=80, policy=HttpPolicy(redirect="https://new.example.org"))
     service = answering(away, template=a_template())
 
-    table = RouteTable.of(a_state(service), observed_nodes({}), ALICE)
+    table = RouteTable.from_state(a_state(service), observed_nodes({}), ALICE)
 
     assert table.rules == (Rule("old.example.org", "/", (), redirect="https://new.example.org"),)
     assert not table.routes
@@ -104,7 +104,7 @@ def test_a_canary_has_its_share_as_long_as_it_is_there() -> None:
     service, newer = answering(SHOP.model_copy(update={"policy": canary})), a_service("next", TEMPLATE)
 
     assert rules_of(service, newer)[0].backends == (Backend(WEB, 8080, 90), Backend(NEXT, 8080, 10))
-    assert backend(NEXT, 8080) in RouteTable.of(a_state(newer), observed_nodes({}), ALICE).routes
+    assert backend_route_key(NEXT, 8080) in RouteTable.from_state(a_state(newer), observed_nodes({}), ALICE).routes
     assert rules_of(service)[0].backends == (Backend(WEB, 8080),)
 
 
@@ -112,7 +112,7 @@ def test_whoever_was_there_first_answers_at_a_place_and_the_conflict_is_told() -
     state = a_state(answering(SHOP), answering(SHOP, name="api"))
     state.put("services/shop.web", encode(answering(SHOP)), 9)
 
-    table = RouteTable.of(state, observed_nodes({}), ALICE)
+    table = RouteTable.from_state(state, observed_nodes({}), ALICE)
 
     assert [each.backends[0].service for each in table.rules] == [WEB]
     assert [str(each) for each in table.conflicts] == [
@@ -121,11 +121,11 @@ def test_whoever_was_there_first_answers_at_a_place_and_the_conflict_is_told() -
 
 
 def test_who_names_its_callers_is_asked_for_clients_with_these_addresses_alone() -> None:
-    def allowed(callers: tuple[Caller, ...], *ranges: str) -> list[tuple[str, ...]]:
+    def allowed(callers: tuple[AllowedSource, ...], *ranges: str) -> list[tuple[str, ...]]:
         route = SHOP.model_copy(update={"policy": HttpPolicy(allow_from=ranges)})
         return [rule.allow_from for rule in rules_of(answering(route, allow_from=callers))]
 
-    outside, inside = Caller(addresses="192.0.2.0/24"), Caller(service="shop.front")
+    outside, inside = AllowedSource(addresses="192.0.2.0/24"), AllowedSource(service="shop.front")
     assert allowed((inside, outside)) == [("192.0.2.0/24",)]
     assert allowed((outside,), "192.0.2.64/26", "10.0.0.0/8") == [("192.0.2.64/26",)]
     assert allowed((inside,)) == []

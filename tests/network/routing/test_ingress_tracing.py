@@ -2,10 +2,10 @@
 
 import pytest
 
-from swarmlet.model.certificates import Source
+from swarmlet.model.certificates import CertificateSource
 from swarmlet.model.ids import Address, ServiceId
 from swarmlet.model.objects import Service
-from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary, PlainHttp, RequestRate
+from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary, PlainHttpMode, RequestRateLimit
 from swarmlet.network.routing.ingress_tracing import TracedRequest, trace_request
 from tests.network.traffic_builders import ALICE, BOB, a_service, a_state, a_status, a_task, a_template, observed_nodes
 from tests.workloads.controllers import certificates_builders as certified
@@ -31,8 +31,8 @@ SERVICES = [
             "shop.example.org",
             "/api",
             users={"ann": "$2y$…"},
-            rate=RequestRate(requests_per_s=5, burst=9),
-            plain=PlainHttp.REDIRECT,
+            rate=RequestRateLimit(requests_per_s=5, burst=9),
+            plain=PlainHttpMode.REDIRECT,
             canary=IngressCanary(service="shop.web", percent=10),
         ),
     ),
@@ -47,7 +47,7 @@ def told(url: str) -> list[str]:
 
 
 def steps(url: str) -> list:  # type: ignore[type-arg]
-    return trace_request(a_state(*SERVICES, *TASKS), OBSERVED, ALICE, TracedRequest.of(url), NOW)
+    return trace_request(a_state(*SERVICES, *TASKS), OBSERVED, ALICE, TracedRequest.from_url(url), NOW)
 
 
 def test_the_most_exact_rule_is_named_with_what_it_asks_and_who_answers() -> None:
@@ -95,12 +95,12 @@ def test_the_certificate_that_a_client_is_shown_comes_first(host: str, begins: s
     state = certified.a_state(
         *("acme.example.org", "a.own.example.org", "old.example.org", "wiki.internal", "*.lab.internal"),
         a_certificate("acme.example.org"),
-        a_certificate("*.own.example.org", source=Source.IMPORTED),
+        a_certificate("*.own.example.org", source=CertificateSource.IMPORTED),
         a_certificate("old.example.org", ends_at=NOW),
         a_certificate("new.example.org", begins_at=NOW + certified.DAY_S),
     )
 
-    first = trace_request(state, observed_nodes({ALICE: []}), ALICE, TracedRequest.of(host), NOW)[0]
+    first = trace_request(state, observed_nodes({ALICE: []}), ALICE, TracedRequest.from_url(host), NOW)[0]
 
     assert (first.what, first.says[: len(begins)]) == ("certificate", begins)
 
@@ -108,4 +108,4 @@ def test_the_certificate_that_a_client_is_shown_comes_first(host: str, begins: s
 @pytest.mark.parametrize("url", ["", "https://", "ftp://a.example.org", "https://a.example.org/%zz"])
 def test_what_is_no_url_is_told(url: str) -> None:
     with pytest.raises(ValueError, match=r"is no address of a page|is refused"):
-        TracedRequest.of(url)
+        TracedRequest.from_url(url)

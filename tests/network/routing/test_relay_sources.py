@@ -8,7 +8,7 @@ from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
-from swarmlet.network.routing.relay_sources import RelaySources
+from swarmlet.network.routing.relay_sources import AllowedRelaySources
 
 SERVICES = 20
 
@@ -26,19 +26,19 @@ def a_state(*callers: dict[str, str]) -> ClusterState:
             Service(id=id_, stack="shop", revision="r", spec=spec),
             Task(id=f"t{each}", service=id_, slot=1, node=node, revision="r", template=template, created_at=0),
         ]
-    return ClusterState.of([(each.key, encode(each), 1) for each in objects], 1)
+    return ClusterState.from_entries([(each.key, encode(each), 1) for each in objects], 1)
 
 
 def test_voters_may_ask_and_the_workers_of_callers() -> None:
     state = a_state({"service": "shop.s1"}, {"network": "net2"}, {"service": "shop.gone"}, {"network": "gone"})
 
-    assert {each.nodes for each in RelaySources().of(state)} == {("voter", "w1", "w2")}
+    assert {each.nodes for each in AllowedRelaySources().derive_guarded_tasks(state)} == {("voter", "w1", "w2")}
 
 
 def test_the_work_is_linear_in_the_number_of_services(monkeypatch: pytest.MonkeyPatch) -> None:
     state, looks = a_state({"network": "net2"}), []
     monkeypatch.setattr(Service, "networks", property(lambda service: looks.append(1) or service.spec.networks))
 
-    RelaySources().of(state)
+    AllowedRelaySources().derive_guarded_tasks(state)
 
     assert len(looks) <= SERVICES

@@ -5,19 +5,25 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from swarmlet.api.resources.events import observed_events
+from swarmlet.api.resources.events import diff_observed_state
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
-from swarmlet.model.objects import Desired, Subnet, VirtualAddress
+from swarmlet.model.objects import DesiredTaskState, ServiceIp, Subnet
 from swarmlet.model.observed import Address, Health, Liveness, NodeFacts, Phase, TaskStatus
 from swarmlet.model.revisions import Rollout
-from swarmlet.model.service.balancing import Balancing, ConnectionLimits, Nearness
-from swarmlet.model.service.callers import Caller
+from swarmlet.model.service.balancing import Balancing, ConnectionLimits, Locality
+from swarmlet.model.service.callers import AllowedSource
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
 from swarmlet.model.spec import PublishedPort
 from swarmlet.network.protocol import table as routed
-from swarmlet.network.protocol.table import ANY_PORT, PublishedAddress, RoutedEndpoint, at_port
-from swarmlet.network.routing.routes import PortConflict, RouteTable, RouteTableBuilder, clients_here, route_to_all_here
+from swarmlet.network.protocol.table import ANY_PORT, PublishedAddress, RoutedEndpoint, route_for_port
+from swarmlet.network.routing.routes import (
+    PortConflict,
+    RouteTable,
+    RouteTableBuilder,
+    build_local_route,
+    map_local_task_ips,
+)
 from tests.model.newer_builders import newer
 from tests.network.traffic_builders import (
     ALICE,
@@ -46,7 +52,7 @@ def test_a_port_leads_to_local_and_remote_tasks() -> None:
     state = a_state(a_service("web", TEMPLATE), one, two)
     observed = observed_nodes({ALICE: [a_status(one, (8080, HERE))], BOB: [a_status(two, (8080, THERE))]})
 
-    route = RouteTable.of(state, observed, ALICE).routes[PORT_80]
+    route = RouteTable.from_state(state, observed, ALICE).routes[PORT_80]
 
     assert route.service == WEB
     assert route.endpoints == (
@@ -61,21 +67,21 @@ def test_t3_11_a_status_counts_only_from_the_node_that_has_the_task() -> None:
 
     observed = observed_nodes({BOB: [], CAROL: [a_status(task, (8080, THERE))]})
 
-    assert tasks_of(RouteTable.of(state, observed, ALICE)) == []
-    assert list(observed_events(observed_nodes({BOB: [], CAROL: []}), observed, state, revision=1)) == []
+    assert tasks_of(RouteTable.from_state(state, observed, ALICE)) == []
+    assert list(diff_observed_state(observed_nodes({BOB: [], CAROL: []}), observed, state, revision=1)) == []
 
 
 def test_a_port_stays_open_when_a_newer_agent_writes_what_this_one_cant_read_whole() -> None:
     service, task = a_service("web", TEMPLATE), a_task("t1", ALICE, TEMPLATE)
     state = a_state(service, task)
     observed = observed_nodes({ALICE: [a_status(task, (8080, HERE))]})
-    before = RouteTable.of(state, observed, ALICE)
+    before = RouteTable.from_state(state, observed, ALICE)
 
     state.put(service.key, newer(service, spec__template__gadget=1), 3)
     state.put(task.key, newer(task, template__gadget=1), 3)
 
     assert state.unreadable.keys() == {service.key, task.key}
-    assert RouteTable.of(state, observed, ALICE) == before
+    assert RouteTable.from_state(state, observed, ALICE) == before
 
 
 def test_tasks_of_a_node_whose_agent_is_silent_are_a_last_resort() -> None:
@@ -84,8 +90,8 @@ def test_tasks_of_a_node_whose_agent_is_silent_are_a_last_resort() -> None:
     statuses = {task.node: [a_status(task, (8080, THERE))] for task in tasks}
 
     for liveness in (Liveness.SUSPECT, Liveness.DEAD, Liveness.LEFT):
-        table = RouteTable.of(state, observed_nodes(statuses, {BOB: liveness}), ALICE)
-        endpoints = {endpoint.task: endpoint.is_doubtful for endpoint in table.routes[PORT_80].endpoints}
+        table = RouteTable.from_state(state, observed_nodes(statuses, {BOB: liveness}), ALICE)
+        endpoints = {endpoint.task: endpoint.is_unconfirmed for endpoint in table.routes[PORT_80].endpoints}
         assert endpoints == {"t0": False, "t1": True}
 
 
@@ -100,25 +106,28 @@ def test_what_a_node_has_not_said_yet_is_not_taken_for_a_no() -> None:
     ]
     state, observed = a_state(a_service("web", TEMPLATE), *tasks), observed_nodes({ALICE: statuses})
 
-    for route in (RouteTable.of(state, observed, ALICE).routes[PORT_80], route_to_all_here(state, observed, ALICE)):
+    for route in (
+        RouteTable.from_state(state, observed, ALICE).routes[PORT_80],
+        build_local_route(state, observed, ALICE),
+    ):
         assert route.endpoints == ()
         assert set(route.unheard) == {silent.id, found.id}
 
 
 def test_a_task_that_is_to_stop_is_gone_or_has_no_endpoint_is_out() -> None:
-    stopping = a_task("t1", ALICE, TEMPLATE, desired=Desired.STOP)
+    stopping = a_task("t1", ALICE, TEMPLATE, desired=DesiredTaskState.STOP)
     deleted, silent = a_task("t2", ALICE, TEMPLATE), a_task("t3", ALICE, TEMPLATE)
     state = a_state(a_service("web", TEMPLATE), stopping, silent)
     statuses = [a_status(stopping, (8080, HERE)), a_status(deleted, (8080, HERE)), a_status(silent)]
 
-    assert tasks_of(RouteTable.of(state, observed_nodes({ALICE: statuses}), ALICE)) == []
+    assert tasks_of(RouteTable.from_state(state, observed_nodes({ALICE: statuses}), ALICE)) == []
 
 
 def test_a_status_from_another_node_than_the_assigned_one_is_ignored() -> None:
     task = a_task("t1", ALICE, TEMPLATE)
     observed = observed_nodes({ALICE: [], BOB: [a_status(task, (8080, THERE))]})
 
-    assert tasks_of(RouteTable.of(a_state(a_service("web", TEMPLATE), task), observed, ALICE)) == []
+    assert tasks_of(RouteTable.from_state(a_state(a_service("web", TEMPLATE), task), observed, ALICE)) == []
 
 
 @pytest.mark.parametrize(("serving", "reached"), [("1", ["t1"]), ("2", ["t2"]), ("", ["t1", "t2"])])
@@ -131,7 +140,7 @@ def test_while_a_rollout_names_who_has_the_traffic_nobody_else_gets_any(serving:
     state.put(rollout.key, encode(rollout), 9)
     observed = observed_nodes({ALICE: [a_status(each, (8080, HERE)) for each in (one, two)]})
 
-    assert tasks_of(RouteTable.of(state, observed, ALICE)) == reached
+    assert tasks_of(RouteTable.from_state(state, observed, ALICE)) == reached
 
 
 def test_during_a_rollout_each_task_is_reached_on_its_own_revisions_ports() -> None:
@@ -144,7 +153,7 @@ def test_during_a_rollout_each_task_is_reached_on_its_own_revisions_ports() -> N
         a_status(two, (9090, THERE), (9443, THERE)),
     ]
 
-    table = RouteTable.of(state, observed_nodes({ALICE: statuses}), ALICE)
+    table = RouteTable.from_state(state, observed_nodes({ALICE: statuses}), ALICE)
 
     assert [endpoint.target_port for endpoint in table.routes[PORT_80].endpoints] == [8080, 9090]
     assert tasks_of(table, PublishedAddress("", 443)) == ["t2"]
@@ -154,7 +163,7 @@ def test_during_a_rollout_each_task_is_reached_on_its_own_revisions_ports() -> N
 def test_the_older_service_keeps_a_port_and_the_conflict_is_told() -> None:
     older, newer = a_service("web", TEMPLATE), a_service("api", TEMPLATE)
 
-    table = RouteTable.of(a_state(older, newer), observed_nodes({}), ALICE)
+    table = RouteTable.from_state(a_state(older, newer), observed_nodes({}), ALICE)
 
     assert table.routes[PORT_80].service == older.id
     assert table.conflicts == (PortConflict(PORT_80, keeper=older.id, refused=ServiceId("shop.api")),)
@@ -183,7 +192,7 @@ def test_a_later_change_of_the_service_that_has_a_port_does_not_hand_it_over() -
 
     state.put(older.key, encode(older), 9)
 
-    assert RouteTable.of(state, observed_nodes({}), ALICE).routes[PORT_80].service == older.id
+    assert RouteTable.from_state(state, observed_nodes({}), ALICE).routes[PORT_80].service == older.id
 
 
 def test_another_status_of_a_task_that_answers_as_before_leaves_the_table_as_it_is() -> None:
@@ -202,7 +211,7 @@ def test_a_change_that_was_missed_does_not_linger() -> None:
     state, observed = a_state(a_service("web", TEMPLATE), task), observed_nodes({ALICE: [a_status(task, (8080, HERE))]})
     routes = RouteTableBuilder(ALICE)
     before = routes.update(state, observed)
-    stopped = task.model_copy(update={"desired": Desired.STOP})
+    stopped = task.model_copy(update={"desired": DesiredTaskState.STOP})
     state.put(task.key, encode(stopped), state.revision)  # no transaction writes without another revision
     assert routes.update(state, observed) is before
 
@@ -225,7 +234,7 @@ def test_what_was_there_before_makes_no_difference_to_a_table(seed: int) -> None
             case 2:
                 state.delete(rng.choice([service.key, task.key]), revision)
             case 3:
-                stopped = task.model_copy(update={"desired": rng.choice(list(Desired))})
+                stopped = task.model_copy(update={"desired": rng.choice(list(DesiredTaskState))})
                 state.put(task.key, encode(stopped), revision)
             case 4:
                 serving = rng.choice([RevisionHash(""), task.revision])
@@ -238,13 +247,15 @@ def test_what_was_there_before_makes_no_difference_to_a_table(seed: int) -> None
                 statuses[node] = {**statuses.get(node, {}), task.id: answers}
         observed = observed_nodes({id_: list(said.values()) for id_, said in statuses.items()}, liveness)
 
-        assert routes.update(state, observed) == RouteTable.of(state, observed, ALICE)
+        assert routes.update(state, observed) == RouteTable.from_state(state, observed, ALICE)
 
 
 def test_a_removed_services_port_is_gone_even_if_its_tasks_still_run() -> None:
     task = a_task("t1", ALICE, TEMPLATE)
 
-    assert not RouteTable.of(a_state(task), observed_nodes({ALICE: [a_status(task, (8080, HERE))]}), ALICE).routes
+    assert not RouteTable.from_state(
+        a_state(task), observed_nodes({ALICE: [a_status(task, (8080, HERE))]}), ALICE
+    ).routes
 
 
 def test_nodes_and_zones_are_as_near_as_they_say() -> None:
@@ -257,14 +268,14 @@ def test_nodes_and_zones_are_as_near_as_they_say() -> None:
         for id_, node in observed.nodes.items()
     }
 
-    def far(prefer: Nearness | None) -> list[int]:
+    def far(prefer: Locality | None) -> list[int]:
         service = a_service("web", TEMPLATE)
         spec = service.spec.model_copy(update={"balancing": Balancing(prefer=prefer)})
         state = a_state(service.model_copy(update={"spec": spec}), *tasks)
-        (route,) = RouteTable.of(state, replace(observed, nodes=nodes), ALICE).routes.values()
+        (route,) = RouteTable.from_state(state, replace(observed, nodes=nodes), ALICE).routes.values()
         return [each.is_far for each in route.endpoints]
 
-    assert (far(None), far(Nearness.NODE), far(Nearness.ZONE)) == (
+    assert (far(None), far(Locality.NODE), far(Locality.ZONE)) == (
         [False] * 3,
         [False, True, True],
         [False, False, True],
@@ -286,7 +297,7 @@ def test_weights_follow_the_labels_of_nodes_and_limits_reach_the_route() -> None
 
 def test_a_service_is_reached_at_its_virtual_address_and_any_port() -> None:
     one, two, unready = (a_task(name, node, TEMPLATE) for name, node in (("t1", ALICE), ("t2", BOB), ("t3", BOB)))
-    given = VirtualAddress(address="10.211.0.5", service=WEB), Subnet(subnet="10.210.7.0", node=BOB)
+    given = ServiceIp(address="10.211.0.5", service=WEB), Subnet(subnet="10.210.7.0", node=BOB)
     state = a_state(a_service("web", TEMPLATE), one, two, unready, *given)
     statuses = {
         ALICE: [a_status(one).model_copy(update={"address": "10.88.0.2"})],
@@ -297,17 +308,17 @@ def test_a_service_is_reached_at_its_virtual_address_and_any_port() -> None:
     }
     observed = observed_nodes(statuses)
 
-    route = RouteTable.of(state, observed, ALICE).routes[PublishedAddress("10.211.0.5", ANY_PORT)]
+    route = RouteTable.from_state(state, observed, ALICE).routes[PublishedAddress("10.211.0.5", ANY_PORT)]
 
     assert route.endpoints == (
         RoutedEndpoint(ALICE, one.id, ANY_PORT, Address("10.88.0.2", ANY_PORT)),
         RoutedEndpoint(BOB, two.id, ANY_PORT, None, own_address="10.210.7.2", slot=1),
     )
     here = RoutedEndpoint(ALICE, one.id, 5432, Address("10.88.0.2", 5432))
-    assert at_port(route, 5432).endpoints[0] == here
-    assert [(each.task, each.target_port) for each in route_to_all_here(state, observed, BOB).endpoints] == [("t2", 0)]
+    assert route_for_port(route, 5432).endpoints[0] == here
+    assert [(each.task, each.target_port) for each in build_local_route(state, observed, BOB).endpoints] == [("t2", 0)]
     here_too = {each.task: each for each in statuses[BOB]}
-    assert clients_here(state, here_too, BOB)[0] == {"10.210.7.2": WEB, "10.210.7.3": WEB}
+    assert map_local_task_ips(state, here_too, BOB)[0] == {"10.210.7.2": WEB, "10.210.7.3": WEB}
 
 
 def test_other_tasks_reach_one_that_is_not_healthy_yet_as_a_last_resort() -> None:
@@ -317,40 +328,40 @@ def test_other_tasks_reach_one_that_is_not_healthy_yet_as_a_last_resort() -> Non
         a_task("t2", BOB, TEMPLATE),
         a_task("t3", BOB, exclusive),
     )
-    state = a_state(a_service("web", TEMPLATE), one, two, alone, VirtualAddress(address="10.211.0.5", service=WEB))
+    state = a_state(a_service("web", TEMPLATE), one, two, alone, ServiceIp(address="10.211.0.5", service=WEB))
     starting = {"address": "10.88.0.2", "health": Health.UNKNOWN}
     statuses = {
         ALICE: [a_status(one, (8080, HERE)).model_copy(update={"address": "10.88.0.2"})],
         BOB: [a_status(each).model_copy(update=starting) for each in (two, alone)],
     }
-    table = RouteTable.of(state, observed_nodes(statuses), ALICE)
+    table = RouteTable.from_state(state, observed_nodes(statuses), ALICE)
 
     met = table.routes[PublishedAddress("10.211.0.5", ANY_PORT)]
     assert {each.task: each.is_unready for each in met.endpoints} == {"t1": False, "t2": True}
     assert met.unheard == ("t2", "t3")
     assert tasks_of(table) == ["t1"], "a published port is for those who serve"
-    assert [each.task for each in route_to_all_here(state, observed_nodes(statuses), BOB).endpoints] == ["t2"]
+    assert [each.task for each in build_local_route(state, observed_nodes(statuses), BOB).endpoints] == ["t2"]
 
     service = a_service("web", TEMPLATE)
     sleeper = service.model_copy(update={"spec": service.spec.model_copy(update={"idle_s": 60.0})})
     state.put(sleeper.key, encode(sleeper), 9)
-    table = RouteTable.of(state, observed_nodes(statuses), ALICE)
+    table = RouteTable.from_state(state, observed_nodes(statuses), ALICE)
     assert tasks_of(table, PublishedAddress("10.211.0.5", ANY_PORT)) == ["t1"], "who wakes it waits"
 
 
 def test_a_task_on_its_nodes_own_network_is_reached_at_its_own_ports_alone() -> None:
     template = TEMPLATE.model_copy(update={"options": ContainerOptions(network=NetworkMode.HOST)})
     task = a_task("t1", ALICE, template)
-    given = VirtualAddress(address="10.211.0.5", service=WEB), Subnet(subnet="10.210.7.0", node=ALICE)
+    given = ServiceIp(address="10.211.0.5", service=WEB), Subnet(subnet="10.210.7.0", node=ALICE)
     state = a_state(a_service("web", template), task, *given)
 
-    table = RouteTable.of(state, observed_nodes({ALICE: [a_status(task, (8080, HERE))]}), ALICE)
+    table = RouteTable.from_state(state, observed_nodes({ALICE: [a_status(task, (8080, HERE))]}), ALICE)
     route = table.routes[PublishedAddress("10.211.0.5", ANY_PORT)]
 
-    assert at_port(route, 8080).endpoints == (
+    assert route_for_port(route, 8080).endpoints == (
         RoutedEndpoint(ALICE, task.id, 8080, HERE, own_address="127.0.0.1", slot=1),
     )
-    assert at_port(route, 22).endpoints == ()
+    assert route_for_port(route, 22).endpoints == ()
 
 
 def test_services_are_named_by_their_stack_unless_they_say_more() -> None:
@@ -358,12 +369,12 @@ def test_services_are_named_by_their_stack_unless_they_say_more() -> None:
     changes = {"networks": {"edge": ("postgres",)}, "links": {"cache": "redis"}}
     joined = joined.model_copy(update={"spec": joined.spec.model_copy(update=changes)})
     addresses = [
-        VirtualAddress(address="10.211.0.5", service=plain.id),
-        VirtualAddress(address="10.211.0.6", service=joined.id),
+        ServiceIp(address="10.211.0.5", service=plain.id),
+        ServiceIp(address="10.211.0.6", service=joined.id),
         Subnet(subnet="10.210.7.0", node=ALICE),
     ]
 
-    db, web = RouteTable.of(a_state(plain, joined, *addresses), observed_nodes({}), ALICE).named
+    db, web = RouteTable.from_state(a_state(plain, joined, *addresses), observed_nodes({}), ALICE).named
 
     assert web[:8] == (plain.id, "10.211.0.5", {f"{plain.stack}_default": ()}, {}, (8080,), False, False, True)
     assert db.networks == {"edge": ("postgres",)}
@@ -377,7 +388,7 @@ def test_an_agent_that_has_yet_to_find_what_runs_here_says_so() -> None:
     one, two = (a_status(task).model_copy(update={"address": f"10.88.0.{task.id[1]}"}) for task in tasks)
 
     def here(*statuses: TaskStatus) -> tuple[dict[str, ServiceId], bool]:
-        return clients_here(state, {each.task: each for each in statuses}, ALICE)
+        return map_local_task_ips(state, {each.task: each for each in statuses}, ALICE)
 
     assert here() == ({}, False)
     assert here(one) == ({"10.88.0.1": WEB}, False)
@@ -390,11 +401,11 @@ def test_an_agent_that_has_yet_to_find_what_runs_here_says_so() -> None:
 def test_a_service_names_its_callers_for_each_of_its_ports() -> None:
     template = a_template((80, 8080), (90, 9100))
     service = a_service("web", template)
-    everywhere, metrics = Caller(service="shop.front"), Caller(addresses="10.0.0.0/8", ports=(9100,))
+    everywhere, metrics = AllowedSource(service="shop.front"), AllowedSource(addresses="10.0.0.0/8", ports=(9100,))
     service = service.model_copy(update={"spec": service.spec.model_copy(update={"allow_from": (everywhere, metrics)})})
-    state = a_state(service, VirtualAddress(address="10.211.0.5", service=WEB))
+    state = a_state(service, ServiceIp(address="10.211.0.5", service=WEB))
 
-    routes = RouteTable.of(state, observed_nodes({}), ALICE).routes
+    routes = RouteTable.from_state(state, observed_nodes({}), ALICE).routes
 
     front, scraper = routed.AllowedCaller("shop.front"), routed.AllowedCaller(addresses="10.0.0.0/8")
     assert routes[PORT_80].callers == (front,)
@@ -412,8 +423,8 @@ def test_t4_20_no_port_is_published_at_the_address_of_a_service_or_task(address:
         a_service("thief", a_template().model_copy(update={"ports": (port,)})),
         a_service("db", a_template()),
     )
-    given = VirtualAddress(address="10.211.0.5", service=victim.id), Subnet(subnet="10.210.1.0", node=ALICE)
+    given = ServiceIp(address="10.211.0.5", service=victim.id), Subnet(subnet="10.210.1.0", node=ALICE)
 
-    table = RouteTable.of(a_state(thief, victim, *given), observed_nodes({ALICE: []}), ALICE)
+    table = RouteTable.from_state(a_state(thief, victim, *given), observed_nodes({ALICE: []}), ALICE)
 
     assert (PublishedAddress(address, 5432) in table.routes) is is_published

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from swarmlet.model.ids import ServiceId
-from swarmlet.model.observed import NodeUses
-from swarmlet.network.routing.sleepers import Sleepers
+from swarmlet.model.observed import ServiceUseCounts
+from swarmlet.network.routing.scale_to_zero import ServiceWaker
 
 SLOW, QUICK = ServiceId("shop.slow"), ServiceId("shop.quick")
 
@@ -21,13 +21,13 @@ def a_consensus(**idle_s: float) -> Any:
 
 async def test_a_service_that_soon_sleeps_does_not_wait_for_one_that_does_late() -> None:
     """The leader would take it for unused, and end its tasks under their clients."""
-    told = asyncio.Queue[NodeUses]()
-    sleepers = Sleepers(cast(Any, a_consensus(slow=1_800.0, quick=0.4)), told.put_nowait)
-    sleepers.used(SLOW)
+    told = asyncio.Queue[ServiceUseCounts]()
+    sleepers = ServiceWaker(cast(Any, a_consensus(slow=1_800.0, quick=0.4)), told.put_nowait)
+    sleepers.record_use(SLOW)
     async with asyncio.timeout(5):
         await told.get()
 
-        sleepers.used(SLOW)
-        sleepers.used(QUICK)
+        sleepers.record_use(SLOW)
+        sleepers.record_use(QUICK)
         assert (await told.get()).counts == {SLOW: 2, QUICK: 1}
     await sleepers.close()

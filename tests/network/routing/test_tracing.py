@@ -4,16 +4,16 @@ import pytest
 from msgspec.structs import replace
 
 from swarmlet.model.ids import ServiceId
-from swarmlet.model.objects import Desired, Service, Subnet, Task, VirtualAddress
+from swarmlet.model.objects import DesiredTaskState, Service, ServiceIp, Subnet, Task
 from swarmlet.model.observed import Health, NodeFacts, Phase, TaskStatus
-from swarmlet.model.service.callers import Caller
-from swarmlet.network.routing.tracing import Destination, trace
+from swarmlet.model.service.callers import AllowedSource
+from swarmlet.network.routing.tracing import TraceDestination, trace_task_connection
 from tests.network.traffic_builders import ALICE, BOB, a_service, a_state, a_status, a_task, a_template, observed_nodes
 
 TEMPLATE = a_template((8080, 80))
 
 
-def in_networks(name: str, *networks: str, allow_from: tuple[Caller, ...] | None = None) -> Service:
+def in_networks(name: str, *networks: str, allow_from: tuple[AllowedSource, ...] | None = None) -> Service:
     service = a_service(name, TEMPLATE if name == "web" else a_template())
     spec = service.spec.model_copy(update={"networks": dict.fromkeys(networks, ()), "allow_from": allow_from})
     return service.model_copy(update={"spec": spec})
@@ -21,7 +21,7 @@ def in_networks(name: str, *networks: str, allow_from: tuple[Caller, ...] | None
 
 SERVICES = [
     in_networks("web", "front", "back"),
-    in_networks("db", "back", allow_from=(Caller(service="shop.web", ports=(5432,)),)),
+    in_networks("db", "back", allow_from=(AllowedSource(service="shop.web", ports=(5432,)),)),
     in_networks("secret", "vault"),
     in_networks("idle", "back"),
 ]
@@ -47,7 +47,7 @@ STATUSES = {
         a_status_at(TASKS[ServiceId("shop.secret")], "10.210.2.3"),
     ],
 }
-ADDRESSES = [VirtualAddress(address=f"10.211.0.{at}", service=each.id) for at, each in enumerate(SERVICES, 5)]
+ADDRESSES = [ServiceIp(address=f"10.211.0.{at}", service=each.id) for at, each in enumerate(SERVICES, 5)]
 SUBNETS = [Subnet(subnet="10.210.1.0", node=ALICE), Subnet(subnet="10.210.2.0", node=BOB)]
 STATE = a_state(*SERVICES, *TASKS.values(), *ADDRESSES, *SUBNETS)
 
@@ -80,7 +80,9 @@ STATE = a_state(*SERVICES, *TASKS.values(), *ADDRESSES, *SUBNETS)
     ],
 )
 def test_a_connection_is_followed_as_far_as_it_gets(to: str, last: str, arrives: bool) -> None:
-    steps = trace(STATE, observed_nodes(STATUSES), TASKS[ServiceId("shop.web")], Destination.of(to))
+    steps = trace_task_connection(
+        STATE, observed_nodes(STATUSES), TASKS[ServiceId("shop.web")], TraceDestination.parse(to)
+    )
 
     assert steps[-1].says.endswith(last)
     assert all(step.passes for step in steps) is arrives
@@ -93,7 +95,10 @@ def test_a_task_in_internal_networks_gets_to_tasks_alone(to: str) -> None:
     state = a_state(*(shut_in if each is db else each for each in SERVICES), *TASKS.values(), *ADDRESSES, *SUBNETS)
 
     def arrives(at: str) -> bool:
-        return all(step.passes for step in trace(state, observed_nodes(STATUSES), TASKS[db.id], Destination.of(at)))
+        return all(
+            step.passes
+            for step in trace_task_connection(state, observed_nodes(STATUSES), TASKS[db.id], TraceDestination.parse(at))
+        )
 
     assert arrives("web:80")
     assert not arrives(to)
@@ -102,8 +107,8 @@ def test_a_task_in_internal_networks_gets_to_tasks_alone(to: str) -> None:
 def test_a_task_that_is_not_healthy_is_said_to_be_asked_last() -> None:
     starting = STATUSES[BOB][0].model_copy(update={"health": Health.UNKNOWN, "message": "joins"})
 
-    steps = trace(
-        STATE, observed_nodes({**STATUSES, BOB: [starting]}), TASKS[ServiceId("shop.web")], Destination.of("db")
+    steps = trace_task_connection(
+        STATE, observed_nodes({**STATUSES, BOB: [starting]}), TASKS[ServiceId("shop.web")], TraceDestination.parse("db")
     )
 
     assert steps[-1].says == f"db1 on {BOB} is running, unknown (joins): it is asked last"
@@ -111,10 +116,12 @@ def test_a_task_that_is_not_healthy_is_said_to_be_asked_last() -> None:
 
 
 def test_a_task_that_is_to_stop_is_none_that_is_waited_for() -> None:
-    leaving = TASKS[ServiceId("shop.idle")].model_copy(update={"desired": Desired.STOP})
+    leaving = TASKS[ServiceId("shop.idle")].model_copy(update={"desired": DesiredTaskState.STOP})
     state = a_state(*SERVICES, TASKS[ServiceId("shop.web")], leaving, *ADDRESSES)
 
-    steps = trace(state, observed_nodes(STATUSES), TASKS[ServiceId("shop.web")], Destination.of("idle"))
+    steps = trace_task_connection(
+        state, observed_nodes(STATUSES), TASKS[ServiceId("shop.web")], TraceDestination.parse("idle")
+    )
 
     assert steps[-1].says == "no task of shop.idle serves: it is to have none"
 
@@ -122,7 +129,7 @@ def test_a_task_that_is_to_stop_is_none_that_is_waited_for() -> None:
 @pytest.mark.parametrize("written", ["", ":80", "db:", "db:x", "db:0", "db:65536"])
 def test_what_is_no_destination_is_told(written: str) -> None:
     with pytest.raises(ValueError, match="as in db:5432"):
-        Destination.of(written)
+        TraceDestination.parse(written)
 
 
 def test_a_call_to_a_sleeping_service_arrives() -> None:
@@ -130,7 +137,7 @@ def test_a_call_to_a_sleeping_service_arrives() -> None:
     asleep = idle.model_copy(update={"spec": idle.spec.model_copy(update={"idle_s": 60})})
     state = a_state(web, asleep, TASKS[web.id], *ADDRESSES, *SUBNETS)
 
-    steps = trace(state, observed_nodes(STATUSES), TASKS[web.id], Destination.of("idle"))
+    steps = trace_task_connection(state, observed_nodes(STATUSES), TASKS[web.id], TraceDestination.parse("idle"))
 
     assert steps[-1].passes and "wakes" in steps[-1].says
 
@@ -140,6 +147,8 @@ def test_a_plain_process_is_reported_to_have_no_service_names() -> None:
     facts = NodeFacts(name="a", version="0", runtime="process", cpus=1, memory_bytes=1 << 30)
     nodes = {**observed.nodes, ALICE: replace(observed.nodes[ALICE], facts=facts)}
 
-    [step] = trace(STATE, replace(observed, nodes=nodes), TASKS[ServiceId("shop.web")], Destination.of("db:5432"))
+    [step] = trace_task_connection(
+        STATE, replace(observed, nodes=nodes), TASKS[ServiceId("shop.web")], TraceDestination.parse("db:5432")
+    )
 
     assert not step.passes and "plain process" in step.says

@@ -2,8 +2,8 @@
 
 import pytest
 
-from swarmlet.network.host.host_networks import network_within
-from swarmlet.network.service_ips.kernel import firewall_problem, is_forwarding_shut, name_server_of
+from swarmlet.network.host.host_networks import find_overlapping_network
+from swarmlet.network.service_ips.kernel import detect_firewall_problem, dns_server_ip, is_forwarding_blocked
 from tests.network.own_network import said_in_own_network
 
 UFW = """
@@ -16,12 +16,12 @@ table ip filter {
 """
 IN_A_NETWORK_OF_ITS_OWN = """
 import subprocess
-from swarmlet.network.service_ips.kernel import KernelTable, firewall_problem, rules
-from swarmlet._util.nftables import quickest_nftables
+from swarmlet.network.service_ips.kernel import NftablesTable, detect_firewall_problem, render_redirect_rules
+from swarmlet._util.nftables import open_nftables
 
-nftables = quickest_nftables()
-table = KernelTable(nftables, "ip", "swarmlet_8423")
-wanted = rules("10.211.0.0/16", 8423, 8424, "10.210.0.0/16", "10.210.7.0/24")
+nftables = open_nftables()
+table = NftablesTable(nftables, "ip", "swarmlet_8423")
+wanted = render_redirect_rules("10.211.0.0/16", 8423, 8424, "10.210.0.0/16", "10.210.7.0/24")
 assert not table.hold(wanted)
 assert not table.hold(wanted)
 subprocess.run(["nft", "flush", "ruleset"], check=True)
@@ -29,7 +29,7 @@ assert table.hold(wanted)
 assert not table.hold(wanted)
 subprocess.run(["nft", "flush", "chain", "ip", "swarmlet_8423", "arriving"], check=True)
 assert table.hold(wanted)
-assert not firewall_problem(nftables.run("list ruleset"), 8423, "10.210.0.0/16")
+assert not detect_firewall_problem(nftables.run("list ruleset"), 8423, "10.210.0.0/16")
 print("mended")
 """
 
@@ -52,7 +52,7 @@ def test_rules_that_somebody_removes_come_back() -> None:
     ],
 )
 def test_a_firewall_that_drops_what_tasks_ask_is_told(ruleset: str, is_in_the_way: bool) -> None:
-    assert ("ufw allow" in firewall_problem(ruleset, 8423, "10.210.7.0/24")) is is_in_the_way
+    assert ("ufw allow" in detect_firewall_problem(ruleset, 8423, "10.210.7.0/24")) is is_in_the_way
 
 
 OWN_FIREWALL = """
@@ -90,7 +90,7 @@ table ip filter {
     ],
 )
 def test_a_firewall_that_forwards_nothing_between_containers_is_found(ruleset: str, is_shut: bool) -> None:
-    assert is_forwarding_shut(ruleset, "10.210.7.0/24") is is_shut
+    assert is_forwarding_blocked(ruleset, "10.210.7.0/24") is is_shut
 
 
 ROUTES = """\
@@ -106,28 +106,28 @@ eth1	0005D30A	00000000	0001	0	0	0	00FFFFFF	0	0	0
     [("10.211.0.0/16", "10.211.5.0/24"), ("10.211.5.64/26", "10.211.5.0/24"), ("10.212.0.0/16", "")],
 )
 def test_a_range_that_the_host_uses_itself_is_found(virtual: str, found: str) -> None:
-    assert network_within(virtual, ROUTES) == found
+    assert find_overlapping_network(virtual, ROUTES) == found
 
 
 def test_the_name_server_has_the_first_address() -> None:
-    assert name_server_of("10.211.0.0/16") == "10.211.0.1"
+    assert dns_server_ip("10.211.0.0/16") == "10.211.0.1"
 
 
 RESTARTED = """
 import subprocess
 from swarmlet.network.service_ips import host_rules
-from swarmlet.network.protocol.directory import NamedService
-from swarmlet.network.service_ips.host_rules import HostRules, DesiredRules
-from swarmlet.network.service_ips.kernel import KernelTable
+from swarmlet.network.protocol.directory import ServiceEntry
+from swarmlet.network.service_ips.host_rules import NftablesReconciler, DesiredRules
+from swarmlet.network.service_ips.kernel import NftablesTable
 
 CONTAINERS, SUBNET = {containers!r}, "10.210.7.0/24"
-rules, flushes, hold = HostRules("10.211.0.0/16", CONTAINERS, 8423), [], KernelTable.hold
+rules, flushes, hold = NftablesReconciler("10.211.0.0/16", CONTAINERS, 8423), [], NftablesTable.hold
 def interrupted(table, *wanted):
     if flushes and table._name.endswith("_foreign"):
         flushes.pop()
         subprocess.run(["nft", "flush", "ruleset"], check=True)
     return hold(table, *wanted)
-KernelTable.hold = interrupted
+NftablesTable.hold = interrupted
 wanted = DesiredRules(True, 8424, SUBNET, dict(), dict())
 for _ in range(2):
     rules.hold(wanted)
@@ -149,12 +149,12 @@ def test_a_firewall_that_flushes_twice_while_it_starts_anew_leaves_no_rule_out(c
 
 LEFT_BY_ANOTHER = """
 import subprocess
-from swarmlet.network.service_ips.host_rules import TABLES, remove_rules
+from swarmlet.network.service_ips.host_rules import TABLES, remove_nftables_rules
 
 for family, name in TABLES[1:]:
     subprocess.run(["nft", "add", "table", family, f"swarmlet_8423{name}"], check=True)
 subprocess.run(["nft", "add", "table", "ip", "of_somebody_else"], check=True)
-remove_rules(8423)
+remove_nftables_rules(8423)
 print(subprocess.run(["nft", "list", "tables"], check=True, capture_output=True, text=True).stdout, end="")
 """
 
@@ -164,14 +164,14 @@ def test_an_agent_without_names_removes_the_rules_of_the_one_before_it() -> None
 
 
 BEFORE_ALL_IS_KNOWN = """
-from swarmlet.network.protocol.directory import NamedService
-from swarmlet.network.service_ips.host_rules import HostRules, DesiredRules
+from swarmlet.network.protocol.directory import ServiceEntry
+from swarmlet.network.service_ips.host_rules import NftablesReconciler, DesiredRules
 
 for address in ("10.210.7.2", "10.210.7.3"):
-    rules = HostRules("10.211.0.0/16", "10.210.0.0/16", 8423)
-    rules.hold(DesiredRules(True, 0, "10.210.7.0/24", {address: NamedService("a.b", "", {})}, {}, knows_all=False))
+    rules = NftablesReconciler("10.211.0.0/16", "10.210.0.0/16", 8423)
+    rules.hold(DesiredRules(True, 0, "10.210.7.0/24", {address: ServiceEntry("a.b", "", {})}, {}, knows_all=False))
     print(address in rules.table("ip", "_tasks").listed("tasks"))
-HostRules("10.211.0.0/16", "10.210.0.0/16", 8423).hold(DesiredRules(True, 0, "", {}, {}, knows_all=False))
+NftablesReconciler("10.211.0.0/16", "10.210.0.0/16", 8423).hold(DesiredRules(True, 0, "", {}, {}, knows_all=False))
 assert rules.table("ip", "_foreign").exists(), "it has not been told its subnet yet"
 """
 

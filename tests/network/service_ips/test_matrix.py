@@ -52,11 +52,11 @@ import json, random, subprocess, sys
 from lab.bridge import inside, join
 from lab.isolation import is_meant
 from swarmlet.model.ids import ServiceId
-from swarmlet.network.protocol.directory import Directory, NamedService
-from swarmlet.network.service_ips.host_rules import HostRules, DesiredRules
-from swarmlet.network.dns.server import Known
+from swarmlet.network.protocol.directory import ServiceDirectory, ServiceEntry
+from swarmlet.network.service_ips.host_rules import NftablesReconciler, DesiredRules
+from swarmlet.network.dns.server import DiscoveryState
 from swarmlet.network.protocol.table import ANY_PORT, AllowedCaller, PublishedAddress, Route
-from swarmlet.network.protocol.table import Stamp, ReceivedTable, Update
+from swarmlet.network.protocol.table import StateVersion, RoutingTable, RoutingUpdate
 
 PORTS, NETWORKS, SEEDS = (80, 443, 5432, 6379), "abcde", (1, 2, 3)
 tasks = [f"10.210.7.{number}" for number in range(2, 23)]
@@ -82,24 +82,25 @@ def a_caller(rng, services):
     return AllowedCaller(addresses=f"10.210.7.{8 * rng.randrange(3)}/29", ports=ports)
 
 decided = [0, 0]
-rules = HostRules("10.211.0.0/16", "10.210.0.0/16", 8423)
+rules = NftablesReconciler("10.211.0.0/16", "10.210.0.0/16", 8423)
 try:
     assert say(json.dumps([PORTS, tasks])) == ["there\\n"] * len(tasks)
     for seed in SEEDS:
         rng = random.Random(seed)
         services = [
-            NamedService(ServiceId(f"s.{number}"), f"10.211.0.{number}", dict.fromkeys(joined, ()))
+            ServiceEntry(ServiceId(f"s.{number}"), f"10.211.0.{number}", dict.fromkeys(joined, ()))
             for number, joined in ((number, rng.sample(NETWORKS, rng.randrange(4))) for number in range(5, 20))
         ]
         owners = {task: rng.choice(services) for task in tasks}
         narrowed = [each.id for each in services if rng.random() < 0.4]
         callers = {id_: tuple(a_caller(rng, services) for _ in range(rng.randrange(4))) for id_ in narrowed}
-        table, directory = ReceivedTable(), Directory(services, {task: owner.id for task, owner in owners.items()})
+        table = RoutingTable()
+        directory = ServiceDirectory(services, {task: owner.id for task, owner in owners.items()})
         routes = {
             PublishedAddress(each.address, ANY_PORT): Route(each.id, (), (), callers.get(each.id)) for each in services
         }
-        table.take(Update(Stamp(("log", 1, ""), seed), True, True, routes))
-        known = Known(table)
+        table.take(RoutingUpdate(StateVersion(("log", 1, ""), seed), True, True, routes))
+        known = DiscoveryState(table)
         known.learn(directory)
         here = {each.id for each in owners.values()}
         wanted = {id_: named for id_, named in callers.items() if id_ in here}

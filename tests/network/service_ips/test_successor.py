@@ -11,21 +11,23 @@ from lab.bridge import join
 from tests.network.traffic_builders import a_backend, a_table, an_endpoint, ask, until
 from tests.network.traffic_host import Host, heard
 from swarmlet.model.ids import Address
-from swarmlet.network.dataplane.launch import command, environment
-from swarmlet.network.protocol.messages import ControlKind, write
-from swarmlet.network.protocol.table import Stamp, Update
+from swarmlet.network.dataplane.launch import build_command_line, build_environment
+from swarmlet.network.protocol.messages import ControlKind, write_message
+from swarmlet.network.protocol.table import StateVersion, RoutingUpdate
 
 async def succeed(host, backend):
     port, others = a_free_port(), host.setup._replace(version="2")
     async with host.agent() as (agent, said):
         _, before = await heard(said, ControlKind.SETUP)
         routes = a_table(port, an_endpoint("a", backend.address))
-        write(agent, ControlKind.UPDATE, Update(Stamp(("log", 1, ""), 1), True, True, routes).pack())
-        write(agent, ControlKind.SERVICES, (("log", 1, ""), 1), True, [("shop.db", "10.211.0.5", {"front": ()})])
-        write(agent, ControlKind.CLIENTS, {"10.210.7.2": "shop.db"}, True, "10.210.7.0/24")
-        write(agent, ControlKind.NODES, {"node1": "192.0.2.1"})
+        write_message(agent, ControlKind.UPDATE,
+                      RoutingUpdate(StateVersion(("log", 1, ""), 1), True, True, routes).pack())
+        write_message(agent, ControlKind.SERVICES,
+                      (("log", 1, ""), 1), True, [("shop.db", "10.211.0.5", {"front": ()})])
+        write_message(agent, ControlKind.CLIENTS, {"10.210.7.2": "shop.db"}, True, "10.210.7.0/24")
+        write_message(agent, ControlKind.NODES, {"node1": "192.0.2.1"})
         await heard(said, ControlKind.REPORT)
-        write(agent, ControlKind.SUCCEED, others, command(host.directory), environment())
+        write_message(agent, ControlKind.SUCCEED, others, build_command_line(host.directory), build_environment())
         async for _ in said:
             pass
     async with host.agent() as (agent, said):

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from swarmlet.node.config import Config, ConfigError
-from swarmlet.node.config.reading import ConfigFile
+from swarmlet.node.config.loader import ConfigFile
 
 LOOPBACK = 'name = "node1"\naddress = "127.0.0.1:8421"\n'
 """All that a file needs, for a node whose peers are on its own host."""

@@ -13,9 +13,16 @@ from lab.ports import a_free_address, a_free_port
 from swarmlet.cli.main import app
 from swarmlet.cluster.raft.storage import DataDirectory
 from swarmlet.model.observed import Address
-from swarmlet.node.config import Config, ConfigError, address_now, advertised_address, check_host, load_secrets
+from swarmlet.node.config import (
+    Config,
+    ConfigError,
+    advertised_address,
+    check_host,
+    current_advertised_address,
+    load_secrets,
+)
 from swarmlet.node.config.checks import check_addresses, check_data_dir, check_engine
-from swarmlet.node.config.reading import ConfigFile
+from swarmlet.node.config.loader import ConfigFile
 from tests.node.config.config_builders import a_config
 
 
@@ -129,9 +136,9 @@ def test_a_node_is_reached_at_home_whenever_its_host_has_that_address(tmp_path: 
     config = Config.parse(ConfigFile(tmp_path / "node.toml", text))
     home, other, lost = (Address(host, 9000) for host in ("127.0.0.2", "127.0.0.3", "192.0.2.7"))
 
-    assert address_now(config, home, other) == home
-    assert address_now(config, lost, other) == other
-    assert address_now(config, lost, lost) == Address("127.0.0.1", 9000)
+    assert current_advertised_address(config, home, other) == home
+    assert current_advertised_address(config, lost, other) == other
+    assert current_advertised_address(config, lost, lost) == Address("127.0.0.1", 9000)
 
 
 def test_a_secret_that_others_can_read_is_refused_before_the_start(tmp_path: Path) -> None:
@@ -183,7 +190,7 @@ def test_without_podman_a_new_node_is_told_what_to_start_and_one_that_has_run_go
 
 
 def test_a_slow_podman_is_called_slow_and_not_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmlet.node.runtime.podman.engine_check.ANSWER_WITHIN_S", 0.05)
+    monkeypatch.setattr("swarmlet.node.runtime.podman.engine_check.RESPONSE_TIMEOUT_S", 0.05)
     config, path = a_local_config(tmp_path, *free_ports(2)), tmp_path / "podman.sock"
     runtime = config.runtime.model_copy(update={"kind": "podman", "podman_socket": f"unix://{path}"})
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from swarmlet.node.config import Config, example
+from swarmlet.node.config import Config, render_example_config
 from swarmlet.node.config.example import SET_IN_EXAMPLE
-from swarmlet.node.config.reading import ConfigFile
+from swarmlet.node.config.loader import ConfigFile
 
 
 def every_key(model: type[BaseModel], prefix: str = "") -> Iterator[str]:
@@ -27,7 +27,7 @@ def dotted(document: dict[str, object], prefix: str = "") -> Iterator[str]:
 
 
 def test_the_example_loads_as_it_stands() -> None:
-    config = Config.parse(ConfigFile(Path("/etc/swarmlet/node.toml"), example()))
+    config = Config.parse(ConfigFile(Path("/etc/swarmlet/node.toml"), render_example_config()))
 
     assert config.name == "node1"
     assert config.model_dump(exclude={*SET_IN_EXAMPLE}) == Config(name="node1", address=config.address).model_dump(
@@ -36,7 +36,7 @@ def test_the_example_loads_as_it_stands() -> None:
 
 
 def test_the_example_with_every_key_set_has_all_keys_once_and_is_valid() -> None:
-    everything = re.sub(r"^#(?=\w+ = )", "", example(), flags=re.MULTILINE)
+    everything = re.sub(r"^#(?=\w+ = )", "", render_example_config(), flags=re.MULTILINE)
 
     found = list(dotted(tomllib.loads(everything)))
 
@@ -46,7 +46,7 @@ def test_the_example_with_every_key_set_has_all_keys_once_and_is_valid() -> None
 
 
 def test_every_key_and_section_is_explained() -> None:
-    lines = example().splitlines()
+    lines = render_example_config().splitlines()
 
     for number, line in enumerate(lines):
         if re.match(r"#?\w+ = ", line):

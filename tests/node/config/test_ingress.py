@@ -6,10 +6,10 @@ from tests.node.config.config_builders import LOOPBACK, a_config, the_error_of
 
 
 def test_a_node_takes_ingress_unless_it_is_left_out_or_has_no_port() -> None:
-    assert a_config().takes_ingress
-    assert a_config('ingress.nodes = ["node1"]').takes_ingress
-    assert not a_config('ingress.nodes = ["node2"]').takes_ingress
-    assert not a_config("ingress = { http_port = 0, https_port = 0 }").takes_ingress
+    assert a_config().serves_ingress
+    assert a_config('ingress.nodes = ["node1"]').serves_ingress
+    assert not a_config('ingress.nodes = ["node2"]').serves_ingress
+    assert not a_config("ingress = { http_port = 0, https_port = 0 }").serves_ingress
 
 
 def test_a_floating_address_has_one_spelling_and_so_one_lease() -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.model.observed import Address
 from swarmlet.node.config import Config, ConfigError
-from swarmlet.node.config.reading import ConfigFile
+from swarmlet.node.config.loader import ConfigFile
 from tests.node.config.config_builders import FILE, LOOPBACK
 
 

@@ -2,7 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.node.config.reading import ConfigFile
+from swarmlet.node.config.loader import ConfigFile
 
 TEXT = """\
 name = "a"

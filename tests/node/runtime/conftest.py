@@ -14,8 +14,8 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.service.container import FileMount
 from swarmlet.node.runtime.interface import ContainerId, ContainerSpec, Runtime
 from swarmlet.node.runtime.podman.runtime import PodmanRuntime
-from swarmlet.node.runtime.process.folder import ContainerFolder
 from swarmlet.node.runtime.process.runtime import ProcessRuntime
+from swarmlet.node.runtime.process.state_dir import ContainerStateDir
 from swarmlet.node.runtime.secret_files import SHARED_MEMORY, SecretFiles
 from tests.node.runtime import podman_service
 from tests.node.runtime.fake_runtime import FakeRuntime
@@ -91,7 +91,7 @@ def _process_world(folder: Path) -> World:
         return ProcessRuntime(folder / "state", folder / "images", cluster, NODE)
 
     def lose_power(container_id: ContainerId) -> None:
-        run = ContainerFolder(folder / "state/containers" / container_id).read_run()
+        run = ContainerStateDir(folder / "state/containers" / container_id).read_run()
         assert run is not None
         os.kill(run.supervisor.pid, signal.SIGKILL)
         with suppress(ProcessLookupError):  # a runtime that sees the supervisor end kills it, too
@@ -121,6 +121,6 @@ def with_files() -> Iterator[WithFiles]:
             for file, content in contents.items():
                 files.write(spec.task, "", file, content)
             template = spec.template.model_copy(update={"files": tuple(contents)})
-            return replace(spec, template=template, files_dir=str(files.files_of(spec.task)))
+            return replace(spec, template=template, files_dir=str(files.files_dir_for(spec.task)))
 
         yield add

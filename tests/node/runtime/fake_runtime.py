@@ -25,18 +25,18 @@ from swarmlet.node.runtime.interface import (
     ContainerId,
     ContainerSpec,
     ContainerState,
+    ContainerUsage,
     EventKind,
     ExecResult,
     ExecTimedOut,
     ImageCache,
+    ImageNotInRegistry,
     ImageUnavailable,
-    ImageUnknown,
     LogLine,
     NoSuchContainer,
+    RunDiagnostics,
     RuntimeUnavailable,
-    RunVitals,
     Stream,
-    Used,
     identity_labels,
     target_ports,
 )
@@ -102,7 +102,7 @@ class FakeRuntime:
         """Of the host: somebody else answers there."""
         self.network_cut = False
         """Somebody removed the rules by which containers reach others."""
-        self.used: dict[TaskId, Used] = {}
+        self.used: dict[TaskId, ContainerUsage] = {}
         """What running containers use; nothing where nothing is said."""
         self.unavailable = ""
         """Not empty: every call raises `RuntimeUnavailable` with these words."""
@@ -174,7 +174,7 @@ class FakeRuntime:
         if held := self._held_pulls.get(image):
             await held.wait()
         if image in self.unknown_images:
-            raise ImageUnknown(image, "manifest unknown")
+            raise ImageNotInRegistry(image, "manifest unknown")
         if image in self.missing_images:
             raise ImageUnavailable(image, self.missing_images[image])
         self.images.add(image)
@@ -285,18 +285,18 @@ class FakeRuntime:
     async def listens(self, container_id: ContainerId, port: int) -> bool:
         return port not in self.foreign_ports
 
-    async def vitals(self, container_id: ContainerId) -> RunVitals:
+    async def vitals(self, container_id: ContainerId) -> RunDiagnostics:
         found = self.containers.get(container_id)
         if found is None:
-            return RunVitals()
-        return RunVitals(
+            return RunDiagnostics()
+        return RunDiagnostics(
             found.seen.started_at, environment=tuple(map("=".join, found.spec.template.environment.items()))
         )
 
-    async def usage(self) -> dict[TaskId, Used]:
+    async def usage(self) -> dict[TaskId, ContainerUsage]:
         self._called("usage", "")
         running = [c.spec.task for c in self.containers.values() if c.seen.state is ContainerState.RUNNING]
-        return {task: self.used.get(task, Used(0.0, 0)) for task in running}
+        return {task: self.used.get(task, ContainerUsage(0.0, 0)) for task in running}
 
     async def image_cache(self) -> ImageCache:
         self._called("image_cache", "")

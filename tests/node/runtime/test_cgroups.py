@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.node.runtime.cgroups import Cgroups
-from swarmlet.node.runtime.gauges import container_gauges, final_gauges, shortage
-from swarmlet.node.runtime.interface import Used
-from swarmlet.node.runtime.podman.answers import Inspection, read
-from swarmlet.node.runtime.podman.ledger import observation_of
+from swarmlet.node.runtime.cgroups import CgroupReader
+from swarmlet.node.runtime.gauges import describe_oom_kill, read_container_gauges, read_exit_gauges
+from swarmlet.node.runtime.interface import ContainerUsage
+from swarmlet.node.runtime.podman.responses import ContainerInspection, parse_response
+from swarmlet.node.runtime.podman.state_cache import observation_from_inspection
 
 ID = "7d1f" * 16
 RECORDED = json.loads((Path(__file__).parent / "data/cgroups-v2.json").read_text())
@@ -35,16 +35,16 @@ class Machine:
     def mount(self, at: str, kind: str, options: str, root: str = "/") -> None:
         self.mounts.append(f"30 1 0:30 {root} {self.folder / at} rw,nosuid shared:9 - {kind} {kind} {options}")
 
-    def used(self, groups: str) -> Used | None:
-        return self._cgroups(groups).used(42, ID)
+    def used(self, groups: str) -> ContainerUsage | None:
+        return self._cgroups(groups).read_usage(42, ID)
 
     def shortage(self, groups: str) -> str:
-        return shortage(final_gauges(self._cgroups(groups).folders(42, ID)))
+        return describe_oom_kill(read_exit_gauges(self._cgroups(groups).find_directories(42, ID)))
 
-    def _cgroups(self, groups: str) -> Cgroups:
+    def _cgroups(self, groups: str) -> CgroupReader:
         self.write("proc/42/cgroup", groups)
         self.write("proc/self/mountinfo", "\n".join(self.mounts) + "\n")
-        return Cgroups(self.folder / "proc")
+        return CgroupReader(self.folder / "proc")
 
 
 @pytest.fixture
@@ -55,16 +55,21 @@ def machine(tmp_path: Path) -> Machine:
 def test_a_real_hosts_unified_hierarchy_is_understood(machine: Machine) -> None:
     for path, text in RECORDED["files"].items():
         machine.write(path, text.replace(" /sys/fs/cgroup ", f" {machine.folder}/sys/fs/cgroup "))
-    cgroups, container = Cgroups(machine.folder / "proc"), (RECORDED["pid"], RECORDED["id"])
+    cgroups, container = CgroupReader(machine.folder / "proc"), (RECORDED["pid"], RECORDED["id"])
 
-    used, gauges = cgroups.used(*container), container_gauges(cgroups.folders(*container), container[0], machine.folder)
+    used, gauges = (
+        cgroups.read_usage(*container),
+        read_container_gauges(cgroups.find_directories(*container), container[0], machine.folder),
+    )
 
-    assert used == Used(1.082111, 2_375_680), "the time as `podman stats` said it; no page was inactive"
-    assert shortage(gauges) == "ran out of memory (limit 16 MiB, peak 16 MiB)"
+    assert used == ContainerUsage(1.082111, 2_375_680), "the time as `podman stats` said it; no page was inactive"
+    assert describe_oom_kill(gauges) == "ran out of memory (limit 16 MiB, peak 16 MiB)"
 
 
 def test_the_engine_of_such_a_host_tells_of_the_lack_of_memory_by_itself() -> None:
-    seen = observation_of(read(Inspection, json.dumps(RECORDED["out_of_memory"]).encode()))
+    seen = observation_from_inspection(
+        parse_response(ContainerInspection, json.dumps(RECORDED["out_of_memory"]).encode())
+    )
 
     assert (seen.exit_code, seen.exit_reason) == (137, "ran out of memory")
 
@@ -76,8 +81,10 @@ def test_the_unified_hierarchy(machine: Machine) -> None:
     machine.write(f"sys/fs/cgroup{group}/memory.current", "6000\n")
     machine.write(f"sys/fs/cgroup{group}/memory.stat", "anon 5000\ninactive_file 300\n")
 
-    assert machine.used(f"0::{group}\n") == Used(2.5, 5700)
-    assert machine.used(f"0::{group}/container\n") == Used(2.5, 5700), "a group that it made within is part of it"
+    assert machine.used(f"0::{group}\n") == ContainerUsage(2.5, 5700)
+    assert machine.used(f"0::{group}/container\n") == ContainerUsage(2.5, 5700), (
+        "a group that it made within is part of it"
+    )
 
 
 def test_hybrid_each_figure_comes_from_where_its_controller_is(machine: Machine) -> None:
@@ -89,7 +96,7 @@ def test_hybrid_each_figure_comes_from_where_its_controller_is(machine: Machine)
     machine.write(f"sys/fs/cgroup/memory/libpod_parent/libpod-{ID}/memory.stat", MEMORY_STAT)
 
     groups = f"8:memory:/libpod_parent/libpod-{ID}\n2:cpu,cpuacct:/libpod_parent/libpod-{ID}\n0::/\n"
-    assert machine.used(groups) == Used(1.5, 5700)
+    assert machine.used(groups) == ContainerUsage(1.5, 5700)
 
 
 def test_a_mount_of_a_part_of_the_hierarchy(machine: Machine) -> None:
@@ -98,7 +105,7 @@ def test_a_mount_of_a_part_of_the_hierarchy(machine: Machine) -> None:
     machine.write(f"sys/fs/cgroup/libpod-{ID}/memory.current", "100\n")
     machine.write(f"sys/fs/cgroup/libpod-{ID}/memory.stat", "")
 
-    assert machine.used(f"0::/box/libpod-{ID}\n") == Used(1.0, 100)
+    assert machine.used(f"0::/box/libpod-{ID}\n") == ContainerUsage(1.0, 100)
 
 
 def test_another_process_with_the_same_pid_is_not_taken_for_it(machine: Machine) -> None:
@@ -150,7 +157,7 @@ def test_the_unified_hierarchy_gives_all_figures_against_their_limits(machine: M
     for name, text in files.items():
         machine.write(name, text)
 
-    gauges = container_gauges({"": machine.folder}, 42, machine.folder)
+    gauges = read_container_gauges({"": machine.folder}, 42, machine.folder)
 
     assert (gauges.memory_events["max"], gauges.memory_limit_bytes, gauges.memory_peak_bytes) == (31, None, None)
     assert (gauges.pids, gauges.pids_limit, gauges.forks_refused, gauges.cpu_periods_throttled) == (20, 20, 7, 4)

@@ -11,11 +11,11 @@ from swarmlet.node.runtime.interface import (
     ContainerFailed,
     ContainerId,
     ContainerState,
+    ContainerUsage,
     EventKind,
     ImageUnavailable,
     LogLine,
     NoSuchContainer,
-    Used,
 )
 from tests.node.runtime.fake_runtime import FakeRuntime
 from tests.node.runtime.runtime_builders import (
@@ -358,7 +358,7 @@ async def test_what_a_running_container_uses_is_measured_with_all_its_processes(
     spec = a_spec(world, script="(while :; do :; done) & while :; do sleep 1; done")
     container_id = await started(world, spec)
     if isinstance(world.runtime, FakeRuntime):
-        world.runtime.used[spec.task] = Used(1.0, 1 << 20)
+        world.runtime.used[spec.task] = ContainerUsage(1.0, 1 << 20)
 
     async def burnt() -> bool:
         return (await world.runtime.usage())[spec.task].cpu_s > 0.1

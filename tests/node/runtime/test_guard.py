@@ -9,9 +9,9 @@ import pytest
 
 from swarmlet.model.exclusive import KILL_S
 from swarmlet.model.ids import TaskId
-from swarmlet.node.runtime.interface import LAPSED, ContainerFailed, ContainerId, ContainerState
+from swarmlet.node.runtime.interface import LEASE_EXPIRED_EXIT_CODE, ContainerFailed, ContainerId, ContainerState
 from swarmlet.node.runtime.lease_files import LEASES_DIR, LeaseFiles, boot_clock_s
-from swarmlet.node.runtime.podman.guard import Guard, is_dynamic
+from swarmlet.node.runtime.podman.guard import LeaseGuard, is_dynamically_linked
 from swarmlet.node.runtime.process import supervisor
 from tests.node.runtime.podman_service import PodmanService
 from tests.node.runtime.runtime_builders import World, a_spec, all_lines, eventually, seen, started, texts
@@ -79,7 +79,7 @@ async def test_a_task_that_ignores_everything_is_killed_in_time_when_its_lease_r
     container_id = await leased(guarded, tmp_path, 60, STUBBORN)
     until = await lease_ends_in(guarded, tmp_path, container_id, 2)
 
-    assert await ended(guarded, container_id) == LAPSED
+    assert await ended(guarded, container_id) == LEASE_EXPIRED_EXIT_CODE
 
     assert until <= boot_clock_s() <= until + KILL_S + 1, "with a second for the test to see it"
 
@@ -90,7 +90,7 @@ async def test_a_renewed_lease_lets_it_go_on(guarded: World, tmp_path: Path) -> 
     await asyncio.sleep(0.5)  # two looks of its guard at the lease that is to be renewed
     until = await lease_ends_in(guarded, tmp_path, container_id, 4)
 
-    assert await ended(guarded, container_id) == LAPSED
+    assert await ended(guarded, container_id) == LEASE_EXPIRED_EXIT_CODE
 
     assert boot_clock_s() >= until
 
@@ -102,13 +102,13 @@ async def test_without_the_runtime_it_ends_too(guarded: World, tmp_path: Path) -
     await lease_ends_in(world, tmp_path, container_id, 2)
     await world.runtime.close()
 
-    assert await ended(guarded, container_id) == LAPSED
+    assert await ended(guarded, container_id) == LEASE_EXPIRED_EXIT_CODE
 
 
 async def test_a_container_without_a_lease_runs_nothing(podman: World, tmp_path: Path) -> None:
     container_id = await leased(podman, tmp_path, -1, "echo ran")
 
-    assert await ended(podman, container_id) == LAPSED
+    assert await ended(podman, container_id) == LEASE_EXPIRED_EXIT_CODE
     assert texts(await all_lines(podman.runtime, container_id)) == []
 
 
@@ -126,7 +126,7 @@ async def test_a_guard_needs_no_root_and_no_process_of_its_own(podman: World, tm
     await eventually(has_printed)
     await lease_ends_in(podman, tmp_path, container_id, 1)
 
-    assert await ended(podman, container_id) == LAPSED
+    assert await ended(podman, container_id) == LEASE_EXPIRED_EXIT_CODE
     assert texts(await all_lines(podman.runtime, container_id)) == ["1000"]
 
 
@@ -151,11 +151,11 @@ def test_a_lease_of_another_boot_is_none(tmp_path: Path) -> None:
 
 def test_leases_of_tasks_that_are_no_more_are_removed(tmp_path: Path) -> None:
     leases = LeaseFiles(tmp_path / "leases")
-    leases.keep_only(())
+    leases.remove_all_except(())
     leases.write(TaskId("one"), 1.0)
     leases.write(TaskId("two"), 1.0)
 
-    leases.keep_only({TaskId("two")})
+    leases.remove_all_except({TaskId("two")})
 
     assert [path.name for path in (tmp_path / "leases").iterdir()] == ["two"]
 
@@ -164,13 +164,13 @@ def test_a_host_without_a_static_busybox_is_told_how_to_get_it(tmp_path: Path, m
     monkeypatch.setenv("PATH", str(tmp_path))
 
     with pytest.raises(ContainerFailed, match="apt-get install busybox-static"):
-        Guard(tmp_path / "guard", tmp_path / "leases").install()
+        LeaseGuard(tmp_path / "guard", tmp_path / "leases").install()
 
 
 def test_a_program_that_needs_a_loader_is_known() -> None:
-    assert is_dynamic(Path("/bin/sh").resolve())
-    assert not is_dynamic(Path("/bin/busybox"))
+    assert is_dynamically_linked(Path("/bin/sh").resolve())
+    assert not is_dynamically_linked(Path("/bin/busybox"))
 
 
 def test_both_guards_say_the_same_when_a_lease_has_run_out() -> None:
-    assert supervisor.LAPSED == LAPSED
+    assert supervisor.LEASE_EXPIRED_EXIT_CODE == LEASE_EXPIRED_EXIT_CODE

@@ -37,7 +37,7 @@ async def texts(path: Path, tail: int | None = None) -> list[str]:
 @pytest.fixture
 def log(tmp_path: Path) -> Path:
     with (tmp_path / "ctr.log").open("wb") as file:
-        if log_files._born_ns(file) is None:
+        if log_files._creation_time_ns(file) is None:
             pytest.skip("this file system does not say when a file was made")
     return tmp_path / "ctr.log"
 

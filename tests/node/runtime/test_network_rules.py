@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from swarmlet.node.runtime.podman import network_rules
-from swarmlet.node.runtime.podman.network_rules import NetworkRules, has_way_out
+from swarmlet.node.runtime.podman.network_rules import FirewallRuleRepairer, has_outbound_rules
 
 IPTABLES = """\
 table ip nat {
@@ -30,15 +30,15 @@ table inet netavark {
 
 @pytest.mark.parametrize("ruleset", [IPTABLES, NFTABLES])
 def test_a_network_has_its_way_out_while_its_own_chain_is_entered(ruleset: str) -> None:
-    assert has_way_out(ruleset, "10.88.0.0/16")
-    assert not has_way_out(ruleset, "10.89.0.0/24")
-    assert not has_way_out("", "10.88.0.0/16")
+    assert has_outbound_rules(ruleset, "10.88.0.0/16")
+    assert not has_outbound_rules(ruleset, "10.89.0.0/24")
+    assert not has_outbound_rules("", "10.88.0.0/16")
 
 
 def test_the_rules_of_an_agent_are_not_the_engines() -> None:
     own = "table ip swarmlet_8423 {\n\tip saddr 10.88.0.0/16 ip daddr 10.211.0.0/16 jump redirected"
-    assert not has_way_out(f"{own}\n}}\n", "10.88.0.0/16")
-    assert has_way_out(f"{own}\n}}\n{NFTABLES}", "10.88.0.0/16")
+    assert not has_outbound_rules(f"{own}\n}}\n", "10.88.0.0/16")
+    assert has_outbound_rules(f"{own}\n}}\n{NFTABLES}", "10.88.0.0/16")
 
 
 @pytest.mark.parametrize(
@@ -60,8 +60,8 @@ async def test_rules_are_put_back_until_that_was_in_vain_time_after_time(
 
     monkeypatch.setattr(network_rules, "_ruleset", ruleset)
     podman: Any = SimpleNamespace(passer_by=nullcontext)
-    rules = NetworkRules(podman, podman, lambda: ["10.88.0.2"])
-    rules._known = {"podman": ("10.88.0.0/16",)}
+    rules = FirewallRuleRepairer(podman, podman, lambda: ["10.88.0.2"])
+    rules._subnets_by_network = {"podman": ("10.88.0.0/16",)}
 
-    assert [await rules.mend() for _ in mended] == mended
+    assert [await rules.restore_rules() for _ in mended] == mended
     assert next(rulesets, None) is None

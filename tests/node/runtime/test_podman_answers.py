@@ -11,8 +11,15 @@ from typing import Any
 import pytest
 
 from swarmlet.node.runtime.interface import ContainerFailed, ContainerState
-from swarmlet.node.runtime.podman.answers import Event, Inspection, Pod, Row, read, validate
-from swarmlet.node.runtime.podman.ledger import observation_of
+from swarmlet.node.runtime.podman.responses import (
+    ContainerInspection,
+    ContainerSummary,
+    Pod,
+    PodmanEvent,
+    parse_response,
+    validate_response,
+)
+from swarmlet.node.runtime.podman.state_cache import observation_from_inspection
 
 ANSWERS: dict[str, Any] = json.loads((Path(__file__).parent / "data/podman-4.9.json").read_text())
 
@@ -22,10 +29,10 @@ def written(name: str) -> bytes:
 
 
 def test_podman_4_9_is_understood() -> None:
-    seen = observation_of(read(Inspection, written("inspection")))
-    rows = [validate(Row, row) for row in ANSWERS["list"]]
-    pod = read(Pod, written("pod"))
-    event = read(Event, written("event"))
+    seen = observation_from_inspection(parse_response(ContainerInspection, written("inspection")))
+    rows = [validate_response(ContainerSummary, row) for row in ANSWERS["list"]]
+    pod = parse_response(Pod, written("pod"))
+    event = parse_response(PodmanEvent, written("event"))
 
     assert (seen.task, seen.state, seen.pid, seen.address) == ("task0001", ContainerState.RUNNING, 20568, "10.88.0.2")
     assert (seen.stop_signal, seen.started_at, seen.finished_at) == (15, 1798267505.622342, None)
@@ -40,4 +47,4 @@ def test_podman_4_9_is_understood() -> None:
 @pytest.mark.parametrize("body", [b"", b"{}", b"[]", b"null", b'{"Id": "c1", "State": "running"}', b"<html>"])
 def test_an_answer_of_an_unforeseen_form_is_one_error_that_says_what_was_expected(body: bytes) -> None:
     with pytest.raises(ContainerFailed, match=r"unknown form .*known are those of 4\.3, 4\.9, 5\.4"):
-        read(Inspection, body)
+        parse_response(ContainerInspection, body)

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmlet.model.service.container import ContainerOptions, Security, Ulimit
+from swarmlet.model.service.container import ContainerOptions, SecurityOptions, Ulimit
 from swarmlet.model.spec import Mount, MountKind, Resources, TaskTemplate
 from swarmlet.node.runtime.interface import ContainerSpec, ContainerState
 from swarmlet.node.runtime.podman import defaults
-from swarmlet.node.runtime.podman.defaults import DefaultLimits, with_defaults
+from swarmlet.node.runtime.podman.defaults import DefaultLimits, apply_container_defaults
 from tests.node.runtime.runtime_builders import (
     WithFiles,
     World,
@@ -29,7 +29,7 @@ LIMITS = (
     "cd /sys/fs/cgroup; cat pids.max pids/pids.max memory.max memory/memory.limit_in_bytes 2>/dev/null; "
     "ulimit -Sn; ulimit -Hn"
 )
-OWN_USERS = ContainerOptions(security=Security(own_users=True))
+OWN_USERS = ContainerOptions(security=SecurityOptions(own_users=True))
 
 
 async def output_of(world: World, spec: ContainerSpec) -> str:
@@ -49,7 +49,7 @@ async def said(world: World, script: str, **template: Any) -> str:
 async def test_t9_1_a_set_user_id_program_gains_nothing(podman: World) -> None:
     # Busybox keeps root for `su` alone, and says so where it has none.
     script = "cp /bin/busybox /su; chmod 4755 /su; su nobody -c '/su root -c true' 2>&1; grep NoNew /proc/1/status"
-    allowed = ContainerOptions(security=Security(may_gain_privileges=True))
+    allowed = ContainerOptions(security=SecurityOptions(may_gain_privileges=True))
 
     by_default, by_choice = await said(podman, script), await said(podman, script, options=allowed)
 
@@ -81,14 +81,17 @@ async def test_a_label_does_not_reserve_the_nodes_devices(podman: World) -> None
 
 
 async def test_t9_3_seccomp_refuses_rare_system_calls(podman: World) -> None:
-    attempt, unconfined = "linux64 -R echo without ASLR", ContainerOptions(security=Security(seccomp="unconfined"))
+    attempt, unconfined = (
+        "linux64 -R echo without ASLR",
+        ContainerOptions(security=SecurityOptions(seccomp="unconfined")),
+    )
 
     assert "personality" in await said(podman, attempt)
     assert await said(podman, attempt, options=unconfined) == "without ASLR"
 
 
 async def test_t9_4_a_task_that_forks_without_end_is_stopped(podman: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(defaults, "PIDS", 40)
+    monkeypatch.setattr(defaults, "DEFAULT_PIDS_LIMIT", 40)
 
     assert "can't fork" in await said(podman, "for each in $(seq 100); do sleep 60 & done")
 
@@ -136,11 +139,13 @@ async def test_a_task_with_other_users_owns_the_anonymous_volume_that_it_inherit
     ("host", "limit"), [(256 * MIB, 128 * MIB), (GIB, 768 * MIB), (10 * GIB, 9 * GIB), (256 * GIB, 254 * GIB)]
 )
 def test_a_task_may_have_nearly_all_memory(host: int, limit: int) -> None:
-    assert DefaultLimits.of(host, ["memory"], 1024, 1024).memory_bytes == limit
+    assert DefaultLimits.for_host(host, ["memory"], 1024, 1024).memory_bytes == limit
 
 
 def test_the_default_is_never_below_a_reservation_and_absent_where_the_host_cannot_enforce_it() -> None:
     template = TaskTemplate(image="db", reservations=Resources(memory_bytes=GIB))
 
-    assert with_defaults(template, DefaultLimits.of(GIB, ["memory"], 1024, 1024)).limits == Resources(memory_bytes=GIB)
-    assert with_defaults(template, DefaultLimits.of(GIB, [], 1024, 1024)).limits == Resources()
+    assert apply_container_defaults(template, DefaultLimits.for_host(GIB, ["memory"], 1024, 1024)).limits == Resources(
+        memory_bytes=GIB
+    )
+    assert apply_container_defaults(template, DefaultLimits.for_host(GIB, [], 1024, 1024)).limits == Resources()

@@ -10,19 +10,19 @@ import pytest
 from aiohttp import web
 
 from swarmlet.node.runtime.interface import NoSuchContainer, RuntimeUnavailable
-from swarmlet.node.runtime.podman.answers import UnclearAnswer
-from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import EngineRefused
+from swarmlet.node.runtime.podman.responses import UnexpectedResponse
 
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 
 @asynccontextmanager
-async def engine_served_by(handler: Handler, directory: Path) -> AsyncIterator[Engine]:
+async def engine_served_by(handler: Handler, directory: Path) -> AsyncIterator[PodmanEngine]:
     runner = web.ServerRunner(web.Server(handler, handler_cancellation=True))
     await runner.setup()
     await web.UnixSite(runner, directory / "a b").start()  # podman-py would turn the space into a plus sign
-    engine = Engine(f"unix://{directory}/a b", workers=1)
+    engine = PodmanEngine(f"unix://{directory}/a b", workers=1)
     try:
         yield engine
     finally:
@@ -46,7 +46,7 @@ async def test_requests_are_sent_by_podman_py(tmp_path: Path) -> None:
 
 
 async def test_a_failed_connect_names_its_cause_and_leaks_no_socket(tmp_path: Path) -> None:
-    engine = Engine(f"unix://{tmp_path}/missing", workers=1)
+    engine = PodmanEngine(f"unix://{tmp_path}/missing", workers=1)
 
     with pytest.raises(RuntimeUnavailable, match=r"/missing: .*No such file or directory"):
         await engine.ping()
@@ -96,7 +96,7 @@ async def test_a_list_tolerates_a_new_form_of_an_optional_field(tmp_path: Path) 
 )
 async def test_an_unreadable_list_is_not_taken_for_an_empty_one(tmp_path: Path, body: bytes) -> None:
     async with engine_served_by(always(body), tmp_path) as engine:
-        with pytest.raises(UnclearAnswer):
+        with pytest.raises(UnexpectedResponse):
             await engine.list_containers([])
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 from aiohttp import web
 
 from swarmlet.node.runtime.interface import ContainerId, ExecResult
-from swarmlet.node.runtime.podman.engine import Engine
-from swarmlet.node.runtime.podman.execs import Execs
+from swarmlet.node.runtime.podman.engine import PodmanEngine
+from swarmlet.node.runtime.podman.execs import ExecRunner
 
 OUTPUT = b"accepting connections\nError: read unixpacket @->/proc/self/fd/12/attach: read: connection reset by peer\n"
 """For a command that had ended before the engine began to read."""
@@ -27,8 +27,8 @@ async def test_the_engines_complaint_about_its_own_socket_is_no_part_of_a_comman
     runner = web.ServerRunner(web.Server(answer))
     await runner.setup()
     await web.UnixSite(runner, tmp_path / "engine").start()
-    engine = Engine(f"unix://{tmp_path}/engine", workers=1)
-    execs = Execs(engine)
+    engine = PodmanEngine(f"unix://{tmp_path}/engine", workers=1)
+    execs = ExecRunner(engine)
     try:
         assert await execs.run(ContainerId("c1"), ("pg_isready",), 20) == ExecResult(0, "accepting connections\n")
     finally:

@@ -8,7 +8,7 @@ import pytest
 from swarmlet.model.image_cache import KEYS_MAX, volume_key
 from swarmlet.model.spec import Mount, MountKind
 from swarmlet.node.runtime.podman import host_paths
-from swarmlet.node.runtime.podman.host_paths import HostPaths
+from swarmlet.node.runtime.podman.host_paths import WrittenHostPaths
 
 
 def a_bind(source: str) -> Mount:
@@ -16,24 +16,26 @@ def a_bind(source: str) -> Mount:
 
 
 def test_paths_with_data_are_remembered_by_the_next_agent_too(tmp_path: Path) -> None:
-    assert HostPaths(tmp_path / "paths").known() == []
+    assert WrittenHostPaths(tmp_path / "paths").list_recent() == []
 
     volume = Mount(kind=MountKind.VOLUME, source="data", target="/data")
     read = a_bind("/srv/certificates").model_copy(update={"read_only": True})
-    HostPaths(tmp_path / "paths").remember([a_bind("/srv/a"), a_bind("/srv/a"), a_bind("/etc/localtime"), volume, read])
+    WrittenHostPaths(tmp_path / "paths").record_mounts(
+        [a_bind("/srv/a"), a_bind("/srv/a"), a_bind("/etc/localtime"), volume, read]
+    )
 
-    assert HostPaths(tmp_path / "paths").known() == ["/srv/a"]
+    assert WrittenHostPaths(tmp_path / "paths").list_recent() == ["/srv/a"]
 
 
 def test_those_that_nobody_has_mounted_for_longest_are_forgotten(tmp_path: Path) -> None:
-    paths, many = HostPaths(tmp_path), [f"/srv/{number}" for number in range(KEYS_MAX + 1)]
+    paths, many = WrittenHostPaths(tmp_path), [f"/srv/{number}" for number in range(KEYS_MAX + 1)]
     for at, path in enumerate(many):
-        paths.remember([a_bind(path)])
+        paths.record_mounts([a_bind(path)])
         os.utime(tmp_path / volume_key(path), (at, at), follow_symlinks=False)
 
-    paths.remember([a_bind(many[0])])
+    paths.record_mounts([a_bind(many[0])])
 
-    assert set(paths.known()) == {*many} - {many[1]}
+    assert set(paths.list_recent()) == {*many} - {many[1]}
     assert len(list(tmp_path.iterdir())) == KEYS_MAX
 
 
@@ -42,14 +44,14 @@ def test_what_is_on_a_networks_file_system_is_everywhere(tmp_path: Path, monkeyp
     lines = ("/dev/sda / ext4 rw 0 0", "nas:/export /srv/nas nfs4 rw 0 0", "brick /srv/brick fuse.glusterfs rw 0 0")
     mounts.write_text("\n".join(lines))
     monkeypatch.setattr(host_paths, "MOUNTS", mounts)
-    paths = HostPaths(tmp_path / "paths")
+    paths = WrittenHostPaths(tmp_path / "paths")
 
-    paths.remember(map(a_bind, ("/srv/nas/media", "/srv/brick", "/srv/nas-like", "/srv")))
+    paths.record_mounts(map(a_bind, ("/srv/nas/media", "/srv/brick", "/srv/nas-like", "/srv")))
 
-    assert {*paths.known()} == {"/srv/nas-like", "/srv"}
+    assert {*paths.list_recent()} == {"/srv/nas-like", "/srv"}
 
 
 def test_a_full_disk_keeps_no_task_from_starting(tmp_path: Path) -> None:
     (tmp_path / "paths").write_text("no folder can be made here")
 
-    HostPaths(tmp_path / "paths").remember([a_bind("/srv/a")])
+    WrittenHostPaths(tmp_path / "paths").record_mounts([a_bind("/srv/a")])

@@ -107,7 +107,7 @@ async def test_tasks_have_no_addresses_that_rules_for_networks_do_not_know(podma
 @pytest.mark.parametrize("pod", ["", "swarmlet-pod-demo.front-4"])
 async def test_the_kernel_knows_containers_by_how_their_links_addresses_begin(podman: World, pod: str) -> None:
     spec = a_spec(podman, "cat /sys/class/net/eth0/address; exec sleep 600")
-    container = await started(podman, replace(spec, network=replace(SUBNET, link_prefix="0a:73"), pod=pod))
+    container = await started(podman, replace(spec, network=replace(SUBNET, mac_prefix="0a:73"), pod=pod))
 
     async def link() -> list[str]:
         return texts(await all_lines(podman.runtime, container))

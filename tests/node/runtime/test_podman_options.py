@@ -20,7 +20,7 @@ from swarmlet.model.service.container import (
     Namespace,
     NetworkMode,
     PullPolicy,
-    Security,
+    SecurityOptions,
     Ulimit,
 )
 from swarmlet.model.signals import signal_number
@@ -95,7 +95,7 @@ async def test_options_reach_the_container(podman: World, podman_engine: PodmanS
         sysctls={"net.core.somaxconn": "333"},
         devices=(Device(source="/dev/null", target="/dev/nothing", permissions="rw"),),
         group_add=("2345",),
-        security=Security(no_new_privileges=True, seccomp="unconfined"),
+        security=SecurityOptions(no_new_privileges=True, seccomp="unconfined"),
         shm_size_bytes=1 << 20,
         cpu_shares=512,
         cpuset="0",

@@ -12,13 +12,13 @@ import pytest
 import lab.registry
 from lab.signing import Repository
 from swarmlet.model.ids import NodeId
-from swarmlet.model.image_cache import pinned
+from swarmlet.model.image_cache import pin_image_digest
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import TaskTemplate
-from swarmlet.node.runtime.interface import ContainerFailed, ContainerSpec, ImageUnavailable, ImageUnknown
-from swarmlet.node.runtime.podman.images import is_unknown
+from swarmlet.node.runtime.interface import ContainerFailed, ContainerSpec, ImageNotInRegistry, ImageUnavailable
+from swarmlet.node.runtime.podman.images import is_image_not_found_error
 from swarmlet.node.runtime.podman.runtime import PodmanRuntime
-from swarmlet.node.runtime.podman.short_names import full_names
+from swarmlet.node.runtime.podman.short_names import expand_short_name
 from tests.node.runtime import podman_service
 from tests.node.runtime.podman_service import PodmanService
 
@@ -90,10 +90,10 @@ async def test_a_tag_that_has_moved_on_is_had_as_it_was_by_the_digest(
         client.api.delete(f"/images/{name}", params={"force": True}).raise_for_status()
     publish(engine, name, "new")
 
-    await runtime.ensure_image(pinned(name, digest))
+    await runtime.ensure_image(pin_image_digest(name, digest))
     await runtime.ensure_image(name, PullPolicy.ALWAYS)
 
-    assert image_id(engine, pinned(name, digest)) == old != image_id(engine, name)
+    assert image_id(engine, pin_image_digest(name, digest)) == old != image_id(engine, name)
 
 
 @pytest.mark.engine
@@ -101,13 +101,13 @@ async def test_an_image_that_its_registry_does_not_have_is_told_from_one_that_ca
     engine: PodmanService, runtime: PodmanRuntime, registry: str
 ) -> None:
     publish(engine, f"{registry}/kept:1", "kept")
-    for unknown in (pinned(f"{registry}/kept:1", "sha256:" + "0" * 64), f"{registry}/never:1"):
-        with pytest.raises(ImageUnknown):
+    for unknown in (pin_image_digest(f"{registry}/kept:1", "sha256:" + "0" * 64), f"{registry}/never:1"):
+        with pytest.raises(ImageNotInRegistry):
             await runtime.ensure_image(unknown)
 
     with pytest.raises(ImageUnavailable) as refused:
         await runtime.ensure_image("127.0.0.1:1/kept:1")
-    assert not isinstance(refused.value, ImageUnknown)
+    assert not isinstance(refused.value, ImageNotInRegistry)
 
 
 @pytest.mark.parametrize(
@@ -127,7 +127,7 @@ async def test_an_image_that_its_registry_does_not_have_is_told_from_one_that_ca
 def test_only_a_registry_s_own_answer_says_that_it_has_no_such_image(answers: list[str], unknown: bool) -> None:
     attempts = [f"* initializing source docker://web:1: {answer}" for answer in answers]
 
-    assert is_unknown("\n".join((f"{len(answers)} errors occurred while pulling:", *attempts))) is unknown
+    assert is_image_not_found_error("\n".join((f"{len(answers)} errors occurred while pulling:", *attempts))) is unknown
 
 
 def a_container_of(image: str) -> ContainerSpec:
@@ -157,8 +157,8 @@ async def test_t8_7_another_stacks_image_does_not_pass_for_a_short_name(
 def test_a_short_name_means_what_the_host_says() -> None:
     settings = [{"unqualified-search-registries": ["old.example"]}, {"unqualified-search-registries": ["a.example"]}]
 
-    assert full_names("db:1", settings) == ["localhost/db:1", "a.example/db:1", "docker.io/library/db:1"]
-    assert full_names("shop/db", []) == ["localhost/shop/db", "docker.io/shop/db"]
+    assert expand_short_name("db:1", settings) == ["localhost/db:1", "a.example/db:1", "docker.io/library/db:1"]
+    assert expand_short_name("shop/db", []) == ["localhost/shop/db", "docker.io/shop/db"]
 
 
 @pytest.mark.parametrize("name", ["run.oci.seccomp.plugins", "org.systemd.property.DeviceAllow"])

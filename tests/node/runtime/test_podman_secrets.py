@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarmlet.model.service.container import ContainerOptions, FileMount, Security
+from swarmlet.model.service.container import ContainerOptions, FileMount, SecurityOptions
 from swarmlet.node.runtime.podman.files import file_mounts
 from swarmlet.node.runtime.secret_files import SHARED_MEMORY, SecretFiles
 from tests.node.runtime.runtime_builders import World, a_spec, all_lines, eventually, started, texts
@@ -19,7 +19,9 @@ SCRIPT = "trap '{0}' HUP; (echo >>/say) 2>/dev/null || {0}; while :; do sleep 60
 async def test_a_container_runs_its_file_cannot_write_it_and_sees_it_renewed(podman: World, own_users: bool) -> None:
     file = FileMount(target="/say", content_base64="", mode=0o777, source="say", value="v")
     script = SCRIPT.format("sh /say" if own_users else "/say")
-    spec = a_spec(podman, script, files=(file,), options=ContainerOptions(security=Security(own_users=own_users)))
+    spec = a_spec(
+        podman, script, files=(file,), options=ContainerOptions(security=SecurityOptions(own_users=own_users))
+    )
     assert not own_users or "exec" not in file_mounts(spec)[0]["options"], "refused where /run is noexec"
 
     async def has_said(*words: str) -> bool:
@@ -28,7 +30,7 @@ async def test_a_container_runs_its_file_cannot_write_it_and_sees_it_renewed(pod
     with tempfile.TemporaryDirectory(dir=SHARED_MEMORY) as folder:
         files = SecretFiles(Path(folder, "node"), for_processes=False)
         files.write(spec.task, "", file, b"#!/bin/sh\necho before")
-        container = await started(podman, replace(spec, files_dir=str(files.files_of(spec.task))))
+        container = await started(podman, replace(spec, files_dir=str(files.files_dir_for(spec.task))))
         await eventually(lambda: has_said("before"))
 
         files.write(spec.task, "", file, b"#!/bin/sh\necho new")

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from swarmlet.model.image_reference import ImageReference
-from swarmlet.node.runtime.podman import trust_files
-from swarmlet.node.runtime.podman.trust_files import TrustFiles, with_requirement
+from swarmlet.node.runtime.podman import signature_policy
+from swarmlet.node.runtime.podman.signature_policy import SignaturePolicyFiles, with_requirement
 
 IMAGE = ImageReference("r.example.org:5000", "shop/web", "1", "sha256:" + "a" * 64)
 OURS, ANYTHING, REJECT = {"type": "sigstoreSigned"}, {"type": "insecureAcceptAnything"}, {"type": "reject"}
@@ -28,10 +28,10 @@ def test_what_the_host_requires_of_the_image_still_holds(scope: str) -> None:
 def test_the_hosts_own_file_returns_also_after_a_crash_and_as_a_link(tmp_path: Path) -> None:
     (tmp_path / "managed").write_text(OWN)
     (tmp_path / "policy.json").symlink_to("managed")
-    TrustFiles(tmp_path).require(IMAGE, REJECT)
+    SignaturePolicyFiles(tmp_path).add_requirement(IMAGE, REJECT)
 
-    files = TrustFiles(tmp_path)
-    files.require(IMAGE, OURS)
+    files = SignaturePolicyFiles(tmp_path)
+    files.add_requirement(IMAGE, OURS)
     assert "reject" not in files.policy.read_text()
     files.restore()
 
@@ -40,9 +40,9 @@ def test_the_hosts_own_file_returns_also_after_a_crash_and_as_a_link(tmp_path: P
 
 
 def test_what_somebody_writes_meanwhile_stays(tmp_path: Path) -> None:
-    files = TrustFiles(tmp_path)
+    files = SignaturePolicyFiles(tmp_path)
     files.policy.write_text(OWN)
-    files.require(IMAGE, OURS)
+    files.add_requirement(IMAGE, OURS)
 
     files.policy.write_text("newer")
     files.restore()
@@ -51,11 +51,11 @@ def test_what_somebody_writes_meanwhile_stays(tmp_path: Path) -> None:
 
 
 def test_a_user_without_a_policy_has_the_systems(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trust_files, "SYSTEM_FOLDER", tmp_path)
+    monkeypatch.setattr(signature_policy, "SYSTEM_FOLDER", tmp_path)
     (tmp_path / "policy.json").write_text(json.dumps({"default": [REJECT]}))
-    files = TrustFiles(tmp_path / "user")
+    files = SignaturePolicyFiles(tmp_path / "user")
 
-    files.require(IMAGE, OURS)
+    files.add_requirement(IMAGE, OURS)
     assert json.loads(files.policy.read_text())["default"] == [REJECT]
     files.restore()
 

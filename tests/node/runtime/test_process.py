@@ -21,12 +21,12 @@ from swarmlet.node.runtime.interface import (
     ContainerState,
     EventKind,
     ExecTimedOut,
-    HostLacks,
+    HostResourcesExhausted,
     ImageUnavailable,
 )
 from swarmlet.node.runtime.log_files import read_lines
-from swarmlet.node.runtime.process.folder import ContainerFolder, ProcessName, Run
-from swarmlet.node.runtime.process.supervisor import Log, start_ticks
+from swarmlet.node.runtime.process.state_dir import ContainerStateDir, ProcessIdentity, ProcessRun
+from swarmlet.node.runtime.process.supervisor import RotatingLog, process_start_ticks
 from tests.node.runtime.runtime_builders import (
     DEADLINE_S,
     World,
@@ -44,11 +44,11 @@ from tests.node.runtime.runtime_builders import (
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root to become another user")
 
 
-def folder_of(tmp_path: Path, container_id: ContainerId) -> ContainerFolder:
-    return ContainerFolder(tmp_path / "state" / "containers" / container_id)
+def folder_of(tmp_path: Path, container_id: ContainerId) -> ContainerStateDir:
+    return ContainerStateDir(tmp_path / "state" / "containers" / container_id)
 
 
-def run_of(tmp_path: Path, container_id: ContainerId) -> Run:
+def run_of(tmp_path: Path, container_id: ContainerId) -> ProcessRun:
     run = folder_of(tmp_path, container_id).read_run()
     assert run is not None
     return run
@@ -104,7 +104,7 @@ async def test_ports_are_given_by_the_environment(processes: World) -> None:
 async def test_an_end_that_no_agent_saw_is_known_to_the_next_one(processes: World, tmp_path: Path) -> None:
     spec = a_spec(processes, "read -r line < gate; exit 5", working_dir="")
     container_id = await processes.runtime.create(spec)
-    gate = folder_of(tmp_path, container_id).working_folder(None) / "gate"
+    gate = folder_of(tmp_path, container_id).ensure_working_dir(None) / "gate"
     os.mkfifo(gate)
     await processes.runtime.start(container_id)
     await processes.runtime.close()
@@ -220,7 +220,7 @@ async def test_a_container_that_can_not_be_made_leaves_no_folder(
 
     monkeypatch.setattr(Path, "write_text", full)
 
-    with pytest.raises(HostLacks, match="No space left on device"):
+    with pytest.raises(HostResourcesExhausted, match="No space left on device"):
         await processes.runtime.create(a_spec(processes))
 
     assert list((tmp_path / "state" / "containers").iterdir()) == []
@@ -296,7 +296,7 @@ async def test_a_command_that_hangs_is_ended_with_its_children(processes: World)
 
 
 async def test_logs_of_a_loud_container_are_bounded_and_their_end_is_kept(tmp_path: Path) -> None:
-    log = Log(str(tmp_path), bytes_max=4_000)
+    log = RotatingLog(str(tmp_path), bytes_max=4_000)
     for number in range(1_000):
         log.write(b"o", b"line %d" % number)
 
@@ -308,7 +308,7 @@ async def test_logs_of_a_loud_container_are_bounded_and_their_end_is_kept(tmp_pa
 
 
 async def test_a_follower_goes_on_when_the_log_is_turned_over(tmp_path: Path) -> None:
-    log = Log(str(tmp_path), bytes_max=2_000)
+    log = RotatingLog(str(tmp_path), bytes_max=2_000)
     log.write(b"o", b"line 0")
     running = True
     got: list[str] = []
@@ -331,14 +331,14 @@ async def test_a_follower_goes_on_when_the_log_is_turned_over(tmp_path: Path) ->
 def test_a_pid_given_out_again_is_not_the_same_process() -> None:
     me = os.getpid()
 
-    assert ProcessName(me, start_ticks(me)).alive
-    assert not ProcessName(me, start_ticks(me) + 1).alive
+    assert ProcessIdentity(me, process_start_ticks(me)).alive
+    assert not ProcessIdentity(me, process_start_ticks(me) + 1).alive
 
 
 async def test_templates_survive_the_folder(tmp_path: Path, processes: World) -> None:
     node = NodeId("00000000000000aa")
     spec = a_spec(processes, environment={"A": "b"}, ports=(80,))
-    folder = ContainerFolder(tmp_path / "c1")
+    folder = ContainerStateDir(tmp_path / "c1")
 
     folder.create(spec, "test", node)
 
@@ -349,7 +349,7 @@ async def test_templates_survive_the_folder(tmp_path: Path, processes: World) ->
 async def test_a_folder_is_read_by_agents_of_other_releases(tmp_path: Path, processes: World) -> None:
     node = NodeId("00000000000000aa")
     spec = a_spec(processes, environment={"A": "b"})
-    folder = ContainerFolder(tmp_path / "c1")
+    folder = ContainerStateDir(tmp_path / "c1")
     folder.create(spec, "test", node)
     file = folder.path / "spec"
     written = json.loads(file.read_text())

@@ -5,14 +5,14 @@ import pytest
 from swarmlet.model.ids import TaskId
 from swarmlet.model.spec import RestartPolicy
 from swarmlet.node.settings import NodeSettings
-from swarmlet.node.tasks.restarts import Restarts
+from swarmlet.node.tasks.restarts import RestartTracker
 from tests.node.node_builders import Bench, a_task
 
 
-def after(ends: int, failed: bool = True, healthy_s: float = 0.0, action: str = "park") -> Restarts:
-    restarts = Restarts(NodeSettings(), TaskId("t"))
+def after(ends: int, failed: bool = True, healthy_s: float = 0.0, action: str = "park") -> RestartTracker:
+    restarts = RestartTracker(NodeSettings(), TaskId("t"))
     for _ in range(ends):
-        restarts.ended(RestartPolicy(on_crash_loop=action), failed, healthy_s, "it ended", 0.0)
+        restarts.record_exit(RestartPolicy(on_crash_loop=action), failed, healthy_s, "it ended", 0.0)
     return restarts
 
 

@@ -7,12 +7,12 @@ import pytest
 from swarmlet.model.observed import Health
 from swarmlet.model.spec import CommandProbe, HealthCheck, PublishedPort, TcpProbe
 from swarmlet.node.settings import NodeSettings
-from swarmlet.node.tasks.health import HealthTracker, ProbeVerdict, check_of
+from swarmlet.node.tasks.health import HealthTracker, ProbeVerdict, effective_health_check
 from tests.node.node_builders import SETTINGS, a_task, an_http_check
 
 
 def _tracker(port: int | None = None, check: HealthCheck | None = None) -> HealthTracker:
-    return HealthTracker(check_of(a_task(port=port, check=check).template, SETTINGS), SETTINGS, now=0.0)
+    return HealthTracker(effective_health_check(a_task(port=port, check=check).template, SETTINGS), SETTINGS, now=0.0)
 
 
 def _fail_until(health: HealthTracker, end: float) -> list[float]:
@@ -22,7 +22,7 @@ def _fail_until(health: HealthTracker, end: float) -> list[float]:
         now = health.probe_at
         sent.append(round(now, 3))
         health.probe_at = None
-        health.answered(ProbeVerdict.FAILED, "no answer", now)
+        health.record_probe_result(ProbeVerdict.FAILED, "no answer", now)
     return sent
 
 
@@ -30,7 +30,7 @@ def test_nothing_to_be_probed_by_is_healthy_when_it_has_run_steadily() -> None:
     health = HealthTracker(None, NodeSettings(steady_s=1.0), now=5.0)
 
     assert (health.health, health.probe_at, health.steady_at) == (Health.UNKNOWN, None, 6.0)
-    health.stood_the_trial(6.0)
+    health.mark_steady(6.0)
 
     assert (health.health, health.message, health.steady_at) == (Health.HEALTHY, "", None)
     assert health.healthy_for_s(7.0) == 1.0
@@ -47,7 +47,7 @@ def test_ports_without_a_check_are_tried_quickly_then_slower_until_one_connects(
 
     assert _fail_until(health, 1.0) == [0.0, 0.05, 0.15, 0.35, 0.6, 0.85]
     assert health.health is Health.UNKNOWN
-    health.answered(ProbeVerdict.PASSED, "", 2.0)
+    health.record_probe_result(ProbeVerdict.PASSED, "", 2.0)
 
     assert health.health is Health.HEALTHY
     assert health.probe_at is None, "readiness is no liveness"
@@ -58,8 +58,8 @@ def test_a_udp_port_accepts_no_connections_to_try_it_by() -> None:
     ports = PublishedPort(target=53, published=53, protocol="udp"), PublishedPort(target=80, published=80)
     task = a_task().template
 
-    assert check_of(task.model_copy(update={"ports": ports[:1]}), SETTINGS) is None
-    found = check_of(task.model_copy(update={"ports": ports}), SETTINGS)
+    assert effective_health_check(task.model_copy(update={"ports": ports[:1]}), SETTINGS) is None
+    found = effective_health_check(task.model_copy(update={"ports": ports}), SETTINGS)
     assert found is not None and found.probe == TcpProbe(port=80)
 
 
@@ -88,16 +88,16 @@ def test_failures_within_the_start_period_do_not_count() -> None:
 
 def test_after_a_success_failures_in_a_row_count_at_each_interval() -> None:
     health = _tracker(check=an_http_check(interval_s=10, retries=3, start_period_s=60))
-    health.answered(ProbeVerdict.PASSED, "", 1.0)
+    health.record_probe_result(ProbeVerdict.PASSED, "", 1.0)
     assert health.probe_at == 11.0
 
     for now in (11.0, 21.0):
-        health.answered(ProbeVerdict.FAILED, "no answer", now)
-    health.answered(ProbeVerdict.PASSED, "", 31.0)
+        health.record_probe_result(ProbeVerdict.FAILED, "no answer", now)
+    health.record_probe_result(ProbeVerdict.PASSED, "", 31.0)
     for now in (41.0, 51.0):
-        health.answered(ProbeVerdict.FAILED, "no answer", now)
+        health.record_probe_result(ProbeVerdict.FAILED, "no answer", now)
     assert health.health is Health.HEALTHY
-    health.answered(ProbeVerdict.FAILED, "no answer", 61.0)
+    health.record_probe_result(ProbeVerdict.FAILED, "no answer", 61.0)
 
     assert health.health is Health.UNHEALTHY
     assert health.healthy_for_s(61.0) == 0.0
@@ -121,28 +121,28 @@ def test_a_command_that_passes_before_docker_would_ask_is_asked_again_then(
 ) -> None:
     health = _tracker(check=check)
 
-    health.answered(ProbeVerdict.PASSED, "", 0.25)
+    health.record_probe_result(ProbeVerdict.PASSED, "", 0.25)
     assert (health.health, health.is_early, health.probe_at) == (Health.HEALTHY, True, counts_at)
-    health.answered(ProbeVerdict.FAILED, "not yet", counts_at)
+    health.record_probe_result(ProbeVerdict.FAILED, "not yet", counts_at)
     assert (health.is_early, health.probe_at) == (True, counts_at + check.interval_s)
-    health.answered(ProbeVerdict.PASSED, "", counts_at + check.interval_s)
+    health.record_probe_result(ProbeVerdict.PASSED, "", counts_at + check.interval_s)
 
     assert not health.is_early
 
 
 def test_neither_a_probe_by_the_node_nor_a_container_that_was_met_running_is_early() -> None:
     for health in _tracker(check=an_http_check()), HealthTracker(HealthCheck(probe=PING), SETTINGS, 0.0, adopted=True):
-        health.answered(ProbeVerdict.PASSED, "", 0.25)
+        health.record_probe_result(ProbeVerdict.PASSED, "", 0.25)
 
         assert (health.health, health.is_early) == (Health.HEALTHY, False)
 
 
 def test_a_probe_that_could_not_be_carried_out_says_nothing() -> None:
     health = _tracker(check=an_http_check(interval_s=10, retries=1))
-    health.answered(ProbeVerdict.PASSED, "", 1.0)
+    health.record_probe_result(ProbeVerdict.PASSED, "", 1.0)
 
     for now in (11.0, 21.0, 31.0):
-        health.answered(ProbeVerdict.INCONCLUSIVE, "podman can't be reached", now)
+        health.record_probe_result(ProbeVerdict.INCONCLUSIVE, "podman can't be reached", now)
 
     assert health.health is Health.HEALTHY
     assert health.probe_at == 41.0

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from swarmlet.cluster.transport.proxy_protocol import OWN
+from swarmlet.cluster.transport.proxy_protocol import LOCAL_HEADER
 from swarmlet.model.observed import Endpoint
 from swarmlet.model.spec import CommandProbe, HttpProbe, Probe, TcpProbe
 from swarmlet.node.runtime.interface import ContainerId, ContainerSpec, ExecResult
@@ -62,10 +62,10 @@ async def test_http_asks_for_the_path_and_reads_the_status_only() -> None:
 
 async def test_a_program_that_expects_to_hear_who_calls_hears_that_its_node_does() -> None:
     async with a_server(b"HTTP/1.1 200 OK\r\n\r\n") as (endpoint, requests):
-        request = RunProbe(7, HttpProbe(port=80), ContainerId("fake-1"), endpoint, 5.0, greets=True)
+        request = RunProbe(7, HttpProbe(port=80), ContainerId("fake-1"), endpoint, 5.0, sends_proxy_header=True)
 
         assert (await run_probe(request, FakeRuntime(), margin_s=1.0)).verdict is ProbeVerdict.PASSED
-        assert requests[0].startswith(OWN + b"GET / HTTP/1.1")
+        assert requests[0].startswith(LOCAL_HEADER + b"GET / HTTP/1.1")
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,9 @@ async def test_http_is_healthy_from_200_to_399(answer: bytes, verdict: ProbeVerd
 
 
 async def test_a_server_that_hangs_is_given_up_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmlet.node.tasks.probes.LATE_S", 60.0)  # a pause of this process would be no verdict
+    monkeypatch.setattr(
+        "swarmlet.node.tasks.probes.LOOP_LAG_MAX_S", 60.0
+    )  # a pause of this process would be no verdict
     async with a_server(None) as (endpoint, _):
         verdict, message = await _probe(HttpProbe(port=80), endpoint, timeout_s=0.05)
 

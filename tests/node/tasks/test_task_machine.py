@@ -12,21 +12,21 @@ from swarmlet.node.runtime.interface import (
     ContainerId,
     ContainerRuntimeError,
     ContainerState,
-    HostLacks,
+    HostResourcesExhausted,
     ImageUnavailable,
     NoSuchContainer,
     RuntimeUnavailable,
 )
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.tasks.events import (
-    Blocked,
+    ContainerListed,
     CreateContainer,
     EnsureImage,
-    Found,
+    HostPortBlocked,
     Inspect,
-    Publish,
+    OperationSucceeded,
+    PublishStatus,
     RemoveContainer,
-    Returned,
     StartContainer,
     StopContainer,
 )
@@ -60,7 +60,7 @@ def test_a_task_without_ports_needs_no_look_and_no_probe() -> None:
     bench = Bench.of(a_task()).run()
 
     assert bench.status.ready
-    assert [type(effect) for effect in bench.effects if not isinstance(effect, Publish)] == [
+    assert [type(effect) for effect in bench.effects if not isinstance(effect, PublishStatus)] == [
         EnsureImage,
         CreateContainer,
         StartContainer,
@@ -216,7 +216,7 @@ def test_an_exit_during_the_start_is_not_overlooked() -> None:
     bench.carry_out(bench.operation)
     bench.die(1)
     bench.operation = None
-    bench.feed(Returned())
+    bench.feed(OperationSucceeded())
     bench.answer()
 
     assert bench.status.phase is Phase.BACKOFF and bench.status.exit_code == 1
@@ -344,7 +344,7 @@ def test_a_container_without_a_task_object_is_stopped_and_removed_without_a_word
     bench = Bench.of(a_task(), absent=False)
     bench.held = Container(ContainerId("c9"), bench.task.id, ContainerState.RUNNING, None, 1.0, (), "web:1")
 
-    bench.feed(Found(bench.held, bench.now))
+    bench.feed(ContainerListed(bench.held, bench.now))
     assert isinstance(bench.operation, StopContainer)
     bench.settle()
 
@@ -444,7 +444,7 @@ def test_what_its_node_lacks_is_no_failure_of_a_task_and_is_not_asked_for_all_th
         began, tries = lacking.now, 0
         while lacking.now < began + 60:
             assert isinstance(lacking.operation, kind)
-            lacking.refuse(HostLacks, "this node lacks what that takes: no space left on device")
+            lacking.refuse(HostResourcesExhausted, "this node lacks what that takes: no space left on device")
             assert "no space" in lacking.status.message and lacking.status.exit_code in (None, 1)
             tries += 1
             lacking.settle_until(kind)
@@ -506,7 +506,7 @@ def test_a_listing_older_than_what_happened_since_is_not_believed() -> None:
     bench.now += 0.5
     bench.run()
 
-    bench.feed(Found(None, asked_at))
+    bench.feed(ContainerListed(None, asked_at))
 
     assert bench.status.ready
 
@@ -550,14 +550,14 @@ def test_a_stop_that_the_engine_only_claims_is_repeated_without_a_hot_loop() -> 
 def test_a_container_is_not_started_before_the_one_has_ended_that_it_takes_the_place_of() -> None:
     bench = Bench.of(a_task())
     bench.assign(bench.task)
-    bench.feed(Blocked(TaskId("old")))
+    bench.feed(HostPortBlocked(TaskId("old")))
     bench.settle()
 
     assert bench.held is not None and not bench.engine_runs
     assert bench.status.phase is Phase.PENDING
     assert bench.status.message == "waits for task old to end, which still has its port of the host"
 
-    bench.feed(Blocked(None))
+    bench.feed(HostPortBlocked(None))
     bench.settle()
     assert bench.status.ready and bench.status.message == ""
 

@@ -20,11 +20,11 @@ from swarmlet.node.runtime.interface import (
     NoSuchContainer,
 )
 from swarmlet.node.tasks.events import (
-    Blocked,
+    ContainerListed,
     Effect,
-    Found,
-    Publish,
-    RetryAsked,
+    HostPortBlocked,
+    PublishStatus,
+    RetryRequested,
     RunProbe,
     StartContainer,
     StopContainer,
@@ -60,7 +60,7 @@ class Hostile:
     published: TaskStatus | None = None
     checked: int = 0
     told_late: list[ContainerEvent] = field(default_factory=list)
-    old_listings: list[Found] = field(default_factory=list)
+    old_listings: list[ContainerListed] = field(default_factory=list)
 
     def check(self) -> None:
         while self.checked < len(self.bench.effects):
@@ -69,7 +69,7 @@ class Hostile:
 
     def _check(self, effect: Effect, at: float) -> None:
         match effect:
-            case Publish():
+            case PublishStatus():
                 self._check_published(effect.status, at)
             case StopContainer():
                 self._check_stop(at)
@@ -107,13 +107,13 @@ def _assign(wanted: str) -> Action:
 def _block(is_blocked: bool) -> Action:
     def act(world: Hostile) -> None:
         world.is_blocked = is_blocked
-        world.bench.feed(Blocked(TaskId("another") if is_blocked else None))
+        world.bench.feed(HostPortBlocked(TaskId("another") if is_blocked else None))
 
     return act
 
 
 def _ask_for_a_retry(world: Hostile) -> None:
-    world.bench.feed(RetryAsked())
+    world.bench.feed(RetryRequested())
 
 
 def _answer(world: Hostile) -> None:
@@ -156,7 +156,7 @@ def _tell_late(world: Hostile) -> None:
 
 def _list(world: Hostile) -> None:
     world.bench.resync()
-    world.old_listings.append(Found(world.bench.held, world.bench.now))
+    world.old_listings.append(ContainerListed(world.bench.held, world.bench.now))
 
 
 def _list_late(world: Hostile) -> None:

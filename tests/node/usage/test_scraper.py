@@ -9,10 +9,10 @@ from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.observed import Endpoint, Health, NodeUsage, Phase, TaskStatus
 from swarmlet.model.service.autoscale import PrometheusMetric
 from swarmlet.model.spec import TaskTemplate
-from swarmlet.node.runtime.interface import ContainerSpec, Used
+from swarmlet.node.runtime.interface import ContainerSpec, ContainerUsage
 from swarmlet.node.usage import scraper
 from swarmlet.node.usage.loop import UsageLoop
-from swarmlet.node.usage.scraper import PAGE_BYTES_MAX, Scraped, Target, scrape
+from swarmlet.node.usage.scraper import PAGE_BYTES_MAX, ScrapeResult, ScrapeTarget, scrape
 from tests.node.runtime.fake_runtime import FakeRuntime
 
 ONE = TaskId("one")
@@ -38,8 +38,8 @@ class Served:
     def endpoint(self) -> Endpoint:
         return Endpoint(target_port=9100, host="127.0.0.1", port=self.port)
 
-    async def scraped(self, *metrics: PrometheusMetric) -> Scraped:
-        return await scrape([Target(ONE, [self.endpoint()], metrics)])
+    async def scraped(self, *metrics: PrometheusMetric) -> ScrapeResult:
+        return await scrape([ScrapeTarget(ONE, [self.endpoint()], metrics)])
 
 
 @pytest.fixture
@@ -141,7 +141,7 @@ async def test_a_look_publishes_the_metrics_of_watched_tasks(served: Served) -> 
     now, published = [0.0], []
     spec = ContainerSpec(ONE, ServiceId("demo.web"), "one", TaskTemplate(image="web:1"))
     await runtime.start(await runtime.create(spec))
-    runtime.used[ONE] = Used(1.0, 1 << 20)
+    runtime.used[ONE] = ContainerUsage(1.0, 1 << 20)
     status = TaskStatus(
         task=ONE,
         service=ServiceId("demo.web"),
@@ -155,6 +155,6 @@ async def test_a_look_publishes_the_metrics_of_watched_tasks(served: Served) -> 
     for at in (0, 5):
         now[0] = at
         served.page = f"requests_total {at * 4}\nwaiting 3\n"
-        await loop.look({ONE: (REQUESTS, WAITING)})
+        await loop.sample_and_publish({ONE: (REQUESTS, WAITING)})
 
     assert published == [NodeUsage(tasks={ONE: (0, 1024)}, metrics={ONE: {REQUESTS.key: 4.0, WAITING.key: 3.0}})]

@@ -10,10 +10,10 @@ from swarmlet.model.revisions import RolloutState
 from swarmlet.model.spec import DependencyCondition, ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.workloads.admission import AdmissionRefusal, Refused, Who, chain
-from swarmlet.workloads.admission.change import Review
+from swarmlet.workloads.admission import AdmissionRefusal, Initiator, Refused, chain
+from swarmlet.workloads.admission.change import AdmissionReview
 from swarmlet.workloads.admission.refusals import REFUSALS_MAX
-from swarmlet.workloads.controllers.jobs import begin as jobs
+from swarmlet.workloads.controllers.jobs import triggers as jobs
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
@@ -30,7 +30,7 @@ from tests.workloads.controllers.job_builders import WORK, a_job
 from tests.workloads.controllers.scaling_builders import ScaledCluster, by_cpu
 
 
-def frozen(review: Review) -> Iterator[AdmissionRefusal]:
+def frozen(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     yield AdmissionRefusal("frozen", "", f"nothing is changed today, {review.who}")
 
 
@@ -45,15 +45,15 @@ def two_versions(*specs: StackSpec) -> FakeCluster:
 @pytest.mark.parametrize(
     "wanted",
     [
-        lambda state: stacks.deploy(state, a_stack(a_service("new")), 0.0),
-        lambda state: stacks.remove(state, StackName("web")),
-        lambda state: stacks.scale(state, APP, 2),
-        lambda state: stacks.restart(state, APP, "salt"),
-        lambda state: revision_history.rollback(state, APP, None, 0.0),
-        lambda state: nodes.change(state, "n1", cordoned=True),
-        lambda state: nodes.drain(state, "n1", 0.0, None),
-        lambda state: nodes.forget(state, "gone"),
-        lambda state: jobs.run_now(state, WORK, "token", [], 0.0),
+        lambda state: stacks.build_deploy(state, a_stack(a_service("new")), 0.0),
+        lambda state: stacks.build_stack_removal(state, StackName("web")),
+        lambda state: stacks.build_scale(state, APP, 2),
+        lambda state: stacks.build_restart(state, APP, "salt"),
+        lambda state: revision_history.roll_back_service(state, APP, None, 0.0),
+        lambda state: nodes.build_node_update(state, "n1", cordoned=True),
+        lambda state: nodes.build_node_drain(state, "n1", 0.0, None),
+        lambda state: nodes.build_node_deletion(state, "gone"),
+        lambda state: jobs.start_requested_run(state, WORK, "token", [], 0.0),
     ],
     ids=["deploy", "remove", "scale", "restart", "rollback", "cordon", "drain", "forget", "run"],
 )
@@ -79,7 +79,7 @@ def test_all_that_speaks_against_a_change_is_told() -> None:
     wanted = a_stack(a_service("a", template=a_template(ports=[80])), a_service("b", 2, exclusive), waiting)
 
     with refused("exclusive", "unknown-dependency", "port-taken"):
-        stacks.deploy(cluster.state, wanted, 0.0)
+        stacks.build_deploy(cluster.state, wanted, 0.0)
 
 
 def in_pod(name: str, version: str, replicas: int = 1) -> ServiceSpec:
@@ -89,16 +89,16 @@ def in_pod(name: str, version: str, replicas: int = 1) -> ServiceSpec:
 def test_what_was_judged_beside_others_is_not_written_once_these_have_changed() -> None:
     """A member of a pod goes back, while somebody takes its companion out of the pod's number of tasks."""
     cluster = two_versions(*(a_stack(in_pod("app", version), in_pod("side", "1")) for version in "12"))
-    back = revision_history.rollback(cluster.state, APP, None, cluster.now)
+    back = revision_history.roll_back_service(cluster.state, APP, None, cluster.now)
 
-    assert cluster.commit(stacks.restart(cluster.state, ServiceId("web.side"), "salt"))
+    assert cluster.commit(stacks.build_restart(cluster.state, ServiceId("web.side"), "salt"))
 
     assert not cluster.commit(back)
 
 
 def test_autoscaling_that_is_refused_is_told_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    def at_most_one(review: Review) -> Iterator[AdmissionRefusal]:
-        if review.who is Who.CLUSTER and any(each.replicas > 1 for each in review.change.services.values()):
+    def at_most_one(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
+        if review.who is Initiator.CLUSTER and any(each.replicas > 1 for each in review.change.services.values()):
             yield AdmissionRefusal("quota", "services/web.app", "one task is all that this stack may have")
 
     cluster = ScaledCluster.with_service(by_cpu())

@@ -40,7 +40,7 @@ def test_a_host_and_path_is_one_services() -> None:
     cluster = a_cluster(answering("a.example.org"))
 
     with refused("place-taken", match=r"'shop.app' can't answer at a.example.org/: 'web.app' does so already; write"):
-        stacks.deploy(cluster.state, answering("a.example.org", name="shop"), 0.0)
+        stacks.build_deploy(cluster.state, answering("a.example.org", name="shop"), 0.0)
     for other in (
         answering("b.example.org", name="shop"),
         answering("a.example.org", name="shop", path="/api"),
@@ -48,7 +48,7 @@ def test_a_host_and_path_is_one_services() -> None:
         answering("a.example.org", name="shop", policy=None),
         answering("a.example.org", version="2"),
     ):
-        assert stacks.deploy(cluster.state, other, 0.0).operations
+        assert stacks.build_deploy(cluster.state, other, 0.0).operations
 
 
 def test_until_a_rollout_is_done_nobody_gets_the_host_that_it_may_have_to_go_back_to() -> None:
@@ -58,7 +58,7 @@ def test_until_a_rollout_is_done_nobody_gets_the_host_that_it_may_have_to_go_bac
     cluster.reconcile()
 
     with refused("place-taken", match=r"'web.app' keeps it until its rollout is done"):
-        stacks.deploy(cluster.state, answering("a.example.org", name="shop"), cluster.now)
+        stacks.build_deploy(cluster.state, answering("a.example.org", name="shop"), cluster.now)
     cluster.settle()
     cluster.now += 60
     cluster.settle()
@@ -69,8 +69,8 @@ def test_until_a_rollout_is_done_nobody_gets_the_host_that_it_may_have_to_go_bac
 def test_two_that_want_one_host_at_once_do_not_both_get_it() -> None:
     cluster = a_cluster(answering("x.example.org"), answering("y.example.org", name="shop"))
     state = cluster.state
-    first = stacks.deploy(state, answering("a.example.org"), 0.0)
-    second = stacks.deploy(state, answering("a.example.org", name="shop"), 0.0)
+    first = stacks.build_deploy(state, answering("a.example.org"), 0.0)
+    second = stacks.build_deploy(state, answering("a.example.org", name="shop"), 0.0)
 
     assert [cluster.commit(each) for each in (first, second)] == [True, False]
 
@@ -80,13 +80,13 @@ def test_the_ports_for_http_are_published_or_answered_at(port: int) -> None:
     with refused(
         "port-taken", match=rf"'web.app' can't have an ingress, .* need port {port}: it is published by 'proxy.app'"
     ):
-        stacks.deploy(a_cluster(publishing(port)).state, answering("a.example.org"), 0.0)
+        stacks.build_deploy(a_cluster(publishing(port)).state, answering("a.example.org"), 0.0)
     with refused(
         "port-taken", match=rf"can't have port {port}: nodes answer there for all that have an ingress, as 'web.app'"
     ):
-        stacks.deploy(a_cluster(answering("a.example.org")).state, publishing(port), 0.0)
+        stacks.build_deploy(a_cluster(answering("a.example.org")).state, publishing(port), 0.0)
     with refused("port-taken", match="it has that port itself; take it out of its 'ports'"):
-        stacks.deploy(a_cluster().state, answering("a.example.org", ports=(port,)), 0.0)
+        stacks.build_deploy(a_cluster().state, answering("a.example.org", ports=(port,)), 0.0)
 
 
 def test_a_program_on_its_nodes_own_network_can_not_listen_where_the_node_answers() -> None:
@@ -96,18 +96,18 @@ def test_a_program_on_its_nodes_own_network_can_not_listen_where_the_node_answer
     spec = a_service(template=template).model_copy(update={"ingress": (route,)})
 
     with refused("port-taken", match="it has that port itself"):
-        stacks.deploy(a_cluster().state, a_stack(spec), 0.0)
+        stacks.build_deploy(a_cluster().state, a_stack(spec), 0.0)
 
 
 def test_other_ports_for_http_are_configured() -> None:
     nodes = AdmissionContext(http_ports=(8080,))
 
-    assert stacks.deploy(a_cluster(publishing(80)).state, answering("a.example.org"), 0.0, nodes).operations
+    assert stacks.build_deploy(a_cluster(publishing(80)).state, answering("a.example.org"), 0.0, nodes).operations
     with refused("port-taken"):
-        stacks.deploy(a_cluster(publishing(8080)).state, answering("a.example.org"), 0.0, nodes)
+        stacks.build_deploy(a_cluster(publishing(8080)).state, answering("a.example.org"), 0.0, nodes)
 
 
 def test_what_was_deployed_before_nodes_answered_holds_no_port() -> None:
     cluster = a_cluster(publishing(80), answering("a.example.org", policy=None))
 
-    assert stacks.deploy(cluster.state, publishing(443, name="other"), 0.0).operations
+    assert stacks.build_deploy(cluster.state, publishing(443, name="other"), 0.0).operations

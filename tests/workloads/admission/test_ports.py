@@ -16,7 +16,7 @@ from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdateP
 from swarmlet.model.spec import PublishedPort, StackSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.workloads.admission import FREE_PORTS, AdmissionContext, DesiredChange, Refused, admitted
+from swarmlet.workloads.admission import DYNAMIC_PORT_RANGE, AdmissionContext, DesiredChange, Refused, admit_change
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.tiers import scaled
@@ -59,7 +59,7 @@ def test_a_rollback_does_not_take_a_port_that_is_anothers_by_now() -> None:
     cluster = a_cluster(publishing(80), publishing(81, version="2"), publishing(80, name="shop"))
 
     with refused("port-taken", match=r"'web.app' can't have port 80: it is published by 'shop.app' already"):
-        revision_history.rollback(cluster.state, APP, None, cluster.now)
+        revision_history.roll_back_service(cluster.state, APP, None, cluster.now)
 
 
 def test_until_a_rollout_is_done_nobody_gets_the_port_that_it_may_have_to_go_back_to() -> None:
@@ -69,7 +69,7 @@ def test_until_a_rollout_is_done_nobody_gets_the_port_that_it_may_have_to_go_bac
     cluster.reconcile()
 
     with refused("port-taken", match=r"'web.app' keeps it until its rollout is done"):
-        stacks.deploy(cluster.state, publishing(80, name="shop"), cluster.now)
+        stacks.build_deploy(cluster.state, publishing(80, name="shop"), cluster.now)
     cluster.settle()
     cluster.now += 60
     cluster.settle()
@@ -100,16 +100,16 @@ def test_what_a_service_holds_is_not_judged_again() -> None:
     state.services[SHOP] = state.services[APP]
 
     for id_ in (APP, SHOP):
-        assert admitted(state, DesiredChange({id_: state.services[APP].value.spec}))
+        assert admit_change(state, DesiredChange({id_: state.services[APP].value.spec}))
 
 
 def test_ports_of_a_nodes_own_network_are_nobodys_to_publish_and_the_other_way_round() -> None:
     on_hosts = a_stack(a_service(template=on_host(80)), name="shop")
 
     with refused("port-taken", match=r"tasks of 'shop.app' listen there themselves"):
-        stacks.deploy(a_cluster(on_hosts).state, publishing(80), 0.0)
+        stacks.build_deploy(a_cluster(on_hosts).state, publishing(80), 0.0)
     with refused("port-taken", match=r"published by 'web.app' already"):
-        stacks.deploy(a_cluster(publishing(80)).state, on_hosts, 0.0)
+        stacks.build_deploy(a_cluster(publishing(80)).state, on_hosts, 0.0)
     a_cluster(on_hosts, a_stack(a_service(template=on_host(80))))
 
 
@@ -122,34 +122,34 @@ def test_a_udp_port_is_another_one_than_the_tcp_port_of_its_number() -> None:
     cluster = a_cluster(publishing(53), publishing_udp(53, "names"))
 
     with refused("port-taken", match=r"published by 'names.app' already"):
-        stacks.deploy(cluster.state, publishing_udp(53, "others"), 0.0)
-    nodes = AdmissionContext(agents={8421: ["n1"]}, others={53: ["n1"]}, nodes=1)
+        stacks.build_deploy(cluster.state, publishing_udp(53, "others"), 0.0)
+    nodes = AdmissionContext(agent_ports={8421: ["n1"]}, others={53: ["n1"]}, nodes=1)
     state = a_cluster().state
-    assert stacks.deploy(state, publishing_udp(53, "names"), 0.0, nodes).operations
+    assert stacks.build_deploy(state, publishing_udp(53, "names"), 0.0, nodes).operations
     with refused("port-reserved", match="swarmlet's own agent"):
-        stacks.deploy(state, publishing_udp(8421, "names"), 0.0, nodes)
+        stacks.build_deploy(state, publishing_udp(8421, "names"), 0.0, nodes)
 
 
 def test_the_agents_own_ports_are_refused_with_the_nodes_that_use_them() -> None:
-    nodes = AdmissionContext(agents={8420: ["n1", "n2"]})
+    nodes = AdmissionContext(agent_ports={8420: ["n1", "n2"]})
 
     with refused("port-reserved", match="swarmlet's own agent listens there on n1, n2"):
-        stacks.deploy(ClusterState(), publishing(8420), 0.0, nodes)
+        stacks.build_deploy(ClusterState(), publishing(8420), 0.0, nodes)
 
 
 def test_what_other_programs_have_on_every_node_is_refused_and_on_some_it_is_not() -> None:
     observed = {NodeId(name): replace(an_observed_node(name), ports=HostPorts(others=(22,))) for name in ("n1", "n2")}
-    everywhere = AdmissionContext.of(ObservedState(observed), FREE_PORTS)
-    some = AdmissionContext.of(ObservedState(observed | {NodeId("n3"): an_observed_node("n3")}), FREE_PORTS)
+    everywhere = AdmissionContext.of(ObservedState(observed), DYNAMIC_PORT_RANGE)
+    some = AdmissionContext.of(ObservedState(observed | {NodeId("n3"): an_observed_node("n3")}), DYNAMIC_PORT_RANGE)
 
     with refused("port-reserved", match=r"another program listens there on every node \(n1, n2\)"):
-        stacks.deploy(ClusterState(), publishing(22), 0.0, everywhere)
-    assert stacks.deploy(ClusterState(), publishing(22), 0.0, some).operations
+        stacks.build_deploy(ClusterState(), publishing(22), 0.0, everywhere)
+    assert stacks.build_deploy(ClusterState(), publishing(22), 0.0, some).operations
 
 
 def test_of_two_stacks_that_take_ports_at_once_one_is_made_anew() -> None:
     cluster = a_cluster()
-    one, other = (stacks.deploy(cluster.state, publishing(80, name=name), 0.0) for name in ("web", "shop"))
+    one, other = (stacks.build_deploy(cluster.state, publishing(80, name=name), 0.0) for name in ("web", "shop"))
 
     assert cluster.commit(one)
     assert not cluster.commit(other)
@@ -173,20 +173,20 @@ def test_a_port_without_a_number_gets_a_free_one_and_keeps_it() -> None:
 
     assert number in range(30_000, 32_768)
     assert number != a_number(cluster, SHOP)
-    assert stacks.deploy(cluster.state, unnumbered(), 0.0).operations == ()
+    assert stacks.build_deploy(cluster.state, unnumbered(), 0.0).operations == ()
     cluster.deploy(unnumbered(version="2"))
     assert a_number(cluster) == number
 
 
 def test_a_free_port_is_nobodys_now_or_on_record() -> None:
     cluster = a_cluster(publishing(9000, name="old"), publishing(9001, name="old", version="2"))
-    nodes = AdmissionContext(agents={9002: ["n1"]})
+    nodes = AdmissionContext(agent_ports={9002: ["n1"]})
 
-    cluster.commit(stacks.deploy(cluster.state, unnumbered(choice=(9000, 9003)), 0.0, nodes))
+    cluster.commit(stacks.build_deploy(cluster.state, unnumbered(choice=(9000, 9003)), 0.0, nodes))
 
     assert a_number(cluster) == 9003
     with pytest.raises(Refused, match="none from 9000 to 9003 is free"):
-        stacks.deploy(cluster.state, unnumbered("shop", choice=(9000, 9003)), 0.0, nodes)
+        stacks.build_deploy(cluster.state, unnumbered("shop", choice=(9000, 9003)), 0.0, nodes)
 
 
 def test_numbers_that_the_same_file_names_are_not_picked_for_others() -> None:
@@ -206,9 +206,9 @@ def test_numbers_that_the_same_file_names_are_not_picked_for_others() -> None:
 def test_a_removed_services_port_is_free_at_once() -> None:
     cluster = a_cluster(publishing(80))
 
-    cluster.commit(stacks.remove(cluster.state, StackName("web")))
+    cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
 
-    assert cluster.commit(stacks.deploy(cluster.state, publishing(80, name="shop"), cluster.now))
+    assert cluster.commit(stacks.build_deploy(cluster.state, publishing(80, name="shop"), cluster.now))
 
 
 # Any order
@@ -239,12 +239,12 @@ class PortLife(RuleBasedStateMachine):
 
     @rule(name=names, version=st.sampled_from("123"), ports=ports)
     def deploy(self, name: str, version: str, ports: list[int | None]) -> None:
-        self.asked(lambda state: stacks.deploy(state, self.spec(name, version, ports), self.cluster.now))
+        self.asked(lambda state: stacks.build_deploy(state, self.spec(name, version, ports), self.cluster.now))
 
     @rule(name=names, version=st.sampled_from("123"), ports=ports)
     def somebody_slow_deploys(self, name: str, version: str, ports: list[int | None]) -> None:
         try:
-            self.slow.append(stacks.deploy(self.cluster.state, self.spec(name, version, ports), self.cluster.now))
+            self.slow.append(stacks.build_deploy(self.cluster.state, self.spec(name, version, ports), self.cluster.now))
         except Refused:
             return
 
@@ -256,15 +256,17 @@ class PortLife(RuleBasedStateMachine):
 
     @rule(name=names, replicas=st.integers(0, 3))
     def scale(self, name: str, replicas: int) -> None:
-        self.asked(lambda state: stacks.scale(state, ServiceId(f"{name}.app"), replicas))
+        self.asked(lambda state: stacks.build_scale(state, ServiceId(f"{name}.app"), replicas))
 
     @rule(name=names, to=st.none() | st.integers(1, 4))
     def roll_back(self, name: str, to: int | None) -> None:
-        self.asked(lambda state: revision_history.rollback(state, ServiceId(f"{name}.app"), to, self.cluster.now))
+        self.asked(
+            lambda state: revision_history.roll_back_service(state, ServiceId(f"{name}.app"), to, self.cluster.now)
+        )
 
     @rule(name=names)
     def remove(self, name: str) -> None:
-        self.asked(lambda state: stacks.remove(state, StackName(name)))
+        self.asked(lambda state: stacks.build_stack_removal(state, StackName(name)))
 
     @rule(image=st.sampled_from(["web:1", "web:2", "web:3"]))
     def break_or_mend_an_image(self, image: str) -> None:

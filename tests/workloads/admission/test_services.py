@@ -5,7 +5,7 @@ import pytest
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.spec import ServiceSpec
-from swarmlet.workloads.admission import DesiredChange, Refused, admitted
+from swarmlet.workloads.admission import DesiredChange, Refused, admit_change
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 
 
@@ -20,7 +20,7 @@ def test_a_change_that_does_not_fit_into_its_pod_any_more_is_refused() -> None:
     cluster.deploy(a_stack(in_pod("app", 8080), in_pod("side", 8081, target=81)))
 
     with pytest.raises(Refused, match="both listen on port 80 of the network that they share"):
-        admitted(cluster.state, DesiredChange({ServiceId("web.side"): in_pod("side", 8081)}))
+        admit_change(cluster.state, DesiredChange({ServiceId("web.side"): in_pod("side", 8081)}))
 
 
 def test_an_old_fault_of_a_pod_keeps_nobody_from_changing_it() -> None:
@@ -32,4 +32,4 @@ def test_an_old_fault_of_a_pod_keeps_nobody_from_changing_it() -> None:
 
     same = state.services[APP].value.spec.model_copy(update={"priority": 1})
 
-    assert admitted(state, DesiredChange({APP: same})).change.services == {APP: same}
+    assert admit_change(state, DesiredChange({APP: same})).change.services == {APP: same}

@@ -10,8 +10,8 @@ import pytest
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.workloads.compose import (
     ComposeError,
+    ComposeInputs,
     ComposeSource,
-    Given,
     ParsedStack,
     RecordedLookups,
     check_stack,
@@ -27,9 +27,9 @@ def a_given(
     files: Mapping[str, str] | None = None,
     overrides: tuple[ComposeSource, ...] = (),
     **others: Any,
-) -> Given:
+) -> ComposeInputs:
     texts = {path: dedent(content) for path, content in (files or {}).items()}
-    return Given((ComposeSource(FILENAME, dedent(text)), *overrides), variables or {}, texts, **others)
+    return ComposeInputs((ComposeSource(FILENAME, dedent(text)), *overrides), variables or {}, texts, **others)
 
 
 class Needs(NamedTuple):

@@ -2,14 +2,14 @@
 
 from dataclasses import dataclass
 
-from swarmlet.workloads.compose.file import KEYS
-from swarmlet.workloads.compose.keys import Support
+from swarmlet.workloads.compose.keys import KeySupport
+from swarmlet.workloads.compose.top_level import KEYS
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
     path: str
-    support: Support
+    support: KeySupport
     why: str = ""
     is_part: bool = False
     """Shares the fate of the key above it."""

@@ -10,16 +10,16 @@ import pytest
 
 from swarmlet.model.spec import REPLICAS_MAX
 from swarmlet.workloads.compose import CONTENT_BYTES_MAX
-from swarmlet.workloads.compose.file import KEYS
 from swarmlet.workloads.compose.files.assembly import DEPTH_MAX as INCLUDE_DEPTH_MAX
 from swarmlet.workloads.compose.files.assembly import FILES_MAX
 from swarmlet.workloads.compose.files.extends import CHAIN_MAX
-from swarmlet.workloads.compose.keys import Support
-from swarmlet.workloads.compose.reading import PORTS_MAX
+from swarmlet.workloads.compose.keys import KeySupport
+from swarmlet.workloads.compose.parse_context import PORTS_MAX
 from swarmlet.workloads.compose.service.ingress import ROUTES_MAX
-from swarmlet.workloads.compose.service.mounts import SERVICE_BYTES_MAX
+from swarmlet.workloads.compose.service.mounts import SERVICE_FILES_BYTES_MAX
 from swarmlet.workloads.compose.service.resources import MEMORY_LIMIT_BYTES_MIN
-from swarmlet.workloads.compose.tree.source import DEPTH_MAX, FILE_BYTES_MAX, NODES_MAX
+from swarmlet.workloads.compose.top_level import KEYS
+from swarmlet.workloads.compose.tree.yaml_parser import DEPTH_MAX, FILE_BYTES_MAX, NODES_MAX
 from tests.workloads.compose.compose_builders import parse, the_error
 from tests.workloads.compose.compose_rows import ROWS, Row
 
@@ -162,7 +162,7 @@ def lists(node: Any) -> Any:
     return [lists(node["0"])] if list(node) == ["0"] else {key: lists(value) for key, value in node.items()}
 
 
-@pytest.mark.parametrize("row", [row for row in ROWS if row.support is Support.SUPPORTED], ids=lambda row: row.path)
+@pytest.mark.parametrize("row", [row for row in ROWS if row.support is KeySupport.SUPPORTED], ids=lambda row: row.path)
 def test_every_supported_key_is_read(row: Row) -> None:
     # A list in a list in a list is right nowhere, so whoever reads the key refuses it.
     text, path = a_file_with(row, [[[]]])
@@ -182,8 +182,8 @@ def test_every_supported_key_is_read(row: Row) -> None:
     assert the_error(text, {"SET": "x"}, files={"x": "services: {}"}).key_path.startswith(path)
 
 
-REFUSED = [row for row in ROWS if row.support is Support.REFUSED and not row.is_part]
-WARNED = [row for row in ROWS if row.support is Support.WARNED and not row.is_part]
+REFUSED = [row for row in ROWS if row.support is KeySupport.REFUSED and not row.is_part]
+WARNED = [row for row in ROWS if row.support is KeySupport.WARNED and not row.is_part]
 
 
 @pytest.mark.parametrize("row", REFUSED, ids=lambda row: row.path)
@@ -211,12 +211,12 @@ def test_every_key_without_effect_is_accepted_and_named(row: Row) -> None:
     assert (path, row.why) in [(warning.key_path, warning.message) for warning in warnings]
 
 
-PARTS = sorted({(row.parent, row.support) for row in ROWS if row.is_part and row.support is Support.WARNED})
+PARTS = sorted({(row.parent, row.support) for row in ROWS if row.is_part and row.support is KeySupport.WARNED})
 
 
 @pytest.mark.parametrize("parent", [parent for parent, _ in PARTS])
 def test_a_misspelt_key_below_one_without_effect_is_found(parent: str) -> None:
-    text, path = a_file_with(Row(f"{parent}.no-such-key", Support.WARNED), "x")
+    text, path = a_file_with(Row(f"{parent}.no-such-key", KeySupport.WARNED), "x")
 
     error = the_error(text, {"SET": "x"})
 
@@ -225,14 +225,14 @@ def test_a_misspelt_key_below_one_without_effect_is_found(parent: str) -> None:
 
 
 HEADINGS = {
-    Support.SUPPORTED: "## Supported",
-    Support.WARNED: "## Accepted with a warning",
-    Support.REFUSED: "## Refused",
+    KeySupport.SUPPORTED: "## Supported",
+    KeySupport.WARNED: "## Accepted with a warning",
+    KeySupport.REFUSED: "## Refused",
 }
 
 
-@pytest.mark.parametrize("support", Support)
-def test_the_page_has_a_row_for_each_key_and_no_other(support: Support) -> None:
+@pytest.mark.parametrize("support", KeySupport)
+def test_the_page_has_a_row_for_each_key_and_no_other(support: KeySupport) -> None:
     """What a supported key does is the page's to say; of another it says what the parser does."""
     section = PAGE.read_text().partition(f"{HEADINGS[support]}\n")[2].partition("\n## ")[0]
     rows = [
@@ -243,7 +243,7 @@ def test_the_page_has_a_row_for_each_key_and_no_other(support: Support) -> None:
     names = {path: f"`{path}`{parts_named(key.parts)}" for path, key in declared.items()}
 
     assert sorted(name for name, _ in rows) == sorted(names.values())
-    if support is not Support.SUPPORTED:
+    if support is not KeySupport.SUPPORTED:
         assert dict(rows) == {names[path]: key.why for path, key in declared.items()}
 
 
@@ -260,7 +260,7 @@ def parts_named(parts: tuple[str, ...]) -> str:
         f"| files that include one another | at most {INCLUDE_DEPTH_MAX} deep |",
         f"| services that extend one another | at most {CHAIN_MAX} in a row |",
         f"| a config or secret | at most {CONTENT_BYTES_MAX // 1024} KiB |",
-        f"| configs and secrets of a service | at most {SERVICE_BYTES_MAX // 1024} KiB |",
+        f"| configs and secrets of a service | at most {SERVICE_FILES_BYTES_MAX // 1024} KiB |",
         f"| nesting | at most {DEPTH_MAX} levels |",
         f"| replicas of a service | at most {REPLICAS_MAX:,} |",
         f"| hosts and paths of a service's ingress | at most {ROUTES_MAX} |",

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmlet.workloads.compose import Unbuilt
+from swarmlet.workloads.compose import UnbuiltImagePolicy
 from tests.workloads.compose.compose_builders import a_file, parse, the_error, the_warnings
 
 STACK = """\
@@ -32,7 +32,7 @@ def test_a_file_of_which_nothing_is_left_is_refused_since_it_would_end_all_that_
     unbuilt = "services:\n  web: {build: .}\n"
 
     assert "deploy with '--profile debug' (debug, test or '*' for all)" in the_error(optional).message
-    assert "'swarmlet stack rm shop' ends a stack" in the_error(unbuilt, unbuilt=Unbuilt.SKIP).message
+    assert "'swarmlet stack rm shop' ends a stack" in the_error(unbuilt, unbuilt=UnbuiltImagePolicy.SKIP).message
     assert parse(optional, profiles=frozenset({"test"})).spec.services.keys() == {"probe"}
 
 
@@ -70,7 +70,7 @@ def test_images_that_nobody_has_are_named_and_the_deploy_refused() -> None:
 
 
 def test_images_may_be_expected() -> None:
-    parsed = parse(BUILT, unbuilt=Unbuilt.EXPECT)
+    parsed = parse(BUILT, unbuilt=UnbuiltImagePolicy.EXPECT)
 
     assert {name: service.template.image for name, service in parsed.spec.services.items()} == {
         "web": "shop-web",
@@ -81,7 +81,7 @@ def test_images_may_be_expected() -> None:
 
 
 def test_services_without_image_may_be_skipped() -> None:
-    assert list(parse(BUILT, unbuilt=Unbuilt.SKIP).spec.services) == ["db", "job"]
+    assert list(parse(BUILT, unbuilt=UnbuiltImagePolicy.SKIP).spec.services) == ["db", "job"]
 
 
 @pytest.mark.parametrize(

@@ -4,12 +4,12 @@ from textwrap import indent
 
 import pytest
 
-from swarmlet.model.service.ingress import HttpPolicy, PlainHttp, RequestRate
+from swarmlet.model.service.ingress import HttpPolicy, PlainHttpMode, RequestRateLimit
 from swarmlet.model.spec import ServiceSpec
 from tests.workloads.compose.compose_builders import a_file, parse
 
 HASH = "$2y$10$N9qo8uLOickgx2ZMRZoMyeIjZAgcfl7p92ldGxad68LJZdL17lhWy"
-SECURE = PlainHttp.REDIRECT
+SECURE = PlainHttpMode.REDIRECT
 
 
 def labelled(labels: str, beside: str = "", rest: str = "") -> tuple[ServiceSpec, list[str]]:
@@ -64,14 +64,14 @@ def test_a_second_router_that_sends_http_to_https_is_part_of_the_first() -> None
 @pytest.mark.parametrize(
     ("also", "plain"),
     [
-        ("", PlainHttp.AUTO),
-        ("entryPoints=web", PlainHttp.AUTO),
-        ("entrypoints=web,websecure", PlainHttp.AUTO),
-        ("entrypoints=https", PlainHttp.REDIRECT),
-        ("tls=true", PlainHttp.REDIRECT),
+        ("", PlainHttpMode.AUTO),
+        ("entryPoints=web", PlainHttpMode.AUTO),
+        ("entrypoints=web,websecure", PlainHttpMode.AUTO),
+        ("entrypoints=https", PlainHttpMode.REDIRECT),
+        ("tls=true", PlainHttpMode.REDIRECT),
     ],
 )
-def test_plain_http_goes_to_https_where_a_router_has_a_certificate(also: str, plain: PlainHttp) -> None:
+def test_plain_http_goes_to_https_where_a_router_has_a_certificate(also: str, plain: PlainHttpMode) -> None:
     """Where it has none, Traefik itself may send it there."""
     more = f"traefik.http.routers.a.{also}" if also else ""
 
@@ -143,7 +143,7 @@ def with_middleware(*options: str, rule: str = "Host(`a.example.org`) && PathPre
         (["ipwhitelist.sourcerange=10.0.0.1/8"], HttpPolicy(allow_from=("10.0.0.0/8",))),
         (
             ["ratelimit.average=100", "ratelimit.burst=50", "ratelimit.period=10s"],
-            HttpPolicy(rate=RequestRate(requests_per_s=10, burst=50)),
+            HttpPolicy(rate=RequestRateLimit(requests_per_s=10, burst=50)),
         ),
         (["buffering.maxRequestBodyBytes=1000"], HttpPolicy(body_bytes_max=1000)),
         (
@@ -458,7 +458,7 @@ def test_numbered_sites_and_paths_of_caddy() -> None:
     api, ws, _, plain, old = (each.policy for each in spec.ingress)
     assert api == HttpPolicy(strips_path=True, plain=SECURE)
     assert ws == HttpPolicy(is_exact=True, plain=SECURE)
-    assert plain == HttpPolicy(plain=PlainHttp.SERVE)
+    assert plain == HttpPolicy(plain=PlainHttpMode.SERVE)
     assert old == HttpPolicy(redirect="https://a.example.org", plain=SECURE)
 
 

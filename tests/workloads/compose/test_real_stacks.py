@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.workloads.compose import check_stack, parse_stack
-from swarmlet.workloads.compose.reading import Unbuilt
+from swarmlet.workloads.compose.parse_context import UnbuiltImagePolicy
 from tests.workloads.compose.compose_builders import a_given
 
 STACKS = sorted((Path(__file__).parent / "data" / "real").glob("*.yaml"))
@@ -36,7 +36,7 @@ def test_a_real_stack_is_accepted(path: Path) -> None:
 @pytest.mark.parametrize("path", STACKS, ids=lambda path: path.stem)
 def test_a_real_stack_is_deployed_once_its_images_and_files_are_there(path: Path) -> None:
     sent = {"db/password.txt": "aHVzaA=="}
-    given = a_given(path.read_text(), VARIABLES, folder=FOLDER, unbuilt=Unbuilt.EXPECT, contents=sent)
+    given = a_given(path.read_text(), VARIABLES, folder=FOLDER, unbuilt=UnbuiltImagePolicy.EXPECT, contents=sent)
 
     services = parse_stack("stack", given).spec.services
 

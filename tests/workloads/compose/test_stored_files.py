@@ -8,7 +8,7 @@ from swarmlet.model.frozen import decode, encode
 from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.workloads.compose import check_stack
-from swarmlet.workloads.compose.file import FILE_BYTES_MAX
+from swarmlet.workloads.compose.top_level import FILE_BYTES_MAX
 from tests.workloads.compose.compose_builders import a_given, parse, the_error
 
 STACK = """\

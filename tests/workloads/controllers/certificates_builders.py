@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from swarmlet.model.certificates import Certificate, CertificateOrder, Source
+from swarmlet.model.certificates import Certificate, CertificateOrder, CertificateSource
 from swarmlet.model.frozen import Stored, encode
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName
 from swarmlet.model.objects import Service
-from swarmlet.model.secrets import DataKeyId, Sealed
+from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
@@ -14,7 +14,7 @@ from swarmlet.model.state import ClusterState
 NOW = 1_772_323_200.0
 """2026-03-01."""
 AUTHORITY = "https://ca.example.net/directory"
-SEALED = Sealed(by=DataKeyId("key"), text="")
+SEALED = Ciphertext(by=DataKeyId("key"), text="")
 DAY_S = 86_400.0
 
 
@@ -27,7 +27,7 @@ def a_service(*hosts: str) -> Service:
 def a_certificate(*names: str, **others: Any) -> Certificate:
     """By ACME, where nothing else is said; it has two months left."""
     known = {
-        "source": Source.ACME,
+        "source": CertificateSource.ACME,
         "name": names[0],
         "names": names,
         "chain": "",

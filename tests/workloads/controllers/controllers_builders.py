@@ -12,13 +12,13 @@ from typing import Self
 import pytest
 from msgspec.structs import replace
 
-from swarmlet.cluster.raft.write_gate import passed
+from swarmlet.cluster.raft.write_gate import prepare_transaction
 from swarmlet.cluster.store import Store, check_transaction, encode_transaction
 from swarmlet.model.exclusive import NO_LEASES, Leases
 from swarmlet.model.frozen import encode
 from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import (
     Address,
     Health,
@@ -33,13 +33,13 @@ from swarmlet.model.observed import (
 )
 from swarmlet.model.policy import CLUSTER_SCOPE, SecurityLevel, SecurityPolicy
 from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel
-from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from swarmlet.model.service.rollout import RolloutPolicy
 from swarmlet.model.spec import (
     DependencyCondition,
-    Mode,
     PublishedPort,
     Resources,
+    ServiceMode,
     ServiceSpec,
     StackSpec,
     TaskTemplate,
@@ -47,10 +47,10 @@ from swarmlet.model.spec import (
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Put, Transaction
 from swarmlet.workloads.admission import Refused
-from swarmlet.workloads.controllers import Outcome
-from swarmlet.workloads.controllers.isolation import ServiceFault, isolated
-from swarmlet.workloads.controllers.outcome import DEFAULT_SETTINGS, ControllerSettings, Situation
-from swarmlet.workloads.controllers.passes import Passes
+from swarmlet.workloads.controllers import ReconcileResult
+from swarmlet.workloads.controllers.incremental import IncrementalReconciler
+from swarmlet.workloads.controllers.isolation import ServiceFault, run_with_fault_isolation
+from swarmlet.workloads.controllers.outcome import DEFAULT_SETTINGS, ControllerSettings, ReconcileInput
 from swarmlet.workloads.controllers.reconcile import reconcile
 from swarmlet.workloads.controllers.stacks import commands as stacks_controller
 
@@ -73,7 +73,7 @@ def a_service(
     name: str = "app",
     replicas: int = 1,
     template: TaskTemplate | None = None,
-    mode: Mode = Mode.REPLICATED,
+    mode: ServiceMode = ServiceMode.REPLICATED,
     depends_on: dict[str, DependencyCondition] | None = None,
     rollout: RolloutPolicy = AS_USUAL,
 ) -> ServiceSpec:
@@ -96,7 +96,11 @@ def facts(name: str, cpus: float = 4, memory_mib: int = 4096) -> NodeFacts:
 
 
 def an_observed_node(
-    name: str, liveness: Liveness = Liveness.ALIVE, cpus: float = 4, memory_mib: int = 4096, level: int = LEVEL
+    name: str,
+    liveness: Liveness = Liveness.ALIVE,
+    cpus: float = 4,
+    memory_mib: int = 4096,
+    level: int = SUPPORTED_LEVEL,
 ) -> ObservedNode:
     return ObservedNode(
         id=NodeId(name),
@@ -142,7 +146,7 @@ class FakeCluster:
     unused_s: dict[ServiceId, float] = field(default_factory=dict)
     """For how long nobody has used services that may sleep."""
     settings: ControllerSettings = DEFAULT_SETTINGS
-    level: int = LEVEL
+    level: int = SUPPORTED_LEVEL
     """The feature level that was agreed on before; one in the store comes after it."""
     is_privileged: bool = True
     """False: as a new cluster, under `baseline`."""
@@ -151,7 +155,7 @@ class FakeCluster:
     """Of all transactions, as they are in the log."""
     _index: int = 0
     _known: tuple[Store, int, ClusterState] | None = None
-    _passes: Passes = field(default_factory=Passes)
+    _passes: IncrementalReconciler = field(default_factory=IncrementalReconciler)
     partial_passes: int = 0
     """How many calls of `decide` needed no whole pass."""
 
@@ -173,7 +177,7 @@ class FakeCluster:
                 policy = SecurityPolicy(scope=CLUSTER_SCOPE, level=SecurityLevel.PRIVILEGED)
                 agreed.append((policy.key, encode(policy), 0))
             objects = ((each.key, each.value, each.modified_revision) for each in self.store.scan(""))
-            self._known = self.store, self.level, ClusterState.of([*agreed, *objects], self.store.revision)
+            self._known = self.store, self.level, ClusterState.from_entries([*agreed, *objects], self.store.revision)
         known = self._known[2]
         for change in self.store.changes_since(known.revision) if known.revision < self.store.revision else ():
             if change.value is None:
@@ -194,7 +198,7 @@ class FakeCluster:
         return sorted(found, key=lambda task: (task.created_at, task.slot, task.id))
 
     def running(self, service: ServiceId = APP) -> list[Task]:
-        return [task for task in self.tasks(service) if task.desired is Desired.RUN]
+        return [task for task in self.tasks(service) if task.desired is DesiredTaskState.RUN]
 
     def ready(self, service: ServiceId = APP) -> list[Task]:
         return [task for task in self.running(service) if self.is_ready(task)]
@@ -212,47 +216,51 @@ class FakeCluster:
         """All clocks are set anew, and the leader has noticed."""
         self.now = self.leapt_at = self.now + by_s
 
-    def decide(self, listening_since: float | None = None, leases: Leases = NO_LEASES) -> Outcome:
+    def decide(self, listening_since: float | None = None, leases: Leases = NO_LEASES) -> ReconcileResult:
         dead = {id_ for id_, node in self.nodes.items() if node.liveness is Liveness.DEAD}
-        situation = Situation(
+        situation = ReconcileInput(
             self.state,
             self.observed,
             self.now,
             gone=frozenset((dead | self.gone) - self.doubted),
-            hosts_there=frozenset(self.hosts_there),
+            hosts_without_agent=frozenset(self.hosts_there),
             listening_since=listening_since,
             leases=leases,
             settings=self.settings,
-            unused_s=self.unused_s,
-            leapt_at=self.leapt_at,
+            idle_s=self.unused_s,
+            clock_jumped_at=self.leapt_at,
         )
-        attempts: list[Situation] = []
+        attempts: list[ReconcileInput] = []
 
-        def attempt(aside: Mapping[ServiceId, str]) -> Outcome:
+        def attempt(aside: Mapping[ServiceId, str]) -> ReconcileResult:
             attempts.append(replace(situation, aside=aside))
             return reconcile(attempts[-1])
 
-        whole = isolated(attempt)
+        whole = run_with_fault_isolation(attempt)
         self._compare(attempts, whole)
         return whole
 
-    def _compare(self, attempts: Iterable[Situation], whole: Outcome) -> None:
+    def _compare(self, attempts: Iterable[ReconcileInput], whole: ReconcileResult) -> None:
         """Passes that look only at what changed say the same, also after one that failed."""
         part = None
         for situation in attempts:
             with suppress(ServiceFault):
-                part = self._passes.part(situation)
+                part = self._passes.try_incremental_pass(situation)
                 if part is None:
-                    self._passes.whole(situation)
+                    self._passes.run_full_pass(situation)
         if part is None:
             return
         self.partial_passes += 1
-        assert (part.of_nodes, part.of_services, part.others) == (whole.of_nodes, whole.of_services, whole.others)
+        assert (part.node_transactions, part.service_transactions, part.others) == (
+            whole.node_transactions,
+            whole.service_transactions,
+            whole.others,
+        )
         assert part.problems == whole.problems
         assert whole.wake_at is None or (part.wake_at is not None and part.wake_at <= whole.wake_at)
 
     def commit(self, transaction: Transaction) -> bool:
-        transaction = passed(transaction, self.state, self.store)
+        transaction = prepare_transaction(transaction, self.state, self.store)
         body = encode_transaction(transaction)
         check_transaction(transaction, len(body))
         self.logged_bytes += len(body)
@@ -262,16 +270,16 @@ class FakeCluster:
             self.refused.append(transaction)
         return result.succeeded
 
-    def reconcile(self) -> Outcome:
+    def reconcile(self) -> ReconcileResult:
         outcome = self.decide()
         for transaction in outcome.transactions:
             assert self.commit(transaction), f"refused: {transaction.reason}"
         return outcome
 
     def deploy(self, spec: StackSpec) -> None:
-        assert self.commit(stacks_controller.deploy(self.state, spec, self.now))
+        assert self.commit(stacks_controller.build_deploy(self.state, spec, self.now))
 
-    def settle(self, rounds_max: int = 200) -> Outcome:
+    def settle(self, rounds_max: int = 200) -> ReconcileResult:
         """Leader and nodes take turns until neither has anything to do."""
         for _ in range(rounds_max):
             outcome = self.reconcile()
@@ -291,7 +299,7 @@ class FakeCluster:
     def fill_disks(self, *names: str) -> None:
         """No new task can be started there. Those of all other nodes take writes."""
         for id_, node in self.nodes.items():
-            self.nodes[id_] = replace(node, own_problems=NodeProblems(disk_failed=id_ in names))
+            self.nodes[id_] = replace(node, node_problems=NodeProblems(disk_failed=id_ in names))
 
     def publish(self, task: Task, phase: Phase, health: Health = Health.UNKNOWN, **more: object) -> None:
         node = self.nodes[task.node]
@@ -334,9 +342,9 @@ class FakeCluster:
     def _advance(self, task: Task) -> None:
         status = self.observed.status(task.node, task.id)
         phase = status.phase if status else None
-        if task.desired is Desired.STOP:
+        if task.desired is DesiredTaskState.STOP:
             self.publish(task, Phase.STOPPING if phase in HAS_A_CONTAINER_THAT_RUNS else Phase.STOPPED)
-        elif phase in (None, Phase.PENDING) and self.nodes[task.node].own_problems.disk_failed:
+        elif phase in (None, Phase.PENDING) and self.nodes[task.node].node_problems.disk_failed:
             self.publish(task, Phase.PENDING, message="no space left on device", never_served=True)
         elif phase in (None, Phase.PENDING):
             self.publish(task, Phase.STARTING)

@@ -4,18 +4,20 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 from swarmlet.model.ids import ServiceId, TaskId
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Health, Liveness, Phase
 from swarmlet.model.service.job import JobPolicy, JobRun, TaskOutcome
-from swarmlet.model.spec import Mode, RestartCondition, RestartPolicy, ServiceSpec, StackSpec
-from swarmlet.workloads.controllers.jobs import begin as jobs
+from swarmlet.model.spec import RestartCondition, RestartPolicy, ServiceMode, ServiceSpec, StackSpec
+from swarmlet.workloads.controllers.jobs import triggers as jobs
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_template
 
 WORK = ServiceId("web.work")
 ONCE = RestartPolicy(condition=RestartCondition.NEVER)
 
 
-def a_job(version: str = "1", mode: Mode = Mode.REPLICATED, memory_mib: int = 0, **policy: object) -> StackSpec:
+def a_job(
+    version: str = "1", mode: ServiceMode = ServiceMode.REPLICATED, memory_mib: int = 0, **policy: object
+) -> StackSpec:
     template = a_template(version, memory_mib=memory_mib).model_copy(update={"restart": ONCE})
     spec = ServiceSpec(name="work", template=template, mode=mode, job=JobPolicy.model_validate(policy))
     return StackSpec(name="web", services={"work": spec})
@@ -32,10 +34,10 @@ class JobCluster(FakeCluster):
 
     def run(self) -> JobRun:
         """The latest."""
-        return self.state.runs_of(WORK)[-1].value
+        return self.state.job_runs_of(WORK)[-1].value
 
     def runs(self) -> list[JobRun]:
-        return [each.value for each in self.state.runs_of(WORK)]
+        return [each.value for each in self.state.job_runs_of(WORK)]
 
     def alive_tasks(self) -> list[Task]:
         """Those whose containers run, or are about to, as their nodes know."""
@@ -45,7 +47,7 @@ class JobCluster(FakeCluster):
         if self.nodes[task.node].liveness is not Liveness.ALIVE:
             return False
         status = self.status(task)
-        if task.desired is Desired.STOP:
+        if task.desired is DesiredTaskState.STOP:
             return status is not None and status.phase in (Phase.RUNNING, Phase.STARTING, Phase.STOPPING)
         return status is None or status.phase is not Phase.EXITED
 
@@ -57,7 +59,7 @@ class JobCluster(FakeCluster):
         phase = status.phase if status else None
         if not task.run or phase in (None, Phase.EXITED, Phase.STOPPED, Phase.STOPPING):
             super()._advance(task)
-        elif task.desired is Desired.STOP:
+        elif task.desired is DesiredTaskState.STOP:
             self.publish(task, Phase.STOPPING)
         elif phase is Phase.STARTING:
             self.publish(task, Phase.RUNNING, Health.HEALTHY)
@@ -81,4 +83,4 @@ class JobCluster(FakeCluster):
 
 
 def ask_for_a_run(cluster: JobCluster, token: str = "t") -> bool:
-    return cluster.commit(jobs.run_now(cluster.state, WORK, token, (), cluster.now))
+    return cluster.commit(jobs.start_requested_run(cluster.state, WORK, token, (), cluster.now))

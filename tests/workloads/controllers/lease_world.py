@@ -1,7 +1,7 @@
 """A hostile world for leases: hosts with clocks of their own, messages that are late or lost, agents that die, leaders
 that do not know yet that they lead no more, failure detectors that are wrong, and users.
 
-What is real here: the store, `reconcile`, `LeaseBook`, and the times of `model.exclusive`. Everything else does the
+What is real here: the store, `reconcile`, `LeaseTable`, and the times of `model.exclusive`. Everything else does the
 worst that is allowed: a container is never stopped because its lease runs out, but killed by its guard at the last
 moment that `KILL_S` leaves to it; a grant is noted long after leadership was confirmed; a node may act on what it knew
 seconds ago.
@@ -16,15 +16,15 @@ from msgspec.structs import replace
 
 from swarmlet.model.exclusive import DRIFT_MAX, HELD_S, KILL_S, RENEW_S, STOP_AHEAD_S
 from swarmlet.model.ids import NodeId, TaskId
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Health, Liveness, ObservedState, Phase, TaskStatus
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
+from swarmlet.workloads.controllers.incremental import IncrementalReconciler
 from swarmlet.workloads.controllers.nodes import commands as node_wishes
-from swarmlet.workloads.controllers.outcome import Situation
-from swarmlet.workloads.controllers.passes import Passes
-from swarmlet.workloads.controllers.services.lease_book import LeaseBook
+from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.services.lease_table import LeaseTable
 from swarmlet.workloads.controllers.stacks import commands as stack_wishes
 from tests.workloads.controllers.controllers_builders import APP, START, FakeCluster, a_stack
 
@@ -51,8 +51,8 @@ class Host:
     """Containers, and the real time of their start."""
     leads: int = 0
     """The term in which it believes that it leads; 0 if it does not."""
-    book: LeaseBook = field(default_factory=LeaseBook)
-    passes: Passes = field(default_factory=Passes)
+    book: LeaseTable = field(default_factory=LeaseTable)
+    passes: IncrementalReconciler = field(default_factory=IncrementalReconciler)
 
     def clock(self, real: float) -> float:
         return self.offset + real * self.rate
@@ -131,28 +131,28 @@ class World:
     def deploy(self, version: str) -> None:
         template = TaskTemplate(image=f"web:{version}", exclusive=True, stop_grace_period_s=2.0)
         spec = a_stack(ServiceSpec(name="app", template=template))
-        self.cluster.commit(stack_wishes.deploy(self.state, spec, START))
+        self.cluster.commit(stack_wishes.build_deploy(self.state, spec, START))
 
     def _people_want_something(self) -> None:
         if self.calm:
             return
         match self.rng.randrange(3):
             case 0:
-                self.cluster.commit(stack_wishes.scale(self.state, APP, self.rng.choice([0, 1, 1])))
+                self.cluster.commit(stack_wishes.build_scale(self.state, APP, self.rng.choice([0, 1, 1])))
             case 1:
-                self.cluster.commit(node_wishes.drain(self.state, self.rng.choice(NAMES), START, None))
+                self.cluster.commit(node_wishes.build_node_drain(self.state, self.rng.choice(NAMES), START, None))
             case _:
                 self._uncordon_all()
 
     def _uncordon_all(self) -> None:
         for name in self.state.nodes:
-            self.cluster.commit(node_wishes.change(self.state, name, cordoned=False))
+            self.cluster.commit(node_wishes.build_node_update(self.state, name, cordoned=False))
 
     def calm_down(self) -> None:
         self.calm = True
         self.held_for_gone.clear()
         self._uncordon_all()
-        self.cluster.commit(stack_wishes.scale(self.state, APP, 1))
+        self.cluster.commit(stack_wishes.build_scale(self.state, APP, 1))
         for host in self.hosts.values():
             self._mend(host)
 
@@ -218,15 +218,17 @@ class World:
             return
         clock = host.clock(self.now)
         state = self.state if self._really_leads(host) else host.known
-        host.book.lead(host.leads, clock)
-        leases = host.book.leases(state.tasks, clock, START + clock)
+        host.book.begin_term(host.leads, clock)
+        leases = host.book.expiry_times(state.tasks, clock, START + clock)
         gone = set(self.held_for_gone)
         nodes = {
             id_: replace(node, liveness=Liveness.DEAD if id_ in gone else Liveness.ALIVE)
             for id_, node in self.cluster.nodes.items()
         }
         now = START + clock
-        outcome = host.passes.next(Situation(state, ObservedState(nodes), now, gone=frozenset(gone), leases=leases))
+        outcome = host.passes.run_pass(
+            ReconcileInput(state, ObservedState(nodes), now, gone=frozenset(gone), leases=leases)
+        )
         if outcome.transactions and self._really_leads(host):
             self.proposed.append(outcome.transactions)
             self.after(self._delay(3), lambda: self._committed(outcome.transactions))
@@ -247,7 +249,7 @@ class World:
         if not host.agent_up or host.cut_off:
             return
         asked_at = host.clock(self.now)
-        asked = [task.id for task in self._own(host) if task.id in host.running or task.desired is Desired.RUN]
+        asked = [task.id for task in self._own(host) if task.id in host.running or task.desired is DesiredTaskState.RUN]
         candidates = [each for each in self.hosts.values() if each.leads]
         if asked and candidates:
             leader = self.rng.choice(candidates)
@@ -271,7 +273,7 @@ class World:
         if self._really_leads(leader):
             leader.known = self.state
         clock = leader.clock(self.now)
-        leader.book.lead(term, clock)
+        leader.book.begin_term(term, clock)
         granted = leader.book.grant(host.name, asked, leader.known.tasks, clock)
         self.after(self._delay(12), lambda: self._granted(host, asked_at, granted))
 
@@ -299,9 +301,9 @@ class World:
             host.known = self.state
         for task in self._own(host):
             leased = host.until.get(task.id, 0.0) - STOP_AHEAD_S > host.clock(self.now)
-            if task.desired is Desired.RUN and leased and task.id not in host.running:
+            if task.desired is DesiredTaskState.RUN and leased and task.id not in host.running:
                 self._start(host, task)
-            elif task.desired is Desired.STOP and task.id in host.running:
+            elif task.desired is DesiredTaskState.STOP and task.id in host.running:
                 self.after(self._delay(3), lambda task=task: host.running.pop(task.id, None))  # type: ignore[misc]
             self._tell(host, task)
 
@@ -311,18 +313,20 @@ class World:
             raise TwoAtOnce(f"{task.id} starts on {host.name} at {self.now:.3f} beside {others}")
         host.running[task.id] = self.now
         self.starts += 1
-        end_known = [each for each in self.cluster.tasks() if each.id != task.id and each.desired is Desired.STOP]
+        end_known = [
+            each for each in self.cluster.tasks() if each.id != task.id and each.desired is DesiredTaskState.STOP
+        ]
         self.replaced_without_a_word += any(
             (status := self.cluster.status(each)) is None or status.phase is not Phase.STOPPED for each in end_known
         )
 
     def _tell(self, host: Host, task: Task) -> None:
         runs = task.id in host.running
-        if task.desired is Desired.STOP:
+        if task.desired is DesiredTaskState.STOP:
             phase = Phase.RUNNING if runs else Phase.STOPPED
         else:
             phase = Phase.RUNNING if runs else Phase.PENDING
-        health = Health.HEALTHY if runs and task.desired is Desired.RUN else Health.UNKNOWN
+        health = Health.HEALTHY if runs and task.desired is DesiredTaskState.RUN else Health.UNKNOWN
         said = TaskStatus(task=task.id, service=task.service, revision=task.revision, phase=phase, health=health)
         if not host.cut_off:
             self.after(self._delay(5), lambda: self._heard(task, said))

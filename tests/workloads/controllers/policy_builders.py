@@ -5,7 +5,7 @@ import pytest
 from swarmlet.model.policy import CLUSTER_SCOPE
 from swarmlet.workloads.admission import AdmissionRefusal, Refused
 from swarmlet.workloads.admission.policies import commands
-from swarmlet.workloads.compose import ComposeSource, Given, ParsedStack, parse_stack
+from swarmlet.workloads.compose import ComposeInputs, ComposeSource, ParsedStack, parse_stack
 from tests.workloads.controllers.controllers_builders import FakeCluster
 
 
@@ -13,7 +13,7 @@ def a_cluster_under(**settings: object) -> FakeCluster:
     cluster = FakeCluster(is_privileged=False)
     cluster.add_node("n1")
     if settings:
-        assert cluster.commit(commands.configure(cluster.state, CLUSTER_SCOPE, **settings))
+        assert cluster.commit(commands.configure_policy(cluster.state, CLUSTER_SCOPE, **settings))
     return cluster
 
 
@@ -23,7 +23,7 @@ def written(*lines: str, volume: str = "{}", stack: str = "web") -> ParsedStack:
     for line in (*lines, "image: example.org/web:1"):
         by_key.setdefault(line.partition(":")[0], f"    {line}\n")
     text = f"services:\n  app:\n    working_dir: /\n{''.join(by_key.values())}volumes:\n  data: {volume}\n"
-    return parse_stack(stack, Given(sources=(ComposeSource("compose.yaml", text),)))
+    return parse_stack(stack, ComposeInputs(sources=(ComposeSource("compose.yaml", text),)))
 
 
 def refusals_of(cluster: FakeCluster, parsed: ParsedStack) -> dict[str, AdmissionRefusal]:

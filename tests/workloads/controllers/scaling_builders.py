@@ -7,9 +7,9 @@ from typing import Any
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import NodeUsage
-from swarmlet.model.service.autoscale import Autoscale, Autoscaling
+from swarmlet.model.service.autoscale import Autoscale, AutoscalerState
 from swarmlet.model.spec import StackSpec
-from swarmlet.workloads.controllers.scaling.autoscale import Assessment, assess
+from swarmlet.workloads.controllers.scaling.autoscale import AutoscaleAssessment, assess_autoscaling
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 
 LOOK_S = 5.0
@@ -46,7 +46,7 @@ class ScaledCluster(FakeCluster):
         return self.state.services[APP].value.spec.replicas
 
     @property
-    def record(self) -> Autoscaling:
+    def record(self) -> AutoscalerState:
         return self.state.autoscaling[APP].value
 
     def measure(self, milli: Callable[[int], float], memory_mib: float = 10) -> None:
@@ -62,10 +62,10 @@ class ScaledCluster(FakeCluster):
                 usage[task.node][task.id] = found
         self.usage = {node: NodeUsage(tasks=tasks) for node, tasks in usage.items()}
 
-    def assess(self) -> Assessment:
+    def assess(self) -> AutoscaleAssessment:
         stored = self.state.autoscaling.get(APP)
         service = self.state.services[APP].value
-        return assess(service, self.tasks(), stored.value if stored else None, self.observed, self.now)
+        return assess_autoscaling(service, self.tasks(), stored.value if stored else None, self.observed, self.now)
 
     def live(self, seconds: float, load_milli: float) -> None:
         """So long under a load that the ready tasks share; the leader looks as often as nodes measure."""

@@ -6,9 +6,9 @@ from msgspec.structs import replace
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import ADDRESSES, RELEASED, Subnet
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Delete, write
+from swarmlet.model.transaction import Delete, build_write
 from swarmlet.workloads.controllers import addresses as giving
-from swarmlet.workloads.controllers.addresses import given_addresses, given_subnets
+from swarmlet.workloads.controllers.addresses import allocate_node_subnets, allocate_service_ips
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_service, a_stack
 
 SMALL = "10.211.0.0/29"
@@ -26,7 +26,7 @@ def a_world(*names: str) -> ClusterState:
 
 
 def give(state: ClusterState, virtual: str = SMALL) -> ClusterState:
-    for transaction in given_addresses(state, virtual):
+    for transaction in allocate_service_ips(state, virtual):
         for number, operation in enumerate(transaction.operations, 100):
             state.put(operation.key, operation.value, number)
     return state
@@ -38,7 +38,7 @@ def test_each_service_gets_one_and_keeps_it() -> None:
 
     assert len(set(found.values())) == 3
     assert not {"10.211.0.0", "10.211.0.1", "10.211.0.7"} & set(found.values())
-    assert not given_addresses(state, SMALL)
+    assert not allocate_service_ips(state, SMALL)
     assert addresses(give(a_world("a", "b", "c"))) == found, "removed and deployed again, it has the same"
 
 
@@ -47,22 +47,22 @@ def test_where_all_are_taken_the_rest_has_none() -> None:
 
 
 def test_a_cluster_without_names_gives_none() -> None:
-    assert not given_addresses(a_world("a"), "")
+    assert not allocate_service_ips(a_world("a"), "")
 
 
 def test_each_node_has_a_subnet_for_its_containers() -> None:
     cluster = FakeCluster.of("one", "two", "three")
     cluster.settle()
-    steps = [each for done in given_subnets(cluster.state, "10.210.0.0/23") for each in done.operations]
+    steps = [each for done in allocate_node_subnets(cluster.state, "10.210.0.0/23") for each in done.operations]
 
     assert {step.key for step in steps} == {"subnets/10.210.0.0", "subnets/10.210.1.0"}, "there is room for two"
-    assert not given_subnets(cluster.state, "")
+    assert not allocate_node_subnets(cluster.state, "")
 
 
 def test_another_range_brings_other_addresses() -> None:
     state = give(a_world("a", "b"))
     before = addresses(state)
-    for transaction in given_addresses(state, "10.212.0.0/24"):
+    for transaction in allocate_service_ips(state, "10.212.0.0/24"):
         for number, operation in enumerate(transaction.operations, 200):
             if isinstance(operation, Delete):
                 state.delete(operation.key, number)
@@ -72,7 +72,7 @@ def test_another_range_brings_other_addresses() -> None:
     after = addresses(state)
     assert after.keys() == before.keys()
     assert all(address.startswith("10.212.0.") for address in after.values())
-    assert not given_addresses(state, "10.212.0.0/24")
+    assert not allocate_service_ips(state, "10.212.0.0/24")
 
 
 def only(cluster: FakeCluster, names: str) -> dict[str, str]:
@@ -119,7 +119,7 @@ def test_only_the_latest_released_addresses_are_remembered(monkeypatch: pytest.M
 @pytest.mark.parametrize("forgotten", ["10.210.0.0", "10.210.1.0"])
 def test_a_forgotten_nodes_subnet_is_not_the_next_nodes(forgotten: str) -> None:
     cluster = with_ranges()
-    assert cluster.commit(write(Subnet(subnet=forgotten, node=NodeId("gone")), None))
+    assert cluster.commit(build_write(Subnet(subnet=forgotten, node=NodeId("gone")), None))
 
     cluster.settle()
 

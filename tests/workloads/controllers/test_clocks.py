@@ -7,7 +7,7 @@ from swarmlet.model.observed import Liveness
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.service.job import RunState
 from swarmlet.model.service.rollout import Canary, FailureAction, RolloutPolicy, UpdatePolicy
-from swarmlet.workloads.controllers.changes.clocks import AHEAD_MAX_S
+from swarmlet.workloads.controllers.changes.clock_skew import AHEAD_MAX_S
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from tests.workloads.controllers.controllers_builders import APP, START, FakeCluster, a_service, a_stack, a_template
 from tests.workloads.controllers.job_builders import WORK, JobCluster, a_job
@@ -122,7 +122,7 @@ def test_hosts_whose_clocks_differ_a_little_are_left_alone() -> None:
     cluster.now += AHEAD_MAX_S
     cluster.deploy(a_stack(a_service()))
     cluster.settle()
-    assert cluster.commit(nodes.drain(cluster.state, "n1", cluster.now, None))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, "n1", cluster.now, None))
     cluster.now -= AHEAD_MAX_S
 
     assert not any("taken back" in each.reason for each in cluster.decide().transactions)

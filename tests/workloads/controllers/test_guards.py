@@ -7,7 +7,7 @@ import pytest
 
 from swarmlet.model.ids import StackName
 from swarmlet.model.observed import Liveness, Phase
-from swarmlet.model.spec import Mode
+from swarmlet.model.spec import ServiceMode
 from swarmlet.workloads.controllers.changes.steps import OPERATIONS_MAX
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
@@ -15,17 +15,17 @@ from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a
 
 def a_cluster_with(replicas: int) -> FakeCluster:
     cluster = FakeCluster.of("n1", "n2", "n3")
-    cluster.deploy(a_stack(a_service(replicas=replicas), a_service("agent", mode=Mode.GLOBAL)))
+    cluster.deploy(a_stack(a_service(replicas=replicas), a_service("agent", mode=ServiceMode.GLOBAL)))
     cluster.settle()
     return cluster
 
 
 def create_tasks(cluster: FakeCluster) -> None:
-    cluster.commit(stacks.scale(cluster.state, APP, 9))
+    cluster.commit(stacks.build_scale(cluster.state, APP, 9))
 
 
 def scale_down(cluster: FakeCluster) -> None:
-    cluster.commit(stacks.scale(cluster.state, APP, 2))
+    cluster.commit(stacks.build_scale(cluster.state, APP, 2))
 
 
 def lose_a_node(cluster: FakeCluster) -> None:
@@ -37,11 +37,13 @@ def gain_a_node(cluster: FakeCluster) -> None:
 
 
 def roll_out(cluster: FakeCluster) -> None:
-    cluster.deploy(a_stack(a_service(replicas=6, template=a_template("2")), a_service("agent", mode=Mode.GLOBAL)))
+    cluster.deploy(
+        a_stack(a_service(replicas=6, template=a_template("2")), a_service("agent", mode=ServiceMode.GLOBAL))
+    )
 
 
 def remove(cluster: FakeCluster) -> None:
-    cluster.commit(stacks.remove(cluster.state, StackName("web")))
+    cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
 
 
 Happening = Callable[[FakeCluster], None]
@@ -68,14 +70,14 @@ def test_a_decision_is_void_once_the_services_have_changed(happens: Happening) -
     decided = cluster.decide().transactions
 
     new = a_template("9")
-    cluster.deploy(a_stack(a_service(template=new), a_service("agent", mode=Mode.GLOBAL, template=new)))
+    cluster.deploy(a_stack(a_service(template=new), a_service("agent", mode=ServiceMode.GLOBAL, template=new)))
 
     assert not any(cluster.commit(each) for each in decided)
 
 
 def test_two_leaders_that_would_stop_different_tasks_do_not_stop_both() -> None:
     cluster = a_cluster_with(3)
-    cluster.commit(stacks.scale(cluster.state, APP, 2))
+    cluster.commit(stacks.build_scale(cluster.state, APP, 2))
     other = deepcopy(cluster)
     other.publish(other.running()[0], Phase.BACKOFF)
     ours, theirs = cluster.decide().transactions, other.decide().transactions
@@ -125,7 +127,7 @@ def test_a_large_scale_down_takes_few_transactions() -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
     cluster.deploy(a_stack(a_service(replicas=1000)))
     cluster.reconcile()
-    cluster.commit(stacks.scale(cluster.state, APP, 400))
+    cluster.commit(stacks.build_scale(cluster.state, APP, 400))
 
     assert len(cluster.reconcile().transactions) == 4
 

@@ -11,12 +11,12 @@ from swarmlet.model.observed import Liveness
 from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.workloads.controllers.isolation import (
     FAILED_ROUNDS_MAX,
-    HANDOVER_AGAIN_S,
+    HANDOVER_INTERVAL_MIN_S,
     RETRY,
-    Faults,
     ServiceFault,
-    Tenure,
-    next_in_turn,
+    ServiceQuarantine,
+    StepDownPolicy,
+    next_voter_in_ring,
 )
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.stacks import commands as stacks
@@ -25,13 +25,13 @@ from tests.workloads.controllers.job_builders import WORK, JobCluster, a_job
 
 BAD, GOOD = ServiceId("web.bad"), ServiceId("web.good")
 
-OF_PLAN = ("reconcile.finish", lambda plan: plan.service.id)
+OF_PLAN = ("reconcile.finalize_plan", lambda plan: plan.service.id)
 PLACES = [
     ("plans.plan_service", lambda _view, service: service.value.id),
-    ("view.cluster.why_evicted", lambda task, *_rest: task.service),
-    ("reconcile.expire", lambda _view, plan, *_rest: plan.service.id),
-    ("placement.tasks.request_of", lambda service, *_rest: service),
-    ("reconcile.commit_service", lambda _view, plan, *_rest: plan.service.id),
+    ("view.cluster.find_eviction_reason", lambda task, *_rest: task.service),
+    ("reconcile.expire_dead_tasks", lambda _view, plan, *_rest: plan.service.id),
+    ("placement.tasks.build_placement_request", lambda service, *_rest: service),
+    ("reconcile.add_service_transactions", lambda _view, plan, *_rest: plan.service.id),
     OF_PLAN,
 ]
 Whose = Callable[..., ServiceId]
@@ -82,7 +82,7 @@ def test_a_service_that_can_t_be_decided_about_keeps_what_runs_and_holds_up_nobo
         assert outcome.problems.keys() == {BAD}
 
         # Whatever else the cluster goes through.
-        assert cluster.commit(nodes.drain(cluster.state, "n1", cluster.now, None))
+        assert cluster.commit(nodes.build_node_drain(cluster.state, "n1", cluster.now, None))
         cluster.set_liveness("n2", Liveness.DEAD)
         cluster.settle()
         assert {task.node for task in cluster.ready(GOOD)} == {"n3"}
@@ -136,7 +136,7 @@ def test_a_service_at_fault_can_be_removed(monkeypatch: pytest.MonkeyPatch) -> N
     cluster.settle()
     plant(monkeypatch, *OF_PLAN, BAD)
 
-    assert cluster.commit(stacks.remove(cluster.state, both("1").name))
+    assert cluster.commit(stacks.build_stack_removal(cluster.state, both("1").name))
     cluster.settle()
 
     assert cluster.state.tasks == {}
@@ -148,48 +148,50 @@ def test_a_service_at_fault_can_be_removed(monkeypatch: pytest.MonkeyPatch) -> N
 def test_a_service_at_fault_is_tried_again_ever_more_seldom_and_at_once_when_it_was_changed() -> None:
     cluster = FakeCluster.of("n1")
     cluster.deploy(a_stack(a_service()))
-    faults, now, waits = Faults(), 0.0, []
+    faults, now, waits = ServiceQuarantine(), 0.0, []
     for _ in range(8):
-        faults.note(APP, "raised", cluster.state, now)
-        assert faults.aside(cluster.state, now) == {APP: "raised"}
+        faults.record_fault(APP, "raised", cluster.state, now)
+        assert faults.quarantined(cluster.state, now) == {APP: "raised"}
         waits.append(faults.retry_in_s(now))
         now += waits[-1] or 0.0
-        assert faults.aside(cluster.state, now) == {}
-    assert waits == sorted(waits) and waits[0] == RETRY.first_s and waits[-1] == RETRY.longest_s
+        assert faults.quarantined(cluster.state, now) == {}
+    assert waits == sorted(waits) and waits[0] == RETRY.initial_s and waits[-1] == RETRY.max_s
 
-    faults.note(APP, "raised", cluster.state, now)
+    faults.record_fault(APP, "raised", cluster.state, now)
     cluster.deploy(a_stack(a_service(template=a_template("2"))))
 
-    assert faults.aside(cluster.state, now) == {}
-    faults.keep(set())
+    assert faults.quarantined(cluster.state, now) == {}
+    faults.retain_only(set())
     assert faults.retry_in_s(now) is None
 
 
 def test_a_service_that_fails_for_days_is_tried_on() -> None:
-    faults, state = Faults(), FakeCluster().state
+    faults, state = ServiceQuarantine(), FakeCluster().state
 
     for _ in range(2_000):
-        faults.note(APP, "raised", state, 0.0)
+        faults.record_fault(APP, "raised", state, 0.0)
 
-    assert faults.retry_in_s(0.0) == RETRY.longest_s
+    assert faults.retry_in_s(0.0) == RETRY.max_s
 
 
 def test_a_leader_that_fails_hands_over_once_and_then_stays_for_long() -> None:
-    tenure = Tenure()
-    assert [tenure.ends(0.0) for _ in range(FAILED_ROUNDS_MAX)] == [False] * (FAILED_ROUNDS_MAX - 1) + [True]
-    assert not any(tenure.ends(HANDOVER_AGAIN_S / 2) for _ in range(100))
-    assert tenure.ends(HANDOVER_AGAIN_S)
+    tenure = StepDownPolicy()
+    assert [tenure.should_step_down_after_failure(0.0) for _ in range(FAILED_ROUNDS_MAX)] == [False] * (
+        FAILED_ROUNDS_MAX - 1
+    ) + [True]
+    assert not any(tenure.should_step_down_after_failure(HANDOVER_INTERVAL_MIN_S / 2) for _ in range(100))
+    assert tenure.should_step_down_after_failure(HANDOVER_INTERVAL_MIN_S)
 
     for _ in range(100):
-        assert not tenure.ends(3 * HANDOVER_AGAIN_S)
-        tenure.succeeded()
+        assert not tenure.should_step_down_after_failure(3 * HANDOVER_INTERVAL_MIN_S)
+        tenure.record_success()
 
 
 def test_each_voter_has_its_turn() -> None:
     voters = frozenset(map(NodeId, "abc"))
-    turns = [next_in_turn(own, voters - {own}) for own in sorted(voters)]
+    turns = [next_voter_in_ring(own, voters - {own}) for own in sorted(voters)]
     assert turns == ["b", "c", "a"]
-    assert next_in_turn(NodeId("a"), frozenset()) is None
+    assert next_voter_in_ring(NodeId("a"), frozenset()) is None
 
 
 def test_a_fault_is_told_by_its_kind_and_text() -> None:

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 from swarmlet.model.ids import NodeId, ServiceId, StackName
 from swarmlet.model.image_cache import image_key
 from swarmlet.model.observed import Health, Phase
-from swarmlet.model.spec import DependencyCondition, MaxUnavailable, Mode, Resources, ServiceSpec
+from swarmlet.model.spec import DependencyCondition, MaxUnavailable, Resources, ServiceMode, ServiceSpec
+from swarmlet.workloads.controllers.incremental import IncrementalReconciler
 from swarmlet.workloads.controllers.nodes import commands as nodes
-from swarmlet.workloads.controllers.outcome import DEFAULT_SETTINGS, Situation
-from swarmlet.workloads.controllers.passes import Passes
+from swarmlet.workloads.controllers.outcome import DEFAULT_SETTINGS, ReconcileInput
 from swarmlet.workloads.controllers.services.plan import ServicePlan
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_service, a_stack, a_template
@@ -50,7 +50,7 @@ def test_who_found_no_room_is_placed_when_another_service_leaves_some() -> None:
     cluster.settle()
     assert len(cluster.running(BIG)) == 1, "two of three nodes have a small task"
 
-    cluster.commit(stacks.scale(cluster.state, SMALL, 0))
+    cluster.commit(stacks.build_scale(cluster.state, SMALL, 0))
     cluster.settle()
 
     assert len(cluster.running(BIG)) == 3
@@ -73,7 +73,7 @@ def test_while_a_pod_waits_to_leave_its_node_a_change_elsewhere_needs_no_whole_p
     cluster.deploy(a_stack(spec, a_service("side", template=pod), name="pod"))
     cluster.settle()
     (task,) = cluster.running(ServiceId("pod.db"))
-    assert cluster.commit(nodes.drain(cluster.state, task.node, cluster.now, None))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, task.node, cluster.now, None))
     cluster.settle()
     before = cluster.partial_passes
 
@@ -115,7 +115,7 @@ def test_who_displaces_the_tasks_of_a_job_waits_like_any_other_once_the_job_is_r
     cluster.reconcile()
     assert "until those that make room for them" in cluster.reconcile().problems[BIG].message
 
-    assert cluster.commit(stacks.remove(cluster.state, StackName("web")))
+    assert cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
 
     assert "until others that are stopping" in cluster.decide().problems[BIG].message
 
@@ -127,13 +127,13 @@ def test_a_service_that_is_set_aside_does_not_count_as_one_that_could_give_way()
     cluster.settle()
     cluster.deploy(a_stack(sized(3500, priority=5), name="big"))
     cluster.reconcile()
-    situation = Situation(cluster.state, cluster.observed, cluster.now, aside={ServiceId("faulty.app"): "a fault"})
-    passes = Passes()
-    assert "until those that make room for them" in passes.next(situation).problems[BIG].message
+    situation = ReconcileInput(cluster.state, cluster.observed, cluster.now, aside={ServiceId("faulty.app"): "a fault"})
+    passes = IncrementalReconciler()
+    assert "until those that make room for them" in passes.run_pass(situation).problems[BIG].message
 
-    assert cluster.commit(stacks.remove(cluster.state, StackName("small")))
+    assert cluster.commit(stacks.build_stack_removal(cluster.state, StackName("small")))
 
-    outcome = passes.next(replace(situation, state=cluster.state))
+    outcome = passes.run_pass(replace(situation, state=cluster.state))
     assert "until others that are stopping" in outcome.problems[BIG].message
 
 
@@ -141,7 +141,7 @@ def test_who_waits_for_room_gets_it_the_moment_that_a_task_unknown_to_its_node_c
     cluster = FakeCluster.of("n1")
     cluster.deploy(a_stack(sized(2000), name="small"))
     cluster.reconcile()
-    assert cluster.commit(stacks.scale(cluster.state, SMALL, 0))
+    assert cluster.commit(stacks.build_scale(cluster.state, SMALL, 0))
     cluster.reconcile()
     cluster.now += DEFAULT_SETTINGS.unknown_after_s - 1
     cluster.deploy(a_stack(sized(3500), name="big"))
@@ -159,7 +159,7 @@ def test_who_waits_for_room_counts_on_a_stop_in_the_pass_that_decides_it() -> No
     cluster.deploy(a_stack(sized(2000), name="small"))
     cluster.deploy(a_stack(sized(1), name="slow"))
     cluster.settle()
-    assert cluster.commit(stacks.remove(cluster.state, StackName("slow")))
+    assert cluster.commit(stacks.build_stack_removal(cluster.state, StackName("slow")))
     cluster.deploy(a_stack(sized(100, version="2"), name="small"))
     cluster.deploy(a_stack(sized(3500), name="big"))
     cluster.reconcile()
@@ -186,14 +186,14 @@ def test_who_waits_for_room_hears_at_once_that_a_node_misses_its_image() -> None
 def _break(patch: pytest.MonkeyPatch, faulty: set[ServiceId]) -> None:
     """From now on nothing can be decided about these."""
     module = import_module("swarmlet.workloads.controllers.reconcile")
-    finish = module.finish
+    finish = module.finalize_plan
 
     def finish_or_fail(plan: ServicePlan) -> None:
         if plan.service.id in faulty:
             raise KeyError("nobody foresaw this")
         finish(plan)
 
-    patch.setattr(module, "finish", finish_or_fail)
+    patch.setattr(module, "finalize_plan", finish_or_fail)
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -225,18 +225,18 @@ def _something_happens(rng: Random, cluster: FakeCluster) -> None:
             cluster.deploy(a_job(rng.choice(["1", "2"]), memory_mib=rng.choice([0, 1500]), completions=2))
         case 3 if services:
             chosen = rng.choice(services)
-            if state.services[chosen].value.spec.mode is Mode.REPLICATED and chosen != "web.work":
-                cluster.commit(stacks.scale(state, chosen, rng.randrange(5)))
+            if state.services[chosen].value.spec.mode is ServiceMode.REPLICATED and chosen != "web.work":
+                cluster.commit(stacks.build_scale(state, chosen, rng.randrange(5)))
         case 4 if StackName(stack) in state.stacks:
-            cluster.commit(stacks.remove(state, StackName(stack)))
+            cluster.commit(stacks.build_stack_removal(state, StackName(stack)))
         case 5 if state.nodes:
             cluster.bad_images ^= {f"web:{rng.choice('123')}"}
         case 6 if state.nodes:
             name = rng.choice(sorted(state.nodes))
             if state.nodes[name].value.drain is None:
-                cluster.commit(nodes.drain(state, name, cluster.now, rng.choice([None, 20.0])))
+                cluster.commit(nodes.build_node_drain(state, name, cluster.now, rng.choice([None, 20.0])))
             else:
-                cluster.commit(nodes.change(state, name, cordoned=False))
+                cluster.commit(nodes.build_node_update(state, name, cordoned=False))
         case 7 if running := [task.value for task in state.tasks.values() if task.value.desired == "run"]:
             task = rng.choice(sorted(running, key=lambda each: each.id))
             cluster.publish(task, rng.choice([Phase.BACKOFF, Phase.RUNNING]), rng.choice(list(Health)))
@@ -260,5 +260,5 @@ def _some_services(rng: Random) -> list[ServiceSpec]:
     return [
         a_service("app", rng.randrange(1, 4), template).model_copy(update={"priority": rng.choice([0, 0, 0, 5])}),
         a_service("web", replicas=2, template=a_template(rng.choice("123")), depends_on=rng.choice([{}, waits])),
-        a_service("agent", mode=Mode.GLOBAL, template=a_template("1")),
+        a_service("agent", mode=ServiceMode.GLOBAL, template=a_template("1")),
     ][: rng.randrange(1, 4)]

@@ -12,11 +12,11 @@ from hypothesis import HealthCheck, settings
 from hypothesis.stateful import initialize, invariant, rule
 
 from swarmlet.model.ids import NodeId, StackName
-from swarmlet.model.objects import Desired, NodeStatus, Task
+from swarmlet.model.objects import DesiredTaskState, NodeStatus, Task
 from swarmlet.model.observed import Health, Liveness, Phase
-from swarmlet.model.service.rollout import surge
-from swarmlet.model.spec import Mode
-from swarmlet.workloads.controllers.changes.garbage_collection import COLLECTED
+from swarmlet.model.service.rollout import compute_max_surge
+from swarmlet.model.spec import ServiceMode
+from swarmlet.workloads.controllers.changes.garbage_collection import GARBAGE_COLLECTION_REASON
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from swarmlet.workloads.controllers.view.task import SlotKey, slot_key
 from tests.tiers import scaled
@@ -41,19 +41,19 @@ class ClusterLife(SlowLeaders):
         self.cluster.deploy(
             a_stack(
                 a_service("app", replicas=replicas, template=a_template(version, memory_mib=300)),
-                a_service("agent", mode=Mode.GLOBAL, template=a_template(agent)),
+                a_service("agent", mode=ServiceMode.GLOBAL, template=a_template(agent)),
             )
         )
 
     @rule(replicas=st.integers(0, 9))
     def scale(self, replicas: int) -> None:
         if APP in self.cluster.state.services:
-            self.cluster.commit(stacks.scale(self.cluster.state, APP, replicas))
+            self.cluster.commit(stacks.build_scale(self.cluster.state, APP, replicas))
 
     @rule()
     def remove(self) -> None:
         if self.cluster.state.stacks:
-            self.cluster.commit(stacks.remove(self.cluster.state, StackName("web")))
+            self.cluster.commit(stacks.build_stack_removal(self.cluster.state, StackName("web")))
 
     @rule(image=st.sampled_from([f"web:{version}" for version in VERSIONS]))
     def break_or_mend_an_image(self, image: str) -> None:
@@ -99,7 +99,7 @@ class ClusterLife(SlowLeaders):
             self.cluster.reconcile()  # nothing else of a service moves by the pass that takes its revision back
         assert up <= self.doubted_but_up(), "no leader's view alone makes a node down"
         # What was owned by what has gone now follows by the next pass.
-        assert {each.reason for each in self.cluster.decide().transactions} <= {COLLECTED}
+        assert {each.reason for each in self.cluster.decide().transactions} <= {GARBAGE_COLLECTION_REASON}
         self.check_rollout_costs_nothing(before)
         self.check_not_too_many()
 
@@ -116,8 +116,10 @@ class ClusterLife(SlowLeaders):
     @invariant()
     def nothing_stopped_runs_again(self) -> None:
         tasks = [each.value for each in self.cluster.state.tasks.values()]
-        assert not [task for task in tasks if task.desired is Desired.RUN and task.id in self.desired_once_stop]
-        self.desired_once_stop |= {task.id for task in tasks if task.desired is Desired.STOP}
+        assert not [
+            task for task in tasks if task.desired is DesiredTaskState.RUN and task.id in self.desired_once_stop
+        ]
+        self.desired_once_stop |= {task.id for task in tasks if task.desired is DesiredTaskState.STOP}
 
     def doubted_but_up(self) -> set[NodeId]:
         """Nodes that are up on record and dead for this leader, which no majority confirms."""
@@ -131,7 +133,7 @@ class ClusterLife(SlowLeaders):
 
     def ready_slots(self) -> set[SlotKey]:
         lost = {id_ for id_, node in self.cluster.nodes.items() if node.liveness is not Liveness.ALIVE}
-        return {slot_key(task, Mode.REPLICATED) for task in self.cluster.ready() if task.node not in lost}
+        return {slot_key(task, ServiceMode.REPLICATED) for task in self.cluster.ready() if task.node not in lost}
 
     def check_rollout_costs_nothing(self, before: set[SlotKey]) -> None:
         service = self.cluster.state.services.get(APP)
@@ -143,11 +145,11 @@ class ClusterLife(SlowLeaders):
             up = [node for node in self.cluster.state.nodes.values() if node.value.status is NodeStatus.UP]
             left = [node for node in self.cluster.state.nodes.values() if node.value.status is NodeStatus.LEFT]
             spec = service.value.spec
-            wanted = len(up) if spec.mode is Mode.GLOBAL else spec.replicas
+            wanted = len(up) if spec.mode is ServiceMode.GLOBAL else spec.replicas
             running = self.cluster.running(service.value.id)
-            if spec.mode is Mode.GLOBAL:
+            if spec.mode is ServiceMode.GLOBAL:
                 running = [task for task in running if task.node not in {node.value.id for node in left}]
-            assert len(running) <= wanted + surge(spec.rollout, wanted)
+            assert len(running) <= wanted + compute_max_surge(spec.rollout, wanted)
 
     def teardown(self) -> None:
         if not hasattr(self, "cluster"):
@@ -164,7 +166,7 @@ class ClusterLife(SlowLeaders):
         outcome = cluster.settle()
         assert outcome.problems == {}
         for service in cluster.state.services.values():
-            wanted = len(NODES) if service.value.spec.mode is Mode.GLOBAL else service.value.spec.replicas
+            wanted = len(NODES) if service.value.spec.mode is ServiceMode.GLOBAL else service.value.spec.replicas
             ready = cluster.ready(service.value.id)
             assert len(ready) == len(cluster.running(service.value.id)) == wanted
             assert {task.revision for task in ready} <= {service.value.revision}
@@ -172,7 +174,7 @@ class ClusterLife(SlowLeaders):
             assert cluster.state.tasks == {}
 
     def all_running(self) -> list[Task]:
-        return [each.value for each in self.cluster.state.tasks.values() if each.value.desired is Desired.RUN]
+        return [each.value for each in self.cluster.state.tasks.values() if each.value.desired is DesiredTaskState.RUN]
 
 
 ClusterLife.TestCase.settings = settings(

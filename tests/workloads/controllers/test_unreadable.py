@@ -5,10 +5,14 @@ from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.observed import Liveness
-from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from swarmlet.model.transaction import Put, Transaction
 from swarmlet.workloads.controllers.nodes import feature_level
-from swarmlet.workloads.controllers.nodes.feature_level import behind, problems, raised
+from swarmlet.workloads.controllers.nodes.feature_level import (
+    outdated_node_names,
+    raise_feature_level,
+    version_skew_warnings,
+)
 from tests.model.newer_builders import newer
 from tests.workloads.controllers.controllers_builders import (
     FakeCluster,
@@ -20,7 +24,7 @@ from tests.workloads.controllers.controllers_builders import (
 
 WEB, SHOP = ServiceId("web.app"), ServiceId("shop.app")
 
-NEXT_LEVEL = LEVEL + 1
+NEXT_LEVEL = SUPPORTED_LEVEL + 1
 
 
 def two_stacks() -> FakeCluster:
@@ -70,23 +74,23 @@ def test_the_tasks_of_a_node_that_cant_be_read_are_not_taken_for_lost() -> None:
 
 def test_the_level_rises_when_the_last_known_node_is_upgraded_and_never_sinks(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = two_stacks()
-    monkeypatch.setattr(feature_level, "LEVEL", NEXT_LEVEL)
+    monkeypatch.setattr(feature_level, "SUPPORTED_LEVEL", NEXT_LEVEL)
     for name in ("n1", "n2"):
         cluster.nodes[NodeId(name)] = replace(cluster.nodes[NodeId(name)], level=NEXT_LEVEL)
-    cluster.nodes[NodeId("n3")] = an_observed_node("n3", Liveness.DEAD, level=LEVEL)
-    assert raised(cluster.state, cluster.observed, ()) is None
-    assert behind(cluster.state, cluster.observed) == ["n3"]
-    assert "waits for n3, last seen with an older one" in problems(cluster.state, cluster.observed)[0]
+    cluster.nodes[NodeId("n3")] = an_observed_node("n3", Liveness.DEAD, level=SUPPORTED_LEVEL)
+    assert raise_feature_level(cluster.state, cluster.observed, ()) is None
+    assert outdated_node_names(cluster.state, cluster.observed) == ["n3"]
+    assert "waits for n3, last seen with an older one" in version_skew_warnings(cluster.state, cluster.observed)[0]
 
     cluster.nodes[NodeId("n3")] = an_observed_node("n3", level=NEXT_LEVEL + 1)
-    assert raised(cluster.state, cluster.observed, [NodeId("a learner")]) is None
-    change = raised(cluster.state, cluster.observed, [NodeId("n1")])
+    assert raise_feature_level(cluster.state, cluster.observed, [NodeId("a learner")]) is None
+    change = raise_feature_level(cluster.state, cluster.observed, [NodeId("n1")])
     assert change is not None and cluster.commit(change)
     assert cluster.state.level == NEXT_LEVEL
 
-    cluster.nodes[NodeId("n1")] = an_observed_node("n1", level=LEVEL)
-    assert raised(cluster.state, cluster.observed, ()) is None
-    assert problems(cluster.state, cluster.observed) == [
+    cluster.nodes[NodeId("n1")] = an_observed_node("n1", level=SUPPORTED_LEVEL)
+    assert raise_feature_level(cluster.state, cluster.observed, ()) is None
+    assert version_skew_warnings(cluster.state, cluster.observed) == [
         "n1 runs an older version than the cluster has agreed on, and can't read all that is written: upgrade it"
     ]
     cluster.set_liveness("n3", Liveness.ALIVE)

@@ -9,8 +9,8 @@ import kubernetes_validate
 import yaml
 
 from swarmlet.model.spec import StackSpec
-from swarmlet.workloads.compose import ComposeSource, Given, Unbuilt, parse_stack
-from swarmlet.workloads.kubernetes import Exported, as_yaml, to_kubernetes
+from swarmlet.workloads.compose import ComposeInputs, ComposeSource, UnbuiltImagePolicy, parse_stack
+from swarmlet.workloads.kubernetes import KubernetesExport, export_to_kubernetes, render_export_yaml
 from swarmlet.workloads.kubernetes.names import LENGTH_MAX
 
 VERSIONS = ("1.30", kubernetes_validate.latest_version())
@@ -26,11 +26,11 @@ SELECTORS = {
 
 
 def a_stack(text: str, contents: Mapping[str, str] | None = None) -> StackSpec:
-    given = Given(
+    given = ComposeInputs(
         sources=(ComposeSource("compose.yaml", dedent(text)),),
         variables={"HOME": "/home/me", "PLEX_MEDIA_PATH": "/srv/media"},
         folder="/srv/shop",
-        unbuilt=Unbuilt.EXPECT,
+        unbuilt=UnbuiltImagePolicy.EXPECT,
         contents=contents or {},
         profiles=frozenset("*"),
     )
@@ -39,48 +39,48 @@ def a_stack(text: str, contents: Mapping[str, str] | None = None) -> StackSpec:
 
 def exported(
     text: str, contents: Mapping[str, str] | None = None, *, reveal: bool = True, versions: Sequence[str] = NEWEST
-) -> Exported:
+) -> KubernetesExport:
     """Checked, every time."""
-    found = to_kubernetes(a_stack(text, contents), reveal=reveal)
+    found = export_to_kubernetes(a_stack(text, contents), reveal=reveal)
     check(found, versions)
     return found
 
 
-def web(keys: str, rest: str = "", others: Mapping[str, str] | None = None) -> Exported:
+def web(keys: str, rest: str = "", others: Mapping[str, str] | None = None) -> KubernetesExport:
     """Of a file whose service `web` has these keys; `others` are images of further services."""
     indented = "".join(f"    {line}\n" for line in dedent(keys).strip().splitlines())
     more = "".join(f"  {name}: {{image: {image}}}\n" for name, image in (others or {}).items())
     return exported(f"services:\n  web:\n    image: nginx\n{indented}{more}{dedent(rest)}")
 
 
-def the(found: Exported, kind: str, name: str | None = None) -> dict[str, Any]:
+def the(found: KubernetesExport, kind: str, name: str | None = None) -> dict[str, Any]:
     chosen = [each for each in found.documents if each["kind"] == kind and name in (None, each["metadata"]["name"])]
     (document,) = chosen
     return document
 
 
-def kinds(found: Exported) -> list[str]:
+def kinds(found: KubernetesExport) -> list[str]:
     return sorted(each["kind"] for each in found.documents)
 
 
-def pod(found: Exported, kind: str = "Deployment") -> dict[str, Any]:
+def pod(found: KubernetesExport, kind: str = "Deployment") -> dict[str, Any]:
     spec: dict[str, Any] = the(found, kind)["spec"]["template"]["spec"]
     return spec
 
 
-def container(found: Exported, kind: str = "Deployment") -> dict[str, Any]:
+def container(found: KubernetesExport, kind: str = "Deployment") -> dict[str, Any]:
     (only,) = pod(found, kind)["containers"]
     return only  # type: ignore[no-any-return]
 
 
-def noted(found: Exported) -> set[str]:
+def noted(found: KubernetesExport) -> set[str]:
     """Keys that could not be said in full, less what every service has to say of rollbacks."""
     return {note.key for note in found.notes if "rolled back by itself" not in note.message}
 
 
-def check(found: Exported, versions: Sequence[str] = NEWEST) -> None:
+def check(found: KubernetesExport, versions: Sequence[str] = NEWEST) -> None:
     """Strictly valid, and whole: names are distinct, and whatever is referred to is there, before it is."""
-    assert list(yaml.safe_load_all(as_yaml(found))) == list(found.documents)
+    assert list(yaml.safe_load_all(render_export_yaml(found))) == list(found.documents)
     named = [(each["kind"], each["metadata"]["name"]) for each in found.documents]
     assert len(set(named)) == len(named)
     for document in found.documents:

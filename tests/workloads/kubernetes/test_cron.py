@@ -8,16 +8,16 @@ from cronsim import CronSim
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmlet.workloads.kubernetes.document import Notes
-from swarmlet.workloads.kubernetes.jobs import SCHEDULE_KEY, cron_of
+from swarmlet.workloads.kubernetes.document import ExportNotes
+from swarmlet.workloads.kubernetes.jobs import SCHEDULE_KEY, convert_cron_schedule
 from tests.tiers import scaled
 
 MONDAY = datetime(2024, 1, 1, tzinfo=UTC)
 
 
 def converted(schedule: str) -> tuple[str, list[str]]:
-    notes = Notes("web")
-    found = cron_of(schedule, notes)
+    notes = ExportNotes("web")
+    found = convert_cron_schedule(schedule, notes)
     assert {note.key for note in notes.found} <= {SCHEDULE_KEY}
     return found, [note.message for note in notes.found]
 

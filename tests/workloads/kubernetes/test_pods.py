@@ -6,7 +6,7 @@ import re
 import pytest
 
 from swarmlet.model.spec import CommandProbe, HealthCheck, ServiceSpec, StackSpec, TaskTemplate
-from swarmlet.workloads.kubernetes import to_kubernetes
+from swarmlet.workloads.kubernetes import export_to_kubernetes
 from tests.workloads.kubernetes.kubernetes_builders import VERSIONS, check, container, exported, noted, pod, the, web
 
 
@@ -39,7 +39,7 @@ def test_programs_get_every_dollar_that_is_written(text: str) -> None:
         ),
     )
 
-    found = container(to_kubernetes(StackSpec(name="shop", services={"web": spec}), reveal=True))
+    found = container(export_to_kubernetes(StackSpec(name="shop", services={"web": spec}), reveal=True))
 
     probe = found["livenessProbe"]["exec"]["command"]
     words = (*found["command"], *found["args"], found["env"][0]["value"], *probe)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.workloads.kubernetes.names import dns_name
+from swarmlet.workloads.kubernetes.names import to_dns_label
 from tests.workloads.kubernetes.kubernetes_builders import REAL, VERSIONS, a_stack, exported, the
 
 CONTENTS = {"db/password.txt": "aHVzaA=="}
@@ -22,13 +22,13 @@ def test_a_real_stack_is_exported(path: Path) -> None:
     found = exported(path.read_text(), CONTENTS, versions=VERSIONS)
 
     workloads = {each["metadata"]["name"]: each for each in found.documents if each["kind"] in WORKLOADS}
-    assert workloads.keys() == {dns_name(name) for name in declared}
+    assert workloads.keys() == {to_dns_label(name) for name in declared}
     for name, service in declared.items():
-        template = workloads[dns_name(name)]["spec"]["template"]
+        template = workloads[to_dns_label(name)]["spec"]["template"]
         (container,) = template["spec"]["containers"]
         assert container["image"] == service.template.image
         assert {each["name"] for each in container.get("env", [])} == service.template.environment.keys()
-        selector = the(found, "Service", dns_name(name))["spec"]["selector"]
+        selector = the(found, "Service", to_dns_label(name))["spec"]["selector"]
         assert selector.items() <= template["metadata"]["labels"].items()
     published = {
         port["port"]

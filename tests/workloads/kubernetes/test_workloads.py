@@ -5,18 +5,18 @@ from pathlib import Path
 
 import pytest
 
+from swarmlet.model.encrypted_fields import SensitiveField
 from swarmlet.model.frozen import Frozen
-from swarmlet.model.sealed_fields import PrivateField
 from swarmlet.model.service.container import ContainerOptions
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.workloads import kubernetes
-from swarmlet.workloads.kubernetes.names import distinct_names, dns_name, file_keys
+from swarmlet.workloads.kubernetes.names import config_map_keys, to_dns_label, unique_dns_labels
 from tests.workloads.kubernetes.kubernetes_builders import exported, kinds, noted, the, web
 
 MEANS_NOTHING_THERE = {
     ServiceSpec: ["optional_dependencies", "has_dns_round_robin"],
     TaskTemplate: [
-        *(each.twin for each in PrivateField),
+        *(each.ciphertext_field for each in SensitiveField),
         "scraped_ports",
         "ingress_ports",
         "bound_to",
@@ -293,18 +293,18 @@ def test_a_service_keeps_its_name_where_another_ones_object_would_have_it() -> N
 
 @pytest.mark.parametrize("text", ["a" * 100, "_", "1", "A.b_c", "-x-", "ü"])
 def test_any_name_becomes_one_of_kubernetes(text: str) -> None:
-    name = dns_name(text)
+    name = to_dns_label(text)
 
     assert 1 <= len(name) <= 63 and name[0].isalpha() and name[-1] != "-"
     assert name.isascii() and name == name.lower()
 
 
 def test_names_that_become_one_are_told_apart() -> None:
-    assert len(set(distinct_names(["a_b", "a-b", "a.b", "x" * 80, "x" * 81]).values())) == 5
-    second = distinct_names(["a-b", "a_b"])["a_b"]
-    assert len(set(distinct_names([second, "a-b", "a_b"]).values())) == 3
-    assert distinct_names(["a"], taken=["a"])["a"] != "a"
-    assert len(set(file_keys(["/a/x", "/b/x", "/c/.."]).values())) == 3
+    assert len(set(unique_dns_labels(["a_b", "a-b", "a.b", "x" * 80, "x" * 81]).values())) == 5
+    second = unique_dns_labels(["a-b", "a_b"])["a_b"]
+    assert len(set(unique_dns_labels([second, "a-b", "a_b"]).values())) == 3
+    assert unique_dns_labels(["a"], taken=["a"])["a"] != "a"
+    assert len(set(config_map_keys(["/a/x", "/b/x", "/c/.."]).values())) == 3
 
 
 @pytest.mark.parametrize("model", [ServiceSpec, TaskTemplate, ContainerOptions])

@@ -2,14 +2,14 @@
 
 from pathlib import Path
 
-from swarmlet.cluster.transport.id_lists import packed_ids
+from swarmlet.cluster.transport.id_lists import encode_ids
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import NodeStatus
-from swarmlet.workloads.leader.death_quorum import GONE
+from swarmlet.workloads.leader.failure_quorum import FAILURE_REPORT_METHOD
 from tests.cluster.drivers_builders import nodes, until
 
 X = NodeId("x" * 16)
-OPINION = packed_ids([X])
+OPINION = encode_ids([X])
 
 
 async def test_the_leader_goes_by_what_a_majority_of_voters_told_it(tmp_path: Path) -> None:
@@ -20,17 +20,17 @@ async def test_the_leader_goes_by_what_a_majority_of_voters_told_it(tmp_path: Pa
         learner = next(node for node in made if node.id not in voters)
 
         for teller in (learner, followers[0]):
-            assert teller.network.notify(leader.id, GONE, OPINION)
-        await until(lambda: followers[0].id in leader.deaths._opinions)
-        assert leader.deaths.confirmed() == set(), "a learner and one of three voters"
+            assert teller.network.notify(leader.id, FAILURE_REPORT_METHOD, OPINION)
+        await until(lambda: followers[0].id in leader.deaths._reports)
+        assert leader.deaths.confirmed_failures() == set(), "a learner and one of three voters"
 
-        assert followers[1].network.notify(leader.id, GONE, OPINION)
-        await until(lambda: leader.deaths.confirmed() == {X})
-        assert learner.id not in leader.deaths._opinions
+        assert followers[1].network.notify(leader.id, FAILURE_REPORT_METHOD, OPINION)
+        await until(lambda: leader.deaths.confirmed_failures() == {X})
+        assert learner.id not in leader.deaths._reports
 
-        assert followers[1].network.notify(leader.id, GONE, packed_ids([]))
-        await until(lambda: leader.deaths.confirmed() == set())
-        assert followers[1].network.notify(leader.id, GONE, b"\xc1")
+        assert followers[1].network.notify(leader.id, FAILURE_REPORT_METHOD, encode_ids([]))
+        await until(lambda: leader.deaths.confirmed_failures() == set())
+        assert followers[1].network.notify(leader.id, FAILURE_REPORT_METHOD, b"\xc1")
         await until(lambda: leader.deaths.malformed == 1)
 
 
@@ -52,5 +52,5 @@ async def test_a_node_that_is_gone_for_all_is_down_and_one_that_is_alone_says_so
 
         await made.stop(made.name_of(second))
         await until(lambda: any("alone: 1 of 3 voters" in each for each in leader.deaths.problems()))
-        assert second.id not in leader.deaths.confirmed()
+        assert second.id not in leader.deaths.confirmed_failures()
         assert status(second.id) is NodeStatus.UP

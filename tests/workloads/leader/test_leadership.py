@@ -19,9 +19,9 @@ from swarmlet.model.revisions import RolloutState
 from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy
 from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.model.transaction import Compare, Put, Transaction
-from swarmlet.workloads.controllers import Outcome, isolation
-from swarmlet.workloads.controllers.outcome import Situation
-from swarmlet.workloads.controllers.passes import Passes
+from swarmlet.workloads.controllers import ReconcileResult, isolation
+from swarmlet.workloads.controllers.incremental import IncrementalReconciler
+from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from swarmlet.workloads.leader import leadership
 from tests.cluster.drivers_builders import nodes, until
@@ -47,14 +47,14 @@ def a_stack(*names: str) -> StackSpec:
 async def test_a_service_whose_transactions_fail_holds_up_no_other(
     spoilt: Transaction, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def decide(passes: Passes, situation: Situation) -> Outcome:
-        outcome = passes.next(situation)
-        return replace(outcome, of_services={**outcome.of_services, BAD: [spoilt]})
+    async def decide(passes: IncrementalReconciler, situation: ReconcileInput) -> ReconcileResult:
+        outcome = passes.run_pass(situation)
+        return replace(outcome, service_transactions={**outcome.service_transactions, BAD: [spoilt]})
 
-    monkeypatch.setattr(leadership, "decide", decide)
+    monkeypatch.setattr(leadership, "run_reconcile_pass", decide)
     async with nodes(tmp_path, count=1) as made:
         consensus = (await made.led()).consensus
-        await consensus.submit(stacks.deploy(consensus.replica.state, a_stack("bad", "good"), now=1.0))
+        await consensus.submit(stacks.build_deploy(consensus.replica.state, a_stack("bad", "good"), now=1.0))
 
         await until(lambda: GOOD in consensus.replica.state.rollouts)
 
@@ -67,18 +67,18 @@ async def test_a_service_whose_transactions_are_refused_is_tried_ever_more_seldo
     tried_at: list[float] = []
     too_large = Transaction((), (Put("x", b"x" * (OBJECT_SIZE_BYTES_MAX + 1)),))
 
-    async def decide(passes: Passes, situation: Situation) -> Outcome:
-        outcome = passes.next(situation)
+    async def decide(passes: IncrementalReconciler, situation: ReconcileInput) -> ReconcileResult:
+        outcome = passes.run_pass(situation)
         if BAD not in situation.state.services or BAD in situation.aside:
             return outcome
         tried_at.append(time.monotonic())
-        return replace(outcome, of_services={BAD: [too_large]})
+        return replace(outcome, service_transactions={BAD: [too_large]})
 
-    monkeypatch.setattr(leadership, "decide", decide)
+    monkeypatch.setattr(leadership, "run_reconcile_pass", decide)
     monkeypatch.setattr(isolation, "RETRY", Backoff(0.05, 60.0))
     async with nodes(tmp_path, count=1) as made:
         consensus = (await made.led()).consensus
-        await consensus.submit(stacks.deploy(consensus.replica.state, a_stack("bad"), now=1.0))
+        await consensus.submit(stacks.build_deploy(consensus.replica.state, a_stack("bad"), now=1.0))
 
         await until(lambda: len(tried_at) == 6)
 
@@ -89,14 +89,14 @@ async def test_a_service_whose_transactions_are_refused_is_tried_ever_more_seldo
 async def test_a_leader_that_can_decide_nothing_hands_over_to_each_of_the_others_and_then_one_stays(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def decide(*_args: Any) -> Outcome:
+    async def decide(*_args: Any) -> ReconcileResult:
         raise KeyError("nobody foresaw this")
 
     monkeypatch.setattr(leadership, "FAILED_WAIT_S", 0.02)
     async with nodes(tmp_path) as made:
         led: list[NodeId] = []
         with monkeypatch.context() as patch:
-            patch.setattr(leadership, "decide", decide)
+            patch.setattr(leadership, "run_reconcile_pass", decide)
 
             def every_one_has_led() -> bool:
                 if (leader := made.leader) and leader.id not in led[-1:]:
@@ -111,7 +111,7 @@ async def test_a_leader_that_can_decide_nothing_hands_over_to_each_of_the_others
             assert "nobody foresaw this" in leader.leadership.problems()[0]
 
         consensus = leader.consensus
-        await consensus.submit(stacks.deploy(consensus.replica.state, a_stack("good"), now=1.0))
+        await consensus.submit(stacks.build_deploy(consensus.replica.state, a_stack("good"), now=1.0))
         await until(lambda: GOOD in consensus.replica.state.rollouts)
         await until(lambda: leader.leadership.problems() == [])  # the round goes on for a moment after that commit
 
@@ -123,7 +123,7 @@ async def test_a_leader_whose_clock_leaps_gives_nothing_up(tmp_path: Path) -> No
         leader = await made.led()
         consensus = leader.consensus
         stack = StackSpec(name="web", services={"good": service})
-        await consensus.submit(stacks.deploy(consensus.replica.state, stack, now=time.time()))
+        await consensus.submit(stacks.build_deploy(consensus.replica.state, stack, now=time.time()))
         await until(lambda: consensus.replica.state.tasks_of(GOOD))
         (task,) = (each.value for each in consensus.replica.state.tasks_of(GOOD))
         place = next(node for node in made if node.id == task.node)
@@ -147,18 +147,20 @@ async def test_a_whole_pass_over_many_tasks_runs_off_the_loop_and_a_partial_one_
 ) -> None:
     threads: list[threading.Thread] = []
 
-    class Watched(Passes):
-        def whole(self, situation: Situation) -> Outcome:
+    class Watched(IncrementalReconciler):
+        def whole(self, situation: ReconcileInput) -> ReconcileResult:
             threads.append(threading.current_thread())
-            return super().whole(situation)
+            return super().run_full_pass(situation)
 
     monkeypatch.setattr(leadership, "TASKS_ON_LOOP_MAX", 1)
     cluster, passes = FakeCluster.of("n1"), Watched()
     cluster.deploy(a_stack("one", "two"))
     cluster.settle()
-    situation = Situation(cluster.state, cluster.observed, cluster.now)
+    situation = ReconcileInput(cluster.state, cluster.observed, cluster.now)
 
-    assert await leadership.decide(passes, situation) == await leadership.decide(passes, situation)
+    assert await leadership.run_reconcile_pass(passes, situation) == await leadership.run_reconcile_pass(
+        passes, situation
+    )
 
     (thread,) = threads
     assert thread is not threading.current_thread()
@@ -168,21 +170,23 @@ async def test_a_whole_pass_over_many_tasks_runs_off_the_loop_and_a_partial_one_
 async def test_passes_leave_the_loop_where_rules_are_many(scope: str, monkeypatch: pytest.MonkeyPatch) -> None:
     on_loop: list[bool] = []
 
-    class Watched(Passes):
-        def part(self, situation: Situation) -> Outcome | None:
+    class Watched(IncrementalReconciler):
+        def part(self, situation: ReconcileInput) -> ReconcileResult | None:
             on_loop.append(threading.current_thread() is threading.main_thread())
-            return super().part(situation)
+            return super().try_incremental_pass(situation)
 
     monkeypatch.setattr(leadership, "RULES_ON_LOOP_MAX", 3)
     cluster, passes = FakeCluster.of("n1"), Watched()
     cluster.deploy(a_stack("one", "two"))
     cluster.settle()
-    situation = Situation(cluster.state, cluster.observed, cluster.now)
+    situation = ReconcileInput(cluster.state, cluster.observed, cluster.now)
 
     for names in ("a", "ab", "ab"):
         policy = SecurityPolicy(scope=scope, rules=tuple(CelRule(name=each, expression="true") for each in names))
         situation.state.put(policy.key, encode(policy), situation.state.revision)
-        assert await leadership.decide(passes, situation) == Passes().whole(situation)
+        assert await leadership.run_reconcile_pass(passes, situation) == IncrementalReconciler().run_full_pass(
+            situation
+        )
 
     assert on_loop == [True, False, False]
 
@@ -205,7 +209,7 @@ async def test_the_small_transactions_of_several_services_are_proposed_at_once(
                 under_way -= 1
 
         monkeypatch.setattr(consensus, "submit", counted)
-        await submit(stacks.deploy(consensus.replica.state, a_stack(*"abcde"), now=1.0))
+        await submit(stacks.build_deploy(consensus.replica.state, a_stack(*"abcde"), now=1.0))
 
         await until(lambda: len(consensus.replica.state.rollouts) == 5)
 
@@ -216,4 +220,4 @@ def test_a_batch_of_services_is_bounded_by_its_operations_and_keeps_their_order(
     counts = {"a": 40, "b": 40, "c": 40, "d": 500, "e": 1}
     turns = {ServiceId(name): [Transaction((), (Put("x", b""),) * count)] for name, count in counts.items()}
 
-    assert list(Outcome([], turns).batches()) == [["a", "b"], ["c"], ["d"], ["e"]]
+    assert list(ReconcileResult([], turns).batches()) == [["a", "b"], ["c"], ["d"], ["e"]]

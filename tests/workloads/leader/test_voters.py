@@ -3,7 +3,7 @@
 import asyncio
 from pathlib import Path
 
-from swarmlet.cluster.raft.log_positions import LogPositionCalls
+from swarmlet.cluster.raft.log_positions import ReplicationProgressRpc
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
 from swarmlet.workloads.controllers import voters as voter_commands
@@ -25,7 +25,7 @@ async def choose(made: Nodes, *names: str) -> None:
     await until(lambda: all(membership.observed().liveness(node.id) is Liveness.ALIVE for node in made))
     consensus = (await made.led()).consensus
     observed = membership.observed()
-    change = voter_commands.choose(consensus.replica.state, observed, consensus.raft.membership.voters, names)
+    change = voter_commands.pin_voters(consensus.replica.state, observed, consensus.raft.membership.voters, names)
     assert (await consensus.submit(change)).succeeded
 
 
@@ -43,7 +43,7 @@ async def test_a_list_moves_all_votes_and_the_leadership_and_is_kept_by_the_next
         assert voters(made) == wanted
 
         consensus = (await made.led()).consensus
-        await consensus.submit(voter_commands.release(consensus.replica.state))
+        await consensus.submit(voter_commands.unpin_voters(consensus.replica.state))
         await until(lambda: len(voters(made)) == 3)
 
 
@@ -59,13 +59,13 @@ async def test_a_leader_that_dies_loses_its_vote_to_the_learner(tmp_path: Path) 
 
 async def test_any_peer_says_how_far_the_logs_are(tmp_path: Path) -> None:
     async with nodes(tmp_path) as made:
-        calls = {node.id: LogPositionCalls(node.consensus, node.network) for node in made}
+        calls = {node.id: ReplicationProgressRpc(node.consensus, node.network) for node in made}
         leader = await made.led()
         await until(lambda: len(voters(made)) == 3)
         before = leader.consensus.raft.last_index
 
         async with asyncio.timeout(10):
-            positions = await calls[made.follower().id].ask()
+            positions = await calls[made.follower().id].fetch()
 
         assert positions is not None
         assert before <= positions.last_index <= leader.consensus.raft.last_index

@@ -8,9 +8,16 @@ from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import Liveness
 from swarmlet.model.service.placement import Constraint, Placement, ServiceAffinity, Taint
 from swarmlet.model.spec import Resources
-from swarmlet.workloads.scheduler import Cluster, ClusterCapacity, NodeAccount, Placed, PlacementRequest, Unplaceable
-from swarmlet.workloads.scheduler.placement import RULES, refused_by
-from swarmlet.workloads.scheduler.rules import Prepared
+from swarmlet.workloads.scheduler import (
+    ClusterCapacity,
+    ClusterTopology,
+    NodeAccount,
+    Placed,
+    PlacementRequest,
+    Unplaceable,
+)
+from swarmlet.workloads.scheduler.placement import RULES, collect_rejections
+from swarmlet.workloads.scheduler.rules import PreparedRules
 
 MIB = 1024 * 1024
 
@@ -68,17 +75,17 @@ def beside(service: str, per: str = "node.id", required: bool = True) -> Service
 
 def place(request: PlacementRequest, nodes: Sequence[NodeAccount]) -> Placed | Unplaceable:
     """One task by the rules alone, without any of the short cuts of `ClusterCapacity`. Changes nothing."""
-    cluster = Cluster(nodes)
-    prepared = Prepared.of(request, cluster, RULES)
-    fitting = [node for node in nodes if prepared.refusal(node) is None]
+    cluster = ClusterTopology(nodes)
+    prepared = PreparedRules.of(request, cluster, RULES)
+    fitting = [node for node in nodes if prepared.rejection_reason(node) is None]
     if not fitting:
-        return refused_by(prepared, nodes)
+        return collect_rejections(prepared, nodes)
     return Placed(min(fitting, key=prepared.rank).id, request)
 
 
 def refusal(ledger: ClusterCapacity, node: NodeId, request: PlacementRequest) -> str | None:
     """Why a task can't go there as things are."""
-    return ledger.filters(request).refusal(ledger.cluster.nodes[node])
+    return ledger.prepare_filters(request).rejection_reason(ledger.cluster.nodes[node])
 
 
 def nodes_of(ledger: ClusterCapacity) -> list[NodeAccount]:

@@ -6,9 +6,9 @@ import hypothesis.strategies as st
 from hypothesis import given, settings
 
 from swarmlet.model.ids import NodeId
-from swarmlet.model.service.placement import Placement, Strategy
+from swarmlet.model.service.placement import Placement, PlacementStrategy
 from swarmlet.workloads.scheduler import ClusterCapacity, NodeAccount, Placed, PlacementRequest, Unplaceable
-from swarmlet.workloads.scheduler.rules import Refusing, Rules
+from swarmlet.workloads.scheduler.rules import NodeFilter, SchedulerRules
 from swarmlet.workloads.scheduler.scores import SCORES
 from tests.tiers import scaled
 from tests.workloads.scheduler.scheduler_builders import (
@@ -41,7 +41,7 @@ placements = st.builds(
     spread=st.sampled_from([(), ("node.labels.zone",), ("node.labels.zone", "node.labels.disk")]),
     per_node_max=st.sampled_from([0, 2]),
     affinities=wishes,
-    strategy=st.sampled_from(Strategy),
+    strategy=st.sampled_from(PlacementStrategy),
 )
 requests = st.builds(
     a_request,
@@ -85,7 +85,7 @@ def test_the_ledger_decides_as_single_placements_do(nodes: list[NodeAccount], wa
     for request in wanted:
         expected = place(request, one_by_one)
         if isinstance(expected, Placed):
-            next(node for node in one_by_one if node.id == expected.node).book(request)
+            next(node for node in one_by_one if node.id == expected.node).book_task(request)
         assert ledger.place(request) == expected
 
 
@@ -168,7 +168,7 @@ def test_ten_thousand_tasks_of_a_hundred_services_visit_each_node_twice_per_serv
         return None
 
     ledger = ClusterCapacity(
-        [a_node(f"n{i:04}") for i in range(1000)], Rules((lambda *_: [Refusing(counting)],), SCORES)
+        [a_node(f"n{i:04}") for i in range(1000)], SchedulerRules((lambda *_: [NodeFilter(counting)],), SCORES)
     )
     for service in range(100):
         request = a_request(f"s{service}.x", memory_mib=1)

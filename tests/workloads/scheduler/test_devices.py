@@ -7,8 +7,8 @@ from hypothesis import given
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.spec import ALL_DEVICES, Resources
 from swarmlet.workloads.scheduler import ClusterCapacity, NodeAccount, Placed, PlacementRequest, Unplaceable
-from swarmlet.workloads.scheduler.nodes import Allocated
-from swarmlet.workloads.scheduler.preemption import Preemption, Resident
+from swarmlet.workloads.scheduler.nodes import AllocatedDevices
+from swarmlet.workloads.scheduler.preemption import Preemption, PreemptionCandidate
 from tests.workloads.scheduler.scheduler_builders import a_node, nodes_of, place, refusal
 
 GPUS = ("nvidia.com/gpu=0", "nvidia.com/gpu=1", "nvidia.com/gpu=2")
@@ -32,7 +32,7 @@ def why(request: PlacementRequest, node: NodeAccount) -> str:
     return answer.reasons[node.id] if isinstance(answer, Unplaceable) else ""
 
 
-def given_to(node: NodeAccount, request: PlacementRequest) -> Allocated:
+def given_to(node: NodeAccount, request: PlacementRequest) -> AllocatedDevices:
     answer = ClusterCapacity([node]).place(request)
     assert isinstance(answer, Placed), str(answer)
     return answer.request.allocated
@@ -80,7 +80,7 @@ def test_a_node_without_names_gives_no_ids() -> None:
 
 def test_while_nobody_knows_who_has_which_the_node_chooses() -> None:
     node = named()
-    node.book(wants(1))
+    node.book_task(wants(1))
 
     assert given_to(node, wants(1)) == {}
     assert why(wants(ids=("2",)), node).startswith("which of its gpu are taken is not known")
@@ -89,10 +89,10 @@ def test_while_nobody_knows_who_has_which_the_node_chooses() -> None:
 def test_what_is_released_is_free_again() -> None:
     node = named()
     holder = held(wants(1), GPUS[0])
-    node.book(holder, leaving=True)
+    node.book_task(holder, leaving=True)
     assert why(wants(ids=("0",)), node) == "its gpu 0 is taken"
 
-    node.book(holder, -1, leaving=True)
+    node.book_task(holder, -1, leaving=True)
     assert given_to(node, wants(ids=("0",))) == {"gpu": (GPUS[0],)}
 
 
@@ -108,11 +108,11 @@ def test_many_in_a_row_that_want_one_id_get_it_once_a_node() -> None:
 
 def test_who_has_the_wanted_one_gives_way_and_nobody_else() -> None:
     ledger = ClusterCapacity([named()])
-    residents = [Resident(name, held(wants(1), gpu)) for name, gpu in zip("abc", GPUS, strict=True)]  # type: ignore[arg-type]
+    residents = [PreemptionCandidate(name, held(wants(1), gpu)) for name, gpu in zip("abc", GPUS, strict=True)]  # type: ignore[arg-type]
     for each in residents:
         ledger.assign(nodes_of(ledger)[0].id, each.request)
 
-    found = Preemption(ledger, {nodes_of(ledger)[0].id: residents}).displace(wants(ids=("1",), priority=5))
+    found = Preemption(ledger, {nodes_of(ledger)[0].id: residents}).find_victims(wants(ids=("1",), priority=5))
 
     assert found is not None and [each.task for each in found.victims] == ["b"]
     assert refusal(ledger, nodes_of(ledger)[0].id, wants(ids=("1",))) == "its gpu 1 is taken", "the ledger is as before"
@@ -143,4 +143,4 @@ def test_whatever_comes_and_goes_no_two_hold_the_same_and_all_that_fit_are_given
         assert len(owned) == len(set(owned))
     for node, each in there:
         ledger.release(node.id, each)
-    assert not any(node.is_held("gpu", id_) for node in nodes_of(ledger) for id_ in GPUS)
+    assert not any(node.is_device_in_use("gpu", id_) for node in nodes_of(ledger) for id_ in GPUS)

@@ -4,7 +4,14 @@ import pytest
 
 from swarmlet.model.service.placement import Placement, Taint, TaintEffect, Toleration
 from swarmlet.model.spec import ALL_DEVICES
-from swarmlet.workloads.scheduler import Cluster, ClusterCapacity, NodeAccount, Placed, PlacementRequest, Unplaceable
+from swarmlet.workloads.scheduler import (
+    ClusterCapacity,
+    ClusterTopology,
+    NodeAccount,
+    Placed,
+    PlacementRequest,
+    Unplaceable,
+)
 from tests.workloads.scheduler.scheduler_builders import (
     a_constraint,
     a_node,
@@ -93,7 +100,7 @@ def test_a_node_with_a_full_disk_gets_only_what_belongs_there() -> None:
 
 def test_devices_are_counted() -> None:
     node = a_node("n1", devices={"gpu": 2})
-    node.book(a_request("ml.train", devices={"gpu": 1}))
+    node.book_task(a_request("ml.train", devices={"gpu": 1}))
 
     assert why(a_request(devices={"gpu": 1}), node) == ""
     assert why(a_request(devices={"gpu": 2}), node) == "needs 2 × gpu, 1 of 2 free"
@@ -105,51 +112,51 @@ def test_who_wants_all_devices_leaves_none_for_others_and_takes_none_away() -> N
 
     assert why(everything, node) == ""
     assert why(everything, a_node("n2")) == "has no gpu"
-    node.book(everything)
+    node.book_task(everything)
     assert why(a_request(devices={"gpu": 1}), node) == "needs 1 × gpu, 0 of 2 free"
     assert why(everything, node) == "needs all × gpu, 0 of 2 free"
-    node.book(everything, -1)
-    node.book(a_request(devices={"gpu": 1}))
+    node.book_task(everything, -1)
+    node.book_task(a_request(devices={"gpu": 1}))
     assert why(everything, node) == "needs all × gpu, 1 of 2 free"
 
 
 def test_a_port_of_the_node_is_had_once_and_freed_when_its_task_is_gone() -> None:
     node, holder = a_node("n1"), a_request("dns.app", host_ports=(53,))
-    node.book(holder, leaving=True)
+    node.book_task(holder, leaving=True)
 
     assert why(a_request(host_ports=(53, 80)), node) == "port 53 of the node is taken"
-    node.book(holder, -1, leaving=True)
+    node.book_task(holder, -1, leaving=True)
     assert why(a_request(host_ports=(53, 80)), node) == ""
 
 
 def test_a_node_gets_no_more_tasks_of_a_service_than_its_limit() -> None:
     node, limited = a_node("n1"), a_request(placement=Placement(per_node_max=1))
-    node.book(limited, leaving=True)
+    node.book_task(limited, leaving=True)
     assert why(limited, node) == "", "one that is about to be replaced does not hold up its successor"
 
-    node.book(limited)
+    node.book_task(limited)
 
     assert why(limited, node) == "has 1 of its tasks, and 1 is the most a node may get"
 
 
 def test_a_task_goes_only_beside_the_service_that_it_needs() -> None:
     lone, mate, near = a_node("n1"), a_node("n2", labels={"zone": "a"}), a_node("n3", labels={"zone": "a"})
-    mate.book(a_request("web.db"))
+    mate.book_task(a_request("web.db"))
 
     assert why(a_request(placement=Placement(affinities=(beside("web.db"),))), lone, near) == (
         "no task of web.db is there"
     )
     by_zone = a_request(placement=Placement(affinities=(beside("web.db", ZONE),)))
     assert place(by_zone, [lone, mate, near]) == Placed(near.id, by_zone)
-    mate.book(a_request("web.db"), -1)
+    mate.book_task(a_request("web.db"), -1)
     assert why(by_zone, lone, mate, near) == f"no task of web.db is where {ZONE} is not set"
 
 
 def test_a_task_keeps_away_and_is_kept_away_from_both_sides() -> None:
     shy, other = a_request("web.shy", placement=Placement(affinities=(away_from("web.db"),))), a_request("web.db")
     first, second = a_node("n1"), a_node("n2")
-    first.book(other)
-    second.book(shy)
+    first.book_task(other)
+    second.book_task(shy)
 
     assert why(shy, first) == "a task of web.db is there"
     assert why(other, second) == "a task that keeps away from it is there"
@@ -166,7 +173,7 @@ def test_keeping_away_holds_over_whole_domains_and_among_the_same_service() -> N
 
 
 def test_rules_that_have_nothing_to_do_with_a_task_are_not_asked() -> None:
-    nodes = Cluster([a_node("n1")])
+    nodes = ClusterTopology([a_node("n1")])
     capacity = ClusterCapacity(nodes.nodes.values())
 
     assert refusal(capacity, a_node("n1").id, a_request()) is None

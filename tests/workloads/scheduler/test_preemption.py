@@ -8,11 +8,11 @@ from hypothesis import given, settings
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.service.placement import Placement
 from swarmlet.workloads.scheduler import ClusterCapacity, PlacementRequest
-from swarmlet.workloads.scheduler.preemption import Preemption, Resident
+from swarmlet.workloads.scheduler.preemption import Preemption, PreemptionCandidate
 from tests.tiers import scaled
 from tests.workloads.scheduler.scheduler_builders import a_node, a_request, away_from, nodes_of, refusal
 
-Residents = dict[NodeId, list[Resident]]
+Residents = dict[NodeId, list[PreemptionCandidate]]
 
 tasks = st.builds(
     a_request,
@@ -51,14 +51,16 @@ def a_full_cluster(drawn: list[list[PlacementRequest]]) -> tuple[ClusterCapacity
             request = alike.setdefault(repr(each), each)
             if refusal(ledger, node, request) is None:
                 ledger.assign(node, request)
-                residents.setdefault(node, []).append(Resident(TaskId(f"{node}-{at}"), request))
+                residents.setdefault(node, []).append(PreemptionCandidate(TaskId(f"{node}-{at}"), request))
     return ledger, residents
 
 
 full_clusters = st.lists(st.lists(tasks, max_size=7), min_size=1, max_size=4).map(a_full_cluster)
 
 
-def fits_without(ledger: ClusterCapacity, node: NodeId, gone: tuple[Resident, ...], request: PlacementRequest) -> bool:
+def fits_without(
+    ledger: ClusterCapacity, node: NodeId, gone: tuple[PreemptionCandidate, ...], request: PlacementRequest
+) -> bool:
     for each in gone:
         ledger.release(node, each.request)
     fits = refusal(ledger, node, request) is None
@@ -75,7 +77,7 @@ def test_none_of_the_displaced_can_be_spared(
     ledger, residents = cluster
     before = {node.id: (node.tasks, node.reserved_memory_bytes) for node in nodes_of(ledger)}
 
-    found = Preemption(ledger, residents).displace(request)
+    found = Preemption(ledger, residents).find_victims(request)
 
     assert {node.id: (node.tasks, node.reserved_memory_bytes) for node in nodes_of(ledger)} == before
     if found is None:
@@ -96,7 +98,7 @@ def test_the_least_important_that_will_do_give_way_and_room_that_can_be_had_is_f
     if any(refusal(ledger, node.id, request) is None for node in nodes_of(ledger)):
         return  # nobody has to give way
 
-    found = Preemption(ledger, residents).displace(request)
+    found = Preemption(ledger, residents).find_victims(request)
 
     possible = [
         max(each.request.priority for each in gone)
@@ -124,8 +126,8 @@ def test_many_in_a_row_displace_the_same_as_one_at_a_time(
     preemption = Preemption(ledger, residents)
 
     for request in wanted:
-        found = preemption.displace(request)
-        assert found == Preemption(ledger, residents).displace(request)
+        found = preemption.find_victims(request)
+        assert found == Preemption(ledger, residents).find_victims(request)
         for victim in found.victims if found else ():
             ledger.release(found.node, victim.request)
             residents[found.node].remove(victim)
@@ -137,13 +139,13 @@ def test_equal_tasks_search_only_the_nodes_where_something_changed() -> None:
     small, large = a_request("a.x", memory_mib=100), a_request("vip.x", memory_mib=100, priority=1)
     nodes = [NodeId(f"n{number}") for number in range(10)]
     ledger = ClusterCapacity([a_node(node, memory_mib=200) for node in nodes])
-    residents = {node: [Resident(TaskId(f"{node}-{at}"), small) for at in range(2)] for node in nodes}
+    residents = {node: [PreemptionCandidate(TaskId(f"{node}-{at}"), small) for at in range(2)] for node in nodes}
     for node in nodes * 2:
         ledger.assign(node, small)
     preemption = Preemption(ledger, residents)
 
     for _ in range(5):
-        found = preemption.displace(large)
+        found = preemption.find_victims(large)
         assert found is not None
         ledger.release(found.node, small)
         residents[found.node].remove(found.victims[0])
@@ -158,10 +160,12 @@ def test_one_large_task_gives_way_rather_than_many_small_ones_and_a_small_one_ra
     for name, size in (("a", 100), ("b", 100), ("c", 100), ("d", 200), ("e", 300)):
         request = a_request(f"{name}.x", memory_mib=size)
         ledger.assign(NodeId("n1"), request)
-        residents.append(Resident(TaskId(name), request))
+        residents.append(PreemptionCandidate(TaskId(name), request))
 
     def victims(size: int) -> list[str]:
-        found = Preemption(ledger, {NodeId("n1"): residents}).displace(a_request("vip.x", memory_mib=size, priority=1))
+        found = Preemption(ledger, {NodeId("n1"): residents}).find_victims(
+            a_request("vip.x", memory_mib=size, priority=1)
+        )
         return [victim.task for victim in found.victims] if found else []
 
     assert victims(300) == ["e"]
@@ -174,7 +178,7 @@ def test_equals_never_give_way_to_each_other() -> None:
     ledger = ClusterCapacity([a_node("n1", memory_mib=100)])
     lesser = a_request("a.x", memory_mib=100, priority=3)
     ledger.assign(NodeId("n1"), lesser)
-    residents = {NodeId("n1"): [Resident(TaskId("a"), lesser)]}
+    residents = {NodeId("n1"): [PreemptionCandidate(TaskId("a"), lesser)]}
 
-    assert Preemption(ledger, residents).displace(a_request("b.x", memory_mib=100, priority=3)) is None
-    assert Preemption(ledger, residents).displace(a_request("b.x", memory_mib=100, priority=4)) is not None
+    assert Preemption(ledger, residents).find_victims(a_request("b.x", memory_mib=100, priority=3)) is None
+    assert Preemption(ledger, residents).find_victims(a_request("b.x", memory_mib=100, priority=4)) is not None

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.service.placement import NodePreference, Placement
 from swarmlet.workloads.scheduler import ClusterCapacity, PlacementRequest
-from swarmlet.workloads.scheduler.rebalance import Move, moves
+from swarmlet.workloads.scheduler.rebalance import TaskMove, find_rebalancing_moves
 from tests.tiers import scaled
 from tests.workloads.scheduler.scheduler_builders import (
     a_constraint,
@@ -58,7 +58,7 @@ def a_cluster(drawn: list[tuple[Placement, int, Counts]], zones: bool = True) ->
     return ledger, found
 
 
-def moved(found: Services, done: list[Move]) -> Services:
+def moved(found: Services, done: list[TaskMove]) -> Services:
     after = [(request, {node: list(tasks) for node, tasks in movable.items()}) for request, movable in found]
     for move in done:
         for _, movable in after:
@@ -75,7 +75,7 @@ def test_it_ends_and_no_task_is_moved_back(drawn: list[tuple[Placement, int, Cou
     total = sum(node.tasks for node in nodes_of(ledger))
 
     for _ in range(30):
-        done = moves(ledger, found, 100)
+        done = find_rebalancing_moves(ledger, found, 100)
         assert len({move.task for move in done}) == len(done), "within one go each task moves once"
         assert all(move.source != move.target for move in done)
         found = moved(found, done)
@@ -101,7 +101,7 @@ def test_a_lone_service_gets_even_in_no_more_moves_than_it_takes(counts: Counts)
     ideal = sorted([low + 1] * rest + [low] * (5 - rest), reverse=True)
     needed = sum(max(have - want, 0) for have, want in zip(sorted(counts, reverse=True), ideal, strict=True))
 
-    done = moves(ledger, found, 100)
+    done = find_rebalancing_moves(ledger, found, 100)
 
     after = [node.tasks for node in nodes_of(ledger)]
     assert max(after) - min(after) <= 1
@@ -111,7 +111,7 @@ def test_a_lone_service_gets_even_in_no_more_moves_than_it_takes(counts: Counts)
 def test_a_move_says_which_rule_tells_the_nodes_apart() -> None:
     ledger, found = a_cluster([(Placement(), 0, [3, 0, 1, 1, 1])], zones=False)
 
-    (move,) = moves(ledger, found, 10)
+    (move,) = find_rebalancing_moves(ledger, found, 10)
 
     assert (move.task, move.source, move.target) == ("0-0-2", "n0", "n1")
     assert move.why == "fewest-tasks-of-service: 0 tasks of s0.x there, 2 tasks of s0.x here without it"
@@ -120,7 +120,7 @@ def test_a_move_says_which_rule_tells_the_nodes_apart() -> None:
 def test_no_more_are_moved_than_were_asked_for() -> None:
     ledger, found = a_cluster([(Placement(), 0, [9, 0, 0, 0, 0])])
 
-    assert len(moves(ledger, found, 2)) == 2
+    assert len(find_rebalancing_moves(ledger, found, 2)) == 2
 
 
 def test_an_image_or_a_little_more_room_moves_nothing() -> None:
@@ -128,4 +128,4 @@ def test_an_image_or_a_little_more_room_moves_nothing() -> None:
     request = a_request(memory_mib=400, image="web:1")
     ledger.assign(NodeId("n1"), request)
 
-    assert moves(ledger, [(request, {NodeId("n1"): [TaskId("t")]})], 10) == []
+    assert find_rebalancing_moves(ledger, [(request, {NodeId("n1"): [TaskId("t")]})], 10) == []

@@ -3,11 +3,11 @@
 from pathlib import Path
 
 from benchmarks.scheduler_replay import replay_rows
-from swarmlet.cluster.recovery.backup_file import BackupHead, backup_parts
+from swarmlet.cluster.recovery.backup_file import BackupHeader, encode_backup
 from swarmlet.cluster.store import Store
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Node, NodeStatus
-from swarmlet.model.spec import Mode, Resources, ServiceSpec, StackSpec, TaskTemplate
+from swarmlet.model.spec import Resources, ServiceMode, ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.workloads.controllers.stacks import commands as stacks
@@ -17,14 +17,14 @@ def a_backup(path: Path, nodes: int) -> Path:
     template = TaskTemplate(image="web:1", reservations=Resources(cpus=1))
     services = {
         "web": ServiceSpec(name="web", template=template, replicas=5),
-        "log": ServiceSpec(name="log", template=TaskTemplate(image="log:1"), mode=Mode.GLOBAL),
+        "log": ServiceSpec(name="log", template=TaskTemplate(image="log:1"), mode=ServiceMode.GLOBAL),
     }
     store = Store()
     up = [Node(id=NodeId(f"n{i}"), name=f"n{i}", status=NodeStatus.UP, status_since=1.0) for i in range(nodes)]
     store.apply(1, Transaction((), tuple(put(node.key, node) for node in up)))
-    store.apply(2, stacks.deploy(ClusterState(), StackSpec(name="shop", services=services), 1.0))
-    head = BackupHead("swarmlet", "n0", store.revision, 2, 1, 1.0, "0")
-    path.write_bytes(b"".join(backup_parts(head, store.view().pieces())))
+    store.apply(2, stacks.build_deploy(ClusterState(), StackSpec(name="shop", services=services), 1.0))
+    head = BackupHeader("swarmlet", "n0", store.revision, 2, 1, 1.0, "0")
+    path.write_bytes(b"".join(encode_backup(head, store.view().snapshot_chunks())))
     return path
 
 

@@ -5,7 +5,7 @@ import pytest
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import Liveness
-from swarmlet.workloads.scheduler import Cluster, NodeAccount, Placed, Unplaceable, explain
+from swarmlet.workloads.scheduler import ClusterTopology, NodeAccount, Placed, Unplaceable, explain_node_verdicts
 from tests.workloads.scheduler.scheduler_builders import a_node, a_request, place
 
 
@@ -50,7 +50,7 @@ def test_ten_tenths_of_a_core_are_one_core() -> None:
 
     for _ in range(10):
         assert chosen(place(a_request(cpus=0.1), [node])) == "n1"
-        node.book(a_request(cpus=0.1))
+        node.book_task(a_request(cpus=0.1))
 
     assert isinstance(place(a_request(cpus=0.1), [node]), Unplaceable)
 
@@ -58,15 +58,15 @@ def test_ten_tenths_of_a_core_are_one_core() -> None:
 def test_the_node_with_the_fewest_tasks_of_the_service_comes_first() -> None:
     busy, lone = a_node("busy"), a_node("lone")
     for _ in range(5):
-        busy.book(a_request("other.app"))
-    lone.book(a_request())
+        busy.book_task(a_request("other.app"))
+    lone.book_task(a_request())
 
     assert chosen(place(a_request(), [lone, busy])) == "busy"
 
 
 def test_then_the_node_with_the_fewest_tasks_in_all() -> None:
     busy, idle = a_node("busy"), a_node("idle")
-    busy.book(a_request("other.app"))
+    busy.book_task(a_request("other.app"))
 
     assert chosen(place(a_request(), [busy, idle])) == "idle"
 
@@ -74,7 +74,7 @@ def test_then_the_node_with_the_fewest_tasks_in_all() -> None:
 def test_then_the_node_with_most_room() -> None:
     small, large = a_node("a-small"), a_node("b-large", memory_mib=8192)
     for node in (small, large):
-        node.book(a_request("other.app", memory_mib=1024))
+        node.book_task(a_request("other.app", memory_mib=1024))
 
     assert chosen(place(a_request(), [small, large])) == "b-large"
 
@@ -87,8 +87,8 @@ def test_then_the_name_decides_whatever_the_order_of_the_nodes() -> None:
 
 def test_a_task_that_is_about_to_go_takes_room_but_is_no_part_of_the_spread() -> None:
     node, other = a_node("n1", memory_mib=1024), a_node("n2")
-    node.book(a_request(memory_mib=600), leaving=True)
-    other.book(a_request())
+    node.book_task(a_request(memory_mib=600), leaving=True)
+    other.book_task(a_request())
 
     assert chosen(place(a_request(), [node, other])) == "n1"
     assert isinstance(place(a_request(memory_mib=600), [node]), Unplaceable)
@@ -97,7 +97,7 @@ def test_a_task_that_is_about_to_go_takes_room_but_is_no_part_of_the_spread() ->
 def test_every_rule_explains_itself_on_every_node() -> None:
     free, full = a_node("free"), a_node("full", memory_mib=100)
 
-    first, second = explain(a_request(memory_mib=512), Cluster([full, free]))
+    first, second = explain_node_verdicts(a_request(memory_mib=512), ClusterTopology([full, free]))
 
     assert (first.name, first.accepted, second.name, second.accepted) == ("free", True, "full", False)
     assert [(rule.rule, rule.refused, rule.text) for rule in second.rules] == [

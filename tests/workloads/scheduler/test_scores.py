@@ -2,8 +2,15 @@
 
 import copy
 
-from swarmlet.model.service.placement import NodePreference, Placement, Strategy
-from swarmlet.workloads.scheduler import Cluster, ClusterCapacity, NodeAccount, Placed, PlacementRequest, explain
+from swarmlet.model.service.placement import NodePreference, Placement, PlacementStrategy
+from swarmlet.workloads.scheduler import (
+    ClusterCapacity,
+    ClusterTopology,
+    NodeAccount,
+    Placed,
+    PlacementRequest,
+    explain_node_verdicts,
+)
 from tests.workloads.scheduler.scheduler_builders import (
     a_constraint,
     a_node,
@@ -15,7 +22,7 @@ from tests.workloads.scheduler.scheduler_builders import (
 )
 
 ZONE = "node.labels.zone"
-BINPACK = Placement(strategy=Strategy.BINPACK)
+BINPACK = Placement(strategy=PlacementStrategy.BINPACK)
 
 
 def chosen(request: PlacementRequest, *nodes: NodeAccount) -> str:
@@ -27,7 +34,7 @@ def chosen(request: PlacementRequest, *nodes: NodeAccount) -> str:
 
 def test_a_flapping_node_is_avoided_as_long_as_another_will_do() -> None:
     flapping, busy, small = a_node("a", downs=3), a_node("b", downs=2), a_node("c", memory_mib=10)
-    busy.book(a_request())
+    busy.book_task(a_request())
 
     assert chosen(a_request(memory_mib=100), flapping, busy, small) == "b"
     assert chosen(a_request(memory_mib=100), flapping, small) == "a"
@@ -51,7 +58,7 @@ def test_wished_neighbours_are_wished_and_no_more() -> None:
     near = a_request(placement=Placement(affinities=(beside("web.db", required=False),)))
     far = a_request(placement=Placement(affinities=(away_from("web.db", ZONE, required=False),)))
     first, second = a_node("a", labels={"zone": "x"}), a_node("b", labels={"zone": "y"})
-    second.book(a_request("web.db"))
+    second.book_task(a_request("web.db"))
 
     assert chosen(near, first, second) == "b"
     assert chosen(far, second, first) == "a"
@@ -63,9 +70,9 @@ def test_the_weights_of_all_wishes_add_up() -> None:
     log = beside("web.log", required=False).model_copy(update={"weight": 3})
     fast = NodePreference(constraint=a_constraint("node.labels.disk==ssd"), weight=2)
     with_log, with_two = a_node("a", labels={"disk": "ssd"}), a_node("b")
-    with_log.book(a_request("web.log"))
-    with_two.book(a_request("web.db"))
-    with_two.book(a_request("web.cache"))
+    with_log.book_task(a_request("web.log"))
+    with_two.book_task(a_request("web.db"))
+    with_two.book_task(a_request("web.cache"))
 
     assert chosen(a_request(placement=Placement(affinities=(log, db, cache))), with_log, with_two) == "b"
     liked = Placement(affinities=(log, db, cache), preferences=(fast,))
@@ -75,19 +82,19 @@ def test_the_weights_of_all_wishes_add_up() -> None:
 def test_a_spread_over_domains_comes_before_the_spread_over_nodes() -> None:
     request = a_request(placement=Placement(spread=(ZONE,)))
     nodes = [a_node("a1", labels={"zone": "a"}), a_node("a2", labels={"zone": "a"}), a_node("b1", labels={"zone": "b"})]
-    nodes[0].book(request)
-    nodes[2].book(request)
-    nodes[1].book(request)
+    nodes[0].book_task(request)
+    nodes[2].book_task(request)
+    nodes[1].book_task(request)
 
     assert chosen(request, *nodes) == "b1"
 
 
 def test_without_being_asked_zones_break_ties_only() -> None:
     nodes = [a_node("a1", labels={"zone": "a"}), a_node("a2", labels={"zone": "a"}), a_node("b1", labels={"zone": "b"})]
-    nodes[0].book(a_request())
+    nodes[0].book_task(a_request())
     assert chosen(a_request(), *nodes) == "b1"
 
-    nodes[2].book(a_request())
+    nodes[2].book_task(a_request())
 
     assert chosen(a_request(), *nodes) == "a2"
 
@@ -100,7 +107,7 @@ def test_a_volume_and_then_an_image_break_ties() -> None:
     assert chosen(a_request(paths=("/srv/a", "/srv/b")), bare, data, paths) == "d"
     assert chosen(a_request(volumes=("v",), paths=("/srv/a", "/srv/b")), bare, data, paths) == "c"
     assert chosen(a_request(image="web:1"), bare, image, data) == "b"
-    image.book(a_request("other.app"))
+    image.book_task(a_request("other.app"))
     assert chosen(a_request(image="web:1"), bare, image, data) == "a", "an even load comes first"
 
 
@@ -120,7 +127,7 @@ def test_bin_packing_takes_the_tightest_gap() -> None:
     roomy, tight = a_node("a", memory_mib=1000), a_node("b", memory_mib=500)
 
     assert chosen(a_request(memory_mib=400, placement=BINPACK), roomy, tight) == "a", "both are empty"
-    tight.book(a_request("other.app", memory_mib=50))
+    tight.book_task(a_request("other.app", memory_mib=50))
     assert chosen(a_request(memory_mib=400, placement=BINPACK), roomy, tight) == "b"
 
 
@@ -132,7 +139,7 @@ def test_scores_explain_their_numbers() -> None:
             affinities=(away_from("web.db", required=False),),
         )
     )
-    (verdict,) = explain(request, Cluster([a_node("a", labels={"zone": "a"}, downs=4)]))
+    (verdict,) = explain_node_verdicts(request, ClusterTopology([a_node("a", labels={"zone": "a"}, downs=4)]))
 
     assert {rule.rule: rule.text for rule in verdict.rules if rule.value is not None} == {
         "steady-nodes": "went down 4 times of late: avoided",

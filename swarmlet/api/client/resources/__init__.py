@@ -1,6 +1,6 @@
 """The API's resources as client attributes. Each imports its schema on first use, so commands start fast.
 
-To add a resource, subclass `Calls` in this package and add a property here.
+To add a resource, subclass `ResourceApi` in this package and add a property here.
 """
 
 from typing import TYPE_CHECKING, Generic
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from swarmlet.api.client.resources.access import AccessApi, AuditApi, OidcApi
     from swarmlet.api.client.resources.alerts import AlertsApi
     from swarmlet.api.client.resources.cluster import ClusterApi, NodesApi, VotersApi
-    from swarmlet.api.client.resources.deaths import DeathsApi
+    from swarmlet.api.client.resources.crashes import CrashesApi
     from swarmlet.api.client.resources.diagnose import DiagnosisApi
     from swarmlet.api.client.resources.identity import CaApi, JoinTokensApi
     from swarmlet.api.client.resources.ingress import CertificatesApi, IngressApi
@@ -88,11 +88,11 @@ class ApiResources(Generic[ModeT]):
         return DiagnosisApi(self)
 
     @property
-    def deaths(self) -> "DeathsApi[ModeT]":
+    def deaths(self) -> "CrashesApi[ModeT]":
         """Client methods for task crash reports."""
-        from swarmlet.api.client.resources.deaths import DeathsApi
+        from swarmlet.api.client.resources.crashes import CrashesApi
 
-        return DeathsApi(self)
+        return CrashesApi(self)
 
     @property
     def ingress(self) -> "IngressApi[ModeT]":

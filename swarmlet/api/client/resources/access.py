@@ -5,37 +5,37 @@ from typing import NamedTuple
 
 from swarmlet.api.client.calls import (
     Call,
-    Calls,
     CallStream,
     ModeT,
     QueryValue,
+    ResourceApi,
+    api_path,
     call,
-    change,
+    format_timestamp,
     get,
-    items,
-    json_lines,
-    path_to,
+    json_lines_call,
+    list_call,
     stream,
-    wall_time,
+    write_call,
 )
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema import access as schema
 from swarmlet.api.schema.audit import AuditView
-from swarmlet.api.schema.oidc import MappingRequest, ProviderRequest, ProviderView
+from swarmlet.api.schema.oidc import ClaimMappingRequest, OidcProviderRequest, OidcProviderView
 from swarmlet.model.oidc import OidcClient
 
-SHOWN_BY = "swarmlet auth ls"
-AUDIT_SILENCE_S_MAX = 60.0
+OUTCOME_COMMAND = "swarmlet auth ls"
+AUDIT_READ_TIMEOUT_S = 60.0
 """The read timeout when following. The server sends a line after each poll of the nodes, even if empty."""
 
 
-class AccessApi(Calls[ModeT]):
+class AccessApi(ResourceApi[ModeT]):
     """Client methods for API tokens and client certificates."""
 
     @call
     def whoami(self) -> Call[schema.WhoAmIView]:
         """Return the caller's identity and roles."""
-        return get(path_to("whoami"), schema.WhoAmIView)
+        return get(api_path("whoami"), schema.WhoAmIView)
 
     @call
     def roots(self) -> Call[schema.ApiRootsView]:
@@ -45,56 +45,62 @@ class AccessApi(Calls[ModeT]):
     @call
     def list(self) -> Call[Sequence[schema.CredentialView]]:
         """List the issued API credentials."""
-        return items(path_to("access", "credentials"), schema.CredentialView)
+        return list_call(api_path("access", "credentials"), schema.CredentialView)
 
     @call
     def issue_token(self, wanted: schema.CredentialRequest) -> Call[schema.IssuedCredential]:
         """Issue an API token."""
-        return change("POST", path_to("access", "tokens"), schema.IssuedCredential, wanted, shown_by=SHOWN_BY)
+        return write_call(
+            "POST", api_path("access", "tokens"), schema.IssuedCredential, wanted, shown_by=OUTCOME_COMMAND
+        )
 
     @call
     def issue_certificate(self, wanted: schema.ClientCertificateRequest) -> Call[schema.IssuedCredential]:
         """Issue a client certificate."""
-        return change("POST", path_to("access", "certificates"), schema.IssuedCredential, wanted, shown_by=SHOWN_BY)
+        return write_call(
+            "POST", api_path("access", "certificates"), schema.IssuedCredential, wanted, shown_by=OUTCOME_COMMAND
+        )
 
     @call
     def revoke(self, name: str) -> Call[WriteReply]:
         """Revoke an API credential by name."""
-        return change("DELETE", path_to("access", "credentials", name), WriteReply, shown_by=SHOWN_BY)
+        return write_call("DELETE", api_path("access", "credentials", name), WriteReply, shown_by=OUTCOME_COMMAND)
 
 
-class OidcApi(Calls[ModeT]):
+class OidcApi(ResourceApi[ModeT]):
     """Client methods for OIDC login settings."""
 
     @call
     def login_client(self) -> Call[OidcClient]:
         """Return the OIDC issuer and client to log in with. Needs no credential."""
-        return get(path_to("login"), OidcClient)
+        return get(api_path("login"), OidcClient)
 
     @call
-    def get(self) -> Call[ProviderView]:
+    def get(self) -> Call[OidcProviderView]:
         """Return the OIDC provider and its role mappings."""
-        return get(path_to("oidc"), ProviderView)
+        return get(api_path("oidc"), OidcProviderView)
 
     @call
-    def set(self, wanted: ProviderRequest) -> Call[WriteReply]:
+    def set(self, wanted: OidcProviderRequest) -> Call[WriteReply]:
         """Configure the OIDC provider."""
-        return change("PUT", path_to("oidc"), WriteReply, wanted)
+        return write_call("PUT", api_path("oidc"), WriteReply, wanted)
 
     @call
     def unset(self) -> Call[WriteReply]:
         """Remove the OIDC provider."""
-        return change("DELETE", path_to("oidc"), WriteReply, shown_by="swarmlet auth oidc inspect")
+        return write_call("DELETE", api_path("oidc"), WriteReply, shown_by="swarmlet auth oidc inspect")
 
     @call
-    def map(self, name: str, wanted: MappingRequest) -> Call[WriteReply]:
+    def map(self, name: str, wanted: ClaimMappingRequest) -> Call[WriteReply]:
         """Create or replace a mapping from OIDC claims to roles."""
-        return change("PUT", path_to("oidc", "mappings", name), WriteReply, wanted)
+        return write_call("PUT", api_path("oidc", "mappings", name), WriteReply, wanted)
 
     @call
     def unmap(self, name: str) -> Call[WriteReply]:
         """Remove a role mapping."""
-        return change("DELETE", path_to("oidc", "mappings", name), WriteReply, shown_by="swarmlet auth oidc inspect")
+        return write_call(
+            "DELETE", api_path("oidc", "mappings", name), WriteReply, shown_by="swarmlet auth oidc inspect"
+        )
 
 
 class AuditSearch(NamedTuple):
@@ -111,21 +117,21 @@ class AuditSearch(NamedTuple):
 
     def query(self) -> dict[str, QueryValue]:
         """Return the filters as query parameters."""
-        return self._asdict() | {"since": wall_time(self.since), "until": wall_time(self.until)}
+        return self._asdict() | {"since": format_timestamp(self.since), "until": format_timestamp(self.until)}
 
 
 EVERY_RECORD = AuditSearch()
 
 
-class AuditApi(Calls[ModeT]):
+class AuditApi(ResourceApi[ModeT]):
     """Client methods for the audit log."""
 
     @call
     def get(self, search: AuditSearch = EVERY_RECORD, limit: int = 100) -> Call[AuditView]:
         """Return the audit records that match the filters."""
-        return get(path_to("audit"), AuditView, limit=limit, **search.query())
+        return get(api_path("audit"), AuditView, limit=limit, **search.query())
 
     @stream
     def follow(self, search: AuditSearch = EVERY_RECORD) -> CallStream[AuditView]:
         """Stream matching audit records as they are written."""
-        return json_lines(path_to("audit"), AuditView, AUDIT_SILENCE_S_MAX, follow=True, **search.query())
+        return json_lines_call(api_path("audit"), AuditView, AUDIT_READ_TIMEOUT_S, follow=True, **search.query())

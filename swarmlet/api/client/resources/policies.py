@@ -9,30 +9,30 @@ from pydantic import BaseModel
 
 from swarmlet.api.client.calls import (
     Call,
-    Calls,
     ModeT,
+    ResourceApi,
+    api_path,
     call,
-    change,
     get,
-    items,
-    path_to,
+    list_call,
+    write_call,
 )
 from swarmlet.api.schema import policies as schema
 from swarmlet.api.schema.policies import PolicyReport
 
 
-class PoliciesApi(Calls[ModeT]):
+class PoliciesApi(ResourceApi[ModeT]):
     """Client methods for security policies."""
 
     @call
     def list(self) -> Call[Sequence[schema.PolicyView]]:
         """List the security policies."""
-        return items(path_to("policies"), schema.PolicyView)
+        return list_call(api_path("policies"), schema.PolicyView)
 
     @call
     def findings(self) -> Call[PolicyReport]:
         """Return the policy violations of the running workloads."""
-        return get(path_to("policy-findings"), PolicyReport)
+        return get(api_path("policy-findings"), PolicyReport)
 
     @call
     def set(self, scope: str, wanted: schema.PolicySettings, *, dry_run: bool = False) -> Call[PolicyReport]:
@@ -41,7 +41,7 @@ class PoliciesApi(Calls[ModeT]):
 
     @call
     def allow(
-        self, stack: str, rule: str, wanted: schema.ExceptionRequest, *, dry_run: bool = False
+        self, stack: str, rule: str, wanted: schema.PolicyExceptionRequest, *, dry_run: bool = False
     ) -> Call[PolicyReport]:
         """Exempt a stack from a policy rule."""
         return _change("PUT", (stack, "exceptions", rule), wanted, dry_run)
@@ -65,7 +65,7 @@ class PoliciesApi(Calls[ModeT]):
 
     @call
     def add_signer(
-        self, scope: str, name: str, wanted: schema.SignerRequest, *, dry_run: bool = False
+        self, scope: str, name: str, wanted: schema.ImageSignerRequest, *, dry_run: bool = False
     ) -> Call[PolicyReport]:
         """Add a trusted image signer."""
         return _change("PUT", (scope, "signers", name), wanted, dry_run)
@@ -79,5 +79,5 @@ class PoliciesApi(Calls[ModeT]):
 def _change(
     method: str, parts: tuple[str, ...], wanted: BaseModel | None, dry_run: bool, service: str | None = None
 ) -> Call[PolicyReport]:
-    api_call = change(method, path_to("policies", *parts), PolicyReport, wanted, service=service)
+    api_call = write_call(method, api_path("policies", *parts), PolicyReport, wanted, service=service)
     return Call(api_call.request.as_dry_run(), api_call.read) if dry_run else api_call

@@ -5,22 +5,22 @@ from collections.abc import Sequence
 from swarmlet.api.client.calls import (
     ApiRequest,
     Call,
-    Calls,
     CallStream,
     ModeT,
+    ResourceApi,
+    api_path,
     call,
-    change,
     get,
-    items,
-    path_to,
+    list_call,
     stream,
+    write_call,
 )
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema import secrets as schema
 from swarmlet.model.secrets import SecretKind
 
 
-class SecretsApi(Calls[ModeT]):
+class SecretsApi(ResourceApi[ModeT]):
     """Client methods for secrets."""
 
     kind = SecretKind.SECRET
@@ -28,46 +28,48 @@ class SecretsApi(Calls[ModeT]):
     @call
     def list(self) -> Call[Sequence[schema.SecretView]]:
         """List the secrets, without their values."""
-        return items(self._path(), schema.SecretView)
+        return list_call(self._path(), schema.SecretView)
 
     @call
-    def sealing_keys(self) -> Call[schema.SealingKeysView]:
+    def encryption_keys(self) -> Call[schema.EncryptionKeysView]:
         """Return the voters' public keys for encrypting secret values."""
-        return get(path_to("sealing-keys"), schema.SealingKeysView)
+        return get(api_path("sealing-keys"), schema.EncryptionKeysView)
 
     @call
-    def create(self, name: str, value: schema.SealedValue | str, stacks: Sequence[str]) -> Call[WriteReply]:
+    def create(self, name: str, value: schema.EncryptedSecretValue | str, stacks: Sequence[str]) -> Call[WriteReply]:
         """Create a secret that `stacks` may mount. `value` is encrypted, or plaintext in base64."""
         wanted = schema.SecretCreation.model_construct(value=value, stacks=[*stacks])
-        return change("POST", self._path(name), WriteReply, wanted, shown_by=f"swarmlet {self.kind} ls")
+        return write_call("POST", self._path(name), WriteReply, wanted, shown_by=f"swarmlet {self.kind} ls")
 
     @call
-    def rotate(self, name: str, value: schema.SealedValue | str, signal: int = 0) -> Call[schema.RotationReply]:
+    def rotate(
+        self, name: str, value: schema.EncryptedSecretValue | str, signal: int = 0
+    ) -> Call[schema.SecretRotationReply]:
         """Replace a secret's value.
 
         With `signal`, running tasks get the new file and that signal. Otherwise a rollout replaces them.
         """
         wanted = schema.SecretRotation.model_construct(value=value, signal=signal)
-        return change("POST", self._path(name, "rotate"), schema.RotationReply, wanted)
+        return write_call("POST", self._path(name, "rotate"), schema.SecretRotationReply, wanted)
 
     @call
     def allow(self, name: str, stacks: Sequence[str]) -> Call[WriteReply]:
         """Set the stacks that may mount a secret."""
         wanted = schema.SecretGrant.model_construct(stacks=[*stacks])
-        return change("PUT", self._path(name, "stacks"), WriteReply, wanted)
+        return write_call("PUT", self._path(name, "stacks"), WriteReply, wanted)
 
     @call
     def remove(self, name: str) -> Call[WriteReply]:
         """Delete a secret."""
-        return change("DELETE", self._path(name), WriteReply, shown_by=f"swarmlet {self.kind} ls")
+        return write_call("DELETE", self._path(name), WriteReply, shown_by=f"swarmlet {self.kind} ls")
 
     @call
-    def sealed_for(self, name: str, public_key: str) -> Call[schema.SealedValue]:
+    def get_encrypted_value(self, name: str, public_key: str) -> Call[schema.EncryptedSecretValue]:
         """Return a secret's value, encrypted for an X25519 public key."""
-        return get(self._path(name, "value"), schema.SealedValue, **{"for": public_key})
+        return get(self._path(name, "value"), schema.EncryptedSecretValue, **{"for": public_key})
 
     def _path(self, *parts: str) -> str:
-        return path_to(f"{self.kind}s", *parts)
+        return api_path(f"{self.kind}s", *parts)
 
 
 class ConfigsApi(SecretsApi[ModeT]):
@@ -76,22 +78,22 @@ class ConfigsApi(SecretsApi[ModeT]):
     kind = SecretKind.CONFIG
 
 
-class BackupsApi(Calls[ModeT]):
+class BackupsApi(ResourceApi[ModeT]):
     """Client methods for backups of the cluster state."""
 
     @stream
     def take(self, *, local: bool = False) -> CallStream[bytes]:
         """Stream a backup file in chunks. `local` uses the node's own state, which works without a leader."""
         query = {"consistency": "local" if local else "linearizable"}
-        return CallStream(ApiRequest("GET", path_to("backup"), query), lambda part, _: part)
+        return CallStream(ApiRequest("GET", api_path("backup"), query), lambda part, _: part)
 
     @call
-    def recipients(self) -> Call[schema.RecipientsView]:
+    def recipients(self) -> Call[schema.BackupRecipientsView]:
         """Return the public keys for which backups are encrypted."""
-        return get(path_to("recipients"), schema.RecipientsView)
+        return get(api_path("recipients"), schema.BackupRecipientsView)
 
     @call
     def set_recipients(self, keys: Sequence[str]) -> Call[WriteReply]:
         """Set the public keys for which backups are encrypted."""
-        wanted = schema.RecipientsRequest.model_construct(recipients=[*keys])
-        return change("PUT", path_to("recipients"), WriteReply, wanted)
+        wanted = schema.BackupRecipientsRequest.model_construct(recipients=[*keys])
+        return write_call("PUT", api_path("recipients"), WriteReply, wanted)

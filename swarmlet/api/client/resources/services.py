@@ -5,105 +5,105 @@ from collections.abc import Sequence
 
 from swarmlet.api.client.calls import (
     Call,
-    Calls,
     CallStream,
     ModeT,
+    ResourceApi,
+    api_path,
     call,
-    change,
+    format_timestamp,
     get,
-    items,
-    json_lines,
-    path_to,
+    json_lines_call,
+    list_call,
     stream,
-    wall_time,
+    write_call,
 )
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema import services as schema
 from swarmlet.api.schema.one_off import OneOffRequest, OneOffView
 
-LOG_SILENCE_S_MAX = 60.0
+LOG_READ_TIMEOUT_S = 60.0
 """The read timeout for a log that is not followed."""
 
 
-class ServicesApi(Calls[ModeT]):
+class ServicesApi(ResourceApi[ModeT]):
     """Client methods for services."""
 
     @call
     def list(self, stack: str | None = None) -> Call[Sequence[schema.ServiceView]]:
         """List the services, optionally of one stack."""
-        return items(path_to("services"), schema.ServiceView, stack=stack)
+        return list_call(api_path("services"), schema.ServiceView, stack=stack)
 
     @call
     def get(self, service: str) -> Call[schema.ServiceView]:
         """Return one service."""
-        return get(path_to("services", service), schema.ServiceView)
+        return get(api_path("services", service), schema.ServiceView)
 
     @call
     def start_one_off(self, service: str, name: str, wanted: OneOffRequest) -> Call[WriteReply]:
         """Run a command once in a new task of the service. Choose a random `name`: repeating it starts nothing."""
-        return change("PUT", path_to("services", service, "one-offs", name), WriteReply, wanted)
+        return write_call("PUT", api_path("services", service, "one-offs", name), WriteReply, wanted)
 
     @call
     def get_one_off(self, service: str, name: str) -> Call[OneOffView]:
         """Return a one-off command's state, task and exit code."""
-        return get(path_to("services", service, "one-offs", name), OneOffView)
+        return get(api_path("services", service, "one-offs", name), OneOffView)
 
     @call
     def remove_one_off(self, service: str, name: str) -> Call[WriteReply]:
         """Stop a one-off command if it still runs, and delete its task and output."""
-        return change("DELETE", path_to("services", service, "one-offs", name), WriteReply)
+        return write_call("DELETE", api_path("services", service, "one-offs", name), WriteReply)
 
     @call
-    def declared(self, service: str) -> Call[schema.DeclaredService]:
+    def declared(self, service: str) -> Call[schema.ServiceConfigView]:
         """Return a service's specification as deployed."""
-        return get(path_to("services", service, "declared"), schema.DeclaredService)
+        return get(api_path("services", service, "declared"), schema.ServiceConfigView)
 
     @call
     def history(self, service: str) -> Call[Sequence[schema.RevisionView]]:
         """List a service's revisions."""
-        return items(path_to("services", service, "history"), schema.RevisionView)
+        return list_call(api_path("services", service, "history"), schema.RevisionView)
 
     @call
     def scaling(self, service: str) -> Call[schema.ScalingView]:
         """Explain a service's current replica count."""
-        return get(path_to("services", service, "scaling"), schema.ScalingView)
+        return get(api_path("services", service, "scaling"), schema.ScalingView)
 
     @call
     def explain(self, service: str) -> Call[schema.PlacementExplanation]:
         """Explain where the scheduler would place one more task of a service."""
-        return get(path_to("explain", "services", service), schema.PlacementExplanation)
+        return get(api_path("explain", "services", service), schema.PlacementExplanation)
 
     @call
     def networks(self) -> Call[Sequence[schema.NetworkMember]]:
         """List the services' network memberships."""
-        return items(path_to("networks"), schema.NetworkMember)
+        return list_call(api_path("networks"), schema.NetworkMember)
 
     @call
     def scale(self, service: str, replicas: int) -> Call[WriteReply]:
         """Set a service's replica count."""
-        return change("PATCH", path_to("services", service), WriteReply, schema.ScaleRequest(replicas=replicas))
+        return write_call("PATCH", api_path("services", service), WriteReply, schema.ScaleRequest(replicas=replicas))
 
     @call
     def restart(self, service: str, *, rolling: bool = False) -> Call[WriteReply]:
         """Restart a service's tasks."""
         wanted = schema.RestartRequest(rolling=True) if rolling else None
         shown_by = f"swarmlet service rollout status {service}"
-        return change("POST", path_to("services", service, "restart"), WriteReply, wanted, shown_by=shown_by)
+        return write_call("POST", api_path("services", service, "restart"), WriteReply, wanted, shown_by=shown_by)
 
     @call
     def rollback(self, service: str, to: int | None = None) -> Call[WriteReply]:
         """Roll a service back to revision `to`, by default the last healthy one."""
         wanted, shown_by = schema.RollbackRequest(to=to), f"swarmlet service history {service}"
-        return change("POST", path_to("services", service, "rollback"), WriteReply, wanted, shown_by=shown_by)
+        return write_call("POST", api_path("services", service, "rollback"), WriteReply, wanted, shown_by=shown_by)
 
     @call
     def rollout(self, service: str, action: schema.RolloutAction) -> Call[WriteReply]:
         """Pause, resume or abort a service's rollout."""
         wanted, shown_by = schema.RolloutRequest(action=action), f"swarmlet service rollout status {service}"
-        return change("POST", path_to("services", service, "rollout"), WriteReply, wanted, shown_by=shown_by)
+        return write_call("POST", api_path("services", service, "rollout"), WriteReply, wanted, shown_by=shown_by)
 
 
-class TasksApi(Calls[ModeT]):
+class TasksApi(ResourceApi[ModeT]):
     """Client methods for tasks."""
 
     @call
@@ -111,27 +111,27 @@ class TasksApi(Calls[ModeT]):
         self, *, stack: str | None = None, service: str | None = None, node: str | None = None, stopped: bool = False
     ) -> Call[Sequence[schema.TaskView]]:
         """List tasks. `stopped` includes tasks whose desired state is stopped."""
-        return items(path_to("tasks"), schema.TaskView, stack=stack, service=service, node=node, all=stopped)
+        return list_call(api_path("tasks"), schema.TaskView, stack=stack, service=service, node=node, all=stopped)
 
     @call
     def get(self, task: str) -> Call[schema.TaskView]:
         """Return one task."""
-        return get(path_to("tasks", task), schema.TaskView)
+        return get(api_path("tasks", task), schema.TaskView)
 
     @call
     def explain(self, task: str) -> Call[schema.PlacementExplanation]:
         """Explain why a task was placed on its node."""
-        return get(path_to("explain", "tasks", task), schema.PlacementExplanation)
+        return get(api_path("explain", "tasks", task), schema.PlacementExplanation)
 
     @call
     def trace(self, task: str, to: str) -> Call[schema.TraceView]:
         """Trace how a task's connection to `NAME[:PORT]` would be routed."""
-        return get(path_to("tasks", task, "trace"), schema.TraceView, to=to)
+        return get(api_path("tasks", task, "trace"), schema.TraceView, to=to)
 
     @call
     def retry(self, task: str) -> Call[WriteReply]:
         """Start a failed task again."""
-        return change("POST", path_to("tasks", task, "retry"), WriteReply)
+        return write_call("POST", api_path("tasks", task, "retry"), WriteReply)
 
     @stream
     def logs(
@@ -147,9 +147,9 @@ class TasksApi(Calls[ModeT]):
 
         `since` is a Unix time. With `gaps`, a line with the stream `gap` marks missing lines.
         """
-        silence_s, after = None if follow else LOG_SILENCE_S_MAX, wall_time(since)
-        return json_lines(
-            path_to("tasks", task, "logs"),
+        silence_s, after = None if follow else LOG_READ_TIMEOUT_S, format_timestamp(since)
+        return json_lines_call(
+            api_path("tasks", task, "logs"),
             schema.LogLineView,
             silence_s,
             tail=tail,
@@ -159,31 +159,31 @@ class TasksApi(Calls[ModeT]):
         )
 
 
-class JobsApi(Calls[ModeT]):
+class JobsApi(ResourceApi[ModeT]):
     """Client methods for jobs and their runs."""
 
     @call
     def list(self, stack: str | None = None) -> Call[Sequence[schema.JobView]]:
         """List the jobs, optionally of one stack."""
-        return items(path_to("jobs"), schema.JobView, stack=stack)
+        return list_call(api_path("jobs"), schema.JobView, stack=stack)
 
     @call
     def get(self, job: str) -> Call[schema.JobDetailView]:
         """Return a job and its runs."""
-        return get(path_to("jobs", job), schema.JobDetailView)
+        return get(api_path("jobs", job), schema.JobDetailView)
 
     @call
-    def run(self, job: str) -> Call[schema.RunReply]:
+    def run(self, job: str) -> Call[schema.JobRunReply]:
         """Start a run of a job. An idempotency token prevents duplicates on retry."""
-        wanted = schema.RunRequest(token=secrets.token_hex(16))
-        return change("POST", path_to("jobs", job, "runs"), schema.RunReply, wanted)
+        wanted = schema.JobRunRequest(token=secrets.token_hex(16))
+        return write_call("POST", api_path("jobs", job, "runs"), schema.JobRunReply, wanted)
 
     @call
-    def get_run(self, run: str) -> Call[schema.RunDetailView]:
+    def get_run(self, run: str) -> Call[schema.JobRunDetailView]:
         """Return one job run."""
-        return get(path_to("runs", run), schema.RunDetailView)
+        return get(api_path("runs", run), schema.JobRunDetailView)
 
     @call
     def cancel(self, run: str) -> Call[WriteReply]:
         """Cancel a job run."""
-        return change("POST", path_to("runs", run, "cancel"), WriteReply, shown_by=f"swarmlet job inspect {run}")
+        return write_call("POST", api_path("runs", run, "cancel"), WriteReply, shown_by=f"swarmlet job inspect {run}")

@@ -12,15 +12,15 @@ from weakref import WeakSet
 
 from pydantic import BaseModel
 
-from swarmlet.api.client.calls import JSON_HEADERS, ApiRequest, path_to
+from swarmlet.api.client.calls import JSON_HEADERS, ApiRequest, api_path
 from swarmlet.api.client.sessions.connection import OpenSession
-from swarmlet.api.client.sessions.files import CopyReport, Unpacker, packed
+from swarmlet.api.client.sessions.files import ArchiveExtractor, CopyReport, pack_archive
 from swarmlet.api.client.sessions.forwarding import PortForwarder
-from swarmlet.errors import Failed, shown
+from swarmlet.errors import ActionFailed, quote_for_message
 from swarmlet.node.exec.frames import UPGRADE, SessionFailed
 from swarmlet.node.exec.requests import (
-    COPY_BYTES_USUAL_MAX,
-    IMAGE_WITHIN_S,
+    DEBUG_PULL_TIMEOUT_S,
+    DEFAULT_COPY_BYTES_MAX,
     AttachRequest,
     DebugRequest,
     DownloadRequest,
@@ -32,7 +32,7 @@ from swarmlet.node.exec.requests import (
 if TYPE_CHECKING:
     from swarmlet.api.client.blocking import ApiClient
 
-OPENED_WITHIN_S = 75.0
+OPEN_TIMEOUT_S = 75.0
 """Longer than the server waits for the task's node."""
 RUN_OUTPUT_BYTES_MAX = 64 << 20
 SLOT_NAME = re.compile(r"([^.]+\.[^.]+)\.([0-9]{1,9})")
@@ -72,20 +72,20 @@ class SessionsApi:
 
     def execute(self, target: str, wanted: ExecRequest) -> OpenSession:
         """Start a command in a task and return the session."""
-        return self._open(path_to("tasks", self.task_of(target), "exec"), wanted)
+        return self._open(api_path("tasks", self.resolve_task(target), "exec"), wanted)
 
     def attach(self, target: str, wanted: AttachRequest) -> OpenSession:
         """Attach to a task's main process."""
-        return self._open(path_to("tasks", self.task_of(target), "attach"), wanted)
+        return self._open(api_path("tasks", self.resolve_task(target), "attach"), wanted)
 
     def debug(self, target: str, wanted: DebugRequest) -> OpenSession:
         """Start a debug container alongside a task."""
-        return self._open(path_to("tasks", self.task_of(target), "debug"), wanted, IMAGE_WITHIN_S)
+        return self._open(api_path("tasks", self.resolve_task(target), "debug"), wanted, DEBUG_PULL_TIMEOUT_S)
 
     def connect(self, target: str, port: int, prefer: str = "") -> OpenSession:
         """Open one TCP connection to a port of the target."""
-        target = self.task_of(target) if SLOT_NAME.fullmatch(target) else target
-        path = path_to("services" if "." in target else "tasks", target, "forward")
+        target = self.resolve_task(target) if SLOT_NAME.fullmatch(target) else target
+        path = api_path("services" if "." in target else "tasks", target, "forward")
         return self._open(path, ForwardRequest(port=port, prefer=prefer))
 
     def forward(
@@ -102,38 +102,42 @@ class SessionsApi:
         return PortForwarder(SessionsApi(self._client), target, port, listen, tell)
 
     def download(
-        self, target: str, source: str, destination: str | Path, size_bytes_max: int = COPY_BYTES_USUAL_MAX
+        self, target: str, source: str, destination: str | Path, size_bytes_max: int = DEFAULT_COPY_BYTES_MAX
     ) -> CopyReport:
         """Copy files out of a task, like `cp -r`. `DIRECTORY/.` copies only the directory's contents."""
         wanted, local = DownloadRequest(path=source), Path(destination).resolve()
         if not source.endswith("/.") and (local.is_dir() or os.fspath(destination).endswith("/")):
             local /= posixpath.basename(posixpath.normpath(source))
         if not local.parent.is_dir():
-            raise Failed("NoSuchDirectory", f"there is no directory {shown(str(local.parent))} here: make it first")
-        path = path_to("tasks", self.task_of(target), "download")
-        with closing(Unpacker(local, size_bytes_max)) as unpacker, self._open(path, wanted) as session:
+            raise ActionFailed(
+                "NoSuchDirectory", f"there is no directory {quote_for_message(str(local.parent))} here: make it first"
+            )
+        path = api_path("tasks", self.resolve_task(target), "download")
+        with closing(ArchiveExtractor(local, size_bytes_max)) as unpacker, self._open(path, wanted) as session:
             session.communicate((), unpacker.feed)
             return unpacker.finish()
 
     def upload(
-        self, target: str, source: str | Path, destination: str, size_bytes_max: int = COPY_BYTES_USUAL_MAX
+        self, target: str, source: str | Path, destination: str, size_bytes_max: int = DEFAULT_COPY_BYTES_MAX
     ) -> CopyReport:
         """Copy files into a task, like `cp -r`. The task's user owns the copies."""
         if not Path(source).is_file() and not Path(source).is_dir():
-            raise Failed("NoSuchFile", f"there is no file or directory {shown(str(source))} here: check the path")
+            raise ActionFailed(
+                "NoSuchFile", f"there is no file or directory {quote_for_message(str(source))} here: check the path"
+            )
         contents_only, report = posixpath.basename(source) == ".", CopyReport()
         wanted = UploadRequest(path=destination, contents_only=contents_only, size_bytes_max=size_bytes_max)
-        with self._open(path_to("tasks", self.task_of(target), "upload"), wanted) as session:
-            session.communicate(packed(Path(source), report), lambda _output: None)
+        with self._open(api_path("tasks", self.resolve_task(target), "upload"), wanted) as session:
+            session.communicate(pack_archive(Path(source), report), lambda _output: None)
         return report
 
-    def task_of(self, target: str) -> str:
+    def resolve_task(self, target: str) -> str:
         """Resolve a target to a task id, preferring ready tasks, then running tasks, then the lowest slot."""
         if "." not in target:
             return target
         service, slot = (match[1], int(match[2])) if (match := SLOT_NAME.fullmatch(target)) else (target, None)
         if not (tasks := [task for task in self._client.tasks.list(service=service) if slot in (None, task.slot)]):
-            raise Failed("NoTask", f"{target} has no task: see 'swarmlet service explain {service}'")
+            raise ActionFailed("NoTask", f"{target} has no task: see 'swarmlet service explain {service}'")
         return min(tasks, key=lambda task: (not task.ready, task.phase != "running", task.slot)).id
 
     def abort(self) -> None:
@@ -146,7 +150,7 @@ class SessionsApi:
     def _open(self, path: str, body: BaseModel, more_s: float = 0.0) -> OpenSession:
         shown_by = "swarmlet auth audit" if isinstance(body, ExecRequest) else None  # a command must not run twice
         content = body.model_dump_json(exclude_defaults=True).encode()
-        request = ApiRequest("POST", path, {}, content, HEADERS, shown_by, OPENED_WITHIN_S + more_s)
+        request = ApiRequest("POST", path, {}, content, HEADERS, shown_by, OPEN_TIMEOUT_S + more_s)
         opened = ExitStack()
         try:
             address, connected = opened.enter_context(self._client.upgrade(request))

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from typing import Self
 
-from swarmlet.errors import one_line
+from swarmlet.errors import escape_unprintable
 from swarmlet.node.exec.frames import (
     LENGTH,
     PAYLOAD_BYTES_MAX,
@@ -20,11 +20,11 @@ from swarmlet.node.exec.frames import (
     FrameType,
     SessionFailed,
     SessionFrame,
-    length_of,
-    with_length,
+    add_length_prefix,
+    parse_frame_length,
 )
 
-SILENCE_S = 30.0
+READ_TIMEOUT_S = 30.0
 """The read timeout. A live server pings much more often."""
 REASON_BYTES_MAX = 2000
 OutputSink = Callable[[bytes], object]
@@ -34,12 +34,12 @@ class OpenSession:
     """An open session with a task. Closing it early kills the remote command."""
 
     def __init__(self, connected: socket.socket, address: str, opened: ExitStack) -> None:
-        self._socket, self._address, self._opened = connected, address, opened
-        self._using, self._sending = threading.Lock(), threading.Lock()
+        self._socket, self._address, self._exit_stack = connected, address, opened
+        self._socket_lock, self._send_lock = threading.Lock(), threading.Lock()
         self._failure: BaseException | None = None
         self.exit_code: int | None = None
         connected.setblocking(False)
-        self.task = one_line(self._receive().payload.decode(errors="replace"))
+        self.task = escape_unprintable(self._receive().payload.decode(errors="replace"))
         """The id of the session's task."""
 
     def __enter__(self) -> Self:
@@ -77,7 +77,7 @@ class OpenSession:
         A thread sends `stdin` and then EOF; an exception there ends the session and is re-raised here. `stdout`
         receives empty bytes when a forwarded connection reaches EOF.
         """
-        threading.Thread(target=self._feed, args=[stdin], name="session input", daemon=True).start()
+        threading.Thread(target=self._send_input, args=[stdin], name="session input", daemon=True).start()
         while (frame := self.read()) is not None:
             (stderr or stdout if frame.type is FrameType.ERROR_OUTPUT else stdout)(frame.payload)
         assert self.exit_code is not None
@@ -85,16 +85,16 @@ class OpenSession:
 
     def abort(self) -> None:
         """Shut down the connection, waking all readers and writers. Thread-safe."""
-        with self._using, suppress(OSError):  # already disconnected
+        with self._socket_lock, suppress(OSError):  # already disconnected
             socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # `SSLSocket.shutdown` would drop TLS
 
     def close(self) -> None:
         """Close the session and release its socket."""
         self.abort()
-        with self._sending, self._using:
-            self._opened.close()
+        with self._send_lock, self._socket_lock:
+            self._exit_stack.close()
 
-    def _feed(self, stdin: Iterable[bytes]) -> None:
+    def _send_input(self, stdin: Iterable[bytes]) -> None:
         try:
             if all(map(self.write, stdin)):
                 self.write_eof()
@@ -103,26 +103,26 @@ class OpenSession:
             self.abort()
 
     def _send(self, frame: bytes) -> bool:
-        rest = memoryview(with_length(frame))
-        with self._sending, suppress(OSError):
+        rest = memoryview(add_length_prefix(frame))
+        with self._send_lock, suppress(OSError):
             while rest:
                 rest = rest[self._when_ready(self._socket.send, rest, select.POLLOUT, None) :]
         return not rest
 
     def _receive(self) -> SessionFrame:
         try:
-            frame = SessionFrame.parse(self._exactly(length_of(self._exactly(LENGTH.size))))
+            frame = SessionFrame.parse(self._read_exactly(parse_frame_length(self._read_exactly(LENGTH.size))))
         except OSError:
             why = "that peer is gone, or your credential was revoked or has expired"
             raise self._failure or SessionFailed(f"the session through {self._address} broke off: {why}") from None
         if frame.type is FrameType.FAILED:
-            raise SessionFailed(one_line(frame.payload[:REASON_BYTES_MAX].decode(errors="replace")))
+            raise SessionFailed(escape_unprintable(frame.payload[:REASON_BYTES_MAX].decode(errors="replace")))
         return frame
 
-    def _exactly(self, size_bytes: int) -> bytes:
+    def _read_exactly(self, size_bytes: int) -> bytes:
         whole = rest = memoryview(bytearray(size_bytes))
         while rest:
-            if not (count := self._when_ready(self._socket.recv_into, rest, select.POLLIN, SILENCE_S * 1000)):
+            if not (count := self._when_ready(self._socket.recv_into, rest, select.POLLIN, READ_TIMEOUT_S * 1000)):
                 raise ConnectionResetError
             rest = rest[count:]
         return bytes(whole)
@@ -131,7 +131,7 @@ class OpenSession:
         self, move: Callable[[memoryview], int], view: memoryview, event: int, timeout_ms: float | None
     ) -> int:
         while True:
-            with self._using:
+            with self._socket_lock:
                 try:
                     return move(view)
                 except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):

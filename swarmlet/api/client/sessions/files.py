@@ -19,12 +19,12 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from swarmlet.api.schema import Schema
-from swarmlet.errors import shown
-from swarmlet.node.exec.archive import DEPTH_MAX, END_MARKER, ArchiveReader, BadArchive, TarEntry
+from swarmlet.api.schema import ApiModel
+from swarmlet.errors import quote_for_message
+from swarmlet.node.exec.archive import DEPTH_MAX, END_MARKER, BadArchive, TarEntry, TarStreamReader
 from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX
 
-SKIPPED_NAMED_MAX = 20
+SKIP_REASONS_MAX = 20
 UNCACHE_EVERY_BYTES = 16 << 20
 """How often a large file is flushed and dropped from the page cache (posix_fadvise(2)).
 
@@ -33,7 +33,7 @@ The copy then reuses a few pages. New pages are expensive in a virtual machine, 
 DIRECTORY = os.O_PATH | os.O_DIRECTORY
 
 
-class CopyReport(Schema):
+class CopyReport(ApiModel):
     """The numbers of files and bytes copied, and the entries skipped."""
 
     files: int = 0
@@ -45,23 +45,23 @@ class CopyReport(Schema):
     def skip(self, path: Sequence[str], why: str) -> None:
         """Record a skipped entry."""
         self.skipped += 1
-        if self.skipped <= SKIPPED_NAMED_MAX:
-            self.skipped_because += (f"{shown('/'.join(path))} {why}",)
+        if self.skipped <= SKIP_REASONS_MAX:
+            self.skipped_because += (f"{quote_for_message('/'.join(path))} {why}",)
 
 
-def packed(source: Path, report: CopyReport) -> Iterator[bytes]:
+def pack_archive(source: Path, report: CopyReport) -> Iterator[bytes]:
     """Yield a tar archive of `source`. Only `source` itself is dereferenced. Raises `OSError` or `BadArchive`."""
-    yield from _packed(source.resolve(), Path(os.path.normpath(source.absolute())).name, (), report)
+    yield from _pack_entry(source.resolve(), Path(os.path.normpath(source.absolute())).name, (), report)
     yield END_MARKER
 
 
-def _packed(file: Path, root: str, path: tuple[str, ...], report: CopyReport) -> Iterator[bytes]:
+def _pack_entry(file: Path, root: str, path: tuple[str, ...], report: CopyReport) -> Iterator[bytes]:
     info = file.lstat()
     entry = TarEntry(path, tarfile.REGTYPE, info.st_mode & 0o777, int(info.st_mtime))
     if stat.S_ISDIR(info.st_mode) and len(path) <= DEPTH_MAX:
         yield entry._replace(type=tarfile.DIRTYPE).header(root)
         for child in sorted(file.iterdir()):
-            yield from _packed(child, root, (*path, child.name), report)
+            yield from _pack_entry(child, root, (*path, child.name), report)
     elif stat.S_ISLNK(info.st_mode):
         yield entry._replace(type=tarfile.SYMTYPE, link=str(file.readlink())).header(root)
     elif stat.S_ISREG(info.st_mode):
@@ -70,7 +70,7 @@ def _packed(file: Path, root: str, path: tuple[str, ...], report: CopyReport) ->
             yield entry.header(root)
             while left_bytes:
                 if not (data := opened.read(min(left_bytes, PAYLOAD_BYTES_MAX))):
-                    raise BadArchive(f"{shown(str(file))} shrank while it was read")
+                    raise BadArchive(f"{quote_for_message(str(file))} shrank while it was read")
                 left_bytes -= len(data)
                 yield data
         yield entry.padding
@@ -79,13 +79,13 @@ def _packed(file: Path, root: str, path: tuple[str, ...], report: CopyReport) ->
         report.skip((root, *path), "is no file, directory or link")
 
 
-class Unpacker:
+class ArchiveExtractor:
     """Extracts an untrusted tar stream. Its methods raise `BadArchive`, and the caller must close it."""
 
     def __init__(self, destination: Path, size_bytes_max: int) -> None:
         """Create an unpacker that extracts the archive's root as `destination`."""
         self.report = CopyReport()
-        self._destination, self._reader = destination, ArchiveReader(size_bytes_max)
+        self._destination, self._reader = destination, TarStreamReader(size_bytes_max)
         self._path: tuple[str, ...] = ()
         self._written: set[tuple[int, int]] = set()
         """The (device, inode) of each extracted file. Hard links may point only to these."""
@@ -104,7 +104,7 @@ class Unpacker:
                 if not self._left_bytes:
                     self._writing.close()
         except OSError as error:
-            raise BadArchive(f"{shown('/'.join(self._path))} can't be written: {error.strerror}") from None
+            raise BadArchive(f"{quote_for_message('/'.join(self._path))} can't be written: {error.strerror}") from None
 
     def finish(self) -> CopyReport:
         """Check that the archive is complete, and return the report."""
@@ -139,13 +139,15 @@ class Unpacker:
             with self._replacing(directory) as temporary:
                 os.symlink(entry.link, temporary, dir_fd=directory)
         else:
-            self.report.skip(path, f"is a link to {shown(entry.link)}, outside of the copy")
+            self.report.skip(path, f"is a link to {quote_for_message(entry.link)}, outside of the copy")
 
     @contextmanager
     def _new_file(self, entry: TarEntry, directory: int) -> Iterator[BinaryIO]:
         disk = os.statvfs(directory)
         if disk.f_blocks and entry.size_bytes > disk.f_bavail * disk.f_frsize:
-            raise BadArchive(f"{shown('/'.join(self._path))} has {entry.size_bytes} bytes, more than the disk has free")
+            raise BadArchive(
+                f"{quote_for_message('/'.join(self._path))} has {entry.size_bytes} bytes, more than the disk has free"
+            )
         with self._replacing(directory) as temporary:
             descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, entry.mode, dir_fd=directory)
             with os.fdopen(descriptor, "wb") as file:
@@ -162,7 +164,7 @@ class Unpacker:
         with self._directory(other[:-1]) as source_directory, self._replacing(directory) as temporary:
             info = os.stat(other[-1], dir_fd=source_directory, follow_symlinks=False)
             if not stat.S_ISREG(info.st_mode) or (info.st_dev, info.st_ino) not in self._written:
-                raise BadArchive(f"{shown('/'.join(self._path))} is a hard link to no file of the copy")
+                raise BadArchive(f"{quote_for_message('/'.join(self._path))} is a hard link to no file of the copy")
             os.link(other[-1], temporary, src_dir_fd=source_directory, dst_dir_fd=directory, follow_symlinks=False)
 
     @contextmanager
@@ -171,7 +173,7 @@ class Unpacker:
         temporary, name = f".swarmlet-{secrets.token_hex(8)}", self._path[-1]
         with suppress(FileNotFoundError):  # root could replace /dev/null
             if stat.S_IFMT(os.lstat(name, dir_fd=directory).st_mode) not in (stat.S_IFREG, stat.S_IFLNK):
-                raise BadArchive(f"{shown('/'.join(self._path))} is in the way, and it is no file")
+                raise BadArchive(f"{quote_for_message('/'.join(self._path))} is in the way, and it is no file")
         try:
             yield temporary
             if not self._left_bytes:

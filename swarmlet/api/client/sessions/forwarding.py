@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Self
 
-from swarmlet.errors import Failed, SwarmletError
+from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 CONNECTIONS_MAX = 128
 """Further connections wait in the listen backlog."""
-ACCEPT_AGAIN_S = 0.1
+ACCEPT_RETRY_S = 0.1
 RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
 
@@ -30,19 +30,19 @@ class PortForwarder:
     def __init__(
         self, sessions: "SessionsApi", target: str, port: int, listen: tuple[str, int], tell: Callable[[str], object]
     ) -> None:
-        self._sessions, self._target, self._port, self._tell = sessions, target, port, tell
+        self._sessions, self._target, self._port, self._notify = sessions, target, port, tell
         try:
             self._listener = socket.create_server(
                 listen, family=socket.AF_INET6 if ":" in listen[0] else socket.AF_INET
             )
         except OSError as error:
-            raise Failed("CannotListen", f"{error.strerror}: choose another local port or address") from None
+            raise ActionFailed("CannotListen", f"{error.strerror}: choose another local port or address") from None
         self.address: tuple[str, int] = self._listener.getsockname()[:2]
         self.task = ""
         """The task that received the last connection."""
-        self._room, self._closed = threading.Semaphore(CONNECTIONS_MAX), threading.Event()
+        self._connection_slots, self._closed = threading.Semaphore(CONNECTIONS_MAX), threading.Event()
         self._accepted: set[socket.socket] = set()
-        threading.Thread(target=self._keep_accepting, name="port-forward", daemon=True).start()
+        threading.Thread(target=self._accept_loop, name="port-forward", daemon=True).start()
 
     def __enter__(self) -> Self:
         return self
@@ -58,16 +58,16 @@ class PortForwarder:
             with suppress(OSError):  # already closed
                 sock.shutdown(socket.SHUT_RDWR)
 
-    def _keep_accepting(self) -> None:
+    def _accept_loop(self) -> None:
         with self._listener:
-            while self._room.acquire():
+            while self._connection_slots.acquire():
                 try:
                     accepted, _ = self._listener.accept()
                 except OSError as error:
-                    self._room.release()
-                    if self._closed.wait(ACCEPT_AGAIN_S):
+                    self._connection_slots.release()
+                    if self._closed.wait(ACCEPT_RETRY_S):
                         return
-                    self._tell(f"a connection was not accepted: {error.strerror}")
+                    self._notify(f"a connection was not accepted: {error.strerror}")
                 else:
                     self._accepted.add(accepted)
                     threading.Thread(target=self._serve, args=[accepted], name="port-forward", daemon=True).start()
@@ -81,14 +81,14 @@ class PortForwarder:
             with self._sessions.connect(self._target, self._port, prefer=self.task) as session:
                 before, self.task = self.task, session.task
                 if before != session.task:
-                    self._tell(f"port {self.address[1]} leads to task {session.task}")
+                    self._notify(f"port {self.address[1]} leads to task {session.task}")
                 session.communicate(iter(partial(accepted.recv, PAYLOAD_BYTES_MAX), b""), to_client)
         except (SwarmletError, OSError) as error:
             accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
             if isinstance(error, SwarmletError) and not self._closed.is_set():  # else the local client has left
-                self._tell(f"a connection to port {self.address[1]} failed: {error}")
+                self._notify(f"a connection to port {self.address[1]} failed: {error}")
         finally:
             with accepted, suppress(OSError):
                 accepted.shutdown(socket.SHUT_RD)  # wakes the reading thread
             self._accepted.discard(accepted)
-            self._room.release()
+            self._connection_slots.release()

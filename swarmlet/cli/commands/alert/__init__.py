@@ -6,10 +6,10 @@ import typer
 
 from swarmlet.api.client import ApiError
 from swarmlet.cli.commands.alert import receiver, silence
-from swarmlet.cli.commands.alert.receiver import OFF
+from swarmlet.cli.commands.alert.receiver import ALERTS_OFF_MESSAGE
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
-from swarmlet.cli.output import age
+from swarmlet.cli.output import format_age
 
 app = typer.Typer(name="alert", no_args_is_help=True, help="List alerts, and manage receivers and silences.")
 app.add_typer(receiver.app)
@@ -26,13 +26,13 @@ def list_alerts(
     show_table(
         alerts,
         "rule *subject severity state since=opened_at delivery summary | verdict command id",
-        empty="no alert fires" if alerts or _may_be_on() else OFF,
-        since=lambda alert: age(alert.opened_at),
+        empty="no alert fires" if alerts or _may_have_receivers() else ALERTS_OFF_MESSAGE,
+        since=lambda alert: format_age(alert.opened_at),
         delivery=lambda alert: "; ".join(f"{name}: {text}" for name, text in alert.deliveries.items()) or "-",
     )
 
 
-def _may_be_on() -> bool:
+def _may_have_receivers() -> bool:
     try:
         return bool(connect().alerts.receivers())
     except ApiError as error:

@@ -7,20 +7,22 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.schema.alerts import ReceiverRequest
-from swarmlet.cli.completion import names_of
+from swarmlet.cli.arguments import translate_validation_errors
+from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
-from swarmlet.cli.output import report
-from swarmlet.cli.words import checked_options
+from swarmlet.cli.output import print_result
 from swarmlet.model.alerts import ReceiverAddress, ReceiverKind
 
 app = typer.Typer(name="receiver", no_args_is_help=True, help="Manage alert receivers: webhooks, ntfy and email.")
 ReceiverArgument = Annotated[
     str,
-    typer.Argument(metavar="NAME", help="The receiver's name, such as oncall.", autocompletion=names_of("receivers")),
+    typer.Argument(
+        metavar="NAME", help="The receiver's name, such as oncall.", autocompletion=complete_names("receivers")
+    ),
 ]
-OFF = "alerts are off, since there is no receiver: add one with 'swarmlet alert receiver set'"
+ALERTS_OFF_MESSAGE = "alerts are off, since there is no receiver: add one with 'swarmlet alert receiver set'"
 
 
 @app.command("ls")
@@ -30,7 +32,7 @@ def list_receivers() -> None:
     show_table(
         connect().alerts.receivers(),
         "name kind server gets",
-        empty=OFF,
+        empty=ALERTS_OFF_MESSAGE,
         gets=lambda receiver: (
             ("critical" if receiver.only_critical else "all") + (", resolved" if receiver.send_resolved else "")
         ),
@@ -63,7 +65,7 @@ def set_receiver(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Add or replace a receiver. Its URL and password are encrypted and never shown."""
-    with checked_options():
+    with translate_validation_errors():
         address = ReceiverAddress(
             kind=kind,
             url=sys.stdin.readline().strip() if url == "-" else url,
@@ -76,17 +78,17 @@ def set_receiver(
         )
     request = ReceiverRequest(address=address, only_critical=only_critical, send_resolved=send_resolved)
     reply = connect().alerts.set_receiver(name, request)
-    report(reply, f"alerts go to {name} at {address.server}: try it with 'swarmlet alert receiver test {name}'")
+    print_result(reply, f"alerts go to {name} at {address.server}: try it with 'swarmlet alert receiver test {name}'")
 
 
 @app.command("test")
 def send_test(name: ReceiverArgument) -> None:
     """Send a test notification."""
-    report(connect().alerts.test_receiver(name), f"{name} has accepted a test notification")
+    print_result(connect().alerts.test_receiver(name), f"{name} has accepted a test notification")
 
 
 @app.command("rm")
 def remove_receiver(name: ReceiverArgument, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
     """Remove a receiver. Without any receiver, alerting is off."""
     confirm(f"Send no more alerts to {name}, and delete its credentials?", yes)
-    report(connect().alerts.remove_receiver(name), f"the receiver {name} is removed")
+    print_result(connect().alerts.remove_receiver(name), f"the receiver {name} is removed")

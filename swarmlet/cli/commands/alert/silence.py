@@ -8,12 +8,12 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.schema.alerts import SilenceRequest, SilenceView
-from swarmlet.cli.completion import names_of
+from swarmlet.cli.arguments import parse_duration_s, translate_validation_errors
+from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
-from swarmlet.cli.output import report
-from swarmlet.cli.words import checked_options, duration_s
+from swarmlet.cli.output import print_result
 from swarmlet.model.alerts import AlertRule
 
 app = typer.Typer(name="silence", no_args_is_help=True, help="Suppress notifications for a limited time.")
@@ -29,7 +29,7 @@ def list_silences() -> None:
         empty="nothing is silenced",
         subject=lambda silence: silence.subject or "(all)",
         rule=lambda silence: silence.rule or "(all)",
-        until=_until,
+        until=_format_end_time,
     )
 
 
@@ -39,7 +39,7 @@ def add_silence(
         str,
         typer.Argument(
             help="A stack, or a subject from 'swarmlet alert ls'. Default: all alerts.",
-            autocompletion=names_of("stacks", "services", "nodes"),
+            autocompletion=complete_names("stacks", "services", "nodes"),
         ),
     ] = "",
     duration: Annotated[str, typer.Option("--for", metavar="DURATION", help="Duration, such as 30m, 2h or 7d.")] = "1h",
@@ -50,13 +50,16 @@ def add_silence(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Silence alerts. Those still open when the silence ends are sent then."""
-    with checked_options():
-        request = SilenceRequest(subject=subject, rule=rule, duration_s=duration_s(duration), reason=reason)
-    if subject and subject not in _subjects():
+    with translate_validation_errors():
+        request = SilenceRequest(subject=subject, rule=rule, duration_s=parse_duration_s(duration), reason=reason)
+    if subject and subject not in _list_alert_subjects():
         print(f"warning: no stack, service, node or certificate is called {subject!r} now", file=sys.stderr)
     silence = connect().alerts.add_silence(request)
     scope = f"{rule or 'all'} alerts of {subject or 'the whole cluster'}"
-    report(silence, f"{scope} are silenced until {_until(silence)}, or until 'swarmlet alert silence rm {silence.id}'")
+    print_result(
+        silence,
+        f"{scope} are silenced until {_format_end_time(silence)}, or until 'swarmlet alert silence rm {silence.id}'",
+    )
 
 
 @app.command("rm")
@@ -67,10 +70,10 @@ def remove_silence(
 ) -> None:
     """End a silence."""
     confirm(f"End the silence {silence}, and send the alerts that it holds back?", yes)
-    report(connect().alerts.remove_silence(silence), f"the silence {silence} has ended")
+    print_result(connect().alerts.remove_silence(silence), f"the silence {silence} has ended")
 
 
-def _subjects() -> Iterator[str]:
+def _list_alert_subjects() -> Iterator[str]:
     client = connect()
     yield "cluster"
     yield from (name for service in client.services.list() for name in (service.stack, service.id))
@@ -78,5 +81,5 @@ def _subjects() -> Iterator[str]:
     yield from (certificate.host for certificate in client.certificates.list())
 
 
-def _until(silence: SilenceView) -> str:
+def _format_end_time(silence: SilenceView) -> str:
     return datetime.fromtimestamp(silence.ends_at).astimezone().strftime("%Y-%m-%d %H:%M")

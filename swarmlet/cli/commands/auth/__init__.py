@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from swarmlet.api.client import ApiClient
-from swarmlet.api.client.contexts import LOCAL, SavedLogin, changing_contexts, chosen_context, read_contexts
+from swarmlet.api.client.contexts import LOCAL, SavedLogin, edit_contexts, read_contexts, select_context
 from swarmlet.api.schema import access as schema
+from swarmlet.cli.arguments import build_validated_request, parse_duration_s
 from swarmlet.cli.commands.auth import audit, oidc
 from swarmlet.cli.commands.context import context_view
-from swarmlet.cli.completion import names_of
+from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import CONTEXT, DryRunOption, YesOption, confirm
-from swarmlet.cli.output import is_for_programs, report
+from swarmlet.cli.output import is_machine_readable, print_result
 from swarmlet.cli.role_options import RightsOption, RoleOption, StacksOption
-from swarmlet.cli.words import checked_request, duration_s
-from swarmlet.errors import Failed, SwarmletError, one_line
+from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 from swarmlet.model.access import AccessGrant
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 app = typer.Typer(name="auth", no_args_is_help=True, help="Log in, manage API credentials and read the audit log.")
 app.add_typer(oidc.app)
 app.add_typer(audit.app)
-PROTECTED = re.compile(r"(https://|unix:).*|http://(localhost|127(\.[0-9]+){3}|\[::1\])(:[0-9]+)?/?")
+SECURE_ADDRESS = re.compile(r"(https://|unix:).*|http://(localhost|127(\.[0-9]+){3}|\[::1\])(:[0-9]+)?/?")
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The name shown in the audit log.")]
 TtlOption = Annotated[
     str, typer.Option("--ttl", metavar="DURATION", help="Lifetime, such as 12h or 30d; at most 365d.")
@@ -46,22 +46,22 @@ def login() -> None:
     """
     from swarmlet.api.oidc.device_flow import log_in
 
-    name = _context_name()
-    context = read_contexts().named(name).model_copy(update={"login": None})
-    if plain := [address for address in context.addresses if not PROTECTED.fullmatch(address)]:
-        raise Failed("NotEncrypted", f"{plain[0]} would get your token unencrypted: add a context with https://")
+    name = _require_context_name()
+    context = read_contexts().get_context(name).model_copy(update={"login": None})
+    if plain := [address for address in context.addresses if not SECURE_ADDRESS.fullmatch(address)]:
+        raise ActionFailed("NotEncrypted", f"{plain[0]} would get your token unencrypted: add a context with https://")
     if context.token is not None:
-        raise Failed("HasToken", f"the context {name!r} has a token: add another one, without it, to log in")
-    client = ApiClient.of_context(name, context).oidc.login_client()
+        raise ActionFailed("HasToken", f"the context {name!r} has a token: add another one, without it, to log in")
+    client = ApiClient.from_context(name, context).oidc.login_client()
     print(f"logging in at {client.issuer} for the client {client.client_id}", file=sys.stderr)
-    issued = asyncio.run(log_in(client, _show_code))
+    issued = asyncio.run(log_in(client, _print_device_code))
     trial = context.model_copy(update={"token": issued.id_token})
-    me = ApiClient.of_context(name, trial).access.whoami()
-    context.login = SavedLogin.received(client, issued.id_token, issued.refresh_token)
-    with changing_contexts() as saved:
+    me = ApiClient.from_context(name, trial).access.whoami()
+    context.login = SavedLogin.from_tokens(client, issued.id_token, issued.refresh_token)
+    with edit_contexts() as saved:
         saved.contexts[name] = context
     roles = "; ".join(str(AccessGrant(**grant.model_dump())) for grant in me.grants)
-    report(me, f"logged in to {name} as {me.name}: {roles}")
+    print_result(me, f"logged in to {name} as {me.name}: {roles}")
 
 
 @app.command()
@@ -69,16 +69,16 @@ def logout() -> None:
     """Log out and revoke the refresh token."""
     from swarmlet.api.oidc.device_flow import revoke
 
-    name = _context_name()
-    with changing_contexts() as saved:
-        context = saved.named(name)
+    name = _require_context_name()
+    with edit_contexts() as saved:
+        context = saved.get_context(name)
         ended, context.login = context.login, None
     if ended is not None and ended.refresh_token:
         try:
             asyncio.run(revoke(ended.client, ended.refresh_token))
         except SwarmletError as error:
             print(f"warning: the refresh token is not revoked ({error}): end the session there", file=sys.stderr)
-    report(context_view(saved, name), f"logged out of {name}" if ended else f"you were not logged in to {name}")
+    print_result(context_view(saved, name), f"logged out of {name}" if ended else f"you were not logged in to {name}")
 
 
 @app.command()
@@ -86,7 +86,9 @@ def whoami() -> None:
     """Show your identity and roles."""
     view = connect().access.whoami()
     roles = "; ".join(str(AccessGrant(**grant.model_dump())) for grant in view.grants)
-    report(view, f"{view.name}: {roles}" + (f", until {_minute(view.expires_at)}" if view.expires_at else ""))
+    print_result(
+        view, f"{view.name}: {roles}" + (f", until {_format_time(view.expires_at)}" if view.expires_at else "")
+    )
 
 
 @app.command("ls")
@@ -97,11 +99,11 @@ def list_credentials() -> None:
         connect().access.list(),
         "name kind role stacks valid_until=expires_at created_by note | created=created_at",
         empty="no credential is issued: 'swarmlet auth token NAME --role ROLE' makes one",
-        created=lambda credential: _minute(credential.created_at),
+        created=lambda credential: _format_time(credential.created_at),
         note=lambda credential: "its root is outdated: issue it again" if credential.is_outdated else "",
         role=lambda credential: " + ".join((credential.role, *credential.rights)),
         stacks=lambda credential: ", ".join(credential.stacks) or "(the cluster)",
-        valid_until=lambda credential: _minute(credential.expires_at),
+        valid_until=lambda credential: _format_time(credential.expires_at),
     )
 
 
@@ -115,13 +117,13 @@ def token(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Create an API token for SWARMLET_TOKEN. It is printed only once."""
-    request = checked_request(
-        schema.CredentialRequest, name=name, role=role, stacks=stacks, rights=rights, ttl_s=duration_s(ttl)
+    request = build_validated_request(
+        schema.CredentialRequest, name=name, role=role, stacks=stacks, rights=rights, ttl_s=parse_duration_s(ttl)
     )
     issued = connect().access.issue_token(request)
-    report(issued, issued.credential)
-    if not is_for_programs():
-        print(f"the token of {name} expires at {_minute(issued.expires_at)}", file=sys.stderr)
+    print_result(issued, issued.credential)
+    if not is_machine_readable():
+        print(f"the token of {name} expires at {_format_time(issued.expires_at)}", file=sys.stderr)
 
 
 @app.command()
@@ -135,22 +137,22 @@ def certificate(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Sign and print a client certificate for SWARMLET_CERT_FILE."""
-    terms = {"name": name, "role": role, "stacks": stacks, "rights": rights, "ttl_s": duration_s(ttl)}
-    request = checked_request(schema.ClientCertificateRequest, csr=csr.read_text(errors="replace"), **terms)
+    terms = {"name": name, "role": role, "stacks": stacks, "rights": rights, "ttl_s": parse_duration_s(ttl)}
+    request = build_validated_request(schema.ClientCertificateRequest, csr=csr.read_text(errors="replace"), **terms)
     issued = connect().access.issue_certificate(request)
-    report(issued, issued.credential.splitlines())
+    print_result(issued, issued.credential.splitlines())
 
 
 @app.command("rm")
 def revoke(
-    name: Annotated[str, typer.Argument(help="The credential's name.", autocompletion=names_of("credentials"))],
+    name: Annotated[str, typer.Argument(help="The credential's name.", autocompletion=complete_names("credentials"))],
     yes: YesOption = False,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Revoke an API token or client certificate, and close its open streams."""
     confirm(f"Revoke the credential {name} for good?", yes)
     reply = connect().access.revoke(name)
-    report(reply, f"{name} is revoked")
+    print_result(reply, f"{name} is revoked")
 
 
 @app.command()
@@ -158,21 +160,21 @@ def roots() -> None:
     """Print the API's CA certificates, for SWARMLET_CA_FILE, curl or Prometheus."""
     view = connect().access.roots()
     if not view.certificates:
-        raise Failed("NoAuthority", "this node has not received the cluster's CA yet: try again")
-    report(view, "".join(view.certificates).splitlines())
+        raise ActionFailed("NoAuthority", "this node has not received the cluster's CA yet: try again")
+    print_result(view, "".join(view.certificates).splitlines())
 
 
-def _minute(at: float) -> str:
+def _format_time(at: float) -> str:
     return datetime.fromtimestamp(at).astimezone().strftime("%Y-%m-%d %H:%M")
 
 
-def _context_name() -> str:
-    if (name := chosen_context(CONTEXT.get())) is None or name == LOCAL:
+def _require_context_name() -> str:
+    if (name := select_context(CONTEXT.get())) is None or name == LOCAL:
         message = "a login belongs to a context: run 'swarmlet context create NAME ADDRESS --ca-file FILE', and use it"
-        raise Failed("NoContext", message)
+        raise ActionFailed("NoContext", message)
     return name
 
 
-def _show_code(code: "DeviceCode") -> None:
+def _print_device_code(code: "DeviceCode") -> None:
     message = f"open {code.verification_uri_complete or code.verification_uri} and confirm the code {code.user_code}"
-    print(one_line(message), file=sys.stderr, flush=True)
+    print(escape_unprintable(message), file=sys.stderr, flush=True)

@@ -8,12 +8,12 @@ import typer
 
 from swarmlet.api.client import ApiClient
 from swarmlet.api.client.resources.access import AuditSearch
-from swarmlet.cli.completion import names_of
+from swarmlet.cli.arguments import parse_timestamp
+from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
-from swarmlet.cli.listing import SELECTION, WATCHING, listing, show_table
+from swarmlet.cli.listing import ROW_SELECTION, WATCHING, listing, show_table
 from swarmlet.cli.output import print_record
-from swarmlet.cli.words import moment
-from swarmlet.errors import Failed, one_line
+from swarmlet.errors import ActionFailed, escape_unprintable
 
 app = typer.Typer()
 
@@ -33,7 +33,7 @@ def audit(
         str | None, typer.Option(help="Filter by outcome: done, read, denied, refused or unknown.")
     ] = None,
     node: Annotated[
-        str | None, typer.Option(help="Show only this node's records.", autocompletion=names_of("nodes"))
+        str | None, typer.Option(help="Show only this node's records.", autocompletion=complete_names("nodes"))
     ] = None,
     since: Annotated[
         str | None, typer.Option(metavar="TIME", help="Start at a timestamp, or a duration ago, such as 1h.")
@@ -49,11 +49,13 @@ def audit(
     Exits with 1 if a node's records are unavailable.
     """
     client = connect()
-    search = AuditSearch(who, action, target, source, outcome, node, _moment(since), _moment(until))
+    search = AuditSearch(
+        who, action, target, source, outcome, node, _parse_optional_timestamp(since), _parse_optional_timestamp(until)
+    )
     if follow:
-        if WATCHING.get() or any(SELECTION.get()):
+        if WATCHING.get() or any(ROW_SELECTION.get()):
             raise typer.BadParameter("--follow prints no table: leave out --watch, --sort and --filter")
-        _follow(client, search)
+        _follow_audit_log(client, search)
         return
     view = client.audit.get(search, limit)
     show_table(
@@ -67,22 +69,24 @@ def audit(
         revision=lambda record: record.revision or None,
     )
     if view.missing:
-        raise Failed("RecordsMissing", "; ".join(_missing(name, why) for name, why in view.missing.items()))
+        raise ActionFailed(
+            "RecordsMissing", "; ".join(_format_missing_records(name, why) for name, why in view.missing.items())
+        )
 
 
-def _follow(client: ApiClient, search: AuditSearch) -> None:
+def _follow_audit_log(client: ApiClient, search: AuditSearch) -> None:
     missing: dict[str, str] = {}
     for view in client.audit.follow(search):
         for record in view.items:
             print_record(record)
         for name in view.missing.keys() - missing.keys():
-            print(f"warning: {_missing(name, view.missing[name])}", file=sys.stderr)
+            print(f"warning: {_format_missing_records(name, view.missing[name])}", file=sys.stderr)
         missing = view.missing
 
 
-def _missing(name: str, why: str) -> str:
-    return one_line(f"records of {name} are missing ({why})")
+def _format_missing_records(name: str, why: str) -> str:
+    return escape_unprintable(f"records of {name} are missing ({why})")
 
 
-def _moment(word: str | None) -> float | None:
-    return None if word is None else moment(word, time.time())
+def _parse_optional_timestamp(word: str | None) -> float | None:
+    return None if word is None else parse_timestamp(word, time.time())

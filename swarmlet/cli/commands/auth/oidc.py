@@ -5,14 +5,14 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.schema.oidc import MappingRequest, ProviderRequest
+from swarmlet.api.schema.oidc import ClaimMappingRequest, OidcProviderRequest
+from swarmlet.cli.arguments import build_validated_request
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
-from swarmlet.cli.output import is_for_programs, report
+from swarmlet.cli.output import is_machine_readable, print_result
 from swarmlet.cli.role_options import RightsOption, RoleOption, StacksOption
-from swarmlet.cli.words import checked_request
-from swarmlet.errors import Failed
+from swarmlet.errors import ActionFailed
 
 app = typer.Typer(name="oidc", no_args_is_help=True, help="Configure single sign-on with OpenID Connect.")
 MappingArgument = Annotated[str, typer.Argument(metavar="NAME", help="The mapping's name.")]
@@ -23,7 +23,7 @@ MappingArgument = Annotated[str, typer.Argument(metavar="NAME", help="The mappin
 def inspect() -> None:
     """Show the provider and the role mappings."""
     view = connect().oidc.get()
-    if not is_for_programs():
+    if not is_machine_readable():
         print(f"{view.client.issuer}, client {view.client.client_id}; people are named by {view.username_claim}")
     show_table(
         view.mappings,
@@ -49,20 +49,22 @@ def set_provider(
     if ca_file:
         client["ca"] = ca_file.read_text(errors="replace")
         if "PRIVATE KEY" in str(client["ca"]):
-            raise Failed("BadOption", f"{ca_file} has a private key, and would be public: give the certificate alone")
+            raise ActionFailed(
+                "BadOption", f"{ca_file} has a private key, and would be public: give the certificate alone"
+            )
         if "BEGIN CERTIFICATE" not in str(client["ca"]):
-            raise Failed("BadOption", f"{ca_file} has no certificate: give the provider's authority in PEM")
+            raise ActionFailed("BadOption", f"{ca_file} has no certificate: give the provider's authority in PEM")
     if scopes:
         client["scopes"] = list(dict.fromkeys(["openid", *scopes]))
-    wanted = checked_request(ProviderRequest, client=client, username_claim=username_claim)
-    report(connect().oidc.set(wanted), f"people log in at {issuer}")
+    wanted = build_validated_request(OidcProviderRequest, client=client, username_claim=username_claim)
+    print_result(connect().oidc.set(wanted), f"people log in at {issuer}")
 
 
 @app.command()
 def unset(yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
     """Remove the provider and all mappings. All logins end."""
     confirm("Forget the provider and all mappings, and end all logins?", yes)
-    report(connect().oidc.unset(), "people no longer log in")
+    print_result(connect().oidc.unset(), "people no longer log in")
 
 
 @app.command("map")
@@ -77,11 +79,11 @@ def set_mapping(
     """Grant a role to all users whose token has a claim."""
     key, _, value = claim.partition("=")
     if not value:
-        raise Failed("BadOption", f"{claim!r} has no value: write CLAIM=VALUE, like groups=shop")
+        raise ActionFailed("BadOption", f"{claim!r} has no value: write CLAIM=VALUE, like groups=shop")
     grant = {"role": role, "stacks": stacks or (), "rights": rights or ()}
-    wanted = checked_request(MappingRequest, claim=key, value=value, grant=grant)
+    wanted = build_validated_request(ClaimMappingRequest, claim=key, value=value, grant=grant)
     reply = connect().oidc.map(name, wanted)
-    report(reply, f"people with {claim} are {wanted.grant}")
+    print_result(reply, f"people with {claim} are {wanted.grant}")
 
 
 @app.command()
@@ -89,4 +91,4 @@ def unmap(name: MappingArgument, yes: YesOption = False, _dry_run: DryRunOption 
     """Remove a mapping. Logged-in users lose its role too."""
     confirm(f"Remove the mapping {name}?", yes)
     reply = connect().oidc.unmap(name)
-    report(reply, f"mapping {name} is removed")
+    print_result(reply, f"mapping {name} is removed")

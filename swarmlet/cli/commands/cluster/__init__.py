@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.client import ApiClient, may_pass
+from swarmlet.api.client import ApiClient, is_transient_error
 from swarmlet.api.client.resources.cluster import EventCursor
 from swarmlet.api.schema import cluster as schema
 from swarmlet.api.schema.cluster import EventView
@@ -15,12 +15,18 @@ from swarmlet.cli.commands.cluster import backup, ca, join_token, kv, recovery
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import WATCHING, listing, show_table
 from swarmlet.cli.options import DryRunOption
-from swarmlet.cli.output import ProgressLines, is_for_programs, print_record, report, told_programs
-from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, polls
-from swarmlet.errors import Failed, SwarmletError
+from swarmlet.cli.output import (
+    ProgressPrinter,
+    is_machine_readable,
+    print_if_machine_readable,
+    print_record,
+    print_result,
+)
+from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, poll_until_timeout
+from swarmlet.errors import ActionFailed, SwarmletError
 
 RECONNECT_S = 1.0
-MISSED = (
+MISSED_EVENTS_MESSAGE = (
     "connected again: all that was agreed meanwhile follows, but not how tasks and nodes changed (see 'swarmlet ps')"
 )
 
@@ -39,13 +45,13 @@ def events(
     """Stream changes of desired and observed state."""
 
     def say(event: EventView) -> None:
-        if is_for_programs():
+        if is_machine_readable():
             print_record(event)
         else:
             at = time.strftime("%H:%M:%S", time.localtime(event.at))
             print(f"{at}  {event.revision:>6}  {event.kind:<6}  {event.key}  {event.message}", flush=True)
 
-    if since is None and sys.stdout.isatty() and not is_for_programs():
+    if since is None and sys.stdout.isatty() and not is_machine_readable():
         print("waiting for new events, until Ctrl-C; 'swarmlet auth audit' shows earlier changes", file=sys.stderr)
     follow_events(connect(), since, say)
 
@@ -55,13 +61,13 @@ def follow_events(client: ApiClient, since: int | None, say: Callable[[EventView
 
     Changes of observed state during the gap are not stored anywhere, so the user is warned.
     """
-    cursor = EventCursor(since, on_resume=lambda: print(MISSED, file=sys.stderr, flush=True))
+    cursor = EventCursor(since, on_resume=lambda: print(MISSED_EVENTS_MESSAGE, file=sys.stderr, flush=True))
     while True:
         try:
             for event in client.cluster.events(cursor):
                 say(event)
         except SwarmletError as error:
-            if not may_pass(error):
+            if not is_transient_error(error):
                 raise
         time.sleep(RECONNECT_S)
 
@@ -79,7 +85,7 @@ def voters(
 ) -> None:
     """List Raft members and their lag, or set the voters."""
     if chosen is not None and auto:
-        raise Failed("BothWays", "--set and --auto exclude each other: give one of them")
+        raise ActionFailed("BothWays", "--set and --auto exclude each other: give one of them")
     client = connect()
     if chosen is not None or auto:
         if WATCHING.get():
@@ -89,9 +95,9 @@ def voters(
         for warning in reply.warnings:
             print(f"warning: {warning}", file=sys.stderr)
         if names is not None:
-            _wait_followed(client, timeout, ProgressLines())
+            _wait_voters_applied(client, timeout, ProgressPrinter())
     view = client.voters.get()
-    if not is_for_programs():
+    if not is_machine_readable():
         print(f"chosen by  {'the cluster' if view.automatic else 'a list: ' + ', '.join(view.listed)}")
         if view.problem:
             print(f"problem    {view.problem}")
@@ -103,13 +109,13 @@ def voters(
     )
 
 
-def _wait_followed(client: ApiClient, timeout_s: float, progress: ProgressLines) -> None:
+def _wait_voters_applied(client: ApiClient, timeout_s: float, progress: ProgressPrinter) -> None:
     """Wait until the actual voters match the configured list, as seen by the responding node."""
-    for view in polls(client.latest.voters.get, timeout_s, progress):
+    for view in poll_until_timeout(client.latest.voters.get, timeout_s, progress):
         if not view.changing and all(member.votes == member.listed for member in view.items):
             return
     why = view.problem or "see swarmlet cluster voters"
-    raise Failed("NotFollowed", f"committed, but not so after {timeout_s:g} s: {why}")
+    raise ActionFailed("NotFollowed", f"committed, but not so after {timeout_s:g} s: {why}")
 
 
 @app.command()
@@ -128,22 +134,22 @@ def rebalance(
     client = connect()
     reply = client.cluster.rebalance(moves, dry_run=dry_run)
     if not reply.moves:
-        report(reply, "the cluster is even: nothing to move")
-    elif not told_programs(reply):
+        print_result(reply, "the cluster is even: nothing to move")
+    elif not print_if_machine_readable(reply):
         show_table(reply.moves, "task service from=source to=target why")
     if reply.moves and not dry_run and not detach:
-        _wait_moved(client, [move.task for move in reply.moves], timeout, ProgressLines())
+        _wait_tasks_moved(client, [move.task for move in reply.moves], timeout, ProgressPrinter())
         print(f"{len(reply.moves)} moved", file=sys.stderr)
 
 
-def _wait_moved(client: ApiClient, tasks: list[str], timeout_s: float, progress: ProgressLines) -> None:
-    for listed in polls(client.latest.tasks.list, timeout_s, progress):
+def _wait_tasks_moved(client: ApiClient, tasks: list[str], timeout_s: float, progress: ProgressPrinter) -> None:
+    for listed in poll_until_timeout(client.latest.tasks.list, timeout_s, progress):
         running = {task.id for task in listed}
         left = [task for task in tasks if task in running]
         if not left:
             return
-    raise Failed(
+    raise ActionFailed(
         "NotMoved",
-        f"not moved after {progress.passed_s:.0f} s: {', '.join(left)}; they go on serving where they are, and "
+        f"not moved after {progress.elapsed_s:.0f} s: {', '.join(left)}; they go on serving where they are, and "
         "'swarmlet service ls' says what they wait for",
     )

@@ -9,9 +9,9 @@ import typer
 from swarmlet.cli.config_options import IdentityOption
 from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
-from swarmlet.cli.output import counted, is_for_programs, print_record, report
+from swarmlet.cli.output import format_count, is_machine_readable, print_record, print_result
 from swarmlet.cluster.recovery import backup_file
-from swarmlet.errors import Failed
+from swarmlet.errors import ActionFailed
 
 app = typer.Typer(name="backup", no_args_is_help=True, help="Back up the cluster state.")
 
@@ -29,16 +29,16 @@ def save(
     Secrets, configs and private keys in it are encrypted; the rest is not.
     """
     if file == Path("-"):
-        raise Failed("NotSaved", "a backup is not written to standard output: name a file")
+        raise ActionFailed("NotSaved", "a backup is not written to standard output: name a file")
     if not force and file.exists():
-        raise Failed("NotSaved", f"{file} was not written: it is there already; --force replaces it")
+        raise ActionFailed("NotSaved", f"{file} was not written: it is there already; --force replaces it")
     client = connect()
     try:
-        head = backup_file.save(file, client.backups.take(local=local))
+        head = backup_file.save_backup(file, client.backups.take(local=local))
     except OSError as error:
-        raise Failed("NotSaved", f"{file} was not written: {error.strerror or error}") from error
-    if is_for_programs():
-        print_record({"file": str(file), **head.shown()})
+        raise ActionFailed("NotSaved", f"{file} was not written: {error.strerror or error}") from error
+    if is_machine_readable():
+        print_record({"file": str(file), **head.public_fields()})
         return
     size_bytes = file.stat().st_size
     print(f"{file}: cluster {head.cluster}, store revision {head.revision}, from {head.node}, {size_bytes} bytes")
@@ -57,16 +57,17 @@ def verify(
 
     With --identity, also checks that all encrypted values can be decrypted. None is shown.
     """
-    from swarmlet.cluster.recovery.sealed import verified
+    from swarmlet.cluster.recovery.backup_decryption import verify_backup
 
-    summary = verified(file, identity)
-    if is_for_programs():
-        print_record({**summary._asdict(), "head": summary.head.shown(), "opened": identity is not None})
+    summary = verify_backup(file, identity)
+    if is_machine_readable():
+        print_record({**summary._asdict(), "head": summary.head.public_fields(), "opened": identity is not None})
         return
-    stacks = counted(summary.stacks, "stack")
+    stacks = format_count(summary.stacks, "stack")
     print(f"{file}: whole: cluster {summary.head.cluster}, store revision {summary.head.revision}, {stacks}")
     sealed = (
-        f"{counted(summary.values, 'value')} of secrets and configs, {counted(summary.private_keys, 'private key')}"
+        f"{format_count(summary.values, 'value')} of secrets and configs, "
+        f"{format_count(summary.private_keys, 'private key')}"
     )
     print(f"opened: {sealed}" if identity else f"NOT opened, give --identity: {sealed}")
     print(f"recipients: {', '.join(summary.recipients) or 'none'}")
@@ -89,6 +90,6 @@ def recipients(
         confirm("Replace the keys that open the secrets in future backups?", yes)
         client.backups.set_recipients(keys or [])
     view = client.latest.backups.recipients()
-    report(view, view.recipients or "none")
+    print_result(view, view.recipients or "none")
     if none:
         print("warning: only a voter's node.key opens the secrets in future backups", file=sys.stderr)

@@ -6,13 +6,13 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.schema.identity import RotationRequest
+from swarmlet.api.schema.identity import CaRotationRequest
+from swarmlet.cli.arguments import parse_duration_s, translate_validation_errors
 from swarmlet.cli.config_options import ConfigOption, SettingsOption
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
-from swarmlet.cli.output import format_time, is_for_programs, report
-from swarmlet.cli.words import checked_options, duration_s
+from swarmlet.cli.output import format_time, is_machine_readable, print_result
 
 app = typer.Typer(name="ca", no_args_is_help=True, help="Manage the CA that issues node certificates.")
 
@@ -22,7 +22,7 @@ app = typer.Typer(name="ca", no_args_is_help=True, help="Manage the CA that issu
 def status() -> None:
     """Show the root certificates and each node's certificate."""
     view = connect().ca.get()
-    if not is_for_programs():
+    if not is_machine_readable():
         for root in view.roots:
             part = f"retires after {format_time(root.retires_at)}" if root.retires_at else "signs"
             print(f"root {root.id}, made {format_time(root.made_at)}, {part}")
@@ -41,11 +41,13 @@ def rotate(
 
     Nodes renew their certificates immediately. Join tokens expire with the old root; API credentials stay valid.
     """
-    with checked_options():
-        wanted = RotationRequest(overlap_s=duration_s(overlap))
+    with translate_validation_errors():
+        wanted = CaRotationRequest(overlap_s=parse_duration_s(overlap))
     confirm(f"Replace the root, and end all join tokens after {overlap}?", yes)
     view = connect().ca.rotate(wanted)
-    report(view, f"root {view.roots[0].id} signs from now on: `swarmlet cluster ca status` shows the nodes follow")
+    print_result(
+        view, f"root {view.roots[0].id} signs from now on: `swarmlet cluster ca status` shows the nodes follow"
+    )
     if outdated := ", ".join(view.outdated_credentials):
         print(f"warning: clients can't verify the cluster by the root of {outdated}: issue them again", file=sys.stderr)
 

@@ -5,12 +5,12 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.schema.identity import JoinTokenRequest
+from swarmlet.cli.arguments import parse_duration_s, translate_validation_errors
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
-from swarmlet.cli.output import format_time, report
-from swarmlet.cli.words import checked_options, duration_s
-from swarmlet.errors import Failed
+from swarmlet.cli.output import format_time, print_result
+from swarmlet.errors import ActionFailed
 from swarmlet.model.identity import NodeRole
 
 app = typer.Typer(name="join-token", no_args_is_help=True, help="Manage the tokens with which hosts join the cluster.")
@@ -46,12 +46,12 @@ def create(
 ) -> None:
     """Create a join token and print the join command. The token is shown only once."""
     if any("=" not in pair for pair in label or ()):
-        raise Failed("BadOption", "--label: write KEY=VALUE")
+        raise ActionFailed("BadOption", "--label: write KEY=VALUE")
     labels = dict(pair.split("=", 1) for pair in label or ())
-    with checked_options():
-        request = JoinTokenRequest(role=role, ttl_s=duration_s(ttl), uses=uses, labels=labels)
+    with translate_validation_errors():
+        request = JoinTokenRequest(role=role, ttl_s=parse_duration_s(ttl), uses=uses, labels=labels)
     created = connect().join_tokens.create(request)
-    report(created, f"swarmlet join {created.token} {' '.join(created.addresses)}")
+    print_result(created, f"swarmlet join {created.token} {' '.join(created.addresses)}")
 
 
 @app.command("rm")
@@ -62,14 +62,18 @@ def revoke(
 ) -> None:
     """Revoke a join token. Nodes that joined with it stay."""
     if "-" in id_:  # the request path is audited, so it must not contain the token
-        raise Failed(
+        raise ActionFailed(
             "BadOption", "give the token's id, which `swarmlet cluster join-token ls` shows, and not the token itself"
         )
     if dry_run:
         token = next((candidate for candidate in connect().join_tokens.list() if candidate.id == id_), None)
         if token is None:
-            raise Failed("NoSuchToken", "there is no such join token: `swarmlet cluster join-token ls` shows their ids")
-        report(token, f"dry run: revoke the token {id_} ({token.state}, used {len(token.used_by)} of {token.uses})")
+            raise ActionFailed(
+                "NoSuchToken", "there is no such join token: `swarmlet cluster join-token ls` shows their ids"
+            )
+        print_result(
+            token, f"dry run: revoke the token {id_} ({token.state}, used {len(token.used_by)} of {token.uses})"
+        )
         return
     confirm(f"Revoke the join token {id_}?", yes)
-    report(connect().join_tokens.revoke(id_), f"token {id_} is revoked")
+    print_result(connect().join_tokens.revoke(id_), f"token {id_} is revoked")

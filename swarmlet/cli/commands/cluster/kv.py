@@ -9,8 +9,8 @@ from swarmlet.api.schema import KeyView, WriteReply
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
-from swarmlet.cli.output import report
-from swarmlet.errors import Failed
+from swarmlet.cli.output import print_result
+from swarmlet.errors import ActionFailed
 
 app = typer.Typer(name="kv", no_args_is_help=True, help="Read and write small values in the cluster's store.")
 KeyArgument = Annotated[str, typer.Argument(metavar="KEY", help="The key. It may contain slashes.")]
@@ -64,9 +64,9 @@ def put(
     """Write a value."""
     content = sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
     if dry_run:
-        _foretell(key, revision, f"write {len(content)} bytes to")
+        _print_dry_run(key, revision, f"write {len(content)} bytes to")
         return
-    _report(key, connect().kv.put(key, content, revision=revision))
+    _print_write_result(key, connect().kv.put(key, content, revision=revision))
 
 
 @app.command("rm")
@@ -75,13 +75,13 @@ def delete(
 ) -> None:
     """Delete a key. A missing key is not an error."""
     if dry_run:
-        _foretell(key, revision, "delete")
+        _print_dry_run(key, revision, "delete")
         return
     confirm(f"Delete the value of {key}?", yes)
-    _report(key, connect().kv.delete(key, revision=revision))
+    _print_write_result(key, connect().kv.delete(key, revision=revision))
 
 
-def _foretell(key: str, revision: int | None, action: str) -> None:
+def _print_dry_run(key: str, revision: int | None, action: str) -> None:
     """Print the effect of a write or delete without performing it.
 
     The API has no dry run for these requests, so permissions and quotas are not checked.
@@ -89,9 +89,9 @@ def _foretell(key: str, revision: int | None, action: str) -> None:
     matches = [item for item in connect().latest.kv.list(key).items if item.key == key]
     now = f"has {matches[0].size_bytes} bytes of store revision {matches[0].revision}" if matches else "does not exist"
     if revision not in (None, matches[0].revision if matches else 0):
-        raise Failed("CompareFailed", f"{key} {now}, so --revision {revision} would fail: read it and try again")
-    report(matches, f"dry run: {action} {key}, which {now}")
+        raise ActionFailed("CompareFailed", f"{key} {now}, so --revision {revision} would fail: read it and try again")
+    print_result(matches, f"dry run: {action} {key}, which {now}")
 
 
-def _report(key: str, reply: WriteReply) -> None:
-    report(reply, f"{key}: store revision {reply.revision}")
+def _print_write_result(key: str, reply: WriteReply) -> None:
+    print_result(reply, f"{key}: store revision {reply.revision}")

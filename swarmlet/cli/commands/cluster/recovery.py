@@ -9,13 +9,13 @@ import typer
 
 from swarmlet.cli.config_options import ConfigOption, IdentityOption, SettingsOption
 from swarmlet.cli.options import DryRunOption
-from swarmlet.errors import Failed
+from swarmlet.errors import ActionFailed
 
 app = typer.Typer()
 
 
 @app.command()
-def restore(
+def restore_backup(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The backup file.")],
     config: ConfigOption,
     settings: SettingsOption = None,
@@ -32,11 +32,11 @@ def restore(
 
     Start the node's agent afterwards.
     """
-    from swarmlet.cluster.recovery.recover import restore
+    from swarmlet.cluster.recovery.recover import restore_backup
     from swarmlet.node.config import Config
 
     loaded = Config.load(config, settings or [])
-    head = restore(loaded, file, other_cluster, identity, without_secrets, dry_run=dry_run)
+    head = restore_backup(loaded, file, other_cluster, identity, without_secrets, dry_run=dry_run)
     node = f"{loaded.data_dir}: node '{loaded.name}'"
     held = f"cluster '{head.cluster}' as of store revision {head.revision}"
     if dry_run:
@@ -73,7 +73,7 @@ def recover(
 
     Stop the node's agent first.
     """
-    from swarmlet.cluster.recovery.recover import recover_discard, recover_survivor
+    from swarmlet.cluster.recovery.recover import discard_damaged_log, recover_from_survivor
     from swarmlet.node.config import Config
 
     def confirmed(found: Sequence[str]) -> bool:
@@ -82,16 +82,17 @@ def recover(
 
     if survivor == discard:
         message = "give either --survivor (the quorum is lost) or --discard (this node's log is damaged)"
-        raise Failed("ChooseOne", message)
+        raise ActionFailed("ChooseOne", message)
     loaded = Config.load(config, settings or [])
     if discard:
         done = (
-            f"{recover_discard(loaded, confirmed)}: the old log; start the agent, it gets the log anew from its peers"
+            f"{discard_damaged_log(loaded, confirmed)}: the old log; start the agent, "
+            "it gets the log anew from its peers"
         )
     else:
-        recover_survivor(loaded, confirmed)
+        recover_from_survivor(loaded, confirmed)
         done = "this node is the only voter now: start its agent; the other survivors join it by themselves"
     if not yes:
         message = "nothing was changed: read what is above, then repeat the command with --yes"
-        raise Failed("NotConfirmed", message)
+        raise ActionFailed("NotConfirmed", message)
     print(done)

@@ -4,13 +4,13 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.cli.arguments import require_tasks
 from swarmlet.cli.commands.network import cert, ingress
-from swarmlet.cli.completion import names_of
+from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
-from swarmlet.cli.output import report
-from swarmlet.cli.words import some_tasks
-from swarmlet.errors import Failed
+from swarmlet.cli.output import print_result
+from swarmlet.errors import ActionFailed
 
 app = typer.Typer(name="network", no_args_is_help=True, help="Inspect networks, ports, ingress and HTTPS certificates.")
 app.add_typer(ingress.app)
@@ -36,7 +36,7 @@ def ports(
     node: Annotated[
         str | None,
         typer.Argument(
-            metavar="NODE", help="Default: the node that serves the request.", autocompletion=names_of("nodes")
+            metavar="NODE", help="Default: the node that serves the request.", autocompletion=complete_names("nodes")
         ),
     ] = None,
 ) -> None:
@@ -56,16 +56,16 @@ def trace(
         typer.Argument(
             metavar="TASK|STACK.SERVICE",
             help="The source: a task ID or a service.",
-            autocompletion=names_of("services", "tasks"),
+            autocompletion=complete_names("services", "tasks"),
         ),
     ],
     to: Annotated[str, typer.Argument(metavar="NAME[:PORT]", help="The destination, as the task would address it.")],
 ) -> None:
     """Trace a connection through DNS, network policy and load balancing."""
     client = connect()
-    task = some_tasks(client, target)[0]
+    task = require_tasks(client, target)[0]
     found = client.tasks.trace(task.id, to)
     width = max(len(step.what) for step in found.steps)
-    report(found, (f"{step.what:{width}}  {step.says}" for step in found.steps))
+    print_result(found, (f"{step.what:{width}}  {step.says}" for step in found.steps))
     if not found.arrives:
-        raise Failed("NoWay", f"a connection to {to} does not arrive: mend the last step above")
+        raise ActionFailed("NoWay", f"a connection to {to} does not arrive: mend the last step above")

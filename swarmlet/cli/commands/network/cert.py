@@ -10,7 +10,7 @@ from swarmlet.api.schema.certificates import CertificateImport, CertificateView
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
-from swarmlet.cli.output import report
+from swarmlet.cli.output import print_result
 
 app = typer.Typer(name="cert", no_args_is_help=True, help="Manage HTTPS certificates.")
 HostArgument = Annotated[
@@ -27,13 +27,13 @@ def list_certificates() -> None:
         certificates,
         "host from valid_until renewal=renewal_at problem | source",
         empty="no host has a certificate: give a service 'x-swarmlet: {ingress: shop.example.org}'",
-        from_=_issuer,
-        valid_until=lambda certificate: _day(certificate.valid_until),
-        renewal=lambda certificate: _day(certificate.renewal_at),
+        from_=_format_issuer,
+        valid_until=lambda certificate: _format_time(certificate.valid_until),
+        renewal=lambda certificate: _format_time(certificate.renewal_at),
     )
 
 
-def _issuer(certificate: CertificateView) -> str:
+def _format_issuer(certificate: CertificateView) -> str:
     match certificate.source:
         case "imported":
             return f"{certificate.issuer} (imported)"
@@ -42,7 +42,7 @@ def _issuer(certificate: CertificateView) -> str:
     return certificate.issuer
 
 
-def _day(at: float | None) -> str:
+def _format_time(at: float | None) -> str:
     return "-" if at is None else datetime.fromtimestamp(at).astimezone().strftime("%Y-%m-%d %H:%M")
 
 
@@ -56,14 +56,14 @@ def import_certificate(
     """Import or replace the certificate for a host name."""
     wanted = CertificateImport(certificate=cert.read_text(errors="replace"), key=key.read_text(errors="replace"))
     reply = connect().certificates.put(host, wanted)
-    report(reply, f"{host} has this certificate now")
+    print_result(reply, f"{host} has this certificate now")
 
 
 @app.command()
 def renew(host: HostArgument, _dry_run: DryRunOption = False) -> None:
     """Request a new certificate now, skipping any back-off."""
     reply = connect().certificates.renew(host)
-    report(reply, "a certificate is asked for: see `swarmlet network cert ls`")
+    print_result(reply, "a certificate is asked for: see `swarmlet network cert ls`")
 
 
 @app.command("rm")
@@ -71,7 +71,7 @@ def remove(host: HostArgument, yes: YesOption = False, _dry_run: DryRunOption = 
     """Delete an imported certificate. The host falls back to the next best one."""
     confirm(f"Delete the imported certificate of {host} and its key?", yes)
     reply = connect().certificates.remove(host)
-    report(reply, f"the imported certificate of {host} is removed")
+    print_result(reply, f"the imported certificate of {host} is removed")
 
 
 @app.command()

@@ -8,8 +8,8 @@ import typer
 from swarmlet.api.schema import ingress as schema
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
-from swarmlet.cli.output import is_for_programs, report
-from swarmlet.errors import Failed
+from swarmlet.cli.output import is_machine_readable, print_result
+from swarmlet.errors import ActionFailed
 
 app = typer.Typer(name="ingress", no_args_is_help=True, help="List and trace HTTP routes.")
 
@@ -24,22 +24,22 @@ def list_ingress() -> None:
         "host path service tasks http certificate",
         whole=found,
         path=lambda place: f"{place.path} (exact)" if place.exact else place.path,
-        service=_who_answers,
+        service=_format_route_target,
         certificate=lambda place: place.certificate or "the cluster's own",
         tasks=lambda place: "" if place.redirect else f"{place.ready}/{place.wanted}",
     )
-    if not is_for_programs():
-        print("\n".join(["", *_nodes(found), *_vips(found)]))
+    if not is_machine_readable():
+        print("\n".join(["", *_format_ingress_nodes(found), *_format_floating_ips(found)]))
 
 
-def _who_answers(place: schema.AnsweredPlace) -> str:
+def _format_route_target(place: schema.IngressRouteView) -> str:
     if place.redirect:
         return f"→ {place.redirect}"
     canary = f", {place.canary_percent} % {place.canary}" if place.canary else ""
     return f"{place.service}:{place.port}{canary}"
 
 
-def _nodes(ingress: schema.IngressView) -> Iterator[str]:
+def _format_ingress_nodes(ingress: schema.IngressView) -> Iterator[str]:
     answering = [f"{node.node} ({node.address})" for node in ingress.nodes if not node.problems]
     if not ingress.places:
         yield "No service has an ingress: see docs/guides/ingress.md."
@@ -52,7 +52,7 @@ def _nodes(ingress: schema.IngressView) -> Iterator[str]:
         yield f"DNS round robin: {' '.join(ingress.round_robin)}"
 
 
-def _vips(ingress: schema.IngressView) -> Iterator[str]:
+def _format_floating_ips(ingress: schema.IngressView) -> Iterator[str]:
     for vip in ingress.vips:
         standby = ", ".join(vip.standby) or "none"
         yield f"Floating address {vip.address}: held by {vip.holder or 'no node'}; standby: {standby}"
@@ -65,6 +65,6 @@ def trace(url: Annotated[str, typer.Argument(metavar="URL", help="The URL to tra
     """Trace a URL through certificate selection and routing to its tasks."""
     found = connect().ingress.trace(url)
     width = max(len(step.what) for step in found.steps)
-    report(found, (f"{step.what:{width}}  {step.says}" for step in found.steps))
+    print_result(found, (f"{step.what:{width}}  {step.says}" for step in found.steps))
     if not found.arrives:
-        raise Failed("NoWay", f"nobody answers at {url}: mend the last step above")
+        raise ActionFailed("NoWay", f"nobody answers at {url}: mend the last step above")

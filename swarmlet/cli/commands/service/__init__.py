@@ -13,14 +13,14 @@ from swarmlet.api.client import ApiClient
 from swarmlet.api.schema import services as schema
 from swarmlet.cli.commands.service import rollout
 from swarmlet.cli.commands.service.rollout import ServiceArgument, report_rollout
-from swarmlet.cli.completion import names_of
+from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
-from swarmlet.cli.explanations import placement_lines, scaling_lines
-from swarmlet.cli.inspection import DeployedSettingsOption, declared_settings, show_settings
+from swarmlet.cli.deployed_settings import DeployedSettingsOption, fetch_deployed_settings, show_settings
+from swarmlet.cli.explanations import format_placement_explanation, format_scaling_explanation
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption
-from swarmlet.cli.output import ProgressLines, age, is_job, is_scheduled, print_document, report
-from swarmlet.cli.task_tables import with_verdict
+from swarmlet.cli.output import ProgressPrinter, format_age, is_idle_scheduled_job, is_job, print_document, print_result
+from swarmlet.cli.task_tables import prefix_with_diagnosis
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged, wait_scaled_down
 
 KEYS_SHOWN_MAX = 3
@@ -33,7 +33,7 @@ app.add_typer(rollout.app)
 @listing
 def list_services(
     stack: Annotated[
-        str | None, typer.Argument(help="Show only this stack.", autocompletion=names_of("stacks"))
+        str | None, typer.Argument(help="Show only this stack.", autocompletion=complete_names("stacks"))
     ] = None,
 ) -> None:
     """List services with their ready tasks and problems."""
@@ -42,11 +42,11 @@ def list_services(
         "service=id state ready mode image ports problem | updated outdated revision",
         empty="no service is deployed: 'swarmlet deploy STACK -f compose.yaml' makes some",
         state=_state_text,
-        ready=lambda service: "" if is_scheduled(service) else f"{service.ready}/{service.wanted}",
+        ready=lambda service: "" if is_idle_scheduled_job(service) else f"{service.ready}/{service.wanted}",
         ports=lambda service: " ".join(map(str, service.ports)),
         problem=lambda service: "; ".join(
             [
-                with_verdict(service.verdict, service.problem),
+                prefix_with_diagnosis(service.verdict, service.problem),
                 *(f"{node}: {why}" for node, why in sorted(service.per_node.items())),
             ]
         ),
@@ -56,7 +56,7 @@ def list_services(
 def _state_text(service: schema.ServiceView) -> str:
     """Format a service's state, showing a converged job as 'scheduled' or 'done' and a sleeping service as 'asleep'."""
     if is_job(service) and service.state == schema.ServiceState.CONVERGED:
-        return "scheduled" if is_scheduled(service) else "done"
+        return "scheduled" if is_idle_scheduled_job(service) else "done"
     if service.asleep and service.state == schema.ServiceState.CONVERGED:
         return "asleep"
     return service.state
@@ -67,7 +67,7 @@ def inspect(service: ServiceArgument, settings: DeployedSettingsOption = False) 
     """Print a service's state and deployed settings as JSON."""
     client = connect()
     view = client.services.get(service)
-    declared = declared_settings(client, [view])
+    declared = fetch_deployed_settings(client, [view])
     if settings:
         show_settings(view.stack, declared)
     else:
@@ -89,15 +89,15 @@ def scale(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Set the number of replicas, until the next deployment."""
-    client, progress = connect(), ProgressLines()
+    client, progress = connect(), ProgressPrinter()
     reply = client.services.scale(service, replicas)
     if detach:
-        report(reply, f"{service}: committed, {replicas} replicas")
+        print_result(reply, f"{service}: committed, {replicas} replicas")
         return
     poll = partial(client.latest.services.get, service)
     view = wait_converged(poll, TIMEOUT_S if timeout is None else timeout, progress)
     wait_scaled_down(client, service, timeout, progress)
-    report(view, f"{service}: {view.ready} of {replicas} replicas ready after {progress.passed_s:.1f} s")
+    print_result(view, f"{service}: {view.ready} of {replicas} replicas ready after {progress.elapsed_s:.1f} s")
 
 
 @app.command()
@@ -123,7 +123,7 @@ def history(
         typer.Argument(
             metavar="STACK.SERVICE|STACK",
             help="A service, or a stack for all its services.",
-            autocompletion=names_of("stacks", "services"),
+            autocompletion=complete_names("stacks", "services"),
         ),
     ],
 ) -> None:
@@ -134,7 +134,7 @@ def history(
         "service revision=number image outcome begun=begun_at changed reason | *number replicas mode",
         empty=f"no rollout of {target} has begun yet",
         revision=lambda item: f"{item.number}{' *' if item.current else ''}",
-        begun=lambda item: age(item.begun_at),
+        begun=lambda item: format_age(item.begun_at),
         changed=lambda item: (
             ", ".join(item.changed[:KEYS_SHOWN_MAX]) + (", …" if item.changed[KEYS_SHOWN_MAX:] else "")
         ),
@@ -170,15 +170,17 @@ def explain(service: ServiceArgument) -> None:
     client = connect()
     scaling = client.services.scaling(service)
     placement = client.services.explain(service)
-    report(ServiceExplanation.of(scaling, placement=placement), _service_lines(client, scaling, placement))
+    print_result(
+        ServiceExplanation.from_sources(scaling, placement=placement), _service_lines(client, scaling, placement)
+    )
 
 
 def _service_lines(
     client: ApiClient, view: schema.ScalingView, placement: schema.PlacementExplanation
 ) -> Iterator[str]:
     if view.autoscaled:
-        yield from scaling_lines(view)
+        yield from format_scaling_explanation(view)
     else:
         declared = client.services.get(view.service)
         yield f"{view.service}: {declared.wanted} tasks as declared ({declared.mode}); it is not autoscaled"
-    yield from placement_lines(placement)
+    yield from format_placement_explanation(placement)

@@ -7,16 +7,16 @@ import typer
 
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema import services as schema
-from swarmlet.cli.completion import names_of
+from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DryRunOption
-from swarmlet.cli.output import ProgressLines, age, report, told_programs
-from swarmlet.cli.waiting import TIMEOUT_S, AtCanaryStep, DetachOption, TimeoutOption, wait_converged
+from swarmlet.cli.output import ProgressPrinter, format_age, print_if_machine_readable, print_result
+from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, PausedAtCanaryStep, TimeoutOption, wait_converged
 
 app = typer.Typer(name="rollout", no_args_is_help=True, help="Show, pause, resume or abort a rollout.")
 ServiceArgument = Annotated[
     str,
-    typer.Argument(metavar="STACK.SERVICE", help="The service.", autocompletion=names_of("services")),
+    typer.Argument(metavar="STACK.SERVICE", help="The service.", autocompletion=complete_names("services")),
 ]
 
 
@@ -24,7 +24,7 @@ ServiceArgument = Annotated[
 def status(service: ServiceArgument) -> None:
     """Show a rollout's progress and what blocks it."""
     view = connect().services.get(service)
-    if told_programs(view):
+    if print_if_machine_readable(view):
         return
     print(f"service   {view.id}, {view.state}")
     print(f"tasks     {view.ready} of {view.wanted} ready, {view.outdated} of an earlier revision")
@@ -33,7 +33,7 @@ def status(service: ServiceArgument) -> None:
         print("rollout   not begun yet")
         return
     kind = "rollback" if rollout.rollback else "rollout"
-    print(f"{kind:<9} of revision {rollout.number}, {rollout.state}, begun {age(rollout.begun_at)} ago")
+    print(f"{kind:<9} of revision {rollout.number}, {rollout.state}, begun {format_age(rollout.begun_at)} ago")
     if rollout.canary_percent is not None:
         print(f"canary    {rollout.canary_percent} %" + (", waits to be resumed" if rollout.waits else ""))
     if rollout.reason:
@@ -58,12 +58,14 @@ def resume(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Resume a paused rollout, or continue to the next canary step."""
-    reply, progress = connect().services.rollout(service, schema.RolloutAction.RESUME), ProgressLines()
+    reply, progress = connect().services.rollout(service, schema.RolloutAction.RESUME), ProgressPrinter()
     try:
         report_rollout(service, reply, "the rollout goes on", "rolled out", None if detach else timeout)
-    except AtCanaryStep as reached:
+    except PausedAtCanaryStep as reached:
         percent = reached.rollout.canary_percent
-        report(reached.service, f"{service}: {percent} % are new after {progress.passed_s:.1f} s, and it waits again")
+        print_result(
+            reached.service, f"{service}: {percent} % are new after {progress.elapsed_s:.1f} s, and it waits again"
+        )
 
 
 @app.command()
@@ -81,11 +83,11 @@ def abort(
 def report_rollout(service: str, reply: WriteReply, begun: str, done: str = "", timeout_s: float | None = None) -> None:
     """Wait for the service to converge and report `done`; without a timeout, report `begun` at once."""
     if timeout_s is None:
-        report(reply, f"{service}: {begun}")
+        print_result(reply, f"{service}: {begun}")
         return
-    progress = ProgressLines()
+    progress = ProgressPrinter()
     view = wait_converged(partial(connect().latest.services.get, service), timeout_s, progress)
     if not done:
         # For example, 'back to revision 3' from 'back to revision 3: asked for'.
         done = view.rollout.reason.partition(":")[0] if view.rollout is not None else "rolled back"
-    report(view, f"{service}: {done}, {view.ready} of {view.wanted} ready after {progress.passed_s:.1f} s")
+    print_result(view, f"{service}: {done}, {view.ready} of {view.wanted} ready after {progress.elapsed_s:.1f} s")

@@ -2,11 +2,12 @@
 
 Each message in a datagram is a separate byte string, holding a msgpack list that starts with the message kind. So a
 broadcast is encoded once and copied into many datagrams, and receivers, which get it many times, cache the decoding.
-Every field is checked for type and range; one bad field makes the whole datagram `Malformed`. Unknown kinds, which a
-newer agent may have added, are skipped.
+Every field is checked for type and range; one bad field makes the whole datagram `MalformedPacket`. Unknown kinds,
+which a newer agent may have added, are skipped.
 
 An exchange carries an `ExchangeState`. The sender may compress it (zlib, RFC 1950) and then prefixes a byte that
-msgpack never uses. A body that decompresses beyond the size limit, is truncated or has trailing data is `Malformed`.
+msgpack never uses. A body that decompresses beyond the size limit, is truncated or has trailing data is
+`MalformedPacket`.
 """
 
 import zlib
@@ -21,7 +22,7 @@ from msgspec.msgpack import Decoder, encode
 from msgspec.structs import astuple
 
 from swarmlet.cluster.gossip.core import messages, settings
-from swarmlet.cluster.gossip.core.events import GossipError, Malformed
+from swarmlet.cluster.gossip.core.events import GossipError, MalformedPacket
 from swarmlet.model.ids import NodeId, is_ip_address
 from swarmlet.model.observed import Address, Liveness
 
@@ -41,25 +42,29 @@ class MessageKind(IntEnum):
     DIGEST = 10
 
 
-JUDGED = {MessageKind.SUSPECT: Liveness.SUSPECT, MessageKind.DEAD: Liveness.DEAD, MessageKind.LEFT: Liveness.LEFT}
-KIND_OF_VERDICT = {liveness: kind for kind, liveness in JUDGED.items()}
+LIVENESS_BY_KIND = {
+    MessageKind.SUSPECT: Liveness.SUSPECT,
+    MessageKind.DEAD: Liveness.DEAD,
+    MessageKind.LEFT: Liveness.LEFT,
+}
+KIND_BY_LIVENESS = {liveness: kind for kind, liveness in LIVENESS_BY_KIND.items()}
 SIGNED = 0x20
 """Flag added to the kind of a message whose last field is a signature."""
-NEWS = frozenset(
-    bytes([kind + flag]) for kind in (MessageKind.ALIVE, *JUDGED, MessageKind.RECORD) for flag in (0, SIGNED)
+BROADCAST_KINDS = frozenset(
+    bytes([kind + flag]) for kind in (MessageKind.ALIVE, *LIVENESS_BY_KIND, MessageKind.RECORD) for flag in (0, SIGNED)
 )
 """Second byte of the encoded messages that are rebroadcast from node to node."""
-DECODED_NEWS_MAX = 512
+DECODE_CACHE_SIZE = 512
 """Size of the decode cache. Duplicates arrive within seconds or never, and an entry takes 0.7 KB."""
 LIST_HEADER_BYTES = 3
 """Size of msgpack's header for a list of 16 to 65,535 elements."""
 
 
-class ForeignCluster(GossipError):
+class WrongCluster(GossipError):
     """A well-formed packet that belongs to another cluster."""
 
 
-class ForeignVersion(GossipError):
+class UnsupportedGossipVersion(GossipError):
     """A packet from this cluster in an unsupported protocol version."""
 
     def __init__(self, sender: NodeId, version: int) -> None:
@@ -89,37 +94,37 @@ class DigestRow(Struct, array_like=True, forbid_unknown_fields=True):
     top_from: Number | None = None
 
 
-def _list_of(*types: Any) -> Decoder[Any]:
+def _list_decoder(*types: Any) -> Decoder[Any]:
     tuple_type: Any = tuple
     return Decoder(tuple_type[types])
 
 
-_FIELDS_OF_NEWS: dict[MessageKind, tuple[Any, ...]] = {
+_BROADCAST_FIELDS: dict[MessageKind, tuple[Any, ...]] = {
     MessageKind.ALIVE: (Id, Name, str, Port, Number, Number, Number, Number),
-    **dict.fromkeys(JUDGED, (Id, Number, Number, Id)),
+    **dict.fromkeys(LIVENESS_BY_KIND, (Id, Number, Number, Id)),
     MessageKind.RECORD: (Id, Number, Number, Key, Value),
 }
-_FORMS: dict[int, Decoder[Any]] = {
-    MessageKind.PING: _list_of(int, Number, Id),
-    MessageKind.PING_REQUEST: _list_of(int, Number, Id, str, Port),
-    MessageKind.ACK: _list_of(int, Number),
-    MessageKind.NACK: _list_of(int, Number),
-    **{kind: _list_of(int, *fields) for kind, fields in _FIELDS_OF_NEWS.items()},
-    **{kind + SIGNED: _list_of(int, *fields, Signature) for kind, fields in _FIELDS_OF_NEWS.items()},
-    MessageKind.DIGEST: _list_of(int, Annotated[list[DigestRow], Meta(max_length=settings.DIGEST_ENTRIES_MAX)]),
+_DECODERS: dict[int, Decoder[Any]] = {
+    MessageKind.PING: _list_decoder(int, Number, Id),
+    MessageKind.PING_REQUEST: _list_decoder(int, Number, Id, str, Port),
+    MessageKind.ACK: _list_decoder(int, Number),
+    MessageKind.NACK: _list_decoder(int, Number),
+    **{kind: _list_decoder(int, *fields) for kind, fields in _BROADCAST_FIELDS.items()},
+    **{kind + SIGNED: _list_decoder(int, *fields, Signature) for kind, fields in _BROADCAST_FIELDS.items()},
+    MessageKind.DIGEST: _list_decoder(int, Annotated[list[DigestRow], Meta(max_length=settings.DIGEST_ENTRIES_MAX)]),
 }
-_ANYTHING = Decoder(list[Any])
+_UNTYPED_DECODER = Decoder(list[Any])
 
 
-def _address(host: str, port: int) -> Address:
+def _parse_address(host: str, port: int) -> Address:
     if not is_ip_address(host):
-        raise Malformed("not an IP address")
+        raise MalformedPacket("not an IP address")
     return Address(host, port)
 
 
-def _key(key: str) -> str:
+def _check_key(key: str) -> str:
     if len(key.encode()) > settings.RECORD_KEY_BYTES_MAX:
-        raise Malformed("not a record key")
+        raise MalformedPacket("not a record key")
     return key
 
 
@@ -128,13 +133,13 @@ def _key(key: str) -> str:
 
 def encode_message(message: messages.Message) -> bytes:
     """Encode one message as a msgpack byte string that can be copied into any datagram."""
-    plain = _plain(message)
-    if isinstance(message, (messages.Member, messages.Verdict, messages.Record)) and message.signature:
+    plain = _to_fields(message)
+    if isinstance(message, (messages.Member, messages.LivenessVerdict, messages.Record)) and message.signature:
         plain = [plain[0] + SIGNED, *plain[1:], message.signature]
     return encode(encode(plain))
 
 
-def packet_prefix(cluster: str, sender: NodeId, version: int = messages.SUPPORTED.highest) -> bytes:
+def packet_prefix(cluster: str, sender: NodeId, version: int = messages.SUPPORTED_VERSIONS.highest) -> bytes:
     """Encode the version, cluster and sender, which follow the list header in every datagram of an agent."""
     return b"".join(map(encode, (version, cluster, sender)))
 
@@ -146,7 +151,7 @@ def encode_packet(prefix: bytes, encoded: Sequence[bytes]) -> bytes:
 
 
 def decode_packet(
-    payload: bytes, cluster: str, versions: messages.VersionRange = messages.SUPPORTED
+    payload: bytes, cluster: str, versions: messages.VersionRange = messages.SUPPORTED_VERSIONS
 ) -> messages.Packet:
     """Decode and validate a datagram.
 
@@ -154,10 +159,13 @@ def decode_packet(
         GossipError: If it is malformed, from another cluster or in an unsupported version.
     """
     if len(payload) > settings.DATAGRAM_SIZE_BYTES_MAX:
-        raise Malformed("longer than any agent sends")
-    parts = _anything(payload)
+        raise MalformedPacket("longer than any agent sends")
+    parts = _decode_untyped(payload)
     sender = check_header(parts, cluster, versions)
-    decoded = [_news(part) if type(part) is bytes and part[1:2] in NEWS else _message(part) for part in parts[3:]]
+    decoded = [
+        _decode_broadcast(part) if type(part) is bytes and part[1:2] in BROADCAST_KINDS else _decode_message(part)
+        for part in parts[3:]
+    ]
     return messages.Packet(sender, tuple([message for message in decoded if message is not None]))
 
 
@@ -166,35 +174,35 @@ def check_header(parts: Sequence[object], cluster: str, versions: messages.Versi
     match parts:
         case [int(version), str(packet_cluster), str(sender), *_] if 0 < len(sender) <= settings.NODE_ID_LENGTH_MAX:
             if packet_cluster != cluster:
-                raise ForeignCluster("of another cluster")
+                raise WrongCluster("of another cluster")
             if not versions.includes(version):
-                raise ForeignVersion(NodeId(sender), version)
+                raise UnsupportedGossipVersion(NodeId(sender), version)
             return NodeId(sender)
-    raise Malformed("it does not say who sends it")
+    raise MalformedPacket("it does not say who sends it")
 
 
-def _anything(payload: bytes) -> list[Any]:
+def _decode_untyped(payload: bytes) -> list[Any]:
     try:
-        return _ANYTHING.decode(payload)
+        return _UNTYPED_DECODER.decode(payload)
     except (MsgspecError, ValueError, RecursionError) as error:
-        raise Malformed(f"not msgpack: {type(error).__name__}") from error
+        raise MalformedPacket(f"not msgpack: {type(error).__name__}") from error
 
 
-def digest_row(entry: messages.DigestEntry) -> list[Any]:
+def to_digest_row(entry: messages.DigestEntry) -> list[Any]:
     """Convert a digest entry to its wire form."""
     plain = [entry.node_id, entry.generation, entry.fingerprint, entry.top]
     return plain if entry.base == entry.top else [*plain, entry.base, entry.top_from]
 
 
-def digest_entry(row: DigestRow) -> messages.DigestEntry:
+def from_digest_row(row: DigestRow) -> messages.DigestEntry:
     """Validate a digest row and convert it to a `DigestEntry`."""
     base, top_from = (row.top, row.top) if row.base is None else (row.base, row.top_from)
     if top_from is None or base > row.top or top_from > row.top or row.fingerprint >= 1 << 64:
-        raise Malformed("not a digest of a node")
+        raise MalformedPacket("not a digest of a node")
     return messages.DigestEntry(NodeId(row.node_id), row.generation, base, top_from, row.top, row.fingerprint)
 
 
-def _plain(message: messages.Message) -> list[Any]:
+def _to_fields(message: messages.Message) -> list[Any]:
     match message:
         case messages.Ping(sequence, target):
             return [MessageKind.PING, sequence, target]
@@ -206,55 +214,55 @@ def _plain(message: messages.Message) -> list[Any]:
             return [MessageKind.NACK, sequence]
         case messages.Member(node_id, name, address, generation, incarnation, versions):
             return [MessageKind.ALIVE, node_id, name, *address, generation, incarnation, *versions]
-        case messages.Verdict(node_id, liveness, generation, incarnation, accuser):
-            return [KIND_OF_VERDICT[liveness], node_id, generation, incarnation, accuser]
+        case messages.LivenessVerdict(node_id, liveness, generation, incarnation, accuser):
+            return [KIND_BY_LIVENESS[liveness], node_id, generation, incarnation, accuser]
         case messages.Record(node_id, generation, version, key, value):
             return [MessageKind.RECORD, node_id, generation, version, key, value]
         case messages.Digest(entries):
-            return [MessageKind.DIGEST, [digest_row(entry) for entry in entries]]
+            return [MessageKind.DIGEST, [to_digest_row(entry) for entry in entries]]
 
 
-def _message(packed: object) -> messages.Message | None:
+def _decode_message(packed: object) -> messages.Message | None:
     """Decode one message, or return None if its kind is unknown to this version."""
     if type(packed) is not bytes or len(packed) < 2:
-        raise Malformed("a message without a kind")
-    decoder = _FORMS.get(packed[1])
+        raise MalformedPacket("a message without a kind")
+    decoder = _DECODERS.get(packed[1])
     if decoder is None:
-        _anything(packed)
+        _decode_untyped(packed)
         return None
     try:
         kind, *fields = decoder.decode(packed)
     except (MsgspecError, UnicodeDecodeError) as error:
-        raise Malformed("a message of another form than its kind has") from error
+        raise MalformedPacket("a message of another form than its kind has") from error
     kind, signature = (kind - SIGNED, fields.pop()) if kind > SIGNED else (kind, b"")
-    return _of_fields(kind, fields, signature)
+    return _from_fields(kind, fields, signature)
 
 
-def _of_fields(kind: MessageKind, fields: list[Any], signature: bytes) -> messages.Message:
+def _from_fields(kind: MessageKind, fields: list[Any], signature: bytes) -> messages.Message:
     match kind:
         case MessageKind.ACK:
             return messages.Ack(*fields)
         case MessageKind.PING:
             return messages.Ping(*fields)
         case MessageKind.DIGEST:
-            return messages.Digest(tuple([digest_entry(row) for row in fields[0]]))
+            return messages.Digest(tuple([from_digest_row(row) for row in fields[0]]))
         case MessageKind.NACK:
             return messages.Nack(*fields)
         case MessageKind.PING_REQUEST:
             sequence, target, host, port = fields
-            return messages.PingRequest(sequence, target, _address(host, port))
+            return messages.PingRequest(sequence, target, _parse_address(host, port))
         case MessageKind.ALIVE:
             node_id, name, host, port, generation, incarnation, *versions = fields
-            address, version_range = _address(host, port), messages.VersionRange(*versions)
+            address, version_range = _parse_address(host, port), messages.VersionRange(*versions)
             return messages.Member(node_id, name, address, generation, incarnation, version_range, signature=signature)
         case MessageKind.RECORD:
             node_id, generation, version, key, value = fields
-            return messages.Record(node_id, generation, version, _key(key), value, signature)
+            return messages.Record(node_id, generation, version, _check_key(key), value, signature)
     node_id, generation, incarnation, accuser = fields
-    return messages.Verdict(node_id, JUDGED[kind], generation, incarnation, accuser, signature)
+    return messages.LivenessVerdict(node_id, LIVENESS_BY_KIND[kind], generation, incarnation, accuser, signature)
 
 
-_news = lru_cache(maxsize=DECODED_NEWS_MAX)(_message)
+_decode_broadcast = lru_cache(maxsize=DECODE_CACHE_SIZE)(_decode_message)
 """Cached decoder for broadcasts. Safe because messages are immutable and errors are not cached."""
 
 
@@ -309,7 +317,7 @@ DeltaRow = tuple[
     Number,
 ]
 _ROWS_MAX = Meta(max_length=settings.MEMBERS_MAX)
-_EXCHANGE = _list_of(
+_EXCHANGE = _list_decoder(
     int,
     str,
     Id,
@@ -322,7 +330,10 @@ _EXCHANGE = _list_of(
 
 
 def encode_exchange(
-    state: messages.ExchangeState, cluster: str, version: int = messages.SUPPORTED.highest, compress: bool = False
+    state: messages.ExchangeState,
+    cluster: str,
+    version: int = messages.SUPPORTED_VERSIONS.highest,
+    compress: bool = False,
 ) -> bytes:
     """Encode the body of a push-pull exchange, optionally compressed."""
     packed = encode(
@@ -330,9 +341,9 @@ def encode_exchange(
             version,
             cluster,
             state.sender,
-            state.wants_answer,
+            state.wants_response,
             [_member_row(claim) for claim in state.members],
-            [digest_row(entry) for entry in state.digests],
+            [to_digest_row(entry) for entry in state.digests],
             [_delta_row(delta) for delta in state.deltas],
             state.truncated,
         )
@@ -343,7 +354,7 @@ def encode_exchange(
 
 
 def decode_exchange(
-    payload: bytes, cluster: str, versions: messages.VersionRange = messages.SUPPORTED
+    payload: bytes, cluster: str, versions: messages.VersionRange = messages.SUPPORTED_VERSIONS
 ) -> messages.ExchangeState:
     """Decode and validate the body of a push-pull exchange.
 
@@ -351,33 +362,33 @@ def decode_exchange(
         GossipError: If it is malformed, from another cluster or in an unsupported version.
     """
     if len(payload) > settings.EXCHANGE_SIZE_BYTES_MAX:
-        raise Malformed("longer than any agent sends")
-    body = _expanded(payload) if payload[:1] == COMPRESSED else payload
+        raise MalformedPacket("longer than any agent sends")
+    body = _decompress(payload) if payload[:1] == COMPRESSED else payload
     try:
         parts = _EXCHANGE.decode(body)
     except (MsgspecError, UnicodeDecodeError) as error:
-        check_header(_anything(body), cluster, versions)
-        raise Malformed(f"not an exchange: {error}") from error
+        check_header(_decode_untyped(body), cluster, versions)
+        raise MalformedPacket(f"not an exchange: {error}") from error
     sender = check_header(parts, cluster, versions)
     _, _, _, wants_answer, members, digests, deltas, truncated = parts
     return messages.ExchangeState(
         sender,
         wants_answer,
         tuple([_claim(row) for row in members]),
-        tuple([digest_entry(row) for row in digests]),
+        tuple([from_digest_row(row) for row in digests]),
         tuple([_delta(*row) for row in deltas]),
         truncated,
     )
 
 
-def _expanded(payload: bytes) -> bytes:
+def _decompress(payload: bytes) -> bytes:
     expander = zlib.decompressobj()
     try:
         body = expander.decompress(payload[1:], settings.EXCHANGE_SIZE_BYTES_MAX + 1)
     except zlib.error as error:
-        raise Malformed("not zlib") from error
+        raise MalformedPacket("not zlib") from error
     if len(body) > settings.EXCHANGE_SIZE_BYTES_MAX or not expander.eof or expander.unused_data:
-        raise Malformed("a compressed body that is too long, cut off or followed by something")
+        raise MalformedPacket("a compressed body that is too long, cut off or followed by something")
     return body
 
 
@@ -389,7 +400,7 @@ def _member_row(claim: messages.MemberClaim) -> list[Any]:
 
 
 def _claim(row: MemberRow) -> messages.MemberClaim:
-    located = NodeId(row.node_id), row.name, _address(row.host, row.port)
+    located = NodeId(row.node_id), row.name, _parse_address(row.host, row.port)
     versions, liveness = messages.VersionRange(row.lowest, row.highest), LIVENESS_CODES[row.liveness]
     member = messages.Member(*located, row.generation, row.incarnation, versions, liveness, row.signature)
     return messages.MemberClaim(member, row.age_s)
@@ -404,6 +415,8 @@ def _delta(
     node_id: NodeId, generation: int, spans: list[messages.Span], entries: list[EntryRow], reset: bool, floor: int
 ) -> messages.NodeDelta:
     if any(first > last for first, last in spans):
-        raise Malformed("a span that ends before it begins")
-    written = tuple([messages.RecordEntry(_key(row.key), row.version, row.value, row.signature) for row in entries])
+        raise MalformedPacket("a span that ends before it begins")
+    written = tuple(
+        [messages.RecordEntry(_check_key(row.key), row.version, row.value, row.signature) for row in entries]
+    )
     return messages.NodeDelta(node_id, generation, tuple(spans), written, reset, floor)

@@ -15,29 +15,36 @@ from collections.abc import Callable, Hashable
 from math import inf
 from typing import TypeVar
 
-from swarmlet.cluster.gossip.core.codec import ForeignCluster, ForeignVersion, decode_exchange, decode_packet
-from swarmlet.cluster.gossip.core.events import Conflict, ConflictKind, Effect, Incompatible, Malformed, TwinSeen
+from swarmlet.cluster.gossip.core.codec import UnsupportedGossipVersion, WrongCluster, decode_exchange, decode_packet
+from swarmlet.cluster.gossip.core.events import (
+    Conflict,
+    ConflictKind,
+    DuplicateNodeSeen,
+    Effect,
+    IncompatiblePeer,
+    MalformedPacket,
+)
 from swarmlet.cluster.gossip.core.members import LIVE, MemberEntry
 from swarmlet.cluster.gossip.core.messages import ExchangeState, Member, Packet, VersionRange
-from swarmlet.cluster.gossip.core.shared import GossipPart, Shared
+from swarmlet.cluster.gossip.core.shared import GossipComponent, SharedGossipState
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 
 REPORTED_MAX = 1000
 """Maximum number of problems remembered in order to report each only once."""
-FLIGHT_S = 60.0
+ADDRESS_FLAP_WINDOW_S = 60.0
 """A node that returns to its previous address with a new generation within this time is a duplicate."""
-TWIN_GAP_S = 5.0
+DUPLICATE_REFUTE_INTERVAL_S = 5.0
 """Minimum interval between refutations of a duplicate node."""
-OWN_LIVES = 3
+EARLIER_RUNS_MAX = 3
 """Number of newer announcements at our own address that earlier runs of this agent can explain."""
-LIVES_WITHIN_S = 30.0
+EARLIER_RUNS_WINDOW_S = 30.0
 
 
-class Reporter(GossipPart):
+class ProblemReporter(GossipComponent):
     """Base of the components that report each problem to the operator only once."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: SharedGossipState) -> None:
         super().__init__(shared)
         self._reported: set[Hashable] = set()
 
@@ -47,42 +54,42 @@ class Reporter(GossipPart):
             self._effects.append(effect)
 
 
-class Conflicts(Reporter):
+class ConflictDetector(ProblemReporter):
     """Detector of duplicate node names and node IDs."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: SharedGossipState) -> None:
         super().__init__(shared)
         self._answered_at = -inf
-        self._lives = 0
-        self._lives_since = -inf
+        self._earlier_runs = 0
+        self._earlier_runs_since = -inf
 
-    def check_name(self, member: Member) -> None:
+    def check_duplicate_name(self, member: Member) -> None:
         """Report a conflict if another live node has this member's name."""
         if member.liveness in LIVE:
-            for other in self._members.namesakes(member):
+            for other in self._members.members_with_same_name(member):
                 self._report(ConflictKind.NAME, *sorted((other, member), key=lambda node: node.node_id))
 
-    def check_moved(self, entry: MemberEntry, member: Member, now: float) -> None:
+    def check_address_flap(self, entry: MemberEntry, member: Member, now: float) -> None:
         """Report a duplicate ID if a peer flaps between two addresses. Call before applying the announcement."""
         before = entry.member
         if before.address == member.address or before.generation == member.generation:
             return
-        if entry.moved_from == member.address and now - entry.moved_at < FLIGHT_S:
+        if entry.moved_from == member.address and now - entry.moved_at < ADDRESS_FLAP_WINDOW_S:
             self._report(ConflictKind.NODE_ID, before, member)
         entry.moved_from, entry.moved_at = before.address, now
 
-    def check_twin(self, local: Member, claimed: Member, now: float) -> bool:
+    def check_duplicate_node(self, local: Member, claimed: Member, now: float) -> bool:
         """Check a newer announcement of this node for signs of a duplicate; return whether to refute it now."""
-        if now - self._lives_since > LIVES_WITHIN_S:
-            self._lives, self._lives_since = 0, now
-        self._lives += claimed.generation > local.generation
-        if claimed.address == local.address and self._lives <= OWN_LIVES:
+        if now - self._earlier_runs_since > EARLIER_RUNS_WINDOW_S:
+            self._earlier_runs, self._earlier_runs_since = 0, now
+        self._earlier_runs += claimed.generation > local.generation
+        if claimed.address == local.address and self._earlier_runs <= EARLIER_RUNS_MAX:
             return True
         self._report(ConflictKind.NODE_ID, local, claimed)
-        if now - self._answered_at < TWIN_GAP_S:
+        if now - self._answered_at < DUPLICATE_REFUTE_INTERVAL_S:
             return False
         self._answered_at = now
-        self._effects.append(TwinSeen(claimed.address))
+        self._effects.append(DuplicateNodeSeen(claimed.address))
         return True
 
     def _report(self, kind: ConflictKind, first: Member, second: Member) -> None:
@@ -94,23 +101,23 @@ class Conflicts(Reporter):
 T = TypeVar("T")
 
 
-class PacketDecoder(Reporter):
+class PacketDecoder(ProblemReporter):
     """Decoder of incoming gossip that counts and drops invalid input instead of raising.
 
     A node with no protocol version in common is also reported, once, because it needs an upgrade.
     """
 
-    def datagram(self, payload: bytes, source: Address, sender: NodeId | None) -> Packet | None:
+    def decode_datagram(self, payload: bytes, source: Address, sender: NodeId | None) -> Packet | None:
         """Decode a datagram, or return None if it is invalid or not from the authenticated `sender`."""
-        packet = self._accepted(decode_packet, payload, source)
+        packet = self._try_decode(decode_packet, payload, source)
         return packet if packet and self._is_sender(packet.sender, sender) else None
 
-    def exchange(self, payload: bytes, sender: NodeId | None) -> ExchangeState | None:
+    def decode_exchange_state(self, payload: bytes, sender: NodeId | None) -> ExchangeState | None:
         """Decode an exchange, or return None if it is invalid or not from the authenticated `sender`."""
-        state = self._accepted(decode_exchange, payload, None)
+        state = self._try_decode(decode_exchange, payload, None)
         return state if state and self._is_sender(state.sender, sender) else None
 
-    def welcomes(self, member: Member) -> bool:
+    def is_compatible(self, member: Member) -> bool:
         """Return whether the member shares a protocol version with this node, and report it if not."""
         if member.versions.overlaps(self._local.versions):
             return True
@@ -125,19 +132,19 @@ class PacketDecoder(Reporter):
         self._counters.senders_refused += 1
         return False
 
-    def _accepted(
+    def _try_decode(
         self, decode: Callable[[bytes, str, VersionRange], T], payload: bytes, source: Address | None
     ) -> T | None:
         try:
             return decode(payload, self._local.cluster, self._local.versions)
-        except Malformed:
+        except MalformedPacket:
             self._counters.malformed += 1
-        except ForeignCluster:
+        except WrongCluster:
             self._counters.foreign_cluster += 1
-        except ForeignVersion as error:
+        except UnsupportedGossipVersion as error:
             self._counters.foreign_version += 1
             self._report(error.sender, source, VersionRange(error.version, error.version))
         return None
 
     def _report(self, node_id: NodeId, address: Address | None, theirs: VersionRange) -> None:
-        self._report_once((node_id, theirs), Incompatible(node_id, address, theirs, self._local.versions))
+        self._report_once((node_id, theirs), IncompatiblePeer(node_id, address, theirs, self._local.versions))

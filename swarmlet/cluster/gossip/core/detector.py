@@ -18,26 +18,26 @@ from msgspec import Struct, field
 
 from swarmlet.cluster.gossip.core.dissemination import Broadcaster
 from swarmlet.cluster.gossip.core.events import ProbeStream, StreamOutcome
-from swarmlet.cluster.gossip.core.exchange import Digests
+from swarmlet.cluster.gossip.core.exchange import DigestComparer
+from swarmlet.cluster.gossip.core.liveness import LivenessTracker
 from swarmlet.cluster.gossip.core.members import LIVE, MemberEntry
 from swarmlet.cluster.gossip.core.messages import Ack, Nack, Ping, PingRequest
-from swarmlet.cluster.gossip.core.shared import GossipPart, Shared
-from swarmlet.cluster.gossip.core.verdicts import Verdicts
+from swarmlet.cluster.gossip.core.shared import GossipComponent, SharedGossipState
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 
 PROBES_MAX = 64
-RELAYS_MAX = 256
+INDIRECT_PROBES_MAX = 256
 """Limits on concurrent probes, direct and on behalf of peers. Excess probes are skipped, which gossip tolerates."""
 PROBE_TIMEOUTS = 3
 """A probe ends after this many timeouts (one direct, one each way through a helper) or one interval."""
 NACK_AT = 0.8
 """Fraction of the timeout after which a nack is sent, so that it arrives before the probe ends."""
-LATE_ANSWER = 2
+LATE_ACK_PENALTY = 2
 """Local health penalty for a late ack. It outweighs a timely ack's credit, so that late acks stay rare."""
 REFUSED_PROBERS = 9
 """Average number of nodes that probe a peer whose port is closed. Each involves three helpers."""
-STREAM_SHARE = 0.9
+STREAM_TIMEOUT_FRACTION = 0.9
 """Fraction of a probe's remaining time given to the stream probe, so that its outcome arrives in time."""
 
 
@@ -53,10 +53,10 @@ class Probe(Struct):
     refused: bool = False
     accepted: bool = False
     """Whether the peer's host accepted a TCP connection."""
-    still_since: float = inf
+    stalled_since: float = inf
     """Start of the first of the consecutive probes that found the peer stalled."""
     asked: bool = False
-    resent: int | None = None
+    retry_sequence: int | None = None
     """Sequence number of the second ping, to tell a late ack from a lost one (RFC 3522)."""
     relays: set[NodeId] = field(default_factory=set)
     nacks: int = 0
@@ -64,7 +64,7 @@ class Probe(Struct):
     @property
     def is_repeated(self) -> bool:
         """Whether an earlier probe already found the peer stalled."""
-        return self.still_since < self.started_at
+        return self.stalled_since < self.started_at
 
     @property
     def due_at(self) -> float:
@@ -72,7 +72,7 @@ class Probe(Struct):
         return self.ends_at if self.asked else min(self.indirect_at, self.ends_at)
 
 
-class Relay(Struct):
+class IndirectProbe(Struct):
     """An indirect probe made on behalf of another node."""
 
     origin: NodeId
@@ -88,18 +88,23 @@ class Relay(Struct):
         return min(self.nack_at, self.ends_at)
 
 
-class Detector(GossipPart):
+class FailureDetector(GossipComponent):
     """The SWIM failure detector, which probes peers and suspects those that don't respond."""
 
     def __init__(
-        self, shared: Shared, verdicts: Verdicts, broadcaster: Broadcaster, digests: Digests, now: float
+        self,
+        shared: SharedGossipState,
+        verdicts: LivenessTracker,
+        broadcaster: Broadcaster,
+        digests: DigestComparer,
+        now: float,
     ) -> None:
         super().__init__(shared)
         self._verdicts, self._broadcaster, self._digests = verdicts, broadcaster, digests
         self._sequence = self._rng.getrandbits(24)
         self._probe_at = now + self._rng.random() * self._settings.probe_interval_s
         self._probes: dict[int, Probe] = {}
-        self._relays: dict[int, Relay] = {}
+        self._relays: dict[int, IndirectProbe] = {}
 
     # Timers
 
@@ -118,16 +123,16 @@ class Detector(GossipPart):
             if probe.ends_at <= now:
                 self._fail(probe, now)
             else:
-                self._ask_others(probe, now)
+                self._probe_indirectly(probe, now)
         for sequence in [sequence for sequence, relay in self._relays.items() if relay.due_at <= now]:
             self._relay_due(sequence, now)
         if now >= self._probe_at and self._members.live:
             # In a large cluster, the probes of other nodes make up for those that an overloaded node skips.
-            stretch = max(self._awareness.multiplier, min(self._pace.multiplier, self._members.scale))
+            stretch = max(self._awareness.multiplier, min(self._pace.multiplier, self._members.size_factor))
             self._probe_at = now + self._settings.probe_interval_s * stretch
             self._probe_next(now)
 
-    def postpone(self, delay_s: float) -> None:
+    def extend_timeouts(self, delay_s: float) -> None:
         """Extend running probes after this agent stalled, since their acks may be waiting in the socket."""
         for probe in self._probes.values():
             probe.indirect_at += delay_s
@@ -135,9 +140,9 @@ class Detector(GossipPart):
 
     # Outgoing probes
 
-    def prompt(self, node_id: NodeId, now: float) -> None:
+    def maybe_probe_suspect(self, node_id: NodeId, now: float) -> None:
         """Probe a newly suspected node, with a probability such that only a few peers do so."""
-        if self._members.is_one_of(self._settings.prompted_peers):
+        if self._members.is_randomly_selected(self._settings.prompted_peers):
             self.probe(node_id, now)
 
     def check(self, node_id: NodeId, now: float) -> None:
@@ -152,20 +157,20 @@ class Detector(GossipPart):
         if entry is not None and entry.liveness in LIVE:
             self._start(entry, now)
 
-    def refused(self, address: Address, now: float) -> None:
+    def on_port_unreachable(self, address: Address, now: float) -> None:
         """Handle a closed port at the address by going straight to indirect probes."""
         for entry in self._members.at_address(address):
             self._counters.refused_ports += 1
             probe = self._probe_of(entry.node_id)
-            if probe is None and self._members.is_one_of(REFUSED_PROBERS):
+            if probe is None and self._members.is_randomly_selected(REFUSED_PROBERS):
                 probe = self._start(entry, now)
             if probe is not None:
-                self._take_refusal(probe, now)
+                self._mark_refused(probe, now)
 
-    def stream_probed(self, sequence: int, outcome: StreamOutcome, now: float) -> None:
+    def on_stream_probe_result(self, sequence: int, outcome: StreamOutcome, now: float) -> None:
         """Apply the outcome of a stream probe, unless the probe has already ended."""
         if outcome is StreamOutcome.ANSWERED:
-            self._verdicts.heard(now)
+            self._verdicts.record_contact(now)
         probe = self._probes.get(sequence)
         if probe is None:
             return
@@ -176,18 +181,18 @@ class Detector(GossipPart):
             if (entry := self._members.get(probe.target)) is not None:
                 entry.needs_stream = True
         elif outcome is StreamOutcome.REFUSED:
-            self._take_refusal(probe, now)
+            self._mark_refused(probe, now)
         elif outcome is StreamOutcome.ACCEPTED:
             probe.accepted = True
-            probe.still_since = min(probe.still_since, probe.started_at)
+            probe.stalled_since = min(probe.stalled_since, probe.started_at)
 
     def on_ack(self, sender: NodeId, ack: Ack, now: float) -> None:
         """Complete the probe that an ack belongs to, or forward the ack of an indirect probe."""
-        if (probe := self._probe_of(sender)) is not None and ack.sequence in (probe.sequence, probe.resent):
-            self._answered(probe, now - probe.started_at if ack.sequence == probe.sequence else None)
+        if (probe := self._probe_of(sender)) is not None and ack.sequence in (probe.sequence, probe.retry_sequence):
+            self._succeed(probe, now - probe.started_at if ack.sequence == probe.sequence else None)
             return
         if (probe := self._probes.get(ack.sequence)) is not None and sender in probe.relays:
-            self._answered(probe, None)
+            self._succeed(probe, None)
             return
         relay = self._relays.get(ack.sequence)
         if relay is not None and sender == relay.target:
@@ -200,7 +205,7 @@ class Detector(GossipPart):
         if probe is not None and sender in probe.relays:
             probe.nacks += 1
 
-    def _answered(self, probe: Probe, round_trip_s: float | None) -> None:
+    def _succeed(self, probe: Probe, round_trip_s: float | None) -> None:
         """Complete a successful probe. `round_trip_s` is None unless the first direct ping was acked."""
         del self._probes[probe.sequence]
         entry, settings = self._members.get(probe.target), self._settings
@@ -212,9 +217,9 @@ class Detector(GossipPart):
         elif probe.asked:
             self._counters.late_answers += 1
             # In a small cluster one peer may simply be distant, which must not slow failure detection for the others.
-            self._awareness.apply(LATE_ANSWER if self._members.scale > 1 else -1)
+            self._awareness.apply(LATE_ACK_PENALTY if self._members.size_factor > 1 else -1)
         else:
-            entry.round_trip.measured(round_trip_s)
+            entry.round_trip.add_sample(round_trip_s)
             if round_trip_s <= settings.probe_timeout_max_s:  # otherwise only the stretched timeout made it timely
                 self._awareness.apply(-1)
 
@@ -243,30 +248,32 @@ class Detector(GossipPart):
         self._ping(entry.address, entry.node_id, sequence)
         return probe
 
-    def _take_refusal(self, probe: Probe, now: float) -> None:
+    def _mark_refused(self, probe: Probe, now: float) -> None:
         """Shorten a probe whose port is closed: it only remains to see whether helpers reach the node."""
         if not probe.refused:
             probe.refused = True
             probe.ends_at = min(probe.ends_at, now + probe.timeout_s)
-            self._ask_others(probe, now)
+            self._probe_indirectly(probe, now)
 
-    def _ask_others(self, probe: Probe, now: float) -> None:
+    def _probe_indirectly(self, probe: Probe, now: float) -> None:
         if probe.asked:
             return
         probe.asked = True
         entry = self._members.get(probe.target)
         if entry is None:
             return
-        for peer in self._members.some_live(self._settings.indirect_probes, excluded=probe.target, alive_only=True):
+        for peer in self._members.random_live_peers(
+            self._settings.indirect_probes, excluded=probe.target, alive_only=True
+        ):
             probe.relays.add(peer.node_id)
             request = PingRequest(probe.sequence, probe.target, entry.address)
             self._broadcaster.send(peer.address, peer.node_id, [request])
         if not probe.refused:
-            probe.resent = self._next_sequence()
-            self._ping(entry.address, entry.node_id, probe.resent)
+            probe.retry_sequence = self._next_sequence()
+            self._ping(entry.address, entry.node_id, probe.retry_sequence)
         if self._settings.stream_probes:
             self._counters.probes_by_stream += 1
-            timeout_s = STREAM_SHARE * (probe.ends_at - now)
+            timeout_s = STREAM_TIMEOUT_FRACTION * (probe.ends_at - now)
             asks_agent = probe.is_repeated or entry.needs_stream
             self._effects.append(ProbeStream(probe.sequence, entry.node_id, entry.address, timeout_s, asks_agent))
 
@@ -278,9 +285,9 @@ class Detector(GossipPart):
             self._awareness.apply(missing if probe.relays and self._settings.nacks else 1)
         is_stalled = probe.accepted and not probe.refused
         # A false suspicion is costly in a large cluster, so a node that seems slow itself waits longer there.
-        patience_s = self._settings.stall_patience_s * min(self._awareness.multiplier, self._members.scale**2)
+        patience_s = self._settings.stall_patience_s * min(self._awareness.multiplier, self._members.size_factor**2)
         # the retry pings the agent
-        if is_stalled and (not probe.is_repeated or now - probe.still_since < patience_s):
+        if is_stalled and (not probe.is_repeated or now - probe.stalled_since < patience_s):
             self._probe_again(probe, now)
         else:
             self._verdicts.accuse(probe.target, probe.refused, now)
@@ -290,7 +297,7 @@ class Detector(GossipPart):
         entry = self._members.get(probe.target)
         following = self._start(entry, now) if entry is not None and entry.liveness in LIVE else None
         if following is not None:
-            following.still_since = probe.still_since
+            following.stalled_since = probe.stalled_since
 
     # Incoming pings and indirect probe requests
 
@@ -304,7 +311,7 @@ class Detector(GossipPart):
         if request.target == self._local.node_id:
             self._broadcaster.send(source, sender, [Ack(request.sequence)])
             return
-        if len(self._relays) >= RELAYS_MAX:
+        if len(self._relays) >= INDIRECT_PROBES_MAX:
             return
         entry = self._members.get(request.target)
         settings = self._settings
@@ -312,7 +319,7 @@ class Detector(GossipPart):
         if entry is not None:
             timeout_s = entry.round_trip.timeout_s(settings.probe_timeout_min_s, settings.probe_timeout_max_s)
         sequence = self._next_sequence()
-        self._relays[sequence] = Relay(
+        self._relays[sequence] = IndirectProbe(
             sender,
             source,
             request.sequence,

@@ -13,9 +13,9 @@ from math import inf
 from swarmlet.cluster.gossip.core.codec import LIST_HEADER_BYTES, encode_message, encode_packet, packet_prefix
 from swarmlet.cluster.gossip.core.events import SendDatagram
 from swarmlet.cluster.gossip.core.members import MemberEntry
-from swarmlet.cluster.gossip.core.messages import Message, Record, Verdict
+from swarmlet.cluster.gossip.core.messages import LivenessVerdict, Message, Record
 from swarmlet.cluster.gossip.core.settings import DATAGRAM_SIZE_BYTES_MAX
-from swarmlet.cluster.gossip.core.shared import GossipPart, Shared
+from swarmlet.cluster.gossip.core.shared import GossipComponent, SharedGossipState
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address, Liveness
 
@@ -31,7 +31,7 @@ def transmit_limit(retransmit_mult: int, nodes: int) -> int:
     return retransmit_mult * math.ceil(math.log10(nodes + 1))
 
 
-class Dissemination:
+class BroadcastQueue:
     """A bounded queue of encoded broadcasts, ordered by transmission count."""
 
     def __init__(self, items_max: int) -> None:
@@ -106,7 +106,7 @@ VERDICT_BYTES_MAX = 192
 """Space reserved beside the largest broadcast for a verdict about the receiver."""
 
 
-class Broadcaster(GossipPart):
+class Broadcaster(GossipComponent):
     """Sender of gossip datagrams, which fills the space after direct messages with queued broadcasts.
 
     - Broadcasts are piggybacked on every probe and ack (SWIM, section 4.1), and also sent to a few random peers each
@@ -118,63 +118,63 @@ class Broadcaster(GossipPart):
       section IV-C). Recently dead peers get broadcasts too: they may be alive behind a healed partition.
     """
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: SharedGossipState) -> None:
         super().__init__(shared)
         self._version, self._prefix = self._local.versions.lowest, b""
-        self._speak(self._version)
+        self._set_protocol_version(self._version)
         self._sent_at = self._gossip_at = -inf
         self._urgent = False
         self._urgent_at = -inf
         self._dropped_before = 0
-        self._of_members = Dissemination(self._settings.queue_max)
-        self._of_records = Dissemination(self._settings.queue_max)
+        self._member_queue = BroadcastQueue(self._settings.queue_max)
+        self._record_queue = BroadcastQueue(self._settings.queue_max)
 
     # Broadcasts
 
     @property
-    def has_news(self) -> bool:
+    def has_pending_broadcasts(self) -> bool:
         """Whether any queued broadcast justifies a dedicated datagram."""
         sends = self._settings.own_sends
-        of_records = max(self._settings.gossip_fanout, round(sends / self._members.scale))
-        return self._of_members.has_sent_less_than(sends) or self._of_records.has_sent_less_than(of_records)
+        of_records = max(self._settings.gossip_fanout, round(sends / self._members.size_factor))
+        return self._member_queue.has_sent_less_than(sends) or self._record_queue.has_sent_less_than(of_records)
 
     @property
     def dropped(self) -> int:
         """The number of broadcasts dropped from full queues."""
-        return self._of_members.dropped + self._of_records.dropped
+        return self._member_queue.dropped + self._record_queue.dropped
 
-    def spread(self, subject: Subject, message: Message) -> bool:
+    def queue_broadcast(self, subject: Subject, message: Message) -> bool:
         """Queue a message for broadcast to all nodes. Return False if it is too large for a datagram."""
-        item, queue = encode_message(message), self._of_records if isinstance(message, Record) else self._of_members
-        if len(item) > self._room_bytes - VERDICT_BYTES_MAX:
+        item, queue = encode_message(message), self._record_queue if isinstance(message, Record) else self._member_queue
+        if len(item) > self._capacity_bytes - VERDICT_BYTES_MAX:
             queue.drop(subject)
             return False
-        self._of_records.items_max = self._settings.records_queued_max(self._members.node_count)
+        self._record_queue.items_max = self._settings.records_queued_max(self._members.node_count)
         queue.put(subject, item)
-        if queue is self._of_members:
+        if queue is self._member_queue:
             self._gossip_at = min(self._gossip_at, self._sent_at + self._settings.gossip_interval_s)
         return True
 
-    def withdraw(self, subject: Subject) -> None:
+    def cancel_broadcast(self, subject: Subject) -> None:
         """Cancel a queued membership update that is no longer true."""
-        self._of_members.drop(subject)
+        self._member_queue.drop(subject)
 
-    def hurry(self) -> None:
+    def flush_soon(self) -> None:
         """Send queued broadcasts in this step, or as soon as the rate limit for urgent rounds allows."""
         self._urgent = True
 
     def deadline(self) -> float:
         """Return the time of the next gossip round, or infinity if there is nothing to send."""
-        if not self.has_news or not (self._members.live or self._members.dead):
+        if not self.has_pending_broadcasts or not (self._members.live or self._members.dead):
             return inf
         return min(self._gossip_at, self._urgent_at) if self._urgent else self._gossip_at
 
     def on_time(self, now: float) -> None:
         """Send queued broadcasts to a few random peers if a gossip round is due."""
-        if not self.has_news or not (now >= self._gossip_at or (self._urgent and now >= self._urgent_at)):
+        if not self.has_pending_broadcasts or not (now >= self._gossip_at or (self._urgent and now >= self._urgent_at)):
             return
         for target in self._targets(now):
-            if not self.has_news:
+            if not self.has_pending_broadcasts:
                 break
             self.send(target.address, target.node_id, ())
         self._urgent = False
@@ -183,10 +183,10 @@ class Broadcaster(GossipPart):
         self._dropped_before = self.dropped
 
     def _interval_s(self) -> float:
-        stretch = self._members.scale
+        stretch = self._members.size_factor
         if self.dropped > self._dropped_before:
             stretch *= stretch
-        elif self._of_members.has_sent_less_than(self._settings.own_sends):
+        elif self._member_queue.has_sent_less_than(self._settings.own_sends):
             stretch = 1.0
         return max(stretch, self._pace.multiplier) * self._settings.gossip_interval_s
 
@@ -198,20 +198,20 @@ class Broadcaster(GossipPart):
 
     def send(self, address: Address, receiver: NodeId | None, messages: Sequence[Message]) -> None:
         """Send the messages in one datagram, with as many queued broadcasts as fit."""
-        version = self._members.spoken_version(self._local.versions)
+        version = self._members.common_protocol_version(self._local.versions)
         if version != self._version:
-            self._speak(version)
+            self._set_protocol_version(version)
         parts = [encode_message(message) for message in messages]
         entry = self._members.get(receiver) if receiver is not None else None
         if self._settings.buddy_system and entry is not None and entry.liveness is not Liveness.ALIVE:
-            parts.append(encode_message(Verdict.on(entry.member, self._local.node_id)))
-        budget = self._room_bytes - sum(map(len, parts))
+            parts.append(encode_message(LivenessVerdict.for_member(entry.member, self._local.node_id)))
+        budget = self._capacity_bytes - sum(map(len, parts))
         limit = transmit_limit(self._settings.retransmit_mult, self._members.node_count)
-        of_members = self._of_members.take(budget, limit)
-        parts += of_members + self._of_records.take(budget - sum(map(len, of_members)), limit)
+        of_members = self._member_queue.take(budget, limit)
+        parts += of_members + self._record_queue.take(budget - sum(map(len, of_members)), limit)
         self._effects.append(SendDatagram(address, encode_packet(self._prefix, parts)))
 
-    def _speak(self, version: int) -> None:
+    def _set_protocol_version(self, version: int) -> None:
         self._version = version
         self._prefix = packet_prefix(self._local.cluster, self._local.node_id, version)
-        self._room_bytes = DATAGRAM_SIZE_BYTES_MAX - LIST_HEADER_BYTES - len(self._prefix)
+        self._capacity_bytes = DATAGRAM_SIZE_BYTES_MAX - LIST_HEADER_BYTES - len(self._prefix)

@@ -39,7 +39,7 @@ class ExchangeRequested(Struct, frozen=True):
     """The sender as authenticated by the connection."""
 
 
-class ExchangeAnswered(Struct, frozen=True):
+class ExchangeResponseReceived(Struct, frozen=True):
     """A peer's response to a push-pull request of this node."""
 
     payload: bytes
@@ -69,7 +69,7 @@ class DeleteRecord(Struct, frozen=True):
     key: str
 
 
-class Moved(Struct, frozen=True):
+class AddressChanged(Struct, frozen=True):
     """A change of this node's advertised address."""
 
     address: Address
@@ -85,7 +85,7 @@ class PortUnreachable(Struct, frozen=True):
     address: Address
 
 
-class Missed(Struct, frozen=True):
+class PeerUnresponsive(Struct, frozen=True):
     """A hint that a request to a node timed out elsewhere in the agent. Triggers an extra probe."""
 
     node_id: NodeId
@@ -114,15 +114,15 @@ Event = (
     | Join
     | DatagramReceived
     | ExchangeRequested
-    | ExchangeAnswered
+    | ExchangeResponseReceived
     | ExchangeFailed
     | TrustChanged
     | SetRecord
     | DeleteRecord
-    | Moved
+    | AddressChanged
     | Leave
     | PortUnreachable
-    | Missed
+    | PeerUnresponsive
     | StreamProbed
 )
 
@@ -144,12 +144,12 @@ class ProbeStream(Struct, frozen=True):
     node_id: NodeId
     address: Address
     timeout_s: float
-    asks_agent: bool
+    ping_agent: bool
     """Whether to also ping the agent over the peer connection."""
 
 
 class Exchange(Struct, frozen=True):
-    """An instruction to send a push-pull request. Report back with `ExchangeAnswered` or `ExchangeFailed`."""
+    """An instruction to send a push-pull request. Report back with `ExchangeResponseReceived` or `ExchangeFailed`."""
 
     address: Address
     payload: bytes
@@ -175,7 +175,7 @@ class RecordChanged(Struct, frozen=True):
     value: bytes | None
 
 
-class Forgotten(Struct, frozen=True):
+class MemberForgotten(Struct, frozen=True):
     """A node dropped from the member list: removed, or long dead or left. Its records were reported deleted first."""
 
     node_id: NodeId
@@ -207,13 +207,13 @@ class Conflict(Struct, frozen=True):
         return f"agents at {self.first.address} and {self.second.address} both claim to be node {self.first.node_id}"
 
 
-class TwinSeen(Struct, frozen=True):
+class DuplicateNodeSeen(Struct, frozen=True):
     """A report of another agent running with this node's ID, repeated every few seconds while it runs."""
 
     address: Address
 
 
-class Incompatible(Struct, frozen=True):
+class IncompatiblePeer(Struct, frozen=True):
     """A report of a node that was rejected because it shares no gossip protocol version with this agent."""
 
     node_id: NodeId
@@ -237,10 +237,10 @@ Effect = (
     | ExchangeReply
     | LivenessChanged
     | RecordChanged
-    | Forgotten
+    | MemberForgotten
     | Conflict
-    | TwinSeen
-    | Incompatible
+    | DuplicateNodeSeen
+    | IncompatiblePeer
 )
 
 
@@ -248,7 +248,7 @@ class GossipError(SwarmletError):
     """Base class of gossip errors."""
 
 
-class Malformed(GossipError):
+class MalformedPacket(GossipError):
     """An invalid gossip packet. Never propagates out of `Gossip.step`."""
 
 

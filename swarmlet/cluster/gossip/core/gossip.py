@@ -12,18 +12,18 @@ from collections.abc import Mapping
 from random import Random
 
 from swarmlet.cluster.gossip.core import events, messages
+from swarmlet.cluster.gossip.core.claim_filter import ClaimFilter
 from swarmlet.cluster.gossip.core.conflicts import PacketDecoder
-from swarmlet.cluster.gossip.core.detector import Detector
+from swarmlet.cluster.gossip.core.detector import FailureDetector
 from swarmlet.cluster.gossip.core.dissemination import Broadcaster
 from swarmlet.cluster.gossip.core.events import Effect, Event
-from swarmlet.cluster.gossip.core.exchange import Digests, Exchanger
-from swarmlet.cluster.gossip.core.reconnect import Joining, Reaper
-from swarmlet.cluster.gossip.core.records import RecordNews, Records
-from swarmlet.cluster.gossip.core.screening import Screening
+from swarmlet.cluster.gossip.core.exchange import DigestComparer, StateExchanger
+from swarmlet.cluster.gossip.core.liveness import LivenessTracker, LivenessTransition
+from swarmlet.cluster.gossip.core.reconnect import DeadMemberReaper, SeedJoiner
+from swarmlet.cluster.gossip.core.records import RecordPublisher, RecordStore
 from swarmlet.cluster.gossip.core.settings import GossipSettings
-from swarmlet.cluster.gossip.core.shared import GossipPart, Shared
+from swarmlet.cluster.gossip.core.shared import GossipComponent, SharedGossipState
 from swarmlet.cluster.gossip.core.signatures import Signers
-from swarmlet.cluster.gossip.core.verdicts import Turn, Verdicts
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 
@@ -32,7 +32,7 @@ SLEEP_S_MAX = 60.0
 """The longest sleep that the shell is asked for."""
 
 
-class Gossip(GossipPart):
+class Gossip(GossipComponent):
     """The gossip state machine, holding one node's view of the cluster.
 
     `local` describes this node. Its generation must increase with each start of the agent: the wall clock in
@@ -49,19 +49,19 @@ class Gossip(GossipPart):
         now: float,
         signers: Signers | None = None,
     ) -> None:
-        self._shared = shared = Shared(local, cluster, settings, rng, signers)
+        self._shared = shared = SharedGossipState(local, cluster, settings, rng, signers)
         super().__init__(shared)
         self.counters = shared.counters
-        self.records = records = Records(local.node_id, local.generation, shared.counters, signers)
+        self.records = records = RecordStore(local.node_id, local.generation, shared.counters, signers)
         self._broadcaster = broadcaster = Broadcaster(shared)
-        self._record_news = news = RecordNews(shared, records, broadcaster)
+        self._record_news = news = RecordPublisher(shared, records, broadcaster)
         self._decoder = decoder = PacketDecoder(shared)
-        self._verdicts = verdicts = Verdicts(shared, broadcaster, news, decoder, now)
-        self._exchanger = exchanger = Exchanger(shared, verdicts, records, news, decoder, now)
-        self._digests = digests = Digests(shared, records, exchanger)
-        self._detector = Detector(shared, verdicts, broadcaster, digests, now)
-        self._joining = Joining(shared, exchanger)
-        self._reaper = reaper = Reaper(shared, records, news, broadcaster, now)
+        self._verdicts = verdicts = LivenessTracker(shared, broadcaster, news, decoder, now)
+        self._exchanger = exchanger = StateExchanger(shared, verdicts, records, news, decoder, now)
+        self._digests = digests = DigestComparer(shared, records, exchanger)
+        self._detector = FailureDetector(shared, verdicts, broadcaster, digests, now)
+        self._joining = SeedJoiner(shared, exchanger)
+        self._reaper = reaper = DeadMemberReaper(shared, records, news, broadcaster, now)
         self._timed = (self._joining, self._detector, verdicts, digests, exchanger, reaper, broadcaster)
         self._due_at = now
         verdicts.announce(now)
@@ -75,7 +75,7 @@ class Gossip(GossipPart):
         """Return a live view of all known nodes, including this node and dead nodes."""
         return self._members.view
 
-    def heard_at(self, node_id: NodeId) -> float:
+    def last_heard_at(self, node_id: NodeId) -> float:
         """Return when the last datagram arrived directly from a node."""
         entry = self._members.get(node_id)
         return entry.heard_at if entry else float("-inf")
@@ -96,12 +96,12 @@ class Gossip(GossipPart):
         elif isinstance(event, events.ExchangeRequested):
             self._effects.append(events.ExchangeReply(b""))
         if not self._local.has_left:
-            self._pass_time(now)
+            self._run_timers(now)
         effects = self._effects.copy()
         self._effects.clear()
         return effects
 
-    def _pass_time(self, now: float) -> None:
+    def _run_timers(self, now: float) -> None:
         self._align_generation()
         due_at = min([part.deadline() for part in self._timed])
         if due_at <= now:
@@ -115,12 +115,12 @@ class Gossip(GossipPart):
     def _notice_stall(self, now: float) -> None:
         late_s = now - self._due_at
         if late_s >= 0:
-            self._pace.woken(late_s)
+            self._pace.record_timer_delay(late_s)
         if late_s >= self._settings.stall_s:
             self.counters.stalls += 1
             self._awareness.apply(1)
-            self._detector.postpone(late_s)
-            self._verdicts.postpone(late_s, now)
+            self._detector.extend_timeouts(late_s)
+            self._verdicts.extend_suspicions(late_s, now)
 
     def _handle(self, event: Event, now: float) -> None:
         """Dispatch an event. A `GossipTick` needs no handling beyond running the timers."""
@@ -128,99 +128,103 @@ class Gossip(GossipPart):
             case events.DatagramReceived(source, payload, sender):
                 self._receive(source, payload, sender, now)
             case events.ExchangeRequested(payload, sender):
-                self._verdicts.heard(now)
-                self._exchanger.on_requested(payload, sender, now)
-            case events.ExchangeAnswered(payload, sender):
-                self._verdicts.heard(now)
-                self._exchanger.on_answered(payload, sender, now)
+                self._verdicts.record_contact(now)
+                self._exchanger.on_request(payload, sender, now)
+            case events.ExchangeResponseReceived(payload, sender):
+                self._verdicts.record_contact(now)
+                self._exchanger.on_response(payload, sender, now)
             case events.ExchangeFailed():
                 self.counters.exchanges_failed += 1
-            case events.PortUnreachable() | events.Missed() | events.StreamProbed():
-                self._tell_detector(event, now)
+            case events.PortUnreachable() | events.PeerUnresponsive() | events.StreamProbed():
+                self._dispatch_to_detector(event, now)
             case events.SetRecord(key, value):
                 if not self._record_news.set_own(key, value, now):
-                    self._exchanger.want_some()
+                    self._exchanger.schedule_random_exchanges()
             case events.DeleteRecord(key):
                 self._record_news.delete_own(key, now)
             case events.Join(addresses):
                 self._joining.join(addresses)
             case events.TrustChanged():
-                self._follow_trust(now)
-            case events.Moved() | events.Leave():
-                self._tell_of_itself(event, now)
+                self._evict_removed_nodes(now)
+            case events.AddressChanged() | events.Leave():
+                self._announce_local_change(event, now)
 
-    def _tell_detector(self, event: events.PortUnreachable | events.Missed | events.StreamProbed, now: float) -> None:
+    def _dispatch_to_detector(
+        self, event: events.PortUnreachable | events.PeerUnresponsive | events.StreamProbed, now: float
+    ) -> None:
         match event:
             case events.PortUnreachable(address):
-                self._detector.refused(address, now)
-            case events.Missed(node_id):
+                self._detector.on_port_unreachable(address, now)
+            case events.PeerUnresponsive(node_id):
                 self._detector.probe(node_id, now)
             case events.StreamProbed(probe, outcome):
-                self._detector.stream_probed(probe, outcome, now)
+                self._detector.on_stream_probe_result(probe, outcome, now)
 
-    def _tell_of_itself(self, event: events.Moved | events.Leave, now: float) -> None:
+    def _announce_local_change(self, event: events.AddressChanged | events.Leave, now: float) -> None:
         if isinstance(event, events.Leave):
             self._verdicts.leave(now)
         else:
-            self._local.move(event.address)
+            self._local.change_address(event.address)
             self._verdicts.announce(now)
 
-    def _follow_trust(self, now: float) -> None:
+    def _evict_removed_nodes(self, now: float) -> None:
         signers, local = self._local.signers, self._local.member
         if signers is None:
             return
         for entry in self._members.entries():
             if signers.is_removed(entry.node_id) and entry.node_id != local.node_id:
-                self._verdicts.expel(entry, now)
+                self._verdicts.mark_removed(entry, now)
                 self._reaper.forget(entry.node_id)
 
     # Datagrams
 
     def _receive(self, source: Address, payload: bytes, sender: NodeId | None, now: float) -> None:
         self.counters.received += 1
-        packet = self._decoder.datagram(payload, source, sender)
+        packet = self._decoder.decode_datagram(payload, source, sender)
         if packet is None:
             return
         if packet.sender == self._local.node_id:
             self.counters.own_echoes += 1
             return
-        self._hear_sender(packet.sender, source, now)
+        self._note_sender(packet.sender, source, now)
         if signers := self._local.signers:
-            screening = Screening(self._shared, signers, self.records, packet.sender)
-            packet = screening.packet(packet)
-            for node_id in screening.doubts.accused:
+            screening = ClaimFilter(self._shared, signers, self.records, packet.sender)
+            packet = screening.filter_packet(packet)
+            for node_id in screening.unverified.accused:
                 self._detector.check(node_id, now)
         # Apply updates before responding to probes, so that the ack carries them, especially a refutation.
         for message in packet.messages:
             if not isinstance(message, PROBE_MESSAGES):
-                self._hear(message, packet.sender, now)
+                self._apply_message(message, packet.sender, now)
         self._align_generation()
         for message in packet.messages:
-            self._answer(message, packet, source, now)
+            self._handle_probe_message(message, packet, source, now)
 
-    def _hear_sender(self, sender: NodeId, source: Address, now: float) -> None:
-        self._verdicts.heard(now)
+    def _note_sender(self, sender: NodeId, source: Address, now: float) -> None:
+        self._verdicts.record_contact(now)
         entry = self._members.get(sender)
         if entry is None:
             self._exchanger.catch_up(sender, source)
         else:
             entry.heard_at = now
 
-    def _hear(self, message: messages.Message, sender: NodeId, now: float) -> None:
+    def _apply_message(self, message: messages.Message, sender: NodeId, now: float) -> None:
         match message:
             case messages.Member(node_id):
-                self._react(self._verdicts.hear_alive(message, now), node_id, now)
-            case messages.Verdict(node_id):
-                self._react(self._verdicts.hear_verdict(message, now), node_id, now)
+                self._react(self._verdicts.on_alive(message, now), node_id, now)
+            case messages.LivenessVerdict(node_id):
+                self._react(self._verdicts.on_verdict(message, now), node_id, now)
             case messages.Record(node_id, generation, version):
                 if node_id == self._local.node_id:
-                    self._exchanger.hear_of_own(generation, version, now)
+                    self._exchanger.supersede_stale_own_records(generation, version, now)
                 else:
-                    self._record_news.hear(message, sender, now)
+                    self._record_news.on_record(message, sender, now)
             case messages.Digest():
-                self._digests.hear(message, sender, now)
+                self._digests.on_digest(message, sender, now)
 
-    def _answer(self, message: messages.Message, packet: messages.Packet, source: Address, now: float) -> None:
+    def _handle_probe_message(
+        self, message: messages.Message, packet: messages.Packet, source: Address, now: float
+    ) -> None:
         match message:
             case messages.Ping():
                 self._detector.on_ping(packet.sender, source, message)
@@ -231,11 +235,13 @@ class Gossip(GossipPart):
             case messages.Nack():
                 self._detector.on_nack(packet.sender, message)
 
-    def _react(self, transition: Turn | None, node_id: NodeId, now: float) -> None:
-        if transition is Turn.SUSPECTED:
-            self._detector.prompt(node_id, now)
-        elif transition is Turn.RETURNED and self._members.is_one_of(self._settings.prompted_peers):
-            self._exchanger.want(node_id, self._members.view[node_id].address)
+    def _react(self, transition: LivenessTransition | None, node_id: NodeId, now: float) -> None:
+        if transition is LivenessTransition.SUSPECTED:
+            self._detector.maybe_probe_suspect(node_id, now)
+        elif transition is LivenessTransition.RETURNED and self._members.is_randomly_selected(
+            self._settings.prompted_peers
+        ):
+            self._exchanger.schedule_exchange(node_id, self._members.view[node_id].address)
 
     def _align_generation(self) -> None:
         """Republish this node's records if its generation has changed."""

@@ -15,14 +15,14 @@ from swarmlet.cluster.gossip.core.messages import Member, VersionRange
 from swarmlet.cluster.gossip.core.settings import MEMBERS_MAX
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address, Liveness
-from swarmlet.model.voting import scale_of
+from swarmlet.model.voting import timeout_scale_factor
 
 GAIN = 1 / 8
 VARIATION_GAIN = 1 / 4
 VARIATIONS = 4.0
 
 
-class RoundTrip:
+class RoundTripEstimator:
     """A peer's smoothed round-trip time, from which its probe timeout is derived (RFC 6298, section 2)."""
 
     __slots__ = ("_mean_s", "_variation_s")
@@ -31,7 +31,7 @@ class RoundTrip:
         self._mean_s: float | None = None
         self._variation_s = 0.0
 
-    def measured(self, sample_s: float) -> None:
+    def add_sample(self, sample_s: float) -> None:
         """Update the estimate with a round-trip time sample."""
         if self._mean_s is None:
             self._mean_s, self._variation_s = sample_s, sample_s / 2
@@ -57,7 +57,7 @@ class MemberEntry(Struct):
     changed_at: float
     heard_at: float = float("-inf")
     """When the last datagram arrived directly from the member."""
-    round_trip: RoundTrip = field(default_factory=RoundTrip)
+    round_trip: RoundTripEstimator = field(default_factory=RoundTripEstimator)
     needs_stream: bool = False
     """Whether its last probe succeeded only over a stream."""
     moved_from: Address | None = None
@@ -79,19 +79,19 @@ class MemberEntry(Struct):
         return self.member.liveness
 
 
-class Members:
+class MemberTable:
     """The table of all known nodes, indexed by ID, name and address."""
 
     def __init__(self, local: NodeId, rng: Random) -> None:
         self._local = local
         self._rng = rng
         self._entries: dict[NodeId, MemberEntry] = {}
-        self._found_by: dict[str | Address, tuple[NodeId, ...]] = {}
+        self._by_name_or_address: dict[str | Address, tuple[NodeId, ...]] = {}
         """Node IDs by name and by address."""
         self._members: dict[NodeId, Member] = {}
         self._live: list[MemberEntry] | None = None
         self._dead: list[MemberEntry] | None = None
-        self._spoken: int | None = None
+        self._common_version: int | None = None
         self.probe_order = ProbeOrder(rng)
         self.view: Mapping[NodeId, Member] = MappingProxyType(self._members)
 
@@ -126,14 +126,14 @@ class Members:
                 self._unindex(before)
                 self._index(member)
         self._members[member.node_id] = member
-        self._live = self._dead = self._spoken = None
+        self._live = self._dead = self._common_version = None
         return entry
 
     def remove(self, node_id: NodeId) -> None:
         """Remove a node from the table."""
         self._unindex(self._members[node_id])
         del self._entries[node_id], self._members[node_id]
-        self._live = self._dead = self._spoken = None
+        self._live = self._dead = self._common_version = None
 
     @property
     def live(self) -> list[MemberEntry]:
@@ -149,12 +149,12 @@ class Members:
             self._dead = [e for e in self._entries.values() if e.liveness is Liveness.DEAD]
         return self._dead
 
-    def spoken_version(self, own: VersionRange) -> int:
+    def common_protocol_version(self, own: VersionRange) -> int:
         """Return the highest protocol version that this node and all live peers support."""
-        if self._spoken is None:
+        if self._common_version is None:
             highest = min((entry.member.versions.highest for entry in self.live), default=own.lowest)
-            self._spoken = max(own.lowest, min(own.highest, highest))
-        return self._spoken
+            self._common_version = max(own.lowest, min(own.highest, highest))
+        return self._common_version
 
     @property
     def node_count(self) -> int:
@@ -162,11 +162,13 @@ class Members:
         return len(self.live) + 1
 
     @property
-    def scale(self) -> float:
+    def size_factor(self) -> float:
         """The factor by which intervals grow with the cluster size."""
-        return scale_of(self.node_count)
+        return timeout_scale_factor(self.node_count)
 
-    def some_live(self, count: int, excluded: NodeId | None = None, alive_only: bool = False) -> list[MemberEntry]:
+    def random_live_peers(
+        self, count: int, excluded: NodeId | None = None, alive_only: bool = False
+    ) -> list[MemberEntry]:
         """Return up to `count` random live peers."""
         candidates = self.live
         if excluded is not None or alive_only:
@@ -175,7 +177,7 @@ class Members:
             ]
         return self.sample(candidates, count)
 
-    def is_one_of(self, peers: float) -> bool:
+    def is_randomly_selected(self, peers: float) -> bool:
         """Decide at random whether this node acts, such that on average `peers` nodes in the cluster do."""
         return self._rng.random() < peers / max(1, len(self.live) - 1)
 
@@ -185,23 +187,23 @@ class Members:
 
     def at_address(self, address: Address) -> list[MemberEntry]:
         """Return the live peers at an address."""
-        entries = (self._entries[node_id] for node_id in self._found_by.get(address, ()))
+        entries = (self._entries[node_id] for node_id in self._by_name_or_address.get(address, ()))
         return [entry for entry in entries if entry.liveness in LIVE and entry.node_id != self._local]
 
-    def namesakes(self, member: Member) -> list[Member]:
+    def members_with_same_name(self, member: Member) -> list[Member]:
         """Return the other live nodes that have this member's name."""
-        same_name = (self._members[node_id] for node_id in self._found_by.get(member.name, ()))
+        same_name = (self._members[node_id] for node_id in self._by_name_or_address.get(member.name, ()))
         return [other for other in same_name if other.node_id != member.node_id and other.liveness in LIVE]
 
     def _index(self, member: Member) -> None:
         for key in (member.name, member.address):
-            self._found_by[key] = (*self._found_by.get(key, ()), member.node_id)
+            self._by_name_or_address[key] = (*self._by_name_or_address.get(key, ()), member.node_id)
 
     def _unindex(self, member: Member) -> None:
         for key in (member.name, member.address):
-            others = tuple(other for other in self._found_by.pop(key) if other != member.node_id)
+            others = tuple(other for other in self._by_name_or_address.pop(key) if other != member.node_id)
             if others:
-                self._found_by[key] = others
+                self._by_name_or_address[key] = others
 
 
 class ProbeOrder:

@@ -33,7 +33,7 @@ class VersionRange(NamedTuple):
         return str(self.lowest) if self.lowest == self.highest else f"{self.lowest} to {self.highest}"
 
 
-SUPPORTED = VersionRange(*GOSSIP_VERSIONS)
+SUPPORTED_VERSIONS = VersionRange(*GOSSIP_VERSIONS)
 """The protocol versions that this code supports."""
 
 
@@ -93,7 +93,7 @@ def _without(span: Span, first: int, last: int) -> list[Span]:
 
 
 RANK = {Liveness.ALIVE: 0, Liveness.SUSPECT: 1, Liveness.DEAD: 2, Liveness.LEFT: 3}
-Standing = tuple[int, int, int]
+Precedence = tuple[int, int, int]
 """Sort key of a statement about a node: (generation, incarnation, liveness rank). See `members`."""
 
 
@@ -106,17 +106,17 @@ class Member(Struct, frozen=True):
     generation: int
     """Increases with each start of the node's agent. Compared before `incarnation`."""
     incarnation: int = 0
-    versions: VersionRange = SUPPORTED
+    versions: VersionRange = SUPPORTED_VERSIONS
     liveness: Liveness = Liveness.ALIVE
     signature: bytes = b""
     """The node's own signature; see `signatures`."""
 
     @property
-    def standing(self) -> Standing:
+    def precedence(self) -> Precedence:
         """The sort key that decides which of two statements about a node wins."""
         return self.generation, self.incarnation, RANK[self.liveness]
 
-    def judged(self, verdict: "Verdict") -> "Member":
+    def with_verdict(self, verdict: "LivenessVerdict") -> "Member":
         """Return a copy of this member with the verdict's liveness applied."""
         _, liveness, generation, incarnation, _, signature = astuple(verdict)
         if liveness is not Liveness.LEFT:
@@ -124,7 +124,7 @@ class Member(Struct, frozen=True):
         return replace(self, liveness=liveness, generation=generation, incarnation=incarnation, signature=signature)
 
 
-class Verdict(Struct, frozen=True):
+class LivenessVerdict(Struct, frozen=True):
     """A claim by `accuser` that a node is SUSPECT or DEAD, or by the node itself that it has LEFT."""
 
     node_id: NodeId
@@ -136,14 +136,14 @@ class Verdict(Struct, frozen=True):
     """The accuser's signature if it is a voter. For LEFT, the signature of the `Member` that left."""
 
     @classmethod
-    def on(cls, member: Member, accuser: NodeId, liveness: Liveness | None = None) -> "Verdict":
+    def for_member(cls, member: Member, accuser: NodeId, liveness: Liveness | None = None) -> "LivenessVerdict":
         """Create a verdict about a member, by default with the member's current liveness."""
         liveness = liveness or member.liveness
         signature = member.signature if liveness is Liveness.LEFT else b""
         return cls(member.node_id, liveness, member.generation, member.incarnation, accuser, signature)
 
     @property
-    def standing(self) -> Standing:
+    def precedence(self) -> Precedence:
         """The sort key that decides which of two statements about a node wins."""
         return self.generation, self.incarnation, RANK[self.liveness]
 
@@ -204,7 +204,7 @@ class DigestEntry(Struct, frozen=True):
     """Hash of the keys and versions of all live records. Equal copies have equal fingerprints."""
 
     @property
-    def known(self) -> KnownVersions:
+    def known_versions(self) -> KnownVersions:
         """The record versions that the sender has seen."""
         return KnownVersions(self.base, self.top_from, self.top)
 
@@ -215,7 +215,7 @@ class Digest(Struct, frozen=True):
     entries: tuple[DigestEntry, ...]
 
 
-Message = Ping | PingRequest | Ack | Nack | Member | Verdict | Record | Digest
+Message = Ping | PingRequest | Ack | Nack | Member | LivenessVerdict | Record | Digest
 
 
 class Packet(Struct, frozen=True):
@@ -240,7 +240,7 @@ class RecordEntry(Struct, frozen=True):
     value: bytes | None
     signature: bytes = b""
 
-    def record_of(self, node_id: NodeId, generation: int) -> Record:
+    def to_record(self, node_id: NodeId, generation: int) -> Record:
         """Return this write as a standalone `Record` of the given node."""
         return Record(node_id, generation, self.version, self.key, self.value, self.signature)
 
@@ -267,7 +267,7 @@ class ExchangeState(Struct, frozen=True):
     """
 
     sender: NodeId
-    wants_answer: bool
+    wants_response: bool
     members: tuple[MemberClaim, ...] = ()
     digests: tuple[DigestEntry, ...] = ()
     deltas: tuple[NodeDelta, ...] = ()

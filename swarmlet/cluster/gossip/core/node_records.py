@@ -24,7 +24,7 @@ Change = tuple[str, bytes | None]
 """A changed key and its new value, or None if it was deleted."""
 
 
-def _mark(key: str, version: int) -> int:
+def _hash_write(key: str, version: int) -> int:
     return int.from_bytes(blake2b(b"%d %s" % (version, key.encode()), digest_size=8).digest())
 
 
@@ -63,7 +63,7 @@ class RecordCopy(Struct, eq=False):
             return self._versions[key]
         return self._tombstones[key][0] if key in self._tombstones else 0
 
-    def has_room(self, key: str, value: bytes) -> bool:
+    def has_capacity(self, key: str, value: bytes) -> bool:
         """Return whether writing this value stays within the per-node limits on count and size."""
         grown = self.size_bytes - self._size_of(key) + len(key) + len(value)
         return grown <= RECORDS_BYTES_MAX and (key in self.values or len(self.values) < RECORDS_MAX)
@@ -86,7 +86,7 @@ class RecordCopy(Struct, eq=False):
             self.values[entry.key] = entry.value
             self._versions[entry.key] = entry.version
             self.size_bytes += self._size_of(entry.key)
-            self.fingerprint ^= _mark(entry.key, entry.version)
+            self.fingerprint ^= _hash_write(entry.key, entry.version)
         return [(entry.key, entry.value)] if entry.value != before else []
 
     def begin_generation(self, generation: int) -> list[Change]:
@@ -131,7 +131,7 @@ class RecordCopy(Struct, eq=False):
         if peer is not None and peer.generation == self.generation:
             if peer.fingerprint == self.fingerprint and peer.top == self.known.top:
                 return None
-            theirs = peer.known
+            theirs = peer.known_versions
             if theirs.base < self.floor:
                 return self._reset()
         elif not self.known.top:
@@ -139,13 +139,13 @@ class RecordCopy(Struct, eq=False):
         spans = self.known.not_in(theirs)
         return NodeDelta(self.node_id, self.generation, tuple(spans), self._within(spans)) if spans else None
 
-    def lacks(self, peer: DigestEntry) -> bool:
+    def is_behind(self, peer: DigestEntry) -> bool:
         """Return whether a peer with this digest has writes that are missing here."""
         if peer.generation != self.generation:
             return peer.generation > self.generation and bool(peer.top or self.values)
-        return bool(peer.known.not_in(self.known))
+        return bool(peer.known_versions.not_in(self.known))
 
-    def compare(self, peer: DigestEntry, from_owner: bool) -> bool:
+    def compare_digest(self, peer: DigestEntry, from_owner: bool) -> bool:
         """Compare with a peer's digest, closing any gap if they match. Return False if this copy has diverged."""
         known = self.known
         if peer.generation != self.generation or peer.base != peer.top or peer.top != known.top:
@@ -172,7 +172,7 @@ class RecordCopy(Struct, eq=False):
         self._signatures.pop(key, None)
         version = self._versions.pop(key, None)
         if version is not None:
-            self.fingerprint ^= _mark(key, version)
+            self.fingerprint ^= _hash_write(key, version)
             self.size_bytes -= self._size_of(key)
             del self.values[key]
 

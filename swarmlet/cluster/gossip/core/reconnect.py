@@ -10,24 +10,24 @@
 from math import inf
 
 from swarmlet.cluster.gossip.core.dissemination import Broadcaster
-from swarmlet.cluster.gossip.core.events import Forgotten
-from swarmlet.cluster.gossip.core.exchange import Exchanger
+from swarmlet.cluster.gossip.core.events import MemberForgotten
+from swarmlet.cluster.gossip.core.exchange import StateExchanger
 from swarmlet.cluster.gossip.core.messages import Ping
-from swarmlet.cluster.gossip.core.records import RecordNews, Records
-from swarmlet.cluster.gossip.core.shared import GossipPart, Shared
+from swarmlet.cluster.gossip.core.records import RecordPublisher, RecordStore
+from swarmlet.cluster.gossip.core.shared import GossipComponent, SharedGossipState
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 
 ADDRESSES_MAX = 64
-ASKED_AT_ONCE = 3
+SEEDS_PER_ATTEMPT = 3
 JITTER = 0.25
 """Random fraction of the retry delay, so that nodes that start together don't retry in lockstep."""
 
 
-class Joining(GossipPart):
+class SeedJoiner(GossipComponent):
     """The component that contacts the seed addresses until a live peer is known."""
 
-    def __init__(self, shared: Shared, exchanger: Exchanger) -> None:
+    def __init__(self, shared: SharedGossipState, exchanger: StateExchanger) -> None:
         super().__init__(shared)
         self._exchanger = exchanger
         self._addresses: tuple[Address, ...] = ()
@@ -51,8 +51,8 @@ class Joining(GossipPart):
             return
         if not self._addresses or now < self._next_at:
             return
-        for address in self._rng.sample(self._addresses, min(ASKED_AT_ONCE, len(self._addresses))):
-            self._exchanger.ask(address, now)
+        for address in self._rng.sample(self._addresses, min(SEEDS_PER_ATTEMPT, len(self._addresses))):
+            self._exchanger.start_exchange(address, now)
         self._next_at = now + self._delay_s * self._rng.uniform(1 - JITTER, 1 + JITTER)
         self._delay_s = min(self._settings.join_retry_max_s, 2 * self._delay_s)
 
@@ -61,17 +61,22 @@ NO_PROBE = 0
 """Sequence number of a ping whose ack is not awaited, since a responding peer also sends a refutation."""
 
 
-class Reaper(GossipPart):
+class DeadMemberReaper(GossipComponent):
     """The component that pings dead peers and removes expired members and tombstones."""
 
     def __init__(
-        self, shared: Shared, records: Records, record_news: RecordNews, broadcaster: Broadcaster, now: float
+        self,
+        shared: SharedGossipState,
+        records: RecordStore,
+        record_news: RecordPublisher,
+        broadcaster: Broadcaster,
+        now: float,
     ) -> None:
         super().__init__(shared)
         self._records, self._record_news, self._broadcaster = records, record_news, broadcaster
         self._reclaim_at = now
         self._sweep_at = now + self._settings.sweep_interval_s
-        self._strangers: set[NodeId] = set()
+        self._non_members: set[NodeId] = set()
 
     def deadline(self) -> float:
         """Return the time of the next sweep or ping of a dead peer."""
@@ -80,7 +85,7 @@ class Reaper(GossipPart):
     def on_time(self, now: float) -> None:
         """Ping a random dead peer and sweep expired state, when each is due."""
         if now >= self._reclaim_at and self._members.dead:
-            self._reclaim_at = now + self._members.scale * self._settings.reclaim_interval_s
+            self._reclaim_at = now + self._members.size_factor * self._settings.reclaim_interval_s
             peer = self._rng.choice(self._members.dead)
             self._broadcaster.send(peer.address, peer.node_id, [Ping(NO_PROBE, peer.node_id)])
         if now >= self._sweep_at:
@@ -91,14 +96,14 @@ class Reaper(GossipPart):
         """Remove a node and its records from the local state."""
         self._record_news.forget(node_id)
         self._members.remove(node_id)
-        self._effects.append(Forgotten(node_id))
+        self._effects.append(MemberForgotten(node_id))
 
     def _sweep(self, now: float) -> None:
         for entry in self._members.entries():
-            if now - entry.changed_at >= self._settings.kept_s(entry.liveness):
+            if now - entry.changed_at >= self._settings.retention_s(entry.liveness):
                 self.forget(entry.node_id)
         self._records.purge_tombstones(now - self._settings.tombstone_retention_s)
         non_members = {node_id for node_id in self._records.nodes() if self._members.get(node_id) is None}
-        for node_id in sorted(non_members & self._strangers):
+        for node_id in sorted(non_members & self._non_members):
             self._record_news.forget(node_id)
-        self._strangers = non_members - self._strangers
+        self._non_members = non_members - self._non_members

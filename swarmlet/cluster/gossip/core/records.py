@@ -11,14 +11,14 @@ from swarmlet.cluster.gossip.core.dissemination import Broadcaster
 from swarmlet.cluster.gossip.core.events import RecordChanged, RecordRefused
 from swarmlet.cluster.gossip.core.messages import DigestEntry, NodeDelta, Record, RecordEntry
 from swarmlet.cluster.gossip.core.node_records import Change, RecordCopy
-from swarmlet.cluster.gossip.core.shared import GossipCounters, GossipPart, Shared
-from swarmlet.cluster.gossip.core.signatures import Signers, signed
+from swarmlet.cluster.gossip.core.shared import GossipComponent, GossipCounters, SharedGossipState
+from swarmlet.cluster.gossip.core.signatures import Signers, sign_message
 from swarmlet.model.ids import NodeId
 
-NOTHING: Mapping[str, bytes] = MappingProxyType({})
+NO_RECORDS: Mapping[str, bytes] = MappingProxyType({})
 
 
-class Records:
+class RecordStore:
     """The store of every node's gossip records. Mutations return the effective changes."""
 
     def __init__(
@@ -35,14 +35,14 @@ class Records:
     def values(self, node_id: NodeId) -> Mapping[str, bytes]:
         """Return a read-only view of a node's records."""
         copy = self._copies.get(node_id)
-        return MappingProxyType(copy.values) if copy else NOTHING
+        return MappingProxyType(copy.values) if copy else NO_RECORDS
 
     def digest(self, node_id: NodeId) -> DigestEntry:
         """Return the digest of a node's records, all zeros if none are stored."""
         copy = self._copies.get(node_id)
         return copy.digest() if copy else DigestEntry(node_id, 0, 0, 0, 0, 0)
 
-    def copy_of(self, node_id: NodeId) -> RecordCopy:
+    def get_copy(self, node_id: NodeId) -> RecordCopy:
         """Return the stored copy of a node's records, or a temporary empty copy."""
         return self._copies.get(node_id) or RecordCopy(node_id)
 
@@ -67,7 +67,9 @@ class Records:
         return [self._write_own(key, value, 0.0) for key, value in values.items()]
 
     def _write_own(self, key: str, value: bytes | None, now: float) -> Record:
-        record = signed(Record(self.own.node_id, self.own.generation, self.own.version + 1, key, value), self._signers)
+        record = sign_message(
+            Record(self.own.node_id, self.own.generation, self.own.version + 1, key, value), self._signers
+        )
         self.own.write(record.entry, now)
         return record
 
@@ -80,13 +82,13 @@ class Records:
             raise RecordRefused(key, f"its key must have 1 to {settings.RECORD_KEY_BYTES_MAX} bytes")
         if len(value) > (allowed := settings.RECORD_VALUE_BYTES_MAX):
             raise RecordRefused(key, f"it has {len(value)} bytes, at most {allowed} are allowed")
-        if not self.own.has_room(key, value):
+        if not self.own.has_capacity(key, value):
             limit = f"{settings.RECORDS_MAX} records or {settings.RECORDS_BYTES_MAX} bytes"
             raise RecordRefused(key, f"this node's records would exceed {limit}")
 
     # Copies of other nodes' records
 
-    def hear(self, record: Record, from_owner: bool, now: float) -> list[Change] | None:
+    def apply_write(self, record: Record, from_owner: bool, now: float) -> list[Change] | None:
         """Apply a broadcast write and return the changes, or None if it is a duplicate, outdated or over a limit."""
         entry, span = record.entry, (record.version, record.version)
         changes, news = self.merge(NodeDelta(record.node_id, record.generation, (span,), (entry,)), from_owner, now)
@@ -100,9 +102,9 @@ class Records:
         changes = [] if delta.generation == copy.generation else copy.begin_generation(delta.generation)
         new_writes: list[Record] = []
         for entry in delta.entries:
-            if self._is_news(copy, entry, from_owner):
+            if self._is_new(copy, entry, from_owner):
                 changes += copy.write(entry, now)
-                new_writes.append(entry.record_of(delta.node_id, delta.generation))
+                new_writes.append(entry.to_record(delta.node_id, delta.generation))
         if delta.reset:
             known_to = max((last for _, last in delta.spans), default=0) if from_owner else delta.floor
             changes += copy.prune((entry.key for entry in delta.entries), known_to)
@@ -134,21 +136,21 @@ class Records:
             copy = self._copies[node_id] = RecordCopy(node_id)
         return copy
 
-    def _is_news(self, copy: RecordCopy, entry: RecordEntry, from_owner: bool) -> bool:
+    def _is_new(self, copy: RecordCopy, entry: RecordEntry, from_owner: bool) -> bool:
         known_version = copy.version_of(entry.key)
         if entry.version <= known_version or (known_version == 0 and entry.version <= copy.floor and not from_owner):
             return False
-        if entry.value is not None and not copy.has_room(entry.key, entry.value):
+        if entry.value is not None and not copy.has_capacity(entry.key, entry.value):
             self._counters.records_refused += 1
             copy.overfull = True
             return False
         return True
 
 
-class RecordNews(GossipPart):
+class RecordPublisher(GossipComponent):
     """The component that broadcasts record writes and reports changes. Large writes spread only by exchange."""
 
-    def __init__(self, shared: Shared, records: Records, broadcaster: Broadcaster) -> None:
+    def __init__(self, shared: SharedGossipState, records: RecordStore, broadcaster: Broadcaster) -> None:
         super().__init__(shared)
         self._records, self._broadcaster = records, broadcaster
 
@@ -163,14 +165,14 @@ class RecordNews(GossipPart):
     def republish(self, generation: int) -> None:
         """Rewrite and broadcast all of this node's records in the given generation."""
         for record in self._records.raise_generation(generation):
-            self._pass_on(record)
-        self._broadcaster.hurry()
+            self._broadcast(record)
+        self._broadcaster.flush_soon()
 
-    def hear(self, record: Record, sender: NodeId, now: float) -> None:
+    def on_record(self, record: Record, sender: NodeId, now: float) -> None:
         """Apply a received write and, if it is new, rebroadcast and report it."""
-        changes = self._records.hear(record, sender == record.node_id, now)
+        changes = self._records.apply_write(record, sender == record.node_id, now)
         if changes is not None:
-            self._pass_on(record)
+            self._broadcast(record)
             self._report(record.node_id, changes)
 
     def merge(self, delta: NodeDelta, sender: NodeId, now: float) -> None:
@@ -179,10 +181,10 @@ class RecordNews(GossipPart):
         if sender == delta.node_id:
             # Writes that a third party already holds are spreading anyway.
             for record in new_writes:
-                self._pass_on(record)
+                self._broadcast(record)
         self._report(delta.node_id, changes)
 
-    def reveal(self, node_id: NodeId) -> None:
+    def report_early_records(self, node_id: NodeId) -> None:
         """Report the records that arrived before their node became a member."""
         self._report(node_id, list(self._records.values(node_id).items()))
 
@@ -194,11 +196,11 @@ class RecordNews(GossipPart):
         if record is None:
             return True
         self._effects.append(RecordChanged(record.node_id, record.key, record.value))
-        self._broadcaster.hurry()
-        return self._pass_on(record)
+        self._broadcaster.flush_soon()
+        return self._broadcast(record)
 
-    def _pass_on(self, record: Record) -> bool:
-        return self._broadcaster.spread(("record", record.node_id, record.key), record)
+    def _broadcast(self, record: Record) -> bool:
+        return self._broadcaster.queue_broadcast(("record", record.node_id, record.key), record)
 
     def _report(self, node_id: NodeId, changes: list[Change]) -> None:
         if self._members.get(node_id) is not None:

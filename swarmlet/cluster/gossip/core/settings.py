@@ -135,6 +135,6 @@ class GossipSettings(Struct, frozen=True):
         """
         return min(self.queue_max, max(RECORDS_QUEUED_MIN, 2 * self.queue_max // nodes))
 
-    def kept_s(self, liveness: Liveness) -> float:
+    def retention_s(self, liveness: Liveness) -> float:
         """Return how long a node with this liveness stays in the member table."""
         return {Liveness.DEAD: self.forget_dead_after_s, Liveness.LEFT: self.forget_left_after_s}.get(liveness, inf)

@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.cluster.gossip.core.events import Effect
-from swarmlet.cluster.gossip.core.members import Members
+from swarmlet.cluster.gossip.core.members import MemberTable
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.settings import GossipSettings
 from swarmlet.cluster.gossip.core.signatures import Signers
@@ -31,11 +31,11 @@ class LocalNode:
         """Whether this node has left the cluster."""
         return self.member.liveness is Liveness.LEFT
 
-    def move(self, address: Address) -> None:
+    def change_address(self, address: Address) -> None:
         """Change the advertised address and raise the incarnation."""
         self.member = replace(self.member, address=address, incarnation=self.member.incarnation + 1)
 
-    def outbid(self, generation: int, incarnation: int) -> None:
+    def supersede(self, generation: int, incarnation: int) -> None:
         """Raise this node's generation or incarnation above those of a statement about it.
 
         A higher generation stems from an earlier run of the agent whose number was lost.
@@ -46,7 +46,7 @@ class LocalNode:
             self.member = replace(self.member, incarnation=incarnation + 1)
 
 
-class Awareness:
+class LocalHealthScore:
     """Lifeguard's local health score (section IV-A): a node that seems slow itself gives peers more time.
 
     The score rises on missing nacks, refutations, local stalls and late acks. It falls with each timely probe.
@@ -69,7 +69,7 @@ class Awareness:
 LATENESS_GAIN = 1 / 8
 
 
-class GossipPace:
+class CpuBackoff:
     """Congestion control for the CPU: a node whose timers fire late slows down its non-urgent gossip.
 
     CPU starvation shows as small delays long before any ack is missed. Delay is the signal, as in TCP Vegas (Brakmo,
@@ -80,7 +80,7 @@ class GossipPace:
         self._step_s, self._multiplier_max = settings.pace_step_s, settings.pace_max
         self._lateness_s = 0.0
 
-    def woken(self, late_s: float) -> None:
+    def record_timer_delay(self, late_s: float) -> None:
         """Record how late a timer fired. The sample is capped, so a single long stall has little effect."""
         self._lateness_s += LATENESS_GAIN * (min(late_s, self._step_s * self._multiplier_max) - self._lateness_s)
 
@@ -135,7 +135,7 @@ class GossipCounters(Struct):
     """Record copies fetched again because they differed from the owner's despite lacking no version."""
 
 
-class Shared:
+class SharedGossipState:
     """The state that all components of the gossip core share."""
 
     def __init__(
@@ -143,18 +143,18 @@ class Shared:
     ) -> None:
         self.settings, self.rng = settings, rng
         self.local = LocalNode(local, cluster, signers)
-        self.members = Members(self.local.node_id, rng)
-        self.awareness = Awareness(settings.awareness_max)
-        self.pace = GossipPace(settings)
+        self.members = MemberTable(self.local.node_id, rng)
+        self.awareness = LocalHealthScore(settings.awareness_max)
+        self.pace = CpuBackoff(settings)
         self.effects: list[Effect] = []
         """Effects emitted by the components, drained at the end of each step."""
         self.counters = GossipCounters()
 
 
-class GossipPart:
+class GossipComponent:
     """Base class that gives a component of the gossip core access to the shared state."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: SharedGossipState) -> None:
         self._settings, self._rng, self._pace = shared.settings, shared.rng, shared.pace
         self._local, self._members, self._awareness = shared.local, shared.members, shared.awareness
         self._effects, self._counters = shared.effects, shared.counters

@@ -9,13 +9,13 @@ from typing import Protocol, TypeVar
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
-from swarmlet.cluster.gossip.core.messages import Member, Record, Verdict
+from swarmlet.cluster.gossip.core.messages import LivenessVerdict, Member, Record
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
 
 PURPOSE = "gossip"
 
-SignedT = TypeVar("SignedT", Member, Record, Verdict)
+SignedT = TypeVar("SignedT", Member, Record, LivenessVerdict)
 
 
 class Signers(Protocol):
@@ -37,25 +37,25 @@ class Signers(Protocol):
         """Return whether the signature of the message is valid for the given node."""
 
 
-def signed(message: SignedT, signers: Signers | None) -> SignedT:
+def sign_message(message: SignedT, signers: Signers | None) -> SignedT:
     """Return the message with this node's signature, or unchanged without `signers` (in the simulator)."""
     if signers is None:
         return message
-    return replace(message, signature=signers.sign(PURPOSE, _statement(message)))
+    return replace(message, signature=signers.sign(PURPOSE, _signed_bytes(message)))
 
 
-def is_signed(message: Member | Record | Verdict, signers: Signers) -> bool:
+def has_valid_signature(message: Member | Record | LivenessVerdict, signers: Signers) -> bool:
     """Return whether the message has a valid signature by its author."""
-    author = message.accuser if isinstance(message, Verdict) else message.node_id
-    return bool(message.signature) and signers.has_signed(author, PURPOSE, _statement(message), message.signature)
+    author = message.accuser if isinstance(message, LivenessVerdict) else message.node_id
+    return bool(message.signature) and signers.has_signed(author, PURPOSE, _signed_bytes(message), message.signature)
 
 
-def _statement(message: Member | Record | Verdict) -> bytes:
+def _signed_bytes(message: Member | Record | LivenessVerdict) -> bytes:
     match message:
         case Member(node_id, name, address, generation, incarnation, versions, liveness):
             kind = "left" if liveness is Liveness.LEFT else "alive"
             return encode((kind, node_id, name, address, generation, incarnation, versions))
         case Record(node_id, generation, version, key, value):
             return encode(("record", node_id, generation, version, key, value))
-        case Verdict(node_id, liveness, generation, incarnation, accuser):
+        case LivenessVerdict(node_id, liveness, generation, incarnation, accuser):
             return encode(("verdict", node_id, liveness, generation, incarnation, accuser))

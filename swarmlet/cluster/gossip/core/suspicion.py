@@ -70,7 +70,7 @@ SILENT_INTERVALS = 2
 PEERS_MIN = 3
 
 
-class Isolation:
+class IsolationDetector:
     """Detection that this node receives nothing at all, in which case it declares no peer dead.
 
     - Any datagram, stream response or exchange from any peer counts as contact.
@@ -88,7 +88,7 @@ class Isolation:
         )
         self._heard_at = now
 
-    def heard(self, now: float) -> float:
+    def record_contact(self, now: float) -> float:
         """Record contact with a peer. Return the length of the isolation that this ends, or 0."""
         gap_s, self._heard_at = now - self._heard_at, now
         return gap_s if gap_s >= self._isolated_after_s else 0.0

@@ -30,7 +30,7 @@ from msgspec.msgpack import Decoder, encode
 
 from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.model.ids import Address, NodeId
-from swarmlet.model.releases.versions import PAIR_SEAL_VERSION
+from swarmlet.model.releases.versions import GOSSIP_ENCRYPTION_VERSION
 
 PURPOSE = "gossip handshake"
 PREFIX_BYTES = 2
@@ -44,7 +44,7 @@ COOKIE_SLOT_S = 2.0
 """Length of a cookie time slot. A cookie is valid in its own slot and the next."""
 
 
-class PairKind(IntEnum):
+class PacketType(IntEnum):
     """The type of an encrypted gossip packet: data or a handshake step."""
 
     DATA = 0
@@ -57,10 +57,10 @@ class PairKind(IntEnum):
     @property
     def prefix(self) -> bytes:
         """The version and type bytes that start a packet of this type."""
-        return bytes([PAIR_SEAL_VERSION, self])
+        return bytes([GOSSIP_ENCRYPTION_VERSION, self])
 
 
-class Introduction(Struct, frozen=True, array_like=True):
+class HandshakeIdentity(Struct, frozen=True, array_like=True):
     """A node's signed ephemeral public key and certificate, as sent in a handshake."""
 
     node: NodeId
@@ -69,7 +69,7 @@ class Introduction(Struct, frozen=True, array_like=True):
     certificate: str
 
 
-class PairKeys(Struct, frozen=True):
+class SessionKeys(Struct, frozen=True):
     """The session keys agreed with one peer."""
 
     peer: NodeId
@@ -79,15 +79,15 @@ class PairKeys(Struct, frozen=True):
     tag: bytes
 
 
-_INTRODUCTION = Decoder(Introduction)
+_INTRODUCTION = Decoder(HandshakeIdentity)
 
 
-def hello(nonce: bytes) -> bytes:
+def build_hello(nonce: bytes) -> bytes:
     """Build the padded HELLO datagram that starts a handshake."""
-    return (PairKind.HELLO.prefix + nonce).ljust(HELLO_BYTES, b"\0")
+    return (PacketType.HELLO.prefix + nonce).ljust(HELLO_BYTES, b"\0")
 
 
-class PairHandshake:
+class GossipHandshake:
     """This node's side of all handshakes under one X25519 key. Takes packet bodies and returns whole datagrams."""
 
     def __init__(self, signers: GossipSigners) -> None:
@@ -96,53 +96,55 @@ class PairHandshake:
         self._own = signers.node_id, self._private.public_key().public_bytes_raw()
         self._signature = signers.sign(PURPOSE, encode(self._own))
         self._cookie_key = os.urandom(32)
-        self._spent: OrderedDict[bytes, float] = OrderedDict()
+        self._used_cookies: OrderedDict[bytes, float] = OrderedDict()
         """Used cookies and their time of use, kept until they expire."""
 
-    def offer(self, nonce: bytes, source: Address, now: float) -> bytes:
+    def build_offer(self, nonce: bytes, source: Address, now: float) -> bytes:
         """Build the OFFER datagram in response to a HELLO."""
-        return PairKind.OFFER.prefix + nonce + self._cookie(nonce, source, now) + self._introduction()
+        return PacketType.OFFER.prefix + nonce + self._cookie(nonce, source, now) + self._introduction()
 
-    def finish(self, offer: bytes) -> tuple[PairKeys, bytes] | None:
+    def process_offer(self, offer: bytes) -> tuple[SessionKeys, bytes] | None:
         """Verify an OFFER and return the initiator's keys and FINISH datagram, or None if it is not from a member."""
         fresh, introduction = offer[: 2 * FIELD_BYTES], offer[2 * FIELD_BYTES :]
-        keys = self._keys(fresh, introduction, is_initiator=True)
-        return (keys, PairKind.FINISH.prefix + fresh + keys.tag + self._introduction()) if keys else None
+        keys = self._derive_keys(fresh, introduction, is_initiator=True)
+        return (keys, PacketType.FINISH.prefix + fresh + keys.tag + self._introduction()) if keys else None
 
-    def is_fresh(self, finish: bytes, source: Address, now: float) -> bool:
+    def has_valid_cookie(self, finish: bytes, source: Address, now: float) -> bool:
         """Check cheaply that a FINISH has an unused cookie that was recently issued to this address."""
         nonce, cookie = finish[:FIELD_BYTES], finish[FIELD_BYTES : 2 * FIELD_BYTES]
         valid_cookies = (self._cookie(nonce, source, at) for at in (now, now - COOKIE_SLOT_S))
-        return cookie not in self._spent and any(hmac.compare_digest(cookie, valid) for valid in valid_cookies)
+        return cookie not in self._used_cookies and any(hmac.compare_digest(cookie, valid) for valid in valid_cookies)
 
-    def accept(self, finish: bytes, now: float) -> PairKeys | None:
+    def accept(self, finish: bytes, now: float) -> SessionKeys | None:
         """Verify a fresh FINISH and return the responder's keys, or None if it is not from a member."""
         fresh, tag = finish[: 2 * FIELD_BYTES], finish[2 * FIELD_BYTES : 3 * FIELD_BYTES]
-        keys = self._keys(fresh, finish[3 * FIELD_BYTES :], is_initiator=False)
+        keys = self._derive_keys(fresh, finish[3 * FIELD_BYTES :], is_initiator=False)
         if keys is None or not hmac.compare_digest(tag, keys.tag):
             return None
-        while self._spent and now - next(iter(self._spent.values())) > 2 * COOKIE_SLOT_S:
-            self._spent.popitem(last=False)
-        self._spent[fresh[FIELD_BYTES:]] = now
+        while self._used_cookies and now - next(iter(self._used_cookies.values())) > 2 * COOKIE_SLOT_S:
+            self._used_cookies.popitem(last=False)
+        self._used_cookies[fresh[FIELD_BYTES:]] = now
         return keys
 
     def _introduction(self) -> bytes:
         """Encode this node's introduction. If the certificate doesn't fit, peers must rely on their Raft log."""
-        encoded = encode(Introduction(*self._own, self._signature, self._signers.certificate))
+        encoded = encode(HandshakeIdentity(*self._own, self._signature, self._signers.certificate))
         return (
-            encoded if len(encoded) <= INTRODUCTION_BYTES_MAX else encode(Introduction(*self._own, self._signature, ""))
+            encoded
+            if len(encoded) <= INTRODUCTION_BYTES_MAX
+            else encode(HandshakeIdentity(*self._own, self._signature, ""))
         )
 
     def _cookie(self, nonce: bytes, source: Address, now: float) -> bytes:
         return hmac.digest(self._cookie_key, encode((nonce, source, int(now // COOKIE_SLOT_S))), "sha256")[:FIELD_BYTES]
 
-    def _keys(self, fresh: bytes, introduction: bytes, is_initiator: bool) -> PairKeys | None:
+    def _derive_keys(self, fresh: bytes, introduction: bytes, is_initiator: bool) -> SessionKeys | None:
         try:
             peer = _INTRODUCTION.decode(introduction)
         except (MsgspecError, UnicodeDecodeError, RecursionError):
             return None
         other = peer.node, peer.exchange_key
-        self._signers.introduce(peer.node, peer.certificate)
+        self._signers.add_peer_certificate(peer.node, peer.certificate)
         if other == self._own or not self._signers.has_signed(peer.node, PURPOSE, encode(other), peer.signature):
             return None
         try:
@@ -156,6 +158,6 @@ class PairHandshake:
         sending, receiving = (
             (key_material[:32], key_material[32:64]) if is_initiator else (key_material[32:64], key_material[:32])
         )
-        return PairKeys(
+        return SessionKeys(
             peer.node, key_material[-SESSION_ID_BYTES:], sending, receiving, key_material[64:-SESSION_ID_BYTES]
         )

@@ -8,7 +8,7 @@ such substitutes, since a removed voter may have issued them.
 from collections.abc import Callable
 from typing import Protocol
 
-from swarmlet.cluster.pki.authority import UntrustedCertificate, verify_node
+from swarmlet.cluster.pki.authority import UntrustedCertificate, verify_node_certificate
 from swarmlet.cluster.pki.node_key import NodeKey, is_signed_by
 from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys
@@ -17,7 +17,7 @@ from swarmlet.model.ids import NodeId
 END_OF_CERTIFICATE = "-----END CERTIFICATE-----"
 
 
-class HeldTrust(Protocol):
+class TrustStoreView(Protocol):
     """The view of `drivers.identity.trust_store` that gossip needs."""
 
     current: TrustedNodes
@@ -34,7 +34,7 @@ class HeldTrust(Protocol):
 class GossipSigners:
     """Signer and verifier of gossip messages, backed by this node's key and the trust store."""
 
-    def __init__(self, node_id: NodeId, key: NodeKey, trust: HeldTrust, wall_clock: Callable[[], float]) -> None:
+    def __init__(self, node_id: NodeId, key: NodeKey, trust: TrustStoreView, wall_clock: Callable[[], float]) -> None:
         self.node_id = node_id
         self._key, self._trust, self._wall_clock = key, trust, wall_clock
         self._introduced: dict[NodeId, tuple[NodeIdentity, tuple[str, ...]]] = {}
@@ -45,12 +45,12 @@ class GossipSigners:
         """This node's leaf certificate, since a datagram has no space for the chain."""
         return "".join(self._trust.certificate.partition(END_OF_CERTIFICATE)[:2])
 
-    def introduce(self, node: NodeId, certificate: str) -> None:
+    def add_peer_certificate(self, node: NodeId, certificate: str) -> None:
         """Learn a peer's identity from the certificate that it presents. An invalid certificate is ignored."""
-        if node in self._trust.current.identities or self._trust.current.may_be_forged(self._trust.roots):
+        if node in self._trust.current.identities or self._trust.current.has_exposed_root(self._trust.roots):
             return
         try:
-            verified = verify_node(certificate, self._trust.roots)
+            verified = verify_node_certificate(certificate, self._trust.roots)
         except UntrustedCertificate:
             return
         if verified.node == node and verified.is_valid_at(self._wall_clock()):

@@ -21,7 +21,7 @@ VERSION = RAFT_MESSAGE_VERSION
 INDEX_MAX = (1 << 63) - 1
 """The highest index that the on-disk log can store. Higher ones are rejected here, before they reach storage."""
 
-NUMBERS: dict[type[messages.Message], int] = {
+MESSAGE_TYPE_NUMBERS: dict[type[messages.Message], int] = {
     messages.PreVoteRequest: 1,
     messages.PreVoteResponse: 2,
     messages.VoteRequest: 3,
@@ -30,16 +30,16 @@ NUMBERS: dict[type[messages.Message], int] = {
     messages.AppendAccepted: 6,
     messages.AppendRejected: 7,
     messages.Heartbeat: 8,
-    messages.HeartbeatAnswer: 9,
+    messages.HeartbeatResponse: 9,
     messages.CommitAdvanced: 10,
     messages.InstallSnapshot: 11,
-    messages.ChunkAccepted: 12,
+    messages.SnapshotChunkAccepted: 12,
     messages.TimeoutNow: 13,
     messages.StaleTerm: 14,
 }
 
 
-class MessageInvalid(SwarmletError):
+class InvalidRaftMessage(SwarmletError):
     """The received bytes are not a valid Raft message of this version."""
 
     def __init__(self, reason: str) -> None:
@@ -53,64 +53,64 @@ def encode_message(message: messages.Message) -> bytes:
         # Entry indices are consecutive, so only the first is sent.
         rows = [(entry.term, entry.kind, entry.data) for entry in message.entries]
         values = (*values[:-1], (message.entries[0].index if rows else 0, rows))
-    return encode((VERSION, NUMBERS[type(message)], *values))
+    return encode((VERSION, MESSAGE_TYPE_NUMBERS[type(message)], *values))
 
 
 def decode_message(data: bytes) -> messages.Message:
-    """Deserialize and validate a Raft message. Raises `MessageInvalid`."""
+    """Deserialize and validate a Raft message. Raises `InvalidRaftMessage`."""
     try:
         kind, decoder = _DECODERS[data[2]]
         _, _, *values = decoder.decode(data)
     except (MsgspecError, UnicodeDecodeError, IndexError, KeyError) as error:
-        raise MessageInvalid(f"{type(error).__name__}: {error}") from error
+        raise InvalidRaftMessage(f"{type(error).__name__}: {error}") from error
     if kind is messages.AppendEntries:
         first, rows = values.pop()
         if first + len(rows) > INDEX_MAX:
-            raise MessageInvalid("its entries have no indices")
+            raise InvalidRaftMessage("its entries have no indices")
         values.append(tuple([Entry(index, *row) for index, row in enumerate(rows, first)]))
     return kind(*values)
 
 
 _Index = Annotated[int, Meta(ge=0, le=INDEX_MAX)]
-_ON_WIRE: dict[Any, Any] = {int: _Index, tuple[Entry, ...]: tuple[_Index, list[tuple[_Index, EntryKind, bytes]]]}
+_WIRE_TYPES: dict[Any, Any] = {int: _Index, tuple[Entry, ...]: tuple[_Index, list[tuple[_Index, EntryKind, bytes]]]}
 """The wire types of fields that differ from their in-memory types."""
 
 
 def _decoder(kind: type[messages.Message], number: int) -> Decoder[Any]:
     tuple_type: Any = tuple
     literal_type: Any = Literal
-    types = (_ON_WIRE.get(field.type, field.type) for field in fields(kind))
+    types = (_WIRE_TYPES.get(field.type, field.type) for field in fields(kind))
     return Decoder(tuple_type[(literal_type[VERSION], literal_type[number], *types)])
 
 
-_DECODERS = {number: (kind, _decoder(kind, number)) for kind, number in NUMBERS.items()}
+_DECODERS = {number: (kind, _decoder(kind, number)) for kind, number in MESSAGE_TYPE_NUMBERS.items()}
 """Decoders by message type number, which is the third byte after the array header and the version."""
 
 
 HEADER_BYTES = 2
-NOTICE = 0
+NOTICE_VERSION = 0
 """The version number of a header-only frame, which only announces the sender's newest version."""
 
 
-class Dialect(NamedTuple):
-    """The encoder and decoder of one wire format version. Decoding raises `MessageInvalid`."""
+class WireFormat(NamedTuple):
+    """The encoder and decoder of one wire format version. Decoding raises `InvalidRaftMessage`."""
 
     encode: Callable[[Message], bytes]
     decode: Callable[[bytes], Message]
 
 
-DIALECTS: Mapping[int, Dialect] = {VERSION: Dialect(encode_message, decode_message)}
+WIRE_FORMATS: Mapping[int, WireFormat] = {VERSION: WireFormat(encode_message, decode_message)}
 """The supported wire formats by version, without gaps. The oldest is dropped once no peer can still use it."""
 
 
-class VersionUnknown(MessageInvalid):
+class UnsupportedMessageVersion(InvalidRaftMessage):
     """A peer sent a Raft message in a version that this server does not support."""
 
     def __init__(self, sender: NodeId, version: int, oldest: int, newest: int) -> None:
         super().__init__(f"{sender} sent version {version}; this server understands {oldest} to {newest}")
 
 
-class Wire:
+class VersionedMessageCodec:
     """Encodes Raft messages and negotiates their version per peer, which allows rolling upgrades.
 
     - A server supports a range of versions and never sends one that the peer has not announced.
@@ -124,30 +124,30 @@ class Wire:
     Versions affect only the encoding. Changes in behaviour must be coordinated through the log.
     """
 
-    def __init__(self, dialects: Mapping[int, Dialect] = DIALECTS, envelope: bytes = b"") -> None:
+    def __init__(self, dialects: Mapping[int, WireFormat] = WIRE_FORMATS, envelope: bytes = b"") -> None:
         """Create the codec. `envelope` is a prefix for outgoing messages, which the shell strips before decoding."""
-        self._dialects, self._envelope = dialects, envelope
-        self.oldest, self.newest = min(dialects), max(dialects)
+        self._formats, self._envelope = dialects, envelope
+        self.oldest_version, self.newest = min(dialects), max(dialects)
         self._peers: dict[NodeId, int] = {}
         """The newest version that each peer has announced. Bounded by the number of members."""
         self._last: tuple[Message | None, int, bytes] = (None, 0, b"")
         """The last encoded message, cached because the same message often goes to several peers in a row."""
 
-    def version_for(self, peer: NodeId) -> int:
+    def negotiated_version(self, peer: NodeId) -> int:
         """Return the newest version that both sides support, or the oldest for an unknown peer."""
-        return max(self.oldest, min(self.newest, self._peers.get(peer, self.oldest)))
+        return max(self.oldest_version, min(self.newest, self._peers.get(peer, self.oldest_version)))
 
     def encode(self, to: NodeId, message: Message) -> bytes:
         """Serialize a message for a peer in the negotiated version, including the version header."""
-        version = self.version_for(to)
+        version = self.negotiated_version(to)
         if self._last[0] is not message or self._last[1] != version:
-            encoded = self._envelope + bytes((version, self.newest)) + self._dialects[version].encode(message)
+            encoded = self._envelope + bytes((version, self.newest)) + self._formats[version].encode(message)
             self._last = (message, version, encoded)
         return self._last[2]
 
-    def notice(self) -> bytes:
+    def encode_version_notice(self) -> bytes:
         """Return the header-only frame to send in response to a message in an unknown version."""
-        return self._envelope + bytes((NOTICE, self.newest))
+        return self._envelope + bytes((NOTICE_VERSION, self.newest))
 
     def decode(self, sender: NodeId, data: bytes) -> Message | None:
         """Record the sender's newest version and return its message, or None for a version notice.
@@ -157,11 +157,11 @@ class Wire:
             MessageInvalid: If the message is malformed.
         """
         if len(data) < HEADER_BYTES:
-            raise MessageInvalid("it is too short")
+            raise InvalidRaftMessage("it is too short")
         version, self._peers[sender] = data[0], data[1]
-        if version == NOTICE:
+        if version == NOTICE_VERSION:
             return None
-        dialect = self._dialects.get(version)
+        dialect = self._formats.get(version)
         if dialect is None:
-            raise VersionUnknown(sender, version, self.oldest, self.newest)
+            raise UnsupportedMessageVersion(sender, version, self.oldest_version, self.newest)
         return dialect.decode(data[HEADER_BYTES:])

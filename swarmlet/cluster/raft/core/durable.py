@@ -15,8 +15,8 @@ from enum import IntEnum
 from msgspec import Struct
 from msgspec.msgpack import Decoder, Encoder
 
+from swarmlet.model.chunked_bytes import SnapshotData
 from swarmlet.model.ids import NodeId
-from swarmlet.model.pieces import SnapshotData
 
 
 class EntryKind(IntEnum):
@@ -82,7 +82,7 @@ class Snapshot(Struct, frozen=True):
     data: SnapshotData
 
 
-class LostTail(Struct, frozen=True):
+class LostLogTail(Struct, frozen=True):
     """A record that the disk lost log entries which this server had acknowledged.
 
     An election that relies on such a server could lose committed entries, so the server neither votes nor campaigns
@@ -101,7 +101,7 @@ class RestoredState(Struct, frozen=True):
     hard_state: HardState
     snapshot: Snapshot | None
     entries: tuple[Entry, ...]
-    lost_tail: LostTail | None = None
+    lost_tail: LostLogTail | None = None
 
 
 def bootstrap_state(node_id: NodeId) -> RestoredState:

@@ -12,7 +12,7 @@ Voters, in every role:
 - A server votes once per term, only for a log at least as up to date as its own (§5.4.1), and persists the vote first.
 - Leader stickiness: a server with recent leader contact rejects votes for any term (thesis §4.2.3), except in a
   leadership transfer. A leader counts as having contact while a quorum responds to it.
-- A server whose disk lost acknowledged entries does not vote until it has caught up (`Server.lost_tail`).
+- A server whose disk lost acknowledged entries does not vote until it has caught up (`RaftState.lost_tail`).
 - A server that has just started assumes recent leader contact, since it may have had it just before stopping.
 - Neither the candidate nor the voter need be in the voter's membership, which may be out of date (thesis §4.1).
 """
@@ -20,24 +20,24 @@ Voters, in every role:
 from swarmlet.cluster.raft.core.events import Role
 from swarmlet.cluster.raft.core.membership import VoteResult, vote_result
 from swarmlet.cluster.raft.core.messages import Message, PreVoteRequest, PreVoteResponse, VoteRequest, VoteResponse
-from swarmlet.cluster.raft.core.server import Lead, Server, StartElection, StepDown, Transition
+from swarmlet.cluster.raft.core.server import BecomeLeader, RaftState, StartElection, StepDown, Transition
 from swarmlet.model.ids import NodeId
 
 
 class Candidate:
     """The Raft role of a server that is running a pre-vote or an election."""
 
-    def __init__(self, server: Server, election: StartElection) -> None:
-        assert server.may_be_needed, "only voters campaign, and who was one until lately"
+    def __init__(self, server: RaftState, election: StartElection) -> None:
+        assert server.is_possible_voter, "only voters campaign, and who was one until lately"
         self._server = server
         self._pre_vote = election.pre_vote
         self._votes: dict[NodeId, bool] = {}
         server.leader_id = None
         server.restart_election_timer()
         if self._pre_vote:
-            self._ask_whether()
+            self._start_pre_vote()
         else:
-            self._stand(election.by_transfer)
+            self._start_election(election.by_transfer)
 
     @property
     def role(self) -> Role:
@@ -45,7 +45,7 @@ class Candidate:
         return Role.PRE_CANDIDATE if self._pre_vote else Role.CANDIDATE
 
     @property
-    def due_at(self) -> float:
+    def next_tick_at(self) -> float:
         """The election deadline, by which the next tick is due."""
         return self._server.election_deadline
 
@@ -68,24 +68,24 @@ class Candidate:
                 return self._count(sender, granted)
         return None
 
-    def meet(self, rival: NodeId, request: PreVoteRequest) -> Transition | None:
+    def yield_to_rival(self, rival: NodeId, request: PreVoteRequest) -> Transition | None:
         """Step down after granting a concurrent pre-vote to a rival with a lower id, to avoid a split vote."""
         server = self._server
         yields = self._pre_vote and request.term == server.term + 1 and rival < server.node_id
         return StepDown(server.term, None) if yields else None
 
-    def finish(self) -> Transition | None:
+    def finish_step(self) -> Transition | None:
         """Check the pre-vote result at the end of a step, since a sole voter wins it without any messages."""
-        return self._verdict() if self._pre_vote else None
+        return self._election_outcome() if self._pre_vote else None
 
-    def _ask_whether(self) -> None:
+    def _start_pre_vote(self) -> None:
         server = self._server
         self._votes[server.node_id] = True
         request = PreVoteRequest(server.term + 1, server.log.last_index, server.log.last_term)
         for voter in self._other_voters():
             server.outbox.send(voter, request)
 
-    def _stand(self, by_transfer: bool) -> None:
+    def _start_election(self, by_transfer: bool) -> None:
         """Start the real election. The candidate's own vote also counts only once it is persisted."""
         server = self._server
         server.enter_term(server.term + 1, server.node_id)
@@ -100,32 +100,32 @@ class Candidate:
 
     def _count(self, sender: NodeId, granted: bool) -> Transition | None:
         self._votes.setdefault(sender, granted)
-        return self._verdict()
+        return self._election_outcome()
 
-    def _verdict(self) -> Transition | None:
+    def _election_outcome(self) -> Transition | None:
         match vote_result(self._server.membership, self._votes):
             case VoteResult.WON:
-                return StartElection(pre_vote=False) if self._pre_vote else Lead()
+                return StartElection(pre_vote=False) if self._pre_vote else BecomeLeader()
             case VoteResult.LOST:
                 return StepDown(self._server.term, None)
             case VoteResult.PENDING:
                 return None
 
 
-def answer_pre_vote(server: Server, sticks_to_leader: bool, sender: NodeId, request: PreVoteRequest) -> bool:
+def handle_pre_vote_request(server: RaftState, sticks_to_leader: bool, sender: NodeId, request: PreVoteRequest) -> bool:
     """Respond to a pre-vote request without changing any state, and return whether it was granted."""
     granted = (
         request.term > server.term
         and server.lost_tail is None
         and not sticks_to_leader
-        and server.log.is_behind(request.last_index, request.last_term)
+        and server.log.is_no_newer_than(request.last_index, request.last_term)
     )
     term = request.term if granted else server.term
     server.outbox.send(sender, PreVoteResponse(term, granted))
     return granted
 
 
-def answer_vote(server: Server, sender: NodeId, request: VoteRequest) -> None:
+def handle_vote_request(server: RaftState, sender: NodeId, request: VoteRequest) -> None:
     """Grant or reject a vote request for the server's current term."""
     can_vote = server.voted_for == sender or (server.voted_for is None and server.leader_id is None)
     has_active_leader = server.hears_leader and not request.by_transfer
@@ -133,7 +133,7 @@ def answer_vote(server: Server, sender: NodeId, request: VoteRequest) -> None:
         can_vote
         and not has_active_leader
         and server.lost_tail is None
-        and server.log.is_behind(request.last_index, request.last_term)
+        and server.log.is_no_newer_than(request.last_index, request.last_term)
     )
     if granted:
         server.vote_for(sender)

@@ -1,7 +1,7 @@
 """The inputs (events) and outputs (effects) of `Raft.step`.
 
 Effects must be executed in order. `ApplyEntries` is always the last effect of a step, so the shell may step again (with
-`Compact`) while applying it.
+`CompactLog`) while applying it.
 """
 
 from enum import StrEnum
@@ -10,8 +10,8 @@ from msgspec import Struct
 
 from swarmlet.cluster.raft.core.durable import Entry, HardState, Snapshot
 from swarmlet.cluster.raft.core.messages import Message
+from swarmlet.model.chunked_bytes import SnapshotData
 from swarmlet.model.ids import NodeId
-from swarmlet.model.pieces import SnapshotData
 from swarmlet.model.voting import MembershipChange
 
 
@@ -68,7 +68,7 @@ class DiskFailed(Struct, frozen=True):
     """An event reporting that disk writes fail. A leader hands over at once, then the shell pauses the server."""
 
 
-class Compact(Struct, frozen=True):
+class CompactLog(Struct, frozen=True):
     """A request to compact the Raft log, with the state machine's snapshot after applying `index`."""
 
     index: int
@@ -85,7 +85,7 @@ Event = (
     | LeaderUnreachable
     | PersistDone
     | DiskFailed
-    | Compact
+    | CompactLog
 )
 
 
@@ -98,7 +98,7 @@ class Role(StrEnum):
     LEADER = "leader"
 
 
-class Refusal(StrEnum):
+class RejectionReason(StrEnum):
     """The reason why Raft rejected a proposal, membership change or read."""
 
     NOT_LEADER = "not the leader"
@@ -113,7 +113,7 @@ class Refusal(StrEnum):
     LAST_VOTER = "the last voter has to stay"
 
 
-class Send(Struct, frozen=True):
+class SendMessage(Struct, frozen=True):
     """An effect that tells the shell to send a Raft message to a peer."""
 
     to: NodeId
@@ -170,11 +170,11 @@ class RequestRefused(Struct, frozen=True):
     """An effect reporting that a proposal or read was rejected."""
 
     request: int
-    reason: Refusal
+    reason: RejectionReason
     leader_id: NodeId | None
 
 
-class FollowerSilent(Struct, frozen=True):
+class FollowerUnresponsive(Struct, frozen=True):
     """A hint for failure detectors that exactly one follower has just stopped responding to heartbeats."""
 
     node_id: NodeId
@@ -189,13 +189,13 @@ class RoleChanged(Struct, frozen=True):
 
 
 Effect = (
-    Send
+    SendMessage
     | Persist
     | ApplyEntries
     | ApplySnapshot
     | ProposalAccepted
     | ReadReady
     | RequestRefused
-    | FollowerSilent
+    | FollowerUnresponsive
     | RoleChanged
 )

@@ -13,12 +13,12 @@ Rules (§5.3):
 from swarmlet.cluster.raft.core import messages
 from swarmlet.cluster.raft.core.durable import Snapshot
 from swarmlet.cluster.raft.core.events import Role
-from swarmlet.cluster.raft.core.server import Server, StartElection, Transition
+from swarmlet.cluster.raft.core.server import RaftState, StartElection, Transition
+from swarmlet.model.chunked_bytes import combine_chunks
 from swarmlet.model.ids import NodeId
-from swarmlet.model.pieces import joined
 
 
-class SnapshotAssembly:
+class SnapshotAssembler:
     """Reassembles a Raft snapshot from its chunks, resuming after interruptions (§7).
 
     An instance is tied to one sender, because two servers' snapshots of the same index may differ in their bytes.
@@ -30,7 +30,7 @@ class SnapshotAssembly:
         self._chunks: list[bytes] = []
         self.next_offset = 0
 
-    def belongs(self, leader: NodeId, chunk: messages.InstallSnapshot) -> bool:
+    def matches_chunk(self, leader: NodeId, chunk: messages.InstallSnapshot) -> bool:
         """Return whether a chunk is part of the snapshot being assembled."""
         return self._key == (leader, chunk.last_index, chunk.last_term)
 
@@ -45,7 +45,7 @@ class SnapshotAssembly:
         self.next_offset += len(chunk.data)
         if not chunk.done:
             return None
-        return Snapshot(chunk.last_index, chunk.last_term, chunk.membership, joined(self._chunks))
+        return Snapshot(chunk.last_index, chunk.last_term, chunk.membership, combine_chunks(self._chunks))
 
 
 class Follower:
@@ -53,16 +53,16 @@ class Follower:
 
     role = Role.FOLLOWER
 
-    def __init__(self, server: Server, leader_id: NodeId | None) -> None:
+    def __init__(self, server: RaftState, leader_id: NodeId | None) -> None:
         self._server = server
-        self._assembly: SnapshotAssembly | None = None
+        self._assembler: SnapshotAssembler | None = None
         if leader_id is None:
             server.leader_id = None
         else:
-            server.hear_leader(leader_id)
+            server.record_leader_contact(leader_id)
 
     @property
-    def due_at(self) -> float:
+    def next_tick_at(self) -> float:
         """The election deadline, by which the next tick is due."""
         return self._server.election_deadline
 
@@ -73,7 +73,11 @@ class Follower:
             return None
         if server.may_campaign:
             return StartElection(pre_vote=True)
-        if server.may_be_needed or server.leader_silent_s >= server.settings.learner_patience_s * server.scale:
+        if (
+            server.is_possible_voter
+            or server.time_since_leader_contact_s
+            >= server.settings.learner_leader_timeout_s * server.election_timeout_scale
+        ):
             server.leader_id = None
         server.restart_election_timer()
         return None
@@ -83,23 +87,23 @@ class Follower:
         server = self._server
         match message:
             case messages.AppendEntries():
-                server.hear_leader(sender)
+                server.record_leader_contact(sender)
                 self._append(sender, message)
             case messages.Heartbeat(term, round_number, commit_index):
-                server.hear_leader(sender)
+                server.record_leader_contact(sender)
                 self._commit(commit_index)
-                server.outbox.send(sender, messages.HeartbeatAnswer(term, round_number))
+                server.outbox.send(sender, messages.HeartbeatResponse(term, round_number))
             case messages.CommitAdvanced(commit_index=commit_index):
-                server.hear_leader(sender)
+                server.record_leader_contact(sender)
                 self._commit(commit_index)
             case messages.InstallSnapshot():
-                server.hear_leader(sender)
+                server.record_leader_contact(sender)
                 self._take_chunk(sender, message)
             case messages.TimeoutNow() if server.may_campaign:
                 return StartElection(pre_vote=False, by_transfer=True)
         return None
 
-    def finish(self) -> Transition | None:
+    def finish_step(self) -> Transition | None:
         """Do nothing, because a follower has no work at the end of a step."""
         return None
 
@@ -124,7 +128,7 @@ class Follower:
 
     def _reject(self, leader: NodeId, append: messages.AppendEntries) -> None:
         server, log = self._server, self._server.log
-        hint_index = log.last_with_term_at_most(append.prev_index, append.prev_term)
+        hint_index = log.last_index_with_term_at_most(append.prev_index, append.prev_term)
         if hint_index is None:
             hint_index = server.commit_index  # every leader's log contains the commit index
         hint_term = log.term_at(hint_index)
@@ -134,28 +138,28 @@ class Follower:
         )
 
     def _commit(self, index: int) -> None:
-        self._server.commit_to(min(index, self._server.log.last_index))
+        self._server.advance_commit_index(min(index, self._server.log.last_index))
 
     def _take_chunk(self, leader: NodeId, chunk: messages.InstallSnapshot) -> None:
         server = self._server
         if chunk.last_index <= server.commit_index:
-            self._assembly = None
+            self._assembler = None
             server.outbox.send_when_persisted(leader, messages.AppendAccepted(server.term, server.commit_index))
             return
         if server.log.term_at(chunk.last_index) == chunk.last_term:
             # The log already contains everything that the snapshot covers (§7).
-            self._assembly = None
-            server.commit_to(chunk.last_index)
+            self._assembler = None
+            server.advance_commit_index(chunk.last_index)
             server.outbox.send_when_persisted(leader, messages.AppendAccepted(server.term, chunk.last_index))
             return
-        if self._assembly is None or not self._assembly.belongs(leader, chunk):
-            self._assembly = SnapshotAssembly(leader, chunk, server.settings.snapshot_bytes_max)
-        snapshot = self._assembly.take(chunk)
+        if self._assembler is None or not self._assembler.matches_chunk(leader, chunk):
+            self._assembler = SnapshotAssembler(leader, chunk, server.settings.snapshot_bytes_max)
+        snapshot = self._assembler.take(chunk)
         if snapshot is None:
             server.outbox.send(
-                leader, messages.ChunkAccepted(server.term, chunk.last_index, self._assembly.next_offset)
+                leader, messages.SnapshotChunkAccepted(server.term, chunk.last_index, self._assembler.next_offset)
             )
             return
-        self._assembly = None
-        server.install(snapshot)
+        self._assembler = None
+        server.install_snapshot(snapshot)
         server.outbox.send_when_persisted(leader, messages.AppendAccepted(server.term, snapshot.last_index))

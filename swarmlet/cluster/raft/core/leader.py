@@ -19,17 +19,24 @@ from msgspec import Struct
 
 from swarmlet.cluster.raft.core import messages
 from swarmlet.cluster.raft.core.durable import Entry, EntryKind, Membership, encode_membership
-from swarmlet.cluster.raft.core.events import FollowerSilent, ProposalAccepted, ReadReady, Refusal, RequestRefused, Role
-from swarmlet.cluster.raft.core.log import size_bytes
-from swarmlet.cluster.raft.core.membership import changed, committed_index
-from swarmlet.cluster.raft.core.replication import PeerProgress, Progress, Replication
+from swarmlet.cluster.raft.core.events import (
+    FollowerUnresponsive,
+    ProposalAccepted,
+    ReadReady,
+    RejectionReason,
+    RequestRefused,
+    Role,
+)
+from swarmlet.cluster.raft.core.log import entry_size_bytes
+from swarmlet.cluster.raft.core.membership import apply_membership_change, committed_index
+from swarmlet.cluster.raft.core.replication import FollowerProgress, LogReplicator, PeerProgress
 from swarmlet.cluster.raft.core.rounds import HeartbeatRounds, PendingReads
-from swarmlet.cluster.raft.core.server import Server, StepDown, Transition
+from swarmlet.cluster.raft.core.server import RaftState, StepDown, Transition
 from swarmlet.model.ids import NodeId
 from swarmlet.model.voting import MembershipChange
 
 
-class Handover(Struct):
+class LeadershipTransfer(Struct):
     """A Raft leadership transfer in progress (thesis §3.10).
 
     The leader rejects proposals, waits until the successor has the whole log, and then sends it `TimeoutNow`. If it is
@@ -40,7 +47,7 @@ class Handover(Struct):
     deadline: float
     told: bool = False
 
-    def advance(self, server: Server, replication: Replication) -> None:
+    def send_timeout_now_if_ready(self, server: RaftState, replication: LogReplicator) -> None:
         """Send `TimeoutNow` to the successor, once, as soon as it has the whole log."""
         progress = replication.get(self.successor)
         if not self.told and progress is not None and progress.match_index == server.log.last_index:
@@ -53,15 +60,15 @@ class Leader:
 
     role = Role.LEADER
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: RaftState) -> None:
         self._server = server
         server.leader_id = server.node_id
-        self._replication = Replication(server)
+        self._replication = LogReplicator(server)
         self._rounds = HeartbeatRounds(server)
         self._reads = PendingReads()
-        self._handover: Handover | None = None
+        self._transfer: LeadershipTransfer | None = None
         self._heartbeat_at = server.now
-        self._beats = 0
+        self._heartbeat_count = 0
         self._silent: set[NodeId] = set()
         self._uncommitted_bytes = 0
         self._term_start_index = self._append(EntryKind.NOOP, b"")
@@ -69,21 +76,24 @@ class Leader:
     # Events
 
     @property
-    def due_at(self) -> float:
+    def next_tick_at(self) -> float:
         """The time of the next heartbeat, by which the next tick is due."""
         return self._heartbeat_at
 
     def tick(self) -> Transition | None:
         """Send heartbeats when due, and step down if the quorum is lost or the disk has stalled."""
         server = self._server
-        if self._rounds.unanswered_s() >= server.settings.election_timeout_min_s * server.scale:
+        if (
+            self._rounds.time_without_quorum_s()
+            >= server.settings.election_timeout_min_s * server.election_timeout_scale
+        ):
             return StepDown(server.term, None)
         if server.disk_is_stalled:
-            return self.abdicate()
-        if self._handover is not None and server.now >= self._handover.deadline:
-            self._handover = None
+            return self.step_down_to_successor()
+        if self._transfer is not None and server.now >= self._transfer.deadline:
+            self._transfer = None
         if server.now >= self._heartbeat_at:
-            self._beat()
+            self._send_heartbeats()
         return None
 
     def receive(self, sender: NodeId, message: messages.Message) -> Transition | None:
@@ -93,14 +103,14 @@ class Leader:
             return None
         match message:
             case messages.AppendAccepted():
-                self._replication.take_accepted(sender, message)
+                self._replication.handle_append_accepted(sender, message)
             case messages.AppendRejected():
-                self._replication.take_rejected(sender, message)
-            case messages.HeartbeatAnswer(round=round_number):
-                self._rounds.answered(sender, round_number)
-                self._replication.take_heartbeat_answer(sender)
-            case messages.ChunkAccepted():
-                self._replication.take_chunk_accepted(sender, message)
+                self._replication.handle_append_rejected(sender, message)
+            case messages.HeartbeatResponse(round=round_number):
+                self._rounds.record_ack(sender, round_number)
+                self._replication.handle_heartbeat_response(sender)
+            case messages.SnapshotChunkAccepted():
+                self._replication.handle_chunk_accepted(sender, message)
             case _:
                 return None
         progress.active_at = self._server.now
@@ -108,7 +118,7 @@ class Leader:
 
     def propose(self, request: int, data: bytes) -> None:
         """Append a command to the log, or reject it during a transfer, under overload or if it is too large."""
-        if reason := self._refusal(data):
+        if reason := self._proposal_rejection(data):
             self._refuse(request, reason)
         else:
             self._accept(request, self._append(EntryKind.NORMAL, data))
@@ -118,44 +128,44 @@ class Leader:
         if reason := self._change_refusal(change):
             self._refuse(request, reason)
         else:
-            self._accept(request, self._append_membership(changed(self._server.membership, change)))
+            self._accept(request, self._append_membership(apply_membership_change(self._server.membership, change)))
 
     def read(self, request: int) -> None:
         """Queue a linearizable read, or reject it if too many are waiting."""
         if len(self._reads) >= self._server.settings.reads_waiting_max:
-            self._refuse(request, Refusal.OVERLOADED)
+            self._refuse(request, RejectionReason.OVERLOADED)
         else:
             self._reads.add(request)
 
-    def hand_over(self, target: NodeId | None) -> None:
+    def transfer_leadership(self, target: NodeId | None) -> None:
         """Start a leadership transfer to `target`, or to the active voter with the longest log."""
         server = self._server
         successor = target or self._best_successor()
         if successor is None or successor == server.node_id or successor not in server.membership.voters:
             return
         self._rounds.give_up_lease()
-        self._handover = Handover(successor, server.now + server.settings.election_timeout_max_s)
+        self._transfer = LeadershipTransfer(successor, server.now + server.settings.election_timeout_max_s)
 
-    def finish(self) -> Transition | None:
+    def finish_step(self) -> Transition | None:
         """End a step: advance the commit index, release reads, and send pending entries to followers."""
         server = self._server
         self._commit()
         self._leave_joint()
         if server.commit_index >= server.memberships.latest_index and not server.membership.is_voter(server.node_id):
-            self._replication.send_due()
-            return self.abdicate()
-        self._answer_reads()
-        if self._handover is not None:
-            self._handover.advance(server, self._replication)
-        self._replication.send_due()
+            self._replication.send_pending_updates()
+            return self.step_down_to_successor()
+        self._serve_reads()
+        if self._transfer is not None:
+            self._transfer.send_timeout_now_if_ready(server, self._replication)
+        self._replication.send_pending_updates()
         return None
 
-    def resign(self) -> None:
+    def reject_pending_reads(self) -> None:
         """Reject all pending reads after losing leadership, so that clients retry with the next leader."""
-        for request in self._reads.take_all():
-            self._refuse(request, Refusal.NOT_LEADER)
+        for request in self._reads.pop_all():
+            self._refuse(request, RejectionReason.NOT_LEADER)
 
-    def progress(self) -> Mapping[NodeId, PeerProgress]:
+    def replication_progress(self) -> Mapping[NodeId, PeerProgress]:
         """Return the replication progress of every other current member."""
         active_since = self._server.now - self._server.settings.election_timeout_max_s
         return {
@@ -170,13 +180,13 @@ class Leader:
         server = self._server
         entry = Entry(server.log.last_index + 1, server.term, kind, data)
         server.append((entry,))
-        self._uncommitted_bytes += size_bytes(entry)
-        self._replication.all_due()
+        self._uncommitted_bytes += entry_size_bytes(entry)
+        self._replication.mark_all_followers_pending()
         return entry.index
 
     def _append_membership(self, membership: Membership) -> int:
         index = self._append(EntryKind.MEMBERSHIP, encode_membership(membership))
-        self._replication.follow_membership()
+        self._replication.sync_with_membership()
         return index
 
     def _commit(self) -> None:
@@ -187,115 +197,119 @@ class Leader:
         self._replication.acked[server.node_id] = server.log.persisted_index
         before = server.commit_index
         index = min(committed_index(server.membership, self._replication.acked), server.log.last_index)
-        if index < self._term_start_index or not server.commit_to(index):
+        if index < self._term_start_index or not server.advance_commit_index(index):
             return
         own_first = max(before + 1, self._term_start_index)
-        self._uncommitted_bytes -= sum(map(size_bytes, server.log.slice(own_first, index)))
-        self._replication.all_due()
+        self._uncommitted_bytes -= sum(map(entry_size_bytes, server.log.slice(own_first, index)))
+        self._replication.mark_all_followers_pending()
 
     # Proposals
 
     def _accept(self, request: int, index: int) -> None:
-        self._server.outbox.answer(ProposalAccepted(request, index, self._server.term))
+        self._server.outbox.notify_shell(ProposalAccepted(request, index, self._server.term))
 
-    def _refuse(self, request: int, reason: Refusal) -> None:
-        self._server.outbox.answer(RequestRefused(request, reason, self._server.leader_id))
+    def _refuse(self, request: int, reason: RejectionReason) -> None:
+        self._server.outbox.notify_shell(RequestRefused(request, reason, self._server.leader_id))
 
-    def _refusal(self, data: bytes) -> Refusal | None:
+    def _proposal_rejection(self, data: bytes) -> RejectionReason | None:
         settings = self._server.settings
-        if self._handover is not None:
-            return Refusal.TRANSFERRING
+        if self._transfer is not None:
+            return RejectionReason.TRANSFERRING
         if len(data) > settings.entry_bytes_max:
-            return Refusal.TOO_LARGE
+            return RejectionReason.TOO_LARGE
         if self._uncommitted_bytes > 0 and self._uncommitted_bytes + len(data) > settings.uncommitted_bytes_max:
-            return Refusal.OVERLOADED
+            return RejectionReason.OVERLOADED
         return None
 
-    def _change_refusal(self, change: MembershipChange) -> Refusal | None:
+    def _change_refusal(self, change: MembershipChange) -> RejectionReason | None:
         server = self._server
         membership = server.membership
-        if self._handover is not None:
-            return Refusal.TRANSFERRING
+        if self._transfer is not None:
+            return RejectionReason.TRANSFERRING
         if server.commit_index < self._term_start_index:
-            return Refusal.TERM_TOO_YOUNG
+            return RejectionReason.TERM_TOO_YOUNG
         if membership.is_joint or server.commit_index < server.memberships.latest_index:
-            return Refusal.CHANGE_IN_PROGRESS
-        after = changed(membership, change)
+            return RejectionReason.CHANGE_IN_PROGRESS
+        after = apply_membership_change(membership, change)
         if after == membership:
-            return Refusal.NO_CHANGE
+            return RejectionReason.NO_CHANGE
         if not after.voters:
-            return Refusal.LAST_VOTER
+            return RejectionReason.LAST_VOTER
         added = after.voters - membership.voters
         if not added <= membership.learners:
-            return Refusal.NOT_A_MEMBER
+            return RejectionReason.NOT_A_MEMBER
         if not all(map(self._has_caught_up, added)):
-            return Refusal.LEARNER_BEHIND
+            return RejectionReason.LEARNER_BEHIND
         return None
 
     def _leave_joint(self) -> None:
         """Leave a committed joint configuration, except during a transfer, which needs the log to stop growing."""
         server = self._server
         committed = server.commit_index >= max(self._term_start_index, server.memberships.latest_index)
-        if server.membership.is_joint and committed and self._handover is None:
+        if server.membership.is_joint and committed and self._transfer is None:
             self._append_membership(Membership(server.membership.voters, server.membership.learners))
 
     def _has_caught_up(self, node: NodeId) -> bool:
-        progress = self.progress().get(node)
+        progress = self.replication_progress().get(node)
         if progress is None or not progress.recently_active:
             return False
         return 0 < progress.match_index >= self._server.log.last_index - self._server.settings.promotion_lag_max
 
     # Reads and heartbeats
 
-    def _answer_reads(self) -> None:
+    def _serve_reads(self) -> None:
         server = self._server
         if not len(self._reads):
             return
         if server.commit_index >= self._term_start_index and self._rounds.lease_holds():
-            for request in self._reads.take_all():
-                server.outbox.answer(ReadReady(request, server.commit_index))
+            for request in self._reads.pop_all():
+                server.outbox.notify_shell(ReadReady(request, server.commit_index))
         while True:
-            for ready in self._reads.take_ready(self._rounds.confirmed(), server.commit_index):
-                server.outbox.answer(ready)
-            if not self._reads.wants_round:
+            for ready in self._reads.take_ready(self._rounds.last_confirmed_round(), server.commit_index):
+                server.outbox.notify_shell(ready)
+            if not self._reads.needs_heartbeat_round:
                 return
             self._begin_round(self._voters())
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         """Send a heartbeat round to all voters and to the next group of learners."""
         server = self._server
         self._heartbeat_at = server.now + server.settings.heartbeat_interval_s
-        self._replication.forget_former()
+        self._replication.drop_removed_members()
         # This includes former members.
         learners = [(node, progress) for node, progress in self._replication if not server.membership.is_voter(node)]
-        group_count = min(server.settings.learner_turns, ceil(len(learners) / server.settings.learners_a_turn))
-        self._beats += 1
-        receivers = self._voters() | dict(learners[self._beats % group_count :: group_count] if learners else ())
-        self._tell_silence(receivers)
+        group_count = min(
+            server.settings.learner_heartbeat_groups_max, ceil(len(learners) / server.settings.learners_a_turn)
+        )
+        self._heartbeat_count += 1
+        receivers = self._voters() | dict(
+            learners[self._heartbeat_count % group_count :: group_count] if learners else ()
+        )
+        self._report_unresponsive_follower(receivers)
         self._begin_round(receivers)
 
-    def _voters(self) -> dict[NodeId, Progress]:
+    def _voters(self) -> dict[NodeId, FollowerProgress]:
         return {node: progress for node, progress in self._replication if self._server.membership.is_voter(node)}
 
-    def _tell_silence(self, receivers: Mapping[NodeId, Progress]) -> None:
+    def _report_unresponsive_follower(self, receivers: Mapping[NodeId, FollowerProgress]) -> None:
         """Report a follower that missed its last heartbeat. If several did, the fault may be local."""
-        silent = {node for node, progress in receivers.items() if progress.active_at < progress.beaten_at}
+        silent = {node for node, progress in receivers.items() if progress.active_at < progress.heartbeat_sent_at}
         if len(newly := silent - self._silent) == 1:
-            self._server.outbox.answer(FollowerSilent(*newly))
+            self._server.outbox.notify_shell(FollowerUnresponsive(*newly))
         self._silent = self._silent - receivers.keys() | silent
         for progress in receivers.values():
-            progress.beaten_at = self._server.now
+            progress.heartbeat_sent_at = self._server.now
 
-    def _begin_round(self, receivers: Mapping[NodeId, Progress]) -> None:
+    def _begin_round(self, receivers: Mapping[NodeId, FollowerProgress]) -> None:
         server = self._server
-        round_number = self._rounds.begin()
-        self._reads.join(round_number, max(server.commit_index, self._term_start_index))
+        round_number = self._rounds.begin_round()
+        self._reads.assign_to_round(round_number, max(server.commit_index, self._term_start_index))
         for node, progress in receivers.items():
             commit_index = min(server.commit_index, progress.match_index)
             progress.commit_sent = max(progress.commit_sent, commit_index)
             server.outbox.send(node, messages.Heartbeat(server.term, round_number, commit_index))
 
-    def abdicate(self) -> Transition:
+    def step_down_to_successor(self) -> Transition:
         """Step down, sending `TimeoutNow` to the best successor to avoid waiting for an election timeout."""
         successor = self._best_successor()
         if successor is not None:
@@ -306,6 +320,8 @@ class Leader:
         """Return the active voter with the longest log, excluding outgoing voters, which would step down too."""
         voters = self._server.membership.voters
         active = [
-            (progress.match_index, node) for node, progress in self.progress().items() if progress.recently_active
+            (progress.match_index, node)
+            for node, progress in self.replication_progress().items()
+            if progress.recently_active
         ]
         return max([(match_index, node) for match_index, node in active if node in voters], default=(0, None))[1]

@@ -14,7 +14,7 @@ ENTRY_OVERHEAD_BYTES = 32
 """The approximate size of an entry in addition to its data, in memory and on the wire."""
 
 
-def size_bytes(entry: Entry) -> int:
+def entry_size_bytes(entry: Entry) -> int:
     """Return the approximate size of a log entry, including its overhead."""
     return len(entry.data) + ENTRY_OVERHEAD_BYTES
 
@@ -62,20 +62,20 @@ class RaftLog:
         start = first_index - self.base_index - 1
         return tuple(self._entries[start : max(start, last_index - self.base_index)])
 
-    def batch(self, first_index: int, bytes_max: int, entries_max: int) -> tuple[tuple[Entry, ...], int]:
+    def read_batch(self, first_index: int, bytes_max: int, entries_max: int) -> tuple[tuple[Entry, ...], int]:
         """Return entries from `first_index` within the limits, and their size. The first entry always fits."""
         start = end = first_index - self.base_index - 1
         stop = min(len(self._entries), start + entries_max)
         total = 0
         while end < stop:
-            size = size_bytes(self._entries[end])
+            size = entry_size_bytes(self._entries[end])
             if end > start and total + size > bytes_max:
                 break
             total += size
             end += 1
         return tuple(self._entries[start:end]), total
 
-    def last_with_term_at_most(self, index: int, term: int) -> int | None:
+    def last_index_with_term_at_most(self, index: int, term: int) -> int | None:
         """Return the last index up to `index` whose term is at most `term`, or None if compacted."""
         position = min(index, self.last_index) - self.base_index
         if position < 0:
@@ -85,7 +85,7 @@ class RaftLog:
             return None
         return self.base_index + count
 
-    def is_behind(self, last_index: int, last_term: int) -> bool:
+    def is_no_newer_than(self, last_index: int, last_term: int) -> bool:
         """Return whether a log with this last index and term is at least as up to date as this log (§5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
@@ -110,7 +110,7 @@ class RaftLog:
         new_base = snapshot.last_index
         tail_bytes = 0
         while new_base > max(self.base_index, snapshot.last_index - tail_entries):
-            tail_bytes += size_bytes(self._entries[new_base - self.base_index - 1])
+            tail_bytes += entry_size_bytes(self._entries[new_base - self.base_index - 1])
             if tail_bytes > tail_bytes_max:
                 break
             new_base -= 1
@@ -122,7 +122,7 @@ class RaftLog:
         del self._entries[:dropped]
         return new_base
 
-    def reset(self, snapshot: Snapshot) -> None:
+    def reset_to_snapshot(self, snapshot: Snapshot) -> None:
         """Replace the whole log with a snapshot received from the leader."""
         self.snapshot = snapshot
         self.base_index, self.base_term = snapshot.last_index, snapshot.last_term

@@ -18,17 +18,17 @@ from operator import itemgetter
 
 from swarmlet.cluster.raft.core.durable import Entry, EntryKind, Membership, Snapshot, decode_membership
 from swarmlet.model.ids import NodeId
-from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, Remove, majority
+from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, RemoveMember, majority
 
 
-def changed(membership: Membership, change: MembershipChange) -> Membership:
+def apply_membership_change(membership: Membership, change: MembershipChange) -> Membership:
     """Return the membership that results from applying a change to a non-joint membership."""
     assert not membership.is_joint, "one change at a time"
     voters, learners, outgoing = membership.voters, membership.learners, membership.outgoing
     match change:
         case AddLearners(nodes):
             learners |= nodes - voters
-        case Remove(node):
+        case RemoveMember(node):
             voters, learners = voters - {node}, learners - {node}
         case ChangeVoters(wanted, removed):
             # C_old,new. A demoted voter is already listed as a learner, but still votes in the outgoing set.
@@ -47,53 +47,53 @@ class MembershipLog:
     def reset(self, snapshot: Snapshot | None) -> None:
         """Discard the history and restart it from a snapshot's membership, or from an empty one."""
         start = (snapshot.last_index, snapshot.membership) if snapshot else (0, Membership())
-        self._made: list[tuple[int, Membership]] = [start]
+        self._history: list[tuple[int, Membership]] = [start]
         """Pairs of (index of the membership entry, membership), in log order."""
 
     @property
     def latest(self) -> Membership:
         """The newest membership in the log, whether or not it is committed."""
-        return self._made[-1][1]
+        return self._history[-1][1]
 
     @property
     def latest_index(self) -> int:
         """The index of the entry that holds the newest membership."""
-        return self._made[-1][0]
+        return self._history[-1][0]
 
-    def at(self, index: int) -> Membership:
+    def membership_at(self, index: int) -> Membership:
         """Return the membership in effect after the entry at `index`, which must not precede the snapshot."""
-        return self._made[self._position(index)][1]
+        return self._history[self._position(index)][1]
 
-    def may_have_voter(self, node: NodeId, commit_index: int) -> bool:
+    def is_possible_voter(self, node: NodeId, commit_index: int) -> bool:
         """Return whether a node is a voter in the committed membership or any later one.
 
         A server that its latest membership excludes may still be the only one whose log can win an election and commit
         that membership (thesis §4.2.2).
         """
-        return any(membership.is_voter(node) for _, membership in self._made[self._position(commit_index) :])
+        return any(membership.is_voter(node) for _, membership in self._history[self._position(commit_index) :])
 
     def take(self, entries: Iterable[Entry]) -> None:
         """Record the memberships contained in newly appended log entries."""
         for entry in entries:
             if entry.kind is EntryKind.MEMBERSHIP:
-                self._made.append((entry.index, decode_membership(entry.data)))
+                self._history.append((entry.index, decode_membership(entry.data)))
 
     def truncate(self, from_index: int) -> None:
         """Discard the memberships from entries at or after `from_index`."""
         while self.latest_index >= from_index:
-            self._made.pop()
+            self._history.pop()
 
     def forget_before(self, index: int) -> None:
         """Discard the memberships that were no longer in effect at `index`."""
-        del self._made[: self._position(index)]
+        del self._history[: self._position(index)]
 
     def _position(self, index: int) -> int:
-        position = bisect_right(self._made, index, key=itemgetter(0)) - 1
+        position = bisect_right(self._history, index, key=itemgetter(0)) - 1
         assert position >= 0, f"the membership at {index} is forgotten"
         return position
 
 
-EVERYTHING = 2**64 - 1
+INFINITE_INDEX = 2**64 - 1
 """The commit index of a membership without voters, which exceeds every log index."""
 
 
@@ -108,7 +108,7 @@ class VoteResult(StrEnum):
 
 def committed_index(membership: Membership, acked: Mapping[NodeId, int]) -> int:
     """Return the highest index that a quorum has acknowledged. Voters missing from `acked` count as 0."""
-    index = EVERYTHING
+    index = INFINITE_INDEX
     for voters in (membership.voters, membership.outgoing):
         if voters:
             index = min(index, sorted([acked.get(voter, 0) for voter in voters])[-majority(len(voters))])
@@ -117,12 +117,12 @@ def committed_index(membership: Membership, acked: Mapping[NodeId, int]) -> int:
 
 def vote_result(membership: Membership, votes: Mapping[NodeId, bool]) -> VoteResult:
     """Tally an election. Votes from non-voters are ignored, and voters missing from `votes` are undecided."""
-    if _agree(membership, votes, missing=False):
+    if _has_quorum(membership, votes, missing=False):
         return VoteResult.WON
-    return VoteResult.PENDING if _agree(membership, votes, missing=True) else VoteResult.LOST
+    return VoteResult.PENDING if _has_quorum(membership, votes, missing=True) else VoteResult.LOST
 
 
-def _agree(membership: Membership, votes: Mapping[NodeId, bool], missing: bool) -> bool:
+def _has_quorum(membership: Membership, votes: Mapping[NodeId, bool], missing: bool) -> bool:
     """Return whether a quorum votes yes, counting each absent vote as `missing`."""
     return all(
         sum(votes.get(voter, missing) for voter in voters) >= majority(len(voters))

@@ -79,7 +79,7 @@ class Heartbeat(Struct, frozen=True):
     commit_index: int
 
 
-class HeartbeatAnswer(Struct, frozen=True):
+class HeartbeatResponse(Struct, frozen=True):
     """A follower's acknowledgement of a heartbeat round."""
 
     term: int
@@ -105,7 +105,7 @@ class InstallSnapshot(Struct, frozen=True):
     done: bool
 
 
-class ChunkAccepted(Struct, frozen=True):
+class SnapshotChunkAccepted(Struct, frozen=True):
     """A follower's acknowledgement of a snapshot chunk."""
 
     term: int
@@ -127,6 +127,6 @@ class StaleTerm(Struct, frozen=True):
 
 
 FromLeader = AppendEntries | Heartbeat | CommitAdvanced | InstallSnapshot
-FromFollower = AppendAccepted | AppendRejected | HeartbeatAnswer | ChunkAccepted
+FromFollower = AppendAccepted | AppendRejected | HeartbeatResponse | SnapshotChunkAccepted
 FromVoter = PreVoteResponse | VoteResponse
 Message = FromLeader | FromFollower | FromVoter | PreVoteRequest | VoteRequest | TimeoutNow | StaleTerm

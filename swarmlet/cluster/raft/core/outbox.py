@@ -6,7 +6,7 @@ Rules:
 - `send_when_persisted` waits for everything staged so far, including this step. Votes, vote requests and append
   acknowledgements use it, because a server must remember them after a crash (§5.1).
 - `send` does not wait, so a leader's entries may reach followers before its own disk (thesis §10.2.1).
-- Messages that a server sends to itself are returned by `take_own` once they are released.
+- Messages that a server sends to itself are returned by `pop_messages_to_self` once they are released.
 """
 
 from collections import deque
@@ -20,13 +20,13 @@ from swarmlet.cluster.raft.core.durable import Entry, HardState, Snapshot
 from swarmlet.cluster.raft.core.messages import Message
 from swarmlet.model.ids import NodeId
 
-Answer = events.ProposalAccepted | events.ReadReady | events.RequestRefused | events.FollowerSilent
+Notification = events.ProposalAccepted | events.ReadReady | events.RequestRefused | events.FollowerUnresponsive
 
 
-NOTHING = events.Persist(0)
+EMPTY_PERSIST = events.Persist(0)
 
 
-class Write(Struct):
+class PendingWrite(Struct):
     """A `Persist` in progress, and the state that its completion makes durable."""
 
     sequence: int
@@ -42,14 +42,14 @@ class Outbox:
     def __init__(self, node_id: NodeId) -> None:
         self._node_id = node_id
         self._sequence = 0
-        self._staged = NOTHING
+        self._staged = EMPTY_PERSIST
         """The disk changes of the current step, except for its entries."""
         self._entries: list[Entry] = []
-        self._unsynced: deque[Write] = deque()
+        self._unsynced: deque[PendingWrite] = deque()
         self._held: deque[tuple[int, NodeId, Message]] = deque()
-        self._own: list[Message] = []
-        self._sends: list[events.Send] = []
-        self._answers: list[Answer] = []
+        self._messages_to_self: list[Message] = []
+        self._sends: list[events.SendMessage] = []
+        self._answers: list[Notification] = []
         self._applied: list[events.ApplySnapshot | events.ApplyEntries] = []
 
     # Disk writes
@@ -70,19 +70,19 @@ class Outbox:
         for write in self._unsynced:
             write.persisted_index = min(write.persisted_index, from_index - 1)
 
-    def write_installed(self, snapshot: Snapshot) -> None:
+    def write_installed_snapshot(self, snapshot: Snapshot) -> None:
         """Stage a received snapshot that replaces the whole log."""
         self.write_truncation(0)
         self._staged = replace(self._staged, snapshot=snapshot)
 
-    def write_compacted(self, snapshot: Snapshot | None, compact_to: int | None) -> None:
+    def write_compaction(self, snapshot: Snapshot | None, compact_to: int | None) -> None:
         """Stage a local snapshot and the deletion of log entries up to `compact_to`."""
         staged = self._staged
         self._staged = replace(staged, snapshot=snapshot or staged.snapshot, compact_to=compact_to or staged.compact_to)
 
-    def persisted(self, sequence: int) -> list[Write]:
+    def mark_persisted(self, sequence: int) -> list[PendingWrite]:
         """Mark writes up to `sequence` as synced, release the messages held for them, and return those writes."""
-        done: list[Write] = []
+        done: list[PendingWrite] = []
         while self._unsynced and self._unsynced[0].sequence <= sequence:
             done.append(self._unsynced.popleft())
         while self._held and self._held[0][0] <= sequence:
@@ -90,7 +90,7 @@ class Outbox:
             self.send(to, message)
         return done
 
-    def stalled_s(self, now: float) -> float:
+    def oldest_write_age_s(self, now: float) -> float:
         """Return how long the oldest unsynced write has been pending, or 0 if there is none."""
         return now - self._unsynced[0].staged_at if self._unsynced else 0.0
 
@@ -99,38 +99,38 @@ class Outbox:
     def send(self, to: NodeId, message: Message) -> None:
         """Queue a message without waiting for pending disk writes."""
         if to == self._node_id:
-            self._own.append(message)
+            self._messages_to_self.append(message)
         else:
-            self._sends.append(events.Send(to, message))
+            self._sends.append(events.SendMessage(to, message))
 
     def send_when_persisted(self, to: NodeId, message: Message) -> None:
         """Queue a message to be sent once all writes staged so far are synced."""
-        if self._writes:
+        if self._has_staged_writes:
             self._held.append((self._sequence + 1, to, message))
         elif self._unsynced:
             self._held.append((self._unsynced[-1].sequence, to, message))
         else:
             self.send(to, message)
 
-    def take_own(self) -> list[Message]:
+    def pop_messages_to_self(self) -> list[Message]:
         """Remove and return the released messages that this server sent to itself."""
-        messages, self._own = self._own, []
+        messages, self._messages_to_self = self._messages_to_self, []
         return messages
 
     # Effects for the shell
 
-    def answer(self, answer: Answer) -> None:
+    def notify_shell(self, answer: Notification) -> None:
         """Queue a request's result, or a failure detection hint, for the shell."""
         self._answers.append(answer)
 
-    def apply(self, effect: events.ApplySnapshot | events.ApplyEntries) -> None:
+    def queue_apply(self, effect: events.ApplySnapshot | events.ApplyEntries) -> None:
         """Queue committed entries or a snapshot for the state machine."""
         self._applied.append(effect)
 
     def flush(self, role_changed: events.RoleChanged | None, now: float) -> list[events.Effect]:
         """Remove and return this step's effects, in the order in which the shell must execute them."""
         effects: list[events.Effect] = [role_changed] if role_changed else []
-        if self._writes:
+        if self._has_staged_writes:
             effects.append(self._write(now))
         effects += self._sends
         effects += self._answers
@@ -139,15 +139,15 @@ class Outbox:
         return effects
 
     @property
-    def _writes(self) -> bool:
+    def _has_staged_writes(self) -> bool:
         """Whether this step has staged any disk changes."""
-        return self._staged is not NOTHING or bool(self._entries)
+        return self._staged is not EMPTY_PERSIST or bool(self._entries)
 
     def _write(self, now: float) -> events.Persist:
         self._sequence += 1
         write = replace(self._staged, sequence=self._sequence, entries=tuple(self._entries))
-        self._staged, self._entries = NOTHING, []
+        self._staged, self._entries = EMPTY_PERSIST, []
         installed = write.snapshot if write.truncate_from == 0 else None
         index = write.entries[-1].index if write.entries else installed.last_index if installed else 0
-        self._unsynced.append(Write(self._sequence, index, installed, now))
+        self._unsynced.append(PendingWrite(self._sequence, index, installed, now))
         return write

@@ -12,17 +12,17 @@ from random import Random
 
 from swarmlet.cluster.raft.core import events, messages
 from swarmlet.cluster.raft.core.durable import Entry, RestoredState
-from swarmlet.cluster.raft.core.elections import Candidate, answer_pre_vote, answer_vote
-from swarmlet.cluster.raft.core.events import Effect, Event, Refusal, RequestRefused, Role, RoleChanged
+from swarmlet.cluster.raft.core.elections import Candidate, handle_pre_vote_request, handle_vote_request
+from swarmlet.cluster.raft.core.events import Effect, Event, RejectionReason, RequestRefused, Role, RoleChanged
 from swarmlet.cluster.raft.core.follower import Follower
 from swarmlet.cluster.raft.core.leader import Leader
 from swarmlet.cluster.raft.core.replication import PeerProgress
-from swarmlet.cluster.raft.core.server import Lead, Server, StartElection, StepDown, Transition
+from swarmlet.cluster.raft.core.server import BecomeLeader, RaftState, StartElection, StepDown, Transition
 from swarmlet.cluster.raft.core.settings import RaftSettings
 from swarmlet.model.ids import NodeId
 
 
-class Raft(Server):
+class Raft(RaftState):
     """A Raft server as a deterministic state machine without I/O.
 
     The shell calls `step` and reads properties. The inherited mutating methods are only for the roles. The same events
@@ -34,7 +34,7 @@ class Raft(Server):
     ) -> None:
         super().__init__(node_id, settings, restored, rng, now)
         self._role: Follower | Candidate | Leader = Follower(self, None)
-        self._told = RoleChanged(self.role, self.term, self.leader_id)
+        self._reported_role = RoleChanged(self.role, self.term, self.leader_id)
 
     # Queries
 
@@ -49,32 +49,32 @@ class Raft(Server):
         return self.log.last_index
 
     @property
-    def tick_within_s(self) -> float:
+    def next_tick_in_s(self) -> float:
         """The longest time until the next `Tick` is due. Any event may change it."""
         if self.applied_index < self.applicable_index:
             return 0.0
-        return min(max(self._role.due_at - self.now, 0.0), self.awake_max_s / 2)
+        return min(max(self._role.next_tick_at - self.now, 0.0), self.step_gap_max_s / 2)
 
     def applied_entries(self, after: int) -> tuple[Entry, ...] | None:
         """Return the applied entries after an index, or None if some of them are compacted."""
         return self.log.slice(after + 1, self.applied_index) if after >= self.log.base_index else None
 
-    def progress(self) -> Mapping[NodeId, PeerProgress]:
+    def replication_progress(self) -> Mapping[NodeId, PeerProgress]:
         """Return the other members' replication progress. Empty unless this server is the leader."""
-        return self._role.progress() if isinstance(self._role, Leader) else {}
+        return self._role.replication_progress() if isinstance(self._role, Leader) else {}
 
     # Events
 
     def step(self, event: Event, now: float) -> list[Effect]:
         """Process one event and return the effects to execute, in order."""
-        return self.step_all((event,), now)
+        return self.step_batch((event,), now)
 
-    def step_all(self, batch: Iterable[Event], now: float) -> list[Effect]:
+    def step_batch(self, batch: Iterable[Event], now: float) -> list[Effect]:
         """Process several events as one step, which batches their disk writes and messages."""
         self.advance_clock(now)
         for event in batch:
             self._handle(event)
-        self._follow_up()
+        self._run_until_stable()
         self.apply_committed()
         return self.outbox.flush(self._role_change(), self.now)
 
@@ -85,10 +85,10 @@ class Raft(Server):
             case events.MessageReceived(sender, message), _:
                 self._receive(sender, message)
             case events.PersistDone(sequence), _:
-                self.take_persisted(sequence)
+                self.handle_persist_done(sequence)
             case events.Tick(), role:
                 self._become(role.tick())
-            case events.Compact(index, data), _:
+            case events.CompactLog(index, data), _:
                 self.compact(index, data)
             case events.LeaderUnreachable(leader_id), _:
                 self.suspect_leader(leader_id)
@@ -97,18 +97,18 @@ class Raft(Server):
             case events.ReadRequest(request), Leader() as leader:
                 leader.read(request)
             case events.TransferLeadership(target), Leader() as leader:
-                leader.hand_over(target)
+                leader.transfer_leadership(target)
             case events.DiskFailed(), Leader() as leader:
-                self._become(leader.abdicate())
+                self._become(leader.step_down_to_successor())
             case (events.Propose() | events.ProposeMembership() | events.ReadRequest()) as asked, _:
-                self.outbox.answer(RequestRefused(asked.request, Refusal.NOT_LEADER, self.leader_id))
+                self.outbox.notify_shell(RequestRefused(asked.request, RejectionReason.NOT_LEADER, self.leader_id))
 
-    def _follow_up(self) -> None:
+    def _run_until_stable(self) -> None:
         """Process self-addressed messages and role changes until stable. One step may win an election."""
         while True:
-            for message in self.outbox.take_own():
+            for message in self.outbox.pop_messages_to_self():
                 self._receive(self.node_id, message)
-            transition = self._role.finish()
+            transition = self._role.finish_step()
             if transition is None:
                 return
             self._become(transition)
@@ -118,9 +118,9 @@ class Raft(Server):
     def _receive(self, sender: NodeId, message: messages.Message) -> None:
         match message:
             case messages.PreVoteRequest():
-                granted = answer_pre_vote(self, self._sticks_to_leader, sender, message)
+                granted = handle_pre_vote_request(self, self._sticks_to_leader, sender, message)
                 if granted and isinstance(self._role, Candidate):
-                    self._become(self._role.meet(sender, message))
+                    self._become(self._role.yield_to_rival(sender, message))
                 return
             case messages.PreVoteResponse(granted=True):
                 # It carries the requested term, which no server has entered yet.
@@ -129,13 +129,13 @@ class Raft(Server):
             case messages.VoteRequest(by_transfer=False) if message.term > self.term and self._sticks_to_leader:
                 return
         if message.term < self.term:
-            self._answer_stale(sender, message)
+            self._reject_stale_message(sender, message)
             return
         from_leader = isinstance(message, messages.FromLeader)
         if message.term > self.term or (from_leader and isinstance(self._role, Candidate)):
             self._become(StepDown(message.term, sender if from_leader else None))
         if isinstance(message, messages.VoteRequest):
-            answer_vote(self, sender, message)
+            handle_vote_request(self, sender, message)
         else:
             self._become(self._role.receive(sender, message))
 
@@ -144,7 +144,7 @@ class Raft(Server):
         """Whether leader stickiness applies. It always does for a leader, which steps down without a quorum."""
         return self.role is Role.LEADER or self.hears_leader
 
-    def _answer_stale(self, sender: NodeId, message: messages.Message) -> None:
+    def _reject_stale_message(self, sender: NodeId, message: messages.Message) -> None:
         if isinstance(message, messages.VoteRequest):
             self.outbox.send(sender, messages.VoteResponse(self.term, granted=False))
         elif isinstance(message, messages.FromLeader):
@@ -165,14 +165,14 @@ class Raft(Server):
                 self._role = Follower(self, leader_id)
             case StartElection():
                 self._role = Candidate(self, transition)
-            case Lead():
+            case BecomeLeader():
                 self._role = Leader(self)
         if isinstance(before, Leader):
-            before.resign()
+            before.reject_pending_reads()
 
     def _role_change(self) -> RoleChanged | None:
         current = RoleChanged(self.role, self.term, self.leader_id)
-        if current == self._told:
+        if current == self._reported_role:
             return None
-        self._told = current
+        self._reported_role = current
         return current

@@ -2,7 +2,7 @@
 
 Rules:
 
-- Followers are independent. Each has its own position, window and state (`Progress`).
+- Followers are independent. Each has its own position, window and state (`FollowerProgress`).
 - Appends are sent at the end of a step, so that a step's entries are batched.
 - A heartbeat response from a lagging follower restarts replication, which detects and resends lost messages.
 - If a follower reports less than it acknowledged (its disk lost the log's tail), the leader accepts that.
@@ -18,7 +18,7 @@ from msgspec import Struct, field
 
 from swarmlet.cluster.raft.core import messages
 from swarmlet.cluster.raft.core.durable import Snapshot
-from swarmlet.cluster.raft.core.server import Server
+from swarmlet.cluster.raft.core.server import RaftState
 from swarmlet.cluster.raft.core.settings import RaftSettings
 from swarmlet.model.ids import NodeId
 
@@ -32,7 +32,7 @@ class PeerProgress(Struct, frozen=True):
     """Whether the peer responded within the maximum election timeout."""
 
 
-class Sending(Enum):
+class ReplicationMode(Enum):
     """How the leader currently replicates to a follower: probing, pipelining or sending a snapshot."""
 
     PROBE = auto()
@@ -53,7 +53,7 @@ class _InFlight(NamedTuple):
     size_bytes: int
 
 
-class Progress(Struct):
+class FollowerProgress(Struct):
     """The leader's view of one follower's log, and its flow control state.
 
     - PROBE: the match point is unknown. One append is sent at a time, and a rejection moves `next_index` back.
@@ -67,10 +67,10 @@ class Progress(Struct):
     """The index of the next entry to send."""
     active_at: float
     """When the follower last responded, or when this leader first sent to it."""
-    beaten_at: float = -inf
+    heartbeat_sent_at: float = -inf
     """When the last periodic heartbeat was sent to the follower."""
     match_index: int = 0
-    sending: Sending = Sending.PROBE
+    sending: ReplicationMode = ReplicationMode.PROBE
     waiting: bool = False
     """In PROBE state, whether an append is in flight. An append or heartbeat response clears it."""
     commit_sent: int = 0
@@ -81,131 +81,135 @@ class Progress(Struct):
     _in_flight: deque[_InFlight] = field(default_factory=deque)
     _in_flight_bytes: int = 0
 
-    def has_room(self, settings: RaftSettings) -> bool:
+    def can_send_append(self, settings: RaftSettings) -> bool:
         """Return whether flow control allows sending another append now."""
         match self.sending:
-            case Sending.PROBE:
+            case ReplicationMode.PROBE:
                 return not self.waiting
-            case Sending.REPLICATE:
+            case ReplicationMode.REPLICATE:
                 return (
                     len(self._in_flight) < settings.inflight_appends_max
                     and self._in_flight_bytes < settings.inflight_bytes_max
                 )
-            case Sending.SNAPSHOT:
+            case ReplicationMode.SNAPSHOT:
                 return False
 
-    def sent(self, last_index: int, size_bytes: int) -> None:
+    def record_append_sent(self, last_index: int, size_bytes: int) -> None:
         """Record that an append ending at `last_index` was sent."""
-        if self.sending is Sending.PROBE:
+        if self.sending is ReplicationMode.PROBE:
             self.waiting = True
             return
         self.next_index = last_index + 1
         self._in_flight.append(_InFlight(last_index, size_bytes))
         self._in_flight_bytes += size_bytes
 
-    def accepted(self, match_index: int) -> bool:
+    def record_append_accepted(self, match_index: int) -> bool:
         """Record an append acknowledgement, and return whether the match index advanced."""
         advanced = match_index > self.match_index
         self.match_index = max(self.match_index, match_index)
         while self._in_flight and self._in_flight[0].last_index <= self.match_index:
             self._in_flight_bytes -= self._in_flight.popleft().size_bytes
-        if self.sending is not Sending.REPLICATE and match_index >= self.match_index and not self._needs_snapshot:
-            self._enter(Sending.REPLICATE)
+        if (
+            self.sending is not ReplicationMode.REPLICATE
+            and match_index >= self.match_index
+            and not self._needs_snapshot
+        ):
+            self._enter(ReplicationMode.REPLICATE)
         self.next_index = max(self.next_index, self.match_index + 1)
         return advanced
 
     def probe_from(self, next_index: int) -> None:
         """Switch to probing for the match point, starting at `next_index`."""
-        self._enter(Sending.PROBE)
+        self._enter(ReplicationMode.PROBE)
         self.next_index = next_index
 
-    def begin_snapshot(self, snapshot: Snapshot, now: float) -> None:
+    def begin_snapshot_transfer(self, snapshot: Snapshot, now: float) -> None:
         """Switch to sending a snapshot, starting at its first byte."""
-        self._enter(Sending.SNAPSHOT)
+        self._enter(ReplicationMode.SNAPSHOT)
         self.transfer = SnapshotTransfer(snapshot, 0, now)
 
     @property
     def _needs_snapshot(self) -> bool:
         return self.transfer is not None and self.match_index < self.transfer.snapshot.last_index
 
-    def _enter(self, mode: Sending) -> None:
+    def _enter(self, mode: ReplicationMode) -> None:
         self.sending = mode
         self.waiting = False
         self.transfer = None
         self._in_flight.clear()
         self._in_flight_bytes = 0
-        if mode is Sending.REPLICATE:
+        if mode is ReplicationMode.REPLICATE:
             self.next_index = self.match_index + 1
 
 
-class Replication:
+class LogReplicator:
     """Tracks every follower's progress for the leader and sends it entries or snapshots."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: RaftState) -> None:
         self._server = server
-        self._followers: dict[NodeId, Progress] = {}
-        self._due: set[NodeId] = set()
+        self._followers: dict[NodeId, FollowerProgress] = {}
+        self._pending: set[NodeId] = set()
         """Followers that may need a message at the end of this step."""
         self.acked: dict[NodeId, int] = {}
         """Each member's highest persisted index, for quorum calculation. Members with none are omitted."""
-        self.follow_membership()
+        self.sync_with_membership()
 
-    def __iter__(self) -> Iterator[tuple[NodeId, Progress]]:
+    def __iter__(self) -> Iterator[tuple[NodeId, FollowerProgress]]:
         return iter(self._followers.items())
 
-    def get(self, node: NodeId) -> Progress | None:
+    def get(self, node: NodeId) -> FollowerProgress | None:
         """Return a follower's progress, or None if the node is not tracked."""
         return self._followers.get(node)
 
-    def follow_membership(self) -> None:
+    def sync_with_membership(self) -> None:
         """Start tracking new members, and keep removed ones briefly so they learn of their removal."""
         server = self._server
         members = server.membership.members - {server.node_id}
         for new in sorted(members - self._followers.keys()):
-            self._followers[new] = Progress(next_index=server.log.last_index + 1, active_at=server.now)
-            self._due.add(new)
+            self._followers[new] = FollowerProgress(next_index=server.log.last_index + 1, active_at=server.now)
+            self._pending.add(new)
         for node, progress in self._followers.items():
             if node in members:
                 progress.leaving_at = None
             elif progress.leaving_at is None:
                 progress.leaving_at = server.now + server.settings.farewell_s
 
-    def forget_former(self) -> None:
+    def drop_removed_members(self) -> None:
         """Stop tracking removed members that have timed out or were sent the commit of their removal."""
         removed_at, now = self._server.memberships.latest_index, self._server.now
         for node, progress in list(self._followers.items()):
             if progress.leaving_at is not None and (now >= progress.leaving_at or progress.commit_sent >= removed_at):
                 del self._followers[node]
                 self.acked.pop(node, None)
-                self._due.discard(node)
+                self._pending.discard(node)
 
-    def all_due(self) -> None:
+    def mark_all_followers_pending(self) -> None:
         """Mark all followers as needing an update at the end of this step."""
-        self._due.update(self._followers)
+        self._pending.update(self._followers)
 
     # Responses
 
-    def take_accepted(self, node: NodeId, response: messages.AppendAccepted) -> None:
+    def handle_append_accepted(self, node: NodeId, response: messages.AppendAccepted) -> None:
         """Advance a follower's match index after it accepted an append."""
         progress = self._followers[node]
-        if progress.accepted(min(response.match_index, self._server.log.last_index)):
+        if progress.record_append_accepted(min(response.match_index, self._server.log.last_index)):
             self.acked[node] = progress.match_index
-        self._due.add(node)
+        self._pending.add(node)
 
-    def take_rejected(self, node: NodeId, response: messages.AppendRejected) -> None:
+    def handle_append_rejected(self, node: NodeId, response: messages.AppendRejected) -> None:
         """Move a follower's next index back after it rejected an append. Stale rejections are ignored."""
         progress, log = self._followers[node], self._server.log
-        self._due.add(node)
-        if progress.sending is Sending.REPLICATE and response.prev_index > progress.match_index:
+        self._pending.add(node)
+        if progress.sending is ReplicationMode.REPLICATE and response.prev_index > progress.match_index:
             progress.probe_from(progress.match_index + 1)
-        elif progress.sending is Sending.PROBE and response.prev_index == progress.next_index - 1:
-            hint = log.last_with_term_at_most(response.hint_index, response.hint_term)
+        elif progress.sending is ReplicationMode.PROBE and response.prev_index == progress.next_index - 1:
+            hint = log.last_index_with_term_at_most(response.hint_index, response.hint_term)
             match_bound = min(response.prev_index - 1, log.base_index - 1 if hint is None else hint)
             if response.prev_index == progress.match_index:
                 progress.match_index = self.acked[node] = max(match_bound, 0)
             progress.probe_from(max(progress.match_index, match_bound) + 1)
 
-    def take_heartbeat_answer(self, node: NodeId) -> None:
+    def handle_heartbeat_response(self, node: NodeId) -> None:
         """Resume replication to a follower that acknowledged a heartbeat, retrying lost messages."""
         progress, server = self._followers[node], self._server
         if progress.transfer is not None:
@@ -213,12 +217,12 @@ class Replication:
                 self._send_chunk(node, progress.transfer)
             return
         progress.waiting = False
-        self._due.add(node)
-        nothing_fits = progress.next_index > server.log.last_index or not progress.has_room(server.settings)
+        self._pending.add(node)
+        nothing_fits = progress.next_index > server.log.last_index or not progress.can_send_append(server.settings)
         if progress.match_index < server.log.last_index and nothing_fits:
-            self._ask_whether_all_arrived(node, progress)
+            self._send_empty_append(node, progress)
 
-    def take_chunk_accepted(self, node: NodeId, response: messages.ChunkAccepted) -> None:
+    def handle_chunk_accepted(self, node: NodeId, response: messages.SnapshotChunkAccepted) -> None:
         """Send the snapshot chunk that a follower expects next."""
         transfer = self._followers[node].transfer
         if transfer is None or transfer.snapshot.last_index != response.last_index:
@@ -229,30 +233,30 @@ class Replication:
 
     # Sending
 
-    def send_due(self) -> None:
+    def send_pending_updates(self) -> None:
         """Send new entries, snapshots and commit indices to the followers marked for an update."""
-        for node in sorted(self._due):
-            self._send_what_is_new(node, self._followers[node])
-        self._due.clear()
+        for node in sorted(self._pending):
+            self._send_updates(node, self._followers[node])
+        self._pending.clear()
 
-    def _send_what_is_new(self, node: NodeId, progress: Progress) -> None:
+    def _send_updates(self, node: NodeId, progress: FollowerProgress) -> None:
         server = self._server
-        while progress.next_index <= server.log.last_index and progress.has_room(server.settings):
+        while progress.next_index <= server.log.last_index and progress.can_send_append(server.settings):
             if not self._send_append(node, progress):
                 self._begin_snapshot(node, progress)
-        if progress.sending is Sending.PROBE and not progress.waiting and progress.match_index == 0:
+        if progress.sending is ReplicationMode.PROBE and not progress.waiting and progress.match_index == 0:
             # There is nothing to send yet, but the match point must still be found.
-            self._ask_whether_all_arrived(node, progress)
-        self._tell_commit(node, progress)
+            self._send_empty_append(node, progress)
+        self._send_commit_index(node, progress)
 
-    def _send_append(self, node: NodeId, progress: Progress) -> bool:
+    def _send_append(self, node: NodeId, progress: FollowerProgress) -> bool:
         """Send the next batch of entries. Returns False if they are compacted."""
         server, log = self._server, self._server.log
         prev_index = progress.next_index - 1
         prev_term = log.term_at(prev_index)
         if prev_term is None:
             return False
-        entries, size = log.batch(
+        entries, size = log.read_batch(
             progress.next_index, server.settings.append_bytes_max, server.settings.append_entries_max
         )
         server.outbox.send(
@@ -260,10 +264,10 @@ class Replication:
         )
         last_index = prev_index + len(entries)
         progress.commit_sent = max(progress.commit_sent, min(server.commit_index, last_index))
-        progress.sent(last_index, size)
+        progress.record_append_sent(last_index, size)
         return True
 
-    def _ask_whether_all_arrived(self, node: NodeId, progress: Progress) -> None:
+    def _send_empty_append(self, node: NodeId, progress: FollowerProgress) -> None:
         """Send an empty append, which the follower rejects if any earlier append was lost."""
         server = self._server
         prev_index = progress.next_index - 1
@@ -272,9 +276,9 @@ class Replication:
             self._begin_snapshot(node, progress)
             return
         server.outbox.send(node, messages.AppendEntries(server.term, prev_index, prev_term, server.commit_index, ()))
-        progress.waiting = progress.sending is Sending.PROBE
+        progress.waiting = progress.sending is ReplicationMode.PROBE
 
-    def _tell_commit(self, node: NodeId, progress: Progress) -> None:
+    def _send_commit_index(self, node: NodeId, progress: FollowerProgress) -> None:
         server = self._server
         commit_index = min(server.commit_index, progress.match_index)
         if commit_index > progress.commit_sent:
@@ -283,10 +287,10 @@ class Replication:
 
     # Snapshots
 
-    def _begin_snapshot(self, node: NodeId, progress: Progress) -> None:
+    def _begin_snapshot(self, node: NodeId, progress: FollowerProgress) -> None:
         snapshot = self._server.log.snapshot
         assert snapshot is not None, "a log that has lost its beginning has a snapshot"
-        progress.begin_snapshot(snapshot, self._server.now)
+        progress.begin_snapshot_transfer(snapshot, self._server.now)
         assert progress.transfer is not None
         self._send_chunk(node, progress.transfer)
 

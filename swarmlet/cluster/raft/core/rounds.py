@@ -10,7 +10,7 @@ round, less a margin for clock drift. Lease rules:
 
 - The leader measures the lease on the shell's clock, which keeps running while the process is paused. A follower's
   clock may pause with it, which only extends its stickiness.
-- Only time ends leader stickiness. A later term or a restart does not (`Server.hears_leader`).
+- Only time ends leader stickiness. A later term or a restart does not (`RaftState.hears_leader`).
 - A leadership transfer bypasses stickiness, and its `TimeoutNow` may arrive late. Starting a transfer therefore
   disables leases for the rest of the term, whatever its outcome.
 """
@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from swarmlet.cluster.raft.core.events import ReadReady
 from swarmlet.cluster.raft.core.membership import committed_index
-from swarmlet.cluster.raft.core.server import Server
+from swarmlet.cluster.raft.core.server import RaftState
 from swarmlet.model.ids import NodeId
 
 
@@ -35,42 +35,42 @@ class _Round(NamedTuple):
 class HeartbeatRounds:
     """Tracks which heartbeat rounds a quorum has acknowledged during one leader's term."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: RaftState) -> None:
         self._server = server
         self.current = 0
-        self._answered: dict[NodeId, int] = {}
+        self._acked_rounds: dict[NodeId, int] = {}
         self._began: deque[_Round] = deque([_Round(0, server.now, -inf)])
         """The last confirmed round and all later ones. The leader steps down before this grows long."""
         self._may_lease = server.settings.lease_reads
 
-    def begin(self) -> int:
+    def begin_round(self) -> int:
         """Start a new heartbeat round and return its number."""
         self.current += 1
-        self._answered[self._server.node_id] = self.current
+        self._acked_rounds[self._server.node_id] = self.current
         self._began.append(_Round(self.current, self._server.now, self._server.monotonic_now))
         return self.current
 
-    def answered(self, node: NodeId, round_number: int) -> None:
+    def record_ack(self, node: NodeId, round_number: int) -> None:
         """Record a node's acknowledgement of a heartbeat round."""
-        if self._answered.get(node, 0) < round_number <= self.current:
-            self._answered[node] = round_number
+        if self._acked_rounds.get(node, 0) < round_number <= self.current:
+            self._acked_rounds[node] = round_number
 
-    def confirmed(self) -> int:
+    def last_confirmed_round(self) -> int:
         """Return the number of the last round that a quorum has acknowledged."""
-        confirmed = min(committed_index(self._server.membership, self._answered), self.current)
+        confirmed = min(committed_index(self._server.membership, self._acked_rounds), self.current)
         while self._began[0].number < confirmed:
             self._began.popleft()
         return self._began[0].number
 
-    def unanswered_s(self) -> float:
+    def time_without_quorum_s(self) -> float:
         """Return the time since the last confirmed round began, or 0 if it is the latest round."""
-        return 0.0 if self.confirmed() == self.current else self._server.now - self._began[0].began_at
+        return 0.0 if self.last_confirmed_round() == self.current else self._server.now - self._began[0].began_at
 
     def lease_holds(self) -> bool:
         """Return whether the leader's lease allows serving reads without a heartbeat round."""
         if not self._may_lease:
             return False
-        self.confirmed()
+        self.last_confirmed_round()
         return self._server.monotonic_now - self._began[0].began_monotonic_at < self._server.settings.lease_s
 
     def give_up_lease(self) -> None:
@@ -94,37 +94,37 @@ class PendingReads:
 
     def __init__(self) -> None:
         self._arrived: deque[int] = deque()
-        self._under_way: deque[_Read] = deque()
+        self._in_flight: deque[_Read] = deque()
 
     def __len__(self) -> int:
-        return len(self._arrived) + len(self._under_way)
+        return len(self._arrived) + len(self._in_flight)
 
     def add(self, request: int) -> None:
         """Queue a read for the next heartbeat round."""
         self._arrived.append(request)
 
     @property
-    def wants_round(self) -> bool:
+    def needs_heartbeat_round(self) -> bool:
         """Whether new reads are waiting and no earlier reads are in flight."""
-        return bool(self._arrived) and not self._under_way
+        return bool(self._arrived) and not self._in_flight
 
-    def join(self, round_number: int, index: int) -> None:
+    def assign_to_round(self, round_number: int, index: int) -> None:
         """Assign the newly queued reads to the round that starts now, with `index` as their read index."""
-        self._under_way.extend(_Read(request, round_number, index) for request in self._arrived)
+        self._in_flight.extend(_Read(request, round_number, index) for request in self._arrived)
         self._arrived.clear()
 
     def take_ready(self, confirmed_round: int, commit_index: int) -> Iterator[ReadReady]:
         """Remove and yield the reads whose round is confirmed and whose read index is committed."""
-        while self._under_way:
-            read = self._under_way[0]
+        while self._in_flight:
+            read = self._in_flight[0]
             if read.round_number > confirmed_round or read.read_index > commit_index:
                 return
-            self._under_way.popleft()
+            self._in_flight.popleft()
             yield ReadReady(read.request, read.read_index)
 
-    def take_all(self) -> list[int]:
+    def pop_all(self) -> list[int]:
         """Remove and return all pending read requests, to be rejected or served under a lease."""
-        waiting = [read.request for read in self._under_way] + list(self._arrived)
-        self._under_way.clear()
+        waiting = [read.request for read in self._in_flight] + list(self._arrived)
+        self._in_flight.clear()
         self._arrived.clear()
         return waiting

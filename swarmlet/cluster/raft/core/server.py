@@ -13,15 +13,15 @@ from random import Random
 
 from msgspec import Struct
 
-from swarmlet.cluster.raft.core.durable import Entry, HardState, LostTail, Membership, RestoredState, Snapshot
+from swarmlet.cluster.raft.core.durable import Entry, HardState, LostLogTail, Membership, RestoredState, Snapshot
 from swarmlet.cluster.raft.core.events import ApplyEntries, ApplySnapshot
 from swarmlet.cluster.raft.core.log import RaftLog
 from swarmlet.cluster.raft.core.membership import MembershipLog
 from swarmlet.cluster.raft.core.outbox import Outbox
 from swarmlet.cluster.raft.core.settings import RaftSettings
+from swarmlet.model.chunked_bytes import SnapshotData
 from swarmlet.model.ids import NodeId
-from swarmlet.model.pieces import SnapshotData
-from swarmlet.model.voting import scale_of
+from swarmlet.model.voting import timeout_scale_factor
 
 
 class StepDown(Struct, frozen=True):
@@ -38,15 +38,15 @@ class StartElection(Struct, frozen=True):
     by_transfer: bool = False
 
 
-class Lead(Struct, frozen=True):
+class BecomeLeader(Struct, frozen=True):
     """A transition to the leader role after winning an election."""
 
 
-Transition = StepDown | StartElection | Lead
+Transition = StepDown | StartElection | BecomeLeader
 """A role change that a role requests. `Raft` performs it after the role's method has returned."""
 
 
-class Server:
+class RaftState:
     """The role-independent state of a Raft server, and the operations that keep it consistent."""
 
     def __init__(
@@ -79,20 +79,24 @@ class Server:
         self.election_deadline = 0.0
         if restored.entries and restored.entries[-1].index < self.commit_index:
             # Entries left over from a lost tail are useless and must not precede new entries on disk.
-            self.outbox.write_compacted(None, self.commit_index)
+            self.outbox.write_compaction(None, self.commit_index)
         if self.membership.voters != {node_id}:
             # A sole voter skips the timer and campaigns at once.
             self.restart_election_timer()
 
     def advance_clock(self, shell_now: float) -> None:
         """Advance the Raft clock to the shell's time, capping the gap to discount process pauses."""
-        self.now += min(max(shell_now - self.monotonic_now, 0.0), self.awake_max_s)
+        self.now += min(max(shell_now - self.monotonic_now, 0.0), self.step_gap_max_s)
         self.monotonic_now = shell_now
 
     @property
-    def awake_max_s(self) -> float:
+    def step_gap_max_s(self) -> float:
         """The longest gap between steps that is not a pause. Learners start no elections, so theirs is longer."""
-        return self.settings.election_timeout_min_s / 2 if self.may_be_needed else self.settings.learner_patience_s
+        return (
+            self.settings.election_timeout_min_s / 2
+            if self.is_possible_voter
+            else self.settings.learner_leader_timeout_s
+        )
 
     # Membership
 
@@ -104,17 +108,17 @@ class Server:
     @property
     def may_campaign(self) -> bool:
         """Whether this server may start an election: a possible voter with a working disk and intact log."""
-        return self.may_be_needed and not self.disk_is_stalled and self.lost_tail is None
+        return self.is_possible_voter and not self.disk_is_stalled and self.lost_tail is None
 
     @property
-    def may_be_needed(self) -> bool:
+    def is_possible_voter(self) -> bool:
         """Whether this server is a voter in the committed membership or any later one."""
-        return self.memberships.may_have_voter(self.node_id, self.commit_index)
+        return self.memberships.is_possible_voter(self.node_id, self.commit_index)
 
     @property
     def disk_is_stalled(self) -> bool:
         """Whether a disk write has been pending for longer than the stall timeout."""
-        return self.outbox.stalled_s(self.now) > self.settings.disk_stall_s
+        return self.outbox.oldest_write_age_s(self.now) > self.settings.disk_stall_s
 
     # Terms and leaders
 
@@ -132,7 +136,7 @@ class Server:
             self.voted_for = candidate
             self.outbox.write_hard_state(HardState(self.term, candidate))
 
-    def hear_leader(self, leader_id: NodeId) -> None:
+    def record_leader_contact(self, leader_id: NodeId) -> None:
         """Record a message from the leader and restart the election timer."""
         self.leader_id = leader_id
         self._leader_contact_at = self.now
@@ -149,7 +153,9 @@ class Server:
             return
         if not self.settings.lease_reads:
             self._leader_contact_at = -inf
-        free_at = max(self.now, self._leader_contact_at + self.settings.election_timeout_min_s * self.scale)
+        free_at = max(
+            self.now, self._leader_contact_at + self.settings.election_timeout_min_s * self.election_timeout_scale
+        )
         soon = free_at + self.rng.uniform(0.0, self.settings.suspected_leader_delay_max_s)
         self.election_deadline = min(self.election_deadline, soon)
 
@@ -159,16 +165,16 @@ class Server:
 
         The leader's lease relies on this. With lease reads only time ends it, not a later term or a restart.
         """
-        return self.leader_silent_s < self.settings.election_timeout_min_s * self.scale
+        return self.time_since_leader_contact_s < self.settings.election_timeout_min_s * self.election_timeout_scale
 
     @property
-    def scale(self) -> float:
+    def election_timeout_scale(self) -> float:
         """The factor by which election timeouts, but not leases, grow in large clusters, whose leader is slower."""
         members = len(self.membership.voters) + len(self.membership.learners)
-        return min(scale_of(members), self.settings.election_scale_max)
+        return min(timeout_scale_factor(members), self.settings.election_scale_max)
 
     @property
-    def leader_silent_s(self) -> float:
+    def time_since_leader_contact_s(self) -> float:
         """The time since the last message from a leader."""
         return self.now - self._leader_contact_at
 
@@ -176,7 +182,7 @@ class Server:
         """Set a new randomized election deadline."""
         settings = self.settings
         timeout_s = self.rng.uniform(settings.election_timeout_min_s, settings.election_timeout_max_s)
-        self.election_deadline = self.now + timeout_s * self.scale
+        self.election_deadline = self.now + timeout_s * self.election_timeout_scale
 
     # The log
 
@@ -193,12 +199,12 @@ class Server:
         self.memberships.truncate(from_index)
         self.outbox.write_truncation(from_index)
 
-    def install(self, snapshot: Snapshot) -> None:
+    def install_snapshot(self, snapshot: Snapshot) -> None:
         """Replace the whole log with a snapshot received from the leader."""
         assert snapshot.last_index > self.commit_index, "a snapshot only moves a server forward"
-        self.log.reset(snapshot)
+        self.log.reset_to_snapshot(snapshot)
         self.memberships.reset(snapshot)
-        self.outbox.write_installed(snapshot)
+        self.outbox.write_installed_snapshot(snapshot)
         self.commit_index = snapshot.last_index
 
     def compact(self, index: int, data: SnapshotData) -> None:
@@ -209,13 +215,13 @@ class Server:
         term = self.log.term_at(index)
         if term is None:
             return
-        snapshot = Snapshot(index, term, self.memberships.at(index), data)
+        snapshot = Snapshot(index, term, self.memberships.membership_at(index), data)
         settings = self.settings
         compact_to = self.log.compact(snapshot, settings.compaction_tail_entries, settings.compaction_tail_bytes_max)
         self.memberships.forget_before(index)
-        self.outbox.write_compacted(snapshot, compact_to)
+        self.outbox.write_compaction(snapshot, compact_to)
 
-    def commit_to(self, index: int) -> bool:
+    def advance_commit_index(self, index: int) -> bool:
         """Raise the commit index to `index`, and return whether it advanced."""
         if index <= self.commit_index:
             return False
@@ -223,13 +229,13 @@ class Server:
         self.commit_index = index
         return True
 
-    def take_persisted(self, sequence: int) -> None:
+    def handle_persist_done(self, sequence: int) -> None:
         """Handle completed disk writes: advance the persisted index and apply any installed snapshot."""
-        for write in self.outbox.persisted(sequence):
+        for write in self.outbox.mark_persisted(sequence):
             self.log.persisted_index = max(self.log.persisted_index, write.persisted_index)
             if write.installed is not None:
                 self.applied_index = write.installed.last_index
-                self.outbox.apply(ApplySnapshot(write.installed))
+                self.outbox.queue_apply(ApplySnapshot(write.installed))
 
     @property
     def applicable_index(self) -> int:
@@ -240,12 +246,12 @@ class Server:
         """Pass the next batch of committed, locally persisted entries to the state machine."""
         last = min(self.applicable_index, self.applied_index + self.settings.apply_entries_max)
         if last > self.applied_index:
-            self.outbox.apply(ApplyEntries(self.log.slice(self.applied_index + 1, last)))
+            self.outbox.queue_apply(ApplyEntries(self.log.slice(self.applied_index + 1, last)))
             self.applied_index = last
         if self.lost_tail is not None:
-            self._look_for_lost_tail(self.lost_tail)
+            self._check_lost_tail_recovered(self.lost_tail)
 
-    def _look_for_lost_tail(self, lost: LostTail) -> None:
+    def _check_lost_tail_recovered(self, lost: LostLogTail) -> None:
         """Clear `lost_tail` once the applied (so committed and persisted) log has caught up."""
         term = self.log.term_at(self.applied_index)
         if self.applied_index < lost.last_index and (term is None or term <= lost.term):

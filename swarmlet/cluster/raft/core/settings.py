@@ -78,12 +78,12 @@ class RaftSettings(Struct, frozen=True):
     """How long a write may be pending before the server stops leading and campaigning."""
 
     @property
-    def learner_turns(self) -> int:
+    def learner_heartbeat_groups_max(self) -> int:
         """The most groups in the learner heartbeat rotation, leaving one interval before a timeout."""
         return max(1, int(self.election_timeout_min_s / self.heartbeat_interval_s) - 1)
 
     @property
-    def learner_patience_s(self) -> float:
+    def learner_leader_timeout_s(self) -> float:
         """How long a learner keeps a silent leader, allowing for the heartbeat rotation."""
         return 2 * self.election_timeout_max_s
 

@@ -3,8 +3,8 @@
 A write counts only once it is synced, files are replaced atomically, and everything read back is verified.
 """
 
-from swarmlet.cluster.raft.storage.aside import finish_setting_aside, set_log_aside
 from swarmlet.cluster.raft.storage.errors import DamagedLog, DirectoryUnusable, StorageFailed
 from swarmlet.cluster.raft.storage.identity import DataDirectory
-from swarmlet.cluster.raft.storage.progress import NO_LINEAGE, Lineage, LogProgress, Relation, new_lineage
+from swarmlet.cluster.raft.storage.log_archive import archive_raft_log, finish_log_archiving
+from swarmlet.cluster.raft.storage.progress import NO_LINEAGE, Lineage, LineageRelation, LogProgress, new_lineage
 from swarmlet.cluster.raft.storage.raft_storage import RaftStorage

@@ -39,7 +39,7 @@ class DirectoryInUse(SwarmletError):
         super().__init__(f"data directory {path} is in use by another agent: end it first; each agent needs its own")
 
 
-class DirectoryOwned(SwarmletError):
+class DirectoryOwnerMismatch(SwarmletError):
     """The data directory belongs to another node or cluster, and was left unchanged."""
 
     def __init__(self, path: Path, what: str, owner: str, wanted: str) -> None:

@@ -26,7 +26,7 @@ from swarmlet._util.atomic_file import sync_directory, write_atomically
 from swarmlet.cluster.raft.storage.errors import (
     DirectoryDamaged,
     DirectoryInUse,
-    DirectoryOwned,
+    DirectoryOwnerMismatch,
     DirectoryUnusable,
     UnsupportedDirectoryFormat,
 )
@@ -57,7 +57,7 @@ def read_identity(path: Path) -> Identity | None:
     Raises `DirectoryDamaged` or `UnsupportedDirectoryFormat`.
     """
     file = path / IDENTITY_FILE
-    content = read_object(file)
+    content = read_json_object(file)
     if content is None:
         return None
     format_version = content.get("format")
@@ -71,12 +71,12 @@ def read_identity(path: Path) -> Identity | None:
 
 
 def check_owner(path: Path, cluster: str, node_name: str) -> Identity | None:
-    """Return a directory's identity, if any. Raises `DirectoryOwned` if it is another cluster's or node's."""
+    """Return a directory's identity, if any. Raises `DirectoryOwnerMismatch` if it is another cluster's or node's."""
     identity = read_identity(path)
     if identity is not None and identity.cluster != cluster:
-        raise DirectoryOwned(path, "cluster", identity.cluster, cluster)
+        raise DirectoryOwnerMismatch(path, "cluster", identity.cluster, cluster)
     if identity is not None and identity.name != node_name:
-        raise DirectoryOwned(path, "name", identity.name, node_name)
+        raise DirectoryOwnerMismatch(path, "name", identity.name, node_name)
     return identity
 
 
@@ -100,7 +100,7 @@ class DataDirectory:
                 lock = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
                 opened.callback(os.close, lock)
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                identity = check_owner(path, cluster, node_name) or _found(path, cluster, node_name)
+                identity = check_owner(path, cluster, node_name) or _create_identity(path, cluster, node_name)
                 opened.pop_all()
                 return cls(path, identity, lock)
         except BlockingIOError as error:
@@ -144,7 +144,7 @@ class DataDirectory:
     def _load_addresses(self, name: str) -> dict[str, Address]:
         file = self.path / name
         try:
-            plain = read_object(file) or {}
+            plain = read_json_object(file) or {}
             return {key: Address(str(host), int(port)) for key, (host, port) in plain.items()}
         except (DirectoryDamaged, OSError, TypeError, ValueError) as error:
             log.warning("hint_ignored", file=str(file), error=str(error))
@@ -153,7 +153,7 @@ class DataDirectory:
     def _try_to_save(self, name: str, plain: Mapping[str, Any]) -> bool:
         """Write a file that the next start can do without. Log a failure and return False."""
         try:
-            write_object(self.path / name, plain)
+            write_json_object(self.path / name, plain)
         except DirectoryUnusable as error:
             log.error("not_saved", error=str(error))
             return False
@@ -173,7 +173,7 @@ class DataDirectory:
         number. Lower numbers afterwards are harmless (`gossip.core`). Raises `DirectoryDamaged`.
         """
         file = self.path / GENERATION_FILE
-        plain = read_object(file)
+        plain = read_json_object(file)
         last = 0 if plain is None else plain.get("generation")
         if not isinstance(last, int):
             raise DirectoryDamaged(file, "it holds no generation")
@@ -189,13 +189,13 @@ def _make_directory(path: Path) -> None:
         sync_directory(folder.parent)
 
 
-def _found(path: Path, cluster: str, node_name: str) -> Identity:
+def _create_identity(path: Path, cluster: str, node_name: str) -> Identity:
     identity = Identity(new_node_id(SystemRandom()), node_name, cluster)
-    write_object(path / IDENTITY_FILE, {"format": DATA_DIRECTORY_FORMAT, **asdict(identity)})
+    write_json_object(path / IDENTITY_FILE, {"format": DATA_DIRECTORY_FORMAT, **asdict(identity)})
     return identity
 
 
-def write_object(file: Path, content: Mapping[str, Any]) -> None:
+def write_json_object(file: Path, content: Mapping[str, Any]) -> None:
     """Write a JSON object to a file atomically. Raises `DirectoryUnusable`."""
     try:
         write_atomically(file, json.dumps(content, indent=2).encode())
@@ -203,7 +203,7 @@ def write_object(file: Path, content: Mapping[str, Any]) -> None:
         raise DirectoryUnusable(file.parent, f"{file.name} can't be written: {error.strerror or error}") from error
 
 
-def read_object(file: Path) -> dict[str, Any] | None:
+def read_json_object(file: Path) -> dict[str, Any] | None:
     """Return the JSON object in a file, or None if the file is missing. Raises `OSError` or `DirectoryDamaged`."""
     try:
         content = json.loads(file.read_bytes())

@@ -19,13 +19,20 @@ from pathlib import Path
 import structlog
 
 from swarmlet._util.atomic_file import sync_directory
-from swarmlet.cluster.raft.core.durable import Entry, LostTail, RestoredState, Snapshot, encode
+from swarmlet.cluster.raft.core.durable import Entry, LostLogTail, RestoredState, Snapshot, encode
 from swarmlet.cluster.raft.core.events import Persist
 from swarmlet.cluster.raft.storage import records
 from swarmlet.cluster.raft.storage.errors import DamagedLog, LogUnusable, StorageFailed
-from swarmlet.cluster.raft.storage.progress import NO_LINEAGE, Lineage, LogProgress, Mark, decode_progress, mark_path
+from swarmlet.cluster.raft.storage.progress import (
+    NO_LINEAGE,
+    Lineage,
+    LogProgress,
+    ProgressFile,
+    decode_progress,
+    progress_file_path,
+)
 from swarmlet.cluster.raft.storage.records import Decode, T, make_tables
-from swarmlet.model.pieces import joined, pieces_of
+from swarmlet.model.chunked_bytes import combine_chunks, iter_chunks
 
 SIZE_BYTES_MAX = 16 * 1024**3
 """Size limit. A log this large is no longer being compacted, and stopping beats filling the disk."""
@@ -36,8 +43,8 @@ ROWS_MAX = 64
 """Entries per INSERT. All sizes up to this fit sqlite3's cache of 128 prepared statements."""
 WAL_SIZE_BYTES_KEPT = 64 * 1024 * 1024
 """Size to which the write-ahead log is truncated after a checkpoint."""
-FULL = "the disk is full, or the log has reached its size limit: free some space"
-NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
+DISK_FULL_MESSAGE = "the disk is full, or the log has reached its size limit: free some space"
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
 PIECES_DROPPED_AT_ONCE = 2
 ENTRIES_DROPPED_AT_ONCE = 500
@@ -60,14 +67,14 @@ log = structlog.get_logger()
 class LogDatabase:
     """Synchronous access to the SQLite database that holds the Raft log, hard state and snapshot."""
 
-    def __init__(self, path: Path, connection: sqlite3.Connection, mark: Mark) -> None:
+    def __init__(self, path: Path, connection: sqlite3.Connection, mark: ProgressFile) -> None:
         self._path = path
         self._connection = connection
         self.mark = mark
         self._progress = LogProgress()
         self.lineage: Lineage = NO_LINEAGE
         """The log's identity. A change is persisted with the next write."""
-        self.lost_tail: LostTail | None = None
+        self.lost_tail: LostLogTail | None = None
         """See `RestoredState.lost_tail`. Clearing it is persisted with the next write."""
         self._snapshot_index = 0
         self._compacted_to = 0
@@ -76,14 +83,14 @@ class LogDatabase:
     @classmethod
     def open(cls, path: Path, size_bytes_max: int = SIZE_BYTES_MAX) -> "LogDatabase":
         """Open or create the database. Raises `LogUnusable`, `DamagedLog` or `StorageFailed`."""
-        with typed_errors(path, reading=True), ExitStack() as opened:
+        with translate_storage_errors(path, reading=True), ExitStack() as opened:
             connection = sqlite3.connect(path, timeout=0, isolation_level=None, check_same_thread=False)
             opened.callback(connection.close)
             for pragma in (*PRAGMAS, f"PRAGMA max_page_count = {size_bytes_max // PAGE_SIZE_BYTES}"):
                 connection.execute(pragma).fetchall()
             make_tables(connection, path)
             path.chmod(0o600)
-            mark = Mark(mark_path(path))
+            mark = ProgressFile(progress_file_path(path))
             sync_directory(path.parent)
             opened.pop_all()
             return cls(path, connection, mark)
@@ -97,7 +104,7 @@ class LogDatabase:
             log.warning("log_close_failed", file=str(self._path), error=str(error))
 
     @property
-    def has_unused(self) -> bool:
+    def has_garbage(self) -> bool:
         """Whether compacted entries or chunks of old snapshots may still await deletion."""
         return self._has_unused_entries or self._has_unused_pieces
 
@@ -105,22 +112,22 @@ class LogDatabase:
 
     def load(self) -> RestoredState:
         """Read and verify the stored state, truncating a corrupt tail. Raises `DamagedLog` or `StorageFailed`."""
-        with typed_errors(self._path, reading=True):
+        with translate_storage_errors(self._path, reading=True):
             # Check the page structure now, so that a corrupt page is not first discovered during a write.
             (check_result,) = self._connection.execute("PRAGMA quick_check(1)").fetchone()
             if check_result != "ok":
                 raise DamagedLog(self._path, "the database", f"is damaged ({' '.join(str(check_result).split())})")
-            stored = self._only("progress", "the record of progress", decode_progress)
+            stored = self._read_single_row("progress", "the record of progress", decode_progress)
             marked = self.mark.read()
             if stored is None and marked is not None:
                 raise DamagedLog(self._path, "the database", f"has lost all {marked.writes} writes it had acknowledged")
-            hard_state = self._only("hard_state", "the record of term and vote", records.decode_hard_state)
+            hard_state = self._read_single_row("hard_state", "the record of term and vote", records.decode_hard_state)
             snapshot = self._snapshot()
             entries = self._entries(snapshot)
-            loaded = _advanced(LogProgress(), Persist(0, hard_state, None, entries, snapshot, None))
+            loaded = _advance_progress(LogProgress(), Persist(0, hard_state, None, entries, snapshot, None))
             stored = stored or LogProgress()
             self._check_complete(loaded, stored)
-            return self._continued(loaded, stored, marked, snapshot, entries)
+            return self._recover_state(loaded, stored, marked, snapshot, entries)
 
     def _check_complete(self, found: LogProgress, stored: LogProgress) -> None:
         """Verify the loaded data against the progress row. Only the log's tail may be missing."""
@@ -131,7 +138,7 @@ class LogDatabase:
         if found.last_index > stored.last_index:
             raise DamagedLog(self._path, f"log entry {stored.last_index + 1}", "was cut off and is there again")
 
-    def _continued(
+    def _recover_state(
         self,
         found: LogProgress,
         stored: LogProgress,
@@ -144,7 +151,7 @@ class LogDatabase:
         reported = marked if marked is not None and is_behind else stored
         lost = stored.lost_tail
         if is_behind or found.last_index < stored.last_index:
-            lost = LostTail(
+            lost = LostLogTail(
                 max(stored.last_index, reported.last_index, stored.lost_index, reported.lost_index),
                 max(stored.term, reported.term, stored.lost_term, reported.lost_term),
             )
@@ -167,22 +174,22 @@ class LogDatabase:
         queries = (f"SELECT 1 FROM {table} LIMIT 1" for table in tables)  # nosec B608 # our own names
         return not any(self._connection.execute(query).fetchone() for query in queries)
 
-    def _only(self, table: str, description: str, decode: Decode[T]) -> T | None:
+    def _read_single_row(self, table: str, description: str, decode: Decode[T]) -> T | None:
         row = self._connection.execute(f"SELECT record, checksum FROM {table}").fetchone()  # nosec B608 # our own name
         if row is None:
             return None
         record, stored = row
-        decoded = records.checked(record, stored, decode)
+        decoded = records.decode_verified(record, stored, decode)
         if decoded is None:
             raise DamagedLog(self._path, description, "is damaged")
         return decoded
 
     def _snapshot(self) -> Snapshot | None:
-        header = self._only("snapshot", "the snapshot", records.decode_snapshot_header)
+        header = self._read_single_row("snapshot", "the snapshot", records.decode_snapshot_header)
         if header is None:
             return None
         last_index, last_term, membership, size_bytes = header
-        data = joined(self._pieces(last_index))
+        data = combine_chunks(self._pieces(last_index))
         self._snapshot_index, self._has_unused_pieces = last_index, True
         if len(data) != size_bytes:
             raise DamagedLog(self._path, "the snapshot", f"has {len(data)} bytes of {size_bytes}")
@@ -193,7 +200,7 @@ class LogDatabase:
         first, last = _piece_positions(last_index)
         for key, record, stored in self._connection.execute(query, (first, last)):
             position = key - first
-            if not isinstance(record, bytes) or records.piece_checksum(record, last_index, position) != stored:
+            if not isinstance(record, bytes) or records.snapshot_chunk_checksum(record, last_index, position) != stored:
                 raise DamagedLog(self._path, f"piece {position} of the snapshot", "is damaged")
             yield record
 
@@ -244,15 +251,15 @@ class LogDatabase:
         """Yield (index, entry) in order, with None for a corrupt entry."""
         query = "SELECT position, record, checksum FROM log WHERE position BETWEEN ? AND ? ORDER BY position"
         for position, record, stored in self._connection.execute(query, (first, last)):
-            entry = records.checked(record, stored, records.decode_entry)
+            entry = records.decode_verified(record, stored, records.decode_entry)
             yield position, entry if entry is not None and entry.index == position else None
 
-    def check_room(self, size_bytes: int) -> None:
+    def check_free_space(self, size_bytes: int) -> None:
         """Raise `StorageFailed` if less than `size_bytes` is left under the log's size limit."""
         names = ("max_page_count", "page_count", "freelist_count")
         page_limit, used, free = (self._connection.execute(f"PRAGMA {name}").fetchone()[0] for name in names)
         if (page_limit - used + free) * PAGE_SIZE_BYTES < size_bytes:
-            raise StorageFailed(self._path, FULL)
+            raise StorageFailed(self._path, DISK_FULL_MESSAGE)
 
     # Writing
 
@@ -261,9 +268,9 @@ class LogDatabase:
         progress = self._progress
         with self._transaction():
             for persist in batch:
-                self._carry_out(persist)
-                progress = _advanced(progress, persist)
-            lost = self.lost_tail or LostTail(0, 0)
+                self._execute_write(persist)
+                progress = _advance_progress(progress, persist)
+            lost = self.lost_tail or LostLogTail(0, 0)
             progress = progress._replace(
                 writes=progress.writes + 1, lost_index=lost.last_index, lost_term=lost.term, lineage=self.lineage
             )
@@ -288,16 +295,16 @@ class LogDatabase:
         """Write the initial state to an empty database. Raises `StorageFailed`."""
         assert self.is_empty(), "a node that has a log must not be given another"
         first = Persist(0, restored.hard_state, None, restored.entries, restored.snapshot, None)
-        self.change(first, lineage, restored.lost_tail)
+        self.write_with_lineage(first, lineage, restored.lost_tail)
 
-    def change(self, persist: Persist, lineage: Lineage, lost_tail: LostTail | None = None) -> None:
+    def write_with_lineage(self, persist: Persist, lineage: Lineage, lost_tail: LostLogTail | None = None) -> None:
         """Apply one write with a new lineage and sync the progress file too. Raises `StorageFailed`."""
         self.lineage, self.lost_tail = lineage, lost_tail
-        with typed_errors(self._path):
+        with translate_storage_errors(self._path):
             self.write([persist])
             self.mark.sync()
 
-    def _carry_out(self, persist: Persist) -> None:
+    def _execute_write(self, persist: Persist) -> None:
         execute = self._connection.execute
         if persist.hard_state is not None:
             self._replace("hard_state", encode(persist.hard_state))
@@ -316,7 +323,7 @@ class LogDatabase:
         if not self._is_staged(snapshot):
             between = "DELETE FROM snapshot_piece WHERE position BETWEEN ? AND ?"
             self._connection.execute(between, _piece_positions(snapshot.last_index))
-            self._insert_pieces(snapshot.last_index, 0, pieces_of(snapshot.data))
+            self._insert_pieces(snapshot.last_index, 0, iter_chunks(snapshot.data))
         self._snapshot_index, self._has_unused_pieces = snapshot.last_index, True
 
     def _is_staged(self, snapshot: Snapshot) -> bool:
@@ -325,7 +332,7 @@ class LogDatabase:
         count, highest, size_bytes = self._connection.execute(query, (first, last)).fetchone()
         return bool(count) and highest == first + count - 1 and size_bytes == len(snapshot.data)
 
-    def stage(self, last_index: int, position: int, pieces: Iterable[bytes]) -> None:
+    def stage_snapshot_chunks(self, last_index: int, position: int, pieces: Iterable[bytes]) -> None:
         """Write chunks of a future snapshot in advance, so that committing the snapshot is quick.
 
         Replaces chunks staged for the same index and position. Raises `sqlite3.Error`.
@@ -337,10 +344,10 @@ class LogDatabase:
         first, last = _piece_positions(last_index)
         for number, piece in enumerate(pieces, start=position):
             assert first + number <= last, "a snapshot is not so large"
-            row = (first + number, piece, records.piece_checksum(piece, last_index, number))
+            row = (first + number, piece, records.snapshot_chunk_checksum(piece, last_index, number))
             self._connection.execute("REPLACE INTO snapshot_piece VALUES (?, ?, ?)", row)
 
-    def drop_unused(self) -> None:
+    def collect_garbage(self) -> None:
         """Delete a small batch of compacted entries or old snapshot chunks. Raises `sqlite3.Error`."""
         with self._transaction():
             if self._has_unused_entries:
@@ -395,17 +402,17 @@ def last_known_progress(path: Path) -> LogProgress | None:
 
 
 def _marked_progress(path: Path) -> LogProgress | None:
-    with closing(Mark(mark_path(path))) as mark:
+    with closing(ProgressFile(progress_file_path(path))) as mark:
         return mark.read()
 
 
 def _stored_progress(path: Path) -> LogProgress | None:
     with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True, timeout=0)) as connection:
         record, stored = connection.execute("SELECT record, checksum FROM progress").fetchone() or (None, None)
-    return records.checked(record, stored, decode_progress)
+    return records.decode_verified(record, stored, decode_progress)
 
 
-def _advanced(progress: LogProgress, persist: Persist) -> LogProgress:
+def _advance_progress(progress: LogProgress, persist: Persist) -> LogProgress:
     _, term, voted_for, snapshot_index, last_index, *_ = progress
     if persist.hard_state is not None:
         term, voted_for = persist.hard_state.term, persist.hard_state.voted_for
@@ -421,24 +428,26 @@ def _advanced(progress: LogProgress, persist: Persist) -> LogProgress:
 
 
 @contextmanager
-def typed_errors(path: Path, reading: bool = False) -> Iterator[None]:
+def translate_storage_errors(path: Path, reading: bool = False) -> Iterator[None]:
     """Convert SQLite and OS errors in the block to storage errors."""
     try:
         yield
     except (sqlite3.Error, OSError, MemoryError) as error:
-        raise typed(path, error, reading) from error
+        raise to_storage_error(path, error, reading) from error
 
 
-def typed(path: Path, error: Exception, reading: bool = False) -> StorageFailed | LogUnusable | DamagedLog:
+def to_storage_error(path: Path, error: Exception, reading: bool = False) -> StorageFailed | LogUnusable | DamagedLog:
     """Convert a SQLite or OS error to the matching storage error."""
     if isinstance(error, OSError):
-        return StorageFailed(path, FULL if error.errno in NO_ROOM else error.strerror or str(error))
+        return StorageFailed(
+            path, DISK_FULL_MESSAGE if error.errno in DISK_FULL_ERRNOS else error.strerror or str(error)
+        )
     if isinstance(error, MemoryError) and reading:
         # SQLite reports a corrupt length field as MemoryError.
         return DamagedLog(path, "the database", "is damaged (a record of impossible size)")
     match getattr(error, "sqlite_errorcode", 0) & 0xFF:
         case sqlite3.SQLITE_FULL:
-            return StorageFailed(path, FULL)
+            return StorageFailed(path, DISK_FULL_MESSAGE)
         case sqlite3.SQLITE_BUSY | sqlite3.SQLITE_LOCKED:
             return LogUnusable(f"{path} is open in another process: end that one first")
         case sqlite3.SQLITE_CORRUPT | sqlite3.SQLITE_NOTADB:

@@ -23,8 +23,8 @@ from typing import NamedTuple
 import structlog
 from msgspec.msgpack import Decoder
 
-from swarmlet.cluster.raft.core.durable import HardState, LostTail, encode
-from swarmlet.cluster.raft.storage.records import checked, checksum
+from swarmlet.cluster.raft.core.durable import HardState, LostLogTail, encode
+from swarmlet.cluster.raft.storage.records import checksum, decode_verified
 from swarmlet.model.ids import NodeId
 
 LOG_ID_BYTES = 8
@@ -36,7 +36,7 @@ SYNC_INTERVAL_S = 1.0
 log = structlog.get_logger()
 
 
-class Relation(StrEnum):
+class LineageRelation(StrEnum):
     """The relation of another node's log lineage to this node's."""
 
     SAME = "same"
@@ -59,15 +59,15 @@ class Lineage(NamedTuple):
     recovery: str
     """A random token that distinguishes two recoveries with the same epoch."""
 
-    def relation_of(self, other: "Lineage") -> Relation:
+    def relation_of(self, other: "Lineage") -> LineageRelation:
         """Return how another lineage relates to this one."""
         if other == self:
-            return Relation.SAME
+            return LineageRelation.SAME
         if other.log_id != self.log_id or other.epoch == self.epoch:
-            return Relation.FOREIGN
-        return Relation.NEWER if other.epoch > self.epoch else Relation.OLDER
+            return LineageRelation.FOREIGN
+        return LineageRelation.NEWER if other.epoch > self.epoch else LineageRelation.OLDER
 
-    def recovered(self) -> "Lineage":
+    def next_epoch(self) -> "Lineage":
         """Return the lineage of the next epoch, for a disaster recovery."""
         return Lineage(self.log_id, self.epoch + 1, secrets.token_hex(LOG_ID_BYTES))
 
@@ -102,16 +102,16 @@ class LogProgress(NamedTuple):
         return HardState(self.term, self.voted_for)
 
     @property
-    def lost_tail(self) -> LostTail | None:
+    def lost_tail(self) -> LostLogTail | None:
         """The acknowledged entries that the disk may have lost, if any."""
-        return LostTail(self.lost_index, self.lost_term) if self.lost_index else None
+        return LostLogTail(self.lost_index, self.lost_term) if self.lost_index else None
 
 
 decode_progress = Decoder(LogProgress).decode
 """Decoder of `LogProgress`. Raises `MsgspecError` on invalid input."""
 
 
-class Mark:
+class ProgressFile:
     """The file beside the database that holds a second copy of the log's progress. Methods raise `OSError`."""
 
     def __init__(self, path: Path) -> None:
@@ -155,9 +155,9 @@ def _decoded(slot: bytes) -> LogProgress | None:
     if len(slot) < HEADER.size:
         return None
     size, stored = HEADER.unpack_from(slot)
-    return checked(slot[HEADER.size : HEADER.size + size], stored, decode_progress) if size else None
+    return decode_verified(slot[HEADER.size : HEADER.size + size], stored, decode_progress) if size else None
 
 
-def mark_path(database: Path) -> Path:
+def progress_file_path(database: Path) -> Path:
     """Return the path of the progress file that belongs to a log database."""
     return database.with_name(database.name + MARK_SUFFIX)

@@ -19,7 +19,12 @@ import structlog
 from swarmlet.cluster.raft.core.durable import RestoredState
 from swarmlet.cluster.raft.core.events import Persist
 from swarmlet.cluster.raft.storage.errors import StorageFailed
-from swarmlet.cluster.raft.storage.log_database import SIZE_BYTES_MAX, LogDatabase, typed, typed_errors
+from swarmlet.cluster.raft.storage.log_database import (
+    SIZE_BYTES_MAX,
+    LogDatabase,
+    to_storage_error,
+    translate_storage_errors,
+)
 from swarmlet.cluster.raft.storage.progress import SYNC_INTERVAL_S, Lineage
 from swarmlet.errors import SwarmletError
 
@@ -31,7 +36,7 @@ QUEUE_MAX = 16_384
 GROUP_MAX = 1_024
 """Maximum number of writes per transaction, which bounds the first one's latency."""
 
-ROOM_BYTES = 256 * 1024
+FREE_BYTES_MIN = 256 * 1024
 """Free space required to reopen after a failure; enough for many ordinary writes."""
 
 log = structlog.get_logger()
@@ -66,25 +71,25 @@ class RaftStorage:
     def reopen(self) -> RestoredState:
         """Reopen and reload the log after a failure, once all writes have been reported. Blocks.
 
-        Raises the errors of `open` and `load`, and `StorageFailed` if less than `ROOM_BYTES` is free. It can then be
-        retried later.
+        Raises the errors of `open` and `load`, and `StorageFailed` if less than `FREE_BYTES_MIN` is free. It can then
+        be retried later.
         """
         with self._database_lock:
-            self._check_room()
+            self._check_free_space()
             self._database.close()
             self._database = LogDatabase.open(self.path, self._size_bytes_max)
             restored = self._database.load()
-            self._database.check_room(ROOM_BYTES)
+            self._database.check_free_space(FREE_BYTES_MIN)
         self._failure = None
         return restored
 
-    def _check_room(self) -> None:
+    def _check_free_space(self) -> None:
         """Test for free disk space with a scratch file, without touching the log."""
         probe = self.path.with_name(self.path.name + ".probe")
-        with typed_errors(self.path):
+        with translate_storage_errors(self.path):
             try:
                 with probe.open("wb") as file:
-                    file.write(bytes(ROOM_BYTES))
+                    file.write(bytes(FREE_BYTES_MIN))
                     file.flush()
                     os.fsync(file.fileno())
             finally:
@@ -100,7 +105,7 @@ class RaftStorage:
         """The log's identity, valid after `load`."""
         return self._database.lineage
 
-    def adopt(self, lineage: Lineage) -> None:
+    def adopt_lineage(self, lineage: Lineage) -> None:
         """Give an empty log the lineage of the log that it replicates. Persisted with the first write."""
         self._database.lineage = lineage
 
@@ -117,7 +122,7 @@ class RaftStorage:
             self._queue.append((persist, on_done))
             self._queued.notify()
 
-    def stage(self, last_index: int, position: int, pieces: Sequence[bytes], on_done: OnStaged) -> None:
+    def stage_snapshot_chunks(self, last_index: int, position: int, pieces: Sequence[bytes], on_done: OnStaged) -> None:
         """Queue chunks of a future snapshot, to be written between log writes.
 
         `position` is the number of the first chunk. A snapshot whose chunks are all staged is committed quickly.
@@ -125,7 +130,9 @@ class RaftStorage:
         """
         with self._queued:
             assert not self._closing, "the storage is closed"
-            self._staging.append((lambda database: database.stage(last_index, position, pieces), on_done))
+            self._staging.append(
+                (lambda database: database.stage_snapshot_chunks(last_index, position, pieces), on_done)
+            )
             self._queued.notify()
 
     def close(self) -> None:
@@ -143,8 +150,8 @@ class RaftStorage:
         while (group := self._next_group()) is not None:
             if group:
                 self._write(group)
-            if self._has_work_between:
-                self._do_some_between()
+            if self._has_background_work:
+                self._do_background_step()
             elif not group:
                 self._attempt(lambda database: database.mark.sync())
 
@@ -157,7 +164,7 @@ class RaftStorage:
         """Wait for work and return the next batch of writes, empty for other work, or None when closed."""
         with self._queued:
             timeout_s = None if self._failure or self._database.mark.is_synced else SYNC_INTERVAL_S
-            self._queued.wait_for(lambda: self._queue or self._closing or self._has_work_between, timeout_s)
+            self._queued.wait_for(lambda: self._queue or self._closing or self._has_background_work, timeout_s)
             if self._closing and not (self._queue or self._staging):
                 return None
             group = list(islice(self._queue, GROUP_MAX))
@@ -170,20 +177,20 @@ class RaftStorage:
             with self._database_lock:
                 work(self._database)
         except Exception as error:  # noqa: BLE001 - what was not written must be reported, whatever the reason
-            return self._fail(typed(self.path, error))
+            return self._fail(to_storage_error(self.path, error))
         return None
 
     @property
-    def _has_work_between(self) -> bool:
-        return bool(self._staging) or (self._database.has_unused and self._failure is None)
+    def _has_background_work(self) -> bool:
+        return bool(self._staging) or (self._database.has_garbage and self._failure is None)
 
-    def _do_some_between(self) -> None:
+    def _do_background_step(self) -> None:
         """Do one small step of background work, so that log writes never wait long."""
         if self._staging:
             stage, on_done = self._staging.popleft()
             self._report(on_done, self._failure or self._attempt(stage))
-        elif self._has_work_between and not self._closing:
-            self._attempt(LogDatabase.drop_unused)
+        elif self._has_background_work and not self._closing:
+            self._attempt(LogDatabase.collect_garbage)
 
     def _fail(self, failure: SwarmletError) -> SwarmletError:
         self._failure = failure

@@ -20,9 +20,15 @@ from swarmlet.model.releases.versions import LOG_FORMAT
 T = TypeVar("T")
 Decode = Callable[[bytes], T]
 
-_ONE = "(only INTEGER PRIMARY KEY CHECK (only = 1), record BLOB NOT NULL, checksum INTEGER)"
-_MANY = "(position INTEGER PRIMARY KEY, record BLOB NOT NULL, checksum INTEGER)"
-TABLES = {"hard_state": _ONE, "progress": _ONE, "snapshot": _ONE, "snapshot_piece": _MANY, "log": _MANY}
+_SINGLE_ROW_COLUMNS = "(only INTEGER PRIMARY KEY CHECK (only = 1), record BLOB NOT NULL, checksum INTEGER)"
+_MULTI_ROW_COLUMNS = "(position INTEGER PRIMARY KEY, record BLOB NOT NULL, checksum INTEGER)"
+TABLES = {
+    "hard_state": _SINGLE_ROW_COLUMNS,
+    "progress": _SINGLE_ROW_COLUMNS,
+    "snapshot": _SINGLE_ROW_COLUMNS,
+    "snapshot_piece": _MULTI_ROW_COLUMNS,
+    "log": _MULTI_ROW_COLUMNS,
+}
 APPLICATION_ID = 0x5357_4C54
 """'SWLT', which identifies the database to tools such as `file`."""
 
@@ -50,7 +56,7 @@ def checksum(record: bytes) -> int:
     return zlib.crc32(record)
 
 
-def checked(record: object, stored_checksum: object, decode: Decode[T]) -> T | None:
+def decode_verified(record: object, stored_checksum: object, decode: Decode[T]) -> T | None:
     """Verify and decode a record, or return None if it is corrupt."""
     if not isinstance(record, bytes) or checksum(record) != stored_checksum:
         return None
@@ -66,6 +72,6 @@ decode_snapshot_header = Decoder(tuple[int, int, Membership, int]).decode
 """Decoder of (last index, last term, membership, data size). The data is stored in separate chunks."""
 
 
-def piece_checksum(piece: bytes, last_index: int, position: int) -> int:
+def snapshot_chunk_checksum(piece: bytes, last_index: int, position: int) -> int:
     """Return the CRC-32 of a snapshot chunk, covering its snapshot's index and its position."""
     return zlib.crc32(piece, zlib.crc32(encode((last_index, position))))

@@ -14,14 +14,14 @@ output of `take`, which is ordered by priority. Keep-alive gets the time from `t
 """
 
 from swarmlet.cluster.transport.mux.connection import Connection
-from swarmlet.cluster.transport.mux.frames import ProtocolViolation, Reason, Urgency
+from swarmlet.cluster.transport.mux.frames import ProtocolViolation, ResetReason, Urgency
 from swarmlet.cluster.transport.mux.stream import (
-    Agreed,
-    Ended,
+    DataReceived,
     Event,
-    Messages,
+    HelloReceived,
+    MessageAssembler,
     MessageTooLarge,
-    Received,
-    Reset,
     Stream,
+    StreamEnded,
+    StreamReset,
 )

@@ -2,12 +2,12 @@
 
 In addition to the rules in `mux`:
 
-- The receiver must report data as `consumed` or reset the stream, or else the peer's window stays closed.
+- The receiver must report data as `mark_consumed` or reset the stream, or else the peer's window stays closed.
 - Data for a locally reset stream is dropped but counts toward flow control (RFC 9113, sections 5.1 and 6.9).
-- A peer that provokes responses (pings, refused streams) without reading them is disconnected at `ANSWERS_MAX`
+- A peer that provokes responses (pings, refused streams) without reading them is disconnected at `CONTROL_FRAMES_MAX`
   (CVE-2019-9512, CVE-2019-9514).
-- A silent peer is pinged while a response is awaited, and given up after `ASKS_MAX` pings. TCP keepalive detects failed
-  hosts but not stalled processes.
+- A silent peer is pinged while a response is awaited, and given up after `PINGS_MAX` pings. TCP keepalive detects
+  failed hosts but not stalled processes.
 """
 
 from swarmlet.cluster.transport.mux import frames
@@ -17,20 +17,28 @@ from swarmlet.cluster.transport.mux.frames import (
     FrameKind,
     FrameReader,
     ProtocolViolation,
-    Reason,
+    ResetReason,
     Urgency,
     encode,
 )
-from swarmlet.cluster.transport.mux.sending import Sender
-from swarmlet.cluster.transport.mux.stream import Agreed, Ended, Event, ReadWindow, Received, Reset, Stream
+from swarmlet.cluster.transport.mux.sending import SendScheduler
+from swarmlet.cluster.transport.mux.stream import (
+    DataReceived,
+    Event,
+    HelloReceived,
+    ReadWindow,
+    Stream,
+    StreamEnded,
+    StreamReset,
+)
 
 STREAMS_MAX = 1024
 """Maximum number of streams that the peer may have open."""
-ANSWERS_MAX = 8192
+CONTROL_FRAMES_MAX = 8192
 """Maximum number of queued control frames; more than a peer that reads ever causes."""
 
-ASK_AFTER_S = 10.0
-ASKS_MAX = 2
+PING_AFTER_S = 10.0
+PINGS_MAX = 2
 """Unanswered pings before giving up. A pure timeout would blame the peer for a local stall."""
 
 URGENCIES = (Urgency.URGENT, Urgency.NORMAL, Urgency.BULK, Urgency.BULK)
@@ -51,18 +59,18 @@ class Connection:
         """The streams known to both sides, by number."""
         self._stream_window_bytes = frames.STREAM_WINDOW_BYTES if is_shared else frames.UNLIMITED_BYTES
         connection_window_bytes = frames.CONNECTION_WINDOW_BYTES if is_shared else frames.UNLIMITED_BYTES
-        self._sender = Sender(1 if has_dialled else 2, self._streams, connection_window_bytes)
-        self._arrived = ReadWindow(connection_window_bytes)
+        self._sender = SendScheduler(1 if has_dialled else 2, self._streams, connection_window_bytes)
+        self._read_window = ReadWindow(connection_window_bytes)
         self._controls: list[Buffer] = [frames.encode_hello(features)]
         self._streams_max = STREAMS_MAX if is_shared else 1
-        self._theirs = 0
+        self._remote_stream_count = 0
         """The number of `_streams` that the peer opened."""
-        self._their_last = 0 if has_dialled else -1
-        self._has_agreed = False
+        self._last_remote_number = 0 if has_dialled else -1
+        self._has_hello = False
         self._heard = False
         self._owes_pong = False
         self._silent_since: float | None = None
-        self._asked = 0
+        self._pings_sent = 0
         """Pings sent since the peer fell silent."""
 
     # State
@@ -85,40 +93,40 @@ class Connection:
 
     def send(self, stream: Stream, data: Buffer, *, ends_message: bool = False, ends: bool = False) -> None:
         """Queue data on a stream, or discard it if the stream was reset. `data` must not be modified afterwards."""
-        assert not stream.has_ended_here, "sent after the end"
-        if stream.is_over:
+        assert not stream.has_ended_locally, "sent after the end"
+        if stream.is_closed:
             return
-        stream.has_ended_here = ends
+        stream.has_ended_locally = ends
         self._sender.put(stream, data, (frames.ENDS_MESSAGE if ends_message else 0) | (frames.ENDS if ends else 0))
 
     def end(self, stream: Stream) -> None:
         """Half-close a stream. The peer may continue to send."""
-        if not stream.has_ended_here:
+        if not stream.has_ended_locally:
             self.send(stream, b"", ends=True)
 
     def fail(self, stream: Stream, why: bytes) -> None:
         """Half-close a stream with an error, which arrives after all data sent before."""
-        if not stream.has_ended_here and not stream.is_over:
-            stream.has_ended_here = True
+        if not stream.has_ended_locally and not stream.is_closed:
+            stream.has_ended_locally = True
             self._sender.put(stream, why[: frames.REASON_BYTES_MAX], frames.ENDS | frames.FAILS)
 
-    def reset(self, stream: Stream, reason: Reason = Reason.CANCELLED) -> None:
+    def reset(self, stream: Stream, reason: ResetReason = ResetReason.CANCELLED) -> None:
         """Abort both directions of a stream and discard its unsent data."""
-        if stream.is_over:
+        if stream.is_closed:
             return
         if stream.number:
             self._controls.append(encode(FrameKind.RESET, stream.number, bytes((reason,))))
         self._close(stream)
 
-    def consumed(self, stream: Stream, cost_bytes: int) -> None:
-        """Return flow-control credit for a `Received` event whose data is no longer buffered."""
-        if stream.is_over:
+    def mark_consumed(self, stream: Stream, cost_bytes: int) -> None:
+        """Return flow-control credit for a `DataReceived` event whose data is no longer buffered."""
+        if stream.is_closed:
             return  # credit was returned when it closed
-        credit_bytes = stream.arrived.consumed(cost_bytes)
-        if credit_bytes and not stream.has_ended_there:
+        credit_bytes = stream.read_window.record_consumed(cost_bytes)
+        if credit_bytes and not stream.has_ended_remotely:
             self._give_credit(stream.number, credit_bytes)
-        self._give_back(cost_bytes)
-        if stream.has_ended_there:
+        self._release_window(cost_bytes)
+        if stream.has_ended_remotely:
             self._close_if_done(stream)
 
     def take(self, size_bytes: int) -> list[Buffer]:
@@ -135,14 +143,14 @@ class Connection:
     def tick(self, now: float) -> bool:
         """Run the keep-alive, every few seconds. Return False if an awaited peer has been silent for too long."""
         heard, self._heard = self._heard, False
-        is_waiting = self.has_output or any(not stream.has_ended_there for stream in self._streams.values())
+        is_waiting = self.has_output or any(not stream.has_ended_remotely for stream in self._streams.values())
         if heard or not is_waiting or self._silent_since is None:
-            self._silent_since, self._asked = now, 0
-        if now - self._silent_since < ASK_AFTER_S:
+            self._silent_since, self._pings_sent = now, 0
+        if now - self._silent_since < PING_AFTER_S:
             return True
-        if self._asked >= ASKS_MAX:
+        if self._pings_sent >= PINGS_MAX:
             return False
-        self._asked += 1
+        self._pings_sent += 1
         self._controls.append(encode(FrameKind.PING, 0))
         return True
 
@@ -153,7 +161,7 @@ class Connection:
         self._heard = True
         events: list[Event] = []
         for frame in self._reader.feed(data):
-            if frame[0] == frames.DATA and self._has_agreed:
+            if frame[0] == frames.DATA and self._has_hello:
                 self._on_data(frame, events)
             else:
                 self._on_control(frame, events)
@@ -162,52 +170,52 @@ class Connection:
     def _on_data(self, frame: Frame, events: list[Event]) -> None:
         _, flags, number, payload, is_first_part = frame
         cost_bytes = len(payload) + frames.FRAME_COST_BYTES if is_first_part else len(payload)
-        if not self._arrived.arrived(cost_bytes):
+        if not self._read_window.record_received(cost_bytes):
             raise ProtocolViolation("more data than the connection has room for")
-        stream = self._on_opened(number, flags) if flags & frames.OPENS else self._known(number)
+        stream = self._on_opened(number, flags) if flags & frames.OPENS else self._find_stream(number)
         if stream is None:
-            self._give_back(cost_bytes)
+            self._release_window(cost_bytes)
             return
-        if stream.has_ended_there:
+        if stream.has_ended_remotely:
             raise ProtocolViolation(f"data after the end of stream {number}")
-        if not stream.arrived.arrived(cost_bytes):
+        if not stream.read_window.record_received(cost_bytes):
             raise ProtocolViolation(f"more data than stream {number} has room for")
-        stream.has_ended_there = bool(flags & (frames.ENDS | frames.FAILS))
+        stream.has_ended_remotely = bool(flags & (frames.ENDS | frames.FAILS))
         if flags & frames.FAILS or not (payload or flags & frames.ENDS_MESSAGE):
-            self.consumed(stream, cost_bytes)
+            self.mark_consumed(stream, cost_bytes)
         else:
-            events.append(Received(stream, payload, bool(flags & frames.ENDS_MESSAGE), cost_bytes))
-        if stream.has_ended_there:
-            events.append(Ended(stream, bytes(payload) if flags & frames.FAILS else None))
+            events.append(DataReceived(stream, payload, bool(flags & frames.ENDS_MESSAGE), cost_bytes))
+        if stream.has_ended_remotely:
+            events.append(StreamEnded(stream, bytes(payload) if flags & frames.FAILS else None))
 
     def _on_opened(self, number: int, flags: int) -> Stream | None:
         """Register a stream opened by the peer, or refuse it and return None."""
-        if number <= self._their_last or (number - self._their_last) % 2:
-            raise ProtocolViolation(f"stream {number} can't be opened after {self._their_last}")
-        self._their_last = number
-        if self._theirs >= self._streams_max:
-            self._answer(encode(FrameKind.RESET, number, bytes((Reason.REFUSED,))))
+        if number <= self._last_remote_number or (number - self._last_remote_number) % 2:
+            raise ProtocolViolation(f"stream {number} can't be opened after {self._last_remote_number}")
+        self._last_remote_number = number
+        if self._remote_stream_count >= self._streams_max:
+            self._queue_control(encode(FrameKind.RESET, number, bytes((ResetReason.REFUSED,))))
             return None
         stream = self._streams[number] = self._new_stream(URGENCIES[flags >> frames.URGENCY_SHIFT & 3], is_ours=False)
         stream.number = number
-        self._theirs += 1
+        self._remote_stream_count += 1
         return stream
 
     def _on_control(self, frame: Frame, events: list[Event]) -> None:
         kind, _, number, payload, _ = frame
-        if self._has_agreed == (kind == FrameKind.HELLO):
-            raise ProtocolViolation("a second hello" if self._has_agreed else "the first frame is no hello")
+        if self._has_hello == (kind == FrameKind.HELLO):
+            raise ProtocolViolation("a second hello" if self._has_hello else "the first frame is no hello")
         match kind:
             case FrameKind.HELLO:
-                self._has_agreed = True
-                events.append(Agreed(*frames.decode_hello(payload)))
+                self._has_hello = True
+                events.append(HelloReceived(*frames.decode_hello(payload)))
             case FrameKind.WINDOW:
                 self._on_credit(number, payload)
             case FrameKind.RESET:
-                stream = self._known(number)
+                stream = self._find_stream(number)
                 if stream is not None:
                     self._close(stream)
-                    events.append(Reset(stream, _reason(payload)))
+                    events.append(StreamReset(stream, _reason(payload)))
             case FrameKind.PING:
                 # One pong answers all outstanding pings.
                 self._owes_pong = True
@@ -217,52 +225,54 @@ class Connection:
             raise ProtocolViolation("credit of another size than four bytes")
         credit_bytes = frames.CREDIT.unpack(payload)[0]
         if not number:
-            self._sender.grow(credit_bytes)
-        elif (stream := self._known(number)) is not None:
-            self._sender.grow_stream(stream, credit_bytes)
+            self._sender.add_connection_credit(credit_bytes)
+        elif (stream := self._find_stream(number)) is not None:
+            self._sender.add_stream_credit(stream, credit_bytes)
 
     # Helpers
 
     def _new_stream(self, urgency: Urgency, *, is_ours: bool) -> Stream:
         return Stream(urgency, self._stream_window_bytes, ReadWindow(self._stream_window_bytes), is_ours)
 
-    def _known(self, number: int) -> Stream | None:
+    def _find_stream(self, number: int) -> Stream | None:
         """Return an open stream, or None if it is closed. Raises `ProtocolViolation` if it never existed."""
         stream = self._streams.get(number)
         if stream is None:
-            is_theirs = not (number - self._their_last) % 2
-            if not number or (number > self._their_last if is_theirs else not self._sender.has_seen(number)):
+            is_theirs = not (number - self._last_remote_number) % 2
+            if not number or (
+                number > self._last_remote_number if is_theirs else not self._sender.is_announced(number)
+            ):
                 raise ProtocolViolation(f"stream {number} was never opened")
         return stream
 
-    def _answer(self, frame: bytes) -> None:
-        if len(self._controls) >= ANSWERS_MAX:
+    def _queue_control(self, frame: bytes) -> None:
+        if len(self._controls) >= CONTROL_FRAMES_MAX:
             raise ProtocolViolation("the peer reads no answers")
         self._controls.append(frame)
 
-    def _give_back(self, cost_bytes: int) -> None:
-        if credit_bytes := self._arrived.consumed(cost_bytes):
+    def _release_window(self, cost_bytes: int) -> None:
+        if credit_bytes := self._read_window.record_consumed(cost_bytes):
             self._give_credit(0, credit_bytes)
 
     def _give_credit(self, number: int, credit_bytes: int) -> None:
         self._controls.append(encode(FrameKind.WINDOW, number, frames.CREDIT.pack(credit_bytes)))
 
     def _close_if_done(self, stream: Stream) -> None:
-        is_done = stream.has_ended_here and stream.has_ended_there
-        if is_done and not stream.queue and not stream.arrived.unread_bytes and not stream.is_over:
+        is_done = stream.has_ended_locally and stream.has_ended_remotely
+        if is_done and not stream.queue and not stream.read_window.unread_bytes and not stream.is_closed:
             self._close(stream)
 
     def _close(self, stream: Stream) -> None:
-        stream.is_over = True
+        stream.is_closed = True
         self._sender.drop(stream)
-        if stream.arrived.unread_bytes:
-            self._give_back(stream.arrived.unread_bytes)
-        if self._streams.pop(stream.number, None) is not None and not stream.is_ours:
-            self._theirs -= 1
+        if stream.read_window.unread_bytes:
+            self._release_window(stream.read_window.unread_bytes)
+        if self._streams.pop(stream.number, None) is not None and not stream.is_local:
+            self._remote_stream_count -= 1
 
 
-def _reason(payload: Buffer) -> Reason:
+def _reason(payload: Buffer) -> ResetReason:
     try:
-        return Reason(payload[0])
+        return ResetReason(payload[0])
     except (IndexError, ValueError):
-        return Reason.CANCELLED
+        return ResetReason.CANCELLED

@@ -53,7 +53,7 @@ class FrameKind(IntEnum):
     """Payload: lowest and highest version (one byte each), then space-separated feature names."""
     DATA = 1
     RESET = 2
-    """Ends both directions at once; the payload is a `Reason`, one byte."""
+    """Ends both directions at once; the payload is a `ResetReason`, one byte."""
     WINDOW = 3
     """Grants flow-control credit (`CREDIT`) for the stream or the connection."""
     PING = 4
@@ -70,7 +70,7 @@ class Urgency(IntEnum):
     BULK = 2
 
 
-class Reason(IntEnum):
+class ResetReason(IntEnum):
     """The reason for a stream reset. Unknown values from later releases mean `CANCELLED`."""
 
     CANCELLED = 0
@@ -124,24 +124,24 @@ def decode_hello(payload: Buffer) -> tuple[int, frozenset[str]]:
 class FrameReader:
     """An incremental frame parser. Large payloads are returned as views, not copies."""
 
-    __slots__ = ("_flags", "_kept", "_left", "_number")
+    __slots__ = ("_buffered", "_flags", "_number", "_remaining_bytes")
 
     def __init__(self) -> None:
-        self._kept = b""
-        self._left = 0
+        self._buffered = b""
+        self._remaining_bytes = 0
         """Bytes still expected of a partly delivered DATA frame."""
         self._flags = 0
         self._number = 0
 
     def feed(self, data: bytes) -> list[Frame]:
         """Parse received bytes into frames. Raises `ProtocolViolation`."""
-        if self._kept:
-            data, self._kept = self._kept + data, b""
+        if self._buffered:
+            data, self._buffered = self._buffered + data, b""
         frames: list[Frame] = []
         position, size = 0, len(data)
-        if self._left:
+        if self._remaining_bytes:
             position = self._continue(data, frames)
-            if self._left:
+            if self._remaining_bytes:
                 return frames
         while size - position >= HEADER.size:
             kind, flags, length, number = HEADER.unpack_from(data, position)
@@ -153,23 +153,23 @@ class FrameReader:
                 if kind == DATA and size - start >= PART_BYTES_MIN:
                     ends = flags & (ENDS_MESSAGE | ENDS | FAILS)
                     frames.append((kind, flags - ends, number, memoryview(data)[start:], True))
-                    self._left, self._flags, self._number = end - size, ends, number
+                    self._remaining_bytes, self._flags, self._number = end - size, ends, number
                     return frames
                 break
             frames.append((kind, flags, number, _cut(data, start, end), True))
             position = end
-        self._kept = data[position:]
+        self._buffered = data[position:]
         return frames
 
     def _continue(self, data: bytes, frames: list[Frame]) -> int:
         """Deliver more of a partial frame, and return the offset of the next frame."""
         size = len(data)
-        if size < min(self._left, PART_BYTES_MIN):
-            self._kept = data
+        if size < min(self._remaining_bytes, PART_BYTES_MIN):
+            self._buffered = data
             return size
-        end = min(self._left, size)
-        self._left -= end
-        frames.append((DATA, 0 if self._left else self._flags, self._number, _cut(data, 0, end), False))
+        end = min(self._remaining_bytes, size)
+        self._remaining_bytes -= end
+        frames.append((DATA, 0 if self._remaining_bytes else self._flags, self._number, _cut(data, 0, end), False))
         return end
 
 

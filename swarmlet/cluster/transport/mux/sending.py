@@ -1,6 +1,6 @@
 """Scheduling of the multiplexer's outgoing data.
 
-- Higher-priority streams go first. Streams of equal priority alternate in quanta of `TURN_BYTES`.
+- Higher-priority streams go first. Streams of equal priority alternate in quanta of `QUANTUM_BYTES`.
 - A stream with an exhausted window waits for credit. So does one that could send only a tiny frame (silly window
   syndrome: RFC 9293, section 3.8.6.2).
 - A stream is numbered when its first frame is sent, so that the peer sees increasing numbers.
@@ -12,24 +12,24 @@ from swarmlet.cluster.transport.mux import frames
 from swarmlet.cluster.transport.mux.frames import Buffer, Urgency
 from swarmlet.cluster.transport.mux.stream import Stream
 
-TURN_BYTES = 64 << 10
-SLIVER_BYTES = frames.PART_BYTES_MIN + frames.FRAME_COST_BYTES
+QUANTUM_BYTES = 64 << 10
+SEND_WINDOW_BYTES_MIN = frames.PART_BYTES_MIN + frames.FRAME_COST_BYTES
 
 
-class Sender:
+class SendScheduler:
     """The priority round-robin scheduler for outgoing stream data."""
 
-    __slots__ = ("_known", "_next_number", "_turns", "_window_bytes", "queued_bytes")
+    __slots__ = ("_known", "_next_number", "_ready", "_window_bytes", "queued_bytes")
 
     def __init__(self, first_number: int, known: dict[int, Stream], window_bytes: int) -> None:
         """Create a scheduler. It adds each stream to `known` when sending the stream's first frame."""
         self._known = known
         self._next_number = first_number
-        self._turns: dict[Urgency, deque[Stream]] = {urgency: deque() for urgency in Urgency}
+        self._ready: dict[Urgency, deque[Stream]] = {urgency: deque() for urgency in Urgency}
         self._window_bytes = window_bytes
         self.queued_bytes = 0
 
-    def has_seen(self, number: int) -> bool:
+    def is_announced(self, number: int) -> bool:
         """Return whether this local stream number has been sent to the peer."""
         return number < self._next_number
 
@@ -39,8 +39,8 @@ class Sender:
         stream.queue.append((data, flags))
         stream.queued_bytes += cost_bytes
         self.queued_bytes += cost_bytes
-        if not stream.has_turn:
-            self._give_turn(stream)
+        if not stream.is_scheduled:
+            self._schedule(stream)
 
     def drop(self, stream: Stream) -> None:
         """Discard a stream's unsent data."""
@@ -48,41 +48,43 @@ class Sender:
         stream.queued_bytes = 0
         stream.queue.clear()
 
-    def grow(self, credit_bytes: int) -> None:
+    def add_connection_credit(self, credit_bytes: int) -> None:
         """Add credit to the connection's send window."""
         self._window_bytes += credit_bytes
 
-    def grow_stream(self, stream: Stream, credit_bytes: int) -> None:
+    def add_stream_credit(self, stream: Stream, credit_bytes: int) -> None:
         """Add credit to a stream's send window."""
         stream.send_window_bytes += credit_bytes
-        if stream.queue and not stream.has_turn:
-            self._give_turn(stream)
+        if stream.queue and not stream.is_scheduled:
+            self._schedule(stream)
 
     def take(self, size_bytes: int, leaving: list[Buffer]) -> list[Stream]:
         """Append about `size_bytes` of frames to the list, and return the streams that have finished sending."""
         ended: list[Stream] = []
-        for urgency, ready in self._turns.items():
+        for urgency, ready in self._ready.items():
             reserved_bytes = frames.RESERVED_BYTES[urgency]
-            while ready and size_bytes > 0 and self._window_bytes - reserved_bytes >= SLIVER_BYTES:
+            while ready and size_bytes > 0 and self._window_bytes - reserved_bytes >= SEND_WINDOW_BYTES_MIN:
                 stream = ready.popleft()
-                stream.has_turn = False
-                size_bytes -= self._take_turn(stream, self._window_bytes - reserved_bytes, leaving)
+                stream.is_scheduled = False
+                size_bytes -= self._send_quantum(stream, self._window_bytes - reserved_bytes, leaving)
                 if stream.queue:
-                    if stream.send_window_bytes >= min(len(stream.queue[0][0]) + frames.FRAME_COST_BYTES, SLIVER_BYTES):
-                        self._give_turn(stream)
-                elif stream.has_ended_here:
+                    if stream.send_window_bytes >= min(
+                        len(stream.queue[0][0]) + frames.FRAME_COST_BYTES, SEND_WINDOW_BYTES_MIN
+                    ):
+                        self._schedule(stream)
+                elif stream.has_ended_locally:
                     ended.append(stream)
         return ended
 
-    def _give_turn(self, stream: Stream) -> None:
-        stream.has_turn = True
-        self._turns[stream.urgency].append(stream)
+    def _schedule(self, stream: Stream) -> None:
+        stream.is_scheduled = True
+        self._ready[stream.urgency].append(stream)
 
-    def _take_turn(self, stream: Stream, window_bytes: int, output: list[Buffer]) -> int:
+    def _send_quantum(self, stream: Stream, window_bytes: int, output: list[Buffer]) -> int:
         """Emit one quantum of a stream's data and return the window bytes used."""
         queue, used_bytes, done_bytes = stream.queue, 0, 0
         window_bytes = min(window_bytes, stream.send_window_bytes)
-        while queue and used_bytes < TURN_BYTES:
+        while queue and used_bytes < QUANTUM_BYTES:
             data, flags = queue[0]
             size_bytes = len(data)
             fitting_bytes = min(window_bytes - used_bytes - frames.FRAME_COST_BYTES, frames.PAYLOAD_BYTES_MAX)

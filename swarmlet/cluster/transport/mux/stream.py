@@ -13,7 +13,7 @@ from collections import deque
 
 from msgspec import Struct, field
 
-from swarmlet.cluster.transport.mux.frames import Buffer, Reason, Urgency
+from swarmlet.cluster.transport.mux.frames import Buffer, ResetReason, Urgency
 from swarmlet.errors import SwarmletError
 
 
@@ -29,13 +29,13 @@ class ReadWindow:
         """Consumed bytes whose credit has not been returned yet."""
         self.unread_bytes = 0
 
-    def arrived(self, cost_bytes: int) -> bool:
+    def record_received(self, cost_bytes: int) -> bool:
         """Charge received bytes to the window. Return False if the sender exceeded it."""
         self._left_bytes -= cost_bytes
         self.unread_bytes += cost_bytes
         return self._left_bytes >= 0
 
-    def consumed(self, cost_bytes: int) -> int:
+    def record_consumed(self, cost_bytes: int) -> int:
         """Record consumed bytes and return the credit to grant now, which may be 0."""
         self.unread_bytes -= cost_bytes
         assert self.unread_bytes >= 0, "consumed more than had arrived"
@@ -52,28 +52,28 @@ class Stream(Struct, eq=False):
 
     urgency: Urgency
     send_window_bytes: int
-    arrived: ReadWindow
-    is_ours: bool
+    read_window: ReadWindow
+    is_local: bool
     """Whether this side opened the stream."""
     number: int = 0
     """The stream's number on the wire; 0 until its first frame is sent."""
-    has_ended_here: bool = False
+    has_ended_locally: bool = False
     """Whether this side has half-closed the stream. Data may still wait in `queue`."""
-    has_ended_there: bool = False
-    is_over: bool = False
+    has_ended_remotely: bool = False
+    is_closed: bool = False
     """Whether the stream was reset, or has ended in both directions and been fully read."""
 
     queue: deque[tuple[Buffer, int]] = field(default_factory=deque)
     """Unsent chunks, each with the flags for its last frame."""
     queued_bytes: int = 0
-    has_turn: bool = False
+    is_scheduled: bool = False
     """Whether the stream is in the scheduler's ready queue."""
 
 
 # Events returned by `Connection.receive`
 
 
-class Agreed(Struct, frozen=True):
+class HelloReceived(Struct, frozen=True):
     """The arrival of the peer's hello, with the negotiated version."""
 
     version: int
@@ -81,17 +81,17 @@ class Agreed(Struct, frozen=True):
     """The optional features that the peer supports."""
 
 
-class Received(Struct, frozen=True):
+class DataReceived(Struct, frozen=True):
     """Data received on a stream."""
 
     stream: Stream
     data: Buffer
     ends_message: bool
     cost_bytes: int
-    """The amount to pass to `Connection.consumed` once the data is no longer buffered."""
+    """The amount to pass to `Connection.mark_consumed` once the data is no longer buffered."""
 
 
-class Ended(Struct, frozen=True):
+class StreamEnded(Struct, frozen=True):
     """The peer's half-close of a stream."""
 
     stream: Stream
@@ -99,14 +99,14 @@ class Ended(Struct, frozen=True):
     """The peer's error description, or None for a normal end."""
 
 
-class Reset(Struct, frozen=True):
+class StreamReset(Struct, frozen=True):
     """The peer's abort of a stream. No more events follow, and data sent on it is discarded."""
 
     stream: Stream
-    reason: Reason
+    reason: ResetReason
 
 
-Event = Agreed | Received | Ended | Reset
+Event = HelloReceived | DataReceived | StreamEnded | StreamReset
 
 
 class MessageTooLarge(SwarmletError):
@@ -116,7 +116,7 @@ class MessageTooLarge(SwarmletError):
         super().__init__(f"a message is over the limit of {limit_bytes} bytes")
 
 
-class Messages:
+class MessageAssembler:
     """Reassembly of one stream's frames into messages, with flow control.
 
     - A complete message holds its credit until it is taken, so an idle reader buffers at most one window.
@@ -124,11 +124,11 @@ class Messages:
       can't pile up.
     """
 
-    __slots__ = ("_limit_bytes", "_parts", "_parts_cost_bytes", "_whole", "arriving_bytes")
+    __slots__ = ("_complete", "_limit_bytes", "_parts", "_parts_cost_bytes", "arriving_bytes")
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
-        self._whole: deque[tuple[bytes, int]] = deque()
+        self._complete: deque[tuple[bytes, int]] = deque()
         self._parts: list[Buffer] = []
         self._parts_cost_bytes = 0
         self.arriving_bytes = 0
@@ -136,10 +136,10 @@ class Messages:
 
     def __len__(self) -> int:
         """Return the number of complete messages."""
-        return len(self._whole)
+        return len(self._complete)
 
-    def add(self, received: Received) -> int:
-        """Add received data and return the credit for `Connection.consumed`. Raises `MessageTooLarge`."""
+    def add(self, received: DataReceived) -> int:
+        """Add received data and return the credit for `Connection.mark_consumed`. Raises `MessageTooLarge`."""
         data = received.data
         self.arriving_bytes += len(data)
         self._parts_cost_bytes += received.cost_bytes
@@ -147,19 +147,19 @@ class Messages:
             raise MessageTooLarge(self._limit_bytes)
         if not received.ends_message:
             self._parts.append(data)
-            return 0 if self._whole else self._room_for_more()
+            return 0 if self._complete else self._release_partial_credit()
         if self._parts:
             self._parts.append(data)
             data, self._parts = b"".join(self._parts), []
-        self._whole.append((bytes(data), self._parts_cost_bytes))
+        self._complete.append((bytes(data), self._parts_cost_bytes))
         self.arriving_bytes = self._parts_cost_bytes = 0
         return 0
 
     def take(self) -> tuple[bytes, int]:
-        """Remove the oldest complete message and return it with the credit for `Connection.consumed`."""
-        message, cost_bytes = self._whole.popleft()
-        return message, cost_bytes if self._whole else cost_bytes + self._room_for_more()
+        """Remove the oldest complete message and return it with the credit for `Connection.mark_consumed`."""
+        message, cost_bytes = self._complete.popleft()
+        return message, cost_bytes if self._complete else cost_bytes + self._release_partial_credit()
 
-    def _room_for_more(self) -> int:
+    def _release_partial_credit(self) -> int:
         cost_bytes, self._parts_cost_bytes = self._parts_cost_bytes, 0
         return cost_bytes

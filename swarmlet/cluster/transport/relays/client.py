@@ -19,13 +19,13 @@ from math import inf
 from msgspec import Struct, field
 
 from swarmlet._util.task_scope import TaskScope
-from swarmlet.cluster.pki.peer_tls import PeerContexts
+from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
 from swarmlet.cluster.transport.dial import dial
 from swarmlet.cluster.transport.errors import STOPPING, PeerUnavailable, RemoteError
-from swarmlet.cluster.transport.mux import Received, Stream
-from swarmlet.cluster.transport.relays.stream import RelayCarrier
-from swarmlet.cluster.transport.rpc.requests import Form, decode_refusal, encode_request
-from swarmlet.cluster.transport.sockets import least_round_trip_s
+from swarmlet.cluster.transport.mux import DataReceived, Stream
+from swarmlet.cluster.transport.relays.stream import RelayConnection
+from swarmlet.cluster.transport.rpc.requests import RequestKind, decode_remote_error, encode_request
+from swarmlet.cluster.transport.sockets import min_round_trip_s
 from swarmlet.model.ids import Address, NodeId
 
 IDLE_PER_PEER_MAX = 256
@@ -45,7 +45,7 @@ TURNOVER_S = 0.5
 ProtocolFactory = Callable[[], asyncio.Protocol]
 
 
-class RelayClient(RelayCarrier):
+class RelayClient(RelayConnection):
     """An outgoing connection that carries one relay at a time."""
 
     def __init__(
@@ -67,7 +67,7 @@ class RelayClient(RelayCarrier):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Record whether the peer is nearby, from the kernel's round-trip time."""
-        self.is_near = least_round_trip_s(transport.get_extra_info("socket")) < NEAR_S
+        self.is_near = min_round_trip_s(transport.get_extra_info("socket")) < NEAR_S
         super().connection_made(transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -83,8 +83,8 @@ class RelayClient(RelayCarrier):
             raise PeerUnavailable(self.peer, "connection closed")
         self._factory = factory
         self._answer = asyncio.get_running_loop().create_future()
-        self.mux.send(self.mux.open(), encode_request(Form.RELAY, "", header), ends_message=True)
-        self.write_out()
+        self.mux.send(self.mux.open(), encode_request(RequestKind.RELAY, "", header), ends_message=True)
+        self.flush_output()
         try:
             return await self._answer
         except asyncio.CancelledError:
@@ -94,25 +94,25 @@ class RelayClient(RelayCarrier):
         finally:
             self._answer = self._factory = None
 
-    def on_message(self, received: Received) -> None:
+    def on_message(self, received: DataReceived) -> None:
         """Start the relay that the peer has accepted. Its first bytes may follow in the same segment."""
         if self._answer is None or self._answer.done() or self._factory is None:
             self.abort()
         else:
-            self._answer.set_result(self.carry(received.stream, self._factory()))
+            self._answer.set_result(self.start_relay(received.stream, self._factory()))
 
     def on_end(self, stream: Stream, failure: bytes | None) -> None:
         """Fail the pending request with the peer's refusal."""
         if self._answer is None or self._answer.done() or failure is None:
             self.abort()
         else:
-            self._answer.set_exception(decode_refusal(failure))
+            self._answer.set_exception(decode_remote_error(failure))
             self.mux.end(stream)
-            self.finished()
+            self.on_relay_finished()
 
-    def finished(self) -> None:
+    def on_relay_finished(self) -> None:
         """Return the connection to the pool after its relay has ended."""
-        super().finished()
+        super().on_relay_finished()
         self._on_idle(self)
 
 
@@ -155,7 +155,7 @@ class _Queue(Struct):
 class RelayPool:
     """The pool of this agent's outgoing relay connections, active and idle."""
 
-    def __init__(self, credentials: PeerContexts, scope: TaskScope, idle_max: int) -> None:
+    def __init__(self, credentials: PeerTlsContexts, scope: TaskScope, idle_max: int) -> None:
         """Create an empty pool whose dials run in `scope`."""
         self._credentials, self._scope = credentials, scope
         self._idle_max = idle_max
@@ -229,7 +229,7 @@ class RelayPool:
         self.connections.add(fresh)
         try:
             # Use the short timeout: a client is waiting, and another route (the agent's port, a third node) may work.
-            await dial(target, address, credentials.relay_context, fresh, credentials.bars, is_patient=False)
+            await dial(target, address, credentials.relay_context, fresh, credentials.check_peer, is_patient=False)
         except BaseException:
             fresh.abort()
             self.connections.discard(fresh)

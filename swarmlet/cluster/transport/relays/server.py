@@ -9,16 +9,16 @@ from collections.abc import Callable
 
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.cluster.transport.errors import RemoteError
-from swarmlet.cluster.transport.mux import ProtocolViolation, Received, Stream
-from swarmlet.cluster.transport.relays.stream import RelayCarrier
+from swarmlet.cluster.transport.mux import DataReceived, ProtocolViolation, Stream
+from swarmlet.cluster.transport.relays.stream import RelayConnection
 from swarmlet.cluster.transport.rpc.handlers import Handlers, as_remote_error
-from swarmlet.cluster.transport.rpc.requests import Form, decode_request, encode_refusal
+from swarmlet.cluster.transport.rpc.requests import RequestKind, decode_request, encode_remote_error
 from swarmlet.model.ids import NodeId
 
 IDLE_S = 45.0
 
 
-class RelayAnswerer(RelayCarrier):
+class RelayServer(RelayConnection):
     """The protocol that serves relay requests on an accepted connection."""
 
     def __init__(
@@ -32,7 +32,7 @@ class RelayAnswerer(RelayCarrier):
         super().__init__(has_dialled=False)
         self.peer, self._handlers, self._scope = peer, handlers, scope
         self._on_hello, self._on_lost = on_hello, on_lost
-        self._deciding: asyncio.Task[None] | None = None
+        self._handler_task: asyncio.Task[None] | None = None
 
     @property
     def is_idle(self) -> bool:
@@ -42,14 +42,14 @@ class RelayAnswerer(RelayCarrier):
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the pending handler and notify the listener."""
         super().connection_lost(exc)
-        if self._deciding is not None:
-            self._deciding.cancel()
+        if self._handler_task is not None:
+            self._handler_task.cancel()
         self._on_lost(exc)
 
-    def finished(self) -> None:
+    def on_relay_finished(self) -> None:
         """Start the idle timer after a relay has ended."""
-        super().finished()
-        self.end_within(IDLE_S)
+        super().on_relay_finished()
+        self.close_after(IDLE_S)
 
     # Incoming events
 
@@ -59,46 +59,46 @@ class RelayAnswerer(RelayCarrier):
 
     def on_violation(self, error: ProtocolViolation) -> None:
         """Count and log the peer's protocol violation."""
-        self._handlers.broke_protocol(self.peer, error)
+        self._handlers.record_violation(self.peer, error)
 
-    def on_message(self, received: Received) -> None:
+    def on_message(self, received: DataReceived) -> None:
         """Parse a relay request and start its handler."""
-        if self._deciding is not None or not received.ends_message:
+        if self._handler_task is not None or not received.ends_message:
             raise ProtocolViolation("bytes before a relay was accepted")
         form, _, header = decode_request(bytes(received.data))
-        if form is not Form.RELAY:
+        if form is not RequestKind.RELAY:
             raise ProtocolViolation("something else than a relay, on a connection for relays")
-        self.end_within(None)
+        self.close_after(None)
         if self.wire is not None:
             self.wire.pause_reading()
-        self._deciding = self._scope.spawn(self._decide(received.stream, header))
+        self._handler_task = self._scope.spawn(self._run_handler(received.stream, header))
 
     def on_end(self, stream: Stream, failure: bytes | None) -> None:
         """Reject the end of a stream whose relay has not been accepted yet."""
-        if self._deciding is not None:
+        if self._handler_task is not None:
             raise ProtocolViolation("the end of a relay that was not accepted yet")
 
-    async def _decide(self, stream: Stream, header: bytes) -> None:
+    async def _run_handler(self, stream: Stream, header: bytes) -> None:
         try:
             if self._handlers.relay is None:
                 raise RemoteError("NoRelays", "this peer relays nothing")
             protocol = await self._handlers.relay(self.peer, header)
         except Exception as error:  # noqa: BLE001 - sent to the caller
-            self._deciding = None
+            self._handler_task = None
             if self.is_open:
-                self.mux.fail(stream, encode_refusal(as_remote_error(error, "relay", self.peer)))
-                self.write_out()
-                self.finished()
+                self.mux.fail(stream, encode_remote_error(as_remote_error(error, "relay", self.peer)))
+                self.flush_output()
+                self.on_relay_finished()
                 self._resume_reading()
             return
-        self._deciding = None
+        self._handler_task = None
         if self.wire is None:
             # The connection closed just as the handler finished, so its protocol must be told.
             protocol.connection_lost(ConnectionResetError("the relay was given up"))
             return
         self.mux.send(stream, b"", ends_message=True)
-        self.write_out()
-        self.carry(stream, protocol)
+        self.flush_output()
+        self.start_relay(stream, protocol)
         self._resume_reading()
 
     def _resume_reading(self) -> None:

@@ -8,7 +8,7 @@ saves a handshake that costs more than most requests.
 import asyncio
 from typing import Any
 
-from swarmlet.cluster.transport.mux import Agreed, Ended, Event, Received, Reset, Stream
+from swarmlet.cluster.transport.mux import DataReceived, Event, HelloReceived, Stream, StreamEnded, StreamReset
 from swarmlet.cluster.transport.mux.frames import Buffer
 from swarmlet.cluster.transport.protocol import MuxProtocol
 
@@ -18,7 +18,7 @@ ALL_BYTES = 1 << 62
 class RelayStream(asyncio.Transport):
     """The asyncio transport of one relayed connection."""
 
-    def __init__(self, carrier: "RelayCarrier", stream: Stream, protocol: asyncio.Protocol) -> None:
+    def __init__(self, carrier: "RelayConnection", stream: Stream, protocol: asyncio.Protocol) -> None:
         assert carrier.wire is not None, "there is a connection"
         super().__init__()
         self._carrier = carrier
@@ -34,7 +34,7 @@ class RelayStream(asyncio.Transport):
         if self._closing or not len(data):
             return
         self._carrier.mux.send(self._stream, bytes(data) if isinstance(data, bytearray) else data)
-        self._carrier.write_out()
+        self._carrier.flush_output()
 
     def can_write_eof(self) -> bool:
         """Return True, since relays support half-close."""
@@ -44,18 +44,18 @@ class RelayStream(asyncio.Transport):
         """Half-close the relay."""
         if not self._closing:
             self._carrier.mux.end(self._stream)
-            self._carrier.write_out()
+            self._carrier.flush_output()
 
     def close(self) -> None:
         """Close the relay. The underlying connection is reused if both directions ended cleanly."""
         if self._closing:
             return
-        if self._stream.has_ended_there and not self._stream.has_ended_here:
+        if self._stream.has_ended_remotely and not self._stream.has_ended_locally:
             self.write_eof()  # the peer has finished, so this is a clean end
         self._closing = True
-        if self._stream.has_ended_here and self._stream.has_ended_there:
+        if self._stream.has_ended_locally and self._stream.has_ended_remotely:
             self._wire.resume_reading()
-            self._carrier.finished()
+            self._carrier.on_relay_finished()
             asyncio.get_running_loop().call_soon(self._protocol.connection_lost, None)
         else:
             self._wire.close()
@@ -102,18 +102,18 @@ class RelayStream(asyncio.Transport):
 
     # Callbacks from the underlying connection
 
-    def received(self, data: Buffer) -> None:
+    def deliver_data(self, data: Buffer) -> None:
         """Deliver received data to the protocol."""
         if not self._closing:
             # Large data arrives as a memoryview, so a protocol that only forwards it needs no copy.
             self._protocol.data_received(data)  # type: ignore[arg-type]
 
-    def ended(self) -> None:
+    def deliver_eof(self) -> None:
         """Deliver the peer's EOF to the protocol."""
         if not self._closing and not self._protocol.eof_received():
             self.close()
 
-    def lost(self, error: Exception | None) -> None:
+    def deliver_connection_lost(self, error: Exception | None) -> None:
         """Report the loss of the underlying connection, as a reset unless this side closed the relay."""
         closed_by_us, self._closing = self._closing, True
         if error is None and not closed_by_us:
@@ -121,10 +121,10 @@ class RelayStream(asyncio.Transport):
         self._protocol.connection_lost(error)
 
 
-class RelayCarrier(MuxProtocol):
+class RelayConnection(MuxProtocol):
     """Base protocol of a connection that carries one relay at a time. Its hello is sent with its first data."""
 
-    is_for_calls = False
+    is_rpc = False
     _relay: RelayStream | None = None
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -132,7 +132,7 @@ class RelayCarrier(MuxProtocol):
         super().connection_lost(exc)
         relay, self._relay = self._relay, None
         if relay is not None:
-            relay.lost(exc)
+            relay.deliver_connection_lost(exc)
 
     def pause_writing(self) -> None:
         """Pass backpressure on to the active relay's protocol."""
@@ -144,7 +144,7 @@ class RelayCarrier(MuxProtocol):
         if self._relay is not None:
             self._relay.get_protocol().resume_writing()
 
-    def write_out(self) -> None:
+    def flush_output(self) -> None:
         """Write all pending output at once. The transport has the only buffer and signals backpressure."""
         if (leaving := self.mux.take(ALL_BYTES)) and self.wire is not None:
             self.wire.write(b"".join(leaving))
@@ -152,29 +152,29 @@ class RelayCarrier(MuxProtocol):
     def on_event(self, event: Event) -> None:
         """Route a multiplexer event to the active relay, or to the request handlers if there is none."""
         match event:
-            case Received(stream, data, _, cost_bytes):
-                self.mux.consumed(stream, cost_bytes)
+            case DataReceived(stream, data, _, cost_bytes):
+                self.mux.mark_consumed(stream, cost_bytes)
                 if self._relay is not None:
-                    self._relay.received(data)
+                    self._relay.deliver_data(data)
                 else:
                     self.on_message(event)
-            case Ended(stream, failure):
+            case StreamEnded(stream, failure):
                 if self._relay is not None:
-                    self._relay.ended()
+                    self._relay.deliver_eof()
                 else:
                     self.on_end(stream, failure)
-            case Reset():
+            case StreamReset():
                 self.abort()
-            case Agreed():
+            case HelloReceived():
                 self.on_hello()
 
-    def carry(self, stream: Stream, protocol: asyncio.Protocol) -> RelayStream:
+    def start_relay(self, stream: Stream, protocol: asyncio.Protocol) -> RelayStream:
         """Attach a protocol to an accepted relay and return its transport."""
         self._relay = RelayStream(self, stream, protocol)
         protocol.connection_made(self._relay)
         return self._relay
 
-    def finished(self) -> None:
+    def on_relay_finished(self) -> None:
         """Release the connection for the next relay after both directions have ended."""
         self._relay = None
 
@@ -183,7 +183,7 @@ class RelayCarrier(MuxProtocol):
     def on_hello(self) -> None:
         """Handle the peer's hello."""
 
-    def on_message(self, received: Received) -> None:
+    def on_message(self, received: DataReceived) -> None:
         """Handle a relay request or acceptance."""
         raise NotImplementedError
 

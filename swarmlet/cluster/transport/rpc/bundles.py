@@ -18,7 +18,7 @@ from msgspec import DecodeError
 from msgspec.msgpack import Decoder, encode
 
 from swarmlet.cluster.transport.errors import RemoteError
-from swarmlet.cluster.transport.rpc.requests import UNREADABLE, decode_refusal, encode_refusal
+from swarmlet.cluster.transport.rpc.requests import UNREADABLE, decode_remote_error, encode_remote_error
 from swarmlet.errors import SwarmletError
 
 CALLS_MAX = 128
@@ -28,46 +28,46 @@ BODY_BYTES_MAX = 4 << 10
 _BODIES = Decoder(list[bytes])
 _OUTCOMES = Decoder(list[tuple[bool, bytes]])
 
-Answer = asyncio.Future[bytes]
+ResponseFuture = asyncio.Future[bytes]
 
 
 # Client side
 
 
-class Bundler:
+class CallBatcher:
     """The call batcher of one connection. `ask` sends a batch, given the method and the encoded bodies."""
 
-    def __init__(self, ask: Callable[[str, bytes], Answer]) -> None:
-        self._ask = ask
+    def __init__(self, ask: Callable[[str, bytes], ResponseFuture]) -> None:
+        self._send_batch = ask
         self._loop = asyncio.get_running_loop()
-        self._calls: dict[str, dict[Answer, bytes]] = {}
+        self._calls: dict[str, dict[ResponseFuture, bytes]] = {}
         """The calls of the current loop iteration, by method."""
 
-    def call(self, method: str, body: bytes) -> Answer:
+    def call(self, method: str, body: bytes) -> ResponseFuture:
         """Add a call to the current batch and return a cancellable future for its response or error."""
         calls = self._calls.get(method)
         if calls is None or len(calls) >= CALLS_MAX:
             calls = self._calls[method] = {}
             self._loop.call_soon(self._send, method, calls)
-        answer: Answer = self._loop.create_future()
+        answer: ResponseFuture = self._loop.create_future()
         calls[answer] = body
         return answer
 
-    def _send(self, method: str, calls: dict[Answer, bytes]) -> None:
+    def _send(self, method: str, calls: dict[ResponseFuture, bytes]) -> None:
         self._calls.pop(method, None)
         answers = [answer for answer in calls if not answer.done()]
         if not answers:
             return
         try:
-            combined = self._ask(method, encode([calls[answer] for answer in answers]))
+            combined = self._send_batch(method, encode([calls[answer] for answer in answers]))
         except SwarmletError as error:
             _fail_all(answers, error)
             return
-        combined.add_done_callback(partial(_hand_out, answers))
+        combined.add_done_callback(partial(_distribute_results, answers))
         _after_all(answers.copy(), combined.cancel)
 
 
-def _hand_out(responses: list[Answer], combined: Answer) -> None:
+def _distribute_results(responses: list[ResponseFuture], combined: ResponseFuture) -> None:
     if combined.cancelled():
         return
     try:
@@ -84,10 +84,10 @@ def _hand_out(responses: list[Answer], combined: Answer) -> None:
         if succeeded:
             response.set_result(outcome)
         else:
-            response.set_exception(decode_refusal(outcome))
+            response.set_exception(decode_remote_error(outcome))
 
 
-def _fail_all(responses: list[Answer], error: Exception) -> None:
+def _fail_all(responses: list[ResponseFuture], error: Exception) -> None:
     for response in responses:
         if not response.done():
             response.set_exception(error)
@@ -96,7 +96,7 @@ def _fail_all(responses: list[Answer], error: Exception) -> None:
 # Server side
 
 
-def decode_bundle(bundle: bytes) -> list[bytes]:
+def decode_batch(bundle: bytes) -> list[bytes]:
     """Return the call bodies of a batch. Raises `RemoteError` if it is malformed."""
     try:
         bodies = _BODIES.decode(bundle)
@@ -107,14 +107,14 @@ def decode_bundle(bundle: bytes) -> list[bytes]:
     return bodies
 
 
-def answer_bundle(
-    bodies: list[bytes], begin: Callable[[bytes], Answer], to_remote_error: Callable[[Exception], RemoteError]
-) -> Answer:
+def serve_batch(
+    bodies: list[bytes], begin: Callable[[bytes], ResponseFuture], to_remote_error: Callable[[Exception], RemoteError]
+) -> ResponseFuture:
     """Start each call of a batch and return a future for the combined response. Cancelling it cancels them all.
 
     `to_remote_error` converts an exception to the error that the caller sees.
     """
-    combined: Answer = asyncio.get_running_loop().create_future()
+    combined: ResponseFuture = asyncio.get_running_loop().create_future()
     responses = []
     for body in bodies:
         try:
@@ -127,7 +127,9 @@ def answer_bundle(
     return combined
 
 
-def _collect(responses: list[Answer], to_remote_error: Callable[[Exception], RemoteError], combined: Answer) -> None:
+def _collect(
+    responses: list[ResponseFuture], to_remote_error: Callable[[Exception], RemoteError], combined: ResponseFuture
+) -> None:
     outcomes = []
     for response in responses:
         try:
@@ -135,12 +137,12 @@ def _collect(responses: list[Answer], to_remote_error: Callable[[Exception], Rem
         except asyncio.CancelledError:
             combined.cancel()  # the caller cancelled, or this agent is stopping
         except Exception as error:  # noqa: BLE001 - sent to the caller
-            outcomes.append((False, encode_refusal(to_remote_error(error))))
+            outcomes.append((False, encode_remote_error(to_remote_error(error))))
     if not combined.done():
         combined.set_result(encode(outcomes))
 
 
-def _cancel_with(responses: list[Answer], combined: Answer) -> None:
+def _cancel_with(responses: list[ResponseFuture], combined: ResponseFuture) -> None:
     if combined.cancelled():
         for response in responses:
             response.cancel()
@@ -149,7 +151,7 @@ def _cancel_with(responses: list[Answer], combined: Answer) -> None:
 # Shared helpers
 
 
-def _after_all(pending: list[Answer], then: Callable[[], object], _done: object = None) -> None:
+def _after_all(pending: list[ResponseFuture], then: Callable[[], object], _done: object = None) -> None:
     """Call `then` once all futures are done, emptying the list. Cheaper than `asyncio.wait`'s callback per future."""
     while pending and pending[-1].done():
         pending.pop()

@@ -10,19 +10,28 @@ from functools import partial
 
 from swarmlet._util.channel import Channel
 from swarmlet.cluster.transport.errors import BUSY, PeerBusy, PeerUnavailable, RemoteError, Target
-from swarmlet.cluster.transport.mux import Agreed, Ended, Event, Reason, Received, Reset, Stream, Urgency
+from swarmlet.cluster.transport.mux import (
+    DataReceived,
+    Event,
+    HelloReceived,
+    ResetReason,
+    Stream,
+    StreamEnded,
+    StreamReset,
+    Urgency,
+)
 from swarmlet.cluster.transport.mux.stream import MessageTooLarge
-from swarmlet.cluster.transport.rpc.bundles import BODY_BYTES_MAX, Bundler
+from swarmlet.cluster.transport.rpc.bundles import BODY_BYTES_MAX, CallBatcher
 from swarmlet.cluster.transport.rpc.duplex import DuplexStream
-from swarmlet.cluster.transport.rpc.requests import MESSAGE_BYTES_MAX, Form, decode_refusal, encode_request
-from swarmlet.cluster.transport.rpc.session import Session
+from swarmlet.cluster.transport.rpc.requests import MESSAGE_BYTES_MAX, RequestKind, decode_remote_error, encode_request
+from swarmlet.cluster.transport.rpc.session import RpcSession
 
-TOO_MUCH = "this peer has too much to do"
+BUSY_MESSAGE = "this peer has too much to do"
 OPEN_REQUESTS_MAX = 4096
 """Maximum number of open calls and streams per connection. Further requests are rejected."""
 
 
-class RpcClient(Session):
+class RpcClient(RpcSession):
     """The RPC client of a `PeerLink`. Requests made before it is connected are queued."""
 
     def __init__(self, target: Target, on_lost: Callable[["RpcClient"], None]) -> None:
@@ -31,8 +40,8 @@ class RpcClient(Session):
         self._calls: dict[Stream, asyncio.Future[bytes]] = {}
         self._items: dict[Stream, DuplexStream] = {}
         self._notifications: dict[tuple[str, Urgency], Stream] = {}
-        self._bundler = Bundler(partial(self.call, form=Form.BUNDLE))
-        self.has_answered = False
+        self._bundler = CallBatcher(partial(self.call, form=RequestKind.BUNDLE))
+        self.has_responded = False
         self._ended: PeerUnavailable | None = None
         """The error that ended this client, raised for all later requests."""
 
@@ -63,33 +72,33 @@ class RpcClient(Session):
         self._calls.clear()
         self._items.clear()
 
-    def look_after(self, now: float) -> None:
+    def check_keepalive(self, now: float) -> None:
         """Ping a silent peer and abort if it stays silent. The owner calls this periodically."""
         if not self.mux.tick(now):
             self.abort()
-        self.write_out()
+        self.flush_output()
 
     def notify(self, method: str, body: bytes, urgency: Urgency) -> bool:
         """Send a one-way message without blocking. Return False if it was dropped."""
-        if self._ended is not None or not self.has_room:
+        if self._ended is not None or not self.has_capacity:
             return False
         stream = self._notifications.get((method, urgency))
-        if stream is None or stream.is_over:
+        if stream is None or stream.is_closed:
             stream = self._notifications[method, urgency] = self.mux.open(urgency)
-            self.mux.send(stream, encode_request(Form.NOTIFY, method), ends_message=True)
+            self.mux.send(stream, encode_request(RequestKind.NOTIFY, method), ends_message=True)
         self.mux.send(stream, body, ends_message=True)
-        self.write_out()
+        self.flush_output()
         return True
 
-    def call(self, method: str, body: bytes, form: Form = Form.CALL) -> asyncio.Future[bytes]:
+    def call(self, method: str, body: bytes, form: RequestKind = RequestKind.CALL) -> asyncio.Future[bytes]:
         """Send a request and return a future for the response. There is no timeout; cancel the future instead."""
-        stream = self._ask(form, method, body)
+        stream = self._send_request(form, method, body)
         response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self._calls[stream] = response
         response.add_done_callback(partial(self._call_ended, stream))
         return response
 
-    def call_bundled(self, method: str, body: bytes) -> asyncio.Future[bytes]:
+    def call_batched(self, method: str, body: bytes) -> asyncio.Future[bytes]:
         """Send a request like `call`, batched with others of this loop iteration if it is small."""
         if len(body) > BODY_BYTES_MAX:
             return self.call(method, body)
@@ -97,7 +106,7 @@ class RpcClient(Session):
 
     async def stream(self, method: str, body: bytes) -> AsyncGenerator[bytes, None]:
         """Send a streaming request and yield the peer's items."""
-        stream = self._ask(Form.ITEMS, method, body)
+        stream = self._send_request(RequestKind.ITEMS, method, body)
         items = self._items[stream] = DuplexStream(self, stream, MESSAGE_BYTES_MAX)
         try:
             while True:
@@ -110,25 +119,25 @@ class RpcClient(Session):
 
     async def duplex(self, method: str, body: bytes, near: Channel) -> None:
         """Connect a local channel to the peer's bidirectional handler until that returns."""
-        stream = self._ask(Form.ITEMS, method, body, ends=False)
+        stream = self._send_request(RequestKind.ITEMS, method, body, ends=False)
         far = self._items[stream] = DuplexStream(self, stream)
         try:
-            await far.join(near)
+            await far.bridge(near)
         finally:
             self._items.pop(stream, None)
             self._forget(stream)
 
-    def _ask(self, form: Form, method: str, body: bytes, *, ends: bool = True) -> Stream:
+    def _send_request(self, form: RequestKind, method: str, body: bytes, *, ends: bool = True) -> Stream:
         if self._ended is not None:
             raise self._ended
         if len(self._calls) + len(self._items) >= OPEN_REQUESTS_MAX:
             raise PeerBusy(self._target, f"{OPEN_REQUESTS_MAX} requests are open already")
-        if not self.has_room:
+        if not self.has_capacity:
             raise PeerBusy(self._target, "its backlog is full")
         request = encode_request(form, method, body)
-        stream = self.mux.open(Urgency.BULK if form is Form.ITEMS else Urgency.NORMAL)
+        stream = self.mux.open(Urgency.BULK if form is RequestKind.ITEMS else Urgency.NORMAL)
         self.mux.send(stream, request, ends_message=True, ends=ends)
-        self.write_out()
+        self.flush_output()
         return stream
 
     def _call_ended(self, stream: Stream, _answer: asyncio.Future[bytes]) -> None:
@@ -137,34 +146,34 @@ class RpcClient(Session):
             self._forget(stream)
 
     def _forget(self, stream: Stream) -> None:
-        if not stream.is_over:
+        if not stream.is_closed:
             self.mux.reset(stream)
-            self.write_out()
+            self.flush_output()
 
     # Incoming events
 
     def on_event(self, event: Event) -> None:
         """Route a multiplexer event to the call or stream that it belongs to."""
-        if isinstance(event, Agreed):
+        if isinstance(event, HelloReceived):
             return  # a hello does not count as a response
-        self.has_answered = True
+        self.has_responded = True
         match event:
-            case Received():
+            case DataReceived():
                 try:
                     self._on_received(event.stream, event)
                 except MessageTooLarge as error:
                     self._fail(event.stream, RemoteError(type(error).__name__, str(error)))
-            case Ended() if event.stream not in self._calls and event.stream not in self._items:
+            case StreamEnded() if event.stream not in self._calls and event.stream not in self._items:
                 pass  # the normal end after a response
-            case Ended(stream, failure):
-                self._fail(stream, StopAsyncIteration() if failure is None else decode_refusal(failure))
-            case Reset(stream, reason):
+            case StreamEnded(stream, failure):
+                self._fail(stream, StopAsyncIteration() if failure is None else decode_remote_error(failure))
+            case StreamReset(stream, reason):
                 given_up = PeerUnavailable(self._target, "it gave the request up")
-                self._fail(stream, RemoteError(BUSY, TOO_MUCH) if reason is Reason.REFUSED else given_up)
+                self._fail(stream, RemoteError(BUSY, BUSY_MESSAGE) if reason is ResetReason.REFUSED else given_up)
 
-    def _on_received(self, stream: Stream, received: Received) -> None:
+    def _on_received(self, stream: Stream, received: DataReceived) -> None:
         if stream in self._calls:
-            response = self.whole(received)
+            response = self.assemble_message(received)
             if response is not None:
                 waiting = self._calls.pop(stream)
                 if not waiting.done():

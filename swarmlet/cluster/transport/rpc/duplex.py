@@ -8,10 +8,10 @@
 
 import asyncio
 
-from swarmlet._util.channel import Channel, alongside
+from swarmlet._util.channel import Channel, run_with_background
 from swarmlet.cluster.transport.errors import RemoteError
-from swarmlet.cluster.transport.mux import Messages, MessageTooLarge, Received, Stream
-from swarmlet.cluster.transport.rpc.session import Session
+from swarmlet.cluster.transport.mux import DataReceived, MessageAssembler, MessageTooLarge, Stream
+from swarmlet.cluster.transport.rpc.session import RpcSession
 
 DUPLEX_MESSAGE_BYTES_MAX = 1 << 20
 
@@ -19,9 +19,9 @@ DUPLEX_MESSAGE_BYTES_MAX = 1 << 20
 class DuplexStream:
     """One end of a bidirectional message stream on an RPC connection."""
 
-    def __init__(self, session: Session, stream: Stream, message_bytes_max: int = DUPLEX_MESSAGE_BYTES_MAX) -> None:
+    def __init__(self, session: RpcSession, stream: Stream, message_bytes_max: int = DUPLEX_MESSAGE_BYTES_MAX) -> None:
         self._session, self._stream = session, stream
-        self._messages = Messages(message_bytes_max)
+        self._messages = MessageAssembler(message_bytes_max)
         self._arrived = asyncio.Event()
         self._error: Exception | None = None
 
@@ -32,8 +32,8 @@ class DuplexStream:
     async def send(self, message: bytes) -> None:
         """Send a message, waiting while the stream's backlog is large."""
         self._session.mux.send(self._stream, message, ends_message=True)
-        self._session.write_out()
-        await self._session.writable(self._stream)
+        self._session.flush_output()
+        await self._session.wait_writable(self._stream)
 
     async def receive(self) -> bytes:
         """Return the next message. After the last one, raise the error that was passed to `end`."""
@@ -46,16 +46,16 @@ class DuplexStream:
         self._consumed(cost_bytes)
         return message
 
-    async def join(self, near: Channel) -> None:
+    async def bridge(self, near: Channel) -> None:
         """Forward messages between the client's channel and the peer's handler until the handler returns."""
         try:
             await self.receive()
             await near.accept()
-            await alongside(_pass_on(self, near), _pass_on(near, self))
+            await run_with_background(_forward(self, near), _forward(near, self))
         except StopAsyncIteration:
             return
 
-    def add(self, received: Received) -> None:
+    def add(self, received: DataReceived) -> None:
         """Buffer data received from the multiplexer."""
         try:
             self._consumed(self._messages.add(received))
@@ -69,11 +69,11 @@ class DuplexStream:
         self._arrived.set()
 
     def _consumed(self, cost_bytes: int) -> None:
-        self._session.mux.consumed(self._stream, cost_bytes)
+        self._session.mux.mark_consumed(self._stream, cost_bytes)
         if self._session.mux.has_output:
-            self._session.write_out()
+            self._session.flush_output()
 
 
-async def _pass_on(source: Channel, sink: Channel) -> None:
+async def _forward(source: Channel, sink: Channel) -> None:
     while True:
         await sink.send(await source.receive())

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import structlog
 from msgspec import Struct, field
 
-from swarmlet._util.channel import Channel, alongside
+from swarmlet._util.channel import Channel, run_with_background
 from swarmlet.cluster.transport.errors import NOT_PERMITTED, REMOVED, RemoteError
 from swarmlet.cluster.transport.mux import ProtocolViolation
 from swarmlet.errors import SwarmletError
@@ -16,8 +16,8 @@ from swarmlet.model.ids import NodeId
 
 NotifyHandler = Callable[[NodeId, bytes], None]
 """Called from the event loop; must not block."""
-Answer = Coroutine[Any, Any, bytes] | asyncio.Future[bytes]
-CallHandler = Callable[[NodeId, bytes], Answer]
+PendingResponse = Coroutine[Any, Any, bytes] | asyncio.Future[bytes]
+CallHandler = Callable[[NodeId, bytes], PendingResponse]
 """Usually a coroutine function. A high-rate handler may instead return a future, without blocking, to save a task."""
 StreamHandler = Callable[[NodeId, bytes], AsyncIterator[bytes]]
 DuplexHandler = Callable[[NodeId, bytes, Channel], Coroutine[Any, Any, None]]
@@ -38,14 +38,14 @@ log = structlog.get_logger()
 T = TypeVar("T")
 
 
-class FaultLog:
+class RateLimitedErrorLog:
     """A log of handler failures, rate-limited per event and method since a peer can cause one per message."""
 
     def __init__(self) -> None:
         self._last: dict[tuple[str, str], tuple[float, int]] = {}
         """Time of the last log line and the number suppressed since. Only registered methods get here."""
 
-    def tell(self, event: str, method: str, now: float, **fields: object) -> None:
+    def report(self, event: str, method: str, now: float, **fields: object) -> None:
         """Log a failure, unless the same event was logged for this method recently."""
         logged_at, left_out = self._last.get((event, method), (None, 0))
         if logged_at is not None and now < logged_at + FAULTS_LOGGED_EVERY_S:
@@ -55,14 +55,14 @@ class FaultLog:
         (log.error if "exc_info" in fields else log.warning)(event, method=method, left_out=left_out, **fields)
 
 
-_faults = FaultLog()
+_faults = RateLimitedErrorLog()
 """Process-wide, like the log itself."""
 
 
 class Handlers(Struct):
     """The RPC handlers by method name, with the authorization check."""
 
-    may_ask: Callable[[NodeId, str], bool] = lambda _peer, _method: True
+    is_authorized: Callable[[NodeId, str], bool] = lambda _peer, _method: True
     notify: dict[str, NotifyHandler] = field(default_factory=dict)
     call: dict[str, CallHandler] = field(default_factory=dict)
     stream: dict[str, StreamHandler] = field(default_factory=dict)
@@ -73,35 +73,35 @@ class Handlers(Struct):
     violations: int = 0
     """Connections closed for a protocol violation."""
 
-    def broke_protocol(self, sender: NodeId, error: ProtocolViolation) -> None:
+    def record_violation(self, sender: NodeId, error: ProtocolViolation) -> None:
         """Count and log a peer's protocol violation."""
         self.violations += 1
-        _faults.tell("peer_protocol_violation", "", time.monotonic(), peer=sender, problem=str(error))
+        _faults.report("peer_protocol_violation", "", time.monotonic(), peer=sender, problem=str(error))
 
     def run_notify(self, sender: NodeId, method: str, body: bytes) -> None:
         """Run a notification's handler. Unknown and unauthorized methods are ignored."""
         handler = self.notify.get(method)
-        if handler is None or not self.may_ask(sender, method):
+        if handler is None or not self.is_authorized(sender, method):
             return
         try:
             handler(sender, body)
         except Exception as error:  # noqa: BLE001 - it is counted and logged
             # One bad notification must not close the connection that other messages share.
             self.notifies_failed += 1
-            _faults.tell("notify_handler_failed", method, time.monotonic(), peer=sender, exc_info=error)
+            _faults.report("notify_handler_failed", method, time.monotonic(), peer=sender, exc_info=error)
 
-    def of_call(self, sender: NodeId, method: str) -> CallHandler:
+    def get_call_handler(self, sender: NodeId, method: str) -> CallHandler:
         """Return the handler for a call, or raise `RemoteError` if the method is unknown or not permitted.
 
         Pass the handler's errors through `as_remote_error`.
         """
-        return self._found(self.call, sender, method)
+        return self._lookup(self.call, sender, method)
 
-    def _found(self, handlers: Mapping[str, T], sender: NodeId, method: str) -> T:
+    def _lookup(self, handlers: Mapping[str, T], sender: NodeId, method: str) -> T:
         handler = handlers.get(method)
         if handler is None:
             raise RemoteError(UNKNOWN_METHOD, f"this peer has no method {method!r}")
-        if not self.may_ask(sender, method):
+        if not self.is_authorized(sender, method):
             raise RemoteError(
                 NOT_PERMITTED,
                 f"{method} is not for node {sender}: its role does not allow it, or this peer does not know it",
@@ -110,7 +110,7 @@ class Handlers(Struct):
 
     async def run_stream(self, sender: NodeId, method: str, body: bytes) -> AsyncGenerator[bytes, None]:
         """Run a streaming handler and yield its items. Raises only `RemoteError`; closing early closes the handler."""
-        handler = self._found(self.stream, sender, method)
+        handler = self._lookup(self.stream, sender, method)
         items = handler(sender, body)
         try:
             async for item in items:
@@ -127,18 +127,18 @@ class Handlers(Struct):
         async def keep_checking() -> None:
             while True:
                 await asyncio.sleep(RECHECK_EVERY_S)
-                self._found(self.duplex, sender, method)
+                self._lookup(self.duplex, sender, method)
 
         try:
-            await alongside(self._found(self.duplex, sender, method)(sender, body, channel), keep_checking())
+            await run_with_background(self._lookup(self.duplex, sender, method)(sender, body, channel), keep_checking())
         except Exception as error:
             raise as_remote_error(error, method, sender) from error
 
 
-class ForTheRemoved(Handlers):
+class RemovedNodeHandlers(Handlers):
     """Handlers for a removed node, which reject every call with that reason."""
 
-    def of_call(self, sender: NodeId, method: str) -> CallHandler:
+    def get_call_handler(self, sender: NodeId, method: str) -> CallHandler:
         """Raise a `RemoteError` saying that the caller was removed from the cluster."""
         raise RemoteError(REMOVED, f"node {sender} was removed from the cluster")
 
@@ -149,5 +149,5 @@ def as_remote_error(error: Exception, method: str, sender: NodeId) -> RemoteErro
         return error
     if isinstance(error, SwarmletError):
         return RemoteError(type(error).__name__, str(error))
-    _faults.tell("handler_failed", method, time.monotonic(), peer=sender, exc_info=error)
+    _faults.report("handler_failed", method, time.monotonic(), peer=sender, exc_info=error)
     return RemoteError(INTERNAL_ERROR, f"{type(error).__name__} in the peer's handler of {method}; see its log")

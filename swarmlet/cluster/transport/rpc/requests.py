@@ -23,12 +23,12 @@ from swarmlet.cluster.transport.mux.frames import REASON_BYTES_MAX
 REQUEST_BYTES_MAX = 8 << 20
 MESSAGE_BYTES_MAX = REQUEST_BYTES_MAX - 512
 """Maximum body size, which leaves space for the method name."""
-REFUSAL_CHARACTERS_MAX = REASON_BYTES_MAX // 4 - 64
+ERROR_CHARACTERS_MAX = REASON_BYTES_MAX // 4 - 64
 """Maximum length of an error message, at up to four bytes per character."""
 UNREADABLE = "Unreadable"
 
 
-class Form(IntEnum):
+class RequestKind(IntEnum):
     """The kind of an RPC request."""
 
     CALL = 0
@@ -38,17 +38,17 @@ class Form(IntEnum):
     BUNDLE = 4
 
 
-_FORMS = tuple(Form)
+_FORMS = tuple(RequestKind)
 """Request kinds by number; faster than calling the enum."""
 
 
-def encode_request(form: Form, method: str, body: bytes = b"") -> bytes:
+def encode_request(form: RequestKind, method: str, body: bytes = b"") -> bytes:
     """Encode the first message of an RPC stream. Raises `FrameTooLarge`."""
     name = method.encode()
-    return b"".join((bytes((form, len(name))), name, checked(body)))
+    return b"".join((bytes((form, len(name))), name, check_message_size(body)))
 
 
-def decode_request(message: bytes) -> tuple[Form, str, bytes]:
+def decode_request(message: bytes) -> tuple[RequestKind, str, bytes]:
     """Decode a request into its kind, method and body. Raises `ProtocolViolation`."""
     try:
         end = 2 + message[1]
@@ -57,15 +57,15 @@ def decode_request(message: bytes) -> tuple[Form, str, bytes]:
         raise ProtocolViolation("a stream that begins with no request") from error
 
 
-def encode_refusal(error: RemoteError) -> bytes:
+def encode_remote_error(error: RemoteError) -> bytes:
     """Encode an error response, truncating a long message."""
     text = error.message
-    if len(text) > REFUSAL_CHARACTERS_MAX:
-        text = text[: REFUSAL_CHARACTERS_MAX - 1] + "…"
+    if len(text) > ERROR_CHARACTERS_MAX:
+        text = text[: ERROR_CHARACTERS_MAX - 1] + "…"
     return msgpack.packb((error.code, text))
 
 
-def decode_refusal(refusal: bytes) -> RemoteError:
+def decode_remote_error(refusal: bytes) -> RemoteError:
     """Decode an error response. An unreadable one becomes a generic `RemoteError`."""
     try:
         code, text = msgpack.unpackb(refusal)
@@ -74,7 +74,7 @@ def decode_refusal(refusal: bytes) -> RemoteError:
         return RemoteError(UNREADABLE, "the peer failed, and said why in a way that this release can't read")
 
 
-def checked(body: bytes) -> bytes:
+def check_message_size(body: bytes) -> bytes:
     """Return the body, or raise `FrameTooLarge` if it exceeds the message size limit."""
     if len(body) > MESSAGE_BYTES_MAX:
         raise FrameTooLarge(len(body), MESSAGE_BYTES_MAX)

@@ -14,28 +14,28 @@ from typing import Any
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.cluster.transport.errors import BUSY, FrameTooLarge, RemoteError
 from swarmlet.cluster.transport.mux import (
-    Agreed,
-    Ended,
+    DataReceived,
     Event,
+    HelloReceived,
     MessageTooLarge,
     ProtocolViolation,
-    Reason,
-    Received,
-    Reset,
+    ResetReason,
     Stream,
+    StreamEnded,
+    StreamReset,
 )
-from swarmlet.cluster.transport.rpc.bundles import answer_bundle, decode_bundle
+from swarmlet.cluster.transport.rpc.bundles import decode_batch, serve_batch
 from swarmlet.cluster.transport.rpc.duplex import DuplexStream
 from swarmlet.cluster.transport.rpc.handlers import CallHandler, Handlers, as_remote_error
-from swarmlet.cluster.transport.rpc.requests import Form, checked, decode_request, encode_refusal
-from swarmlet.cluster.transport.rpc.session import Session
+from swarmlet.cluster.transport.rpc.requests import RequestKind, check_message_size, decode_request, encode_remote_error
+from swarmlet.cluster.transport.rpc.session import RpcSession
 from swarmlet.model.ids import NodeId
 
 RUNNING_MAX = 1024
 """Maximum number of concurrent calls and streams per peer. The last batch may exceed it."""
 
 
-class RpcServer(Session):
+class RpcServer(RpcSession):
     """The protocol that serves RPC requests on an accepted connection."""
 
     def __init__(
@@ -70,32 +70,32 @@ class RpcServer(Session):
     def on_event(self, event: Event) -> None:
         """Dispatch a multiplexer event: a request, a cancellation or the peer's hello."""
         match event:
-            case Received():
+            case DataReceived():
                 self._on_received(event.stream, event)
-            case Ended():
+            case StreamEnded():
                 self._notified.pop(event.stream, None)
-            case Reset(stream):
+            case StreamReset(stream):
                 self._notified.pop(stream, None)
                 if stream in self._running:
                     self._running[stream].cancel()
-            case Agreed():
+            case HelloReceived():
                 self._on_hello()
 
     def on_violation(self, error: ProtocolViolation) -> None:
         """Count and log the peer's protocol violation."""
-        self._handlers.broke_protocol(self.peer, error)
+        self._handlers.record_violation(self.peer, error)
 
-    def _on_received(self, stream: Stream, received: Received) -> None:
+    def _on_received(self, stream: Stream, received: DataReceived) -> None:
         if (duplex := self._duplex.get(stream)) is not None:
             duplex.add(received)
             return
-        if stream.has_ended_here and stream not in self._notified:
-            self.mux.consumed(stream, received.cost_bytes)  # in flight when the handler returned
+        if stream.has_ended_locally and stream not in self._notified:
+            self.mux.mark_consumed(stream, received.cost_bytes)  # in flight when the handler returned
             return
         try:
-            message = self.whole(received)
+            message = self.assemble_message(received)
         except MessageTooLarge:
-            self.mux.reset(stream, Reason.REFUSED)
+            self.mux.reset(stream, ResetReason.REFUSED)
             return
         if message is None:
             return
@@ -107,34 +107,36 @@ class RpcServer(Session):
         else:
             self._on_request(stream, *decode_request(message))
 
-    def _on_request(self, stream: Stream, form: Form, method: str, body: bytes) -> None:
-        if form is Form.NOTIFY:
+    def _on_request(self, stream: Stream, form: RequestKind, method: str, body: bytes) -> None:
+        if form is RequestKind.NOTIFY:
             self._notified[stream] = method
             self.mux.end(stream)
         elif len(self._running) + self._bundled >= RUNNING_MAX:
             self._fail(stream, method, RemoteError(BUSY, f"{RUNNING_MAX} requests of this peer are running already"))
-        elif form in (Form.CALL, Form.BUNDLE):
+        elif form in (RequestKind.CALL, RequestKind.BUNDLE):
             self._begin_call(stream, form, method, body)
-        elif form is Form.ITEMS and method in self._handlers.duplex:
+        elif form is RequestKind.ITEMS and method in self._handlers.duplex:
             duplex = self._duplex[stream] = DuplexStream(self, stream)
             answering = self._handlers.run_duplex(self.peer, method, body, duplex)
             task = self._running[stream] = self._scope.spawn(answering, is_heard=True)
             task.add_done_callback(partial(self._duplex_ended, stream, method))
-        elif form is Form.ITEMS:
-            task = self._running[stream] = self._scope.spawn(self._answer_items(stream, method, body))
+        elif form is RequestKind.ITEMS:
+            task = self._running[stream] = self._scope.spawn(self._stream_items(stream, method, body))
             task.add_done_callback(lambda _: self._running.pop(stream, None))
         else:
             raise ProtocolViolation("a relay on a connection for calls")
 
-    def _begin_call(self, stream: Stream, form: Form, method: str, body: bytes) -> None:
+    def _begin_call(self, stream: Stream, form: RequestKind, method: str, body: bytes) -> None:
         try:
-            begin = partial(self._begin, self._handlers.of_call(self.peer, method))
-            response = self._begin_bundle(method, decode_bundle(body), begin) if form is Form.BUNDLE else begin(body)
+            begin = partial(self._begin, self._handlers.get_call_handler(self.peer, method))
+            response = (
+                self._begin_bundle(method, decode_batch(body), begin) if form is RequestKind.BUNDLE else begin(body)
+            )
         except Exception as error:  # noqa: BLE001 - sent to the caller
             self._fail(stream, method, error)
             return
         self._running[stream] = response
-        response.add_done_callback(partial(self._answered, stream, method))
+        response.add_done_callback(partial(self._send_response, stream, method))
 
     def _begin(self, handler: CallHandler, body: bytes) -> asyncio.Future[bytes]:
         response = handler(self.peer, body)
@@ -147,32 +149,32 @@ class RpcServer(Session):
             self._bundled -= len(bodies) - 1
 
         self._bundled += len(bodies) - 1
-        answer = answer_bundle(bodies, begin, lambda error: as_remote_error(error, method, self.peer))
+        answer = serve_batch(bodies, begin, lambda error: as_remote_error(error, method, self.peer))
         answer.add_done_callback(ended)
         return answer
 
-    def _answered(self, stream: Stream, method: str, response: asyncio.Future[bytes]) -> None:
+    def _send_response(self, stream: Stream, method: str, response: asyncio.Future[bytes]) -> None:
         self._running.pop(stream, None)
         if response.cancelled():
             return
         try:
-            self.mux.send(stream, checked(response.result()), ends_message=True, ends=True)
-            self.write_out()
+            self.mux.send(stream, check_message_size(response.result()), ends_message=True, ends=True)
+            self.flush_output()
         except Exception as error:  # noqa: BLE001 - sent to the caller
             self._fail(stream, method, error)
 
-    async def _answer_items(self, stream: Stream, method: str, body: bytes) -> None:
+    async def _stream_items(self, stream: Stream, method: str, body: bytes) -> None:
         try:
             async with aclosing(self._handlers.run_stream(self.peer, method, body)) as items:
                 async for item in items:
-                    self.mux.send(stream, checked(item), ends_message=True)
-                    self.write_out()
-                    await self.writable(stream)
+                    self.mux.send(stream, check_message_size(item), ends_message=True)
+                    self.flush_output()
+                    await self.wait_writable(stream)
         except (RemoteError, FrameTooLarge) as error:
             self._fail(stream, method, error)
             return
         self.mux.end(stream)
-        self.write_out()
+        self.flush_output()
 
     def _duplex_ended(self, stream: Stream, method: str, task: asyncio.Task[None]) -> None:
         del self._running[stream], self._duplex[stream]
@@ -182,8 +184,8 @@ class RpcServer(Session):
             self._fail(stream, method, error)
         else:
             self.mux.end(stream)
-        self.write_out()
+        self.flush_output()
 
     def _fail(self, stream: Stream, method: str, error: Exception) -> None:
-        self.mux.fail(stream, encode_refusal(as_remote_error(error, method, self.peer)))
-        self.write_out()
+        self.mux.fail(stream, encode_remote_error(as_remote_error(error, method, self.peer)))
+        self.flush_output()

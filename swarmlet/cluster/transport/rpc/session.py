@@ -2,12 +2,12 @@
 
 - All output of one loop iteration is sent in one write. The transport gets `TRANSPORT_BUFFER_BYTES` at a time; the rest
   stays in the multiplexer, where urgent data can overtake it.
-- Droppable messages are dropped above `BACKLOG_BYTES_MAX`. Bulk senders wait for their own stream (`writable`).
+- Droppable messages are dropped above `BACKLOG_BYTES_MAX`. Bulk senders wait for their own stream (`wait_writable`).
 """
 
 import asyncio
 
-from swarmlet.cluster.transport.mux import Messages, MessageTooLarge, Received, Stream
+from swarmlet.cluster.transport.mux import DataReceived, MessageAssembler, MessageTooLarge, Stream
 from swarmlet.cluster.transport.protocol import MuxProtocol
 from swarmlet.cluster.transport.rpc.requests import REQUEST_BYTES_MAX
 
@@ -20,7 +20,7 @@ ARRIVING_BYTES_MAX = 64 << 20
 """Limit on the total size of incomplete messages on streams that are read eagerly."""
 
 
-class Session(MuxProtocol):
+class RpcSession(MuxProtocol):
     """Base protocol of the RPC client and server. Data sent after the connection is lost is discarded."""
 
     def __init__(self, *, has_dialled: bool) -> None:
@@ -28,14 +28,14 @@ class Session(MuxProtocol):
         self._is_scheduled = False
         self._is_full = False
         self._waiting: dict[Stream, asyncio.Event] = {}
-        self._arriving: dict[Stream, Messages] = {}
+        self._arriving: dict[Stream, MessageAssembler] = {}
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Set the write buffer limit and send the queued output."""
         super().connection_made(transport)
         assert self.wire is not None
         self.wire.set_write_buffer_limits(high=TRANSPORT_BUFFER_BYTES)
-        self.write_out()
+        self.flush_output()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Wake all senders that are blocked by backpressure."""
@@ -44,20 +44,20 @@ class Session(MuxProtocol):
             has_room.set()
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the send backlog is small enough to accept droppable messages."""
         return self.mux.queued_bytes < BACKLOG_BYTES_MAX
 
-    def whole(self, received: Received) -> bytes | None:
+    def assemble_message(self, received: DataReceived) -> bytes | None:
         """Add received data and return the message that it completes, if any. Raises `MessageTooLarge`."""
         stream = received.stream
         messages = self._arriving.get(stream)
         if messages is None:
             if received.ends_message:
-                self.mux.consumed(stream, received.cost_bytes)
+                self.mux.mark_consumed(stream, received.cost_bytes)
                 return bytes(received.data)
-            self._arriving = {other: parts for other, parts in self._arriving.items() if not other.is_over}
-            messages = self._arriving[stream] = Messages(REQUEST_BYTES_MAX)
+            self._arriving = {other: parts for other, parts in self._arriving.items() if not other.is_closed}
+            messages = self._arriving[stream] = MessageAssembler(REQUEST_BYTES_MAX)
         cost_bytes, message = messages.add(received), None
         if messages:
             message, rest_bytes = messages.take()
@@ -65,10 +65,10 @@ class Session(MuxProtocol):
             del self._arriving[stream]
         elif sum(parts.arriving_bytes for parts in self._arriving.values()) > ARRIVING_BYTES_MAX:
             raise MessageTooLarge(ARRIVING_BYTES_MAX)
-        self.mux.consumed(stream, cost_bytes)
+        self.mux.mark_consumed(stream, cost_bytes)
         return message
 
-    def write_out(self) -> None:
+    def flush_output(self) -> None:
         """Schedule a write of the multiplexer's output at the end of this loop iteration."""
         if not self._is_scheduled and not self._is_full:
             self._is_scheduled = True
@@ -82,10 +82,10 @@ class Session(MuxProtocol):
                 break
             self.wire.write(b"".join(output))
         for stream, drained in self._waiting.items():
-            if stream.queued_bytes <= STREAM_BACKLOG_BYTES or stream.is_over:
+            if stream.queued_bytes <= STREAM_BACKLOG_BYTES or stream.is_closed:
                 drained.set()
 
-    async def writable(self, stream: Stream) -> None:
+    async def wait_writable(self, stream: Stream) -> None:
         """Wait until the stream's backlog is small, or the stream or connection is closed."""
         if stream.queued_bytes <= STREAM_BACKLOG_BYTES or self.wire is None:
             return

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
 from swarmlet.machines.doctor.cluster.facts import ExaminedCluster, ExaminedNode
-from swarmlet.machines.doctor.results import CheckResult, Flaw, judged
+from swarmlet.machines.doctor.results import CheckProblem, CheckResult, build_check_results
 
 DAY_S = 86_400
 CLOCK_WARNING_S, CLOCK_FAILURE_S = 1.0, 60.0
@@ -18,70 +18,91 @@ def check_cluster(cluster: ExaminedCluster) -> list[CheckResult]:
     alive, voters = [node for node in nodes if node.is_alive], [node for node in nodes if node.votes]
     tried = sum(len(node.survey.links) for node in nodes)
     return [
-        *judged("quorum", _quorum(voters, cluster.leader), f"{cluster.leader} leads, all {len(voters)} voters answer"),
-        *judged("nodes", _nodes(nodes), f"{len(alive)} of {len(nodes)} alive"),
-        *judged("lag", _lag(alive), "every living node keeps up with the log"),
-        *judged("versions", _versions(alive), f"all run {_listed({node.version for node in alive})}"),
-        *judged("clocks", _clocks(alive), f"none is more than {CLOCK_WARNING_S:g} s off"),
-        *judged("certificates", _certificates(cluster), "none is near its end"),
-        *judged("links", _links(alive), f"TCP and UDP pass in all {tried} directions that were tried"),
+        *build_check_results(
+            "quorum", _check_quorum(voters, cluster.leader), f"{cluster.leader} leads, all {len(voters)} voters answer"
+        ),
+        *build_check_results("nodes", _check_nodes(nodes), f"{len(alive)} of {len(nodes)} alive"),
+        *build_check_results("lag", _check_lag(alive), "every living node keeps up with the log"),
+        *build_check_results(
+            "versions", _check_versions(alive), f"all run {_format_names({node.version for node in alive})}"
+        ),
+        *build_check_results("clocks", _check_clocks(alive), f"none is more than {CLOCK_WARNING_S:g} s off"),
+        *build_check_results("certificates", _check_certificates(cluster), "none is near its end"),
+        *build_check_results(
+            "links", _check_links(alive), f"TCP and UDP pass in all {tried} directions that were tried"
+        ),
     ]
 
 
-def _quorum(voters: Sequence[ExaminedNode], leader: str | None) -> Iterator[Flaw]:
+def _check_quorum(voters: Sequence[ExaminedNode], leader: str | None) -> Iterator[CheckProblem]:
     away = [voter.name for voter in voters if not voter.is_alive or voter.health == "silent"]
     present, needed = len(voters) - len(away), len(voters) // 2 + 1
-    message, fix = f"{present} of {len(voters)} voters answer, and {needed} are needed", f"bring {_listed(away)} back"
+    message, fix = (
+        f"{present} of {len(voters)} voters answer, and {needed} are needed",
+        f"bring {_format_names(away)} back",
+    )
     if not voters:
-        yield Flaw("failure", "this node belongs to no cluster yet", "`swarmlet status` says what it waits for")
+        yield CheckProblem("failure", "this node belongs to no cluster yet", "`swarmlet status` says what it waits for")
     elif present < needed:
-        yield Flaw("failure", message, f"{fix}; if they are lost for good, see `swarmlet cluster recover --help`")
+        yield CheckProblem(
+            "failure", message, f"{fix}; if they are lost for good, see `swarmlet cluster recover --help`"
+        )
     elif leader is None:
-        yield Flaw("failure", "the voters have no leader", "mend their links, and run `swarmlet doctor` on each")
+        yield CheckProblem(
+            "failure", "the voters have no leader", "mend their links, and run `swarmlet doctor` on each"
+        )
     elif away:
-        yield Flaw(
+        yield CheckProblem(
             "warning", message, f"{fix}, or join another voter (`swarmlet cluster join-token create --role voter`)"
         )
     elif present == needed:
         fix = "join hosts until three vote (`swarmlet cluster join-token create --role voter`)"
-        yield Flaw("note", "nothing can be changed once a single voter fails", fix)
+        yield CheckProblem("note", "nothing can be changed once a single voter fails", fix)
 
 
-def _nodes(nodes: Sequence[ExaminedNode]) -> Iterator[Flaw]:
+def _check_nodes(nodes: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
     for node in nodes:
         fix = f"run `swarmlet doctor` on {node.name}"
         if node.is_alive:
-            yield from (Flaw("warning", f"{node.name}: {problem}", fix) for problem in node.problems[:PROBLEMS_MAX])
+            yield from (
+                CheckProblem("warning", f"{node.name}: {problem}", fix) for problem in node.problems[:PROBLEMS_MAX]
+            )
         else:
-            yield Flaw("warning", f"{node.name} is down", f"{fix}; if it is lost, `swarmlet node rm {node.name}`")
+            yield CheckProblem(
+                "warning", f"{node.name} is down", f"{fix}; if it is lost, `swarmlet node rm {node.name}`"
+            )
 
 
-def _lag(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:
+def _check_lag(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
     if all(member.lag is None for member in alive):
-        yield Flaw("skipped", "no leader says how far the nodes' logs are", "mend the quorum and the links first")
+        yield CheckProblem(
+            "skipped", "no leader says how far the nodes' logs are", "mend the quorum and the links first"
+        )
     for node in alive:
         fix = f"run `swarmlet doctor` on {node.name}, for its disk and its links"
         if node.health == "behind":
-            yield Flaw("warning", f"{node.name} is {node.lag} entries behind the leader", fix)
+            yield CheckProblem("warning", f"{node.name} is {node.lag} entries behind the leader", fix)
         elif node.health == "silent":
-            yield Flaw("warning", f"{node.name} is alive, but does not answer the leader", fix)
+            yield CheckProblem("warning", f"{node.name} is alive, but does not answer the leader", fix)
 
 
-def _versions(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:
+def _check_versions(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
     names = defaultdict(list)
     for node in alive:
         if node.version:
             names[node.level, node.version].append(node.name)
     if len(names) > 1:
-        groups = (f"{version} (level {level}) on {_listed(names[level, version])}" for level, version in sorted(names))
-        yield Flaw("warning", f"releases differ: {'; '.join(groups)}", "upgrade the older nodes, one at a time")
+        groups = (
+            f"{version} (level {level}) on {_format_names(names[level, version])}" for level, version in sorted(names)
+        )
+        yield CheckProblem("warning", f"releases differ: {'; '.join(groups)}", "upgrade the older nodes, one at a time")
 
 
-def _clocks(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:
+def _check_clocks(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
     """Compare clocks with the voters' median, because the local clock may be wrong and workers are untrusted."""
     readings = [(node, node.survey.ahead_s) for node in alive if node.survey.ahead_s is not None]
     if unknown := [node.name for node in alive if node.survey.ahead_s is None]:
-        yield Flaw("skipped", f"{_listed(unknown)} did not tell the time", "mend the links first")
+        yield CheckProblem("skipped", f"{_format_names(unknown)} did not tell the time", "mend the links first")
     if not readings:
         return
     trusted = sorted([reading for reading in readings if reading[0].votes] or readings, key=lambda reading: reading[1])
@@ -91,41 +112,41 @@ def _clocks(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:
         certain_s = off_s - node.survey.uncertainty_s - reference.survey.uncertainty_s
         if certain_s > CLOCK_WARNING_S:
             side = "ahead of" if ahead_s > right_s else "behind"
-            yield Flaw(
+            yield CheckProblem(
                 "failure" if certain_s > CLOCK_FAILURE_S else "warning",
                 f"the clock of {node.name} is {off_s:.0f} s {side} that of {reference.name}",
                 "run a time service on both: timedatectl set-ntp true, or apt-get install chrony",
             )
 
 
-def _certificates(cluster: ExaminedCluster) -> Iterator[Flaw]:
+def _check_certificates(cluster: ExaminedCluster) -> Iterator[CheckProblem]:
     for node in cluster.nodes:
         left_s, subject = node.certificate_left_s, f"the certificate of {node.name}"
         if left_s is not None and left_s <= 0:
             fix = f"if the clocks are right, join {node.name} again (`swarmlet cluster join-token create`)"
-            yield Flaw("failure", f"{subject} has expired", fix)
+            yield CheckProblem("failure", f"{subject} has expired", fix)
         elif left_s is not None and left_s < cluster.certificate_alarm_s:
             fix = f"start the agent of {node.name}; if it runs, `swarmlet status` there says why"
-            yield Flaw("warning", f"{subject} was not renewed, and expires in {left_s / DAY_S:.1f} days", fix)
+            yield CheckProblem("warning", f"{subject} was not renewed, and expires in {left_s / DAY_S:.1f} days", fix)
     for problem in cluster.certificate_problems:
-        yield Flaw(
+        yield CheckProblem(
             "warning",
             problem,
             "`swarmlet network cert renew` asks again, and `swarmlet network cert import` takes your own",
         )
 
 
-def _links(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:
+def _check_links(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
     """Yield one problem per unreachable port, listing all nodes that cannot reach it."""
     nodes, passes = {member.id: member for member in alive}, {}
     for node in alive:
         if node.survey.problem:
             message = f"{node.name} has not tried its links: {node.survey.problem}"
-            yield Flaw("skipped", message, f"run `swarmlet status` on {node.name}")
+            yield CheckProblem("skipped", message, f"run `swarmlet status` on {node.name}")
         for other in node.survey.links.keys() & nodes.keys():
             trial = node.survey.links[other]
             passes[node.id, other, "TCP", 0] = trial.reaches_agent
-            passes[node.id, other, "TCP", 1] = trial.reaches_traffic
+            passes[node.id, other, "TCP", 1] = trial.reaches_data_plane
             passes[other, node.id, "UDP", 0] = trial.hears
     closed = defaultdict(list)
     for (source, target, protocol, offset), has_passed in passes.items():
@@ -134,12 +155,12 @@ def _links(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:
             closed[nodes[target].name, protocol, nodes[target].port, offset, is_one_way].append(nodes[source].name)
     for (name, protocol, agent_port, offset, is_one_way), sources in sorted(closed.items()):
         port = agent_port + offset
-        message = f"{_listed(sources)} can't reach {name} at {protocol} port {port}"
+        message = f"{_format_names(sources)} can't reach {name} at {protocol} port {port}"
         fix = f"let {protocol} port {port} of {name} pass the firewalls of the hosts and of the network"
         message += ", though the other direction works" if is_one_way else ""
-        yield Flaw("failure", message, fix)
+        yield CheckProblem("failure", message, fix)
 
 
-def _listed(names: Iterable[str]) -> str:
+def _format_names(names: Iterable[str]) -> str:
     ordered = sorted(names)
     return ", ".join(ordered[:NAMES_MAX]) + (f" and {len(ordered) - NAMES_MAX} more" if ordered[NAMES_MAX:] else "")

@@ -7,24 +7,24 @@ from msgspec import Struct
 from swarmlet.model.ids import NodeId
 
 
-class LinkTrial(Struct, frozen=True):
+class ConnectivityResult(Struct, frozen=True):
     """The result of one node's connectivity test to another, as sent between agents."""
 
     reaches_agent: bool = True
-    reaches_traffic: bool = True
+    reaches_data_plane: bool = True
     """Whether a new TCP connection reached the data plane (`reaches_agent`: the agent)."""
     hears: bool = True
     """Whether a UDP datagram was received from the other node."""
 
 
-class NodeSurvey(Struct, frozen=True):
+class NodeProbeResult(Struct, frozen=True):
     """A node's measured clock offset and connectivity test results."""
 
     ahead_s: float | None = None
     """How far its clock is ahead of the requesting node's."""
     uncertainty_s: float = 0.0
     """Half the round trip."""
-    links: Mapping[NodeId, LinkTrial] = {}
+    links: Mapping[NodeId, ConnectivityResult] = {}
     problem: str = ""
     """Why it ran no connectivity tests."""
 
@@ -46,7 +46,7 @@ class ExaminedNode(Struct, frozen=True):
     certificate_left_s: float | None = None
     """None until the node's first certificate is on record."""
     problems: tuple[str, ...] = ()
-    survey: NodeSurvey = NodeSurvey()
+    survey: NodeProbeResult = NodeProbeResult()
 
 
 class ExaminedCluster(Struct, frozen=True):

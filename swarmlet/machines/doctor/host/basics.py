@@ -7,11 +7,11 @@ import socket
 from pathlib import Path
 
 from swarmlet.machines.doctor.host.checks import PROGRAMS, check_basics
-from swarmlet.machines.doctor.host.facts import BasicFacts, DiskFacts, RangeClash
+from swarmlet.machines.doctor.host.facts import BasicHostFacts, DiskFacts, IpRangeOverlap
 from swarmlet.machines.doctor.results import CheckResult
-from swarmlet.network.host.host_networks import ROUTES, network_within
+from swarmlet.network.host.host_networks import ROUTES, find_overlapping_network
 from swarmlet.node.config import Config
-from swarmlet.node.config.checks import ELSEWHERE
+from swarmlet.node.config.checks import ROUTE_PROBE_ADDRESSES
 from swarmlet.node.config.rules import is_loopback
 from swarmlet.node.runtime.cgroups import kernel_controllers
 
@@ -22,20 +22,20 @@ MTU_OPTIONS = {socket.AF_INET: (socket.IPPROTO_IP, 14), socket.AF_INET6: (socket
 """IP_MTU and IPV6_MTU: ip(7), ipv6(7)."""
 
 
-def examine_basics(config: Config) -> list[CheckResult]:
+def run_basic_host_checks(config: Config) -> list[CheckResult]:
     """Collect basic facts about this host and check them."""
     try:
-        return check_basics(_facts(config))
+        return check_basics(_collect_facts(config))
     except OSError as error:
         return [CheckResult("host", "warning", f"this host can't be examined: {error}", "run this as root")]
 
 
-def search_path() -> str:
+def program_search_path() -> str:
     """Return PATH extended with the system and Podman helper directories."""
     return f"{os.environ.get('PATH', os.defpath)}:{HELPERS}"
 
 
-def wanted_ranges(config: Config) -> dict[str, str]:
+def configured_ip_ranges(config: Config) -> dict[str, str]:
     """Return the configured service and task IP ranges by config key, or none if kernel networking is unused."""
     proxy = config.proxy
     if config.runtime.kind != "podman" or os.geteuid() != 0 or not proxy.virtual_addresses:
@@ -44,17 +44,17 @@ def wanted_ranges(config: Config) -> dict[str, str]:
     return {key: addresses for key, addresses in both.items() if addresses}
 
 
-def nearest_existing(path: Path) -> Path:
+def nearest_existing_path(path: Path) -> Path:
     """Return the path or its closest existing ancestor, with symlinks resolved."""
     return next(candidate for candidate in (path, *path.parents) if os.access(candidate, os.F_OK)).resolve()
 
 
-def disk_space(path: Path) -> DiskFacts:
+def measure_disk_space(path: Path) -> DiskFacts:
     """Return the size, free space and type of the file system that holds, or would hold, a path.
 
     Raises `OSError`.
     """
-    existing = nearest_existing(path)
+    existing = nearest_existing_path(path)
     stats = os.statvfs(existing)
     mounts = (line.split(b" ") for line in MOUNTS.read_bytes().split(b"\n") if line)
     kinds = {mount[1].replace(rb"\040", b" "): mount[2] for mount in mounts}
@@ -65,19 +65,19 @@ def disk_space(path: Path) -> DiskFacts:
     return DiskFacts(str(path), stats.f_blocks * block_bytes, stats.f_bavail * block_bytes, inodes, os.fsdecode(kind))
 
 
-def _facts(config: Config) -> BasicFacts:
-    ranges = wanted_ranges(config)
+def _collect_facts(config: Config) -> BasicHostFacts:
+    ranges = configured_ip_ranges(config)
     needed = [program for program in PROGRAMS if ranges or program not in ("nft", "ip")]
-    return BasicFacts(
-        disk=disk_space(config.data_dir),
+    return BasicHostFacts(
+        disk=measure_disk_space(config.data_dir),
         descriptors=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
         mtu=_mtu(config),
         controllers=frozenset(kernel_controllers()) if config.runtime.kind == "podman" else None,
-        missing_programs=tuple(program for program in needed if not shutil.which(program, path=search_path())),
+        missing_programs=tuple(program for program in needed if not shutil.which(program, path=program_search_path())),
         clashes=tuple(
-            RangeClash(key, addresses, f"this host's route to {other}")
+            IpRangeOverlap(key, addresses, f"this host's route to {other}")
             for key, addresses in ranges.items()
-            if (other := network_within(addresses, ROUTES.read_text()))
+            if (other := find_overlapping_network(addresses, ROUTES.read_text()))
         ),
         container_links=tuple(name for _, name in socket.if_nameindex() if name.startswith(CONTAINER_LINKS)),
     )
@@ -90,7 +90,7 @@ def _mtu(config: Config) -> int | None:
     peers = (peer for peer in config.join if peer.host != own.host)
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect(tuple(own if is_loopback(own.host) else next(peers, ELSEWHERE[family])))
+            probe.connect(tuple(own if is_loopback(own.host) else next(peers, ROUTE_PROBE_ADDRESSES[family])))
             return probe.getsockopt(*MTU_OPTIONS[family])
     except OSError:
         return None

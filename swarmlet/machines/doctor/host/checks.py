@@ -3,14 +3,14 @@
 from collections.abc import Iterator, Sequence
 
 from swarmlet.machines.doctor.host.facts import (
-    BasicFacts,
+    BasicHostFacts,
     DiskFacts,
     FirewallFacts,
+    IpRangeOverlap,
     KernelFacts,
-    RangeClash,
-    WantedPort,
+    RequiredPort,
 )
-from swarmlet.machines.doctor.results import CheckResult, Flaw, judged
+from swarmlet.machines.doctor.results import CheckProblem, CheckResult, build_check_results
 
 MIB, GIB = 1 << 20, 1 << 30
 FULL_BYTES, LOW_BYTES, AMPLE_BYTES, LOW_SHARE = 64 * MIB, GIB, 20 * GIB, 0.05
@@ -31,44 +31,52 @@ PROGRAMS = {
 }
 """For each helper program: its Debian package and the features that need it."""
 FEATURES = {
-    "bridges": Flaw("failure", "containers get no network", "bridge veth"),
-    "NAT": Flaw("failure", "services have no names", "nft_chain_nat nft_redir nft_fib_ipv4 nft_reject_ipv4"),
-    "bridge filters": Flaw("failure", "networks do not keep this host's tasks apart", "nft_meta_bridge"),
-    "socket matches": Flaw("warning", "tasks do not see their clients' addresses", "nft_socket nft_ct nft_nat"),
-    "VXLAN": Flaw("warning", "proxy.direct falls back to relays across routers", "vxlan"),
-    "WireGuard": Flaw("warning", "proxy.direct falls back to relays for encryption", "wireguard"),
+    "bridges": CheckProblem("failure", "containers get no network", "bridge veth"),
+    "NAT": CheckProblem("failure", "services have no names", "nft_chain_nat nft_redir nft_fib_ipv4 nft_reject_ipv4"),
+    "bridge filters": CheckProblem("failure", "networks do not keep this host's tasks apart", "nft_meta_bridge"),
+    "socket matches": CheckProblem("warning", "tasks do not see their clients' addresses", "nft_socket nft_ct nft_nat"),
+    "VXLAN": CheckProblem("warning", "proxy.direct falls back to relays across routers", "vxlan"),
+    "WireGuard": CheckProblem("warning", "proxy.direct falls back to relays for encryption", "wireguard"),
 }
 """For each kernel feature: the consequence of its absence and its modules."""
 
 
-def check_basics(facts: BasicFacts) -> list[CheckResult]:
+def check_basics(facts: BasicHostFacts) -> list[CheckResult]:
     """Check disk space, descriptor limit, MTU, cgroups, helper programs and network overlaps."""
-    results = check_space("disk", facts.disk, "set data_dir")
-    results += judged("descriptors", _descriptors(facts.descriptors), f"a process may open {facts.descriptors}")
-    results += judged("mtu", _mtu(facts.mtu), f"{facts.mtu} bytes")
+    results = check_disk_space("disk", facts.disk, "set data_dir")
+    results += build_check_results(
+        "descriptors", _check_descriptors(facts.descriptors), f"a process may open {facts.descriptors}"
+    )
+    results += build_check_results("mtu", _check_mtu(facts.mtu), f"{facts.mtu} bytes")
     if facts.controllers is not None:
-        results += judged("cgroups", _cgroups(facts.controllers), "the kernel can limit CPU, memory and processes")
-        results += judged("programs", map(_missing, facts.missing_programs), "all helpers are installed")
-        results += judged("networks", _networks(facts), "no route overlaps the addresses of services and tasks")
+        results += build_check_results(
+            "cgroups", _check_cgroups(facts.controllers), "the kernel can limit CPU, memory and processes"
+        )
+        results += build_check_results(
+            "programs", map(_describe_missing_program, facts.missing_programs), "all helpers are installed"
+        )
+        results += build_check_results(
+            "networks", _check_networks(facts), "no route overlaps the addresses of services and tasks"
+        )
     return results
 
 
-def check_space(check: str, disk: DiskFacts, move: str) -> list[CheckResult]:
+def check_disk_space(check: str, disk: DiskFacts, move: str) -> list[CheckResult]:
     """Check a disk's free space, inodes and file system. `move` tells the user how to choose another disk."""
     free = f"{disk.free_bytes / GIB:.1f} GiB" if disk.free_bytes >= GIB else f"{disk.free_bytes // MIB} MiB"
     message, problems = f"{disk.path} has {free} free", []
     fix = f"make room (`podman image prune --all` removes unused images), or {move} to a larger disk"
     if disk.free_bytes < max(LOW_BYTES, min(AMPLE_BYTES, disk.size_bytes * LOW_SHARE)):
-        problems.append(Flaw("failure" if disk.free_bytes < FULL_BYTES else "warning", message, fix))
+        problems.append(CheckProblem("failure" if disk.free_bytes < FULL_BYTES else "warning", message, fix))
     if disk.free_inodes is not None and disk.free_inodes < LOW_INODES:
         files = f"{disk.path} has inodes for {disk.free_inodes} more files"
-        problems.append(Flaw("warning" if disk.free_inodes else "failure", files, fix))
+        problems.append(CheckProblem("warning" if disk.free_inodes else "failure", files, fix))
     if disk.file_system in VOLATILE + REMOTE:
         harm = "a reboot empties" if disk.file_system in VOLATILE else "is not safe for databases"
         problems.append(
-            Flaw("warning", f"{disk.path} is on {disk.file_system}, which {harm}", f"{move} to a local disk")
+            CheckProblem("warning", f"{disk.path} is on {disk.file_system}, which {harm}", f"{move} to a local disk")
         )
-    return judged(check, problems, message)
+    return build_check_results(check, problems, message)
 
 
 def check_disk_speed(syncs_s: Sequence[float], election_s: float) -> list[CheckResult]:
@@ -79,20 +87,22 @@ def check_disk_speed(syncs_s: Sequence[float], election_s: float) -> list[CheckR
     )
     fix = "set data_dir to an SSD that no busy program shares, or let other nodes vote (`swarmlet cluster voters`)"
     is_slow = median_s > SLOW_SYNC_S or max(syncs_s) > election_s
-    return judged("disk speed", [Flaw("warning", message, fix)] if is_slow else [], message)
+    return build_check_results("disk speed", [CheckProblem("warning", message, fix)] if is_slow else [], message)
 
 
 def check_clock(is_synchronised: bool) -> list[CheckResult]:
     """Warn if no time service synchronizes the clock."""
     fix = "timedatectl set-ntp true, or apt-get install chrony"
-    problems = [] if is_synchronised else [Flaw("warning", "no time service keeps this host's clock right", fix)]
-    return judged("clock", problems, "a time service keeps it right")
+    problems = (
+        [] if is_synchronised else [CheckProblem("warning", "no time service keeps this host's clock right", fix)]
+    )
+    return build_check_results("clock", problems, "a time service keeps it right")
 
 
-def check_ports(ports: Sequence[WantedPort]) -> list[CheckResult]:
+def check_ports(ports: Sequence[RequiredPort]) -> list[CheckResult]:
     """Report unavailable ports. Ingress ports are only warnings, since they are bound on demand."""
     problems = (
-        Flaw(
+        CheckProblem(
             "warning" if port.key.startswith("ingress.") else "failure",
             f"port {port.port}/{port.protocol}, for {port.purpose}, {port.obstacle}",
             f"make the port available, or choose another one with {port.key}",
@@ -101,76 +111,88 @@ def check_ports(ports: Sequence[WantedPort]) -> list[CheckResult]:
         if port.obstacle
     )
     numbers = ", ".join(map(str, sorted({port.port for port in ports})))
-    return judged("ports", problems, f"no other program has {numbers}")
+    return build_check_results("ports", problems, f"no other program has {numbers}")
 
 
 def check_kernel(facts: KernelFacts) -> list[CheckResult]:
     """Report missing kernel features, disabled IP forwarding and a nearly full conntrack table."""
     problems = [
-        Flaw(grade, f"without {name}, {harm} ({refusal})", f"modprobe -a {modules}, or boot a distribution's kernel")
+        CheckProblem(
+            grade, f"without {name}, {harm} ({refusal})", f"modprobe -a {modules}, or boot a distribution's kernel"
+        )
         for name, (grade, harm, modules) in FEATURES.items()
         if (refusal := facts.features.get(name))
     ]
     if facts.is_forwarding_off:
         fix = "sysctl -w net.ipv4.ip_forward=1, and the same in /etc/sysctl.d"
-        problems.append(Flaw("failure", "IP forwarding is off, so tasks reach nothing beyond this host", fix))
+        problems.append(CheckProblem("failure", "IP forwarding is off, so tasks reach nothing beyond this host", fix))
     if facts.conntrack_used > CONNTRACK_USED_MAX:
         message = f"the connection tracking table is {facts.conntrack_used:.0%} full, and drops new connections at 100%"
-        problems.append(Flaw("warning", message, "double net.netfilter.nf_conntrack_max with sysctl"))
-    return judged("kernel", problems, f"it has {', '.join(facts.features)}")
+        problems.append(CheckProblem("warning", message, "double net.netfilter.nf_conntrack_max with sysctl"))
+    return build_check_results("kernel", problems, f"it has {', '.join(facts.features)}")
 
 
 def check_firewall(facts: FirewallFacts) -> list[CheckResult]:
     """Report firewall rules that drop task traffic. These are warnings, since the analysis is heuristic."""
-    problems, port = [], facts.names_port
-    if facts.drops_names:
+    problems, port = [], facts.dns_port
+    if facts.drops_dns:
         fix = f"ufw allow from {facts.containers} to any port {port}, and the same for {port + 1}"
-        problems.append(Flaw("warning", "a firewall drops what tasks send to this host, so names do not work", fix))
+        problems.append(
+            CheckProblem("warning", "a firewall drops what tasks send to this host, so names do not work", fix)
+        )
     if facts.drops_forwarded:
         fix = f"accept forwarded packets from {facts.containers}, as `ufw route allow from {facts.containers}` does"
-        problems.append(Flaw("warning", "a firewall drops what this host forwards for its tasks", fix))
-    return judged("firewall", problems, "no default policy drops the packets of tasks")
+        problems.append(CheckProblem("warning", "a firewall drops what this host forwards for its tasks", fix))
+    return build_check_results("firewall", problems, "no default policy drops the packets of tasks")
 
 
-def overlap(clash: RangeClash) -> Flaw:
+def describe_range_overlap(clash: IpRangeOverlap) -> CheckProblem:
     """Describe an overlap between a configured IP range and an existing network."""
     message = f"{clash.key} ({clash.addresses}) overlaps {clash.other}"
-    return Flaw("failure", message, f"remove that network, or set another {clash.key} on all nodes")
+    return CheckProblem("failure", message, f"remove that network, or set another {clash.key} on all nodes")
 
 
-def _descriptors(limit: int) -> Iterator[Flaw]:
+def _check_descriptors(limit: int) -> Iterator[CheckProblem]:
     if limit < DESCRIPTORS_MIN:
         message = f"a process may open only {limit} files and connections"
-        yield Flaw("warning", message, "start the agent with LimitNOFILE=1048576 (systemd), or after `ulimit -n 65536`")
+        yield CheckProblem(
+            "warning", message, "start the agent with LimitNOFILE=1048576 (systemd), or after `ulimit -n 65536`"
+        )
 
 
-def _mtu(mtu: int | None) -> Iterator[Flaw]:
+def _check_mtu(mtu: int | None) -> Iterator[CheckProblem]:
     fix = f"ip link set DEVICE mtu {CONTAINER_MTU}, if the network carries that"
     if mtu is None:
-        yield Flaw("skipped", "this host has no route to look at", "name a peer in `join`")
+        yield CheckProblem("skipped", "this host has no route to look at", "name a peer in `join`")
     elif mtu < STREAM_MTU:
-        yield Flaw("failure", f"the MTU is {mtu}, and connections between agents assume {STREAM_MTU}", fix)
+        yield CheckProblem("failure", f"the MTU is {mtu}, and connections between agents assume {STREAM_MTU}", fix)
     elif mtu < DATAGRAM_MTU:
-        yield Flaw("warning", f"the MTU is {mtu}, so gossip may be fragmented", f"let IP fragments pass, or {fix}")
+        yield CheckProblem(
+            "warning", f"the MTU is {mtu}, so gossip may be fragmented", f"let IP fragments pass, or {fix}"
+        )
     elif mtu < CONTAINER_MTU:
         message = f"the MTU is {mtu} and containers have {CONTAINER_MTU}, so their downloads depend on ICMP"
-        yield Flaw("note", message, f"let ICMP 'fragmentation needed' pass, or {fix}")
+        yield CheckProblem("note", message, f"let ICMP 'fragmentation needed' pass, or {fix}")
 
 
-def _cgroups(controllers: frozenset[str]) -> Iterator[Flaw]:
+def _check_cgroups(controllers: frozenset[str]) -> Iterator[CheckProblem]:
     if missing := sorted({"cpu", "memory", "pids"} - controllers):
         fix = "boot without cgroup_disable (a Raspberry Pi needs cgroup_enable=memory); in a container, delegate them"
-        yield Flaw("warning", f"tasks can't be limited without the cgroup controllers {', '.join(missing)}", fix)
+        yield CheckProblem(
+            "warning", f"tasks can't be limited without the cgroup controllers {', '.join(missing)}", fix
+        )
 
 
-def _missing(program: str) -> Flaw:
+def _describe_missing_program(program: str) -> CheckProblem:
     package, users = PROGRAMS[program]
     message = f"{program} is missing, which {users} need"
-    return Flaw("warning" if program in ("nft", "ip") else "note", message, f"apt-get install {package}")
+    return CheckProblem("warning" if program in ("nft", "ip") else "note", message, f"apt-get install {package}")
 
 
-def _networks(facts: BasicFacts) -> Iterator[Flaw]:
-    yield from map(overlap, facts.clashes)
+def _check_networks(facts: BasicHostFacts) -> Iterator[CheckProblem]:
+    yield from map(describe_range_overlap, facts.clashes)
     if facts.container_links:
         message = f"another container system has networks here ({', '.join(facts.container_links)})"
-        yield Flaw("note", message, "publish different ports in each: its NAT rules take a port without a listener")
+        yield CheckProblem(
+            "note", message, "publish different ports in each: its NAT rules take a port without a listener"
+        )

@@ -6,37 +6,37 @@ from collections.abc import Callable
 from swarmlet.cluster.raft.storage.identity import read_identity
 from swarmlet.errors import SwarmletError
 from swarmlet.machines.doctor.host import checks, kernel
-from swarmlet.machines.doctor.host.basics import examine_basics, wanted_ranges
-from swarmlet.machines.doctor.host.podman import podman_facts
+from swarmlet.machines.doctor.host.basics import configured_ip_ranges, run_basic_host_checks
+from swarmlet.machines.doctor.host.podman import collect_podman_facts
 from swarmlet.machines.doctor.host.podman_checks import check_podman
-from swarmlet.machines.doctor.host.ports import tried_ports
+from swarmlet.machines.doctor.host.ports import probe_required_ports
 from swarmlet.machines.doctor.results import CheckResult
-from swarmlet.node.config import Config, ConfigError, check_engine, is_running, load_secrets
+from swarmlet.node.config import Config, ConfigError, check_engine, is_agent_running, load_secrets
 from swarmlet.node.config.checks import check_addresses, check_data_dir
 from swarmlet.node.runtime.podman.engine_check import PodmanSlow
 
-Part = Callable[[], list[CheckResult]]
+CheckFunction = Callable[[], list[CheckResult]]
 
 
-def examine_host(config: Config) -> list[CheckResult]:
+def run_host_checks(config: Config) -> list[CheckResult]:
     """Run all host checks. This blocks for about a second and leaves no changes behind."""
     election_s = config.raft.election_min_s
-    parts: dict[str, Part] = {
-        "agent": lambda: _agent(config),
-        "ports": lambda: checks.check_ports(tried_ports(config)),
+    parts: dict[str, CheckFunction] = {
+        "agent": lambda: _check_agent(config),
+        "ports": lambda: checks.check_ports(probe_required_ports(config)),
         "clock": lambda: checks.check_clock(kernel.is_clock_synchronised()),
-        "disk speed": lambda: checks.check_disk_speed(kernel.timed_syncs_s(config.data_dir), election_s),
-        "host": lambda: examine_basics(config),
+        "disk speed": lambda: checks.check_disk_speed(kernel.measure_fsync_latencies_s(config.data_dir), election_s),
+        "host": lambda: run_basic_host_checks(config),
     }
-    if wanted_ranges(config):
-        parts["kernel"] = lambda: checks.check_kernel(kernel.kernel_facts(config))
-        parts["firewall"] = lambda: checks.check_firewall(kernel.firewall_facts(config))
+    if configured_ip_ranges(config):
+        parts["kernel"] = lambda: checks.check_kernel(kernel.collect_kernel_facts(config))
+        parts["firewall"] = lambda: checks.check_firewall(kernel.collect_firewall_facts(config))
     if config.runtime.kind == "podman":
         parts["podman"] = lambda: _podman(config)
-    return [result for check, part in parts.items() for result in _attempt(check, part)]
+    return [result for check, part in parts.items() for result in _run_check(check, part)]
 
 
-def _attempt(check: str, part: Part) -> list[CheckResult]:
+def _run_check(check: str, part: CheckFunction) -> list[CheckResult]:
     try:
         return part()
     except ConfigError as error:
@@ -52,11 +52,11 @@ def _attempt(check: str, part: Part) -> list[CheckResult]:
         return [CheckResult(check, "skipped", f"it can't be examined: {error}", fix)]
 
 
-def _agent(config: Config) -> list[CheckResult]:
+def _check_agent(config: Config) -> list[CheckResult]:
     load_secrets(config)
     if config.api.unix is None:
         return [CheckResult("agent", "skipped", "without its socket, it is not known whether it runs", "set api.unix")]
-    if is_running(config):
+    if is_agent_running(config):
         return [CheckResult("agent", "ok", f"it runs as {config.name}, at {config.address}")]
     check_addresses(config)
     check_data_dir(config)
@@ -68,4 +68,4 @@ def _agent(config: Config) -> list[CheckResult]:
 
 def _podman(config: Config) -> list[CheckResult]:
     check_engine(config)
-    return check_podman(podman_facts(config))
+    return check_podman(collect_podman_facts(config))

@@ -16,7 +16,7 @@ class DiskFacts(Struct, frozen=True):
     file_system: str = ""
 
 
-class RangeClash(Struct, frozen=True):
+class IpRangeOverlap(Struct, frozen=True):
     """An overlap between a configured IP range and another network on the host."""
 
     key: str
@@ -25,7 +25,7 @@ class RangeClash(Struct, frozen=True):
     other: str
 
 
-class BasicFacts(Struct, frozen=True):
+class BasicHostFacts(Struct, frozen=True):
     """Host facts that need only a few system calls, with no subprocesses or writes."""
 
     disk: DiskFacts
@@ -35,12 +35,12 @@ class BasicFacts(Struct, frozen=True):
     controllers: frozenset[str] | None
     """Available cgroup controllers. None for a node that runs plain processes."""
     missing_programs: tuple[str, ...] = ()
-    clashes: tuple[RangeClash, ...] = ()
+    clashes: tuple[IpRangeOverlap, ...] = ()
     container_links: tuple[str, ...] = ()
     """Network devices of other container systems."""
 
 
-class WantedPort(Struct, frozen=True):
+class RequiredPort(Struct, frozen=True):
     """A port that the data plane needs, and whether it is available."""
 
     host: str
@@ -69,8 +69,8 @@ class FirewallFacts(Struct, frozen=True):
 
     containers: str
     """The containers' IP range."""
-    names_port: int
-    drops_names: bool = False
+    dns_port: int
+    drops_dns: bool = False
     drops_forwarded: bool = False
 
 
@@ -78,7 +78,7 @@ class PodmanFacts(Struct, frozen=True):
     """The version, configuration and responsiveness of the host's Podman service."""
 
     version: str
-    is_tried: bool = True
+    is_tested_version: bool = True
     oci_runtime: str = ""
     has_hybrid_cgroups: bool = False
     """Whether controllers are split between cgroup v1 and v2."""
@@ -94,4 +94,4 @@ class PodmanFacts(Struct, frozen=True):
     """0 means no timeout. None if systemd owns the socket or this user cannot see the process."""
     listing_s: float = 0.0
     disk: DiskFacts | None = None
-    clashes: tuple[RangeClash, ...] = ()
+    clashes: tuple[IpRangeOverlap, ...] = ()

@@ -13,57 +13,57 @@ import time
 from pathlib import Path
 
 from swarmlet._util.nftables import Nftables
-from swarmlet.machines.doctor.host.basics import nearest_existing, search_path
+from swarmlet.machines.doctor.host.basics import nearest_existing_path, program_search_path
 from swarmlet.machines.doctor.host.facts import FirewallFacts, KernelFacts
-from swarmlet.network.host.host_networks import OWN
-from swarmlet.network.host.return_routes import by_way_of_the_host, foreign
-from swarmlet.network.service_ips.kernel import firewall_problem, is_forwarding_shut, rules
+from swarmlet.network.host.host_networks import TASK_BRIDGE_PREFIX
+from swarmlet.network.host.return_routes import render_bridge_redirect, render_transparent_proxy_rules
+from swarmlet.network.service_ips.kernel import detect_firewall_problem, is_forwarding_blocked, render_redirect_rules
 from swarmlet.node.config import Config
-from swarmlet.node.runtime.podman.networks import OWN_BRIDGE
+from swarmlet.node.runtime.podman.networks import BRIDGE_NAME_PATTERN
 
 NET = Path("/proc/sys/net")
-TRIED_WITHIN_S = 20.0
+PROBE_TIMEOUT_S = 20.0
 SYNCS, SYNCS_WITHIN_S, PAGE_BYTES = 50, 1.0, 4_096
 TIME_ERROR, TIMEX_BYTES_MAX = 5, 512
 """See adjtimex(2)."""
-PODMANS_RANGE, SUBNET = "10.88.0.0/16", "10.88.1.0/24"
+PODMAN_DEFAULT_RANGE, SUBNET = "10.88.0.0/16", "10.88.1.0/24"
 NFT, IP = "nft --file -", "ip -batch -"
-TRIALS = {
+FEATURE_PROBES = {
     "bridges": (IP, "link add t0 type bridge\nlink add t1 type veth peer name t2"),
-    "NAT": (NFT, f"table ip t {{ {rules(SUBNET, 1, 2)} }}"),
-    "bridge filters": (NFT, f"table bridge t {{ {by_way_of_the_host(SUBNET, '02:00:00:00:00:01')} }}"),
-    "socket matches": (NFT, f"table ip t {{ {foreign(SUBNET, PODMANS_RANGE)} }}"),
+    "NAT": (NFT, f"table ip t {{ {render_redirect_rules(SUBNET, 1, 2)} }}"),
+    "bridge filters": (NFT, f"table bridge t {{ {render_bridge_redirect(SUBNET, '02:00:00:00:00:01')} }}"),
+    "socket matches": (NFT, f"table ip t {{ {render_transparent_proxy_rules(SUBNET, PODMAN_DEFAULT_RANGE)} }}"),
 }
-DIRECT_TRIALS = {
+DIRECT_FEATURE_PROBES = {
     "VXLAN": (IP, "link add t0 type vxlan id 1 dstport 1"),
     "WireGuard": (IP, "link add t0 type wireguard"),
 }
 
 
-def kernel_facts(config: Config) -> KernelFacts:
+def collect_kernel_facts(config: Config) -> KernelFacts:
     """Test the kernel's networking features, and read its forwarding and conntrack state."""
     for program in (IP, NFT):  # without these programs, every feature would appear to be missing
-        if refusal := _refusal(program, ""):
+        if refusal := _try_in_namespace(program, ""):
             raise OSError(refusal)
-    trials = TRIALS | (DIRECT_TRIALS if config.proxy.direct else {})
+    trials = FEATURE_PROBES | (DIRECT_FEATURE_PROBES if config.proxy.direct else {})
     count, limit = NET / "netfilter/nf_conntrack_count", NET / "netfilter/nf_conntrack_max"
     entries_max = int(limit.read_text()) if limit.exists() else 0
     return KernelFacts(
-        {name: _refusal(*trial) for name, trial in trials.items()},
+        {name: _try_in_namespace(*trial) for name, trial in trials.items()},
         is_forwarding_off=bool(_task_subnets()) and not int((NET / "ipv4/ip_forward").read_text()),
         conntrack_used=int(count.read_text()) / entries_max if entries_max else 0.0,
     )
 
 
-def firewall_facts(config: Config) -> FirewallFacts:
-    """Analyze the nftables ruleset for rules that drop task traffic. Raises `CannotProgram`.
+def collect_firewall_facts(config: Config) -> FirewallFacts:
+    """Analyze the nftables ruleset for rules that drop task traffic. Raises `NftablesError`.
 
     Forwarding is checked only once tasks exist, because Podman adds its exceptions with the first container.
     """
-    ruleset, port = Nftables().ruleset(), config.address.port + 2
-    subnet = next(iter(_task_subnets()), config.proxy.task_addresses or PODMANS_RANGE)
-    drops_forwarded = bool(_task_subnets()) and is_forwarding_shut(ruleset, subnet)
-    return FirewallFacts(subnet, port, bool(firewall_problem(ruleset, port, subnet)), drops_forwarded)
+    ruleset, port = Nftables().list_ruleset(), config.address.port + 2
+    subnet = next(iter(_task_subnets()), config.proxy.task_addresses or PODMAN_DEFAULT_RANGE)
+    drops_forwarded = bool(_task_subnets()) and is_forwarding_blocked(ruleset, subnet)
+    return FirewallFacts(subnet, port, bool(detect_firewall_problem(ruleset, port, subnet)), drops_forwarded)
 
 
 def is_clock_synchronised() -> bool:
@@ -74,10 +74,10 @@ def is_clock_synchronised() -> bool:
     return state != TIME_ERROR
 
 
-def timed_syncs_s(directory: Path) -> list[float]:
+def measure_fsync_latencies_s(directory: Path) -> list[float]:
     """Measure the latency in seconds of synced appends to a temporary file, imitating the Raft log."""
     took_s: list[float] = []
-    with tempfile.TemporaryFile(dir=nearest_existing(directory), buffering=0) as file:
+    with tempfile.TemporaryFile(dir=nearest_existing_path(directory), buffering=0) as file:
         while len(took_s) < SYNCS and sum(took_s) < SYNCS_WITHIN_S:
             page, began = os.urandom(PAGE_BYTES), time.monotonic()
             file.write(page)
@@ -88,15 +88,15 @@ def timed_syncs_s(directory: Path) -> list[float]:
 
 def _task_subnets() -> list[str]:
     """Return the task subnets on this host, derived from the names of their bridges."""
-    bridges = (name for _, name in socket.if_nameindex() if OWN_BRIDGE.fullmatch(name))
-    return [name.removeprefix(OWN).replace("-", ".") + ".0/24" for name in bridges]
+    bridges = (name for _, name in socket.if_nameindex() if BRIDGE_NAME_PATTERN.fullmatch(name))
+    return [name.removeprefix(TASK_BRIDGE_PREFIX).replace("-", ".") + ".0/24" for name in bridges]
 
 
-def _refusal(program: str, commands: str) -> str:
-    argv, path = ["unshare", "--net", *program.split()], {"PATH": search_path()}
+def _try_in_namespace(program: str, commands: str) -> str:
+    argv, path = ["unshare", "--net", *program.split()], {"PATH": program_search_path()}
     try:
         done = subprocess.run(
-            argv, input=commands + "\n", env=path, capture_output=True, text=True, timeout=TRIED_WITHIN_S, check=False
+            argv, input=commands + "\n", env=path, capture_output=True, text=True, timeout=PROBE_TIMEOUT_S, check=False
         )
     except subprocess.TimeoutExpired as error:
         raise OSError(str(error)) from None

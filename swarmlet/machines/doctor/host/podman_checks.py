@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator
 
-from swarmlet.machines.doctor.host.checks import check_space, overlap
+from swarmlet.machines.doctor.host.checks import check_disk_space, describe_range_overlap
 from swarmlet.machines.doctor.host.facts import PodmanFacts
-from swarmlet.machines.doctor.results import CheckResult, Flaw, judged
+from swarmlet.machines.doctor.results import CheckProblem, CheckResult, build_check_results
 
 SLOW_LISTING_S = 2.0
 """Listing containers normally takes milliseconds."""
@@ -16,56 +16,64 @@ def check_podman(facts: PodmanFacts) -> list[CheckResult]:
     """Run all Podman checks on the collected facts."""
     parts = f"Podman {facts.version} with {facts.oci_runtime}, {facts.network_backend} and {facts.storage_driver}"
     return [
-        *judged("podman", (*_of_version(facts), *_of_settings(facts)), parts),
-        *judged("podman time-outs", _timeouts(facts), f"it lists its containers in {facts.listing_s * 1000:.0f} ms"),
-        *judged("podman networks", map(overlap, facts.clashes), "none overlaps the addresses of services and tasks"),
-        *(check_space("podman disk", facts.disk, "set graphroot in storage.conf") if facts.disk else ()),
+        *build_check_results("podman", (*_check_version(facts), *_check_settings(facts)), parts),
+        *build_check_results(
+            "podman time-outs", _check_timeouts(facts), f"it lists its containers in {facts.listing_s * 1000:.0f} ms"
+        ),
+        *build_check_results(
+            "podman networks",
+            map(describe_range_overlap, facts.clashes),
+            "none overlaps the addresses of services and tasks",
+        ),
+        *(check_disk_space("podman disk", facts.disk, "set graphroot in storage.conf") if facts.disk else ()),
     ]
 
 
-def _of_version(facts: PodmanFacts) -> Iterator[Flaw]:
+def _check_version(facts: PodmanFacts) -> Iterator[CheckProblem]:
     podman = f"Podman {facts.version}"
-    if not facts.is_tried:
-        yield Flaw("note", f"swarmlet was not tested with {podman}", "in case of trouble, use that of Debian 12 or 13")
+    if not facts.is_tested_version:
+        yield CheckProblem(
+            "note", f"swarmlet was not tested with {podman}", "in case of trouble, use that of Debian 12 or 13"
+        )
     if facts.version == "4.5.1" and facts.idle_timeout_s != 0:  # containers/podman#18862
-        yield Flaw("warning", f"{podman} may hang after it was idle", _setting("service_timeout = 0"))
+        yield CheckProblem("warning", f"{podman} may hang after it was idle", _setting_hint("service_timeout = 0"))
     if facts.version.startswith("4.") and facts.copies_hosts_file:
         message = f"{podman} copies this host's /etc/hosts into containers, where it hides services of the same names"
-        yield Flaw("note", message, _setting('base_hosts_file = "none"', "containers"))
+        yield CheckProblem("note", message, _setting_hint('base_hosts_file = "none"', "containers"))
 
 
-def _of_settings(facts: PodmanFacts) -> Iterator[Flaw]:
+def _check_settings(facts: PodmanFacts) -> Iterator[CheckProblem]:
     if facts.oci_runtime == "crun" and facts.has_hybrid_cgroups:
-        fix = "apt-get install runc, and " + _setting('runtime = "runc"')
-        yield Flaw("failure", "crun starts no container on this host's hybrid cgroups", fix)
+        fix = "apt-get install runc, and " + _setting_hint('runtime = "runc"')
+        yield CheckProblem("failure", "crun starts no container on this host's hybrid cgroups", fix)
     if not facts.has_limits:
         fix = "use cgroups v2, with Delegate=cpu memory pids in user@.service"
-        yield Flaw("warning", "this rootless Podman can't limit memory and processes", fix)
+        yield CheckProblem("warning", "this rootless Podman can't limit memory and processes", fix)
     if facts.network_backend == "cni":
-        fix = "apt-get install netavark, and " + _setting('network_backend = "netavark"', "network")
-        yield Flaw("warning", "Podman uses CNI, with which swarmlet was not tested", fix)
+        fix = "apt-get install netavark, and " + _setting_hint('network_backend = "netavark"', "network")
+        yield CheckProblem("warning", "Podman uses CNI, with which swarmlet was not tested", fix)
     if facts.storage_driver == "vfs":
         fix = 'set driver = "overlay" in storage.conf after `podman system reset`, which DELETES images and volumes'
-        yield Flaw("warning", "the storage driver vfs copies the whole image for each container", fix)
+        yield CheckProblem("warning", "the storage driver vfs copies the whole image for each container", fix)
     if facts.event_logger == "none":
         message = "Podman reports no events, so the agent notices some changes late"
-        yield Flaw("warning", message, _setting('events_logger = "file"'))
+        yield CheckProblem("warning", message, _setting_hint('events_logger = "file"'))
     if facts.free_locks is not None and facts.free_locks < LOCKS_MIN:
         message = f"Podman has locks for {facts.free_locks} more containers and volumes"
-        fix = _setting("a higher num_locks") + ", then run `podman system renumber`"
-        yield Flaw("warning" if facts.free_locks else "failure", message, fix)
+        fix = _setting_hint("a higher num_locks") + ", then run `podman system renumber`"
+        yield CheckProblem("warning" if facts.free_locks else "failure", message, fix)
 
 
-def _timeouts(facts: PodmanFacts) -> Iterator[Flaw]:
+def _check_timeouts(facts: PodmanFacts) -> Iterator[CheckProblem]:
     if facts.idle_timeout_s:
         message = (
             f"Podman's service ends after {facts.idle_timeout_s} s without a client, and no socket unit restarts it"
         )
-        yield Flaw("warning", message, "start it with --time=0, or by `systemctl enable --now podman.socket`")
+        yield CheckProblem("warning", message, "start it with --time=0, or by `systemctl enable --now podman.socket`")
     if facts.listing_s > SLOW_LISTING_S:
         fix = "look for an overloaded disk or CPU, and for containers that `podman ps --all` shows as stopping"
-        yield Flaw("warning", f"Podman takes {facts.listing_s:.1f} s to list its containers", fix)
+        yield CheckProblem("warning", f"Podman takes {facts.listing_s:.1f} s to list its containers", fix)
 
 
-def _setting(line: str, section: str = "engine") -> str:
+def _setting_hint(line: str, section: str = "engine") -> str:
     return f"write {line} under [{section}] in /etc/containers/containers.conf"

@@ -9,32 +9,32 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from swarmlet.machines.doctor.host.basics import search_path, wanted_ranges
-from swarmlet.machines.doctor.host.facts import WantedPort
-from swarmlet.node.config import Config, is_running
+from swarmlet.machines.doctor.host.basics import configured_ip_ranges, program_search_path
+from swarmlet.machines.doctor.host.facts import RequiredPort
+from swarmlet.node.config import Config, is_agent_running
 
-LISTED_WITHIN_S = 5.0
+LIST_TIMEOUT_S = 5.0
 OWN_PROCESS = re.compile(rb"swarmlet[./]traffic|/envoy/")
 """Matches the command line of the data plane, which outlives its agent."""
 
 
-def tried_ports(config: Config) -> list[WantedPort]:
+def probe_required_ports(config: Config) -> list[RequiredPort]:
     """Try to bind each port that the data plane needs, and return the ports with any conflicts."""
-    return [replace(port, obstacle=_obstacle(config, port)) for port in _wanted(config)]
+    return [replace(port, obstacle=_bind_problem(config, port)) for port in _required_ports(config)]
 
 
-def _wanted(config: Config) -> Iterator[WantedPort]:
+def _required_ports(config: Config) -> Iterator[RequiredPort]:
     host, port = config.address
-    yield WantedPort(host, port + 1, "tcp", "traffic from other nodes", "address")
-    if wanted_ranges(config):
+    yield RequiredPort(host, port + 1, "tcp", "traffic from other nodes", "address")
+    if configured_ip_ranges(config):
         for offset, protocol in ((2, "tcp"), (2, "udp"), (3, "udp")):
-            yield WantedPort("0.0.0.0", port + offset, protocol, "names of services", "address")
+            yield RequiredPort("0.0.0.0", port + offset, protocol, "names of services", "address")
     for key, number in (("http_port", config.ingress.http_port), ("https_port", config.ingress.https_port)):
-        if number and config.takes_ingress:
-            yield WantedPort(config.proxy.listen_address, number, "tcp", "the ingress", f"ingress.{key}")
+        if number and config.serves_ingress:
+            yield RequiredPort(config.proxy.listen_address, number, "tcp", "the ingress", f"ingress.{key}")
 
 
-def _obstacle(config: Config, wanted: WantedPort) -> str:
+def _bind_problem(config: Config, wanted: RequiredPort) -> str:
     family, is_tcp = socket.AF_INET6 if ":" in wanted.host else socket.AF_INET, wanted.protocol == "tcp"
     try:
         with socket.socket(family, socket.SOCK_STREAM if is_tcp else socket.SOCK_DGRAM) as probe:
@@ -43,9 +43,9 @@ def _obstacle(config: Config, wanted: WantedPort) -> str:
     except OSError as error:
         if error.errno != errno.EADDRINUSE:
             return f"can't be bound: {error.strerror}"
-        holders = _holders(wanted)
+        holders = _listening_processes(wanted)
         if not holders:
-            return "" if is_running(config) else "is in use"
+            return "" if is_agent_running(config) else "is in use"
         return next(
             (f"is in use by {name}" for name, command_line in holders.items() if not OWN_PROCESS.search(command_line)),
             "",
@@ -53,12 +53,12 @@ def _obstacle(config: Config, wanted: WantedPort) -> str:
     return ""
 
 
-def _holders(wanted: WantedPort) -> dict[str, bytes]:
+def _listening_processes(wanted: RequiredPort) -> dict[str, bytes]:
     """Return the command lines of the processes that listen on a port, if this user can see them."""
     argv = ["ss", "--listening", "--numeric", "--processes", f"--{wanted.protocol}", f"sport = :{wanted.port}"]
     try:
         done = subprocess.run(
-            argv, env={"PATH": search_path()}, capture_output=True, timeout=LISTED_WITHIN_S, check=True
+            argv, env={"PATH": program_search_path()}, capture_output=True, timeout=LIST_TIMEOUT_S, check=True
         )
         processes = re.findall(r'\("([^"]*)",pid=(\d+)', done.stdout.decode(errors="replace"))
         return {f"{name} (process {pid})": Path("/proc", pid, "cmdline").read_bytes() for name, pid in processes}

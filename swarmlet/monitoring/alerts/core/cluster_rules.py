@@ -10,23 +10,23 @@ from msgspec import Struct
 
 from swarmlet.model.alerts import AlertRule
 from swarmlet.model.authority import NODE_CERTIFICATES
-from swarmlet.model.certificates import Source
+from swarmlet.model.certificates import CertificateSource
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import Liveness, NodeProblems, ObservedState
 from swarmlet.model.state import ClusterState
 from swarmlet.model.voting import majority
 from swarmlet.monitoring.alerts.core.incidents import AlertCondition, AlertKey
-from swarmlet.network.certificates.core.hosts import served
-from swarmlet.network.certificates.core.problems import TOLD_BEFORE_S, day
-from swarmlet.network.certificates.core.wishes import DAY_S
+from swarmlet.network.certificates.core.hosts import select_certificates
+from swarmlet.network.certificates.core.planning import DAY_S
+from swarmlet.network.certificates.core.problems import EXPIRY_WARNING_S, format_utc_date
 
 CLUSTER = "cluster"
-BRIEF_S, STEADY_S, UNSURE_S = 1.5, 4.5, 30.0
+SHORT_HOLD_S, MEDIUM_HOLD_S, LONG_HOLD_S = 1.5, 4.5, 30.0
 """Hold times for conditions that are certain, that often heal at once, and that another rule may soon explain."""
 NO_QUORUM_S = 15.0
 """A voter cannot distinguish a lost majority from its own network fault, so it ignores short outages."""
-AFTER_LEAP_S = 300.0
+CLOCK_JUMP_HOLD_S = 300.0
 NODE_CERTIFICATE_LEFT_S = 10 * DAY_S
 """With this much lifetime left, renewal has been failing for ten days."""
 ACME_LIFE_LEFT = 1 / 6
@@ -35,7 +35,7 @@ DISK_CRITICAL_S = 3600
 NAMES_SHOWN_MAX = 5
 
 
-class AlertFacts(Struct, frozen=True):
+class AlertContext(Struct, frozen=True):
     """A snapshot of the cluster that alert rules are evaluated against."""
 
     state: ClusterState
@@ -64,9 +64,9 @@ class AlertFacts(Struct, frozen=True):
     def problems(self, node: NodeId) -> NodeProblems:
         """Return the problems that a node reports about itself."""
         seen = self.observed.nodes.get(node)
-        return seen.own_problems if seen else NodeProblems()
+        return seen.node_problems if seen else NodeProblems()
 
-    def faults(self, node: NodeId) -> tuple[AlertKey, ...]:
+    def node_failure_alerts(self, node: NodeId) -> tuple[AlertKey, ...]:
         """Return the keys of the alerts that would explain why a node is not working."""
         full = [self.key(AlertRule.DISK_FILLING, node)] if self.problems(node).disk_failed else []
         return self.key(AlertRule.NODE_LOST, node), *full
@@ -75,7 +75,7 @@ class AlertFacts(Struct, frozen=True):
         """Return the voters that are unresponsive or have a failed disk."""
         return sorted(voter for voter in self.voters if voter in self.silent or self.problems(voter).disk_failed)
 
-    def quorum_risk(self, node: NodeId) -> str:
+    def describe_quorum_risk(self, node: NodeId) -> str:
         """Return a summary suffix if this node's failure leaves no fault tolerance, otherwise an empty string."""
         failing = self.failing_voters()
         # A leader implies a working majority. A disk is still reported as failed for some seconds after it recovers.
@@ -85,62 +85,62 @@ class AlertFacts(Struct, frozen=True):
         return f"; {working} of {len(self.voters)} voters work, and one more failure stops all changes"
 
 
-def node_lost(facts: AlertFacts) -> Iterator[AlertCondition]:
+def check_node_lost(facts: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each undrained node that is down or whose agent has not come back."""
     for node in (stored.value for stored in facts.state.nodes.values()):
         if node.status is NodeStatus.UP or node.drain is not None:
             continue
         is_down = node.status is NodeStatus.DOWN
         summary = f"{node.name} does not answer" if is_down else f"the agent of {node.name} has ended and is not back"
-        services = listed(task.service for task in facts.state.tasks_on(node.id))
+        services = format_name_list(task.service for task in facts.state.tasks_on(node.id))
         yield AlertCondition(
             facts.key(AlertRule.NODE_LOST, node.id),
-            summary + facts.quorum_risk(node.id) + (f"; it had tasks of {services}" if services else ""),
+            summary + facts.describe_quorum_risk(node.id) + (f"; it had tasks of {services}" if services else ""),
             f"swarmlet diagnose {node.name}",
-            BRIEF_S if is_down else facts.agent_grace_s,
+            SHORT_HOLD_S if is_down else facts.agent_grace_s,
             is_critical=True,
         )
 
 
-def quorum_at_risk(facts: AlertFacts) -> Iterator[AlertCondition]:
+def check_quorum_at_risk(facts: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each failing voter if one more failure would lose the quorum."""
-    for voter in filter(facts.quorum_risk, facts.failing_voters()):
+    for voter in filter(facts.describe_quorum_risk, facts.failing_voters()):
         stored = facts.state.nodes.get(voter)
         is_settled = facts.is_alive(voter) or (stored is not None and stored.value.status is not NodeStatus.UP)
         yield AlertCondition(
             AlertKey(AlertRule.QUORUM_AT_RISK, CLUSTER),
-            f"the voter {facts.name(voter)} does not follow the leader{facts.quorum_risk(voter)}",
+            f"the voter {facts.name(voter)} does not follow the leader{facts.describe_quorum_risk(voter)}",
             "swarmlet cluster voters",
-            STEADY_S if is_settled else UNSURE_S,
+            MEDIUM_HOLD_S if is_settled else LONG_HOLD_S,
             is_critical=True,
-            explained_by=facts.faults(voter),
+            explained_by=facts.node_failure_alerts(voter),
         )
 
 
-def quorum_lost(facts: AlertFacts) -> Iterator[AlertCondition]:
+def check_quorum_lost(facts: AlertContext) -> Iterator[AlertCondition]:
     """Yield the lost-quorum condition on a leaderless voter, if it has the lowest id of the reachable voters."""
     reachable = set(filter(facts.is_alive, facts.voters))
     if facts.own != min(reachable, default=None):
         return
     full = {voter for voter in reachable if facts.problems(voter).disk_failed}
     summary = f"{facts.name(facts.own)} finds no leader: tasks run on, but nothing is changed or replaced"
-    if unreachable := listed(map(facts.name, facts.voters - reachable)):
+    if unreachable := format_name_list(map(facts.name, facts.voters - reachable)):
         summary += f"; it does not reach {unreachable}, and may be cut off itself"
     if full:
-        summary += f"; the disk takes no writes on {listed(map(facts.name, full))}"
-    hold_s = NO_QUORUM_S if len(reachable - full) < majority(len(facts.voters)) else UNSURE_S
+        summary += f"; the disk takes no writes on {format_name_list(map(facts.name, full))}"
+    hold_s = NO_QUORUM_S if len(reachable - full) < majority(len(facts.voters)) else LONG_HOLD_S
     yield AlertCondition(AlertKey(AlertRule.QUORUM_LOST, CLUSTER), summary, "swarmlet status", hold_s, is_critical=True)
 
 
-def disk_filling(facts: AlertFacts) -> Iterator[AlertCondition]:
+def check_disk_filling(facts: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each node whose disk has failed, is nearly full or will soon be full."""
     for node in facts.state.nodes:
         problems, name = facts.problems(node), facts.name(node)
         disk = problems.readings.disk
         if problems.disk_failed:
-            summary = f"the disk of {name} takes no writes{facts.quorum_risk(node)}"
+            summary = f"the disk of {name} takes no writes{facts.describe_quorum_risk(node)}"
         elif disk is not None:
-            when = f"will be full in about {_span(disk.full_in_s)}" if disk.full_in_s else "is nearly full"
+            when = f"will be full in about {_format_duration(disk.full_in_s)}" if disk.full_in_s else "is nearly full"
             summary = f"the disk of {name} {when}: {disk.free_bytes >> 20} MiB are free at {disk.path}"
         else:
             continue
@@ -152,52 +152,54 @@ def disk_filling(facts: AlertFacts) -> Iterator[AlertCondition]:
         )
 
 
-def clock_off(facts: AlertFacts) -> Iterator[AlertCondition]:
+def check_clock_skew(facts: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each node whose clock differs from the majority of voters."""
     for node in facts.state.nodes:
         if ahead_s := facts.problems(node).readings.clock_ahead_s:
-            where = f"{_span(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'} most voters' clocks"
+            where = f"{_format_duration(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'} most voters' clocks"
             summary = f"the clock of {facts.name(node)} is {where}"
-            yield AlertCondition(facts.key(AlertRule.CLOCK_OFF, node), summary, "swarmlet doctor", BRIEF_S)
+            yield AlertCondition(facts.key(AlertRule.CLOCK_OFF, node), summary, "swarmlet doctor", SHORT_HOLD_S)
 
 
-def certificate_old(facts: AlertFacts) -> Iterator[AlertCondition]:
+def check_certificate_expiry(facts: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each ingress or node certificate that is about to expire.
 
     The hold is longer after a clock jump, when the clocks are more likely wrong than all certificates.
     """
-    hold_s = AFTER_LEAP_S if abs(facts.now - facts.leapt_at) < AFTER_LEAP_S else BRIEF_S
+    hold_s = CLOCK_JUMP_HOLD_S if abs(facts.now - facts.leapt_at) < CLOCK_JUMP_HOLD_S else SHORT_HOLD_S
 
     def ending(name: str, ends_at: float, command: str, *causes: AlertKey) -> AlertCondition:
-        summary = f"the certificate of {name} {'expires' if ends_at > facts.now else 'expired'} on {day(ends_at)}"
+        summary = (
+            f"the certificate of {name} {'expires' if ends_at > facts.now else 'expired'} on {format_utc_date(ends_at)}"
+        )
         key, is_urgent = AlertKey(AlertRule.CERTIFICATE_OLD, name), ends_at < facts.now + 2 * DAY_S
         return AlertCondition(key, summary, command, hold_s, is_urgent, explained_by=causes)
 
-    for certificate in served(facts.state, (), facts.now).values():
-        is_renewed, left_s = certificate.source is Source.ACME, certificate.ends_at - facts.now
-        if left_s < TOLD_BEFORE_S and (
+    for certificate in select_certificates(facts.state, (), facts.now).values():
+        is_renewed, left_s = certificate.source is CertificateSource.ACME, certificate.ends_at - facts.now
+        if left_s < EXPIRY_WARNING_S and (
             not is_renewed or left_s < ACME_LIFE_LEFT * (certificate.ends_at - certificate.begins_at)
         ):
             yield ending(certificate.name, certificate.ends_at, "swarmlet network cert ls")
     for node, stored in facts.state.tables[NODE_CERTIFICATES].objects.items():
         if node in facts.state.nodes and stored.value.ends_at < facts.now + NODE_CERTIFICATE_LEFT_S:
-            yield ending(facts.name(node), stored.value.ends_at, "swarmlet doctor", *facts.faults(node))
+            yield ending(facts.name(node), stored.value.ends_at, "swarmlet doctor", *facts.node_failure_alerts(node))
 
 
-def cluster_conditions(facts: AlertFacts) -> Iterator[AlertCondition]:
+def evaluate_cluster_rules(facts: AlertContext) -> Iterator[AlertCondition]:
     """Evaluate the node, quorum and certificate rules that run on the leader."""
-    for rule in (node_lost, quorum_at_risk, disk_filling, clock_off, certificate_old):
+    for rule in (check_node_lost, check_quorum_at_risk, check_disk_filling, check_clock_skew, check_certificate_expiry):
         yield from rule(facts)
 
 
-def listed(names: Iterable[str]) -> str:
+def format_name_list(names: Iterable[str]) -> str:
     """Format distinct names as a sorted list, truncated with "and N more"."""
     ordered = sorted(set(names))
     more = len(ordered) - NAMES_SHOWN_MAX
     return ", ".join(ordered[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
-def _span(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     units = ((DAY_S, "days"), (3600, "hours"), (60, "minutes"))
     size, unit = next((candidate for candidate in units if seconds >= 2 * candidate[0]), (1, "s"))
     return f"{seconds / size:.0f} {unit}"

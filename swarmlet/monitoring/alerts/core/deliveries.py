@@ -12,9 +12,9 @@ from typing import NamedTuple
 from swarmlet._util.backoff import Backoff
 from swarmlet.model.alerts import INCIDENTS, RECEIVERS, SILENCES, AlertDelivery, AlertReceiver, AlertSeverity, Incident
 from swarmlet.model.state import ClusterState
-from swarmlet.monitoring.alerts.core.incidents import AlertKey, Stopwatches
+from swarmlet.monitoring.alerts.core.incidents import AlertKey, ConditionTimers
 
-RETRY = Backoff(first_s=2.0, longest_s=600.0)
+RETRY = Backoff(initial_s=2.0, max_s=600.0)
 ATTEMPTS_MAX = 14
 """Enough attempts for about an hour."""
 IN_DOUBT_S = 30.0
@@ -28,13 +28,13 @@ class DeliveryAttempt(NamedTuple):
     delivery: AlertDelivery
 
 
-class DeliverySchedule:
+class NotificationSchedule:
     """Scheduler of notification attempts, with backoff between retries."""
 
     def __init__(self) -> None:
-        self._waiting = Stopwatches()
+        self._waiting = ConditionTimers()
 
-    def due(
+    def due_attempts(
         self,
         state: ClusterState,
         incidents: Collection[Incident],
@@ -48,10 +48,10 @@ class DeliverySchedule:
         """
         waits_s: dict[DeliveryAttempt, float] = {}
         for incident in incidents:
-            is_silenced = bool(silence_of(state, incident, wall))
-            holds = incident.resolved_at is None and AlertKey.of(incident) in holding
+            is_silenced = bool(find_silence(state, incident, wall))
+            holds = incident.resolved_at is None and AlertKey.from_incident(incident) in holding
             for name, receiver in state.tables[RECEIVERS].objects.items():
-                upcoming = _next(incident, receiver.value, holds)
+                upcoming = _next_attempt(incident, receiver.value, holds)
                 if upcoming is not None and (upcoming[0].is_resolution or not is_silenced):
                     waits_s[DeliveryAttempt(incident.id, name, upcoming[0])] = upcoming[1]
         waited_s = self._waiting.read(waits_s, now)
@@ -59,7 +59,7 @@ class DeliverySchedule:
         return sorted(due, key=lambda attempt: attempt.delivery.attempts)
 
 
-def _next(incident: Incident, receiver: AlertReceiver, holds: bool) -> tuple[AlertDelivery, float] | None:
+def _next_attempt(incident: Incident, receiver: AlertReceiver, holds: bool) -> tuple[AlertDelivery, float] | None:
     """Return the next delivery attempt and the delay before it, or None if none is needed."""
     last = incident.deliveries.get(receiver.name)
     if last is None:
@@ -74,10 +74,10 @@ def _next(incident: Incident, receiver: AlertReceiver, holds: bool) -> tuple[Ale
     return again, RETRY.delay_s(last.attempts) if last.problem else IN_DOUBT_S
 
 
-def silence_of(state: ClusterState, incident: Incident, wall: float) -> str:
+def find_silence(state: ClusterState, incident: Incident, wall: float) -> str:
     """Return the id of a silence that covers the incident, or an empty string."""
     return next(
-        (id_ for id_, silence in state.tables[SILENCES].objects.items() if silence.value.covers(incident, wall)), ""
+        (id_ for id_, silence in state.tables[SILENCES].objects.items() if silence.value.suppresses(incident, wall)), ""
     )
 
 
@@ -86,7 +86,7 @@ def stored_incidents(state: ClusterState) -> list[Incident]:
     return [stored.value for stored in state.tables[INCIDENTS].objects.values()]
 
 
-def delivery_text(delivery: AlertDelivery) -> str:
+def describe_delivery(delivery: AlertDelivery) -> str:
     """Describe the status of a notification for users."""
     if delivery.is_sent:
         return "sent"
@@ -107,4 +107,7 @@ def delivery_problems(state: ClusterState, incidents: Collection[Incident]) -> I
         if missed := [
             delivery for delivery in tried if not delivery.is_sent and (delivery.problem or delivery.attempts > 1)
         ]:
-            yield f"alerts don't reach {name} ({delivery_text(missed[-1])}): run `swarmlet alert receiver test {name}`"
+            yield (
+                f"alerts don't reach {name} ({describe_delivery(missed[-1])}): "
+                f"run `swarmlet alert receiver test {name}`"
+            )

@@ -2,8 +2,8 @@
 
 - A condition opens an incident once it has held continuously for `hold_s`.
 - It is inhibited while a condition that explains it holds or has an open incident. Its hold starts afterwards.
-- An incident is resolved once its condition has been absent for `QUIET`. A recurrence within `FLAP_WINDOW_S` is a new
-  incident with a longer quiet period, so a flapping condition ends up as one open incident.
+- An incident is resolved once its condition has been absent for `QUIET_PERIOD`. A recurrence within `FLAP_WINDOW_S` is
+  a new incident with a longer quiet period, so a flapping condition ends up as one open incident.
 - Only incidents are stored. A new leader restarts all timers, which may delay a notification but never repeats one.
 """
 
@@ -15,12 +15,12 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from swarmlet._util.backoff import Backoff
-from swarmlet.errors import one_line
+from swarmlet.errors import escape_unprintable
 from swarmlet.model.alerts import AlertRule, AlertSeverity, Incident
 
-QUIET = Backoff(first_s=60.0, longest_s=3600.0)
+QUIET_PERIOD = Backoff(initial_s=60.0, max_s=3600.0)
 FLAP_WINDOW_S = 1800.0
-BLIND_S = 5.0
+EVALUATION_GAP_MAX_S = 5.0
 """A longer gap between evaluations resets the timers, since the conditions in between are unknown."""
 OPEN_MAX, RESOLVED_MAX = 500, 100
 TEXT_CHARS_MAX = 400
@@ -35,7 +35,7 @@ class AlertKey(NamedTuple):
     occasion: str = ""
 
     @classmethod
-    def of(cls, incident: Incident) -> "AlertKey":
+    def from_incident(cls, incident: Incident) -> "AlertKey":
         """Return the key of an incident."""
         return cls(incident.rule, incident.subject, incident.occasion)
 
@@ -60,7 +60,7 @@ class IncidentChanges(Struct, frozen=True):
     forgotten: list[Incident]
 
 
-class Stopwatches:
+class ConditionTimers:
     """Timers that measure how long each key has been continuously present."""
 
     def __init__(self) -> None:
@@ -76,20 +76,20 @@ class IncidentTracker:
     """State machine that opens, escalates and resolves incidents from alert conditions."""
 
     def __init__(self) -> None:
-        self._holding, self._quiet = Stopwatches(), Stopwatches()
-        self._looked_at = -inf
+        self._holding, self._quiet = ConditionTimers(), ConditionTimers()
+        self._evaluated_at = -inf
 
-    def step(
+    def evaluate(
         self, conditions: Collection[AlertCondition], incidents: Sequence[Incident], now: float, wall: float
     ) -> IncidentChanges:
         """Compare the current conditions with the stored incidents and return the changes to make.
 
         `now` is monotonic time, and `wall` is Unix time. One key may have conditions with different hold times.
         """
-        if now - self._looked_at > BLIND_S:
-            self._holding, self._quiet = Stopwatches(), Stopwatches()
-        self._looked_at = now
-        open_ = {AlertKey.of(incident): incident for incident in incidents if incident.resolved_at is None}
+        if now - self._evaluated_at > EVALUATION_GAP_MAX_S:
+            self._holding, self._quiet = ConditionTimers(), ConditionTimers()
+        self._evaluated_at = now
+        open_ = {AlertKey.from_incident(incident): incident for incident in incidents if incident.resolved_at is None}
         resolved = sorted(
             (incident for incident in incidents if incident.resolved_at), key=lambda incident: incident.resolved_at or 0
         )
@@ -98,15 +98,15 @@ class IncidentTracker:
         for due in self._due(conditions, holding | open_.keys(), now):
             if (existing := open_.get(due.key)) is None:
                 if len(open_) + len(changes.opened) < OPEN_MAX or not due.stack:
-                    changes.opened.append(_opened(due, resolved, wall))
+                    changes.opened.append(_new_incident(due, resolved, wall))
             elif due.is_critical and existing.severity is AlertSeverity.WARNING:
-                escalation = {"severity": AlertSeverity.CRITICAL, "summary": clipped(due.summary)}
+                escalation = {"severity": AlertSeverity.CRITICAL, "summary": truncate_alert_text(due.summary)}
                 changes.changed.append(existing.model_copy(update=escalation))
         quiet_s = self._quiet.read(open_.keys() - holding, now)
         changes.changed.extend(
             incident.model_copy(update={"resolved_at": wall})
             for key, incident in open_.items()
-            if quiet_s.get(key, 0.0) >= QUIET.delay_s(2 * incident.flaps + 1)
+            if quiet_s.get(key, 0.0) >= QUIET_PERIOD.delay_s(2 * incident.flaps + 1)
         )
         return changes
 
@@ -122,15 +122,15 @@ class IncidentTracker:
         return sorted(due.values(), key=lambda condition: not condition.is_critical)
 
 
-def clipped(text: str) -> str:
+def truncate_alert_text(text: str) -> str:
     """Reduce untrusted text from nodes and containers to one line of bounded length."""
-    line = one_line(text)
+    line = escape_unprintable(text)
     return line if len(line) <= TEXT_CHARS_MAX else line[: TEXT_CHARS_MAX - 1] + "…"
 
 
-def _opened(condition: AlertCondition, resolved: Iterable[Incident], wall: float) -> Incident:
+def _new_incident(condition: AlertCondition, resolved: Iterable[Incident], wall: float) -> Incident:
     """Create an incident. Its id is deterministic, so only one of two competing leaders can store it."""
-    earlier = [incident for incident in resolved if AlertKey.of(incident) == condition.key]
+    earlier = [incident for incident in resolved if AlertKey.from_incident(incident) == condition.key]
     named_by = (*condition.key, *(f"{incident.id} {incident.opened_at}" for incident in earlier))
     recent = (incident for incident in earlier if wall - (incident.resolved_at or 0) < FLAP_WINDOW_S)
     return Incident(
@@ -138,7 +138,7 @@ def _opened(condition: AlertCondition, resolved: Iterable[Incident], wall: float
         **condition.key._asdict(),
         stack=condition.stack,
         severity=AlertSeverity.CRITICAL if condition.is_critical else AlertSeverity.WARNING,
-        summary=clipped(condition.summary),
+        summary=truncate_alert_text(condition.summary),
         command=condition.command,
         opened_at=wall,
         flaps=max((incident.flaps + 1 for incident in recent), default=0),

@@ -18,18 +18,18 @@ WINDOWS = ((1.5, 60.0), (60.0, 3600.0), (600.0, inf))
 """For each window, a third of its length and how far ahead it may forecast, in seconds."""
 SAMPLES_MAX = 1000
 FORECAST_BELOW, FULL_BELOW = 0.4, 0.03
-MEMORY_PERCENT, MEMORY_OVER_PERCENT = 90, 85
-CLOCK_OFF_S = 10.0
+MEMORY_PERCENT, MEMORY_RECOVERY_PERCENT = 90, 85
+CLOCK_SKEW_THRESHOLD_S = 10.0
 
 
-class DiskTrend:
+class DiskFullForecast:
     """Forecaster of when a disk will be full, from samples of its free space."""
 
     def __init__(self, horizon_s: float) -> None:
         self._horizon_s = horizon_s
         self._samples: deque[tuple[float, int]] = deque(maxlen=SAMPLES_MAX)
 
-    def full_in_s(self, free_bytes: int, size_bytes: int, now: float) -> int | None:
+    def forecast_full_in_s(self, free_bytes: int, size_bytes: int, now: float) -> int | None:
         """Record a sample and return the seconds until the disk is full.
 
         The result is 0 if the disk is nearly full, and None if it will not fill within the horizon.
@@ -55,7 +55,7 @@ class DiskTrend:
         return min((earlier[1] - later[1]) / (later[0] - earlier[0]) for later, earlier in pairwise(marks))
 
 
-def near_limit(
+def tasks_near_memory_limit(
     used: Mapping[TaskId, int], limits: Mapping[TaskId, int], before: Container[TaskId]
 ) -> dict[TaskId, int]:
     """Return the memory usage in percent of each task that is near its limit.
@@ -66,15 +66,15 @@ def near_limit(
     return {
         task: percent
         for task, percent in percents
-        if percent >= (MEMORY_OVER_PERCENT if task in before else MEMORY_PERCENT)
+        if percent >= (MEMORY_RECOVERY_PERCENT if task in before else MEMORY_PERCENT)
     }
 
 
-def clock_ahead_s(voters_ahead_s: Collection[float], voters: int) -> int:
-    """Return this clock's lead over the voters' median in seconds, or 0 within `CLOCK_OFF_S`.
+def estimate_clock_skew_s(voters_ahead_s: Collection[float], voters: int) -> int:
+    """Return this clock's lead over the voters' median in seconds, or 0 within `CLOCK_SKEW_THRESHOLD_S`.
 
     Voters that did not respond count as agreeing with this clock.
     """
     clocks = [*voters_ahead_s, *[0.0] * (max(voters, 1) - len(voters_ahead_s))]
     middle_s = min(median_low(clocks), median_high(clocks), key=abs)
-    return -round(middle_s) if abs(middle_s) > CLOCK_OFF_S else 0
+    return -round(middle_s) if abs(middle_s) > CLOCK_SKEW_THRESHOLD_S else 0

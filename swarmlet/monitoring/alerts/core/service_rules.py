@@ -11,45 +11,52 @@ from collections.abc import Iterable, Iterator
 from itertools import takewhile
 
 from swarmlet.model.alerts import AlertRule
-from swarmlet.model.objects import Desired, NodeStatus, Service, Task
+from swarmlet.model.objects import DesiredTaskState, NodeStatus, Service, Task
 from swarmlet.model.observed import Health, Phase, TaskStatus
-from swarmlet.model.revisions import NOBODY, PAUSED_BY_HAND, RevisionOutcome, RolloutState
+from swarmlet.model.revisions import NO_REVISION, PAUSED_MANUALLY, RevisionOutcome, RolloutState
 from swarmlet.model.service.job import RunState
 from swarmlet.model.service.rollout import FailureAction
-from swarmlet.model.spec import CrashLoopAction, Mode
-from swarmlet.monitoring.alerts.core.cluster_rules import BRIEF_S, STEADY_S, AlertFacts, listed
+from swarmlet.model.spec import CrashLoopAction, ServiceMode
+from swarmlet.monitoring.alerts.core.cluster_rules import MEDIUM_HOLD_S, SHORT_HOLD_S, AlertContext, format_name_list
 from swarmlet.monitoring.alerts.core.incidents import AlertCondition, AlertKey
 from swarmlet.workloads.controllers.view.task import slot_key
 
-STARTING_S = 120.0
+STARTUP_GRACE_S = 120.0
 """The time that a task may take to start, in addition to its health check's start period."""
 
 
-def service_conditions(facts: AlertFacts) -> Iterator[AlertCondition]:
+def evaluate_service_rules(facts: AlertContext) -> Iterator[AlertCondition]:
     """Evaluate the alert rules for all services and jobs."""
     for stored in facts.state.services.values():
-        rules = ServiceRules(facts, stored.value)
+        rules = ServiceAlertRules(facts, stored.value)
         if stored.value.spec.job is not None:
-            yield from rules.job_failed()
+            yield from rules.check_job_failed()
         else:
-            yield from (*rules.rollout_failed(), *rules.crash_loop(), *rules.degraded(), *rules.memory_near_limit())
+            yield from (
+                *rules.check_rollout_failed(),
+                *rules.check_crash_loop(),
+                *rules.check_degraded(),
+                *rules.check_memory_near_limit(),
+            )
 
 
-class ServiceRules:
+class ServiceAlertRules:
     """The alert rules for one service or job."""
 
-    def __init__(self, facts: AlertFacts, service: Service) -> None:
+    def __init__(self, facts: AlertContext, service: Service) -> None:
         self._facts, self._service = facts, service
         stored = facts.state.rollouts.get(service.id)
         self._rollout = stored.value if stored and stored.value.revision == service.revision else None
         self._is_rolling = self._rollout is None or self._rollout.state is RolloutState.RUNNING
-        tasks = (entry.value for entry in facts.state.tasks_of(service.id) if entry.value.desired is Desired.RUN)
+        tasks = (
+            entry.value for entry in facts.state.tasks_of(service.id) if entry.value.desired is DesiredTaskState.RUN
+        )
         self._tasks = [(task, facts.observed.status(task.node, task.id)) for task in tasks]
 
-    def job_failed(self) -> Iterator[AlertCondition]:
+    def check_job_failed(self) -> Iterator[AlertCondition]:
         """Yield a condition if the job's last finished run failed, with one incident per revision."""
         job = self._facts.state.jobs.get(self._service.id)
-        kept = {stored.value.number: stored.value for stored in self._facts.state.runs_of(self._service.id)}
+        kept = {stored.value.number: stored.value for stored in self._facts.state.job_runs_of(self._service.id)}
         numbers = range(job.value.last_number if job else 0, 0, -1)
         runs = (kept[number] for number in takewhile(kept.__contains__, numbers))  # a pruned run may have succeeded
         last = next((run for run in runs if run.state in (RunState.SUCCEEDED, RunState.FAILED)), None)
@@ -57,43 +64,45 @@ class ServiceRules:
             summary = f"run {last.number} has failed: {last.reason}"
             yield self._condition(AlertRule.JOB_FAILED, summary, occasion=last.revision)
 
-    def rollout_failed(self) -> Iterator[AlertCondition]:
+    def check_rollout_failed(self) -> Iterator[AlertCondition]:
         """Yield a condition if the rollout failed, until the service is deployed again or resumed."""
         if (rollout := self._rollout) is None:
             return
         before = self._facts.state.history.get(self._service.id, {}).get(rollout.number - 1)
-        if rollout.state is RolloutState.PAUSED and rollout.reason != PAUSED_BY_HAND:
+        if rollout.state is RolloutState.PAUSED and rollout.reason != PAUSED_MANUALLY:
             number, outcome = rollout.number, "is paused:"
         elif rollout.rollback and before is not None and before.value.outcome is RevisionOutcome.FAILED:
             number, outcome = before.value.number, "goes"
         else:
             return
         summary = f"revision {number} has failed and {outcome} {rollout.reason}"
-        is_down = rollout.state is RolloutState.PAUSED and not self._ready()
+        is_down = rollout.state is RolloutState.PAUSED and not self._ready_count()
         yield self._condition(AlertRule.ROLLOUT_FAILED, summary, is_critical=is_down, occasion=str(number))
 
-    def crash_loop(self) -> Iterator[AlertCondition]:
+    def check_crash_loop(self) -> Iterator[AlertCondition]:
         """Yield a condition if any of the service's tasks is in a crash loop."""
         looping = [
-            task for task, status in self._tasks if status and status.crash_looping and not self._is_judged(task)
+            task
+            for task, status in self._tasks
+            if status and status.crash_looping and not self._is_handled_by_rollout(task)
         ]
         if looping:
             pages = self._service.spec.template.restart.on_crash_loop is CrashLoopAction.PAGE
-            nodes = listed(self._facts.name(task.node) for task in looping)
+            nodes = format_name_list(self._facts.name(task.node) for task in looping)
             summary = f"{len(looping)} of {len(self._tasks)} tasks are in a crash loop, on {nodes}"
             causes = () if pages else self._causes(looping)
             is_down = len(looping) == len(self._tasks)
-            yield self._condition(AlertRule.CRASH_LOOP, summary, BRIEF_S, causes, is_critical=pages or is_down)
+            yield self._condition(AlertRule.CRASH_LOOP, summary, SHORT_HOLD_S, causes, is_critical=pages or is_down)
 
-    def degraded(self) -> Iterator[AlertCondition]:
+    def check_degraded(self) -> Iterator[AlertCondition]:
         """Yield conditions if fewer tasks are ready than desired."""
         facts, service, spec = self._facts, self._service, self._service.spec
         leader = facts.observed.nodes.get(facts.own)
         problem = leader.problems.get(service.id) if leader else None
         unplaced = sum(group.count for group in problem.unplaceable) if problem else 0
         slots = len({slot_key(task, spec.mode) for task, _ in self._tasks})
-        desired = facts.state.replicas_of(service) if spec.mode is Mode.REPLICATED else slots
-        if (ready := self._ready()) >= desired:
+        desired = facts.state.desired_replicas_of(service) if spec.mode is ServiceMode.REPLICATED else slots
+        if (ready := self._ready_count()) >= desired:
             return
         absent = [(task, status) for task, status in self._tasks if not self._serves(task, status)]
         causes = [AlertKey(AlertRule.CRASH_LOOP, service.id), *self._causes([task for task, _ in absent])]
@@ -103,16 +112,17 @@ class ServiceRules:
             causes += self._nodes_lost_since_deploy()
         check = spec.template.health_check
         grace_s = spec.rollout.deadline_s if self._is_rolling else check.start_period_s if check else 0.0
-        holds_s = [STARTING_S + grace_s]
+        holds_s = [STARTUP_GRACE_S + grace_s]
         is_failing = any(
-            _fails(status) and facts.is_alive(task.node) and not self._is_judged(task) for task, status in absent
+            _is_failing(status) and facts.is_alive(task.node) and not self._is_handled_by_rollout(task)
+            for task, status in absent
         )
-        if is_failing or (unplaced and slots < desired and not self._makes_room()):
-            holds_s.append(STEADY_S)
+        if is_failing or (unplaced and slots < desired and not self._has_stopping_task()):
+            holds_s.append(MEDIUM_HOLD_S)
         for hold_s in holds_s:
             yield self._condition(AlertRule.SERVICE_DEGRADED, summary, hold_s, causes, is_critical=not ready)
 
-    def memory_near_limit(self) -> Iterator[AlertCondition]:
+    def check_memory_near_limit(self) -> Iterator[AlertCondition]:
         """Yield a condition if any of the service's tasks is near its memory limit."""
         for task, _ in self._tasks:
             limit_bytes = task.template.limits.memory_bytes
@@ -120,10 +130,10 @@ class ServiceRules:
                 used = f"uses {percent} % of its {limit_bytes >> 20} MiB of memory"
                 summary = f"task {task.id} on {self._facts.name(task.node)} {used}"
                 causes = [AlertKey(AlertRule.CRASH_LOOP, task.service)]
-                yield self._condition(AlertRule.MEMORY_NEAR_LIMIT, summary, BRIEF_S, causes)
+                yield self._condition(AlertRule.MEMORY_NEAR_LIMIT, summary, SHORT_HOLD_S, causes)
                 return
 
-    def _ready(self) -> int:
+    def _ready_count(self) -> int:
         return len(
             {slot_key(task, self._service.spec.mode) for task, status in self._tasks if self._serves(task, status)}
         )
@@ -134,7 +144,7 @@ class ServiceRules:
             return True
         return status is not None and status.ready and self._facts.is_alive(task.node)
 
-    def _makes_room(self) -> bool:
+    def _has_stopping_task(self) -> bool:
         """Return whether a task is stopping, and so still holds its reservations and ports."""
         tasks = (stored.value for stored in self._facts.state.tasks_of(self._service.id))
         statuses = (
@@ -142,15 +152,15 @@ class ServiceRules:
         )
         return any(status is not None and status.phase is Phase.STOPPING for status in statuses)
 
-    def _is_judged(self, task: Task) -> bool:
+    def _is_handled_by_rollout(self, task: Task) -> bool:
         """Return whether the current rollout is evaluating the task or rolling it back."""
         service, rollout = self._service, self._rollout
         if not self._is_rolling:
             return False
         if task.revision != service.revision:
-            return task.revision == (rollout.undoes if rollout else NOBODY)
-        action = service.spec.rollout.paced(rollout is not None and rollout.rollback).failure_action
-        has_way_back = self._facts.state.last_healthy(service.id, service.revision) is not None
+            return task.revision == (rollout.undoes if rollout else NO_REVISION)
+        action = service.spec.rollout.effective_update_policy(rollout is not None and rollout.rollback).failure_action
+        has_way_back = self._facts.state.last_healthy_revision(service.id, service.revision) is not None
         return action is FailureAction.PAUSE or (action is FailureAction.ROLLBACK and has_way_back)
 
     def _causes(self, tasks: list[Task]) -> Iterator[AlertKey]:
@@ -162,7 +172,7 @@ class ServiceRules:
             for rule in (AlertRule.CRASH_LOOP, AlertRule.SERVICE_DEGRADED):
                 yield AlertKey(rule, f"{service.stack}.{name}")
         if all(not facts.is_alive(task.node) or facts.problems(task.node).disk_failed for task in tasks):
-            yield from (key for task in tasks for key in facts.faults(task.node))
+            yield from (key for task in tasks for key in facts.node_failure_alerts(task.node))
 
     def _nodes_lost_since_deploy(self) -> Iterator[AlertKey]:
         """Yield the alerts for nodes lost since the deploy. Earlier failures do not explain a lack of capacity."""
@@ -186,7 +196,7 @@ class ServiceRules:
         return AlertCondition(key, f"{id_}: {summary}", command, hold_s, is_critical, stack, tuple(causes))
 
 
-def _fails(status: TaskStatus | None) -> bool:
+def _is_failing(status: TaskStatus | None) -> bool:
     """Return whether a task is failing rather than starting. A restarted, unready task may be warming up."""
     if status is None:
         return False

@@ -2,11 +2,11 @@
 
 from collections.abc import Iterable
 
-from swarmlet.model.evidence import EndedBy, TaskSnapshot
+from swarmlet.model.evidence import TaskSnapshot, TerminationCause
 from swarmlet.model.objects import Task
-from swarmlet.monitoring.diagnosis.cases import Symptom, TaskCase
+from swarmlet.monitoring.diagnosis.cases import TaskCase, TaskSymptom
 from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts, HostFacts, ServiceFacts, TaskFacts
-from swarmlet.monitoring.diagnosis.hypotheses import Grounds, Hypothesis
+from swarmlet.monitoring.diagnosis.hypotheses import EvidenceStrength, Hypothesis
 from swarmlet.monitoring.diagnosis.rules import cluster, lifecycle, network, resources, setup
 
 TASK_RULES = (
@@ -15,10 +15,12 @@ TASK_RULES = (
     resources.OpenFilesLimitRule(),
     setup.MissingLibraryRule(), setup.MissingSecretRule(), setup.MissingVariableRule(), setup.WrongCommandRule(),
     setup.ReadOnlyPathRule(), setup.PermissionDeniedRule(), setup.PortClashRule(), setup.BadCredentialsRule(),
-    setup.CertificateExpiredRule(), setup.BadConfigurationRule(), setup.LostSecretRule(), setup.LostVariableRule(),
+    setup.CertificateExpiredRule(), setup.BadConfigurationRule(), setup.RemovedSecretRule(),
+    setup.RemovedVariableRule(),
     setup.ChangedFileRule(),
-    network.ForbiddenCallRule(), network.DependencyFullRule(), network.DependencyAbsentRule(), network.WrongNameRule(),
-    network.UpstreamTimeoutRule(), setup.ClockOffRule(),
+    network.ForbiddenCallRule(), network.DependencyFullRule(), network.DependencyAbsentRule(),
+    network.UnresolvedNameRule(),
+    network.UpstreamTimeoutRule(), setup.ClockSkewRule(),
     lifecycle.SignalRule(), lifecycle.ExitZeroLoopRule(), lifecycle.ProbeTooEarlyRule(), lifecycle.SlowStartRule(),
     lifecycle.FailingProbeRule(), lifecycle.CrashAtStartRule(), lifecycle.CrashAfterRunningRule(),
     lifecycle.UnknownCauseRule(),
@@ -33,32 +35,34 @@ HOST_RULES = (
 )  # fmt: skip
 
 
-def explain_task(case: TaskCase) -> Hypothesis | None:
+def diagnose_task(case: TaskCase) -> Hypothesis | None:
     """Return the best hypothesis for a task's symptom, if any rule applies."""
-    if case.symptom is Symptom.KILLED_AT_STOP:
+    if case.symptom is TaskSymptom.KILLED_AT_STOP:
         return lifecycle.StopSignalIgnoredRule().examine(case)
     return _best(rule.examine(case) for rule in TASK_RULES)
 
 
-def explain_service(service: ServiceFacts) -> Hypothesis | None:
+def diagnose_service(service: ServiceFacts) -> Hypothesis | None:
     """Return the best hypothesis about a service as a whole, if any rule applies."""
     return _best(rule.examine(service) for rule in SERVICE_RULES)
 
 
-def explain_host(host: HostFacts) -> Hypothesis | None:
+def diagnose_host(host: HostFacts) -> Hypothesis | None:
     """Return the best hypothesis about a node, if any rule applies."""
     return _best(rule.examine(host) for rule in HOST_RULES)
 
 
-def verdict_of_death(task: Task, death: TaskSnapshot) -> str:
+def diagnose_crash(task: Task, death: TaskSnapshot) -> str:
     """Diagnose a crash from the node's own data, for gossip. Return "" if that adds nothing to the task's status."""
-    if death.end is None or not death.end.is_failure or death.end.by is EndedBy.NOT_STARTED:
+    if death.end is None or not death.end.is_failure or death.end.by is TerminationCause.NOT_STARTED:
         return ""
     facts, service = DiagnosisFacts(at=death.at), ServiceFacts(id=task.service)
-    hypothesis = explain_task(TaskCase(facts, service, TaskFacts.of(task, "", None), Symptom.DIES, death))
-    if hypothesis is None or hypothesis.score <= Grounds.SYMPTOM:
+    hypothesis = diagnose_task(
+        TaskCase(facts, service, TaskFacts.from_task(task, "", None), TaskSymptom.CRASHES, death)
+    )
+    if hypothesis is None or hypothesis.score <= EvidenceStrength.SYMPTOM:
         return ""
-    return f"{'perhaps ' if hypothesis.confidence == 'low' else ''}{hypothesis.lies_in or 'it'} {hypothesis.summary}"
+    return f"{'perhaps ' if hypothesis.confidence == 'low' else ''}{hypothesis.origin or 'it'} {hypothesis.summary}"
 
 
 def _best(hypotheses: Iterable[Hypothesis | None]) -> Hypothesis | None:

@@ -1,11 +1,11 @@
 """Diagnosis rules for whole services and nodes, where no single task shows the problem."""
 
-from swarmlet.monitoring.diagnosis.cases import quoted
+from swarmlet.monitoring.diagnosis.cases import shorten_quote
 from swarmlet.monitoring.diagnosis.facts import ENGINE_DOWN, HostFacts, ServiceFacts
-from swarmlet.monitoring.diagnosis.hypotheses import Grounds, Hypothesis, RootCause
+from swarmlet.monitoring.diagnosis.hypotheses import EvidenceStrength, Hypothesis, RootCause
 from swarmlet.monitoring.diagnosis.rules.lifecycle import UnknownCauseRule
-from swarmlet.monitoring.diagnosis.rules.resources import DiskFullRule, fullness
-from swarmlet.monitoring.diagnosis.rules.setup import CLOCK_OFF_S, ClockOffRule, clock_in_words
+from swarmlet.monitoring.diagnosis.rules.resources import DiskFullRule, describe_full_disk
+from swarmlet.monitoring.diagnosis.rules.setup import CLOCK_SKEW_THRESHOLD_S, ClockSkewRule, describe_clock_skew
 
 NODES_SHOWN_MAX = 5
 
@@ -27,7 +27,7 @@ class UnschedulableRule:
             advice = "bring that node back, uncordon it or make room there; removing the node gives up the data"
         return Hypothesis(
             RootCause.UNSCHEDULABLE,
-            Grounds.MEASURED,
+            EvidenceStrength.MEASURED,
             summary,
             (service.problem, *nodes),
             advice,
@@ -49,7 +49,7 @@ class NoTasksRule:
         else:
             return None
         summary, advice = f"has no tasks: {reason}", "start it, or stop calling it"
-        return Hypothesis(RootCause.NO_TASKS, Grounds.MEASURED, summary, (), advice, command, is_latent=True)
+        return Hypothesis(RootCause.NO_TASKS, EvidenceStrength.MEASURED, summary, (), advice, command, is_latent=True)
 
 
 class AwaitedDependencyRule:
@@ -63,7 +63,7 @@ class AwaitedDependencyRule:
             return None
         return Hypothesis(
             RootCause.DEPENDENCY_ABSENT,
-            Grounds.CIRCUMSTANTIAL,
+            EvidenceStrength.CIRCUMSTANTIAL,
             f"waits for {', '.join(awaited)}",
             (service.problem,),
             "it starts when its `depends_on` is met",
@@ -81,7 +81,7 @@ class PublishedPortTakenRule:
             return None
         return Hypothesis(
             RootCause.PORT_CLASH,
-            Grounds.MEASURED,
+            EvidenceStrength.MEASURED,
             "publishes a port that a node can't listen on",
             service.closed_ports[:NODES_SHOWN_MAX],
             "stop the other program on that node ('ss -ltnp' shows it), or publish another port",
@@ -98,8 +98,8 @@ class FailedAttemptRule:
             return None
         summary = "failed in its last run" if service.is_job else "was rolled back"
         command = f"swarmlet {'logs' if service.is_job else 'service history'} {service.id}"
-        advice, why = UnknownCauseRule.advice, quoted(service.failure)
-        return Hypothesis(RootCause.UNKNOWN, Grounds.NONE, summary, (why,), advice, command, why)
+        advice, why = UnknownCauseRule.advice, shorten_quote(service.failure)
+        return Hypothesis(RootCause.UNKNOWN, EvidenceStrength.NONE, summary, (why,), advice, command, why)
 
 
 class NodeDownRule:
@@ -111,7 +111,9 @@ class NodeDownRule:
             return None
         advice = "check the host, its network and its agent (systemctl status swarmlet)"
         evidence = ("the other nodes do not hear from it",)
-        return Hypothesis(RootCause.NODE_DOWN, Grounds.MEASURED, "is down", evidence, advice, "swarmlet node ls")
+        return Hypothesis(
+            RootCause.NODE_DOWN, EvidenceStrength.MEASURED, "is down", evidence, advice, "swarmlet node ls"
+        )
 
 
 class EngineDownRule:
@@ -123,7 +125,9 @@ class EngineDownRule:
         if not problems:
             return None
         summary, advice = "has a container engine that does not answer", "check Podman on that host"
-        return Hypothesis(RootCause.ENGINE_DOWN, Grounds.MEASURED, summary, problems, advice, "swarmlet doctor")
+        return Hypothesis(
+            RootCause.ENGINE_DOWN, EvidenceStrength.MEASURED, summary, problems, advice, "swarmlet doctor"
+        )
 
 
 class NodeDiskFullRule:
@@ -131,10 +135,10 @@ class NodeDiskFullRule:
 
     def examine(self, host: HostFacts) -> Hypothesis | None:
         """Return a hypothesis if the node's data disk is full."""
-        if host.disk is None or not (fact := fullness(host.disk)):
+        if host.disk is None or not (fact := describe_full_disk(host.disk)):
             return None
         summary, advice = DiskFullRule.summary, "free space on that host (podman image prune)"
-        return Hypothesis(RootCause.DISK_FULL, Grounds.MEASURED, summary, (fact,), advice, "swarmlet doctor")
+        return Hypothesis(RootCause.DISK_FULL, EvidenceStrength.MEASURED, summary, (fact,), advice, "swarmlet doctor")
 
 
 class NodeClockRule:
@@ -142,10 +146,12 @@ class NodeClockRule:
 
     def examine(self, host: HostFacts) -> Hypothesis | None:
         """Return a hypothesis if the node's clock differs too much from the voters'."""
-        if abs(host.clock_ahead_s) < CLOCK_OFF_S:
+        if abs(host.clock_ahead_s) < CLOCK_SKEW_THRESHOLD_S:
             return None
-        summary = clock_in_words(host.clock_ahead_s)
-        return Hypothesis(RootCause.CLOCK_OFF, Grounds.MEASURED, summary, (), ClockOffRule.advice, "swarmlet doctor")
+        summary = describe_clock_skew(host.clock_ahead_s)
+        return Hypothesis(
+            RootCause.CLOCK_OFF, EvidenceStrength.MEASURED, summary, (), ClockSkewRule.advice, "swarmlet doctor"
+        )
 
 
 class NodeProblemRule:
@@ -156,4 +162,4 @@ class NodeProblemRule:
         if not host.problems:
             return None
         summary, advice = "reports a problem", "examine that host"
-        return Hypothesis(RootCause.UNKNOWN, Grounds.NONE, summary, host.problems, advice, "swarmlet doctor")
+        return Hypothesis(RootCause.UNKNOWN, EvidenceStrength.NONE, summary, host.problems, advice, "swarmlet doctor")

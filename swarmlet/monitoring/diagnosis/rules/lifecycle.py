@@ -4,21 +4,21 @@ import re
 
 from msgspec.structs import replace
 
-from swarmlet.model.evidence import EndedBy
-from swarmlet.monitoring.diagnosis.cases import BY_PROBE, Symptom, TaskCase, quoted
-from swarmlet.monitoring.diagnosis.hypotheses import Grounds, Hypothesis, RootCause, span_in_words
-from swarmlet.monitoring.diagnosis.rules.resources import throttling
-from swarmlet.monitoring.diagnosis.rules.rule import TaskRule
+from swarmlet.model.evidence import TerminationCause
+from swarmlet.monitoring.diagnosis.cases import PROBE_SOURCE, TaskCase, TaskSymptom, shorten_quote
+from swarmlet.monitoring.diagnosis.hypotheses import EvidenceStrength, Hypothesis, RootCause, format_duration
+from swarmlet.monitoring.diagnosis.rules.resources import describe_cpu_throttling
+from swarmlet.monitoring.diagnosis.rules.rule import TaskDiagnosisRule
 
-AT_START_S = 3.0
-FAULTS = ("SIGSEGV", "SIGBUS", "SIGILL", "SIGFPE", "SIGSYS")
+STARTUP_CRASH_WINDOW_S = 3.0
+FAULT_SIGNALS = ("SIGSEGV", "SIGBUS", "SIGILL", "SIGFPE", "SIGSYS")
 """Signals that the kernel sends for program faults. SIGABRT is excluded: an aborting program usually logs why."""
 _STARTING = re.compile(r"(?i)\b(starting|loading|initiali[sz]ing|warm(ing|-?up)|migrati|booting|recovering|replaying)")
 _ERROR = re.compile(r"(?i)^(?!.{0,60}warn).*(error|exception|fatal|panic|fail|assert|abort)")
 _CLOSED = re.compile(r"(?i)refused|connect call failed|(can't|couldn't|failed to) connect")
 
 
-class SignalRule(TaskRule):
+class SignalRule(TaskDiagnosisRule):
     """Diagnosis rule for a task killed by a signal that swarmlet did not send."""
 
     cause = RootCause.SIGNAL
@@ -27,19 +27,21 @@ class SignalRule(TaskRule):
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a hypothesis if a signal killed the task, naming the sender if known."""
         end = case.run.end
-        if end is None or not end.signal or end.by not in (EndedBy.ITSELF, EndedBy.SIGNAL):
+        if end is None or not end.signal or end.by not in (TerminationCause.ITSELF, TerminationCause.SIGNAL):
             return None
         if end.sender is not None:  # a container may control the name, so the summary omits it
-            hypothesis = self.offer(case, Grounds.CONFIRMED, f"is killed by {end.signal}", f"{end.sender} sent it")
+            hypothesis = self.build_hypothesis(
+                case, EvidenceStrength.CONFIRMED, f"is killed by {end.signal}", f"{end.sender} sent it"
+            )
             return replace(hypothesis, advice="find out who runs the process that sent the signal, and why")
         if end.signal == "SIGKILL" and "oom_kill" not in case.run.gauges.memory_events:
             doubt = "its node could not read whether the OOM killer sent it: check its memory limit first"
-            return self.offer(case, Grounds.CIRCUMSTANTIAL, "is killed by SIGKILL", doubt)
-        score = Grounds.CONFIRMED if end.signal in FAULTS else Grounds.CIRCUMSTANTIAL + 1
-        return _with_last_error(case, self.offer(case, score, f"is killed by {end.signal}"))
+            return self.build_hypothesis(case, EvidenceStrength.CIRCUMSTANTIAL, "is killed by SIGKILL", doubt)
+        score = EvidenceStrength.CONFIRMED if end.signal in FAULT_SIGNALS else EvidenceStrength.CIRCUMSTANTIAL + 1
+        return _with_last_error(case, self.build_hypothesis(case, score, f"is killed by {end.signal}"))
 
 
-class CrashAtStartRule(TaskRule):
+class CrashAtStartRule(TaskDiagnosisRule):
     """Diagnosis rule for an unexplained crash during startup."""
 
     cause = RootCause.CRASH_AT_START
@@ -49,10 +51,10 @@ class CrashAtStartRule(TaskRule):
         """Return a hypothesis if the task crashed before it was ready, or within seconds of starting."""
         if not _has_crashed(case) or _has_worked(case):
             return None
-        return _with_last_error(case, self.offer(case, Grounds.SYMPTOM, "crashes as it starts"))
+        return _with_last_error(case, self.build_hypothesis(case, EvidenceStrength.SYMPTOM, "crashes as it starts"))
 
 
-class CrashAfterRunningRule(TaskRule):
+class CrashAfterRunningRule(TaskDiagnosisRule):
     """Diagnosis rule for an unexplained crash of a task that had been working."""
 
     cause, advice = RootCause.CRASH_AFTER_RUNNING, CrashAtStartRule.advice
@@ -61,11 +63,11 @@ class CrashAfterRunningRule(TaskRule):
         """Return a hypothesis if the task crashed after it had been ready."""
         if not _has_crashed(case) or not _has_worked(case):
             return None
-        summary = f"crashes after it has run for {span_in_words(case.ran_s)}"
-        return _with_last_error(case, self.offer(case, Grounds.SYMPTOM, summary))
+        summary = f"crashes after it has run for {format_duration(case.ran_s)}"
+        return _with_last_error(case, self.build_hypothesis(case, EvidenceStrength.SYMPTOM, summary))
 
 
-class ExitZeroLoopRule(TaskRule):
+class ExitZeroLoopRule(TaskDiagnosisRule):
     """Diagnosis rule for a task that keeps exiting successfully and being restarted."""
 
     cause, command = RootCause.EXIT_ZERO_LOOP, "swarmlet service inspect {service}"
@@ -73,12 +75,18 @@ class ExitZeroLoopRule(TaskRule):
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a hypothesis if the task repeatedly exits with status 0."""
-        if case.symptom is not Symptom.DIES or case.ended_by is not EndedBy.ITSELF or _has_crashed(case):
+        if (
+            case.symptom is not TaskSymptom.CRASHES
+            or case.ended_by is not TerminationCause.ITSELF
+            or _has_crashed(case)
+        ):
             return None
-        return self.offer(case, Grounds.CIRCUMSTANTIAL + 1, "exits with status 0, and is started again and again")
+        return self.build_hypothesis(
+            case, EvidenceStrength.CIRCUMSTANTIAL + 1, "exits with status 0, and is started again and again"
+        )
 
 
-class StopSignalIgnoredRule(TaskRule):
+class StopSignalIgnoredRule(TaskDiagnosisRule):
     """Diagnosis rule for a task that ignores its stop signal."""
 
     cause = RootCause.STOP_SIGNAL_IGNORED
@@ -89,12 +97,14 @@ class StopSignalIgnoredRule(TaskRule):
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a hypothesis if the task was killed at the end of its stop grace period."""
         grace_s = case.task.template.stop_grace_s
-        if case.symptom is not Symptom.KILLED_AT_STOP or not grace_s:
+        if case.symptom is not TaskSymptom.KILLED_AT_STOP or not grace_s:
             return None
-        return self.offer(case, Grounds.MEASURED, f"ignores its stop signal, and is killed after {grace_s:g} s")
+        return self.build_hypothesis(
+            case, EvidenceStrength.MEASURED, f"ignores its stop signal, and is killed after {grace_s:g} s"
+        )
 
 
-class FailingProbeRule(TaskRule):
+class FailingProbeRule(TaskDiagnosisRule):
     """Diagnosis rule for a failing health or readiness probe."""
 
     cause = RootCause.FAILING_PROBE
@@ -103,18 +113,24 @@ class FailingProbeRule(TaskRule):
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a hypothesis if the task fails its probe, scored higher if the probe is misconfigured."""
         probe = case.failed_probe
-        if probe is None and case.ended_by is not EndedBy.HEALTH_CHECK:
+        if probe is None and case.ended_by is not TerminationCause.HEALTH_CHECK:
             return None
-        message = quoted(probe.message if probe else case.reason)
-        output = f"{BY_PROBE}: {quoted(probe.output)}" if probe and probe.output.strip() else ""
-        if mistake := _mistake_of_probe(case):
-            return replace(self.offer(case, Grounds.SAID, f"fails its probe, which {mistake}", output), quote=message)
+        message = shorten_quote(probe.message if probe else case.reason)
+        output = f"{PROBE_SOURCE}: {shorten_quote(probe.output)}" if probe and probe.output.strip() else ""
+        if mistake := _probe_misconfiguration(case):
+            return replace(
+                self.build_hypothesis(case, EvidenceStrength.LOGGED, f"fails its probe, which {mistake}", output),
+                quote=message,
+            )
         return replace(
-            self.offer(case, Grounds.SYMPTOM, "fails its probe", output, throttling(case.run.gauges)), quote=message
+            self.build_hypothesis(
+                case, EvidenceStrength.SYMPTOM, "fails its probe", output, describe_cpu_throttling(case.run.gauges)
+            ),
+            quote=message,
         )
 
 
-class ProbeTooEarlyRule(TaskRule):
+class ProbeTooEarlyRule(TaskDiagnosisRule):
     """Diagnosis rule for a health check whose start period is too short."""
 
     cause, command = RootCause.PROBE_TOO_EARLY, "swarmlet service inspect {service}"
@@ -122,14 +138,16 @@ class ProbeTooEarlyRule(TaskRule):
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a hypothesis if the task was declared unhealthy while it was still starting."""
-        if not _is_condemned(case) or not (sign := _sign_of_starting(case)):
+        if not _is_declared_unhealthy(case) or not (sign := _sign_of_starting(case)):
             return None
         period = f"its start period is {case.task.template.start_period_s:g} s"
         summary = "is ended by its health check before it has started"
-        return self.offer(case, Grounds.SYMPTOM + 5, summary, sign, period, throttling(case.run.gauges))
+        return self.build_hypothesis(
+            case, EvidenceStrength.SYMPTOM + 5, summary, sign, period, describe_cpu_throttling(case.run.gauges)
+        )
 
 
-class SlowStartRule(TaskRule):
+class SlowStartRule(TaskDiagnosisRule):
     """Diagnosis rule for a task that is taking long to start."""
 
     cause = RootCause.SLOW_START
@@ -137,17 +155,24 @@ class SlowStartRule(TaskRule):
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a hypothesis if the task is not ready yet but appears to be starting."""
-        if case.symptom is not Symptom.UNREADY or case.run.was_ready or _is_condemned(case) or not case.ran_s:
+        if (
+            case.symptom is not TaskSymptom.UNREADY
+            or case.run.was_ready
+            or _is_declared_unhealthy(case)
+            or not case.ran_s
+        ):
             return None
         period_s = case.task.template.start_period_s
         period = f"its start period of {period_s:g} s is not over" if case.ran_s < period_s else ""
         if not (sign := _sign_of_starting(case) or period):
             return None
-        summary = f"is still starting after {span_in_words(case.ran_s)}"
-        return self.offer(case, Grounds.SYMPTOM + 5, summary, sign, throttling(case.run.gauges))
+        summary = f"is still starting after {format_duration(case.ran_s)}"
+        return self.build_hypothesis(
+            case, EvidenceStrength.SYMPTOM + 5, summary, sign, describe_cpu_throttling(case.run.gauges)
+        )
 
 
-class UnknownCauseRule(TaskRule):
+class UnknownCauseRule(TaskDiagnosisRule):
     """Fallback diagnosis rule for a failing task that no other rule explains."""
 
     cause = RootCause.UNKNOWN
@@ -155,38 +180,43 @@ class UnknownCauseRule(TaskRule):
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a lowest-score hypothesis if the task is failing."""
-        if not case.fails:
+        if not case.is_failing:
             return None
-        return replace(self.offer(case, Grounds.NONE, "fails for an unknown reason"), quote=quoted(case.reason))
+        return replace(
+            self.build_hypothesis(case, EvidenceStrength.NONE, "fails for an unknown reason"),
+            quote=shorten_quote(case.reason),
+        )
 
 
 def _has_crashed(case: TaskCase) -> bool:
-    return case.run.end is not None and case.run.end.by is EndedBy.ITSELF and case.run.end.exit_code != 0
+    return case.run.end is not None and case.run.end.by is TerminationCause.ITSELF and case.run.end.exit_code != 0
 
 
 def _has_worked(case: TaskCase) -> bool:
-    return case.run.was_ready and case.ran_s >= AT_START_S
+    return case.run.was_ready and case.ran_s >= STARTUP_CRASH_WINDOW_S
 
 
 def _with_last_error(case: TaskCase, hypothesis: Hypothesis) -> Hypothesis:
     lines = [line.text for line in case.run.lines if line.text.strip()]
     if not lines:
         return hypothesis
-    last = quoted(next((text for text in lines[:-30:-1] if not text[0].isspace() and _ERROR.search(text)), lines[-1]))
+    last = shorten_quote(
+        next((text for text in lines[:-30:-1] if not text[0].isspace() and _ERROR.search(text)), lines[-1])
+    )
     return replace(hypothesis, quote=last, evidence=(*hypothesis.evidence, f"it printed: {last}"))
 
 
-def _is_condemned(case: TaskCase) -> bool:
+def _is_declared_unhealthy(case: TaskCase) -> bool:
     is_unhealthy = case.task.status is not None and case.task.status.health == "unhealthy"
-    return case.ended_by is EndedBy.HEALTH_CHECK or (case.symptom is Symptom.UNREADY and is_unhealthy)
+    return case.ended_by is TerminationCause.HEALTH_CHECK or (case.symptom is TaskSymptom.UNREADY and is_unhealthy)
 
 
-def _mistake_of_probe(case: TaskCase) -> str:
+def _probe_misconfiguration(case: TaskCase) -> str:
     probe, port, listening = case.failed_probe, case.task.template.probed_port, case.run.listening_ports
     if probe is None or case.run.was_ready:
         return ""
     clue = case.clues.get(RootCause.WRONG_COMMAND)
-    if "a program that it needs" in probe.message or (clue and clue.source == BY_PROBE):
+    if "a program that it needs" in probe.message or (clue and clue.source == PROBE_SOURCE):
         return "needs a program that the image can't run"
     if "404 not found" in probe.message.lower():
         return "asks for a path that the program does not have"
@@ -203,10 +233,10 @@ def _sign_of_starting(case: TaskCase) -> str:
     if run.was_ready:
         return ""
     if probe is not None and _STARTING.search(probe.output):
-        return f"{BY_PROBE}: {quoted(probe.output)}"
+        return f"{PROBE_SOURCE}: {shorten_quote(probe.output)}"
     if run.listening_ports:
         return ""
     if run.lines and any(_STARTING.search(line.text) for line in run.lines[-2:]):
-        return f"its last line was: {quoted(run.lines[-1].text)}"
+        return f"its last line was: {shorten_quote(run.lines[-1].text)}"
     is_closed = _CLOSED.search(probe.message) if probe else case.task.template.probed_port
     return "it has not begun to listen" if is_closed else ""

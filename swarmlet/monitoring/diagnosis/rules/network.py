@@ -4,17 +4,17 @@ from difflib import get_close_matches
 
 from msgspec.structs import replace
 
-from swarmlet.model.evidence import RefusalReason, RefusedCall
+from swarmlet.model.evidence import RefusalReason, RefusedConnection
 from swarmlet.model.ids import is_ip_address
 from swarmlet.monitoring.diagnosis import calls
-from swarmlet.monitoring.diagnosis.cases import Clue, Symptom, TaskCase
+from swarmlet.monitoring.diagnosis.cases import DiagnosticClue, TaskCase, TaskSymptom
 from swarmlet.monitoring.diagnosis.facts import ServiceFacts
-from swarmlet.monitoring.diagnosis.hypotheses import Grounds, Hypothesis, RootCause
-from swarmlet.monitoring.diagnosis.rules.rule import TaskRule, score_of
+from swarmlet.monitoring.diagnosis.hypotheses import EvidenceStrength, Hypothesis, RootCause
+from swarmlet.monitoring.diagnosis.rules.rule import TaskDiagnosisRule, score_evidence
 
-OWN_NODE = ("host.containers.internal", "host.docker.internal")
+OWN_NODE_NAMES = ("host.containers.internal", "host.docker.internal")
 LOOPBACK = frozenset({"localhost", "127.0.0.1"})
-TRY_AGAIN = frozenset({"temporary", "eai_again", "misbehaving"})
+TEMPORARY_DNS_FAILURE_WORDS = frozenset({"temporary", "eai_again", "misbehaving"})
 """Words that resolvers print when no DNS server responded."""
 _REFUSED_BECAUSE = {
     RefusalReason.NO_TASKS: "it had no ready task",
@@ -25,7 +25,7 @@ _REFUSED_BECAUSE = {
 }
 
 
-class ForbiddenCallRule(TaskRule):
+class ForbiddenCallRule(TaskDiagnosisRule):
     """Diagnosis rule for a call that network policy blocks."""
 
     cause, command = RootCause.NETWORK_RULE, "swarmlet network ls"
@@ -33,26 +33,32 @@ class ForbiddenCallRule(TaskRule):
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a hypothesis if networks, `allow_from` or the egress policy block one of the task's calls."""
-        clue = calls.failed_call(case, RootCause.WRONG_NAME, RootCause.DEPENDENCY_ABSENT, RootCause.UPSTREAM_TIMEOUT)
-        score = score_of(clue, is_confirmed=True) + 2  # outrank the other network rules, whose symptoms this explains
-        if (refused := calls.refusal(case, RefusalReason.NOT_ALLOWED)) is not None:
+        clue = calls.find_failed_call_clue(
+            case, RootCause.WRONG_NAME, RootCause.DEPENDENCY_ABSENT, RootCause.UPSTREAM_TIMEOUT
+        )
+        score = (
+            score_evidence(clue, is_confirmed=True) + 2
+        )  # outrank the other network rules, whose symptoms this explains
+        if (refused := calls.find_refused_connection(case, RefusalReason.NOT_ALLOWED)) is not None:
             summary = f"may not call {refused.to}"
-            hypothesis = self.offer(case, max(score, Grounds.SAID + 2), summary, _told(refused), clue=clue)
-            return replace(hypothesis, command=_trace(case, refused.to, refused.port) or hypothesis.command)
-        if clue is None and not case.fails:
+            hypothesis = self.build_hypothesis(
+                case, max(score, EvidenceStrength.LOGGED + 2), summary, _describe_refusal(refused), clue=clue
+            )
+            return replace(hypothesis, command=_trace_command(case, refused.to, refused.port) or hypothesis.command)
+        if clue is None and not case.is_failing:
             return None
-        text, port = (clue.text, calls.port_in(clue.text)) if clue else ("", None)
+        text, port = (clue.text, calls.extract_port(clue.text)) if clue else ("", None)
         looked_up = " ".join(lookup.name for lookup in case.run.lookups)
-        for callee in calls.named_in(case, text) or calls.named_in(case, looked_up):
+        for callee in calls.find_mentioned_services(case, text) or calls.find_mentioned_services(case, looked_up):
             if reason := _why_forbidden(case.service, callee, port):
-                hypothesis = self.offer(case, score, f"may not call {callee.id}", reason, clue=clue)
-                return replace(hypothesis, command=_trace(case, callee.id, port))
-        if clue and not calls.named_in(case, text) and (reason := _why_confined(case, clue)):
-            return self.offer(case, clue.weight + 2, "may not call outside its networks", reason, clue=clue)
+                hypothesis = self.build_hypothesis(case, score, f"may not call {callee.id}", reason, clue=clue)
+                return replace(hypothesis, command=_trace_command(case, callee.id, port))
+        if clue and not calls.find_mentioned_services(case, text) and (reason := _why_confined(case, clue)):
+            return self.build_hypothesis(case, clue.weight + 2, "may not call outside its networks", reason, clue=clue)
         return None
 
 
-class WrongNameRule(TaskRule):
+class UnresolvedNameRule(TaskDiagnosisRule):
     """Diagnosis rule for a host name that does not resolve."""
 
     cause = RootCause.WRONG_NAME
@@ -60,12 +66,14 @@ class WrongNameRule(TaskRule):
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a hypothesis if the task's output or DNS lookups show a name resolution failure."""
-        clue, failed = case.clues.get(self.cause), calls.unresolved(case)
-        if not case.fails and clue is None:
+        clue, failed = case.clues.get(self.cause), calls.find_failed_lookups(case)
+        if not case.is_failing and clue is None:
             return None
-        mentioned = calls.hosts_in(clue.text if clue else " ".join(line.text for line in case.run.lines[-3:]))
+        mentioned = calls.extract_hosts(clue.text if clue else " ".join(line.text for line in case.run.lines[-3:]))
         lookup = next((candidate for candidate in failed if candidate.name in mentioned), None)
-        score = score_of(clue, is_confirmed=lookup is not None) if clue or not lookup else Grounds.SAID + 1
+        score = (
+            score_evidence(clue, is_confirmed=lookup is not None) if clue or not lookup else EvidenceStrength.LOGGED + 1
+        )
         if (lookup := lookup or next(iter(failed), None)) is None and clue is None:
             return None
         evidence = []
@@ -73,19 +81,21 @@ class WrongNameRule(TaskRule):
             siblings = [service.name for service in case.facts.services.values() if service.stack == case.service.stack]
             evidence.append(f"it asked for the name {lookup.name} and got {lookup.outcome}")
             evidence += [f"its stack has a service {name}" for name in get_close_matches(lookup.name, siblings, 1)]
-        hypothesis = self.offer(case, score, "calls a name that does not resolve", *evidence, clue=clue)
+        hypothesis = self.build_hypothesis(case, score, "calls a name that does not resolve", *evidence, clue=clue)
         # A service with `endpoint_mode: dnsrr` does not resolve while it has no tasks.
-        named = calls.named_in(case, lookup.name if lookup else " ".join(mentioned))
-        if named and (lookup or not TRY_AGAIN.isdisjoint(mentioned)):
+        named = calls.find_mentioned_services(case, lookup.name if lookup else " ".join(mentioned))
+        if named and (lookup or not TEMPORARY_DNS_FAILURE_WORDS.isdisjoint(mentioned)):
             summary, advice = f"got no address for {named[0].id}, though the name is right", "trace the call"
-            hypothesis = replace(hypothesis, cause=RootCause.UNKNOWN, score=Grounds.CIRCUMSTANTIAL, summary=summary)
-            hypothesis = replace(hypothesis, advice=advice, command=_trace(case, named[0].id, None))
+            hypothesis = replace(
+                hypothesis, cause=RootCause.UNKNOWN, score=EvidenceStrength.CIRCUMSTANTIAL, summary=summary
+            )
+            hypothesis = replace(hypothesis, advice=advice, command=_trace_command(case, named[0].id, None))
         return replace(
-            hypothesis, callees=tuple(service.id for service in named), is_latent=not case.fails and lookup is None
+            hypothesis, callees=tuple(service.id for service in named), is_latent=not case.is_failing and lookup is None
         )
 
 
-class DependencyAbsentRule(TaskRule):
+class DependencyAbsentRule(TaskDiagnosisRule):
     """Diagnosis rule for a dependency that the task cannot connect to."""
 
     cause = RootCause.DEPENDENCY_ABSENT
@@ -93,28 +103,34 @@ class DependencyAbsentRule(TaskRule):
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a hypothesis if the task's connections are refused or their target is unreachable."""
-        clue = calls.failed_call(case, self.cause)
-        refused = calls.refusal(case, RefusalReason.NO_TASKS, RefusalReason.UNREACHABLE, RefusalReason.NO_SERVICE)
+        clue = calls.find_failed_call_clue(case, self.cause)
+        refused = calls.find_refused_connection(
+            case, RefusalReason.NO_TASKS, RefusalReason.UNREACHABLE, RefusalReason.NO_SERVICE
+        )
         if refused is not None:
             suspects: tuple[str, ...] = (refused.to,)
             target, port = refused.to, refused.port or None
             matters = clue is not None or not _serves_at(case, target, refused.port)
-        elif clue is not None and case.symptom is not Symptom.NOT_STARTED:
-            named, port = calls.named_in(case, clue.text), calls.port_in(clue.text)
-            suspects = calls.meant_by(case, clue) if named or LOOPBACK.isdisjoint(calls.hosts_in(clue.text)) else ()
+        elif clue is not None and case.symptom is not TaskSymptom.NOT_STARTED:
+            named, port = calls.find_mentioned_services(case, clue.text), calls.extract_port(clue.text)
+            suspects = (
+                calls.find_suspected_callees(case, clue)
+                if named or LOOPBACK.isdisjoint(calls.extract_hosts(clue.text))
+                else ()
+            )
             target = named[0].id if named else "something that it needs"
             matters = clue.is_dominant and bool(suspects)
         else:
             return None
         listening = ", ".join(_listening(case, target))
-        evidence = (_told(refused), f"{target} listens at {listening}" if listening else "")
-        score = score_of(clue, is_confirmed=refused is not None)
-        hypothesis = self.offer(case, score, f"can't connect to {target}", *evidence, clue=clue)
-        command = _trace(case, target, port) or hypothesis.command
-        return replace(hypothesis, callees=suspects, command=command, is_latent=not (case.fails or matters))
+        evidence = (_describe_refusal(refused), f"{target} listens at {listening}" if listening else "")
+        score = score_evidence(clue, is_confirmed=refused is not None)
+        hypothesis = self.build_hypothesis(case, score, f"can't connect to {target}", *evidence, clue=clue)
+        command = _trace_command(case, target, port) or hypothesis.command
+        return replace(hypothesis, callees=suspects, command=command, is_latent=not (case.is_failing or matters))
 
 
-class DependencyFullRule(TaskRule):
+class DependencyFullRule(TaskDiagnosisRule):
     """Diagnosis rule for a server at its connection or data limit. Servers and clients print the same errors."""
 
     cause = RootCause.DEPENDENCY_FULL
@@ -122,26 +138,26 @@ class DependencyFullRule(TaskRule):
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a hypothesis if the task or a service that it calls is at its capacity limit."""
-        clue, refused = case.clues.get(self.cause), calls.refusal(case, RefusalReason.OVER_LIMIT)
+        clue, refused = case.clues.get(self.cause), calls.find_refused_connection(case, RefusalReason.OVER_LIMIT)
         if refused is not None:
             suspects: tuple[str, ...] = (refused.to,)
-            score = int(Grounds.CONFIRMED)
+            score = int(EvidenceStrength.CONFIRMED)
         elif clue is not None:
             suspects, score = (
-                calls.meant_by(case, clue),
+                calls.find_suspected_callees(case, clue),
                 clue.weight + 2,
             )  # outrank the 'can't connect' that often follows
         else:
             return None
         full = suspects[0] if len(suspects) == 1 else ""
         summary = "is full and turns clients away" if full else "meets a server's limit of clients or data"
-        hypothesis = self.offer(case, score, summary, _told(refused), clue=clue)
+        hypothesis = self.build_hypothesis(case, score, summary, _describe_refusal(refused), clue=clue)
         return replace(
-            hypothesis, callees=suspects, lies_in=full, is_latent=not (case.fails or (clue and clue.is_dominant))
+            hypothesis, callees=suspects, origin=full, is_latent=not (case.is_failing or (clue and clue.is_dominant))
         )
 
 
-class UpstreamTimeoutRule(TaskRule):
+class UpstreamTimeoutRule(TaskDiagnosisRule):
     """Diagnosis rule for calls that time out."""
 
     cause = RootCause.UPSTREAM_TIMEOUT
@@ -149,23 +165,25 @@ class UpstreamTimeoutRule(TaskRule):
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a hypothesis if the task's output shows a timeout of an outgoing call."""
-        if (clue := calls.failed_call(case, self.cause)) is None or case.symptom is Symptom.NOT_STARTED:
+        if (clue := calls.find_failed_call_clue(case, self.cause)) is None or case.symptom is TaskSymptom.NOT_STARTED:
             return None
-        suspects = calls.meant_by(case, clue)
+        suspects = calls.find_suspected_callees(case, clue)
         target = suspects[0] if len(suspects) == 1 else "something that it calls"
-        hypothesis = self.offer(case, clue.weight + 2, f"gets no answer in time from {target}", clue=clue)
+        hypothesis = self.build_hypothesis(case, clue.weight + 2, f"gets no answer in time from {target}", clue=clue)
         command = f"swarmlet logs {target}" if len(suspects) == 1 else hypothesis.command
-        return replace(hypothesis, callees=suspects, command=command, is_latent=not (case.fails or clue.is_dominant))
+        return replace(
+            hypothesis, callees=suspects, command=command, is_latent=not (case.is_failing or clue.is_dominant)
+        )
 
 
-def _told(refused: RefusedCall | None) -> str:
+def _describe_refusal(refused: RefusedConnection | None) -> str:
     if refused is None:
         return ""
     why = _REFUSED_BECAUSE[refused.reason]
     return f"its node refused {refused.count} of its connections to {refused.to}, port {refused.port}: {why}"
 
 
-def _trace(case: TaskCase, callee: str, port: int | None) -> str:
+def _trace_command(case: TaskCase, callee: str, port: int | None) -> str:
     """Return a `network trace` command. Users paste it, so it contains no untrusted text except a port number."""
     service = case.facts.services.get(callee)
     return (
@@ -202,15 +220,15 @@ def _why_forbidden(caller: ServiceFacts, callee: ServiceFacts, port: int | None)
     return "" if is_allowed else f"allow_from of {callee.id} does not name it for this call"
 
 
-def _why_confined(case: TaskCase, clue: Clue) -> str:
-    words, port = set(calls.hosts_in(clue.text)) - LOOPBACK, calls.port_in(clue.text)
+def _why_confined(case: TaskCase, clue: DiagnosticClue) -> str:
+    words, port = set(calls.extract_hosts(clue.text)) - LOOPBACK, calls.extract_port(clue.text)
     outside = (
         lookup for lookup in case.run.lookups if "." in lookup.name and not lookup.service and lookup.name in words
     )
     if case.service.is_isolated and (any(outside) or any(map(is_ip_address, words))):
         return "all of its networks are internal"
     nodes = {host.address for host in case.facts.hosts.values()}
-    is_node = words & {*nodes, *OWN_NODE} or any(word.endswith(".node") for word in words)
+    is_node = words & {*nodes, *OWN_NODE_NAMES} or any(word.endswith(".node") for word in words)
     allowed = case.service.node_ports
     is_closed = port not in (*allowed, *case.facts.published_ports) if port else not allowed
     if nodes and is_node and is_closed and clue.cause is not RootCause.WRONG_NAME:

@@ -5,21 +5,27 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from swarmlet.model.evidence import DiskSpace, EndedBy, TaskGauges
-from swarmlet.monitoring.diagnosis.cases import Clue, TaskCase
-from swarmlet.monitoring.diagnosis.hypotheses import Grounds, Hypothesis, RootCause, size_in_words, span_in_words
-from swarmlet.monitoring.diagnosis.rules.rule import PhraseRule, TaskRule, score_of
+from swarmlet.model.evidence import DiskSpace, TaskGauges, TerminationCause
+from swarmlet.monitoring.diagnosis.cases import DiagnosticClue, TaskCase
+from swarmlet.monitoring.diagnosis.hypotheses import (
+    EvidenceStrength,
+    Hypothesis,
+    RootCause,
+    format_duration,
+    format_size,
+)
+from swarmlet.monitoring.diagnosis.rules.rule import ErrorMessageRule, TaskDiagnosisRule, score_evidence
 
 LEAK_S_MIN = 4.0
 """A program that fills its memory faster than this needs that memory to start."""
-LIVING_LEAK_S_MIN = 30.0
+RUNNING_LEAK_S_MIN = 30.0
 """How long a running task must grow before a leak is suspected, since caches also grow at first."""
-NEARLY_ALL = 0.9
+NEAR_LIMIT_FRACTION = 0.9
 THROTTLED_SHARE = 0.25
 FULL_BYTES = 4 * 2**20
 
 
-class OutOfMemoryRule(PhraseRule):
+class OutOfMemoryRule(ErrorMessageRule):
     """Diagnosis rule for a task that runs out of memory."""
 
     cause = RootCause.OUT_OF_MEMORY
@@ -30,16 +36,20 @@ class OutOfMemoryRule(PhraseRule):
         """Return a hypothesis if the OOM killer hit the task or its output reports a lack of memory."""
         gauges = case.run.gauges
         kills, limit = gauges.memory_events.get("oom_kill", 0), gauges.memory_limit_bytes
-        if not kills and case.ended_by is not EndedBy.OUT_OF_MEMORY:
+        if not kills and case.ended_by is not TerminationCause.OUT_OF_MEMORY:
             return super().examine(case)
-        peak = f"its peak was {size_in_words(gauges.memory_peak_bytes)}" if gauges.memory_peak_bytes else ""
-        where = f"at its limit of {size_in_words(limit)}" if limit else "on its node"
+        peak = f"its peak was {format_size(gauges.memory_peak_bytes)}" if gauges.memory_peak_bytes else ""
+        where = f"at its limit of {format_size(limit)}" if limit else "on its node"
         killed = f"the kernel's OOM killer ended {kills or 1} of its processes"
-        score = Grounds.MEASURED if case.ended_by is EndedBy.OUT_OF_MEMORY else Grounds.SAID
-        return replace(self.offer(case, score, f"{self.summary} {where}", killed, peak), is_latent=not case.fails)
+        score = (
+            EvidenceStrength.MEASURED if case.ended_by is TerminationCause.OUT_OF_MEMORY else EvidenceStrength.LOGGED
+        )
+        return replace(
+            self.build_hypothesis(case, score, f"{self.summary} {where}", killed, peak), is_latent=not case.is_failing
+        )
 
 
-class MemoryLeakRule(TaskRule):
+class MemoryLeakRule(TaskDiagnosisRule):
     """Diagnosis rule for a memory leak."""
 
     cause = RootCause.MEMORY_LEAK
@@ -54,44 +64,48 @@ class MemoryLeakRule(TaskRule):
         grown, span_s = marks[-1] - marks[0], history[-1].at - history[0].at
         if grown <= marks[-1] / 4 or span_s < LEAK_S_MIN or any(b - a < grown / 10 for a, b in pairwise(marks)):
             return None
-        growth = f"its memory grew steadily from {size_in_words(marks[0])} to {size_in_words(marks[-1])}"
-        growth += f" in {span_in_words(span_s)}"
-        end = f"its limit of {size_in_words(limit)}" if limit else "all that it can get"
-        if case.fails and (shortage := OutOfMemoryRule().examine(case)):
-            return self.offer(case, shortage.score + 1, f"leaks memory up to {end}", growth, *shortage.evidence)
+        growth = f"its memory grew steadily from {format_size(marks[0])} to {format_size(marks[-1])}"
+        growth += f" in {format_duration(span_s)}"
+        end = f"its limit of {format_size(limit)}" if limit else "all that it can get"
+        if case.is_failing and (shortage := OutOfMemoryRule().examine(case)):
+            return self.build_hypothesis(
+                case, shortage.score + 1, f"leaks memory up to {end}", growth, *shortage.evidence
+            )
         still_grows = history[-1].memory_bytes > history[-3].memory_bytes
-        if case.run.end or not limit or span_s < LIVING_LEAK_S_MIN or limit - marks[-1] > grown / 2 or not still_grows:
+        if case.run.end or not limit or span_s < RUNNING_LEAK_S_MIN or limit - marks[-1] > grown / 2 or not still_grows:
             return None
-        left = span_in_words((limit - marks[-1]) / grown * span_s)
-        return self.offer(case, Grounds.CIRCUMSTANTIAL, f"seems to leak memory, and reaches {end} in {left}", growth)
+        left = format_duration((limit - marks[-1]) / grown * span_s)
+        return self.build_hypothesis(
+            case, EvidenceStrength.CIRCUMSTANTIAL, f"seems to leak memory, and reaches {end} in {left}", growth
+        )
 
 
-class ExhaustionRule(PhraseRule):
+class ResourceExhaustionRule(ErrorMessageRule):
     """Base class of diagnosis rules for exhausted resources, which a program may not report in its output."""
 
-    harms_serving = True
+    affects_ready_tasks = True
 
     @abstractmethod
-    def confirmation(self, case: TaskCase, clue: Clue | None) -> str:
+    def find_confirming_fact(self, case: TaskCase, clue: DiagnosticClue | None) -> str:
         """Describe the measurement that shows the exhaustion, or return an empty string."""
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a hypothesis if a measurement or the task's output shows that the resource is exhausted."""
         clue = case.clues.get(self.cause)
-        if not (fact := self.confirmation(case, clue)):
+        if not (fact := self.find_confirming_fact(case, clue)):
             return super().examine(case)
-        hypothesis = self.offer(case, score_of(clue, is_confirmed=True), self.summary, fact, clue=clue)
-        return replace(hypothesis, is_latent=not case.fails and clue is None)
+        hypothesis = self.build_hypothesis(case, score_evidence(clue, is_confirmed=True), self.summary, fact, clue=clue)
+        return replace(hypothesis, is_latent=not case.is_failing and clue is None)
 
 
-class PidsLimitRule(ExhaustionRule):
+class PidsLimitRule(ResourceExhaustionRule):
     """Diagnosis rule for a task that hits its process limit."""
 
     cause = RootCause.PIDS_LIMIT
     summary = "starts more processes or threads than its limit allows"
     advice = "find what forks without end (`init: true` reaps zombies), or raise `pids_limit`"
 
-    def confirmation(self, case: TaskCase, clue: Clue | None) -> str:
+    def find_confirming_fact(self, case: TaskCase, clue: DiagnosticClue | None) -> str:
         """Describe how many forks the kernel refused, or return an empty string."""
         refused, limit = case.run.gauges.forks_refused, case.run.gauges.pids_limit
         return (
@@ -104,52 +118,52 @@ class PidsLimitRule(ExhaustionRule):
         if hypothesis is None or not gauges.forks_refused:
             return hypothesis
         # .NET reports it as out of memory
-        if is_near(gauges.pids, gauges.pids_limit) or RootCause.OUT_OF_MEMORY in case.clues:
-            return replace(hypothesis, score=Grounds.CONFIRMED, is_latent=False)
+        if is_near_limit(gauges.pids, gauges.pids_limit) or RootCause.OUT_OF_MEMORY in case.clues:
+            return replace(hypothesis, score=EvidenceStrength.CONFIRMED, is_latent=False)
         return hypothesis
 
 
-class OpenFilesLimitRule(ExhaustionRule):
+class OpenFilesLimitRule(ResourceExhaustionRule):
     """Diagnosis rule for a task that runs out of file descriptors."""
 
     cause = RootCause.OPEN_FILES_LIMIT
     summary = "opens more files and connections than its limit allows"
     advice = "find what the program does not close, or raise `ulimits.nofile`"
 
-    def confirmation(self, case: TaskCase, clue: Clue | None) -> str:
+    def find_confirming_fact(self, case: TaskCase, clue: DiagnosticClue | None) -> str:
         """Describe the open file count if it is near the limit, or return an empty string."""
         used, limit = case.run.gauges.open_files, case.run.gauges.open_files_limit
-        return f"it had {used} of {limit} files open" if is_near(used, limit) else ""
+        return f"it had {used} of {limit} files open" if is_near_limit(used, limit) else ""
 
 
-class DiskFullRule(ExhaustionRule):
+class DiskFullRule(ResourceExhaustionRule):
     """Diagnosis rule for a task whose disk or volume is full."""
 
     cause = RootCause.DISK_FULL
     summary = "has no space left on a disk"
     advice = "free space there, or give the volume or `tmpfs` more"
 
-    def confirmation(self, case: TaskCase, clue: Clue | None) -> str:
+    def find_confirming_fact(self, case: TaskCase, clue: DiagnosticClue | None) -> str:
         """Describe the task's first full disk, or return an empty string."""
-        return next(filter(None, map(fullness, case.run.disks)), "")
+        return next(filter(None, map(describe_full_disk, case.run.disks)), "")
 
 
-def fullness(disk: DiskSpace) -> str:
+def describe_full_disk(disk: DiskSpace) -> str:
     """Describe a disk that is out of space or inodes, or return an empty string."""
     name = disk.path or "the disk of the agent's data"
     if disk.read_only or not disk.size_bytes:
         return ""
     if disk.free_bytes <= min(FULL_BYTES, disk.size_bytes // 100):
-        return f"{name} has {size_in_words(disk.free_bytes)} of {size_in_words(disk.size_bytes)} free"
+        return f"{name} has {format_size(disk.free_bytes)} of {format_size(disk.size_bytes)} free"
     return f"{name} has no free inodes" if disk.free_inodes == 0 else ""
 
 
-def is_near(used: int | None, limit: int | None) -> bool:
+def is_near_limit(used: int | None, limit: int | None) -> bool:
     """Return whether usage has reached 90% of a limit."""
-    return bool(used and limit and used >= NEARLY_ALL * limit)
+    return bool(used and limit and used >= NEAR_LIMIT_FRACTION * limit)
 
 
-def throttling(gauges: TaskGauges) -> str:
+def describe_cpu_throttling(gauges: TaskGauges) -> str:
     """Describe significant CPU throttling, or return an empty string."""
     share = (gauges.cpu_periods_throttled or 0) / (gauges.cpu_periods or 1)
     return f"its CPU limit throttled it {share:.0%} of the time" if share >= THROTTLED_SHARE else ""

@@ -5,11 +5,11 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
-from swarmlet.monitoring.diagnosis.cases import Clue, TaskCase
-from swarmlet.monitoring.diagnosis.hypotheses import Grounds, Hypothesis, RootCause
+from swarmlet.monitoring.diagnosis.cases import DiagnosticClue, TaskCase
+from swarmlet.monitoring.diagnosis.hypotheses import EvidenceStrength, Hypothesis, RootCause
 
 
-class TaskRule(ABC):
+class TaskDiagnosisRule(ABC):
     """Base class of the rules that diagnose one root cause in a task."""
 
     cause: ClassVar[RootCause]
@@ -21,21 +21,23 @@ class TaskRule(ABC):
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a hypothesis if the rule's root cause fits the task, otherwise None."""
 
-    def offer(self, case: TaskCase, score: int, summary: str, *evidence: str, clue: Clue | None = None) -> Hypothesis:
+    def build_hypothesis(
+        self, case: TaskCase, score: int, summary: str, *evidence: str, clue: DiagnosticClue | None = None
+    ) -> Hypothesis:
         """Build a hypothesis with this rule's cause, advice and command. Empty evidence lines are omitted."""
         lines = tuple(filter(None, (str(clue or ""), *evidence)))
         command = self.command.format(service=case.service.id, task=case.task.id) or case.logs_command
         return Hypothesis(self.cause, score, summary, lines, self.advice, command, clue.quote if clue else "")
 
 
-class PhraseRule(TaskRule):
+class ErrorMessageRule(TaskDiagnosisRule):
     """Base class of the diagnosis rules that match known error messages in a task's output."""
 
     summary: ClassVar[str]
-    harms_serving: ClassVar[bool] = False
+    affects_ready_tasks: ClassVar[bool] = False
     """Whether the message alone causes a finding for a ready task, if it dominates the output."""
 
-    def confirmation(self, case: TaskCase, clue: Clue) -> str:
+    def find_confirming_fact(self, case: TaskCase, clue: DiagnosticClue) -> str:
         """Describe a fact that confirms the clue, or return an empty string."""
         return ""
 
@@ -43,13 +45,17 @@ class PhraseRule(TaskRule):
         """Return a hypothesis if the task's output has a clue for this rule's cause."""
         if (clue := case.clues.get(self.cause)) is None:
             return None
-        fact = self.confirmation(case, clue)
-        hypothesis = self.offer(case, score_of(clue, is_confirmed=bool(fact)), self.summary, fact, clue=clue)
-        return replace(hypothesis, is_latent=not (case.fails or (self.harms_serving and clue.is_dominant)))
+        fact = self.find_confirming_fact(case, clue)
+        hypothesis = self.build_hypothesis(
+            case, score_evidence(clue, is_confirmed=bool(fact)), self.summary, fact, clue=clue
+        )
+        return replace(hypothesis, is_latent=not (case.is_failing or (self.affects_ready_tasks and clue.is_dominant)))
 
 
-def score_of(clue: Clue | None, *, is_confirmed: bool) -> int:
+def score_evidence(clue: DiagnosticClue | None, *, is_confirmed: bool) -> int:
     """Return the hypothesis score for a clue, a confirming fact, or both."""
     if clue is None:
-        return Grounds.CIRCUMSTANTIAL
-    return min(clue.weight + (Grounds.CONFIRMED - Grounds.SAID) * is_confirmed, Grounds.CONFIRMED)
+        return EvidenceStrength.CIRCUMSTANTIAL
+    return min(
+        clue.weight + (EvidenceStrength.CONFIRMED - EvidenceStrength.LOGGED) * is_confirmed, EvidenceStrength.CONFIRMED
+    )

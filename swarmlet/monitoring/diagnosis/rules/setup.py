@@ -2,20 +2,27 @@
 
 from msgspec.structs import replace
 
-from swarmlet.model.evidence import EndedBy
-from swarmlet.monitoring.diagnosis.cases import BY_PROBE, LOOP_RUN_S_MAX, Clue, Symptom, TaskCase, quoted
-from swarmlet.monitoring.diagnosis.hypotheses import Grounds, Hypothesis, RootCause, span_in_words
+from swarmlet.model.evidence import TerminationCause
+from swarmlet.monitoring.diagnosis.cases import (
+    LOOP_RUN_S_MAX,
+    PROBE_SOURCE,
+    DiagnosticClue,
+    TaskCase,
+    TaskSymptom,
+    shorten_quote,
+)
+from swarmlet.monitoring.diagnosis.hypotheses import EvidenceStrength, Hypothesis, RootCause, format_duration
 from swarmlet.monitoring.diagnosis.phrases import VARIABLE
-from swarmlet.monitoring.diagnosis.rules.rule import PhraseRule, TaskRule, score_of
+from swarmlet.monitoring.diagnosis.rules.rule import ErrorMessageRule, TaskDiagnosisRule, score_evidence
 
 INSPECT = "swarmlet service inspect {service}"
 NOT_FOUND, EX_CONFIG = 127, 78
 """Exit statuses, by the conventions of shells and of sysexits.h."""
-CLOCK_OFF_S = 30.0
+CLOCK_SKEW_THRESHOLD_S = 30.0
 """Tokens and signatures usually tolerate less skew than this."""
 
 
-class BadImageRule(TaskRule):
+class BadImageRule(TaskDiagnosisRule):
     """Diagnosis rule for an image that cannot be pulled."""
 
     cause, command = RootCause.BAD_IMAGE, "swarmlet task retry {task}"
@@ -23,33 +30,33 @@ class BadImageRule(TaskRule):
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a hypothesis if the task did not start because its image is unavailable."""
-        if case.symptom is not Symptom.NOT_STARTED or "can't be had" not in case.reason:
+        if case.symptom is not TaskSymptom.NOT_STARTED or "can't be had" not in case.reason:
             return None
         if case.clues.keys() & {RootCause.WRONG_ARCHITECTURE, RootCause.DISK_FULL}:
             return None
-        return self.offer(case, Grounds.MEASURED, f"can't get its image {case.task.template.image}")
+        return self.build_hypothesis(case, EvidenceStrength.MEASURED, f"can't get its image {case.task.template.image}")
 
 
-class WrongArchitectureRule(PhraseRule):
+class WrongArchitectureRule(ErrorMessageRule):
     """Diagnosis rule for an image built for another CPU architecture."""
 
     cause, command = RootCause.WRONG_ARCHITECTURE, INSPECT
     summary = "has a program that was built for another processor"
     advice = "build the image for the node's platform, or set `platform`; a script needs a first line like #!/bin/sh"
 
-    def confirmation(self, case: TaskCase, clue: Clue) -> str:
+    def find_confirming_fact(self, case: TaskCase, clue: DiagnosticClue) -> str:
         """Describe the node's CPU architecture, if known."""
         return f"{case.host.name} is {case.host.architecture}" if case.host.architecture else ""
 
 
-class WrongCommandRule(PhraseRule):
+class WrongCommandRule(ErrorMessageRule):
     """Diagnosis rule for a command or entrypoint that the image cannot run."""
 
     cause, command = RootCause.WRONG_COMMAND, INSPECT
     summary = "has a command that its image can't run"
     advice = "correct `command` or `entrypoint`: the program must be in the image and know the arguments"
 
-    def confirmation(self, case: TaskCase, clue: Clue | None) -> str:
+    def find_confirming_fact(self, case: TaskCase, clue: DiagnosticClue | None) -> str:
         """Describe exit status 127 (command not found), or return an empty string."""
         is_missing = case.run.end is not None and case.run.end.exit_code == NOT_FOUND
         return f"exit status {NOT_FOUND} means that a program was not found" if is_missing else ""
@@ -57,12 +64,12 @@ class WrongCommandRule(PhraseRule):
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a hypothesis if the output or exit status shows a missing command or invalid arguments."""
         if (clue := case.clues.get(self.cause)) is not None:
-            return None if clue.source == BY_PROBE else super().examine(case)
-        fact = self.confirmation(case, None)
-        return self.offer(case, Grounds.CIRCUMSTANTIAL, self.summary, fact) if fact else None
+            return None if clue.source == PROBE_SOURCE else super().examine(case)
+        fact = self.find_confirming_fact(case, None)
+        return self.build_hypothesis(case, EvidenceStrength.CIRCUMSTANTIAL, self.summary, fact) if fact else None
 
 
-class MissingLibraryRule(PhraseRule):
+class MissingLibraryRule(ErrorMessageRule):
     """Diagnosis rule for a library or module that is missing from the image."""
 
     cause = RootCause.MISSING_LIBRARY
@@ -70,27 +77,27 @@ class MissingLibraryRule(PhraseRule):
     advice = "install it in the image, and check that no volume hides its folder"
 
 
-class MissingVariableRule(PhraseRule):
+class MissingVariableRule(ErrorMessageRule):
     """Diagnosis rule for a required environment variable that is not set."""
 
     cause, command = RootCause.MISSING_VARIABLE, INSPECT
     summary = "needs an environment variable that is not set"
     advice = "set it under `environment` and deploy again"
 
-    def confirmation(self, case: TaskCase, clue: Clue) -> str:
+    def find_confirming_fact(self, case: TaskCase, clue: DiagnosticClue) -> str:
         """Name a variable from the error message that the service does not set, if there is one."""
         unset = [name for name in VARIABLE.findall(clue.text) if name not in case.task.template.variables]
         return f"the service gives {unset[0]} no value" if unset else ""
 
 
-class MissingSecretRule(PhraseRule):
+class MissingSecretRule(ErrorMessageRule):
     """Diagnosis rule for a secret that the program needs but is not mounted."""
 
     cause, command = RootCause.MISSING_SECRET, INSPECT
     summary = "needs a secret that it does not get"
     advice = "list the secret under the service's `secrets`, with the `target` that the program reads"
 
-    def confirmation(self, case: TaskCase, clue: Clue) -> str:
+    def find_confirming_fact(self, case: TaskCase, clue: DiagnosticClue) -> str:
         """List the mounted secrets if the error message refers to a secret that is not among them."""
         mounted = case.task.template.secrets
         if "/run/secrets/" not in clue.text or any(path in clue.text for path in mounted):
@@ -98,7 +105,7 @@ class MissingSecretRule(PhraseRule):
         return f"the service mounts only {', '.join(mounted)}" if mounted else "the service mounts no secret"
 
 
-class LostVariableRule(TaskRule):
+class RemovedVariableRule(TaskDiagnosisRule):
     """Diagnosis rule for an unexplained early exit after a deploy removed an environment variable."""
 
     cause, advice = RootCause.MISSING_VARIABLE, "undo that change, or adapt the program to it"
@@ -111,35 +118,40 @@ class LostVariableRule(TaskRule):
             change.split()[0] for change in changes if change.startswith(self.prefix) and change.endswith(self.change)
         ]
         is_another_program = any(change.startswith(("image", "command", "entrypoint")) for change in changes)
-        if not lost or is_another_program or case.ended_by is not EndedBy.ITSELF or case.ran_s > LOOP_RUN_S_MAX:
+        if (
+            not lost
+            or is_another_program
+            or case.ended_by is not TerminationCause.ITSELF
+            or case.ran_s > LOOP_RUN_S_MAX
+        ):
             return None
         names = " and ".join(change.removeprefix(self.prefix) for change in lost)
-        last = [f"its last line was: {quoted(line.text)}" for line in case.run.lines[-1:]]
-        return self.offer(case, Grounds.SYMPTOM + 10, f"crashes, and {self.what} {names}", *last)
+        last = [f"its last line was: {shorten_quote(line.text)}" for line in case.run.lines[-1:]]
+        return self.build_hypothesis(case, EvidenceStrength.SYMPTOM + 10, f"crashes, and {self.what} {names}", *last)
 
 
-class LostSecretRule(LostVariableRule):
+class RemovedSecretRule(RemovedVariableRule):
     """Diagnosis rule for an unexplained early exit after a deploy removed a secret."""
 
     cause = RootCause.MISSING_SECRET
     prefix, what = "files./run/secrets/", "has lost its secret"
 
 
-class ChangedFileRule(LostVariableRule):
+class ChangedFileRule(RemovedVariableRule):
     """Diagnosis rule for an unexplained early exit after a deploy changed a mounted file."""
 
     cause = RootCause.BAD_CONFIGURATION
     prefix, change, what = "files.", " changed", "has a new version of"
 
 
-class BadConfigurationRule(PhraseRule):
+class BadConfigurationRule(ErrorMessageRule):
     """Diagnosis rule for a program that rejects its configuration."""
 
     cause = RootCause.BAD_CONFIGURATION
     summary = "rejects its configuration"
     advice = "correct the file at the place that the program names, and deploy again"
 
-    def confirmation(self, case: TaskCase, clue: Clue) -> str:
+    def find_confirming_fact(self, case: TaskCase, clue: DiagnosticClue) -> str:
         """Name the mounted config file that the error message mentions, if there is one."""
         return next((f"{path} is one of its configs" for path in case.task.template.configs if path in clue.text), "")
 
@@ -148,15 +160,19 @@ class BadConfigurationRule(PhraseRule):
         if self.cause in case.clues or case.run.end is None or case.failed_probe or not case.run.end.is_failure:
             return super().examine(case)
         for line in case.run.lines[-1:]:
-            clue = Clue(self.cause, line.text, "its last line was")
-            if fact := self.confirmation(case, clue):
-                return self.offer(case, Grounds.CIRCUMSTANTIAL, self.summary, fact, clue=clue)
+            clue = DiagnosticClue(self.cause, line.text, "its last line was")
+            if fact := self.find_confirming_fact(case, clue):
+                return self.build_hypothesis(case, EvidenceStrength.CIRCUMSTANTIAL, self.summary, fact, clue=clue)
         fact = f"exit status {EX_CONFIG} means an error in the configuration"
         is_config_error = case.run.end.exit_code == EX_CONFIG
-        return self.offer(case, Grounds.CIRCUMSTANTIAL, self.summary, fact) if is_config_error else None
+        return (
+            self.build_hypothesis(case, EvidenceStrength.CIRCUMSTANTIAL, self.summary, fact)
+            if is_config_error
+            else None
+        )
 
 
-class BadCredentialsRule(PhraseRule):
+class BadCredentialsRule(ErrorMessageRule):
     """Diagnosis rule for a failed login, such as to a database."""
 
     cause = RootCause.BAD_CREDENTIALS
@@ -165,10 +181,12 @@ class BadCredentialsRule(PhraseRule):
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a hypothesis if a failing task's output shows an authentication error."""
-        return super().examine(case) if case.fails else None  # a healthy server logs the same errors about its clients
+        return (
+            super().examine(case) if case.is_failing else None
+        )  # a healthy server logs the same errors about its clients
 
 
-class PortClashRule(PhraseRule):
+class PortClashRule(ErrorMessageRule):
     """Diagnosis rule for a program whose listening port is already in use."""
 
     cause, command = RootCause.PORT_CLASH, INSPECT
@@ -176,20 +194,20 @@ class PortClashRule(PhraseRule):
     advice = "choose another port, or stop the other program; a pod shares its ports, and so does `network_mode: host`"
 
 
-class ReadOnlyPathRule(PhraseRule):
+class ReadOnlyPathRule(ErrorMessageRule):
     """Diagnosis rule for a write to a read-only path."""
 
-    cause, command, harms_serving = RootCause.READ_ONLY_PATH, INSPECT, True
+    cause, command, affects_ready_tasks = RootCause.READ_ONLY_PATH, INSPECT, True
     summary = "writes to a path that is read-only"
     advice = "mount a volume or a `tmpfs` at that path, or remove `read_only` or `:ro`"
 
-    def confirmation(self, case: TaskCase, clue: Clue) -> str:
+    def find_confirming_fact(self, case: TaskCase, clue: DiagnosticClue) -> str:
         """Name the read-only mount that the error message mentions, if there is one."""
         paths = [path for path in case.task.template.read_only_paths if path in clue.text]
         return f"the service declares {max(paths, key=len)} read-only" if paths else ""
 
 
-class PermissionDeniedRule(PhraseRule):
+class PermissionDeniedRule(ErrorMessageRule):
     """Diagnosis rule for a missing file permission or capability."""
 
     cause, command = RootCause.PERMISSION_DENIED, INSPECT
@@ -197,34 +215,36 @@ class PermissionDeniedRule(PhraseRule):
     advice = "make the file's owner and mode fit the service's `user`, or add the capability with `cap_add`"
 
 
-class CertificateExpiredRule(PhraseRule):
+class CertificateExpiredRule(ErrorMessageRule):
     """Diagnosis rule for a task that encounters an expired certificate."""
 
-    cause, harms_serving = RootCause.CERTIFICATE_EXPIRED, True
+    cause, affects_ready_tasks = RootCause.CERTIFICATE_EXPIRED, True
     summary = "meets a certificate that has expired"
     advice = "renew the certificate; if it is valid, update the CA certificates in the image"
 
 
-class ClockOffRule(PhraseRule):
+class ClockSkewRule(ErrorMessageRule):
     """Diagnosis rule for clock skew. On a node whose clock is ahead, valid certificates and tokens look expired."""
 
-    cause, command, harms_serving = RootCause.CLOCK_OFF, "swarmlet doctor", True
+    cause, command, affects_ready_tasks = RootCause.CLOCK_OFF, "swarmlet doctor", True
     summary = "disagrees with another party about the time"
     advice = "synchronise the clocks (timedatectl set-ntp true, or chrony)"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
         """Return a hypothesis if the task reports a time mismatch, or fails on a node with clock skew."""
         ahead_s = case.host.clock_ahead_s
-        if abs(ahead_s) < CLOCK_OFF_S:
+        if abs(ahead_s) < CLOCK_SKEW_THRESHOLD_S:
             return super().examine(case)
         clue = case.clues.get(self.cause) or (case.clues.get(RootCause.CERTIFICATE_EXPIRED) if ahead_s > 0 else None)
-        if clue is None and not case.fails:
+        if clue is None and not case.is_failing:
             return None
-        last = [f"its last line was: {quoted(line.text)}" for line in case.run.lines[-1:] if clue is None]
-        hypothesis = self.offer(case, score_of(clue, is_confirmed=True), clock_in_words(ahead_s), *last, clue=clue)
-        return replace(hypothesis, lies_in=case.host.name)
+        last = [f"its last line was: {shorten_quote(line.text)}" for line in case.run.lines[-1:] if clue is None]
+        hypothesis = self.build_hypothesis(
+            case, score_evidence(clue, is_confirmed=True), describe_clock_skew(ahead_s), *last, clue=clue
+        )
+        return replace(hypothesis, origin=case.host.name)
 
 
-def clock_in_words(ahead_s: float) -> str:
+def describe_clock_skew(ahead_s: float) -> str:
     """Describe how far a node's clock is ahead of or behind the others."""
-    return f"has a clock that is {span_in_words(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'} the others"
+    return f"has a clock that is {format_duration(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'} the others"

@@ -2,38 +2,40 @@
 
 from functools import reduce
 
-from swarmlet.model.certificates import CERTIFICATES, ORDERS, Source
+from swarmlet.model.certificates import CERTIFICATES, ORDERS, CertificateSource
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.network.certificates.core.hosts import certificates_of, hosts_of
+from swarmlet.network.certificates.core.hosts import certificates_from_sources, list_ingress_hosts
 from swarmlet.workloads.admission import Refused
-from swarmlet.workloads.admission.refusals import AdmissionRefusal, unknown
+from swarmlet.workloads.admission.refusals import AdmissionRefusal, not_found_error
 
 
-def renewed(state: ClusterState, host: str) -> Transaction:
+def plan_certificate_renewal(state: ClusterState, host: str) -> Transaction:
     """Build the transaction that renews a host's ACME certificate now, skipping any retry backoff."""
     steps = [
-        order.changed(f"renew the certificate of {host}", wait_until=0.0)
+        order.build_update(f"renew the certificate of {host}", wait_until=0.0)
         for order in state.tables[ORDERS].objects.values()
         if host in order.value.names
     ] or [
-        certificate.changed(f"renew the certificate of {host}", renew_at=0.0)
+        certificate.build_update(f"renew the certificate of {host}", renew_at=0.0)
         for certificate in state.tables[CERTIFICATES].objects.values()
-        if certificate.value.source is Source.ACME and host in certificate.value.names
+        if certificate.value.source is CertificateSource.ACME and host in certificate.value.names
     ]
     if not steps:
-        if host not in hosts_of(state):
-            raise unknown("host", CERTIFICATES + host, host, sorted(hosts_of(state)))
+        if host not in list_ingress_hosts(state):
+            raise not_found_error("host", CERTIFICATES + host, host, sorted(list_ingress_hosts(state)))
         hint = "see `swarmlet network cert ls`, and docs/guides/ingress.md"
         message = f"{host} has no certificate that could be renewed: {hint}"
         raise Refused(AdmissionRefusal("no-renewal", CERTIFICATES + host, message))
-    return reduce(Transaction.plus, steps)
+    return reduce(Transaction.merge, steps)
 
 
-def removed(state: ClusterState, host: str) -> Transaction:
+def plan_certificate_removal(state: ClusterState, host: str) -> Transaction:
     """Build the transaction that removes a host's imported certificate."""
-    stored = state.tables[CERTIFICATES].objects.get(f"{Source.IMPORTED}/{host}")
+    stored = state.tables[CERTIFICATES].objects.get(f"{CertificateSource.IMPORTED}/{host}")
     if stored is None:
-        imported = sorted(certificate.name for certificate in certificates_of(state, Source.IMPORTED))
-        raise unknown("imported certificate", CERTIFICATES + host, host, imported)
-    return stored.deleted(f"remove the certificate of {host}")
+        imported = sorted(
+            certificate.name for certificate in certificates_from_sources(state, CertificateSource.IMPORTED)
+        )
+        raise not_found_error("imported certificate", CERTIFICATES + host, host, imported)
+    return stored.build_delete(f"remove the certificate of {host}")

@@ -6,12 +6,12 @@ later expiry.
 
 from collections.abc import Collection, Iterator
 
-from swarmlet.model.certificates import CERTIFICATES, Certificate, Source
+from swarmlet.model.certificates import CERTIFICATES, Certificate, CertificateSource
 from swarmlet.model.ids import is_ip_address
 from swarmlet.model.state import ClusterState
 
-ANY, WILDCARD = "*", "*."
-NOT_PUBLIC = frozenset(
+ANY_HOST_NAME, WILDCARD = "*", "*."
+PRIVATE_TLDS = frozenset(
     {
         "alt", "arpa", "corp", "example", "home", "internal", "intranet", "invalid", "lan", "local", "localdomain",
         "localhost", "onion", "private", "test",
@@ -20,70 +20,75 @@ NOT_PUBLIC = frozenset(
 """Top-level domains that no public CA certifies: reserved (RFC 6761) or used for private networks."""
 
 
-def hosts_of(state: ClusterState) -> frozenset[str]:
-    """Return the host names and wildcards of all ingress routes, including `ANY` for a route without a host."""
-    return frozenset(route.host or ANY for stored in state.services.values() for route, _ in stored.value.spec.answered)
+def list_ingress_hosts(state: ClusterState) -> frozenset[str]:
+    """Return the host names and wildcards of all ingress routes; `ANY_HOST_NAME` for a route without a host."""
+    return frozenset(
+        route.host or ANY_HOST_NAME
+        for stored in state.services.values()
+        for route, _ in stored.value.spec.served_routes
+    )
 
 
-def pattern_of(host: str) -> str:
+def wildcard_for(host: str) -> str:
     """Return the wildcard name that covers a host. A wildcard covers itself."""
     return WILDCARD + host.partition(".")[2]
 
 
-def why_not_public(host: str, by_dns: bool) -> str:
+def explain_not_certifiable(host: str, by_dns: bool) -> str:
     """Return why a public CA cannot certify the host, or an empty string. `by_dns` means DNS-01 is available."""
     if is_ip_address(host):
         return "it is an address"
     name = host.removeprefix(WILDCARD)
-    if "." not in name or name.rpartition(".")[2] in NOT_PUBLIC:
+    if "." not in name or name.rpartition(".")[2] in PRIVATE_TLDS:
         return "it is no public name"
     if host != name and not by_dns:
         return "for a wildcard ingress.acme.dns_command is needed"
     return ""
 
 
-def certificates_of(state: ClusterState, *sources: Source) -> Iterator[Certificate]:
+def certificates_from_sources(state: ClusterState, *sources: CertificateSource) -> Iterator[Certificate]:
     """Yield the stored certificates that come from the given sources."""
     for stored in state.tables[CERTIFICATES].objects.values():
         if stored.value.source in sources:
             yield stored.value
 
 
-def own_authority(state: ClusterState) -> Certificate | None:
+def find_internal_ca(state: ClusterState) -> Certificate | None:
     """Return the cluster's internal ingress CA, which signs for hosts that have no other certificate."""
-    return next(certificates_of(state, Source.AUTHORITY), None)
+    return next(certificates_from_sources(state, CertificateSource.AUTHORITY), None)
 
 
-def served(state: ClusterState, hosts: Collection[str], now: float) -> dict[str, Certificate]:
+def select_certificates(state: ClusterState, hosts: Collection[str], now: float) -> dict[str, Certificate]:
     """Select the best imported or ACME certificate for each host that has one.
 
     Names that appear only in a certificate are included, since a route may match any host.
     """
     by_name: dict[str, list[Certificate]] = {}
-    for certificate in certificates_of(state, Source.IMPORTED, Source.ACME):
+    for certificate in certificates_from_sources(state, CertificateSource.IMPORTED, CertificateSource.ACME):
         for name in certificate.names:
             by_name.setdefault(name, []).append(certificate)
     selected = {}
     for host in {*hosts, *by_name}:
-        candidates = [*by_name.get(host, ()), *by_name.get(pattern_of(host), ())]
+        candidates = [*by_name.get(host, ()), *by_name.get(wildcard_for(host), ())]
         if candidates:
             selected[host] = max(candidates, key=lambda certificate: _rank(certificate, host, now))
     return selected
 
 
-def shown(state: ClusterState, name: str, now: float) -> tuple[str, Certificate | None]:
+def certificate_for_server_name(state: ClusterState, name: str, now: float) -> tuple[str, Certificate | None]:
     """Return the host entry that matches a client's server name, and its certificate.
 
     The certificate is None if the internal CA signs one.
     """
-    hosts = hosts_of(state)
-    selected = served(state, hosts, now)
+    hosts = list_ingress_hosts(state)
+    selected = select_certificates(state, hosts, now)
     host = next(
-        (candidate for candidate in (name, pattern_of(name)) if candidate in hosts or candidate in selected), ANY
+        (candidate for candidate in (name, wildcard_for(name)) if candidate in hosts or candidate in selected),
+        ANY_HOST_NAME,
     )
     return host, selected.get(host)
 
 
 def _rank(certificate: Certificate, host: str, now: float) -> tuple[bool, bool, bool, float]:
     is_valid = certificate.begins_at <= now < certificate.ends_at
-    return is_valid, certificate.source is Source.IMPORTED, host in certificate.names, certificate.ends_at
+    return is_valid, certificate.source is CertificateSource.IMPORTED, host in certificate.names, certificate.ends_at

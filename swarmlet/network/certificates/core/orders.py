@@ -16,51 +16,51 @@ from random import Random
 from msgspec import Struct
 
 from swarmlet._util.backoff import Backoff
-from swarmlet.model.certificates import Certificate, CertificateOrder, Challenge, Method
+from swarmlet.model.certificates import Certificate, CertificateOrder, Challenge, ChallengeType
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, Versioned, write
-from swarmlet.network.certificates.core.hosts import WILDCARD, served
+from swarmlet.model.transaction import Transaction, Versioned, build_write
+from swarmlet.network.certificates.core.hosts import WILDCARD, select_certificates
 
 RETRIES = Backoff(300.0, 43_200.0)
-RETRIES_OF_STRAYS = Backoff(RETRIES.first_s, 30 * 86_400.0)
+UNREACHABLE_NAME_RETRIES = Backoff(RETRIES.initial_s, 30 * 86_400.0)
 JITTER = 0.2
 """Applied in both directions, so that names that failed together are not retried together."""
 UNDECIDED_S_MAX = 3600.0
 """How long an order may stay undecided. A CA usually takes seconds."""
-RENEWED_AT = 2 / 3
+RENEWAL_LIFETIME_FRACTION = 2 / 3
 """The fraction of a certificate's lifetime after which it is renewed, unless the CA suggests otherwise."""
 RENEWAL_SPREAD = 0.02
 
 
-class Offer(Struct, frozen=True):
+class AcmeChallengeOffer(Struct, frozen=True):
     """One ACME challenge that the CA offers for validating a name."""
 
     method: str
     url: str
     token: str
-    is_open: bool
+    is_pending: bool
     """Whether the CA has not been asked to validate it yet."""
 
 
-class Question(Struct, frozen=True):
+class AcmeAuthorization(Struct, frozen=True):
     """An ACME authorization: the CA's check that the cluster controls a domain name."""
 
     name: str
     status: str
-    offers: tuple[Offer, ...]
+    offers: tuple[AcmeChallengeOffer, ...]
     problem: str = ""
 
 
-class OrderStatus(Struct, frozen=True):
+class AcmeOrderStatus(Struct, frozen=True):
     """The status of an ACME order, as reported by the CA."""
 
     url: str
     status: str
-    questions: tuple[Question, ...] = ()
-    finish_url: str = ""
+    questions: tuple[AcmeAuthorization, ...] = ()
+    finalize_url: str = ""
     certificate_url: str = ""
     problem: str = ""
-    look_again_s: float = 0.0
+    retry_after_s: float = 0.0
     """The delay that the CA requests before the next poll."""
 
 
@@ -70,25 +70,25 @@ class PublishChallenges(Struct, frozen=True):
     challenges: tuple[Challenge, ...]
 
 
-class Prove(Struct, frozen=True):
+class ValidateChallenges(Struct, frozen=True):
     """Order step: ask the CA to validate the challenges."""
 
     urls: tuple[str, ...]
 
 
-class Finish(Struct, frozen=True):
+class FinalizeOrder(Struct, frozen=True):
     """Order step: submit the certificate signing request."""
 
     url: str
 
 
-class Take(Struct, frozen=True):
+class DownloadCertificate(Struct, frozen=True):
     """Order step: download the issued certificate."""
 
     url: str
 
 
-class GiveUp(Struct, frozen=True):
+class AbandonOrder(Struct, frozen=True):
     """Order step: abandon this attempt because of a failure."""
 
     problems: Mapping[str, str]
@@ -96,16 +96,16 @@ class GiveUp(Struct, frozen=True):
     problem: str = ""
 
 
-class Wait(Struct, frozen=True):
+class WaitForCa(Struct, frozen=True):
     """Order step: wait for the CA."""
 
 
-Step = PublishChallenges | Prove | Finish | Take | GiveUp | Wait
+OrderStep = PublishChallenges | ValidateChallenges | FinalizeOrder | DownloadCertificate | AbandonOrder | WaitForCa
 
 
-def next_step(
-    order: CertificateOrder, status: OrderStatus, thumbprint: str, by_dns: bool, proved: Collection[str], now: float
-) -> Step:
+def next_order_step(
+    order: CertificateOrder, status: AcmeOrderStatus, thumbprint: str, by_dns: bool, proved: Collection[str], now: float
+) -> OrderStep:
     """Decide the next step of an ACME order.
 
     `thumbprint` is the account key's. `proved` holds the challenge URLs that this leader has already asked the CA to
@@ -113,43 +113,46 @@ def next_step(
     """
     match status.status:
         case "ready":
-            return Finish(status.finish_url)
+            return FinalizeOrder(status.finalize_url)
         case "valid":
-            return Take(status.certificate_url)
+            return DownloadCertificate(status.certificate_url)
         case "invalid":
             problems = {
                 authorization.name: authorization.problem for authorization in status.questions if authorization.problem
             }
-            return GiveUp(problems, status.problem or "the authority has given it up")
+            return AbandonOrder(problems, status.problem or "the authority has given it up")
     if now > order.asked_at + UNDECIDED_S_MAX:
-        return GiveUp({}, "the authority did not decide in time")
+        return AbandonOrder({}, "the authority did not decide in time")
     if status.status != "pending":
-        return Wait()
+        return WaitForCa()
     pending = [authorization for authorization in status.questions if authorization.status == "pending"]
     offers = {
         authorization.name: offer
         for authorization in pending
-        if (offer := _chosen(authorization, order.failures, by_dns)) is not None
+        if (offer := _choose_challenge(authorization, order.failures, by_dns)) is not None
     }
     if unprovable := [authorization.name for authorization in pending if authorization.name not in offers]:
-        return GiveUp(dict.fromkeys(unprovable, "the authority takes no proof that the cluster can give"))
+        return AbandonOrder(dict.fromkeys(unprovable, "the authority takes no proof that the cluster can give"))
     challenges = tuple(
         Challenge(
-            name=name, method=Method(challenge.method), token=challenge.token, answer=f"{challenge.token}.{thumbprint}"
+            name=name,
+            method=ChallengeType(challenge.method),
+            token=challenge.token,
+            answer=f"{challenge.token}.{thumbprint}",
         )
         for name, challenge in offers.items()
     )
     if not set(challenges) <= set(order.challenges):
         return PublishChallenges(challenges)
     unproved = tuple(
-        challenge.url for challenge in offers.values() if challenge.is_open and challenge.url not in proved
+        challenge.url for challenge in offers.values() if challenge.is_pending and challenge.url not in proved
     )
-    return Prove(unproved) if unproved else Wait()
+    return ValidateChallenges(unproved) if unproved else WaitForCa()
 
 
-def _chosen(authorization: Question, failures: int, by_dns: bool) -> Offer | None:
-    methods = [Method.DNS] if by_dns else []
-    methods += [] if authorization.name.startswith(WILDCARD) else [Method.HTTP, Method.TLS]
+def _choose_challenge(authorization: AcmeAuthorization, failures: int, by_dns: bool) -> AcmeChallengeOffer | None:
+    methods = [ChallengeType.DNS] if by_dns else []
+    methods += [] if authorization.name.startswith(WILDCARD) else [ChallengeType.HTTP, ChallengeType.TLS]
     first = failures % len(methods) if methods else 0
     offered = {challenge.method: challenge for challenge in authorization.offers}
     return next((offered[method] for method in (*methods[first:], *methods[:first]) if method in offered), None)
@@ -158,8 +161,13 @@ def _chosen(authorization: Question, failures: int, by_dns: bool) -> Offer | Non
 # Order outcomes
 
 
-def failed(
-    state: ClusterState, stored: Versioned[CertificateOrder], why: GiveUp, now: float, rng: Random, not_before_s: float
+def plan_order_retry(
+    state: ClusterState,
+    stored: Versioned[CertificateOrder],
+    why: AbandonOrder,
+    now: float,
+    rng: Random,
+    not_before_s: float,
 ) -> Transaction:
     """Build the transaction that records a failed order and schedules a retry after at least `not_before_s`.
 
@@ -167,39 +175,39 @@ def failed(
     """
     order, at_fault = stored.value, [name for name in stored.value.names if name in why.problems]
     failures = order.failures + 1
-    current = served(state, at_fault, now)
+    current = select_certificates(state, at_fault, now)
     are_unreachable = at_fault and not any(name in current and now < current[name].ends_at for name in at_fault)
-    retries = RETRIES_OF_STRAYS if are_unreachable else RETRIES
+    retries = UNREACHABLE_NAME_RETRIES if are_unreachable else RETRIES
     wait_s = max(retries.delay_s(failures) * rng.uniform(1 - JITTER, 1 + JITTER), not_before_s)
     waiting = order.model_copy(
         update={"url": "", "asked_at": 0.0, "challenges": (), "failures": failures, "wait_until": now + wait_s}
     )
     if not at_fault or len(order.names) == 1:
         problem = next(iter(why.problems.values()), why.problem)
-        return write(waiting.model_copy(update={"problem": problem}), stored, "a certificate was refused")
+        return build_write(waiting.model_copy(update={"problem": problem}), stored, "a certificate was refused")
     separate = [
         waiting.model_copy(update={"name": name, "names": (name,), "problem": why.problems[name]}) for name in at_fault
     ]
-    steps = [write(retry, stored if retry.key == stored.key else None, "") for retry in separate]
+    steps = [build_write(retry, stored if retry.key == stored.key else None, "") for retry in separate]
     if order.name not in at_fault:
-        steps.append(stored.deleted())
-    return reduce(Transaction.plus, steps)
+        steps.append(stored.build_delete())
+    return reduce(Transaction.merge, steps)
 
 
-def succeeded(
+def plan_certificate_storage(
     stored: Versioned[CertificateOrder], after: Certificate, before: Versioned[Certificate] | None
 ) -> Transaction:
     """Build the transaction that stores an issued certificate, replacing the previous one and deleting the order."""
-    return write(after, before, "a certificate was got").plus(stored.deleted())
+    return build_write(after, before, "a certificate was got").merge(stored.build_delete())
 
 
 def renewal_time(begins_at: float, ends_at: float, rng: Random) -> float:
     """Return when to renew a certificate, with jitter so that certificates issued together are spread out."""
     life_s = ends_at - begins_at
-    return begins_at + life_s * (RENEWED_AT + rng.uniform(-RENEWAL_SPREAD, RENEWAL_SPREAD))
+    return begins_at + life_s * (RENEWAL_LIFETIME_FRACTION + rng.uniform(-RENEWAL_SPREAD, RENEWAL_SPREAD))
 
 
-def suggested_time(renew_at: float, window: tuple[float, float], rng: Random) -> float:
+def fit_renewal_into_window(renew_at: float, window: tuple[float, float], rng: Random) -> float:
     """Return `renew_at` if it is in the CA's renewal window (RFC 9773, 4.2), otherwise a random time in it."""
     first, last = window
     return renew_at if first <= renew_at <= last else rng.uniform(first, last)

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 
 from swarmlet.model.ids import Address
 from swarmlet.network.ingress import limits
-from swarmlet.network.ingress.envoy.xds import Message, duration, extension, http1_options, typed
-from swarmlet.network.ingress.pools import KEPT_JUST_NOW_S
+from swarmlet.network.ingress.envoy.xds import Message, extension_config, format_duration, http1_options, typed_message
+from swarmlet.network.ingress.pools import NON_IDEMPOTENT_IDLE_MAX_S
 from swarmlet.network.ingress.rules import Rule
 from swarmlet.network.proxy.endpoints import ATTEMPT_TIMEOUT_S
 
@@ -26,50 +26,53 @@ def cluster_name(rule: Rule) -> str:
 def embedded_clusters() -> dict[str, Message]:
     """Build the Envoy clusters that lead to the embedded engine, by name."""
     clusters = {
-        name: cluster(name, {EMBEDDED: EMBEDDED_SOCKET}, is_http2=name == EMBEDDED_HTTP2)
+        name: build_cluster(name, {EMBEDDED: EMBEDDED_SOCKET}, is_http2=name == EMBEDDED_HTTP2)
         for name in (EMBEDDED, EMBEDDED_HTTP2)
     }
-    proxy_protocol = extension(
+    proxy_protocol = extension_config(
         "transport_sockets.proxy_protocol.v3.ProxyProtocolUpstreamTransport",
         config={"version": "V2"},
-        transport_socket=extension("transport_sockets.raw_buffer.v3.RawBuffer"),
+        transport_socket=extension_config("transport_sockets.raw_buffer.v3.RawBuffer"),
     )
-    passthrough = cluster(PASSTHROUGH, {PASSTHROUGH: PASSTHROUGH_SOCKET}, is_http2=False)
+    passthrough = build_cluster(PASSTHROUGH, {PASSTHROUGH: PASSTHROUGH_SOCKET}, is_http2=False)
     return clusters | {PASSTHROUGH: passthrough | {"transport_socket": proxy_protocol}}
 
 
-def cluster(name: str, tasks: Mapping[str, Address | str], *, is_http2: bool) -> Message:
+def build_cluster(name: str, tasks: Mapping[str, Address | str], *, is_http2: bool) -> Message:
     """Build an Envoy cluster. `tasks` maps task IDs to an address or a Unix socket path."""
     http1 = {"http_protocol_options": http1_options()}
     http2 = {"http2_protocol_options": {"initial_stream_window_size": limits.WINDOW_BYTES, "max_concurrent_streams": 1}}
-    options = typed(
+    options = typed_message(
         HTTP_OPTIONS,
         explicit_http_config=http2 if is_http2 else http1,
-        common_http_protocol_options={"idle_timeout": duration(KEPT_JUST_NOW_S), "max_headers_count": 1_000},
+        common_http_protocol_options={
+            "idle_timeout": format_duration(NON_IDEMPOTENT_IDLE_MAX_S),
+            "max_headers_count": 1_000,
+        },
     )
-    endpoints = [{"endpoint": {"hostname": task, "address": address(at)}} for task, at in tasks.items()]
+    endpoints = [{"endpoint": {"hostname": task, "address": envoy_address(at)}} for task, at in tasks.items()]
     thresholds = dict.fromkeys(("max_connections", "max_pending_requests", "max_requests", "max_retries"), UNLIMITED)
-    return typed(
+    return typed_message(
         "config.cluster.v3.Cluster",
         name=name,
-        connect_timeout=duration(ATTEMPT_TIMEOUT_S),
+        connect_timeout=format_duration(ATTEMPT_TIMEOUT_S),
         per_connection_buffer_limit_bytes=BUFFER_BYTES,
         lb_policy="LEAST_REQUEST",
         load_assignment={"cluster_name": name, "endpoints": [{"lb_endpoints": endpoints}]},
         typed_extension_protocol_options={f"envoy.{HTTP_OPTIONS}": options},
         circuit_breakers={"thresholds": [thresholds]},
-        outlier_detection=_passed_over(),
+        outlier_detection=_outlier_detection(),
     )
 
 
-def address(at: Address | str) -> Message:
+def envoy_address(at: Address | str) -> Message:
     """Convert a TCP address or Unix socket path to Envoy's format."""
     if isinstance(at, str):
         return {"pipe": {"path": at}}
     return {"socket_address": {"address": at.host, "port_value": at.port}}
 
 
-def _passed_over() -> Message:
+def _outlier_detection() -> Message:
     """Build outlier detection that, like `balancer`, ejects tasks for failed connections and never for responses."""
     return {
         "split_external_local_origin_errors": True,

@@ -24,19 +24,19 @@ from envoy import get_envoy_path
 from swarmlet._util.atomic_file import write_atomically
 from swarmlet.errors import SwarmletError
 from swarmlet.network.ingress.envoy import xds
-from swarmlet.network.protocol.life import DRAIN_MAX_S
-from swarmlet.network.protocol.messages import Setup
+from swarmlet.network.protocol.lifecycle import DRAIN_MAX_S
+from swarmlet.network.protocol.messages import DataPlaneConfig
 
-IN_MEMORY = Path("/dev/shm")  # nosec B108 # for mkdtemp
+TMPFS_DIRECTORY = Path("/dev/shm")  # nosec B108 # for mkdtemp
 PREFIX, BOOTSTRAP = "swarmlet-envoy-", "bootstrap.json"
-ANSWER_WITHIN_S, ASK_EVERY_S = 30.0, 0.01
-LINE_BYTES_MAX, TOLD_CHARACTERS_MAX = 64 << 20, 300
+ADMIN_TIMEOUT_S, POLL_INTERVAL_S = 30.0, 0.01
+LINE_BYTES_MAX, LOGGED_CHARACTERS_MAX = 64 << 20, 300
 """Envoy's errors may quote a whole file. Only the beginning, which contains no key, is logged."""
 
 log = structlog.get_logger()
 
 
-class EnvoyRefuses(SwarmletError):
+class EnvoyConfigRejected(SwarmletError):
     """Envoy rejected a configuration and keeps the previous one."""
 
 
@@ -45,12 +45,12 @@ class EnvoyDirectory:
 
     def __init__(self) -> None:
         """Remove stale directories and create a new one. Raises `OSError`."""
-        for other in IN_MEMORY.glob(f"{PREFIX}*/{BOOTSTRAP}"):  # that file is only written once the lock is held
+        for other in TMPFS_DIRECTORY.glob(f"{PREFIX}*/{BOOTSTRAP}"):  # that file is only written once the lock is held
             with suppress(OSError):  # still in use, or owned by another user
-                os.close(_locked(other.parent))
+                os.close(_lock_directory(other.parent))
                 shutil.rmtree(other.parent)
-        self.path = Path(tempfile.mkdtemp(prefix=PREFIX, dir=IN_MEMORY))
-        self._lock = _locked(self.path)
+        self.path = Path(tempfile.mkdtemp(prefix=PREFIX, dir=TMPFS_DIRECTORY))
+        self._lock = _lock_directory(self.path)
 
     def close(self) -> None:
         """Delete the directory and release its lock."""
@@ -64,15 +64,15 @@ class EnvoyProcess:
     def __init__(self, directory: Path, process: asyncio.subprocess.Process) -> None:
         self._directory, self.pid = directory, process.pid
         self._process = process
-        self._versions, self._last_words = count(1), ""
+        self._versions, self._last_warning = count(1), ""
 
     @classmethod
     @asynccontextmanager
-    async def started(cls, directory: Path, setup: Setup) -> AsyncIterator["EnvoyProcess"]:
+    async def started(cls, directory: Path, setup: DataPlaneConfig) -> AsyncIterator["EnvoyProcess"]:
         """Run Envoy, initially without listeners, and kill it on exit. Raises `OSError`."""
-        write_atomically(directory / BOOTSTRAP, json.dumps(xds.bootstrap(setup.descriptors // 3)).encode())
+        write_atomically(directory / BOOTSTRAP, json.dumps(xds.build_bootstrap(setup.descriptors // 3)).encode())
         for subscription in (xds.CLUSTERS, xds.LISTENERS):
-            write_atomically(directory / subscription.file, xds.response("0", []))
+            write_atomically(directory / subscription.file, xds.encode_discovery_response("0", []))
         pipe = asyncio.subprocess.PIPE
         process = await asyncio.create_subprocess_exec(
             *("setpriv", "--pdeathsig", "KILL", str(get_envoy_path()), "--config-path", BOOTSTRAP),
@@ -101,60 +101,60 @@ class EnvoyProcess:
             for line in lines:
                 on_line(line)
 
-    async def watch(self) -> None:
+    async def watch_stderr(self) -> None:
         """Log Envoy's warnings, and raise `ChildProcessError` when it exits."""
         assert self._process.stderr is not None
         async for line in self._process.stderr:
-            message = line.decode(errors="replace").partition("-----BEGIN")[0].strip()[:TOLD_CHARACTERS_MAX]
-            self._last_words = message
+            message = line.decode(errors="replace").partition("-----BEGIN")[0].strip()[:LOGGED_CHARACTERS_MAX]
+            self._last_warning = message
             log.warning("envoy_complains", problem=message)
-        raise ChildProcessError(f"it ended with status {await self._process.wait()}. {self._last_words}".strip())
+        raise ChildProcessError(f"it ended with status {await self._process.wait()}. {self._last_warning}".strip())
 
     async def apply(self, subscription: xds.Subscription, resources: Sequence[xds.Message]) -> None:
-        """Write an xDS file and wait until Envoy has applied it. Raises `EnvoyRefuses` and `OSError`."""
+        """Write an xDS file and wait until Envoy has applied it. Raises `EnvoyConfigRejected` and `OSError`."""
         version = str(next(self._versions))
-        content = xds.response(version, resources)
-        refusals = _refusals(await self.stats())
+        content = xds.encode_discovery_response(version, resources)
+        refusals = _count_rejections(await self.stats())
         await asyncio.to_thread(write_atomically, self._directory / subscription.file, content)
         if_missing = "" if subscription.is_read_from_start else version
-        async with asyncio.timeout(ANSWER_WITHIN_S):
+        async with asyncio.timeout(ADMIN_TIMEOUT_S):
             while (stats := await self.stats()).get(subscription.stat, if_missing) != version:
-                if _refusals(stats) > refusals:
-                    raise EnvoyRefuses(f"it refuses {subscription.file}: {self._last_words}")
-                await asyncio.sleep(ASK_EVERY_S)
+                if _count_rejections(stats) > refusals:
+                    raise EnvoyConfigRejected(f"it refuses {subscription.file}: {self._last_warning}")
+                await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def switch(self, off: Iterable[str], on: Iterable[str]) -> None:
+    async def toggle_routes(self, off: Iterable[str], on: Iterable[str]) -> None:
         """Disable and enable routes by their runtime keys. Raises `OSError`.
 
         Uses the admin API, because checking whether a file was loaded takes Envoy 20 ms with 500 certificates.
         """
-        response = await self._ask("POST /runtime_modify", dict.fromkeys(off, "0") | dict.fromkeys(on, ""))
+        response = await self._admin_request("POST /runtime_modify", dict.fromkeys(off, "0") | dict.fromkeys(on, ""))
         if not response.startswith("HTTP/1.1 200"):
-            raise ChildProcessError(f"it does not turn routes off: {response[:TOLD_CHARACTERS_MAX]}")
+            raise ChildProcessError(f"it does not turn routes off: {response[:LOGGED_CHARACTERS_MAX]}")
 
     async def wait_until_live(self) -> None:
         """Wait until Envoy's workers have started. Raises `TimeoutError`."""
-        async with asyncio.timeout(ANSWER_WITHIN_S):
+        async with asyncio.timeout(ADMIN_TIMEOUT_S):
             while True:
                 with suppress(FileNotFoundError, ConnectionError):
                     if (await self.stats()).get("listener_manager.workers_started") == "1":
                         return
-                await asyncio.sleep(ASK_EVERY_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
 
     async def drain(self) -> None:
         """Close the listeners, and each connection after its next response. Raises `OSError`."""
-        await self._ask("POST /healthcheck/fail")
-        await self._ask("POST /drain_listeners")
+        await self._admin_request("POST /healthcheck/fail")
+        await self._admin_request("POST /drain_listeners")
 
     async def stats(self) -> dict[str, str]:
         """Fetch Envoy's statistics by name. Raises `OSError`."""
-        pairs = (line.partition(": ") for line in (await self._ask("GET /stats")).splitlines())
+        pairs = (line.partition(": ") for line in (await self._admin_request("GET /stats")).splitlines())
         return {name: value.strip('"') for name, _, value in pairs}
 
-    async def _ask(self, request: str, form: Mapping[str, str] = {}) -> str:
+    async def _admin_request(self, request: str, form: Mapping[str, str] = {}) -> str:
         body = urlencode(form)
         fields = f"Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {len(body)}\r\n"
-        async with asyncio.timeout(ANSWER_WITHIN_S):
+        async with asyncio.timeout(ADMIN_TIMEOUT_S):
             reader, writer = await asyncio.open_unix_connection(str(self._directory / xds.ADMIN_SOCKET))
             try:
                 writer.write(f"{request} HTTP/1.1\r\nHost: admin\r\nConnection: close\r\n{fields}\r\n{body}".encode())
@@ -163,11 +163,11 @@ class EnvoyProcess:
                 writer.close()
 
 
-def _refusals(stats: dict[str, str]) -> int:
+def _count_rejections(stats: dict[str, str]) -> int:
     return sum(int(value) for name, value in stats.items() if name.endswith((".update_rejected", ".update_failure")))
 
 
-def _locked(directory: Path) -> int:
+def _lock_directory(directory: Path) -> int:
     """Lock a directory and return the descriptor that holds the lock. Raises `OSError`."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:

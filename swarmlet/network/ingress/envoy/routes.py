@@ -12,39 +12,50 @@ from urllib.parse import unquote
 
 from swarmlet.network.ingress import challenges, limits
 from swarmlet.network.ingress.envoy.clusters import EMBEDDED, EMBEDDED_HTTP2, cluster_name
-from swarmlet.network.ingress.envoy.xds import Message, duration, extension, typed, unless_off
-from swarmlet.network.ingress.exchange import SENT_MAX
-from swarmlet.network.ingress.heads import FRONT_CLIENT, GRPC, NO_REQUEST_FIELD, as_cgi_reads
+from swarmlet.network.ingress.envoy.xds import (
+    Message,
+    extension_config,
+    format_duration,
+    match_unless_disabled,
+    typed_message,
+)
+from swarmlet.network.ingress.exchange import ATTEMPTS_MAX
+from swarmlet.network.ingress.heads import ENVOY_CLIENT_HEADER, GRPC, STRIPPED_REQUEST_HEADERS, expand_cgi_spellings
 from swarmlet.network.ingress.rules import ANY_HOST, Rule
-from swarmlet.network.protocol.table import USUAL, Route, RoutedEndpoint
+from swarmlet.network.protocol.table import DEFAULT_BALANCING, Route, RoutedEndpoint
 
-PLAIN_PATH = r"(/[\w~!$&'()*+,=:@-][\w.~!$&'()*+,=:@-]*)*/?"
-"""Paths that `targets.judged` leaves unchanged. No segment starts with a dot, which excludes ACME challenges."""
-assert not re.fullmatch(PLAIN_PATH, challenges.PATH.decode())
+CANONICAL_PATH = r"(/[\w~!$&'()*+,=:@-][\w.~!$&'()*+,=:@-]*)*/?"
+"""Paths that `targets.normalize_path` leaves unchanged.
+
+No segment starts with a dot, which excludes ACME challenges.
+"""
+assert not re.fullmatch(CANONICAL_PATH, challenges.PATH.decode())
 LABEL, ANY_PORT = "[a-z0-9-]+", "(:[0-9]{1,5})?"
 DASHES_MAX = 4
 """Limit for header names that a rule replaces, because Envoy must remove every spelling with underscores."""
 CLIENT = "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%"
 SET_BY_ENVOY = frozenset({"x-request-id", "x-forwarded-proto"})
-BEFORE_SENDING = "connect-failure,refused-stream,reset-before-request"
+RETRY_BEFORE_SENDING = "connect-failure,refused-stream,reset-before-request"
 
 
 def direct_endpoints(rule: Rule, route: Route) -> list[RoutedEndpoint]:
     """Return the endpoints that Envoy contacts directly for a rule, or none if the embedded engine serves it."""
     has_client_policy = rule.users or rule.allow_from or rule.rate or rule.body_bytes_max
-    chooses_tasks = rule.is_sticky or len(rule.backends) != 1 or route.sleeps or route.choice != USUAL
+    chooses_tasks = (
+        rule.is_sticky or len(rule.backends) != 1 or route.scales_to_zero or route.choice != DEFAULT_BALANCING
+    )
     edited = [name.lower().replace("_", "-") for name, _ in (*rule.request_headers, *rule.response_headers)]
     has_odd_edits = any(name == "host" or name.count("-") > DASHES_MAX for name in edited)
-    wants_proxy_header = any(endpoint.target_port in endpoint.header_ports for endpoint in route.endpoints)
+    wants_proxy_header = any(endpoint.target_port in endpoint.proxy_protocol_ports for endpoint in route.endpoints)
     if (
         has_client_policy
         or chooses_tasks
         or has_odd_edits
         or wants_proxy_header
-        or not re.fullmatch(PLAIN_PATH, rule.path)
+        or not re.fullmatch(CANONICAL_PATH, rule.path)
     ):
         return []
-    return [endpoint for endpoint in route.endpoints if not (endpoint.is_doubtful or endpoint.is_unready)]
+    return [endpoint for endpoint in route.endpoints if not (endpoint.is_unconfirmed or endpoint.is_unready)]
 
 
 def route_key(rule: Rule) -> str:
@@ -52,7 +63,7 @@ def route_key(rule: Rule) -> str:
     return ("=" if rule.is_exact else "") + rule.host + rule.path
 
 
-def outdated(scheme: str, read: Mapping[Rule, bool], wanted: Mapping[Rule, bool]) -> set[str]:
+def outdated_route_switches(scheme: str, read: Mapping[Rule, bool], wanted: Mapping[Rule, bool]) -> set[str]:
     """Return the runtime keys of loaded routes (`read`) that may behave differently from the `wanted` rules.
 
     Includes the keys of their replacements, which may also be outdated by the time Envoy has loaded them.
@@ -61,10 +72,10 @@ def outdated(scheme: str, read: Mapping[Rule, bool], wanted: Mapping[Rule, bool]
     unknown = hosts - {rule.host for rule in read}  # Envoy would match these against its wildcard hosts
     hosts |= {pattern for host in unknown for pattern in (ANY_HOST, "*." + host.partition(".")[2])}
     both = (*read.items(), *wanted.items())
-    return {_switch(scheme, rule.host) for rule, is_direct in both if is_direct and rule.host in hosts}
+    return {_switch_key(scheme, rule.host) for rule, is_direct in both if is_direct and rule.host in hosts}
 
 
-def _switch(scheme: str, host: str) -> str:
+def _switch_key(scheme: str, host: str) -> str:
     """Return the runtime key for a host's routes, using only characters that need no form encoding."""
     return f"{scheme}.{host.encode().hex()}"
 
@@ -74,17 +85,17 @@ def route_configuration(scheme: str, port: int, rules: Mapping[Rule, bool]) -> M
     by_host: dict[str, dict[str, list[Rule]]] = {ANY_HOST: {}}
     for rule in sorted(rules, key=lambda candidate: not candidate.is_exact):
         by_host.setdefault(rule.host, {}).setdefault(_path(rule), []).append(rule)
-    listener = _Routes(scheme, port, rules)
-    return typed(
+    listener = _RouteBuilder(scheme, port, rules)
+    return typed_message(
         "config.route.v3.RouteConfiguration",
         name=scheme,
         ignore_port_in_host_matching=True,
         virtual_hosts=[listener.virtual_host(host, paths) for host, paths in by_host.items()],
-        response_headers_to_add=_set({"alt-svc": f'h3=":{port}"; ma=3600'} if scheme == "https" else {}),
+        response_headers_to_add=_headers_to_add({"alt-svc": f'h3=":{port}"; ma=3600'} if scheme == "https" else {}),
     )
 
 
-class _Routes:
+class _RouteBuilder:
     """Builder of the Envoy routes for one URL scheme."""
 
     def __init__(self, scheme: str, port: int, is_direct: Mapping[Rule, bool]) -> None:
@@ -96,7 +107,10 @@ class _Routes:
         if paths:
             trie = {path: _route_list(self._at_path(rules)) for path, rules in paths.items()}
             by_path = {"matcher_tree": {"input": _header(":path"), "prefix_match_map": {"map": trie}}, **matcher}
-            plain = [_matches(":path", PLAIN_PATH + r"(\?[!\"$-~]*)?"), _matches(":authority", _authority(host))]
+            plain = [
+                _matches(":path", CANONICAL_PATH + r"(\?[!\"$-~]*)?"),
+                _matches(":authority", _authority_regex(host)),
+            ]
             is_plain = {"predicate": {"and_matcher": {"predicate": plain}}, "on_match": {"matcher": by_path}}
             matcher["matcher_list"] = {"matchers": [is_plain]}
         return {"name": host, "domains": [host], "matcher": matcher}
@@ -110,7 +124,7 @@ class _Routes:
         yield from self._to_embedded()
 
     def _to_embedded(self) -> Iterator[Message]:
-        client_header = _set({FRONT_CLIENT.decode(): f"{CLIENT} {self._scheme} {self._port}"})
+        client_header = _headers_to_add({ENVOY_CLIENT_HEADER.decode(): f"{CLIENT} {self._scheme} {self._port}"})
         is_grpc = {"name": "content-type", "string_match": {"prefix": GRPC.decode()}}
         for cluster, headers in ((EMBEDDED_HTTP2, [is_grpc]), (EMBEDDED, [])):
             action = {"cluster": cluster, "timeout": "0s"}
@@ -124,33 +138,35 @@ class _Routes:
         path = _path(rule)
         kind = "path" if rule.is_exact else "prefix" if path == "/" else "path_separated_prefix"
         headers: list[Message] = [{"name": "upgrade", "present_match": False}] if rule.is_http2 else []
-        action = {"cluster": cluster_name(rule), "timeout": "0s", "retry_policy": _retries(rule, is_repeatable)}
+        action = {"cluster": cluster_name(rule), "timeout": "0s", "retry_policy": _retry_policy(rule, is_repeatable)}
         if is_repeatable:
             headers.append({"name": ":method", "string_match": {"safe_regex": {"regex": "GET|HEAD|OPTIONS|DELETE"}}})
             headers.append({"name": "content-length", "present_match": False})
         elif not rule.is_http2:
-            action["idle_timeout"] = duration(max(limits.STILL_MAX_S, rule.answer_within_s + 1))
-        forwarding_headers = self._forwarding()
+            action["idle_timeout"] = format_duration(max(limits.STALL_TIMEOUT_S, rule.response_timeout_s + 1))
+        forwarding_headers = self._forwarding_headers()
         if rule.strips_path and (prefix := path.rstrip("/")):
             action["regex_rewrite"] = {"pattern": {"regex": f"^{re.escape(prefix)}/?"}, "substitution": "/"}
             forwarding_headers["x-forwarded-prefix"] = prefix
-        request_edits, response_edits = _literal(rule.request_headers), _literal(rule.response_headers)
-        removed = NO_REQUEST_FIELD | as_cgi_reads(frozenset(name.replace("_", "-").encode() for name in request_edits))
-        metadata = {"route": rule.host + rule.path, "service": rule.service, "limit": f"{rule.answer_within_s:g}"}
+        request_edits, response_edits = _escape_headers(rule.request_headers), _escape_headers(rule.response_headers)
+        removed = STRIPPED_REQUEST_HEADERS | expand_cgi_spellings(
+            frozenset(name.replace("_", "-").encode() for name in request_edits)
+        )
+        metadata = {"route": rule.host + rule.path, "service": rule.service, "limit": f"{rule.response_timeout_s:g}"}
         return {
             "name": route_key(rule),
-            "match": {kind: path, "headers": headers, **unless_off(_switch(self._scheme, rule.host))},
+            "match": {kind: path, "headers": headers, **match_unless_disabled(_switch_key(self._scheme, rule.host))},
             "route": action,
             "metadata": {"filter_metadata": {"swarmlet": metadata}},
             "request_headers_to_remove": sorted(
                 {name.decode() for name in removed} - (forwarding_headers.keys() - request_edits) - SET_BY_ENVOY
             ),
-            "request_headers_to_add": _set(forwarding_headers | request_edits),
+            "request_headers_to_add": _headers_to_add(forwarding_headers | request_edits),
             "response_headers_to_remove": list(response_edits),
-            "response_headers_to_add": _set(response_edits),
+            "response_headers_to_add": _headers_to_add(response_edits),
         }
 
-    def _forwarding(self) -> dict[str, str]:
+    def _forwarding_headers(self) -> dict[str, str]:
         """Return the same headers as `forwarding`. `Forwarded` includes the client port to get IPv6 brackets."""
         return {
             "x-forwarded-for": CLIENT,
@@ -161,12 +177,14 @@ class _Routes:
         }
 
 
-def _retries(rule: Rule, is_repeatable: bool) -> Message:
+def _retry_policy(rule: Rule, is_repeatable: bool) -> Message:
     return {
-        "retry_on": f"{BEFORE_SENDING},reset" if is_repeatable else BEFORE_SENDING,
-        "num_retries": SENT_MAX - 1,
-        "per_try_timeout": duration(rule.answer_within_s),  # the only timeout that stops when the response starts
-        "retry_host_predicate": [extension("retry.host.previous_hosts.v3.PreviousHostsPredicate")],
+        "retry_on": f"{RETRY_BEFORE_SENDING},reset" if is_repeatable else RETRY_BEFORE_SENDING,
+        "num_retries": ATTEMPTS_MAX - 1,
+        "per_try_timeout": format_duration(
+            rule.response_timeout_s
+        ),  # the only timeout that stops when the response starts
+        "retry_host_predicate": [extension_config("retry.host.previous_hosts.v3.PreviousHostsPredicate")],
         "host_selection_retry_max_attempts": 50,
     }
 
@@ -176,13 +194,16 @@ def _path(rule: Rule) -> str:
     return path if rule.is_exact else path.rstrip("/") or "/"
 
 
-def _authority(host: str) -> str:
+def _authority_regex(host: str) -> str:
     """Return a strict regex for a host. Envoy's wildcard spans labels, and it treats a trailing dot as another host."""
     return (rf"{LABEL}(\.{LABEL})*" if host == ANY_HOST else re.escape(host).replace(r"\*", LABEL)) + ANY_PORT
 
 
 def _header(name: str) -> Message:
-    return {"name": name, "typed_config": typed("type.matcher.v3.HttpRequestHeaderMatchInput", header_name=name)}
+    return {
+        "name": name,
+        "typed_config": typed_message("type.matcher.v3.HttpRequestHeaderMatchInput", header_name=name),
+    }
 
 
 def _matches(name: str, regex: str) -> Message:
@@ -191,15 +212,17 @@ def _matches(name: str, regex: str) -> Message:
 
 
 def _route_list(routes: Iterable[Message]) -> Message:
-    return {"action": {"name": "routes", "typed_config": typed("config.route.v3.RouteList", routes=list(routes))}}
+    return {
+        "action": {"name": "routes", "typed_config": typed_message("config.route.v3.RouteList", routes=list(routes))}
+    }
 
 
-def _literal(fields: Iterable[tuple[str, str]]) -> dict[str, str]:
+def _escape_headers(fields: Iterable[tuple[str, str]]) -> dict[str, str]:
     """Escape header values, in which Envoy would otherwise expand operators like `%ENVIRONMENT(…)%`."""
     return {name.lower(): value.replace("%", "%%") for name, value in fields}
 
 
-def _set(fields: Mapping[str, str]) -> list[Message]:
+def _headers_to_add(fields: Mapping[str, str]) -> list[Message]:
     return [
         {"header": {"key": name, "value": value}, "append_action": "OVERWRITE_IF_EXISTS_OR_ADD"}
         for name, value in fields.items()

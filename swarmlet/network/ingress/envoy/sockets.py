@@ -18,25 +18,25 @@ from swarmlet.cluster.transport.sockets import ACCEPT_BACKLOG
 from swarmlet.model.ids import Address, ServiceId
 from swarmlet.network.ingress import limits
 from swarmlet.network.ingress.envoy.clusters import EMBEDDED_SOCKET, PASSTHROUGH_SOCKET
-from swarmlet.network.ingress.forwarding import FRONT, Asker
+from swarmlet.network.ingress.forwarding import ENVOY_PEER, ClientInfo
 from swarmlet.network.ingress.http1.downstream import Http1Downstream
 from swarmlet.network.ingress.port import IngressPort
-from swarmlet.network.protocol.callers import plain
+from swarmlet.network.protocol.callers import unmap_ipv4
 from swarmlet.network.protocol.table import Route, RoutedEndpoint
-from swarmlet.network.proxy.connecting import ProxyListener, TcpPort
+from swarmlet.network.proxy.tcp_listener import ProxyListener, TcpPort
 
 if TYPE_CHECKING:
     from swarmlet.network.ingress.engine import Ingress
 
-STAND_INS = 2
+FALLBACK_ENDPOINTS = 2
 
 
-class FrontPort(IngressPort):
+class EnvoyRequestPort(IngressPort):
     """The socket on which the embedded engine receives HTTP requests from Envoy."""
 
-    def peer_of(self, client: Http1Downstream) -> Asker:
-        """Return the `FRONT` placeholder, since Envoy names the real client in each request."""
-        return FRONT
+    def identify_client(self, client: Http1Downstream) -> ClientInfo:
+        """Return the `ENVOY_PEER` placeholder, since Envoy names the real client in each request."""
+        return ENVOY_PEER
 
 
 class PassthroughPort(IngressPort):
@@ -44,17 +44,17 @@ class PassthroughPort(IngressPort):
 
     def __init__(self, ingress: "Ingress") -> None:
         super().__init__(ingress, ingress.certificates.context)
-        self._connecting: dict[Http1Downstream, Asker] = {}
+        self._connecting: dict[Http1Downstream, ClientInfo] = {}
 
     async def _connect(self, client: Http1Downstream, accepted: socket.socket) -> None:
-        async with asyncio.timeout(limits.HANDSHAKE_WITHIN_S):
+        async with asyncio.timeout(limits.HANDSHAKE_TIMEOUT_S):
             head = await self._read(accepted, proxy_protocol.HEAD.size)
-            header = head + await self._read(accepted, proxy_protocol.rest_bytes(head))
+            header = head + await self._read(accepted, proxy_protocol.remaining_header_bytes(head))
         try:
-            source, destination = proxy_protocol.parsed(header)
+            source, destination = proxy_protocol.parse_proxy_header(header)
         except ValueError as error:
             raise ConnectionError(str(error)) from error
-        self._connecting[client] = Asker(plain(source.host), is_secure=True, port=destination.port)
+        self._connecting[client] = ClientInfo(unmap_ipv4(source.host), is_secure=True, port=destination.port)
         try:
             await super()._connect(client, accepted)
         finally:
@@ -67,7 +67,7 @@ class PassthroughPort(IngressPort):
             data += more
         return data
 
-    def peer_of(self, client: Http1Downstream) -> Asker | None:
+    def identify_client(self, client: Http1Downstream) -> ClientInfo | None:
         """Return the client named in the PROXY protocol header."""
         return self._connecting.get(client)
 
@@ -78,24 +78,26 @@ class EnvoySockets:
     def __init__(self, ingress: "Ingress", directory: Path) -> None:
         """Open the embedded engine's sockets. Raises `OSError`."""
         self._ingress, self._directory = ingress, directory
-        self._embedded = self._listen(EMBEDDED_SOCKET, FrontPort(ingress, None))
+        self._embedded = self._listen(EMBEDDED_SOCKET, EnvoyRequestPort(ingress, None))
         self.passthrough = self._listen(PASSTHROUGH_SOCKET, PassthroughPort(ingress))
         self._relays: dict[str, TcpPort] = {}
         self._draining: list[TcpPort] = []
 
-    def places(self, service: ServiceId, endpoints: Sequence[RoutedEndpoint]) -> dict[str, Address | str]:
+    def resolve_task_addresses(
+        self, service: ServiceId, endpoints: Sequence[RoutedEndpoint]
+    ) -> dict[str, Address | str]:
         """Return the address or socket path for each task, opening relay sockets as needed. Raises `OSError`."""
         addresses: dict[str, Address | str] = {}
         for number, endpoint in enumerate(endpoints):
-            others = [*endpoints[number + 1 :], *endpoints[:number]][:STAND_INS]
+            others = [*endpoints[number + 1 :], *endpoints[:number]][:FALLBACK_ENDPOINTS]
             route = Route(service, (endpoint, *(other._replace(is_far=True) for other in others)))
-            addresses[endpoint.task] = endpoint.local_address or self._relay(
+            addresses[endpoint.task] = endpoint.local_address or self._ensure_relay_socket(
                 f"{endpoint.task}-{endpoint.target_port}.sock", route
             )
         return addresses
 
-    def keep(self, places: Collection[Address | str]) -> None:
-        """Close the relay sockets that are not in `places`. Their open connections continue."""
+    def close_unused(self, places: Collection[Address | str]) -> None:
+        """Close the relay sockets that are not in `resolve_task_addresses`. Their open connections continue."""
         for name in self._relays.keys() - places:
             self._draining.append(self._relays.pop(name))
             self._draining[-1].stop_accepting()
@@ -107,7 +109,7 @@ class EnvoySockets:
         for port in (self._embedded, self.passthrough, *self._relays.values(), *self._draining):
             port.abort()
 
-    def _relay(self, name: str, route: Route) -> str:
+    def _ensure_relay_socket(self, name: str, route: Route) -> str:
         if name not in self._relays:
             ingress = self._ingress
             port = ProxyListener(route, 0, ingress.tasks, ingress.scope, ingress.account, ingress.counters)

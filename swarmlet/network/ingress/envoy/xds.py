@@ -35,48 +35,48 @@ LISTENERS = Subscription("listeners.json", "listener_manager.lds.version_text")
 CONNECTIONS = "listener.ingress.downstream_cx_active"
 
 
-def routes_of(scheme: str) -> Subscription:
+def route_subscription(scheme: str) -> Subscription:
     """Return the subscription for the routes of a URL scheme."""
     return Subscription(f"{scheme}.json", f"http.ingress.rds.{scheme}.version_text", is_read_from_start=False)
 
 
-def typed(kind: str, /, **fields: Any) -> Message:
+def typed_message(kind: str, /, **fields: Any) -> Message:
     """Build an Envoy API message with its `@type` field."""
     return {"@type": f"type.googleapis.com/envoy.{kind}", **fields}
 
 
-def extension(kind: str, /, **fields: Any) -> Message:
+def extension_config(kind: str, /, **fields: Any) -> Message:
     """Build the configuration of an Envoy extension, which Envoy identifies by its type."""
-    return {"name": kind, "typed_config": typed(f"extensions.{kind}", **fields)}
+    return {"name": kind, "typed_config": typed_message(f"extensions.{kind}", **fields)}
 
 
 def http1_options(**fields: Any) -> Message:
     """Build HTTP/1 options that preserve header case like the embedded engine, since some programs rely on it."""
-    as_written = extension(
+    as_written = extension_config(
         "http.header_formatters.preserve_case.v3.PreserveCaseFormatterConfig",
         formatter_type_on_envoy_headers="PROPER_CASE",
     )
     return {"enable_trailers": True, "header_key_format": {"stateful_formatter": as_written}, **fields}
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format seconds as a protobuf duration."""
     return f"{seconds:.3f}s"
 
 
-def response(version: str, resources: Sequence[Message]) -> bytes:
+def encode_discovery_response(version: str, resources: Sequence[Message]) -> bytes:
     """Encode an xDS discovery response as JSON."""
     return msgspec.json.encode({"version_info": version, "resources": resources})
 
 
-def unless_off(switch: str) -> Message:
+def match_unless_disabled(switch: str) -> Message:
     """Build a route match condition that holds unless the runtime key `switch` is turned off."""
     return {"runtime_fraction": {"runtime_key": switch, "default_value": {"numerator": 100}}}
 
 
-def bootstrap(connections_max: int) -> Message:
+def build_bootstrap(connections_max: int) -> Message:
     """Build Envoy's bootstrap configuration."""
-    limit = extension(
+    limit = extension_config(
         "resource_monitors.downstream_connections.v3.DownstreamConnectionsConfig",
         max_active_downstream_connections=connections_max,
     ) | {"name": "envoy.resource_monitors.global_downstream_max_connections"}

@@ -6,9 +6,9 @@ from httptools import HttpParserError, HttpParserInvalidMethodError
 from swarmlet.errors import SwarmletError
 from swarmlet.network.ingress.connection import HttpConnection
 from swarmlet.network.ingress.heads import Fields
-from swarmlet.network.ingress.replies import OwnReply
+from swarmlet.network.ingress.replies import LocalReply
 
-JOINED_BYTES_MAX = 16 << 10
+COALESCE_BYTES_MAX = 16 << 10
 """Smaller writes are coalesced. Copying larger ones costs more than it saves."""
 
 log = structlog.get_logger()
@@ -19,42 +19,42 @@ class Http1Connection(HttpConnection):
 
     def __init__(self) -> None:
         super().__init__()
-        self._leaving: list[bytes] = []
+        self._write_buffer: list[bytes] = []
         self._is_chunked = self._is_paused = False
-        self._is_raw = self._has_ended_here = self._has_ended_there = False
+        self._is_upgraded = self._has_sent_eof = self._has_received_eof = False
         """Whether the connection was upgraded, and which directions have ended."""
 
     def write(self, data: bytes) -> None:
         """Buffer body data, as a chunk if chunked encoding is in use."""
         if self._is_chunked:
-            self._leaving += (b"%x\r\n" % len(data), data, b"\r\n")
+            self._write_buffer += (b"%x\r\n" % len(data), data, b"\r\n")
         else:
-            self._leaving.append(data)
+            self._write_buffer.append(data)
 
     def flush(self) -> None:
         """Send the buffered data."""
-        chunks, self._leaving = self._leaving, []
+        chunks, self._write_buffer = self._write_buffer, []
         if not chunks or self.transport is None or self.transport.is_closing():
             return
         if len(chunks) == 1:
             self.transport.write(chunks[0])
-        elif sum(map(len, chunks)) <= JOINED_BYTES_MAX:
+        elif sum(map(len, chunks)) <= COALESCE_BYTES_MAX:
             self.transport.write(b"".join(chunks))
         else:
             self.transport.writelines(chunks)
 
     def _end_body(self, trailers: Fields) -> None:
         if self._is_chunked:
-            self._leaving += (b"0\r\n", *(b"%b: %b\r\n" % field for field in trailers), b"\r\n")
+            self._write_buffer += (b"0\r\n", *(b"%b: %b\r\n" % field for field in trailers), b"\r\n")
         self.flush()
-        if self._is_raw:
+        if self._is_upgraded:
             self._end_raw()
 
     def _end_raw(self) -> None:
-        self._has_ended_here = True
+        self._has_sent_eof = True
         if self.transport is None or self.transport.is_closing():
             return
-        if self._has_ended_there or not self.transport.can_write_eof():
+        if self._has_received_eof or not self.transport.can_write_eof():
             self.transport.close()
         else:
             self.transport.write_eof()
@@ -77,12 +77,12 @@ class Http1Connection(HttpConnection):
             self.transport.resume_reading()
 
 
-def reply_to(error: HttpParserError) -> OwnReply:
+def reply_for_parser_error(error: HttpParserError) -> LocalReply:
     """Convert a parser error, or the exception that a parser callback raised, to an error response."""
     cause = error.__context__
-    if isinstance(cause, OwnReply):
+    if isinstance(cause, LocalReply):
         return cause
     if cause is None or isinstance(cause, SwarmletError):
-        return OwnReply(501 if isinstance(error, HttpParserInvalidMethodError) else 400, str(error))
+        return LocalReply(501 if isinstance(error, HttpParserInvalidMethodError) else 400, str(error))
     log.error("ingress_failed", exc_info=cause)
-    return OwnReply(500, "the log of this node has the details")
+    return LocalReply(500, "the log of this node has the details")

@@ -16,30 +16,40 @@ from typing import TYPE_CHECKING
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 
 from swarmlet.network.ingress import limits
-from swarmlet.network.ingress.exchange import SWITCHED, HttpExchange
-from swarmlet.network.ingress.forwarding import Asker
-from swarmlet.network.ingress.heads import REQUEST_APART, UNKNOWN, Apart, Fields, RequestHead, ResponseHead, has_body
-from swarmlet.network.ingress.http1.connection import Http1Connection, reply_to
-from swarmlet.network.ingress.replies import OwnReply
-from swarmlet.network.ingress.requests import OLD, is_last, read_head
+from swarmlet.network.ingress.exchange import SWITCHING_PROTOCOLS, HttpExchange
+from swarmlet.network.ingress.forwarding import ClientInfo
+from swarmlet.network.ingress.heads import (
+    REQUEST_CONTROL_HEADERS,
+    UNKNOWN_LENGTH,
+    ControlHeaders,
+    Fields,
+    RequestHead,
+    ResponseHead,
+    has_body,
+)
+from swarmlet.network.ingress.http1.connection import Http1Connection, reply_for_parser_error
+from swarmlet.network.ingress.replies import LocalReply
+from swarmlet.network.ingress.requests import HTTP_1_0, build_request_head, closes_connection
 
 if TYPE_CHECKING:
     from swarmlet.network.ingress.port import IngressPort
 
-WAITING_MAX = 64
+PIPELINED_REQUESTS_MAX = 64
 """Maximum number of queued pipelined requests."""
-HTTP2_BEGINS = b"PRI "
+HTTP2_PREFACE_START = b"PRI "
 """Start of the preface that an HTTP/2 client with prior knowledge sends (RFC 9113, 3.4)."""
 STATUS_LINES = {each.value: f"HTTP/1.1 {each.value} {each.phrase}\r\n".encode() for each in HTTPStatus}
 
 
-class _Turn:
+class _PendingRequest:
     """A request on this connection, and how its response must be written."""
 
-    __slots__ = ("exchange", "is_last", "is_old", "refusal")
+    __slots__ = ("exchange", "is_http10", "is_last", "refusal")
 
-    def __init__(self, exchange: HttpExchange, *, is_last: bool, is_old: bool, refusal: OwnReply | None = None) -> None:
-        self.exchange, self.is_last, self.is_old, self.refusal = exchange, is_last, is_old, refusal
+    def __init__(
+        self, exchange: HttpExchange, *, is_last: bool, is_old: bool, refusal: LocalReply | None = None
+    ) -> None:
+        self.exchange, self.is_last, self.is_http10, self.refusal = exchange, is_last, is_old, refusal
 
 
 class Http1Downstream(Http1Connection):
@@ -49,33 +59,33 @@ class Http1Downstream(Http1Connection):
         """Create the protocol. `buffer_bytes` is the high-water mark of the write buffer."""
         super().__init__()
         self._port, self._buffer_bytes = port, buffer_bytes
-        self._peer = Asker("", is_secure=False, port=0)
+        self._peer = ClientInfo("", is_secure=False, port=0)
         self._parser = HttpRequestParser(self)
         self._target = b""
         self._fields: Fields = []
-        self._apart: Apart = {}
-        self._quiet_bytes = 0
+        self._control_headers: ControlHeaders = {}
+        self._bytes_since_progress = 0
         """Bytes received since the parser last completed an element."""
-        self._turn: _Turn | None = None
+        self._current: _PendingRequest | None = None
         """The request being answered."""
-        self._waiting: deque[_Turn] = deque()
-        self._incoming: _Turn | None = None
+        self._waiting: deque[_PendingRequest] = deque()
+        self._incoming: _PendingRequest | None = None
         """The request still being received."""
         self._lacks_body, self._is_new = False, True
         self._is_switching, self._rest = False, b""
         """Whether an upgrade was requested, and the bytes received after that request."""
-        self._is_deaf = self._is_held = self._is_full = False
+        self._discards_input = self._is_held = self._is_full = False
         """Input is discarded; reading is paused for queued requests; the write buffer is full."""
-        self._until = time.monotonic() + limits.HEAD_WITHIN_S
+        self._idle_deadline = time.monotonic() + limits.HEAD_TIMEOUT_S
         """The deadline that applies while no request is being answered."""
-        self._has_moved, self._still_since, self._unsent_bytes = False, self._until, 0
+        self._has_progressed, self._stalled_since, self._unsent_bytes = False, self._idle_deadline, 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Set the write buffer limit and identify the client."""
         super().connection_made(transport)
         assert self.transport is not None
         self.transport.set_write_buffer_limits(high=self._buffer_bytes)
-        if (peer := self._port.peer_of(self)) is not None:
+        if (peer := self._port.identify_client(self)) is not None:
             self._peer = peer
         else:
             self.reset()  # the client has already disconnected
@@ -84,42 +94,42 @@ class Http1Downstream(Http1Connection):
 
     def data_received(self, data: bytes) -> None:
         """Parse or relay received bytes, switching to HTTP/2 if the client starts with it."""
-        self._has_moved = True
+        self._has_progressed = True
         is_first, self._is_new = self._is_new, False
         if is_first and self._speaks_http2(data):
             self._port.switch_to_http2(self, self._peer).data_received(data)
-        elif self._is_raw and self._turn is not None:
-            self._turn.exchange.take_body(data)
-            self._turn.exchange.flush_request()
+        elif self._is_upgraded and self._current is not None:
+            self._current.exchange.on_request_body(data)
+            self._current.exchange.flush_request()
         elif self._is_switching:
             self._rest += data
             self.pause_reading()
-        elif not self._is_deaf:
+        elif not self._discards_input:
             self._parse(data)
-            if self._turn is None:
-                self._next()
+            if self._current is None:
+                self._start_next_request()
             else:
-                if self._incoming is self._turn:
-                    self._turn.exchange.flush_request()
-                self._hold(bool(self._waiting))
+                if self._incoming is self._current:
+                    self._current.exchange.flush_request()
+                self._pause_for_pipeline(bool(self._waiting))
 
     def _speaks_http2(self, first: bytes) -> bool:
         tls = self.transport.get_extra_info("ssl_object") if self.transport is not None else None
-        return first.startswith(HTTP2_BEGINS) if tls is None else tls.selected_alpn_protocol() == "h2"
+        return first.startswith(HTTP2_PREFACE_START) if tls is None else tls.selected_alpn_protocol() == "h2"
 
     def _parse(self, data: bytes) -> None:
-        self._quiet_bytes += len(data)
+        self._bytes_since_progress += len(data)
         rest = None
         try:
             self._parser.feed_data(data)
         except HttpParserUpgrade as upgrade:
             rest = data[upgrade.args[0] :]
         except HttpParserError as error:
-            self._refuse(reply_to(error))
+            self._refuse(reply_for_parser_error(error))
         if rest is not None:
             self._after_upgrade(rest)
-        elif self._quiet_bytes > limits.HEAD_BYTES_MAX:
-            self._refuse(OwnReply(431, f"at most {limits.HEAD_BYTES_MAX} bytes are read of a head"))
+        elif self._bytes_since_progress > limits.HEAD_BYTES_MAX:
+            self._refuse(LocalReply(431, f"at most {limits.HEAD_BYTES_MAX} bytes are read of a head"))
 
     def _after_upgrade(self, rest: bytes) -> None:
         """Handle the bytes after an upgrade request (RFC 9110, 7.8).
@@ -129,11 +139,11 @@ class Http1Downstream(Http1Connection):
         if self._lacks_body:
             assert self._incoming is not None
             length = self._incoming.exchange.request.body_bytes
-            framing = "Transfer-Encoding: chunked" if length == UNKNOWN else f"Content-Length: {length}"
+            framing = "Transfer-Encoding: chunked" if length == UNKNOWN_LENGTH else f"Content-Length: {length}"
             self._parser.feed_data(f"POST / HTTP/1.1\r\n{framing}\r\n\r\n".encode())
         if self._is_switching:
             self._rest = rest
-        elif rest and not self._is_deaf:
+        elif rest and not self._discards_input:
             self._parse(rest)
 
     def on_url(self, url: bytes) -> None:
@@ -143,95 +153,97 @@ class Http1Downstream(Http1Connection):
     def on_header(self, name: bytes, value: bytes) -> None:
         """Collect a request header."""
         lowered = name.lower()
-        if lowered in REQUEST_APART:
-            previous = self._apart.get(lowered)
-            self._apart[lowered] = value.strip() if previous is None else previous + b", " + value.strip()
+        if lowered in REQUEST_CONTROL_HEADERS:
+            previous = self._control_headers.get(lowered)
+            self._control_headers[lowered] = value.strip() if previous is None else previous + b", " + value.strip()
         else:
             self._fields.append((name, value))
 
     def on_headers_complete(self) -> None:
         """Validate the request head and queue an exchange for it."""
-        parser, target, fields, apart = self._parser, self._target, self._fields, self._apart
-        self._target, self._fields, self._apart = b"", [], {}
+        parser, target, fields, apart = self._parser, self._target, self._fields, self._control_headers
+        self._target, self._fields, self._control_headers = b"", [], {}
         if self._lacks_body:
             self._lacks_body = False  # this is the synthetic head that llhttp needs before a body
             return
-        if self._is_deaf:
-            raise OwnReply(400, "the connection ends with the response before")
+        if self._discards_input:
+            raise LocalReply(400, "the connection ends with the response before")
         # The byte count may include body data, so measure the headers too.
-        if self._quiet_bytes > limits.HEAD_BYTES_MAX and _size(fields) > limits.HEAD_BYTES_MAX:
-            raise OwnReply(431, f"at most {limits.HEAD_BYTES_MAX} bytes are read of a head")
-        if len(self._waiting) >= WAITING_MAX:
-            raise OwnReply(429, f"at most {WAITING_MAX} requests may wait")
-        self._quiet_bytes = 0
+        if self._bytes_since_progress > limits.HEAD_BYTES_MAX and _size(fields) > limits.HEAD_BYTES_MAX:
+            raise LocalReply(431, f"at most {limits.HEAD_BYTES_MAX} bytes are read of a head")
+        if len(self._waiting) >= PIPELINED_REQUESTS_MAX:
+            raise LocalReply(429, f"at most {PIPELINED_REQUESTS_MAX} requests may wait")
+        self._bytes_since_progress = 0
         version = parser.get_http_version()
-        head = read_head(parser.get_method(), version, target, fields, apart)
+        head = build_request_head(parser.get_method(), version, target, fields, apart)
         exchange = HttpExchange(self._port.ingress, self, self._peer, head)
-        self._incoming = _Turn(exchange, is_last=is_last(version, apart), is_old=version == OLD)
+        self._incoming = _PendingRequest(
+            exchange, is_last=closes_connection(version, apart), is_old=version == HTTP_1_0
+        )
         self._waiting.append(self._incoming)
         if parser.should_upgrade():
             self._lacks_body, self._is_switching = head.body_bytes != 0, head.upgrade != b""
 
     def on_body(self, data: bytes) -> None:
         """Pass a chunk of the request body to its exchange."""
-        self._quiet_bytes = 0
+        self._bytes_since_progress = 0
         if self._incoming is not None:
-            self._incoming.exchange.take_body(data)
+            self._incoming.exchange.on_request_body(data)
 
     def on_message_complete(self) -> None:
         """Pass the end of the request and its trailers to its exchange."""
         if self._lacks_body or self._incoming is None:
             return
         incoming, self._incoming = self._incoming, None
-        trailers, self._fields, self._apart = self._fields, [], {}
-        self._quiet_bytes, self._is_deaf = 0, incoming.is_last
+        trailers, self._fields, self._control_headers = self._fields, [], {}
+        self._bytes_since_progress, self._discards_input = 0, incoming.is_last
         incoming.exchange.end_request(trailers)
 
-    def _refuse(self, reply: OwnReply) -> None:
+    def _refuse(self, reply: LocalReply) -> None:
         """Reject the current request and discard further input, which can no longer be parsed."""
-        if self._is_deaf:
+        if self._discards_input:
             return
-        self._is_deaf = True
+        self._discards_input = True
         incoming, self._incoming = self._incoming, None
         if incoming is None:
-            exchange = HttpExchange(self._port.ingress, self, self._peer, RequestHead.unread())
-            self._waiting.append(_Turn(exchange, is_last=True, is_old=False, refusal=reply))
+            exchange = HttpExchange(self._port.ingress, self, self._peer, RequestHead.placeholder())
+            self._waiting.append(_PendingRequest(exchange, is_last=True, is_old=False, refusal=reply))
             return
         incoming.is_last, incoming.refusal = True, reply
-        if incoming is self._turn:
-            incoming.exchange.reply(reply)
+        if incoming is self._current:
+            incoming.exchange.send_local_reply(reply)
 
     def eof_received(self) -> bool:
         """Treat EOF from the client as a disconnect, except on upgraded connections.
 
         HTTP/1 has no other disconnect signal, and an event stream might never end otherwise.
         """
-        self._has_ended_there = True
-        if not self._is_raw or self._turn is None:
+        self._has_received_eof = True
+        if not self._is_upgraded or self._current is None:
             return False
-        self._turn.exchange.end_request([])
+        self._current.exchange.end_request([])
         # asyncio's TLS does not support half-close, and logs a warning on each attempt.
-        return not self._has_ended_here and self.transport is not None and self.transport.can_write_eof()
+        return not self._has_sent_eof and self.transport is not None and self.transport.can_write_eof()
 
     def pause_writing(self) -> None:
         """Apply backpressure to the response."""
         self._is_full = True
-        if self._turn is not None:
-            self._turn.exchange.hold_response(is_full=True)
+        if self._current is not None:
+            self._current.exchange.set_response_backpressure(is_full=True)
 
     def resume_writing(self) -> None:
         """Resume the response, or start the next queued request."""
         self._is_full = False
-        if self._turn is not None:
-            self._turn.exchange.hold_response(is_full=False)
+        if self._current is not None:
+            self._current.exchange.set_response_backpressure(is_full=False)
         else:
-            self._next()
+            self._start_next_request()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Notify the port and all pending exchanges of the disconnect."""
         self.transport = None
-        self._port.lost(self)
-        for turn in (self._turn, *self._waiting):
+        self._port.remove_client(self)
+        for turn in (self._current, *self._waiting):
             if turn is not None:
                 turn.exchange.client_lost(exc)
 
@@ -239,85 +251,85 @@ class Http1Downstream(Http1Connection):
 
     def respond(self, head: ResponseHead) -> None:
         """Write a response head."""
-        turn = self._turn
+        turn = self._current
         assert turn is not None
         lines = [STATUS_LINES.get(head.status) or b"HTTP/1.1 %d \r\n" % head.status]
         lines += [b"%b: %b\r\n" % field for field in head.fields]
         if not head.is_final:
-            if not turn.is_old:
-                self._leaving += (*lines, b"\r\n")
+            if not turn.is_http10:
+                self._write_buffer += (*lines, b"\r\n")
                 self.flush()
             return
         lines.append(b"Date: %b\r\n" % head.date)
         self._is_chunked = False
-        if head.status == SWITCHED:
+        if head.status == SWITCHING_PROTOCOLS:
             lines.append(b"Connection: Upgrade\r\nUpgrade: %b\r\n" % head.upgrade)
         else:
             lines += self._framing(turn, head)
         lines.append(b"\r\n")
-        self._leaving.append(b"".join(lines))
-        if head.status == SWITCHED:
-            self._switch(turn.exchange)
+        self._write_buffer.append(b"".join(lines))
+        if head.status == SWITCHING_PROTOCOLS:
+            self._complete_upgrade(turn.exchange)
 
-    def _framing(self, turn: _Turn, head: ResponseHead) -> list[bytes]:
+    def _framing(self, turn: _PendingRequest, head: ResponseHead) -> list[bytes]:
         lines = []
-        if head.body_bytes != UNKNOWN and head.status != HTTPStatus.NO_CONTENT:
+        if head.body_bytes != UNKNOWN_LENGTH and head.status != HTTPStatus.NO_CONTENT:
             lines.append(b"Content-Length: %d\r\n" % head.body_bytes)
         elif has_body(turn.exchange.request.method, head.status):
-            self._is_chunked = not turn.is_old
+            self._is_chunked = not turn.is_http10
             if self._is_chunked:
                 lines.append(b"Transfer-Encoding: chunked\r\n")
             else:
                 turn.is_last = True
-        if turn is self._incoming or self._port.is_leaving:
+        if turn is self._incoming or self._port.is_draining:
             turn.is_last = True
         if turn.is_last:
             lines.append(b"Connection: close\r\n")
-        elif turn.is_old:
+        elif turn.is_http10:
             lines.append(b"Connection: keep-alive\r\n")
         return lines
 
-    def _switch(self, exchange: HttpExchange) -> None:
-        self._is_raw, rest, self._rest = True, self._rest, b""
+    def _complete_upgrade(self, exchange: HttpExchange) -> None:
+        self._is_upgraded, rest, self._rest = True, self._rest, b""
         self.flush()
         self.resume_reading()  # before writing, which may pause reading again
         if rest:
-            exchange.take_body(rest)
+            exchange.on_request_body(rest)
             exchange.flush_request()
 
     def end(self, trailers: Fields) -> None:
         """Finish the response, then start the next request or close the connection."""
         self._end_body(trailers)
-        if self._is_raw:
+        if self._is_upgraded:
             return
-        turn, self._turn = self._turn, None
-        self._until = time.monotonic() + limits.IDLE_MAX_S
+        turn, self._current = self._current, None
+        self._idle_deadline = time.monotonic() + limits.IDLE_TIMEOUT_S
         if turn is None or turn.is_last:
-            self._leave(has_all=turn is None or (turn is not self._incoming and turn.refusal is None))
+            self._close_or_linger(has_all=turn is None or (turn is not self._incoming and turn.refusal is None))
             return
         if not self._is_held:
             self.resume_reading()  # reading may have been paused for a buffered body
-        self._next()
+        self._start_next_request()
         if self._is_switching:  # the service declined the upgrade
             # Defer to avoid deep recursion: the remaining bytes may hold many such requests.
-            asyncio.get_running_loop().call_soon(self._go_on)
+            asyncio.get_running_loop().call_soon(self._resume_after_declined_upgrade)
 
-    def _go_on(self) -> None:
+    def _resume_after_declined_upgrade(self) -> None:
         self._is_switching, rest, self._rest = False, self._rest, b""
         self.resume_reading()
         if rest and self.transport is not None:
             self.data_received(rest)
 
-    def _next(self) -> None:
+    def _start_next_request(self) -> None:
         if self._waiting and not self._is_full:  # otherwise the next response would get no backpressure
-            turn = self._turn = self._waiting.popleft()
+            turn = self._current = self._waiting.popleft()
             if turn.refusal is None:
                 turn.exchange.start()
             else:
-                turn.exchange.reply(turn.refusal)
-        self._hold(bool(self._waiting))
+                turn.exchange.send_local_reply(turn.refusal)
+        self._pause_for_pipeline(bool(self._waiting))
 
-    def _hold(self, is_held: bool) -> None:
+    def _pause_for_pipeline(self, is_held: bool) -> None:
         """Pause reading while pipelined requests are queued."""
         if is_held != self._is_held:
             self._is_held = is_held
@@ -326,7 +338,7 @@ class Http1Downstream(Http1Connection):
             else:
                 self.resume_reading()
 
-    def _leave(self, *, has_all: bool) -> None:
+    def _close_or_linger(self, *, has_all: bool) -> None:
         """Close the connection, lingering unless `has_all` says that the client has nothing more to send.
 
         The client retries unanswered requests on another connection.
@@ -337,7 +349,7 @@ class Http1Downstream(Http1Connection):
         if has_all:
             self.close()
             return
-        self._is_deaf, self._until = True, time.monotonic() + limits.LINGER_S
+        self._discards_input, self._idle_deadline = True, time.monotonic() + limits.LINGER_S
         self.resume_reading()
         if self.transport.can_write_eof() and not self.transport.is_closing():
             self.transport.write_eof()
@@ -350,40 +362,40 @@ class Http1Downstream(Http1Connection):
         A new connection gets a grace period for its first request, because browsers retry only on reused connections.
         """
         if self._is_new:
-            self._until = min(self._until, time.monotonic() + limits.LINGER_S)
-        elif self._turn is None and not self._quiet_bytes and self.transport is not None:
+            self._idle_deadline = min(self._idle_deadline, time.monotonic() + limits.LINGER_S)
+        elif self._current is None and not self._bytes_since_progress and self.transport is not None:
             self.close()
 
     def tick(self, now: float) -> None:
         """Enforce the connection's timeouts. Call about once a second."""
         if self.transport is None:
             return
-        turn = self._turn
+        turn = self._current
         if turn is not None:
             turn.exchange.tick(now)
-            self._look_at(turn, now)
-        elif now > self._until:
-            if self._quiet_bytes and not self._is_deaf:
-                self._refuse(OwnReply(408, "the head of the request did not end in time"))
-                self._next()
+            self._check_stall(turn, now)
+        elif now > self._idle_deadline:
+            if self._bytes_since_progress and not self._discards_input:
+                self._refuse(LocalReply(408, "the head of the request did not end in time"))
+                self._start_next_request()
             elif self.transport.is_closing():
                 self.reset()  # the client is not reading the rest of its response
             else:
                 self.close()
 
-    def _look_at(self, turn: _Turn, now: float) -> None:
+    def _check_stall(self, turn: _PendingRequest, now: float) -> None:
         """Time out a client that has stalled while sending the request or reading the response."""
         assert self.transport is not None
         unsent_bytes = self.transport.get_write_buffer_size()
         is_waiting_for_client = unsent_bytes > 0 or (turn is self._incoming and not self._is_paused)
-        if self._has_moved or not is_waiting_for_client or unsent_bytes < self._unsent_bytes:
-            self._still_since = now
-        elif now > self._still_since + limits.STILL_MAX_S:
+        if self._has_progressed or not is_waiting_for_client or unsent_bytes < self._unsent_bytes:
+            self._stalled_since = now
+        elif now > self._stalled_since + limits.STALL_TIMEOUT_S:
             if turn is self._incoming:
-                self._refuse(OwnReply(408, f"nothing came for {limits.STILL_MAX_S:g} s"))
+                self._refuse(LocalReply(408, f"nothing came for {limits.STALL_TIMEOUT_S:g} s"))
             else:
                 self.reset()
-        self._has_moved, self._unsent_bytes = False, unsent_bytes
+        self._has_progressed, self._unsent_bytes = False, unsent_bytes
 
 
 def _size(fields: Fields) -> int:

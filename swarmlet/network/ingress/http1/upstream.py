@@ -4,44 +4,44 @@ from typing import TYPE_CHECKING
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
-from swarmlet._util.connection_budget import Grant
-from swarmlet.network.ingress.connection import NotUnderstood, TaskConnection
+from swarmlet._util.connection_budget import DescriptorReservation
+from swarmlet.network.ingress.connection import InvalidUpstreamResponse, TaskConnection
 from swarmlet.network.ingress.heads import (
-    RESPONSE_APART,
-    UNKNOWN,
-    Apart,
+    RESPONSE_CONTROL_HEADERS,
+    UNKNOWN_LENGTH,
+    ControlHeaders,
     Fields,
     RequestHead,
     ResponseHead,
-    without_named,
+    strip_connection_headers,
 )
-from swarmlet.network.ingress.http1.connection import Http1Connection, reply_to
+from swarmlet.network.ingress.http1.connection import Http1Connection, reply_for_parser_error
 from swarmlet.network.proxy.balancer import EndpointLoad
 
 if TYPE_CHECKING:
     from swarmlet.network.ingress.exchange import HttpExchange
-    from swarmlet.network.ingress.pools import TaskPool
+    from swarmlet.network.ingress.pools import UpstreamPool
 
 HEAD_BYTES_MAX = 256 << 10
 """Maximum size of a response head, the same as in browsers."""
-WITH_LENGTH = frozenset({b"POST", b"PUT", b"PATCH"})
+METHODS_WITH_BODY = frozenset({b"POST", b"PUT", b"PATCH"})
 """Methods for which servers expect Content-Length even with an empty body (RFC 9110, 8.6)."""
 
 
 class Http1Upstream(TaskConnection, Http1Connection):
     """The client side of an HTTP/1.1 connection to a task."""
 
-    def __init__(self, pool: "TaskPool", load: EndpointLoad, grant: Grant, greeting: bytes) -> None:
+    def __init__(self, pool: "UpstreamPool", load: EndpointLoad, grant: DescriptorReservation, greeting: bytes) -> None:
         super().__init__(pool, load, grant, greeting)
         self._exchange: HttpExchange | None = None
         self._parser = HttpResponseParser(self)
         self._fields: Fields = []
         self._trailers: Fields = []
-        self._apart: Apart = {}
-        self._is_asked = self._is_final = self._is_over = False
+        self._control_headers: ControlHeaders = {}
+        self._is_request_sent = self._is_final = self._is_response_complete = False
         """The request is fully sent; the final response has started; the response is complete."""
         self._is_reusable = self._is_ended_by_close = False
-        self._quiet_bytes = 0
+        self._bytes_since_progress = 0
         """Bytes received since the parser last completed an element."""
 
     def upstream(self) -> "Http1Upstream":
@@ -50,43 +50,43 @@ class Http1Upstream(TaskConnection, Http1Connection):
 
     # Calls from the exchange
 
-    def ask(self, exchange: "HttpExchange", head: RequestHead) -> None:
+    def send_request(self, exchange: "HttpExchange", head: RequestHead) -> None:
         """Write a request head."""
         self._exchange = exchange
         self.load.active += 1
-        self._is_asked = self._is_final = self._is_over = False
-        self._is_chunked = head.body_bytes == UNKNOWN
+        self._is_request_sent = self._is_final = self._is_response_complete = False
+        self._is_chunked = head.body_bytes == UNKNOWN_LENGTH
         lines = [b"%b %b%b HTTP/1.1\r\nHost: %b\r\n" % (head.method, head.path, head.query, head.authority)]
         lines += [b"%b: %b\r\n" % field for field in head.fields]
         if self._is_chunked:
             lines.append(b"Transfer-Encoding: chunked\r\n")
-        elif head.body_bytes or head.method in WITH_LENGTH:
+        elif head.body_bytes or head.method in METHODS_WITH_BODY:
             lines.append(b"Content-Length: %d\r\n" % head.body_bytes)
         if head.expects_continue:
             lines.append(b"Expect: 100-continue\r\n")
         if head.upgrade:
             lines.append(b"Connection: Upgrade\r\nUpgrade: %b\r\n" % head.upgrade)
-        elif head.takes_trailers:
+        elif head.accepts_trailers:
             lines.append(b"Connection: TE\r\nTE: trailers\r\n")
         lines.append(b"\r\n")
-        self._leaving.append(b"".join(lines))
+        self._write_buffer.append(b"".join(lines))
 
     def end(self, trailers: Fields) -> None:
         """Finish the request, with optional trailers."""
-        self._is_asked = True
+        self._is_request_sent = True
         self._end_body(trailers)
 
     def reset(self) -> None:
         """Detach the exchange and abort the connection."""
-        self._leave()
+        self._detach_exchange()
         super().reset()
 
     def close(self) -> None:
         """Detach the exchange and close the connection."""
-        self._leave()
+        self._detach_exchange()
         super().close()
 
-    def _leave(self) -> "HttpExchange | None":
+    def _detach_exchange(self) -> "HttpExchange | None":
         exchange, self._exchange = self._exchange, None
         if exchange is not None:
             self.load.active -= 1
@@ -100,48 +100,48 @@ class Http1Upstream(TaskConnection, Http1Connection):
         if exchange is None:
             super().reset()  # unsolicited data
             return
-        if self._is_raw:
-            exchange.take_response_body(data)
+        if self._is_upgraded:
+            exchange.on_response_body(data)
         else:
             self._parse(exchange, data)
-        if self._is_over:
+        if self._is_response_complete:
             self._end_response()
         elif self._exchange is exchange:
             exchange.flush_response()
 
     def _parse(self, exchange: "HttpExchange", data: bytes) -> None:
-        self._quiet_bytes += len(data)
+        self._bytes_since_progress += len(data)
         try:
             self._parser.feed_data(data)
         except HttpParserUpgrade as upgrade:
             if len(rest := data[upgrade.args[0] :]):
-                exchange.take_response_body(rest)
+                exchange.on_response_body(rest)
         except HttpParserError as error:
-            reply_to(error)  # called only to log unexpected exceptions
-            if self._is_over:
+            reply_for_parser_error(error)  # called only to log unexpected exceptions
+            if self._is_response_complete:
                 self._is_reusable = False  # extra data after the response
             else:
                 self._fail(exchange)
         else:
-            if self._quiet_bytes > HEAD_BYTES_MAX:
+            if self._bytes_since_progress > HEAD_BYTES_MAX:
                 self._fail(exchange)
 
     def _fail(self, exchange: "HttpExchange") -> None:
         if self._exchange is exchange:
             self.reset()
-            exchange.upstream_lost(NotUnderstood("its response is no HTTP/1.1"))
+            exchange.upstream_lost(InvalidUpstreamResponse("its response is no HTTP/1.1"))
 
     def on_message_begin(self) -> None:
         """Reject a second response to the same request."""
-        if self._is_over:
-            raise NotUnderstood("a response too many")
+        if self._is_response_complete:
+            raise InvalidUpstreamResponse("a response too many")
 
     def on_header(self, name: bytes, value: bytes) -> None:
         """Collect a response header."""
         lowered = name.lower()
-        if lowered in RESPONSE_APART:
-            previous = self._apart.get(lowered)
-            self._apart[lowered] = value if previous is None else previous + b", " + value
+        if lowered in RESPONSE_CONTROL_HEADERS:
+            previous = self._control_headers.get(lowered)
+            self._control_headers[lowered] = value if previous is None else previous + b", " + value
         else:
             self._fields.append((name, value))
 
@@ -149,38 +149,38 @@ class Http1Upstream(TaskConnection, Http1Connection):
         """Validate the response head and pass it to the exchange."""
         exchange = self._exchange
         if exchange is None:
-            raise NotUnderstood("nobody wants it any more")
-        apart, self._apart = self._apart, {}
+            raise InvalidUpstreamResponse("nobody wants it any more")
+        apart, self._control_headers = self._control_headers, {}
         fields, self._fields = self._fields, []
-        self._quiet_bytes = 0
-        head = response_head(self._parser.get_status_code(), fields, apart)
+        self._bytes_since_progress = 0
+        head = build_response_head(self._parser.get_status_code(), fields, apart)
         if head.status == 101 and not exchange.request.upgrade:
-            raise NotUnderstood("nobody has asked for another protocol")
+            raise InvalidUpstreamResponse("nobody has asked for another protocol")
         self._is_reusable = self._parser.should_keep_alive()
-        self._is_final, self._is_raw = head.is_final, head.status == 101
-        self._is_ended_by_close = head.body_bytes == UNKNOWN and b"transfer-encoding" not in apart
-        exchange.take_response(head)
+        self._is_final, self._is_upgraded = head.is_final, head.status == 101
+        self._is_ended_by_close = head.body_bytes == UNKNOWN_LENGTH and b"transfer-encoding" not in apart
+        exchange.on_response_head(head)
         if self._is_final and exchange.request.method == b"HEAD":
             # llhttp does not know that the method was HEAD, and would wait for a body.
-            self._is_over, self._parser = True, HttpResponseParser(self)
+            self._is_response_complete, self._parser = True, HttpResponseParser(self)
 
     def on_body(self, data: bytes) -> None:
         """Pass a chunk of the response body to the exchange."""
-        self._quiet_bytes = 0
-        if self._exchange is None or self._is_over:
-            raise NotUnderstood("a body too many")
-        self._exchange.take_response_body(data)
+        self._bytes_since_progress = 0
+        if self._exchange is None or self._is_response_complete:
+            raise InvalidUpstreamResponse("a body too many")
+        self._exchange.on_response_body(data)
 
     def on_message_complete(self) -> None:
         """Record the end of a response and its trailers."""
-        self._is_over = self._is_final and not self._is_raw
-        self._trailers, self._fields, self._apart = self._fields, [], {}
+        self._is_response_complete = self._is_final and not self._is_upgraded
+        self._trailers, self._fields, self._control_headers = self._fields, [], {}
 
     def _end_response(self) -> None:
-        exchange = self._leave()
+        exchange = self._detach_exchange()
         self.resume_reading()  # the last chunk may have triggered backpressure
-        if self._is_reusable and self._is_asked:
-            self._pool.keep(self)
+        if self._is_reusable and self._is_request_sent:
+            self._pool.release_connection(self)
         else:
             super().close()
         if exchange is not None:
@@ -188,44 +188,46 @@ class Http1Upstream(TaskConnection, Http1Connection):
 
     def eof_received(self) -> bool:
         """Forward a half-close on an upgraded connection, and close the connection otherwise."""
-        self._has_ended_there = True
-        if not self._is_raw or self._exchange is None:
+        self._has_received_eof = True
+        if not self._is_upgraded or self._exchange is None:
             return False
         self._exchange.end_response([])
-        return not self._has_ended_here
+        return not self._has_sent_eof
 
     def pause_writing(self) -> None:
         """Apply backpressure to the request body."""
         if self._exchange is not None:
-            self._exchange.hold_request(is_full=True)
+            self._exchange.set_request_backpressure(is_full=True)
 
     def resume_writing(self) -> None:
         """Release backpressure on the request body."""
         if self._exchange is not None:
-            self._exchange.hold_request(is_full=False)
+            self._exchange.set_request_backpressure(is_full=False)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Finish a response that is delimited by close, or report the failure to the exchange."""
         super().connection_lost(exc)
-        exchange = self._leave()
+        exchange = self._detach_exchange()
         if exchange is None:
             return
         if exc is None and self._is_final and self._is_ended_by_close:
             exchange.end_response([])
             return
-        if not exchange.status and not self.kept_at:
-            self._pool.failed(self)
+        if not exchange.status and not self.idle_since:
+            self._pool.report_failure(self)
         exchange.upstream_lost(exc)
 
 
-def response_head(status: int, fields: Fields, apart: Apart) -> ResponseHead:
-    """Validate a parsed response and build its head. Raises `NotUnderstood`."""
+def build_response_head(status: int, fields: Fields, apart: ControlHeaders) -> ResponseHead:
+    """Validate a parsed response and build its head. Raises `InvalidUpstreamResponse`."""
     if status < 100:
-        raise NotUnderstood("a status that HTTP has not")
+        raise InvalidUpstreamResponse("a status that HTTP has not")
     if apart.get(b"transfer-encoding", b"chunked").lower() != b"chunked":
-        raise NotUnderstood("an encoding that was not asked for")
+        raise InvalidUpstreamResponse("an encoding that was not asked for")
     if connection := apart.get(b"connection"):
-        fields = without_named(fields, connection)
+        fields = strip_connection_headers(fields, connection)
     length = apart.get(b"content-length")
     upgrade = apart.get(b"upgrade", b"") if status == 101 else b""
-    return ResponseHead(status, fields, UNKNOWN if length is None else int(length), upgrade, apart.get(b"date", b""))
+    return ResponseHead(
+        status, fields, UNKNOWN_LENGTH if length is None else int(length), upgrade, apart.get(b"date", b"")
+    )

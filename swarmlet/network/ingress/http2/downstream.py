@@ -15,22 +15,22 @@ from h2 import events
 from h2.errors import ErrorCodes
 from h2.exceptions import NoSuchStreamError, ProtocolError
 
-from swarmlet._util.connection_budget import Grant
+from swarmlet._util.connection_budget import DescriptorReservation
 from swarmlet.network.ingress import limits
 from swarmlet.network.ingress.exchange import NEVER, HttpExchange
-from swarmlet.network.ingress.forwarding import Asker
+from swarmlet.network.ingress.forwarding import ClientInfo
 from swarmlet.network.ingress.heads import GRPC, RequestHead, ResponseHead
-from swarmlet.network.ingress.http2.framing import CREDIT_A_SECOND, RESET_COSTS, Framing
-from swarmlet.network.ingress.http2.messages import MalformedMessage, read_request, response_block
+from swarmlet.network.ingress.http2.framing import CREDIT_PER_SECOND, STREAM_RESET_COST, Http2Framing
+from swarmlet.network.ingress.http2.messages import MalformedMessage, build_response_block, parse_request_block
 from swarmlet.network.ingress.http2.streams import Http2Connection, Http2Stream
-from swarmlet.network.ingress.replies import OwnReply
+from swarmlet.network.ingress.replies import LocalReply
 
 if TYPE_CHECKING:
     from swarmlet.network.ingress.port import IngressPort
 
-SLICE_BYTES, TURN_MAX_S = 4_096, 0.005
+SLICE_BYTES, TIME_SLICE_S = 4_096, 0.005
 """One read can contain 25,000 frames, so it is handled in slices with other clients served in between."""
-ALL_READ = b"all read"
+DRAIN_PING = b"all read"
 UNSENT_BYTES_MAX = 4 << 20
 """Write buffer limit. Streams pause far earlier, so only a client that ignores control replies reaches it."""
 
@@ -38,22 +38,22 @@ UNSENT_BYTES_MAX = 4 << 20
 class Http2Downstream(Http2Connection["ClientStream"]):
     """The server side of an HTTP/2 client connection."""
 
-    def __init__(self, port: "IngressPort", peer: Asker) -> None:
+    def __init__(self, port: "IngressPort", peer: ClientInfo) -> None:
         super().__init__()
-        self.framing = Framing(is_client=False)
+        self.framing = Http2Framing(is_client=False)
         self.port, self.peer = port, peer
-        self._is_leaving, self._unread = False, b""
-        self._until = time.monotonic() + limits.HEAD_WITHIN_S
+        self._is_draining, self._unread = False, b""
+        self._idle_deadline = time.monotonic() + limits.HEAD_TIMEOUT_S
         """The deadline that applies while there is no stream."""
 
     def data_received(self, data: bytes) -> None:
         """Buffer received bytes and handle them in time-limited slices."""
         is_waiting, self._unread = bool(self._unread), self._unread + data
         if not is_waiting:
-            self._read_some()
+            self._process_slices()
 
-    def _read_some(self) -> None:
-        until, done = time.monotonic() + TURN_MAX_S, 0
+    def _process_slices(self) -> None:
+        until, done = time.monotonic() + TIME_SLICE_S, 0
         while self.transport is not None and not self.transport.is_closing():
             if done >= len(self._unread):
                 self._unread = b""
@@ -62,67 +62,67 @@ class Http2Downstream(Http2Connection["ClientStream"]):
             if done and time.monotonic() > until:
                 self._unread = self._unread[done:]
                 self.transport.pause_reading()
-                asyncio.get_running_loop().call_soon(self._read_some)
+                asyncio.get_running_loop().call_soon(self._process_slices)
                 return
             super().data_received(self._unread[done : done + SLICE_BYTES])
             done += SLICE_BYTES
 
-    def _hear(self, event: events.Event) -> None:
-        if isinstance(event, events.PingAckReceived) and self._is_leaving and not self.streams:
+    def _on_event(self, event: events.Event) -> None:
+        if isinstance(event, events.PingAckReceived) and self._is_draining and not self.streams:
             self.close()
         if not isinstance(event, events.RequestReceived):
             return
         refusal = None
         try:
-            head = read_request(event.headers, has_ended=event.stream_ended is not None)
+            head = parse_request_block(event.headers, has_ended=event.stream_ended is not None)
         except MalformedMessage:
             self._refuse(event.stream_id, ErrorCodes.PROTOCOL_ERROR)
             return
-        except OwnReply as reply:
-            head, refusal = RequestHead.unread(), reply
-        has_room = not self._is_leaving and len(self.streams) < limits.STREAMS_MAX
-        grant = self.port.grant_for_stream(is_first=not self.streams) if has_room else None
+        except LocalReply as reply:
+            head, refusal = RequestHead.placeholder(), reply
+        has_room = not self._is_draining and len(self.streams) < limits.STREAMS_MAX
+        grant = self.port.reserve_stream(is_first=not self.streams) if has_room else None
         if grant is None:
             self._refuse(event.stream_id, ErrorCodes.REFUSED_STREAM)
         else:
             self.streams[event.stream_id] = ClientStream(self, event.stream_id, grant, head, refusal)
 
     def _refuse(self, stream_id: int, code: ErrorCodes) -> None:
-        self.framing.earn(-RESET_COSTS)
+        self.framing.add_flood_credit(-STREAM_RESET_COST)
         with suppress(NoSuchStreamError):  # the client has already reset the stream
             self.framing.reset_stream(stream_id, code)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all streams and notify the port."""
         super().connection_lost(exc)
-        self.port.lost(self)
+        self.port.remove_client(self)
 
-    def restart_idle_time(self) -> None:
+    def restart_idle_timer(self) -> None:
         """Restart the idle timeout, and send the final ping once a draining connection is empty."""
-        self._until = time.monotonic() + limits.IDLE_MAX_S
-        if self._is_leaving and not self.streams:
+        self._idle_deadline = time.monotonic() + limits.IDLE_TIMEOUT_S
+        if self._is_draining and not self.streams:
             # A client that is still reading sends WINDOW_UPDATE, to which a closed socket would respond with a reset.
             with suppress(ProtocolError):  # the connection has failed
-                self.framing.ping(ALL_READ)
+                self.framing.ping(DRAIN_PING)
             self.send()
 
     def close_if_idle(self) -> None:
         """Send GOAWAY, and close the connection once its streams have finished."""
-        if not self._is_leaving:
-            self._is_leaving = True
-            self.framing.go_away()
-            self.restart_idle_time()
+        if not self._is_draining:
+            self._is_draining = True
+            self.framing.send_goaway()
+            self.restart_idle_timer()
             self.send()
 
     def tick(self, now: float) -> None:
         """Enforce timeouts and replenish the flood protection credit. Call about once a second."""
         if self.transport is None:
             return
-        self.framing.earn(CREDIT_A_SECOND)
+        self.framing.add_flood_credit(CREDIT_PER_SECOND)
         for stream in list(self.streams.values()):
             stream.tick(now)
-        is_expired = not self.streams and now > self._until
-        is_closing = self._is_leaving or self.transport.is_closing()
+        is_expired = not self.streams and now > self._idle_deadline
+        is_closing = self._is_draining or self.transport.is_closing()
         if (is_expired and is_closing) or self.transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
             self.reset()
         elif is_expired:
@@ -133,18 +133,23 @@ class ClientStream(Http2Stream):
     """An HTTP/2 stream that carries one client request."""
 
     def __init__(
-        self, connection: Http2Downstream, stream_id: int, grant: Grant, head: RequestHead, refusal: OwnReply | None
+        self,
+        connection: Http2Downstream,
+        stream_id: int,
+        grant: DescriptorReservation,
+        head: RequestHead,
+        refusal: LocalReply | None,
     ) -> None:
         super().__init__(connection, stream_id)
         self._connection, self._grant, self._refusal = connection, grant, refusal
         self._exchange = HttpExchange(connection.port.ingress, self, connection.peer, head)
         self._announced_bytes = head.body_bytes
         self._has_started, self._lingers_until = False, NEVER
-        self._progress, self._still_since = (0, 0), self._exchange.begun_at
+        self._progress, self._stalled_since = (0, 0), self._exchange.begun_at
 
     def respond(self, head: ResponseHead) -> None:
         """Queue a response head."""
-        self.queue.append(response_block(head))
+        self.queue.append(build_response_block(head))
 
     def reset(self, code: ErrorCodes = ErrorCodes.INTERNAL_ERROR) -> None:
         """Reset the stream, by default with INTERNAL_ERROR."""
@@ -154,56 +159,56 @@ class ClientStream(Http2Stream):
         """Enforce the stream's response, stall and linger timeouts."""
         exchange = self._exchange
         exchange.tick(now)
-        owes_body = not (self._has_ended_there or self._is_paused or self._is_grpc())
+        owes_body = not (self._has_peer_ended or self._is_paused or self._is_grpc())
         progress = self.frames, 0 if self.queue else self._body_bytes
         if now > self._lingers_until:
             self.close()
         elif progress != self._progress or not (self.queue or owes_body):
-            self._progress, self._still_since = progress, now
-        elif now > self._still_since + limits.STILL_MAX_S:
+            self._progress, self._stalled_since = progress, now
+        elif now > self._stalled_since + limits.STALL_TIMEOUT_S:
             if self.queue:
                 self.fail(TimeoutError("the client takes nothing"))
             else:
-                exchange.reply(OwnReply(408, f"nothing came for {limits.STILL_MAX_S:g} s"))
+                exchange.send_local_reply(LocalReply(408, f"nothing came for {limits.STALL_TIMEOUT_S:g} s"))
 
     def _is_grpc(self) -> bool:
         return self._exchange.wants_http2 and self._exchange.request.get(b"content-type").startswith(GRPC)
 
-    def _take_head(self, event: events.Event) -> None:
+    def _on_head(self, event: events.Event) -> None:
         """Do nothing, because the stream was created from its head."""
 
-    def _take_body(self, data: bytes) -> None:
-        self._exchange.take_body(data)
+    def _on_body(self, data: bytes) -> None:
+        self._exchange.on_request_body(data)
 
-    def _take_end(self) -> None:
+    def _on_end(self) -> None:
         self._exchange.end_request(self._trailers)
         if self._lingers_until != NEVER:
             self.close()
 
-    def pass_on(self) -> None:
+    def forward_received(self) -> None:
         """Start the exchange on the first call, and flush request data on later calls."""
         has_started, self._has_started = self._has_started, True
         if has_started:
             self._exchange.flush_request()
         elif self._refusal is not None:
-            self._exchange.reply(self._refusal)
+            self._exchange.send_local_reply(self._refusal)
         else:
             self._exchange.start()
 
-    def _hold(self, is_full: bool) -> None:
-        self._exchange.hold_response(is_full)
+    def _set_backpressure(self, is_full: bool) -> None:
+        self._exchange.set_response_backpressure(is_full)
 
-    def _sent_all(self) -> None:
-        if self._has_ended_there:
+    def _on_all_sent(self) -> None:
+        if self._has_peer_ended:
             self.close()
         else:
             # RFC 9113, 8.1 allows an immediate reset, but curl then discards the response.
             self._lingers_until = time.monotonic() + limits.LINGER_S
             self.resume_reading()
 
-    def _lost(self, error: Exception | None) -> None:
+    def _on_failure(self, error: Exception | None) -> None:
         self._exchange.client_lost(error)
 
-    def _closed(self) -> None:
-        self._grant.let_go()
-        self._connection.restart_idle_time()
+    def _on_closed(self) -> None:
+        self._grant.release()
+        self._connection.restart_idle_timer()

@@ -20,17 +20,17 @@ from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame
 
 from swarmlet.network.ingress import limits
 
-CREDIT_AT_FIRST, CREDIT_MAX, CREDIT_A_SECOND = 2_000, 20_000, 400
-RESET_COSTS = 8
+INITIAL_CREDIT, CREDIT_MAX, CREDIT_PER_SECOND = 2_000, 20_000, 400
+STREAM_RESET_COST = 8
 """Credit per stream reset. A browser that leaves a page resets a hundred streams at once."""
-FRAME_EARNS = 3
+CREDIT_PER_SENT_FRAME = 3
 """Credit per sent frame, to which a peer may respond with two WINDOW_UPDATE frames and a PING."""
 CONNECTION_WINDOW_BYTES = 1 << 30
 """Large enough that no stalled stream blocks another. The stream windows limit memory."""
 TABLE_BYTES_MAX = 4_096
 
 
-class _FrugalEncoder(Encoder):
+class _BoundedHpackEncoder(Encoder):
     """An HPACK encoder without Huffman coding, which can take seconds, and with a cap on the 4 GB table size."""
 
     def encode(self, headers: Any, huffman: bool = False) -> bytes:
@@ -41,7 +41,7 @@ class _FrugalEncoder(Encoder):
         return super().encode(headers, huffman)
 
 
-class Framing(H2Connection):
+class Http2Framing(H2Connection):
     """An HTTP/2 connection state machine with graceful shutdown and flood protection."""
 
     MAX_CLOSED_STREAMS = 1_024
@@ -58,8 +58,8 @@ class Framing(H2Connection):
                 SettingCodes.INITIAL_WINDOW_SIZE: limits.WINDOW_BYTES,
             },
         )
-        self.encoder = _FrugalEncoder()
-        self._credit, self._unframed_bytes = CREDIT_AT_FIRST, 0
+        self.encoder = _BoundedHpackEncoder()
+        self._credit, self._unframed_bytes = INITIAL_CREDIT, 0
         self.initiate_connection()
         self.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
 
@@ -75,11 +75,11 @@ class Framing(H2Connection):
             raise DenialOfServiceError("a frame does not end")
         return events
 
-    def earn(self, credit: int) -> None:
+    def add_flood_credit(self, credit: int) -> None:
         """Add to the flood protection credit, or subtract if `credit` is negative."""
         self._credit = min(self._credit + credit, CREDIT_MAX)
 
-    def go_away(self) -> None:
+    def send_goaway(self) -> None:
         """Queue a GOAWAY frame, which tells the peer to open no more streams."""
         self._prepare_for_sending([GoAwayFrame(last_stream_id=self.highest_inbound_stream_id)])
 
@@ -95,11 +95,13 @@ class Framing(H2Connection):
 
     def _receive_frame(self, frame: Frame) -> list[Event]:
         self._unframed_bytes = 0
-        events: list[Event] = [_going_away(frame)] if isinstance(frame, GoAwayFrame) else super()._receive_frame(frame)
+        events: list[Event] = (
+            [_goaway_event(frame)] if isinstance(frame, GoAwayFrame) else super()._receive_frame(frame)
+        )
         if events and isinstance(events[0], StreamReset):
-            self._credit -= RESET_COSTS
+            self._credit -= STREAM_RESET_COST
         elif isinstance(frame, DataFrame) and frame.data and events:
-            self.earn(1)
+            self.add_flood_credit(1)
         elif isinstance(frame, HeadersFrame) and events:
             self._credit -= max(0, len(getattr(events[0], "headers", ())) - limits.FIELDS_MAX)
         else:
@@ -109,7 +111,7 @@ class Framing(H2Connection):
         return events
 
 
-def _going_away(frame: GoAwayFrame) -> ConnectionTerminated:
+def _goaway_event(frame: GoAwayFrame) -> ConnectionTerminated:
     event = ConnectionTerminated()
     event.last_stream_id = frame.last_stream_id
     return event

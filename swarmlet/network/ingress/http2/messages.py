@@ -9,63 +9,65 @@ from collections.abc import Collection, Iterable
 
 from swarmlet.errors import SwarmletError
 from swarmlet.network.ingress.heads import (
-    OF_CONNECTION,
-    REQUEST_APART,
-    RESPONSE_APART,
-    UNKNOWN,
-    Apart,
+    HOP_BY_HOP_HEADERS,
+    REQUEST_CONTROL_HEADERS,
+    RESPONSE_CONTROL_HEADERS,
+    UNKNOWN_LENGTH,
+    ControlHeaders,
     Fields,
     RequestHead,
     ResponseHead,
 )
-from swarmlet.network.ingress.requests import CURRENT, read_head
+from swarmlet.network.ingress.requests import HTTP_1_1, build_request_head
 
-Block = Iterable[tuple[bytes, bytes]]
+HeaderBlock = Iterable[tuple[bytes, bytes]]
 
 NAME = re.compile(rb":?[a-z0-9!#$%&'*+.^_`|~-]+")
 METHOD = re.compile(rb"[A-Z_-]{1,32}")
 STATUS = re.compile(rb"(?!101)[1-9][0-9][0-9]")
 LENGTH = re.compile(rb"[0-9]{1,18}")
 CONTROL = re.compile(rb"[\0-\x08\n-\x1f\x7f]")
-OF_REQUESTS = frozenset({b":method", b":scheme", b":authority", b":path"})
+REQUEST_PSEUDO_HEADERS = frozenset({b":method", b":scheme", b":authority", b":path"})
 
 
 class MalformedMessage(SwarmletError):
     """An invalid HTTP/2 message, which resets its stream (RFC 9113, 8.1.1)."""
 
 
-def read_request(block: Block, *, has_ended: bool) -> RequestHead:
+def parse_request_block(block: HeaderBlock, *, has_ended: bool) -> RequestHead:
     """Parse a request header block. `has_ended` means that no body follows.
 
-    Raises `MalformedMessage` and `OwnReply`.
+    Raises `MalformedMessage` and `LocalReply`.
     """
-    pseudo, fields, apart = _split(block, OF_REQUESTS, REQUEST_APART)
+    pseudo, fields, apart = _split(block, REQUEST_PSEUDO_HEADERS, REQUEST_CONTROL_HEADERS)
     method, target = pseudo.get(b":method", b""), pseudo.get(b":path", b"")
     is_whole = pseudo.get(b":scheme") in (b"http", b"https") and (target[:1] == b"/" or target == b"*")
     if not METHOD.fullmatch(method) or not (is_whole or method == b"CONNECT"):
         raise MalformedMessage("a request needs a method, a scheme and a path")
     if (authority := pseudo.get(b":authority")) is not None and apart.setdefault(b"host", authority) != authority:
         raise MalformedMessage("a request names two hosts")
-    head = read_head(method, CURRENT, target, fields, apart)
+    head = build_request_head(method, HTTP_1_1, target, fields, apart)
     if b"content-length" not in apart and not has_ended:
-        head.body_bytes = UNKNOWN
+        head.body_bytes = UNKNOWN_LENGTH
     return head
 
 
-def read_response(block: Block) -> ResponseHead:
+def parse_response_block(block: HeaderBlock) -> ResponseHead:
     """Parse a response header block. Raises `MalformedMessage`."""
-    pseudo, fields, apart = _split(block, (b":status",), RESPONSE_APART)
+    pseudo, fields, apart = _split(block, (b":status",), RESPONSE_CONTROL_HEADERS)
     if not STATUS.fullmatch(status := pseudo.get(b":status", b"")):
         raise MalformedMessage("a response needs a status")
-    return ResponseHead(int(status), fields, int(apart.get(b"content-length", UNKNOWN)), date=apart.get(b"date", b""))
+    return ResponseHead(
+        int(status), fields, int(apart.get(b"content-length", UNKNOWN_LENGTH)), date=apart.get(b"date", b"")
+    )
 
 
-def read_trailers(block: Block) -> Fields:
+def parse_trailers(block: HeaderBlock) -> Fields:
     """Parse a trailer block. Raises `MalformedMessage`."""
-    return _split(block, (), REQUEST_APART)[1]
+    return _split(block, (), REQUEST_CONTROL_HEADERS)[1]
 
 
-def request_block(head: RequestHead) -> Fields:
+def build_request_block(head: RequestHead) -> Fields:
     """Convert a request head to an HTTP/2 header block."""
     target = head.path + head.query
     block = [(b":method", head.method), (b":scheme", b"http"), (b":authority", head.authority), (b":path", target)]
@@ -73,28 +75,28 @@ def request_block(head: RequestHead) -> Fields:
         block.append((b"content-length", b"%d" % head.body_bytes))
     if head.expects_continue:
         block.append((b"expect", b"100-continue"))
-    if head.takes_trailers:
+    if head.accepts_trailers:
         block.append((b"te", b"trailers"))
     return block + head.fields
 
 
-def response_block(head: ResponseHead) -> Fields:
+def build_response_block(head: ResponseHead) -> Fields:
     """Convert a response head to an HTTP/2 header block."""
     block = [(b":status", b"%d" % head.status), *head.fields]
     if head.is_final:
         block.append((b"date", head.date))
-        if head.body_bytes != UNKNOWN and head.status != 204:
+        if head.body_bytes != UNKNOWN_LENGTH and head.status != 204:
             block.append((b"content-length", b"%d" % head.body_bytes))
     return block
 
 
 def _split(
-    block: Block, pseudo_names: Collection[bytes], control_names: Collection[bytes]
-) -> tuple[Apart, Fields, Apart]:
+    block: HeaderBlock, pseudo_names: Collection[bytes], control_names: Collection[bytes]
+) -> tuple[ControlHeaders, Fields, ControlHeaders]:
     """Split a block into pseudo-headers, end-to-end headers and control headers. Raises `MalformedMessage`."""
-    pseudo: Apart = {}
+    pseudo: ControlHeaders = {}
     fields: Fields = []
-    control: Apart = {}
+    control: ControlHeaders = {}
     for name, value in block:
         if not NAME.fullmatch(name) or CONTROL.search(value):
             raise MalformedMessage("a field has a character that HTTP does not allow")
@@ -102,7 +104,7 @@ def _split(
             if name not in pseudo_names or name in pseudo or fields or control:
                 raise MalformedMessage("a pseudo-header field is unknown, repeated or late")
             pseudo[name] = value
-        elif name in OF_CONNECTION and (name, value.lower()) != (b"te", b"trailers"):
+        elif name in HOP_BY_HOP_HEADERS and (name, value.lower()) != (b"te", b"trailers"):
             raise MalformedMessage("a field belongs to a connection of HTTP/1")
         elif name in control_names:
             control[name] = control[name] + b", " + value if name in control else value

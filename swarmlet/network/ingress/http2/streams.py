@@ -17,11 +17,11 @@ from h2.errors import ErrorCodes
 from h2.exceptions import NoSuchStreamError, ProtocolError
 
 from swarmlet.network.ingress.connection import HttpConnection
-from swarmlet.network.ingress.heads import UNKNOWN, Fields
-from swarmlet.network.ingress.http2.framing import FRAME_EARNS, Framing
-from swarmlet.network.ingress.http2.messages import MalformedMessage, read_trailers
+from swarmlet.network.ingress.heads import UNKNOWN_LENGTH, Fields
+from swarmlet.network.ingress.http2.framing import CREDIT_PER_SENT_FRAME, Http2Framing
+from swarmlet.network.ingress.http2.messages import MalformedMessage, parse_trailers
 
-SMALL_BYTES = 1_024
+COALESCE_BYTES_MAX = 1_024
 """Smaller chunks are coalesced, because each queue entry has 400 bytes of overhead."""
 
 S = TypeVar("S", bound="Http2Stream")
@@ -30,7 +30,7 @@ S = TypeVar("S", bound="Http2Stream")
 class Http2Connection(HttpConnection, Generic[S]):
     """Base class for HTTP/2 connections, which dispatches frames to streams."""
 
-    framing: Framing
+    framing: Http2Framing
 
     def __init__(self) -> None:
         super().__init__()
@@ -45,12 +45,12 @@ class Http2Connection(HttpConnection, Generic[S]):
         except ProtocolError as error:
             self.send()
             self.close()
-            self._lose_streams(error)
+            self._fail_streams(error)
             return
         updated_streams: dict[S, None] = {}
         may_send_more = False
         for event in received:
-            self._hear(event)
+            self._on_event(event)
             if isinstance(event, events.WindowUpdated | events.RemoteSettingsChanged):
                 may_send_more = True
             elif (stream := self.streams.get(getattr(event, "stream_id", 0))) is not None:
@@ -60,12 +60,12 @@ class Http2Connection(HttpConnection, Generic[S]):
                 self.framing.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
         for stream in updated_streams:
             if not stream.is_closed:
-                stream.pass_on()
+                stream.forward_received()
         if may_send_more:
             self._flush_streams()
         self.send()
 
-    def _hear(self, event: events.Event) -> None:
+    def _on_event(self, event: events.Event) -> None:
         """Handle an event before it is dispatched to its stream."""
 
     def send(self) -> None:
@@ -86,7 +86,7 @@ class Http2Connection(HttpConnection, Generic[S]):
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all open streams."""
         self.transport = None
-        self._lose_streams(exc)
+        self._fail_streams(exc)
 
     def _flush_streams(self) -> None:
         """Flush the streams that have sent least first, so that a download does not delay a page."""
@@ -96,13 +96,13 @@ class Http2Connection(HttpConnection, Generic[S]):
         ):
             stream.flush()
 
-    def _lose_streams(self, error: Exception | None) -> None:
+    def _fail_streams(self, error: Exception | None) -> None:
         for stream in list(self.streams.values()):
             stream.fail(error)
 
 
 class Http2Stream(ABC):
-    """Base class for an HTTP/2 stream as one side of an exchange (`exchange.Side`)."""
+    """Base class for an HTTP/2 stream as one side of an exchange (`exchange.ExchangeSide`)."""
 
     def __init__(self, connection: "Http2Connection[S]", stream_id: int) -> None:
         self._wire, self._framing, self.id = connection, connection.framing, stream_id
@@ -111,22 +111,22 @@ class Http2Stream(ABC):
         self.frames = 0
         """Number of frames sent."""
         self.is_closed = self._is_paused = self._is_holding = False
-        self._has_ended_here = self._has_ended_there = False
-        self._announced_bytes, self._body_bytes, self._unacknowledged_bytes = UNKNOWN, 0, 0
+        self._has_ended_locally = self._has_peer_ended = False
+        self._announced_bytes, self._body_bytes, self._unacknowledged_bytes = UNKNOWN_LENGTH, 0, 0
         self._trailers: Fields = []
 
     # Calls from the exchange
 
     def write(self, data: bytes) -> None:
         """Queue body data."""
-        if self.queue and isinstance(last := self.queue[-1], memoryview) and len(last) < SMALL_BYTES:
+        if self.queue and isinstance(last := self.queue[-1], memoryview) and len(last) < COALESCE_BYTES_MAX:
             self.queue[-1] = memoryview(bytes(last) + data)
         else:
             self.queue.append(memoryview(data))
 
     def end(self, trailers: Fields) -> None:
         """Queue the end of the message, with optional trailers, and flush."""
-        self._has_ended_here = True
+        self._has_ended_locally = True
         if trailers or not self.queue:
             self.queue.append(trailers or memoryview(b""))
         self.flush()
@@ -138,19 +138,19 @@ class Http2Stream(ABC):
         try:
             while self.queue and not self._wire.is_full and self._send_frame():
                 self.frames += 1
-                self._framing.earn(FRAME_EARNS)
+                self._framing.add_flood_credit(CREDIT_PER_SENT_FRAME)
         except NoSuchStreamError:
             return  # the peer has reset the stream, and that event is about to be handled
-        if self._has_ended_here and not self.queue:
-            self._sent_all()
+        if self._has_ended_locally and not self.queue:
+            self._on_all_sent()
         elif self._is_holding != bool(self.queue):
             self._is_holding = bool(self.queue)
-            self._hold(self._is_holding)
+            self._set_backpressure(self._is_holding)
         self._wire.send()
 
     def _send_frame(self) -> bool:
         """Send the next queued frame. Returns False if the flow control window is exhausted."""
-        first, is_last = self.queue[0], self._has_ended_here and len(self.queue) == 1
+        first, is_last = self.queue[0], self._has_ended_locally and len(self.queue) == 1
         if isinstance(first, list):
             self._send_block(first, is_last)
         elif not first and is_last:
@@ -195,7 +195,7 @@ class Http2Stream(ABC):
         with suppress(ProtocolError):  # the stream or the connection has already ended
             self._framing.reset_stream(self.id, code)
         self.resume_reading()
-        self._closed()
+        self._on_closed()
 
     # Events from the peer
 
@@ -206,26 +206,26 @@ class Http2Stream(ABC):
                 case events.DataReceived():
                     self._receive_data(event)
                 case events.TrailersReceived():
-                    self._trailers = read_trailers(event.headers)
+                    self._trailers = parse_trailers(event.headers)
                 case events.StreamEnded():
-                    if self._announced_bytes not in (UNKNOWN, self._body_bytes):
+                    if self._announced_bytes not in (UNKNOWN_LENGTH, self._body_bytes):
                         raise MalformedMessage("a body is shorter than announced")
-                    self._has_ended_there = True
-                    self._take_end()
+                    self._has_peer_ended = True
+                    self._on_end()
                 case events.StreamReset():
                     self.fail(ConnectionResetError("the peer has reset the stream"))
                 case _:
-                    self._take_head(event)
+                    self._on_head(event)
         except MalformedMessage as error:
             self.fail(error)
 
     def _receive_data(self, event: events.DataReceived) -> None:
         self._body_bytes += len(event.data)
         self._unacknowledged_bytes += event.flow_controlled_length
-        if UNKNOWN != self._announced_bytes < self._body_bytes:
+        if UNKNOWN_LENGTH != self._announced_bytes < self._body_bytes:
             raise MalformedMessage("a body is longer than announced")
         if event.data:  # an empty chunk would terminate an HTTP/1 body
-            self._take_body(event.data)
+            self._on_body(event.data)
         if not self._is_paused:
             self._acknowledge()
 
@@ -238,33 +238,33 @@ class Http2Stream(ABC):
         """Reset the stream and report the error to its exchange."""
         if not self.is_closed:
             self.reset(ErrorCodes.PROTOCOL_ERROR)
-            self._lost(error)
+            self._on_failure(error)
 
     # Hooks for client and task streams
 
     @abstractmethod
-    def _take_head(self, event: events.Event) -> None:
+    def _on_head(self, event: events.Event) -> None:
         """Handle a head event and ignore other events. Raises `MalformedMessage`."""
 
     @abstractmethod
-    def _take_body(self, data: bytes) -> None: ...
+    def _on_body(self, data: bytes) -> None: ...
 
     @abstractmethod
-    def _take_end(self) -> None: ...
+    def _on_end(self) -> None: ...
 
     @abstractmethod
-    def pass_on(self) -> None:
+    def forward_received(self) -> None:
         """Forward the received data after a batch of frames has been handled."""
 
     @abstractmethod
-    def _hold(self, is_full: bool) -> None: ...
+    def _set_backpressure(self, is_full: bool) -> None: ...
 
     @abstractmethod
-    def _sent_all(self) -> None: ...
+    def _on_all_sent(self) -> None: ...
 
     @abstractmethod
-    def _lost(self, error: Exception | None) -> None: ...
+    def _on_failure(self, error: Exception | None) -> None: ...
 
     @abstractmethod
-    def _closed(self) -> None:
+    def _on_closed(self) -> None:
         """Clean up. Called exactly once, however the stream ends."""

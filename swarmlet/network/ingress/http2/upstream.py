@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING
 from h2 import events
 from h2.errors import ErrorCodes
 
-from swarmlet._util.connection_budget import Grant
+from swarmlet._util.connection_budget import DescriptorReservation
 from swarmlet.network.ingress.connection import TaskConnection
 from swarmlet.network.ingress.exchange import HttpExchange
 from swarmlet.network.ingress.heads import RequestHead, has_body
-from swarmlet.network.ingress.http2.framing import CREDIT_MAX, Framing
-from swarmlet.network.ingress.http2.messages import read_response, request_block
+from swarmlet.network.ingress.http2.framing import CREDIT_MAX, Http2Framing
+from swarmlet.network.ingress.http2.messages import build_request_block, parse_response_block
 from swarmlet.network.ingress.http2.streams import Http2Connection, Http2Stream
 from swarmlet.network.proxy.balancer import EndpointLoad
 
 if TYPE_CHECKING:
-    from swarmlet.network.ingress.pools import TaskPool
+    from swarmlet.network.ingress.pools import UpstreamPool
 
 REPLAYED_BYTES_MAX = 64 << 10
 """Bodies up to this size are kept for a retry if the task refuses the stream (RFC 9113, 8.7)."""
@@ -30,10 +30,10 @@ STREAM_ID_MAX = 1 << 30
 class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
     """The client side of an h2c connection to a task."""
 
-    def __init__(self, pool: "TaskPool", load: EndpointLoad, grant: Grant, greeting: bytes) -> None:
+    def __init__(self, pool: "UpstreamPool", load: EndpointLoad, grant: DescriptorReservation, greeting: bytes) -> None:
         super().__init__(pool, load, grant, greeting)
-        self.framing = Framing(is_client=True)
-        self._is_leaving = self._has_spoken = False
+        self.framing = Http2Framing(is_client=True)
+        self._is_draining = self._has_received_frame = False
 
     def upstream(self) -> "TaskStream":
         """Open a stream for the next request."""
@@ -43,25 +43,25 @@ class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
 
     def data_received(self, data: bytes) -> None:
         """Handle received frames, or reset the connection if the task responds in HTTP/1."""
-        if not self._has_spoken and data.startswith(b"HTTP/1"):
+        if not self._has_received_frame and data.startswith(b"HTTP/1"):
             self.reset()  # `h2` would read these bytes as a frame length and wait for the frame
         else:
             super().data_received(data)
 
-    def _hear(self, event: events.Event) -> None:
-        self._has_spoken = True
-        self.framing.earn(CREDIT_MAX)  # a task may ping an idle stream for weeks
+    def _on_event(self, event: events.Event) -> None:
+        self._has_received_frame = True
+        self.framing.add_flood_credit(CREDIT_MAX)  # a task may ping an idle stream for weeks
         if isinstance(event, events.ConnectionTerminated):
-            self._is_leaving = True
+            self._is_draining = True
             if not self.streams:
                 self.close()
-        for stream in [candidate for candidate in self.streams.values() if _refuses(event, candidate.id)]:
+        for stream in [candidate for candidate in self.streams.values() if _is_stream_refused(event, candidate.id)]:
             stream.fail(ConnectionRefusedError("the task has not begun with the request"))
 
     def stream_closed(self, *, is_answered: bool) -> None:
         """Return the connection to the pool after its stream ends, or close it if it is not reusable."""
-        if is_answered and not self._is_leaving and self.framing.highest_outbound_stream_id < STREAM_ID_MAX:
-            self._pool.keep(self)
+        if is_answered and not self._is_draining and self.framing.highest_outbound_stream_id < STREAM_ID_MAX:
+            self._pool.release_connection(self)
         elif is_answered:
             self.close()
         else:
@@ -69,8 +69,8 @@ class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail the open stream, and penalize the task if it never sent a frame."""
-        if self.streams and not self._has_spoken:
-            self._pool.failed(self)
+        if self.streams and not self._has_received_frame:
+            self._pool.report_failure(self)
         super().connection_lost(exc)
 
 
@@ -84,11 +84,11 @@ class TaskStream(Http2Stream):
         self._connection, self.load = connection, connection.load
         self._sent: bytearray | None = bytearray()
 
-    def ask(self, exchange: HttpExchange, head: RequestHead) -> None:
+    def send_request(self, exchange: HttpExchange, head: RequestHead) -> None:
         """Queue a request head."""
         self._exchange = exchange
         self.load.active += 1
-        self.queue.append(request_block(head))
+        self.queue.append(build_request_block(head))
 
     def write(self, data: bytes) -> None:
         """Queue body data, and keep a copy of small bodies for a retry."""
@@ -98,39 +98,39 @@ class TaskStream(Http2Stream):
         else:
             self._sent = None
 
-    def _take_head(self, event: events.Event) -> None:
+    def _on_head(self, event: events.Event) -> None:
         if isinstance(event, events.ResponseReceived | events.InformationalResponseReceived):
-            head = read_response(event.headers)
+            head = parse_response_block(event.headers)
             self._announced_bytes = head.body_bytes if has_body(self._exchange.request.method, head.status) else 0
-            self._exchange.take_response(head)
+            self._exchange.on_response_head(head)
 
-    def _take_body(self, data: bytes) -> None:
-        self._exchange.take_response_body(data)
+    def _on_body(self, data: bytes) -> None:
+        self._exchange.on_response_body(data)
 
-    def _take_end(self) -> None:
+    def _on_end(self) -> None:
         self.close()
         self._exchange.end_response(self._trailers)
 
-    def pass_on(self) -> None:
+    def forward_received(self) -> None:
         """Flush the received response data to the client."""
         self._exchange.flush_response()
 
-    def _hold(self, is_full: bool) -> None:
-        self._exchange.hold_request(is_full)
+    def _set_backpressure(self, is_full: bool) -> None:
+        self._exchange.set_request_backpressure(is_full)
 
-    def _sent_all(self) -> None:
+    def _on_all_sent(self) -> None:
         """Do nothing, because the stream stays open for the response."""
 
-    def _lost(self, error: Exception | None) -> None:
+    def _on_failure(self, error: Exception | None) -> None:
         sent = self._sent if isinstance(error, ConnectionRefusedError) else None
         self._exchange.upstream_lost(error, None if sent is None else bytes(sent))
 
-    def _closed(self) -> None:
+    def _on_closed(self) -> None:
         self.load.active -= 1
-        self._connection.stream_closed(is_answered=self._has_ended_there)
+        self._connection.stream_closed(is_answered=self._has_peer_ended)
 
 
-def _refuses(event: events.Event, stream_id: int) -> bool:
+def _is_stream_refused(event: events.Event, stream_id: int) -> bool:
     if isinstance(event, events.StreamReset):
         return (event.stream_id, event.error_code) == (stream_id, ErrorCodes.REFUSED_STREAM)
     return isinstance(event, events.ConnectionTerminated) and (event.last_stream_id or 0) < stream_id

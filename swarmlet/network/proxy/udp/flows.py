@@ -8,19 +8,19 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from typing import Generic, TypeVar
 
-from swarmlet._util.connection_budget import Account, Grant
+from swarmlet._util.connection_budget import DescriptorQuota, DescriptorReservation
 
-QUESTION_DATAGRAMS_MAX = 4
+SHORT_FLOW_DATAGRAMS_MAX = 4
 """Datagrams in both directions of a short flow. Resolvers query A and AAAA records together."""
-QUESTION_IDLE_S = 10.0
-TALK_IDLE_S = 120.0
+SHORT_FLOW_IDLE_S = 10.0
+LONG_FLOW_IDLE_S = 120.0
 """https://docs.kernel.org/networking/nf_conntrack-sysctl.html: nf_conntrack_udp_timeout_stream"""
 
 KeyT = TypeVar("KeyT", bound=Hashable)
 FlowT = TypeVar("FlowT")
 
 
-class Flows(Generic[KeyT, FlowT]):
+class UdpFlowTable(Generic[KeyT, FlowT]):
     """A table of UDP flows with idle expiry and LRU eviction."""
 
     def __init__(self, idle_s: float = 0.0) -> None:
@@ -32,16 +32,16 @@ class Flows(Generic[KeyT, FlowT]):
     def __len__(self) -> int:
         return len(self._flows)
 
-    def begin(self, key: KeyT, flow: FlowT, now: float) -> None:
+    def add(self, key: KeyT, flow: FlowT, now: float) -> None:
         """Add a flow."""
-        self._flows[key] = flow, 0, now + (self.idle_s or QUESTION_IDLE_S)
+        self._flows[key] = flow, 0, now + (self.idle_s or SHORT_FLOW_IDLE_S)
 
-    def said(self, key: KeyT, now: float) -> FlowT | None:
+    def touch(self, key: KeyT, now: float) -> FlowT | None:
         """Record a datagram in either direction and return its flow, or None if there is none."""
         if (entry := self._flows.get(key)) is None:
             return None
         flow, datagrams, _ = entry
-        idle_s = self.idle_s or (QUESTION_IDLE_S if datagrams < QUESTION_DATAGRAMS_MAX else TALK_IDLE_S)
+        idle_s = self.idle_s or (SHORT_FLOW_IDLE_S if datagrams < SHORT_FLOW_DATAGRAMS_MAX else LONG_FLOW_IDLE_S)
         self._flows[key] = flow, datagrams + 1, now + idle_s
         self._flows.move_to_end(key)
         return flow
@@ -51,20 +51,22 @@ class Flows(Generic[KeyT, FlowT]):
         entry = self._flows.pop(key, None)
         return None if entry is None else entry[0]
 
-    def end_silent(self, now: float) -> list[FlowT]:
+    def pop_expired(self, now: float) -> list[FlowT]:
         """Remove and return the expired flows."""
         expired = [key for key, (_, _, until) in self._flows.items() if until <= now]
         return [self._flows.pop(key)[0] for key in expired]
 
-    def room(self, account: Account, now: float, sharers: int, end: Callable[[FlowT], None]) -> Grant | None:
+    def reserve_descriptor(
+        self, account: DescriptorQuota, now: float, sharers: int, end: Callable[[FlowT], None]
+    ) -> DescriptorReservation | None:
         """Reserve a descriptor for a new flow, or return None if none is available.
 
         If necessary, the least recently used flow is evicted and passed to `end`.
         """
-        if not account.has_room(1, len(self), sharers) and (evicted := self.end_longest_silent()) is not None:
+        if not account.has_capacity(1, len(self), sharers) and (evicted := self.pop_least_recently_used()) is not None:
             end(evicted)
         return account.take(1, now, len(self), sharers)
 
-    def end_longest_silent(self) -> FlowT | None:
+    def pop_least_recently_used(self) -> FlowT | None:
         """Remove and return the least recently used flow, if any."""
         return self._flows.popitem(last=False)[1][0] if self._flows else None

@@ -11,19 +11,19 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import NamedTuple, cast
 
-from swarmlet._util.connection_budget import Account, Grant
+from swarmlet._util.connection_budget import DescriptorQuota, DescriptorReservation
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address
-from swarmlet.network.proxy.tasks_here import TasksHere
-from swarmlet.network.proxy.udp.flows import Flows
-from swarmlet.network.proxy.udp.sockets import TaskSocket
+from swarmlet.network.proxy.local_connector import LocalTaskConnector
+from swarmlet.network.proxy.udp.flows import UdpFlowTable
+from swarmlet.network.proxy.udp.sockets import UdpTaskSocket
 
 HEAD = struct.Struct("!IH")
 """Frame header: flow number and datagram length."""
 REFUSED = 0xFFFF
 """An impossible length that signals that the task is not listening."""
-NUMBERS = 1 << 32
+FLOW_NUMBER_LIMIT = 1 << 32
 ADDRESS_BYTES = 4
 NO_ADDRESS = bytes(ADDRESS_BYTES)
 WAITING_MAX, WAITING_BYTES_MAX = 2_000, 1 << 20
@@ -31,7 +31,7 @@ WAITING_MAX, WAITING_BYTES_MAX = 2_000, 1 << 20
 TICK_S = 5.0
 
 
-class Framed(asyncio.Protocol):
+class DatagramFraming(asyncio.Protocol):
     """Base class for a relay end that frames datagrams on a byte stream."""
 
     def __init__(self, on_dropped: Callable[[], None]) -> None:
@@ -58,10 +58,10 @@ class Framed(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Split the stream into datagrams and pass each to `on_datagram`."""
-        for number, datagram in self._whole(data):
+        for number, datagram in self._parse_frames(data):
             self.on_datagram(number, datagram)
 
-    def _whole(self, data: bytes) -> Iterator[tuple[int, bytes | None]]:
+    def _parse_frames(self, data: bytes) -> Iterator[tuple[int, bytes | None]]:
         arrived, at = self._rest + bytes(data), 0
         while len(arrived) - at >= HEAD.size:
             number, length = HEAD.unpack_from(arrived, at)
@@ -72,7 +72,7 @@ class Framed(asyncio.Protocol):
             at = end
         self._rest = arrived[at:]
 
-    def tell(self, number: int, datagram: bytes | None) -> None:
+    def send_frame(self, number: int, datagram: bytes | None) -> None:
         """Send a flow's datagram, or a refusal if `datagram` is None. Drops it if the relay is full."""
         if self._transport is not None and not self._is_full:
             head = HEAD.pack(number, REFUSED if datagram is None else len(datagram))
@@ -93,37 +93,39 @@ class Framed(asyncio.Protocol):
 OpenRelay = Callable[[Callable[[], asyncio.Protocol]], Awaitable[None]]
 
 
-class FarTask(Framed):
+class UdpRelayClient(DatagramFraming):
     """The client end of a UDP relay to a remote task, shared by all flows of one published port."""
 
     def __init__(self, open_relay: OpenRelay, scope: TaskScope, on_dropped: Callable[[], None]) -> None:
         super().__init__(on_dropped)
         self._last = self._waiting_bytes = 0
-        self._talks: dict[int, FarTalk] = {}
+        self._flows: dict[int, RemoteUdpFlow] = {}
         self._waiting: list[tuple[int, bytes, bytes]] | None = []
         """Datagrams queued while the relay opens, or None once it is open."""
         self._opening = scope.spawn(self._open(open_relay))
-        self.is_over = False
+        self.is_closed = False
 
     @property
     def is_idle(self) -> bool:
         """True if no flow uses the relay."""
-        return not self._talks
+        return not self._flows
 
-    def talk(self, client: str, on_answer: Callable[[bytes], None], on_refused: Callable[[], None]) -> "FarTalk":
+    def open_flow(
+        self, client: str, on_answer: Callable[[bytes], None], on_refused: Callable[[], None]
+    ) -> "RemoteUdpFlow":
         """Open a flow for a client address."""
-        self._last = (self._last + 1) % NUMBERS
-        flow = self._talks[self._last] = FarTalk(self, self._last, client, on_answer, on_refused)
+        self._last = (self._last + 1) % FLOW_NUMBER_LIMIT
+        flow = self._flows[self._last] = RemoteUdpFlow(self, self._last, client, on_answer, on_refused)
         return flow
 
-    def forget(self, number: int) -> None:
+    def remove_flow(self, number: int) -> None:
         """Remove a flow."""
-        self._talks.pop(number, None)
+        self._flows.pop(number, None)
 
     def send(self, number: int, address: bytes, datagram: bytes) -> None:
         """Send a datagram prefixed with the client's address, queuing it while the relay opens."""
         if self._waiting is None:
-            self.tell(number, address + datagram)
+            self.send_frame(number, address + datagram)
         elif len(self._waiting) < WAITING_MAX and self._waiting_bytes < WAITING_BYTES_MAX:
             self._waiting.append((number, address, datagram))
             self._waiting_bytes += len(datagram)
@@ -132,7 +134,7 @@ class FarTask(Framed):
 
     def on_datagram(self, number: int, datagram: bytes | None) -> None:
         """Deliver a reply or refusal to its flow."""
-        if (flow := self._talks.get(number)) is None:
+        if (flow := self._flows.get(number)) is None:
             return
         if datagram is None:
             flow.on_refused()
@@ -146,7 +148,7 @@ class FarTask(Framed):
 
     def close(self) -> None:
         """Abort the relay, or cancel opening it."""
-        self.is_over = True
+        self.is_closed = True
         self._opening.cancel()
         super().close()
 
@@ -162,18 +164,18 @@ class FarTask(Framed):
 
     def _end(self) -> None:
         """Report a refusal to every flow, so that each selects another task."""
-        self.is_over = True
-        flows, self._talks = self._talks, {}
+        self.is_closed = True
+        flows, self._flows = self._flows, {}
         for flow in flows.values():
             flow.on_refused()
 
 
-class FarTalk:
-    """A UDP flow to a remote task, with the same interface as `TaskSocket`."""
+class RemoteUdpFlow:
+    """A UDP flow to a remote task, with the same interface as `UdpTaskSocket`."""
 
     def __init__(
         self,
-        task: FarTask,
+        task: UdpRelayClient,
         number: int,
         client: str,
         on_answer: Callable[[bytes], None],
@@ -189,38 +191,38 @@ class FarTalk:
 
     def close(self) -> None:
         """Remove the flow from its relay."""
-        self._task.forget(self._number)
+        self._task.remove_flow(self._number)
 
 
-class NearTalk(NamedTuple):
+class LocalUdpFlow(NamedTuple):
     """A relayed UDP flow to a local task."""
 
     address: Address
-    socket: TaskSocket
-    grant: Grant
+    socket: UdpTaskSocket
+    grant: DescriptorReservation
 
     def close(self) -> None:
         """Close the flow's socket and release its descriptor."""
         self.socket.close()
-        self.grant.let_go()
+        self.grant.release()
 
 
-class NearSide(NamedTuple):
+class UdpRelayResources(NamedTuple):
     """Resources shared by all incoming UDP relays of this node."""
 
-    tasks: TasksHere
-    account: Account
+    tasks: LocalTaskConnector
+    account: DescriptorQuota
     sharers: Callable[[], int]
     """Returns the number of relays that share the descriptor budget."""
     on_dropped: Callable[[], None]
 
 
-class NearTask(Framed):
+class UdpRelayServer(DatagramFraming):
     """The server end of a UDP relay, which delivers the flows of one port on another node to a local task."""
 
     def __init__(
         self,
-        side: NearSide,
+        side: UdpRelayResources,
         find: Callable[[], Address | None],
         admits: Callable[[str], bool],
         idle_s: float,
@@ -232,7 +234,7 @@ class NearTask(Framed):
         """
         super().__init__(side.on_dropped)
         self._side, self._find, self._admits = side, find, admits
-        self._talks: Flows[int, NearTalk] = Flows(idle_s)
+        self._flows: UdpFlowTable[int, LocalUdpFlow] = UdpFlowTable(idle_s)
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -245,7 +247,7 @@ class NearTask(Framed):
         super().connection_lost(exc)
         if self._timer is not None:
             self._timer.cancel()
-        while (flow := self._talks.end_longest_silent()) is not None:
+        while (flow := self._flows.pop_least_recently_used()) is not None:
             flow.close()
 
     def on_datagram(self, number: int, datagram: bytes | None) -> None:
@@ -253,52 +255,52 @@ class NearTask(Framed):
         if datagram is None or len(datagram) < ADDRESS_BYTES:
             return  # only the task's end sends refusals
         now = asyncio.get_running_loop().time()
-        address, flow = self._find(), self._talks.said(number, now)
+        address, flow = self._find(), self._flows.touch(number, now)
         if flow is not None and flow.address != address:
-            self._end(number)
+            self._close_flow(number)
             flow = None
         if flow is None and address is not None:
             packed = datagram[:ADDRESS_BYTES]
             client = socket.inet_ntoa(packed) if any(packed) else ""
-            flow = self._begin(number, address, client, now) if self._admits(client) else None
+            flow = self._open_flow(number, address, client, now) if self._admits(client) else None
         if flow is not None:
             flow.socket.send(datagram[ADDRESS_BYTES:])
         else:
-            self.tell(number, None)
+            self.send_frame(number, None)
 
-    def _begin(self, number: int, address: Address, client: str, now: float) -> NearTalk | None:
+    def _open_flow(self, number: int, address: Address, client: str, now: float) -> LocalUdpFlow | None:
         """Open a flow, or return None if no descriptor is available."""
-        grant = self._talks.room(self._side.account, now, self._side.sharers(), NearTalk.close)
+        grant = self._flows.reserve_descriptor(self._side.account, now, self._side.sharers(), LocalUdpFlow.close)
         if grant is None:
             return None
         try:
-            opened = TaskSocket(
+            opened = UdpTaskSocket(
                 self._side.tasks.datagrams(address, client),
-                partial(self._answer, number),
-                partial(self._refused, number),
+                partial(self._on_reply, number),
+                partial(self._on_refused, number),
             )
         except OSError:
-            grant.let_go()
+            grant.release()
             return None
-        flow = NearTalk(address, opened, grant)
-        self._talks.begin(number, flow, now)
+        flow = LocalUdpFlow(address, opened, grant)
+        self._flows.add(number, flow, now)
         return flow
 
-    def _answer(self, number: int, data: bytes) -> None:
-        self._talks.said(number, asyncio.get_running_loop().time())
-        self.tell(number, data)
+    def _on_reply(self, number: int, data: bytes) -> None:
+        self._flows.touch(number, asyncio.get_running_loop().time())
+        self.send_frame(number, data)
 
-    def _refused(self, number: int) -> None:
+    def _on_refused(self, number: int) -> None:
         """Close a flow and tell the client's node to select another task."""
-        self._end(number)
-        self.tell(number, None)
+        self._close_flow(number)
+        self.send_frame(number, None)
 
-    def _end(self, number: int) -> None:
-        if (flow := self._talks.end(number)) is not None:
+    def _close_flow(self, number: int) -> None:
+        if (flow := self._flows.end(number)) is not None:
             flow.close()
 
     def _tick(self) -> None:
         loop = asyncio.get_running_loop()
-        for flow in self._talks.end_silent(loop.time()):
+        for flow in self._flows.pop_expired(loop.time()):
             flow.close()
         self._timer = loop.call_later(TICK_S, self._tick)

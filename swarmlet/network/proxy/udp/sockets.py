@@ -13,12 +13,12 @@ from swarmlet.cluster.transport.errors import CannotListen
 from swarmlet.model.ids import Address
 
 DATAGRAM_BYTES_MAX = 65_535
-AT_ONCE = 32
+READ_BATCH_SIZE = 32
 """Datagrams to read before yielding to the event loop."""
 BUFFER_BYTES = 1 << 20
 """Size of the kernel's receive buffer."""
-LET_GO_S = 1.0
-NOBODY, NOBODY_V6 = ("127.0.0.1", 9), ("::1", 9)
+LINGER_S = 1.0
+DISCARD_ADDRESS, DISCARD_ADDRESS_V6 = ("127.0.0.1", 9), ("::1", 9)
 """The discard port, from which nothing is sent (RFC 863)."""
 IP_PKTINFO = 8
 """linux/in.h; Python has no name for it."""
@@ -28,19 +28,19 @@ IPV4_INFO = slice(4, 8)
 IPV6_ADDRESS = slice(0, 16)
 
 
-class Origin(NamedTuple):
+class DatagramOrigin(NamedTuple):
     """A UDP client's address, and the ancillary data needed to reply to it."""
 
     client: tuple[Any, ...]
     asked: tuple[tuple[int, int, bytes], ...]
 
     @property
-    def asked_host(self) -> str:
+    def destination_host(self) -> str:
         """The local address to which the datagram was sent. IPv4 only."""
         return socket.inet_ntoa(self.asked[0][2][IPV4_INFO])
 
 
-def open_published(listen: Address, *, leaves_ipv4_free: bool = False, is_shared: bool = False) -> socket.socket:
+def bind_udp_socket(listen: Address, *, leaves_ipv4_free: bool = False, is_shared: bool = False) -> socket.socket:
     """Bind a UDP socket for a published port. Raises `CannotListen`.
 
     `is_shared` binds alongside the predecessor process. SO_REUSEPORT is otherwise off, because it would silently share
@@ -67,26 +67,26 @@ def open_published(listen: Address, *, leaves_ipv4_free: bool = False, is_shared
     return opened
 
 
-class ClientSocket:
+class UdpListenSocket:
     """A listening UDP socket that receives client datagrams and sends replies."""
 
     def __init__(
-        self, opened: socket.socket, on_datagram: Callable[[bytes, Origin], None], on_closed: Callable[[], None]
+        self, opened: socket.socket, on_datagram: Callable[[bytes, DatagramOrigin], None], on_closed: Callable[[], None]
     ) -> None:
         self._opened, self._on_datagram, self._on_closed = opened, on_datagram, on_closed
         self._listens, self._is_shared = True, False
         asyncio.get_running_loop().add_reader(opened, self._on_readable)
 
-    def answer(self, data: bytes, origin: Origin) -> None:
+    def send_reply(self, data: bytes, origin: DatagramOrigin) -> None:
         """Send a reply from the address that the client used. Raises `OSError`."""
         self._opened.sendmsg([data], origin.asked, 0, origin.client)
 
-    def share(self) -> None:
+    def share_port(self) -> None:
         """Allow a successor process to bind the same port."""
         self._opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         self._is_shared = True
 
-    def let_go(self) -> None:
+    def release_port(self) -> None:
         """Release the port. If it is shared, pending replies can still be sent for a short time."""
         if not self._is_shared:
             self.close()
@@ -97,16 +97,16 @@ class ClientSocket:
         loop.remove_reader(self._opened)
         try:
             # A connected socket receives only from its peer, so all other traffic goes to the port's next owner.
-            self._opened.connect(NOBODY_V6 if self._opened.family is socket.AF_INET6 else NOBODY)
+            self._opened.connect(DISCARD_ADDRESS_V6 if self._opened.family is socket.AF_INET6 else DISCARD_ADDRESS)
         except OSError:  # the socket's address is no longer on this host
             self.close()
             return
         while self._on_readable():
             pass  # drain the datagrams that have already arrived
-        loop.call_later(LET_GO_S, self.close)
+        loop.call_later(LINGER_S, self.close)
 
     @property
-    def lingers(self) -> bool:
+    def is_lingering(self) -> bool:
         """True if the port was released but still sends replies."""
         return not self._listens and self._opened.fileno() >= 0
 
@@ -122,32 +122,32 @@ class ClientSocket:
     def _on_readable(self) -> bool:
         """Handle pending datagrams, and return whether there were any."""
         is_any = False
-        for data, origin in _received(self._opened):
+        for data, origin in _receive_batch(self._opened):
             self._on_datagram(data, origin)
             is_any = True
         return is_any
 
 
-def _received(opened: socket.socket) -> Iterator[tuple[bytes, Origin]]:
-    """Yield up to `AT_ONCE` pending datagrams."""
-    for _ in range(AT_ONCE):
+def _receive_batch(opened: socket.socket) -> Iterator[tuple[bytes, DatagramOrigin]]:
+    """Yield up to `READ_BATCH_SIZE` pending datagrams."""
+    for _ in range(READ_BATCH_SIZE):
         try:
             data, ancillary, _, client = opened.recvmsg(DATAGRAM_BYTES_MAX, ANCILLARY_BYTES)
         except BlockingIOError:
             return
         except OSError:
             continue  # ICMP error for an earlier reply
-        yield data, Origin(client, tuple(_answered_from(*item) for item in ancillary))
+        yield data, DatagramOrigin(client, tuple(_reply_packet_info(*item) for item in ancillary))
 
 
-def _answered_from(level: int, kind: int, info: bytes) -> tuple[int, int, bytes]:
+def _reply_packet_info(level: int, kind: int, info: bytes) -> tuple[int, int, bytes]:
     """Build a reply's packet info without the interface, since the reply may leave through another one."""
     if level == socket.IPPROTO_IPV6:
         return level, kind, info[IPV6_ADDRESS] + bytes(4)
     return level, kind, bytes(4) + info[IPV4_INFO] + bytes(4)
 
 
-class TaskSocket:
+class UdpTaskSocket:
     """A UDP socket to a task. There is one per client, so that the task can tell clients apart by port."""
 
     def __init__(
@@ -173,7 +173,7 @@ class TaskSocket:
             self._socket.close()
 
     def _on_readable(self) -> None:
-        for _ in range(AT_ONCE):
+        for _ in range(READ_BATCH_SIZE):
             if self._socket.fileno() < 0:
                 return  # closed by the previous callback
             try:

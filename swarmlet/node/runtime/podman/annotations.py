@@ -11,10 +11,10 @@ import json
 
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.runtime.interface import ContainerFailed
-from swarmlet.node.runtime.podman.answers import Inspection
+from swarmlet.node.runtime.podman.responses import ContainerInspection
 
 DECLARED_LABEL = "io.swarmlet.annotations"
-FOR_RUNTIMES = (
+OCI_RUNTIME_PREFIXES = (
     "run.oci.",
     "org.systemd.",
     "org.criu.",
@@ -22,23 +22,23 @@ FOR_RUNTIMES = (
     "io.katacontainers.",
     "cdi.k8s.io/",
 )
-OF_THE_ENGINE = (
+ENGINE_ANNOTATIONS = (
     "org.systemd.property.KillSignal",
     "org.systemd.property.TimeoutStopUSec",
     "run.oci.keep_original_groups",
 )
 
 
-def declared_label(template: TaskTemplate) -> dict[str, str]:
+def declared_annotations_label(template: TaskTemplate) -> dict[str, str]:
     """Return the label that lists the annotations declared by the service."""
     return {DECLARED_LABEL: json.dumps(sorted(template.options.annotations))}
 
 
-def check_annotations(container: Inspection) -> None:
+def check_annotations(container: ContainerInspection) -> None:
     """Raise `ContainerFailed` for a runtime annotation that the service did not declare."""
-    allowed = {*OF_THE_ENGINE, *json.loads(container.labels.get(DECLARED_LABEL, "[]"))}
+    allowed = {*ENGINE_ANNOTATIONS, *json.loads(container.labels.get(DECLARED_LABEL, "[]"))}
     for name in sorted(container.annotations.keys() - allowed):
-        if name.startswith(FOR_RUNTIMES):
+        if name.startswith(OCI_RUNTIME_PREFIXES):
             raise ContainerFailed(
                 f"the annotation {name!r:.100} of its image or of containers.conf gives orders to the host's runtime: "
                 "remove it there, or write it in the service's 'annotations'"

@@ -12,13 +12,15 @@ from typing import Any
 from swarmlet.model.spec import MountKind, TaskTemplate
 from swarmlet.node.runtime.interface import ContainerId, NoSuchContainer
 from swarmlet.node.runtime.podman import images
-from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.engine import PodmanEngine
 
 _ANONYMOUS = re.compile(r"[0-9a-f]{64}")
 """The form of the engine's names for anonymous volumes."""
 
 
-async def handed_on(engine: Engine, predecessor: ContainerId, template: TaskTemplate) -> dict[str, dict[str, Any]]:
+async def inherited_volumes(
+    engine: PodmanEngine, predecessor: ContainerId, template: TaskTemplate
+) -> dict[str, dict[str, Any]]:
     """Return the engine's specs for the volumes inherited from `predecessor`, by target. Raises `EngineRefused`."""
     try:
         mounted = (await engine.inspect_container(predecessor)).mounts
@@ -27,7 +29,7 @@ async def handed_on(engine: Engine, predecessor: ContainerId, template: TaskTemp
     anonymous = {mount.destination: mount.name for mount in mounted if _ANONYMOUS.fullmatch(mount.name)}
     if not anonymous:
         return {}
-    image_volumes = {normpath(target) for target in (await images.details(engine, template.image)).volumes}
+    image_volumes = {normpath(target) for target in (await images.inspect_local_image(engine, template.image)).volumes}
     declared = {mount.target for mount in template.mounts if mount.kind is MountKind.VOLUME and not mount.source}
     wanted = declared | (image_volumes - {mount.target for mount in template.mounts})
     return {

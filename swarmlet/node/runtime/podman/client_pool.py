@@ -20,9 +20,9 @@ from podman import PodmanClient
 from podman.errors import APIError
 
 from swarmlet.node.runtime.interface import ContainerRuntimeError, RuntimeUnavailable
-from swarmlet.node.runtime.podman.answers import UnclearAnswer
 from swarmlet.node.runtime.podman.client import LocalPodmanClient, socket_error_of
-from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, refusal, unreachable
+from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, error_from_response, unreachable_error
+from swarmlet.node.runtime.podman.responses import UnexpectedResponse
 
 CALLS_WAITING_MAX = 2_000
 READERS_MAX = 2
@@ -33,7 +33,7 @@ REUSE_WITHIN_S = 1.0
 T = TypeVar("T")
 
 
-class Lane(Enum):
+class RequestLane(Enum):
     """A class of requests with its own concurrency limit."""
 
     READ = auto()
@@ -41,11 +41,11 @@ class Lane(Enum):
     PING = auto()
 
 
-class ClientPool:
+class PodmanClientPool:
     """Thread pools that run blocking podman-py requests, with a concurrency limit per lane."""
 
     def __init__(self, socket_path: str, writers: int) -> None:
-        limits = {Lane.READ: READERS_MAX, Lane.WRITE: writers, Lane.PING: 1}
+        limits = {RequestLane.READ: READERS_MAX, RequestLane.WRITE: writers, RequestLane.PING: 1}
         self._socket_path = socket_path
         self._slots = {lane: asyncio.Semaphore(limit) for lane, limit in limits.items()}
         self._threads = {lane: ThreadPoolExecutor(limit, "podman") for lane, limit in limits.items()}
@@ -55,7 +55,12 @@ class ClientPool:
         self.is_closed = False
 
     async def run(
-        self, lane: Lane, action: str, request: Callable[[PodmanClient], T], timeout_s: float, container: str = ""
+        self,
+        lane: RequestLane,
+        action: str,
+        request: Callable[[PodmanClient], T],
+        timeout_s: float,
+        container: str = "",
     ) -> T:
         """Run `request` in a thread and return its result.
 
@@ -77,7 +82,7 @@ class ClientPool:
         call = asyncio.create_task(self._run(lane, action, request, timeout_s, container))
         self._calls.add(call)
         call.add_done_callback(self._forget)
-        return await (call if lane is Lane.PING else asyncio.shield(call))
+        return await (call if lane is RequestLane.PING else asyncio.shield(call))
 
     async def close(self) -> None:
         """Fail the queued requests, and wait for the running ones until their deadlines."""
@@ -90,7 +95,7 @@ class ClientPool:
             client.api.close()
 
     async def _run(
-        self, lane: Lane, action: str, request: Callable[[PodmanClient], T], timeout_s: float, container: str
+        self, lane: RequestLane, action: str, request: Callable[[PodmanClient], T], timeout_s: float, container: str
     ) -> T:
         async with self._slots[lane]:
             if self.is_closed:
@@ -109,13 +114,15 @@ class ClientPool:
             return request(client)
         except APIError as error:
             if error.response is not None:
-                raise refusal(error.response.status_code, error.response.content, container) from None
+                raise error_from_response(error.response.status_code, error.response.content, container) from None
             cause = socket_error_of(error)
-            raise TimeoutError if isinstance(cause, TimeoutError) else unreachable(self._socket_path, cause) from None
+            raise (
+                TimeoutError if isinstance(cause, TimeoutError) else unreachable_error(self._socket_path, cause)
+            ) from None
         except ContainerRuntimeError:
             raise
         except Exception as error:  # podman-py raises a bare `Exception` for JSON of an unexpected form
-            raise UnclearAnswer("answer", str(error)) from error
+            raise UnexpectedResponse("answer", str(error)) from error
         finally:
             self._local.used_at = time.monotonic()
 

@@ -24,14 +24,17 @@ from swarmlet.node.runtime.interface import (
     identity_labels,
     target_ports,
 )
-from swarmlet.node.runtime.podman.annotations import declared_label
+from swarmlet.node.runtime.podman.annotations import declared_annotations_label
 from swarmlet.node.runtime.podman.rootless import FORWARDS_LABEL
 
 PORTS_LABEL = "io.swarmlet.ports"
 CPU_PERIOD_US = 100_000
-_OWN_USERS = {"userns": {"nsmode": "auto"}, "idmappings": {"AutoUserNs": True, "AutoUserNsOpts": {"Size": 65_536}}}
+_AUTO_USER_NAMESPACE = {
+    "userns": {"nsmode": "auto"},
+    "idmappings": {"AutoUserNs": True, "AutoUserNsOpts": {"Size": 65_536}},
+}
 """By default the engine maps only the users that it finds in the image."""
-_UNLIMITED_WORD = 2**64 - 1
+_RLIM_INFINITY = 2**64 - 1
 """RLIM_INFINITY as an unsigned 64-bit integer."""
 
 
@@ -44,7 +47,7 @@ def container_payload(
     """
     template = spec.template
     own_labels = {
-        **declared_label(template),
+        **declared_annotations_label(template),
         PORTS_LABEL: ",".join(str(port) for port in target_ports(template)),
         FORWARDS_LABEL: "",  # reset, or a service or image could claim any port of the node
         NAME_SERVER_LABEL: spec.network.name_server if template.options.network is NetworkMode.BRIDGE else "",
@@ -66,8 +69,12 @@ def container_payload(
         "healthconfig": {"Test": ["NONE"]},
         "stop_timeout": math.ceil(template.stop_grace_period_s),
         **_options(template.options, spec.devices),
-        **(name_resolution(spec) if template.options.network is NetworkMode.BRIDGE and not spec.pod else {}),
-        **(on_bridge(network, spec) if template.options.network is NetworkMode.BRIDGE else _without_own(template)),
+        **(dns_settings(spec) if template.options.network is NetworkMode.BRIDGE and not spec.pod else {}),
+        **(
+            bridge_settings(network, spec)
+            if template.options.network is NetworkMode.BRIDGE
+            else _non_bridge_settings(template)
+        ),
     }
     if template.entrypoint is not None:
         payload["entrypoint"] = list(template.entrypoint)
@@ -100,7 +107,7 @@ def _options(options: ContainerOptions, devices: Sequence[str]) -> dict[str, Any
         "stdin": options.stdin_open,
         "annotations": options.annotations,
         "no_new_privileges": security.no_new_privileges,
-        **(_OWN_USERS if security.own_users else {}),
+        **(_AUTO_USER_NAMESPACE if security.own_users else {}),
         "seccomp_profile_path": security.seccomp,
         "apparmor_profile": security.apparmor,
         "selinux_opts": list(security.selinux),
@@ -109,10 +116,10 @@ def _options(options: ContainerOptions, devices: Sequence[str]) -> dict[str, Any
         "log_configuration": {"driver": "none"} if options.logging.driver == "none" else log_file,
         **{f"{shared.value}ns": {"nsmode": "host"} for shared in options.host_namespaces},
     }
-    return _asked_for(wanted)
+    return _drop_empty(wanted)
 
 
-def name_resolution(spec: ContainerSpec) -> dict[str, Any]:
+def dns_settings(spec: ContainerSpec) -> dict[str, Any]:
     """Return the DNS settings for a container or pod.
 
     As in Docker, a name without dots is tried before the host's search domains, and the host's /etc/hosts is not copied
@@ -127,21 +134,21 @@ def name_resolution(spec: ContainerSpec) -> dict[str, Any]:
     return {"dns_server": [network.name_server], "dns_option": [*options.dns_options, *ndots], **of_container, **of_pod}
 
 
-def on_bridge(network: str, spec: ContainerSpec | None = None) -> dict[str, Any]:
+def bridge_settings(network: str, spec: ContainerSpec | None = None) -> dict[str, Any]:
     """Return the settings that attach a container or pod to a bridge network, with a MAC derived from `spec`."""
     link: dict[str, str] = {}
-    if spec is not None and spec.network.link_prefix:
+    if spec is not None and spec.network.mac_prefix:
         own = blake2b((spec.pod or spec.task).encode(), digest_size=4).digest()
-        link = {"static_mac": f"{spec.network.link_prefix}:{own.hex(':')}"}
+        link = {"static_mac": f"{spec.network.mac_prefix}:{own.hex(':')}"}
     return {"netns": {"nsmode": "bridge"}, "Networks": {network: link}}
 
 
-def _without_own(template: TaskTemplate) -> dict[str, Any]:
+def _non_bridge_settings(template: TaskTemplate) -> dict[str, Any]:
     return {"netns": {"nsmode": template.options.network.value}}
 
 
 def _ulimit(limit: Ulimit) -> dict[str, Any]:
-    soft, hard = (_UNLIMITED_WORD if value == UNLIMITED else value for value in (limit.soft, limit.hard))
+    soft, hard = (_RLIM_INFINITY if value == UNLIMITED else value for value in (limit.soft, limit.hard))
     return {"type": limit.name, "soft": soft, "hard": hard}
 
 
@@ -149,19 +156,19 @@ def _device(device: Device) -> dict[str, Any]:
     return {"path": device.source if device.is_cdi else f"{device.source}:{device.target}:{device.permissions}"}
 
 
-def in_pod(payload: Mapping[str, Any], pod: str) -> dict[str, Any]:
+def add_to_pod(payload: Mapping[str, Any], pod: str) -> dict[str, Any]:
     """Adapt a container payload to join a pod, dropping its own network settings."""
     own = {"netns", "Networks"}
     return {**{key: value for key, value in payload.items() if key not in own}, "pod": pod}
 
 
-def endpoints_at(address: str, labels: Mapping[str, str]) -> tuple[Endpoint, ...]:
+def endpoints_from_labels(address: str, labels: Mapping[str, str]) -> tuple[Endpoint, ...]:
     """Return a container's endpoints at `address`, using the ports recorded in its labels."""
     ports = [int(port) for port in labels.get(PORTS_LABEL, "").split(",") if port]
     return tuple(Endpoint(target_port=port, host=address, port=port) for port in ports) if address else ()
 
 
-def bound(source: Path, target: str) -> dict[str, Any]:
+def read_only_bind_mount(source: Path, target: str) -> dict[str, Any]:
     """Return the spec of a read-only bind mount."""
     return {"type": "bind", "source": str(source), "destination": target, "options": ["bind", "ro"]}
 
@@ -197,8 +204,8 @@ def _limits(limits: Resources, options: ContainerOptions) -> dict[str, Any]:
     memory = {"limit": limits.memory_bytes, "swap": 2 * limits.memory_bytes}
     cpu = {**time, "shares": options.cpu_shares, "cpus": options.cpuset}
     wanted: dict[str, dict[str, Any]] = {"cpu": cpu, "memory": memory, "pids": {"limit": limits.pids}}
-    return _asked_for({key: _asked_for(value) for key, value in wanted.items()})
+    return _drop_empty({key: _drop_empty(value) for key, value in wanted.items()})
 
 
-def _asked_for(wanted: Mapping[str, Any]) -> dict[str, Any]:
+def _drop_empty(wanted: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in wanted.items() if value}

@@ -17,15 +17,15 @@ from msgspec import Struct
 from swarmlet.model.service.container import Ulimit
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.runtime.cgroups import kernel_controllers
-from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.engine import PodmanEngine
 
 DROPPED_CAPABILITIES = ("AUDIT_WRITE", "MKNOD", "NET_RAW", "SETFCAP")
 """Dropped from Docker's default set of 14. Entrypoints need the rest to prepare files and switch user."""
-PIDS = 8_192
+DEFAULT_PIDS_LIMIT = 8_192
 """A quarter of the smallest usual `kernel.pid_max`."""
 OPEN_FILES_SOFT, OPEN_FILES_HARD = 65_536, 524_288
 """What Elasticsearch and MongoDB demand, and what systemd lets a service raise it to."""
-SPARED_BYTES_MIN, SPARED_BYTES_MAX = 256 << 20, 2 << 30
+HOST_RESERVE_BYTES_MIN, HOST_RESERVE_BYTES_MAX = 256 << 20, 2 << 30
 """Bounds of the tenth of its memory that the host keeps from any one container."""
 PID_MAX = Path("/proc/sys/kernel/pid_max")
 
@@ -40,17 +40,19 @@ class DefaultLimits(Struct, frozen=True):
     ulimits: tuple[Ulimit, ...]
 
     @classmethod
-    def of(
+    def for_host(
         cls, host_memory_bytes: int, controllers: Collection[str], files_max: int, processes_max: int
     ) -> "DefaultLimits":
         """Compute the default limits for a host.
 
         `files_max` and `processes_max` are the agent's hard limits, which a local engine can also grant.
         """
-        spared = min(max(host_memory_bytes // 10, SPARED_BYTES_MIN), SPARED_BYTES_MAX, host_memory_bytes // 2)
+        spared = min(
+            max(host_memory_bytes // 10, HOST_RESERVE_BYTES_MIN), HOST_RESERVE_BYTES_MAX, host_memory_bytes // 2
+        )
         return cls(
             host_memory_bytes - spared if "memory" in controllers else 0,
-            PIDS if "pids" in controllers else 0,
+            DEFAULT_PIDS_LIMIT if "pids" in controllers else 0,
             (
                 Ulimit(name="nofile", soft=min(OPEN_FILES_SOFT, files_max), hard=min(OPEN_FILES_HARD, files_max)),
                 # If any other ulimit is set, Podman 4.3 ignores its configured ones and requests more than it is
@@ -60,7 +62,7 @@ class DefaultLimits(Struct, frozen=True):
         )
 
 
-def with_defaults(template: TaskTemplate, defaults: DefaultLimits) -> TaskTemplate:
+def apply_container_defaults(template: TaskTemplate, defaults: DefaultLimits) -> TaskTemplate:
     """Return the template with default limits and restrictions filled in."""
     options, limits = template.options, template.limits
     memory = defaults.memory_bytes and max(defaults.memory_bytes, template.reservations.memory_bytes)
@@ -85,7 +87,7 @@ class EngineHost(Struct, frozen=True):
     limits: DefaultLimits
 
     @classmethod
-    async def of(cls, engine: Engine) -> "EngineHost":
+    async def detect(cls, engine: PodmanEngine) -> "EngineHost":
         """Detect the host's properties. Raises `EngineRefused`.
 
         As root this skips `podman info`, which can take a second.
@@ -98,7 +100,7 @@ class EngineHost(Struct, frozen=True):
             log.warning("podman.default_limits_missing", controllers=missing, hint="see docs/guides/hardening.md")
         memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        return cls(is_rootless, DefaultLimits.of(memory_bytes, controllers, files, _processes_max()))
+        return cls(is_rootless, DefaultLimits.for_host(memory_bytes, controllers, files, _processes_max()))
 
 
 def _processes_max() -> int:

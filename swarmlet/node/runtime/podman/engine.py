@@ -22,24 +22,24 @@ from podman.domain.manager import PodmanResource
 from podman.domain.pods import Pod as PodHandle
 
 from swarmlet.node.runtime.interface import ContainerId, RuntimeUnavailable
-from swarmlet.node.runtime.podman.answers import (
-    AnswerT,
+from swarmlet.node.runtime.podman.client import socket_path_of
+from swarmlet.node.runtime.podman.client_pool import PodmanClientPool, RequestLane
+from swarmlet.node.runtime.podman.errors import RUNTIME_NAME
+from swarmlet.node.runtime.podman.responses import (
+    ContainerInspection,
+    ContainerSummary,
+    CreateResponse,
     EngineInfo,
-    ExecEnded,
+    ExecInspection,
     Image,
     ImageDetails,
-    Inspection,
     ListedNetwork,
     ListedVolume,
-    Made,
     Pod,
-    Row,
-    read,
-    validate,
+    ResponseT,
+    parse_response,
+    validate_response,
 )
-from swarmlet.node.runtime.podman.client import socket_path_of
-from swarmlet.node.runtime.podman.client_pool import ClientPool, Lane
-from swarmlet.node.runtime.podman.errors import RUNTIME_NAME
 from swarmlet.node.runtime.podman.streams import EngineStreams
 
 CALL_TIMEOUT_S = 60.0
@@ -49,10 +49,10 @@ PING_TIMEOUT_S = 10.0
 T = TypeVar("T")
 
 
-class Engine:
+class PodmanEngine:
     """One Podman service.
 
-    Operations raise `EngineRefused` for an error response, `UnclearAnswer` for one of an unknown form, and
+    Operations raise `EngineRefused` for an error response, `UnexpectedResponse` for one of an unknown form, and
     `RuntimeUnavailable` if there is none. Those that take a `container` (an id, a prefix of one, or a name) raise
     `NoSuchContainer` if it does not exist. An operation continues when its caller is cancelled.
     """
@@ -61,7 +61,7 @@ class Engine:
         """`workers` is the number of containers that are created, started or removed at the same time."""
         self.socket_path = socket_path_of(socket_url)
         self.streams = EngineStreams(self.socket_path)
-        self._pool = ClientPool(self.socket_path, workers)
+        self._pool = PodmanClientPool(self.socket_path, workers)
 
     @property
     def is_closed(self) -> bool:
@@ -76,14 +76,14 @@ class Engine:
 
     async def ping(self) -> None:
         """Check that Podman responds, without queueing behind other operations."""
-        if not await self._pool.run(Lane.PING, "a ping", lambda client: client.ping(), PING_TIMEOUT_S):
+        if not await self._pool.run(RequestLane.PING, "a ping", lambda client: client.ping(), PING_TIMEOUT_S):
             raise RuntimeUnavailable(RUNTIME_NAME, "it responds to a ping with an error")
 
     async def info(self) -> EngineInfo:
         """Return Podman's cgroup and rootless settings."""
-        return await self._read("describe the host", lambda client: validate(EngineInfo, client.system.info()))
+        return await self._read("describe the host", lambda client: validate_response(EngineInfo, client.system.info()))
 
-    def counts_processes_as_we_do(self) -> bool:
+    def shares_pid_namespace(self) -> bool:
         """Return whether Podman's pids are valid in our /proc. They are not if it runs in a container or VM. Blocks."""
         try:
             with socket.socket(socket.AF_UNIX) as probe:
@@ -96,18 +96,21 @@ class Engine:
 
     # Containers
 
-    async def list_containers(self, labels: Sequence[str], id_prefix: str = "") -> list[Row]:
+    async def list_containers(self, labels: Sequence[str], id_prefix: str = "") -> list[ContainerSummary]:
         """List the containers, running or not, that have all these `key=value` labels."""
         # A list, because podman-py cannot repeat a key in a dictionary of filters.
         filters = [f"label={label}" for label in labels] + ([f"id=^{id_prefix}"] if id_prefix else [])
         return await self._read(
-            "list containers", lambda client: _rows(Row, client.containers.list(all=True, sparse=True, filters=filters))
+            "list containers",
+            lambda client: _rows(ContainerSummary, client.containers.list(all=True, sparse=True, filters=filters)),
         )
 
-    async def inspect_container(self, container: str) -> Inspection:
+    async def inspect_container(self, container: str) -> ContainerInspection:
         """Return a container's configuration and state."""
         return await self._read(
-            "inspect a container", lambda client: validate(Inspection, _handle(client, container).inspect()), container
+            "inspect a container",
+            lambda client: validate_response(ContainerInspection, _handle(client, container).inspect()),
+            container,
         )
 
     async def create_container(self, spec: Mapping[str, Any]) -> ContainerId:
@@ -115,7 +118,8 @@ class Engine:
         # `containers.create` silently drops `entrypoint=[]` and mount options such as `noexec`, rejects fields
         # such as `base_hosts_file`, and inspects the new container.
         created = await self._write(
-            "create a container", lambda client: read(Made, _post(client, "/containers/create", spec).content)
+            "create a container",
+            lambda client: parse_response(CreateResponse, _post(client, "/containers/create", spec).content),
         )
         return ContainerId(created.id)
 
@@ -167,18 +171,20 @@ class Engine:
         """Create an exec session without starting it, and return its id."""
         path = f"/containers/{container}/exec"
         created = await self._write(
-            "create a command", lambda client: read(Made, _post(client, path, config).content), container
+            "create a command",
+            lambda client: parse_response(CreateResponse, _post(client, path, config).content),
+            container,
         )
         return created.id
 
-    async def inspect_exec(self, exec_id: str, timeout_s: float = CALL_TIMEOUT_S) -> ExecEnded | None:
+    async def inspect_exec(self, exec_id: str, timeout_s: float = CALL_TIMEOUT_S) -> ExecInspection | None:
         """Return the state of an exec session, or None if Podman no longer has it."""
 
-        def request(client: PodmanClient) -> ExecEnded | None:
+        def request(client: PodmanClient) -> ExecInspection | None:
             response = _get_if_found(client, f"/exec/{exec_id}/json")
-            return None if response is None else read(ExecEnded, response.content)
+            return None if response is None else parse_response(ExecInspection, response.content)
 
-        return await self._pool.run(Lane.READ, "inspect a command", request, timeout_s)
+        return await self._pool.run(RequestLane.READ, "inspect a command", request, timeout_s)
 
     async def resize_exec(self, exec_id: str, rows: int, columns: int) -> None:
         """Resize an exec session's terminal."""
@@ -197,7 +203,7 @@ class Engine:
 
     async def inspect_pod(self, pod: str) -> Pod:
         """Return a pod's details."""
-        return await self._read("inspect a pod", lambda client: validate(Pod, client.pods.get(pod).attrs))
+        return await self._read("inspect a pod", lambda client: validate_response(Pod, client.pods.get(pod).attrs))
 
     async def create_pod(self, spec: Mapping[str, Any]) -> None:
         """Create a pod from a libpod PodSpecGenerator. A pod that already has its name is no error."""
@@ -231,7 +237,7 @@ class Engine:
     async def inspect_image(self, image: str) -> ImageDetails:
         """Return a local image's details."""
         return await self._read(
-            "inspect an image", lambda client: validate(ImageDetails, client.images.get(image).attrs)
+            "inspect an image", lambda client: validate_response(ImageDetails, client.images.get(image).attrs)
         )
 
     # Networks
@@ -247,7 +253,7 @@ class Engine:
     async def inspect_network(self, network: str) -> ListedNetwork:
         """Return a network's subnets and gateways."""
         return await self._read(
-            "inspect a network", lambda client: validate(ListedNetwork, client.networks.get(network).attrs)
+            "inspect a network", lambda client: validate_response(ListedNetwork, client.networks.get(network).attrs)
         )
 
     async def create_bridge_network(self, network: str, interface: str, subnet: str) -> None:
@@ -290,19 +296,19 @@ class Engine:
         )
 
     async def _read(self, action: str, request: Callable[[PodmanClient], T], container: str = "") -> T:
-        return await self._pool.run(Lane.READ, action, request, CALL_TIMEOUT_S, container)
+        return await self._pool.run(RequestLane.READ, action, request, CALL_TIMEOUT_S, container)
 
     async def _write(self, action: str, request: Callable[[PodmanClient], T], container: str = "") -> T:
-        return await self._pool.run(Lane.WRITE, action, request, CALL_TIMEOUT_S, container)
+        return await self._pool.run(RequestLane.WRITE, action, request, CALL_TIMEOUT_S, container)
 
 
 def _handle(client: PodmanClient, container: str) -> Container:
     return client.containers.prepare_model({"Id": container})
 
 
-def _rows(shape: type[AnswerT], resources: Iterable[PodmanResource]) -> list[AnswerT]:
+def _rows(shape: type[ResponseT], resources: Iterable[PodmanResource]) -> list[ResponseT]:
     """Validate every row. An unreadable row fails the whole list, so that it is not mistaken for absent."""
-    return [validate(shape, resource.attrs) for resource in resources]
+    return [validate_response(shape, resource.attrs) for resource in resources]
 
 
 def _post(client: PodmanClient, path: str, body: Mapping[str, Any]) -> APIResponse:

@@ -1,7 +1,7 @@
 """Check before agent startup that a supported Podman is available.
 
-The API used here is stable from 4.0 on; `answers.py` handles the differences between versions. `TRIED` lists the
-versions that the tests run against or have recorded responses from.
+The API used here is stable from 4.0 on; `answers.py` handles the differences between versions. `TESTED_VERSIONS` lists
+the versions that the tests run against or have recorded responses from.
 """
 
 import re
@@ -15,9 +15,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-TRIED = ("4.3", "4.9", "5.4")
+TESTED_VERSIONS = ("4.3", "4.9", "5.4")
 OLDEST_MAJOR = 4
-ANSWER_WITHIN_S = 10.0
+RESPONSE_TIMEOUT_S = 10.0
 """A socket-activated service needs some time for its first response."""
 
 
@@ -26,7 +26,8 @@ class PodmanTooOld(ContainerRuntimeError):
 
     def __init__(self, version: str) -> None:
         super().__init__(
-            f"Podman {version} is too old: {OLDEST_MAJOR}.0 and later versions work ({', '.join(TRIED)} were tried)"
+            f"Podman {version} is too old: {OLDEST_MAJOR}.0 and later versions "
+            f"work ({', '.join(TESTED_VERSIONS)} were tried)"
         )
 
 
@@ -34,10 +35,10 @@ class PodmanSlow(ContainerRuntimeError):
     """Podman's socket is listening, but it did not respond in time."""
 
     def __init__(self, socket_url: str) -> None:
-        super().__init__(f"Podman is there, but has not answered within {ANSWER_WITHIN_S:g} s at {socket_url}")
+        super().__init__(f"Podman is there, but has not answered within {RESPONSE_TIMEOUT_S:g} s at {socket_url}")
 
 
-def ask_podman(socket_url: str, request: Callable[["PodmanClient"], T]) -> T:
+def query_podman(socket_url: str, request: Callable[["PodmanClient"], T]) -> T:
     """Run `request` with a podman-py client. Blocks; raises `RuntimeUnavailable` and `PodmanSlow`."""
     # Imported here because every command that reads a configuration file loads this module.
     from podman.errors import APIError
@@ -45,7 +46,7 @@ def ask_podman(socket_url: str, request: Callable[["PodmanClient"], T]) -> T:
     from swarmlet.node.runtime.podman.client import LocalPodmanClient, socket_error_of, socket_path_of
 
     try:
-        with LocalPodmanClient(socket_path_of(socket_url), ANSWER_WITHIN_S) as client:
+        with LocalPodmanClient(socket_path_of(socket_url), RESPONSE_TIMEOUT_S) as client:
             return request(client)
     except Exception as error:  # podman-py raises a bare `Exception` for JSON of an unexpected form
         cause = socket_error_of(error) if isinstance(error, APIError) else error
@@ -57,18 +58,20 @@ def ask_podman(socket_url: str, request: Callable[["PodmanClient"], T]) -> T:
 
 def podman_version(socket_url: str) -> str:
     """Return Podman's version. Blocks; raises `RuntimeUnavailable`, `PodmanSlow` and `PodmanTooOld`."""
-    version = str(ask_podman(socket_url, lambda client: client.system.version()["Version"]))
+    version = str(query_podman(socket_url, lambda client: client.system.version()["Version"]))
     major = re.match(r"\d+", version)
     if major and int(major[0]) < OLDEST_MAJOR:
         raise PodmanTooOld(version)
     return version
 
 
-def is_tried(version: str) -> bool:
+def is_tested_version(version: str) -> bool:
     """Return whether swarmlet was tested with this Podman version."""
-    return version.startswith(tuple(f"{tried}." for tried in TRIED))
+    return version.startswith(tuple(f"{tried}." for tried in TESTED_VERSIONS))
 
 
-def described(version: str) -> str:
+def describe_podman_version(version: str) -> str:
     """Format a Podman version for users, noting if it is untested."""
-    return f"Podman {version}" + ("" if is_tried(version) else f" (not tried yet; {', '.join(TRIED)} were)")
+    return f"Podman {version}" + (
+        "" if is_tested_version(version) else f" (not tried yet; {', '.join(TESTED_VERSIONS)} were)"
+    )

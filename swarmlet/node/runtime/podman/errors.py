@@ -15,7 +15,7 @@ class EngineRefused(ContainerFailed):
         self.status = status
 
 
-def refusal(status: int, body: bytes, container: str = "") -> EngineRefused | NoSuchContainer:
+def error_from_response(status: int, body: bytes, container: str = "") -> EngineRefused | NoSuchContainer:
     """Return the error for a failed response. If the request named a `container`, 404 means that it is missing."""
     if status == 404 and container:
         return NoSuchContainer(ContainerId(container))
@@ -26,6 +26,6 @@ def refusal(status: int, body: bytes, container: str = "") -> EngineRefused | No
     return EngineRefused(status, " ".join(message.split()) or f"status {status}")
 
 
-def unreachable(socket_path: str, cause: BaseException) -> RuntimeUnavailable:
+def unreachable_error(socket_path: str, cause: BaseException) -> RuntimeUnavailable:
     """Return the error for a request that got no response."""
     return RuntimeUnavailable(RUNTIME_NAME, f"{socket_path}: {' '.join(str(cause).split()) or type(cause).__name__}")

@@ -24,18 +24,23 @@ from swarmlet.node.runtime.interface import (
     ExecTimedOut,
     NoSuchContainer,
     RuntimeUnavailable,
-    check_lacks,
+    raise_if_resources_exhausted,
 )
-from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, EngineRefused
-from swarmlet.node.runtime.podman.streams import frames
-from swarmlet.node.runtime.processes import MARK, end_marked, is_process_of, processes
+from swarmlet.node.runtime.podman.streams import read_output_frames
+from swarmlet.node.runtime.processes import (
+    EXEC_TAG_VARIABLE,
+    is_container_process,
+    iter_processes,
+    kill_tagged_processes,
+)
 
-STILL_THERE_S = 3.0
+INSPECT_TIMEOUT_S = 3.0
 """Timeout for inspecting a command. An engine that exceeds it is considered hung."""
 ENGINE_FAILED = 125
 """Exit code for a failure of the engine rather than the command."""
-LOST = re.compile(r"^Error: read unixpacket .*\n?", re.MULTILINE)
+UNIXPACKET_NOISE = re.compile(r"^Error: read unixpacket .*\n?", re.MULTILINE)
 """Noise that the engine appends when a command exits before its output is read."""
 SWEEP_AFTER_S = (0.05, 0.2, 1.0)
 """Delays between cleanup attempts; conmon starts sleeping shortly after the result is known."""
@@ -43,12 +48,12 @@ SESSIONS_WAITING_MAX = 1_000
 """Further sessions are left to the engine's five-minute cleanup."""
 
 
-class Execs:
+class ExecRunner:
     """Runner of non-interactive commands in containers."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: PodmanEngine) -> None:
         self._engine = engine
-        self._monitors = _Monitors()
+        self._monitors = _ConmonReaper()
 
     async def run(self, container_id: ContainerId, argv: tuple[str, ...], timeout_s: float) -> ExecResult:
         """Run a command in a container and return its exit code and output.
@@ -56,17 +61,17 @@ class Execs:
         Raises `ExecTimedOut`, `NoSuchContainer`, `ContainerFailed`, `RuntimeUnavailable`.
         """
         name = secrets.token_hex(8)
-        wanted = {"AttachStdout": True, "AttachStderr": True, "Cmd": list(argv), "Env": [f"{MARK}={name}"]}
+        wanted = {"AttachStdout": True, "AttachStderr": True, "Cmd": list(argv), "Env": [f"{EXEC_TAG_VARIABLE}={name}"]}
         try:
             session = await self._engine.create_exec(container_id, wanted)
             return await self._run(container_id, session, name, argv, timeout_s)
         except EngineRefused as refused:
-            check_lacks(str(refused))
+            raise_if_resources_exhausted(str(refused))
             raise NoSuchContainer(container_id) if refused.status == 404 else refused from None
 
-    def ended(self, session: str) -> None:
+    def schedule_cleanup(self, session: str) -> None:
         """Schedule cleanup of a finished exec session that was started elsewhere."""
-        self._monitors.ended(session)
+        self._monitors.schedule_cleanup(session)
 
     async def close(self) -> None:
         """Clean up the remaining finished sessions."""
@@ -86,13 +91,15 @@ class Execs:
             raise ExecTimedOut(argv, timeout_s) from None
         finally:
             if not is_over:  # timed out or cancelled
-                await asyncio.to_thread(end_marked, name, lambda pid: is_process_of(container_id, pid))
-            self._monitors.ended(session)
-        output = LOST.sub("", output)
+                await asyncio.to_thread(
+                    kill_tagged_processes, name, lambda pid: is_container_process(container_id, pid)
+                )
+            self._monitors.schedule_cleanup(session)
+        output = UNIXPACKET_NOISE.sub("", output)
         if exit_code < 0:
             raise RuntimeUnavailable(RUNTIME_NAME, f"it lost sight of {argv[0]}, and nobody saw how that ended")
-        reason = _engines_reason(output) if exit_code >= ENGINE_FAILED else ""
-        check_lacks(reason)
+        reason = _parse_engine_error(output) if exit_code >= ENGINE_FAILED else ""
+        raise_if_resources_exhausted(reason)
         if reason and exit_code == ENGINE_FAILED:
             raise ContainerFailed(f"{argv[0]} can't be run: {reason}")
         return ExecResult(exit_code, reason or output)
@@ -100,32 +107,32 @@ class Execs:
     async def _output(self, session: str) -> str:
         output = bytearray()
         async with self._engine.streams.start_exec(session) as reader:
-            async for _, content in frames(reader):
+            async for _, content in read_output_frames(reader):
                 output += content[: EXEC_OUTPUT_BYTES_MAX - len(output)]
         return output.decode(errors="replace")
 
     async def _exit_code(self, container_id: ContainerId, session: str) -> int:
         """Return a command's exit code. Raises `RuntimeUnavailable` if the engine hangs."""
-        ended = await self._engine.inspect_exec(session, timeout_s=STILL_THERE_S)
+        ended = await self._engine.inspect_exec(session, timeout_s=INSPECT_TIMEOUT_S)
         if ended is None:  # sessions are removed with their container
             raise NoSuchContainer(container_id)
         return ended.exit_code
 
 
-def _engines_reason(output: str) -> str:
+def _parse_engine_error(output: str) -> str:
     """Extract WHY from output of the form `Error: runc: … container process: WHY: OCI …`."""
     line = output.partition("\n")[0]
     message, is_engines, _ = line.partition(": OCI ")
     return message.removeprefix("Error: ").rpartition("container process: ")[2] if is_engines else ""
 
 
-class _Monitors:
+class _ConmonReaper:
     def __init__(self) -> None:
         self._waiting: dict[str, int] = {}
         """Failed cleanup attempts by session."""
         self._sweeper: asyncio.Task[None] | None = None
 
-    def ended(self, session: str) -> None:
+    def schedule_cleanup(self, session: str) -> None:
         if len(self._waiting) < SESSIONS_WAITING_MAX:
             self._waiting[session] = 0
         if self._sweeper is None or self._sweeper.done():
@@ -153,7 +160,7 @@ class _Monitors:
 
 def _end_monitors(sessions: frozenset[str]) -> set[str]:
     """Wake the sleeping conmon processes of these sessions, and return the sessions that had one."""
-    monitors = {process.pid: process.parent for process in processes() if process.name == "conmon"}
+    monitors = {process.pid: process.parent for process in iter_processes() if process.name == "conmon"}
     woken = set()
     for pid, parent in monitors.items():
         # The outer conmon exits with the inner one, so leave it alone.

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from swarmlet.node.runtime.interface import ContainerSpec
-from swarmlet.node.runtime.podman.container_spec import bound
-from swarmlet.node.runtime.secret_files import path_of
+from swarmlet.node.runtime.podman.container_spec import read_only_bind_mount
+from swarmlet.node.runtime.secret_files import secret_file_path
 
 
 def file_mounts(spec: ContainerSpec) -> list[dict[str, Any]]:
@@ -18,7 +18,7 @@ def file_mounts(spec: ContainerSpec) -> list[dict[str, Any]]:
     # /run is often mounted `noexec`, which the kernel lets nobody lift from within a user namespace.
     may_lift_noexec = os.geteuid() == 0 and not spec.template.options.security.own_users
     for file in spec.template.files:
-        mounts.append(bound(path_of(Path(spec.files_dir), file), file.target))
+        mounts.append(read_only_bind_mount(secret_file_path(Path(spec.files_dir), file), file.target))
         if file.mode & 0o111 and may_lift_noexec:
             mounts[-1]["options"].append("exec")
     return mounts

@@ -16,17 +16,17 @@ from pathlib import Path
 from typing import Any, Literal
 
 from swarmlet.model.ids import TaskId
-from swarmlet.node.runtime.interface import LAPSED, ContainerFailed
-from swarmlet.node.runtime.lease_files import UNTIL, replace_file
-from swarmlet.node.runtime.podman.container_spec import bound
+from swarmlet.node.runtime.interface import LEASE_EXPIRED_EXIT_CODE, ContainerFailed
+from swarmlet.node.runtime.lease_files import EXPIRY_FILE, replace_file
+from swarmlet.node.runtime.podman.container_spec import read_only_bind_mount
 
-INSIDE = "/run/swarmlet"
+CONTAINER_MOUNT_DIR = "/run/swarmlet"
 PT_INTERP = 3
 
 SCRIPT = f"""\
-#!{INSIDE}/guard/busybox sh
+#!{CONTAINER_MOUNT_DIR}/guard/busybox sh
 leased() {{
-  read -r boot until 2>/dev/null <{INSIDE}/lease/{UNTIL} || return 1
+  read -r boot until 2>/dev/null <{CONTAINER_MOUNT_DIR}/lease/{EXPIRY_FILE} || return 1
   read -r here </proc/sys/kernel/random/boot_id
   read -r up rest </proc/uptime
   [ "$boot" = "$here" ] && [ "${{up%.*}}${{up#*.}}" -lt "$until" ]
@@ -37,8 +37,8 @@ ended() {{
   [ "${{line%% *}}" = Z ]
 }}
 [ "$1" = -- ] && shift
-leased || exit {LAPSED}
-exec 3<>{INSIDE}/guard/never 4<&0
+leased || exit {LEASE_EXPIRED_EXIT_CODE}
+exec 3<>{CONTAINER_MOUNT_DIR}/guard/never 4<&0
 "$@" <&4 3<&- 4<&- &
 task=$!
 exec 4<&-
@@ -52,11 +52,11 @@ while leased; do
   fi
   read -r -t 0.25 line <&3
 done
-exit {LAPSED}
+exit {LEASE_EXPIRED_EXIT_CODE}
 """
 
 
-class Guard:
+class LeaseGuard:
     """Installer of the init script that kills an exclusive task when its lease expires."""
 
     def __init__(self, folder: Path, leases: Path) -> None:
@@ -69,7 +69,7 @@ class Guard:
         if self._installed:
             return
         busybox = shutil.which("busybox")
-        if busybox is None or is_dynamic(Path(busybox)):
+        if busybox is None or is_dynamically_linked(Path(busybox)):
             raise ContainerFailed(
                 "an exclusive service needs a static busybox on its node to guard it: apt-get install busybox-static"
             )
@@ -84,16 +84,19 @@ class Guard:
         never.chmod(0o666)
         self._installed = True
 
-    def payload(self) -> dict[str, Any]:
+    def init_settings(self) -> dict[str, Any]:
         """Return the container settings that make the guard its init process."""
         return {"init": True, "init_path": str(self._folder / "guard")}
 
     def mounts(self, task: TaskId) -> list[dict[str, Any]]:
         """Return the read-only mounts of the guard and the task's lease directory."""
-        return [bound(self._folder, f"{INSIDE}/guard"), bound(self._leases / task, f"{INSIDE}/lease")]
+        return [
+            read_only_bind_mount(self._folder, f"{CONTAINER_MOUNT_DIR}/guard"),
+            read_only_bind_mount(self._leases / task, f"{CONTAINER_MOUNT_DIR}/lease"),
+        ]
 
 
-def is_dynamic(program: Path) -> bool:
+def is_dynamically_linked(program: Path) -> bool:
     """Return whether a program is anything other than a static 64-bit ELF file (one without PT_INTERP)."""
     content = program.read_bytes()
     if content[:4] != b"\x7fELF" or content[4] != 2:

@@ -15,20 +15,20 @@ import structlog
 
 from swarmlet.model.image_cache import KEYS_MAX, volume_key
 from swarmlet.model.spec import NETWORK_FILE_SYSTEMS, Mount
-from swarmlet.node.runtime.interface import ContainerFailed, check_lacks
+from swarmlet.node.runtime.interface import ContainerFailed, raise_if_resources_exhausted
 
 MOUNTS = Path("/proc/self/mounts")
 
 log = structlog.get_logger()
 
 
-def missed(mounts: Iterable[Mount], refusal: str) -> Mount | None:
+def find_missing_mount(mounts: Iterable[Mount], refusal: str) -> Mount | None:
     """Return the mount whose source the engine's error message reports as missing."""
     return next((mount for mount in mounts if f"statfs {mount.source}: no such file" in refusal), None)
 
 
-def make(mount: Mount) -> None:
-    """Create a bind mount's source directory. Raises `ContainerFailed` and `HostLacks`."""
+def create_mount_source(mount: Mount) -> None:
+    """Create a bind mount's source directory. Raises `ContainerFailed` and `HostResourcesExhausted`."""
     source = Path(mount.source)
     try:
         missing = [directory for directory in (source, *source.parents) if not directory.exists()]
@@ -37,29 +37,29 @@ def make(mount: Mount) -> None:
             directory.chmod(0o755, follow_symlinks=False)  # override the agent's restrictive umask
     except OSError as error:
         message = f"{mount.source}, to be mounted on {mount.target}, can't be made on this node: {error.strerror}"
-        check_lacks(message)
+        raise_if_resources_exhausted(message)
         if error.errno == errno.EROFS:
             message += "; make it there by hand, the agent's unit keeps it from writing to /etc, /usr and homes"
         raise ContainerFailed(message) from None
     log.info("podman.mounted_path_made", path=mount.source)
 
 
-class HostPaths:
+class WrittenHostPaths:
     """Persistent record of the host paths that tasks may have written to. All methods block briefly."""
 
     def __init__(self, folder: Path) -> None:
         """`folder` holds one symlink per path."""
         self._folder = folder
 
-    def remember(self, mounts: Iterable[Mount]) -> None:
+    def record_mounts(self, mounts: Iterable[Mount]) -> None:
         """Record the writable local bind mounts. Errors are ignored, since this is only a scheduling hint."""
         with suppress(OSError):
             self._folder.mkdir(parents=True, exist_ok=True)
             for mount in mounts:
-                if mount.is_written_path and _file_system(mount.source) not in NETWORK_FILE_SYSTEMS:
+                if mount.is_writable_host_path and _file_system(mount.source) not in NETWORK_FILE_SYSTEMS:
                     _link(self._folder / volume_key(mount.source), mount.source)
 
-    def known(self) -> list[str]:
+    def list_recent(self) -> list[str]:
         """Return the most recently used paths, and prune older ones."""
         links = sorted(self._folder.glob("*"), key=lambda link: link.lstat().st_mtime, reverse=True)
         for link in links[KEYS_MAX:]:

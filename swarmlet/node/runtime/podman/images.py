@@ -11,13 +11,13 @@ from typing import Any
 import structlog
 
 from swarmlet.model.service.container import PullPolicy
-from swarmlet.model.spec import CommandProbe, HealthCheck, health_command
-from swarmlet.node.runtime.interface import ImageUnavailable, ImageUnknown
+from swarmlet.model.spec import CommandProbe, HealthCheck, parse_healthcheck_test
+from swarmlet.node.runtime.interface import ImageNotInRegistry, ImageUnavailable
 from swarmlet.node.runtime.podman import short_names
-from swarmlet.node.runtime.podman.answers import ImageDetails, PullLine, read
-from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import EngineRefused
-from swarmlet.node.runtime.podman.streams import lines
+from swarmlet.node.runtime.podman.responses import ImageDetails, PullProgressLine, parse_response
+from swarmlet.node.runtime.podman.streams import read_json_lines
 
 _UNKNOWN = re.compile(
     r"(manifest|name) unknown|repository name not known|unknown: .*not found|StatusCode: 404", re.IGNORECASE
@@ -39,10 +39,10 @@ DOCKER_HUB, OFFICIAL = "docker.io/", "docker.io/library/"
 log = structlog.get_logger()
 
 
-async def ensure(engine: Engine, image: str, policy: PullPolicy) -> str:
+async def ensure_image_present(engine: PodmanEngine, image: str, policy: PullPolicy) -> str:
     """Pull an image if the policy requires it, and return its digest ("" if not pulled). Raises `ImageUnavailable`."""
     try:
-        local_name = await short_names.cached(engine, image)
+        local_name = await short_names.find_local_image(engine, image)
         if local_name and policy is not PullPolicy.ALWAYS:
             return ""
         if policy is PullPolicy.NEVER:
@@ -55,43 +55,43 @@ async def ensure(engine: Engine, image: str, policy: PullPolicy) -> str:
             if NO_REGISTRY not in str(refused):
                 raise
             await _pull(engine, image, f"{DOCKER_HUB if '/' in image else OFFICIAL}{image}")
-        if (local_name := await short_names.cached(engine, image)) is None:
+        if (local_name := await short_names.find_local_image(engine, image)) is None:
             raise ImageUnavailable(
                 image, "Podman took it from a registry that is not in registries.conf: write its full name"
             )
-        return digest_of(await details(engine, local_name))
+        return repo_digest(await inspect_local_image(engine, local_name))
     except EngineRefused as refused:
         raise ImageUnavailable(image, str(refused)) from None
 
 
-async def details(engine: Engine, image: str) -> ImageDetails:
+async def inspect_local_image(engine: PodmanEngine, image: str) -> ImageDetails:
     """Inspect a local image, resolving short names. Raises `EngineRefused`."""
-    return await engine.inspect_image(await short_names.exact(engine, image))
+    return await engine.inspect_image(await short_names.resolve_image_name(engine, image))
 
 
-async def _pull_by_full_name(engine: Engine, image: str) -> None:
+async def _pull_by_full_name(engine: PodmanEngine, image: str) -> None:
     """Try each full name in order, moving on only if a registry reports that it has no such image."""
     *first, last = (
-        candidate for candidate in await short_names.meanings(image) if candidate != short_names.LOCAL + image
+        candidate for candidate in await short_names.candidate_names(image) if candidate != short_names.LOCAL + image
     )
     for name in first:
-        with suppress(ImageUnknown):
+        with suppress(ImageNotInRegistry):
             return await _pull(engine, image, name)
     return await _pull(engine, image, last)
 
 
-async def _pull(engine: Engine, image: str, whole_name: str = "") -> None:
+async def _pull(engine: PodmanEngine, image: str, whole_name: str = "") -> None:
     """Pull an image. The engine responds 200 immediately and reports failure in the body."""
     error = ""
     async with engine.streams.pull(whole_name or image) as reader:
-        async for line in lines(reader):
-            error = read(PullLine, line).error or error
+        async for line in read_json_lines(reader):
+            error = parse_response(PullProgressLine, line).error or error
     if error:
-        kind = ImageUnknown if is_unknown(error) else ImageUnavailable
+        kind = ImageNotInRegistry if is_image_not_found_error(error) else ImageUnavailable
         raise kind(image, " ".join(error.split()))
 
 
-def is_unknown(error: str) -> bool:
+def is_image_not_found_error(error: str) -> bool:
     """Return whether a pull error shows that every registry tried lacks the image.
 
     The engine lists its attempts in order, with a registry's mirrors before the registry itself.
@@ -100,18 +100,18 @@ def is_unknown(error: str) -> bool:
     return attempts != [] and all(_UNKNOWN.search(attempt.rpartition("]): ")[2]) for attempt in attempts)
 
 
-def digest_of(image: ImageDetails) -> str:
+def repo_digest(image: ImageDetails) -> str:
     """Return a pulled image's digest. Engines list `NAME@DIGEST` for both the platform manifest and the index."""
     return min((name.rpartition("@")[2] for name in image.repo_digests), default="")
 
 
-def health_check_of(image: ImageDetails) -> HealthCheck | None:
+def parse_image_health_check(image: ImageDetails) -> HealthCheck | None:
     """Return an image's HEALTHCHECK, if it has one. An invalid one is logged and ignored."""
     declared: Mapping[str, Any] = image.health_check
     if not declared.get("Test"):
         return None
     try:
-        command = health_command(declared["Test"])
+        command = parse_healthcheck_test(declared["Test"])
         timings = {field: declared[key] / 1e9 for key, field in _TIMINGS.items() if declared.get(key)}
         retries = {"retries": declared["Retries"]} if declared.get("Retries") else {}
         return HealthCheck(probe=CommandProbe(argv=command), **timings, **retries) if command else None

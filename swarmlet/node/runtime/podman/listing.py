@@ -9,61 +9,61 @@ import asyncio
 import structlog
 
 from swarmlet.node.runtime.interface import NoSuchContainer, RuntimeUnavailable
-from swarmlet.node.runtime.podman.answers import Row
-from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, EngineRefused
+from swarmlet.node.runtime.podman.responses import ContainerSummary
 
 DIGITS = "0123456789abcdef"
 DIGITS_MAX = 4
-ODD_MAX = 8
+FAILED_PARTS_MAX = 8
 """If more parts than this fail, the cause is not a few broken containers."""
 
 log = structlog.get_logger()
 
 
-class ContainerListing:
+class ContainerLister:
     """Container lister that works around individual unreadable containers."""
 
-    def __init__(self, engine: Engine, labels: list[str]) -> None:
+    def __init__(self, engine: PodmanEngine, labels: list[str]) -> None:
         self._engine, self._labels = engine, labels
         self._refusal = ""
         """The last error logged, to avoid repeating it."""
 
-    async def rows(self) -> list[Row]:
+    async def list_containers(self) -> list[ContainerSummary]:
         """List this node's containers. Raises `RuntimeUnavailable`."""
         try:
-            rows = await self._part("")
+            rows = await self._list_prefix("")
         except EngineRefused as refused:
             if str(refused) != self._refusal:
                 log.warning("podman.list_refused", reason=str(refused))
             self._refusal = str(refused)
-            return await self._parts("", refused)
+            return await self._list_in_parts("", refused)
         self._refusal = ""
         return rows
 
-    async def _part(self, digits: str) -> list[Row]:
+    async def _list_prefix(self, digits: str) -> list[ContainerSummary]:
         """List the containers whose ids start with `digits`."""
         return await self._engine.list_containers(self._labels, digits)
 
-    async def _parts(self, digits: str, refused: EngineRefused) -> list[Row]:
+    async def _list_in_parts(self, digits: str, refused: EngineRefused) -> list[ContainerSummary]:
         parts = [digits + digit for digit in DIGITS]
-        results = await asyncio.gather(*map(self._part, parts), return_exceptions=True)
-        if sum(isinstance(result, EngineRefused) for result in results) > ODD_MAX or len(digits) == DIGITS_MAX:
+        results = await asyncio.gather(*map(self._list_prefix, parts), return_exceptions=True)
+        if sum(isinstance(result, EngineRefused) for result in results) > FAILED_PARTS_MAX or len(digits) == DIGITS_MAX:
             raise RuntimeUnavailable(RUNTIME_NAME, str(refused))
-        rows: list[Row] = []
+        rows: list[ContainerSummary] = []
         for part, result in zip(parts, results, strict=True):
             match result:
                 case EngineRefused():
-                    rows += await self._odd(part, result)
+                    rows += await self._inspect_or_split(part, result)
                 case BaseException():
                     raise result
                 case _:
                     rows += result
         return rows
 
-    async def _odd(self, digits: str, refused: EngineRefused) -> list[Row]:
+    async def _inspect_or_split(self, digits: str, refused: EngineRefused) -> list[ContainerSummary]:
         try:
             inspected = await self._engine.inspect_container(digits)
         except (EngineRefused, NoSuchContainer):  # the prefix is ambiguous, or the container was just removed
-            return await self._parts(digits, refused)
-        return [inspected.row()]
+            return await self._list_in_parts(digits, refused)
+        return [inspected.to_summary()]

@@ -12,21 +12,21 @@ from pathlib import Path
 
 from swarmlet.node.runtime.interface import ContainerId, ContainerState, LogLine
 from swarmlet.node.runtime.log_files import read_lines
-from swarmlet.node.runtime.podman.engine import Engine
-from swarmlet.node.runtime.podman.observer import Observer
+from swarmlet.node.runtime.podman.engine import PodmanEngine
+from swarmlet.node.runtime.podman.observer import ContainerObserver
 from swarmlet.node.runtime.podman.streams import log_lines
 
 
 async def container_log(
-    engine: Engine, observer: Observer, container_id: ContainerId, tail: int | None, follow: bool
+    engine: PodmanEngine, observer: ContainerObserver, container_id: ContainerId, tail: int | None, follow: bool
 ) -> AsyncGenerator[LogLine, None]:
     """Yield the last `tail` log lines (None for all), then, with `follow`, new ones until the container exits."""
 
     def running() -> bool:
-        last = observer.ledger.last(container_id)
+        last = observer.ledger.last_observation(container_id)
         return last is not None and last.running and not engine.is_closed
 
-    observation = observer.ledger.last(container_id)
+    observation = observer.ledger.last_observation(container_id)
     if observation is None or not await asyncio.to_thread(os.access, observation.log_path, os.R_OK):
         observation = await observer.refresh(container_id)
     if observation.state is ContainerState.CREATED:

@@ -16,76 +16,82 @@ from ipaddress import ip_address, ip_network
 
 import structlog
 
-from swarmlet.node.runtime.interface import NetworkCut
-from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.interface import FirewallRulesLost
+from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, EngineRefused
-from swarmlet.node.runtime.podman.pods import Pods
+from swarmlet.node.runtime.podman.pods import PodManager
 
-READ_WITHIN_S = 10.0
-IN_VAIN_MAX = 3
+NFT_TIMEOUT_S = 10.0
+FAILED_REPAIRS_MAX = 3
 """Consecutive failed repairs before giving up. One is not enough: a reloading firewall may flush again."""
-OWN = " swarmlet_"
+OWN_TABLE_PREFIX = " swarmlet_"
 """Marks the names of swarmlet's own nftables tables."""
 Subnets = tuple[str, ...]
 
 log = structlog.get_logger()
 
 
-class NetworkRules:
+class FirewallRuleRepairer:
     """Repairer of Podman's firewall rules for the networks in use."""
 
-    def __init__(self, engine: Engine, pods: Pods, addresses: Callable[[], Collection[str]]) -> None:
+    def __init__(self, engine: PodmanEngine, pods: PodManager, addresses: Callable[[], Collection[str]]) -> None:
         """`addresses` returns the IPs of running containers; a network has rules only while it has one."""
         self._engine, self._pods, self._addresses = engine, pods, addresses
-        self._known: dict[str, Subnets] = {}
+        self._subnets_by_network: dict[str, Subnets] = {}
         """Subnets by Podman network name."""
-        self._in_vain = 0
+        self._failed_repairs = 0
 
-    async def mend(self) -> bool:
-        """Restore missing rules and return whether any were restored. Raises `NetworkCut` and engine errors."""
-        if self._in_vain >= IN_VAIN_MAX:
+    async def restore_rules(self) -> bool:
+        """Restore missing rules and return whether any were restored. Raises `FirewallRulesLost` and engine errors."""
+        if self._failed_repairs >= FAILED_REPAIRS_MAX:
             return False
-        cut, unseen = await _cut_off(await self._in_use()), list[str]()
+        cut, unseen = await _networks_without_rules(await self._in_use()), list[str]()
         try:
             for network in cut:
-                async with self._pods.passer_by(network):
-                    unseen += await _cut_off({network: cut[network]})
+                async with self._pods.temporary_pod(network):
+                    unseen += await _networks_without_rules({network: cut[network]})
         except EngineRefused as refused:
-            raise NetworkCut(RUNTIME_NAME, str(refused)) from None
-        self._in_vain = self._in_vain + 1 if unseen else 0
+            raise FirewallRulesLost(RUNTIME_NAME, str(refused)) from None
+        self._failed_repairs = self._failed_repairs + 1 if unseen else 0
         if unseen:
-            log.info("network_rules_not_seen", networks=", ".join(unseen), attempt=self._in_vain)
+            log.info("network_rules_not_seen", networks=", ".join(unseen), attempt=self._failed_repairs)
         return bool(cut) and not unseen
 
     async def _in_use(self) -> dict[str, Subnets]:
         addresses = self._addresses()
-        if not all(any(map(_has(address), self._known.values())) for address in addresses):
+        if not all(any(map(_contains_address(address), self._subnets_by_network.values())) for address in addresses):
             networks = await self._engine.list_networks()
-            self._known = {network.name: tuple(subnet.subnet for subnet in network.subnets) for network in networks}
+            self._subnets_by_network = {
+                network.name: tuple(subnet.subnet for subnet in network.subnets) for network in networks
+            }
         return {
             name: subnets
-            for name, subnets in self._known.items()
-            if any(_has(address)(subnets) for address in addresses)
+            for name, subnets in self._subnets_by_network.items()
+            if any(_contains_address(address)(subnets) for address in addresses)
         }
 
 
-def _has(address: str) -> Callable[[Subnets], bool]:
+def _contains_address(address: str) -> Callable[[Subnets], bool]:
     at = ip_address(address)
     return lambda subnets: any(at in ip_network(subnet) for subnet in subnets)
 
 
-async def _cut_off(networks: Mapping[str, Subnets]) -> dict[str, Subnets]:
+async def _networks_without_rules(networks: Mapping[str, Subnets]) -> dict[str, Subnets]:
     """Return the networks whose outbound rules are missing, or none if the ruleset is unreadable."""
     rules = await _ruleset() if networks else None
     if rules is None:
         return {}
-    return {name: all_ for name, all_ in networks.items() if not all(has_way_out(rules, subnet) for subnet in all_)}
+    return {
+        name: all_ for name, all_ in networks.items() if not all(has_outbound_rules(rules, subnet) for subnet in all_)
+    }
 
 
-def has_way_out(ruleset: str, subnet: str) -> bool:
+def has_outbound_rules(ruleset: str, subnet: str) -> bool:
     """Return whether the ruleset jumps to a chain for traffic from `subnet`, as all netavark versions do."""
     tables = (
-        table for table in re.split(r"^table ", ruleset, flags=re.MULTILINE) if OWN not in table.partition("{")[0]
+        table
+        for table in re.split(r"^table ", ruleset, flags=re.MULTILINE)
+        if OWN_TABLE_PREFIX not in table.partition("{")[0]
     )
     return any(f" saddr {subnet} " in line and "jump" in line for table in tables for line in table.splitlines())
 
@@ -98,7 +104,7 @@ async def _ruleset() -> str | None:
     except OSError:
         return None
     try:
-        async with asyncio.timeout(READ_WITHIN_S):
+        async with asyncio.timeout(NFT_TIMEOUT_S):
             output, _ = await process.communicate()
     except TimeoutError:
         process.kill()

@@ -3,7 +3,7 @@
 - The subnet's network is created with its first container, and again after removal (`podman network prune`).
 - The engine rejects a subnet that the host already uses. Containers then get the default network, where everything
   works except that other nodes cannot use their IPs.
-- `settle_bridges` prevents traffic to stale MAC addresses, which netavark 1.4 leaves to ARP timeouts.
+- `pin_bridge_macs` prevents traffic to stale MAC addresses, which netavark 1.4 leaves to ARP timeouts.
 """
 
 import asyncio
@@ -19,23 +19,23 @@ import structlog
 
 from swarmlet.model.service.container import HOST_GATEWAY, ContainerOptions, NetworkMode
 from swarmlet.node.runtime.interface import LOOPBACK
-from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import EngineRefused
 
 IPV6 = Path("/proc/sys/net/ipv6")
-DEFAULT = "podman"
+DEFAULT_PODMAN_NETWORK = "podman"
 """Podman's default network, which always exists."""
 
 IN_USE = "already used"
 """The engine's error for a subnet that the host already uses."""
-OWN_LINKS = "sw-"
+BRIDGE_NAME_PREFIX = "sw-"
 """Name prefix of swarmlet's bridges."""
-OWN_BRIDGE = re.compile(rf"{OWN_LINKS}\d+-\d+-\d+")
+BRIDGE_NAME_PATTERN = re.compile(rf"{BRIDGE_NAME_PREFIX}\d+-\d+-\d+")
 
 WITHOUT_IPV6 = {"net.ipv6.conf.eth0.disable_ipv6": "1"}
 """Our networks are IPv4 only. IPv6 link-local addresses would let tasks bypass network policy."""
 
-ANY_PORT = {"net.ipv4.ip_unprivileged_port_start": "0"}
+UNPRIVILEGED_PORTS_SYSCTL = {"net.ipv4.ip_unprivileged_port_start": "0"}
 """Let any user listen on low ports such as 80. Docker does this, and images rely on it."""
 
 SIOCGIFHWADDR, SIOCSIFHWADDR, IFREQ = 0x8927, 0x8924, struct.Struct("16s24x")
@@ -44,30 +44,30 @@ SIOCGIFHWADDR, SIOCSIFHWADDR, IFREQ = 0x8927, 0x8924, struct.Struct("16s24x")
 log = structlog.get_logger()
 
 
-class StackNetworks:
+class BridgeNetworks:
     """Manager of the bridge networks that this node's containers join."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: PodmanEngine) -> None:
         self._engine = engine
         self._refused: dict[str, str] = {}
         """The engine's error for each rejected subnet."""
-        self._has_told_unsettled = False
+        self._logged_pin_failure = False
 
     def sysctls(self, network: str) -> dict[str, str]:
         """Return the sysctls for a container or pod that is attached only to this network."""
-        return ANY_PORT | (WITHOUT_IPV6 if network != DEFAULT and IPV6.exists() else {})
+        return UNPRIVILEGED_PORTS_SYSCTL | (WITHOUT_IPV6 if network != DEFAULT_PODMAN_NETWORK and IPV6.exists() else {})
 
-    async def name_of(self, subnet: str) -> str:
+    async def ensure_network(self, subnet: str) -> str:
         """Return the name of a subnet's network, creating it if needed. Raises `EngineRefused`.
 
         An empty or rejected subnet gives the default network.
         """
         if not subnet:
-            return DEFAULT
+            return DEFAULT_PODMAN_NETWORK
         name = f"swarmlet-{subnet.partition('/')[0]}"
         if await self._engine.has_network(name):
             return name
-        link = OWN_LINKS + "-".join(subnet.split(".")[:3])
+        link = BRIDGE_NAME_PREFIX + "-".join(subnet.split(".")[:3])
         try:
             await self._engine.create_bridge_network(name, link, subnet)
         except EngineRefused as refused:
@@ -75,8 +75,8 @@ class StackNetworks:
             if not await self._engine.has_network(name):
                 if IN_USE not in str(refused):
                     raise
-                self._tell(subnet, str(refused))
-                return DEFAULT
+                self._log_rejected_subnet(subnet, str(refused))
+                return DEFAULT_PODMAN_NETWORK
         self._refused.pop(subnet, None)
         return name
 
@@ -92,7 +92,7 @@ class StackNetworks:
             host = next((subnet.gateway for subnet in inspected.subnets if subnet.gateway), HOST_GATEWAY)
         return [f"{name}:{host if address == HOST_GATEWAY else address}" for name, _, address in lines]
 
-    async def settle_bridges(self) -> None:
+    async def pin_bridge_macs(self) -> None:
         """Pin each of our bridges to its current MAC address. Call this after a container starts.
 
         An unpinned bridge uses a container's MAC, and when that container exits the others keep sending to it for 30 s
@@ -103,11 +103,11 @@ class StackNetworks:
             await asyncio.to_thread(_set_link_addresses)  # blocks while the kernel takes any link down
         except OSError as error:
             is_gone = error.errno == errno.ENODEV  # removed with its last container
-            if not is_gone and not self._has_told_unsettled:
-                self._has_told_unsettled = True
+            if not is_gone and not self._logged_pin_failure:
+                self._logged_pin_failure = True
                 log.warning("podman.bridge_not_settled", problem=error.strerror, hint="it needs CAP_NET_ADMIN")
 
-    def _tell(self, subnet: str, problem: str) -> None:
+    def _log_rejected_subnet(self, subnet: str, problem: str) -> None:
         if self._refused.get(subnet) != problem:
             log.warning("podman.subnet_refused", subnet=subnet, problem=problem, hint="other nodes can't use it")
         self._refused[subnet] = problem
@@ -116,5 +116,5 @@ class StackNetworks:
 def _set_link_addresses() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as kernel:
         for _, name in socket.if_nameindex():
-            if OWN_BRIDGE.fullmatch(name):
+            if BRIDGE_NAME_PATTERN.fullmatch(name):
                 fcntl.ioctl(kernel, SIOCSIFHWADDR, fcntl.ioctl(kernel, SIOCGIFHWADDR, IFREQ.pack(os.fsencode(name))))

@@ -1,4 +1,6 @@
-"""Inspect containers when they may have changed and broadcast the resulting events. The I/O shell around `Ledger`.
+"""Inspect containers when they may have changed and broadcast the resulting events.
+
+The I/O shell around `ContainerStateCache`.
 
 An inspection is triggered by one of our own calls, a process exit (seen through a pidfd within a millisecond), an
 engine event, or a listing that disagrees with the last observation. Inspections of one container never overlap, so an
@@ -26,14 +28,18 @@ from swarmlet.node.runtime.interface import (
     NoSuchContainer,
 )
 from swarmlet.node.runtime.lease_files import boot_clock_s
-from swarmlet.node.runtime.podman.answers import Event, Inspection, read
-from swarmlet.node.runtime.podman.endings import Endings
-from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import EngineRefused
-from swarmlet.node.runtime.podman.ledger import Ledger, Observation, observation_of
+from swarmlet.node.runtime.podman.exit_reasons import ExitReasonTracker
 from swarmlet.node.runtime.podman.pods import POD_CLUSTER_LABEL
-from swarmlet.node.runtime.podman.streams import lines
-from swarmlet.node.runtime.processes import ExitWatch, is_process_of
+from swarmlet.node.runtime.podman.responses import ContainerInspection, PodmanEvent, parse_response
+from swarmlet.node.runtime.podman.state_cache import (
+    ContainerObservation,
+    ContainerStateCache,
+    observation_from_inspection,
+)
+from swarmlet.node.runtime.podman.streams import read_json_lines
+from swarmlet.node.runtime.processes import ProcessExitWatcher, is_container_process
 
 LOG = structlog.get_logger()
 
@@ -41,40 +47,40 @@ RECONNECT_FIRST_S = 0.1
 RECONNECT_MAX_S = 5.0
 SETTLE_FIRST_S = 0.005
 SETTLE_MAX_S = 0.25
-SETTLE_WITHIN_S = 30.0
+SETTLE_TIMEOUT_S = 30.0
 """How long the engine may take to notice a process exit."""
 
 PROCESS_ENDED = "no such process"
 ABANDONED = "ended with its monitor (conmon), which alone would have seen how"
 
-_HINTS = ("start", "died", "remove")
+_RELEVANT_ACTIONS = ("start", "died", "remove")
 
 
-class Observer:
+class ContainerObserver:
     """Watcher that keeps container state current and emits start and exit events."""
 
     def __init__(
         self,
-        engine: Engine,
-        endings: Endings,
+        engine: PodmanEngine,
+        endings: ExitReasonTracker,
         is_ours: Callable[[Mapping[str, str]], bool],
         cluster: str,
-        began: Callable[[Observation], None],
+        began: Callable[[ContainerObservation], None],
     ) -> None:
         """`began` is called for each new run, including one that was already running when first seen."""
-        self.ledger = Ledger()
+        self.ledger = ContainerStateCache()
         self.fanout = EventFanout(connected=False)
         self._engine = engine
         self._endings = endings
         self._is_ours = is_ours
-        self._cluster, self._began = cluster, began
-        self._exits = ExitWatch(self._process_ended)
+        self._cluster, self._on_started = cluster, began
+        self._exits = ProcessExitWatcher(self._process_ended)
         self._locks: dict[ContainerId, asyncio.Lock] = {}
         self._ended: dict[ContainerId, asyncio.Event] = {}
         self._scope = TaskScope("podman observer")
         self._follower: asyncio.Task[None] | None = None
 
-    async def refresh(self, container_id: ContainerId) -> Observation:
+    async def refresh(self, container_id: ContainerId) -> ContainerObservation:
         """Inspect a container and broadcast any resulting events. Raises `NoSuchContainer`."""
         async with self._lock(container_id):
             return await self._refresh(container_id)
@@ -82,38 +88,38 @@ class Observer:
     def _lock(self, container_id: ContainerId) -> asyncio.Lock:
         return self._locks.setdefault(container_id, asyncio.Lock())
 
-    async def _refresh(self, container_id: ContainerId) -> Observation:
-        before = self.ledger.last(container_id)
+    async def _refresh(self, container_id: ContainerId) -> ContainerObservation:
+        before = self.ledger.last_observation(container_id)
         try:
             observation = await self._inspect(container_id, before)
         except NoSuchContainer:
-            self._tell(self.ledger.gone(container_id))
+            self._broadcast(self.ledger.record_removal(container_id))
             self._forget(container_id)
             raise
-        observation = await self._endings.explained(observation, before)
+        observation = await self._endings.add_exit_reason(observation, before)
         events = self.ledger.observe(observation)
         if observation.running:
             if before is None or not before.running or before.started_at != observation.started_at:
-                self._began(observation)
-                await self._endings.began(observation)
+                self._on_started(observation)
+                await self._endings.on_container_started(observation)
             is_new = self._exits.add(container_id, observation.pid)
-            if is_new and not await asyncio.to_thread(is_process_of, container_id, observation.pid):
+            if is_new and not await asyncio.to_thread(is_container_process, container_id, observation.pid):
                 self._exits.drop(container_id)
-        self._tell(events)
+        self._broadcast(events)
         return observation
 
-    async def _inspect(self, container_id: ContainerId, before: Observation | None) -> Observation:
-        inspected = await self._inspected(container_id)
+    async def _inspect(self, container_id: ContainerId, before: ContainerObservation | None) -> ContainerObservation:
+        inspected = await self._inspect_with_retry(container_id)
         booted_at = time.time() - boot_clock_s()
-        observation = observation_of(inspected, before, booted_at)
+        observation = observation_from_inspection(inspected, before, booted_at)
         if observation.running and await asyncio.to_thread(self._is_abandoned, inspected):
             # Inspect again: both processes may have just exited normally.
-            observation = observation_of(await self._inspected(container_id), before, booted_at)
+            observation = observation_from_inspection(await self._inspect_with_retry(container_id), before, booted_at)
             if observation.running:
                 return replace(observation, state=ContainerState.EXITED, exit_reason=ABANDONED, abandoned=True)
         return observation
 
-    async def _inspected(self, container_id: ContainerId) -> Inspection:
+    async def _inspect_with_retry(self, container_id: ContainerId) -> ContainerInspection:
         """Inspect with one retry: the engine reads /proc and fails if the process exits at that moment."""
         try:
             return await self._engine.inspect_container(container_id)
@@ -123,20 +129,20 @@ class Observer:
             await asyncio.sleep(SETTLE_MAX_S)
             return await self._engine.inspect_container(container_id)
 
-    def _is_abandoned(self, inspected: Inspection) -> bool:
+    def _is_abandoned(self, inspected: ContainerInspection) -> bool:
         """Return whether both the process and its conmon are gone, so the engine will never see the exit."""
         run, container_id = inspected.state, ContainerId(inspected.id)
-        if run.pid <= 0 or is_process_of(container_id, run.pid):
+        if run.pid <= 0 or is_container_process(container_id, run.pid):
             return False
-        if run.conmon_pid <= 0 or is_process_of(container_id, run.conmon_pid, named_in="cmdline"):
+        if run.conmon_pid <= 0 or is_container_process(container_id, run.conmon_pid, named_in="cmdline"):
             return False
-        return self._engine.counts_processes_as_we_do()
+        return self._engine.shares_pid_namespace()
 
-    async def wait_ended(self, container_id: ContainerId, within_s: float) -> bool:
+    async def wait_for_exit(self, container_id: ContainerId, within_s: float) -> bool:
         """Wait for a container to exit, and return whether it did within `within_s`."""
         ended = self._ended.setdefault(container_id, asyncio.Event())
         ends_at = asyncio.get_running_loop().time() + within_s
-        while (last := self.ledger.last(container_id)) is not None and last.running:
+        while (last := self.ledger.last_observation(container_id)) is not None and last.running:
             left_s = ends_at - asyncio.get_running_loop().time()
             if left_s <= 0:
                 return False
@@ -148,7 +154,7 @@ class Observer:
                     await self.refresh(container_id)
         return True
 
-    def follow(self) -> None:
+    def start_following_events(self) -> None:
         """Start following the engine's event stream, unless already started."""
         if self._follower is None:
             self._follower = self._scope.spawn(self._follow())
@@ -159,11 +165,11 @@ class Observer:
         await self._scope.close()
         self.fanout.close()
 
-    def _tell(self, events: list[ContainerEvent]) -> None:
+    def _broadcast(self, events: list[ContainerEvent]) -> None:
         for event in events:
             if event.kind is EventKind.EXITED and event.container_id in self._ended:
                 self._ended[event.container_id].set()
-            self.fanout.tell(event)
+            self.fanout.broadcast(event)
 
     def _forget(self, container_id: ContainerId) -> None:
         self._exits.drop(container_id)
@@ -172,15 +178,15 @@ class Observer:
         self._locks.pop(container_id, None)
 
     def _process_ended(self, name: str) -> None:
-        self._endings.process_ended(ContainerId(name))
-        self._scope.spawn(self._settle(ContainerId(name)))
+        self._endings.on_process_exited(ContainerId(name))
+        self._scope.spawn(self._poll_until_exit_reported(ContainerId(name)))
 
-    async def _settle(self, container_id: ContainerId) -> None:
+    async def _poll_until_exit_reported(self, container_id: ContainerId) -> None:
         """Poll a container whose process has exited until the engine reports the exit too."""
-        ended = self.ledger.last(container_id)
+        ended = self.ledger.last_observation(container_id)
         delay_s = SETTLE_FIRST_S
         with contextlib.suppress(ContainerRuntimeError, TimeoutError):
-            async with asyncio.timeout(SETTLE_WITHIN_S):
+            async with asyncio.timeout(SETTLE_TIMEOUT_S):
                 while ended is not None:
                     observation = await self.refresh(container_id)
                     if not observation.running or observation.started_at != ended.started_at:
@@ -195,29 +201,29 @@ class Observer:
         while True:
             try:
                 async with self._engine.streams.container_events(labels) as reader:
-                    self.fanout.connected()
+                    self.fanout.mark_connected()
                     delay_s = RECONNECT_FIRST_S
-                    async for line in lines(reader):
-                        self._hinted(read(Event, line))
+                    async for line in read_json_lines(reader):
+                        self._on_engine_event(parse_response(PodmanEvent, line))
                 LOG.warning("podman.events_ended")
             except ContainerRuntimeError as error:
                 LOG.warning("podman.events_lost", error=str(error), retry_s=delay_s)
-            self.fanout.disconnected()
+            self.fanout.mark_disconnected()
             await asyncio.sleep(delay_s)
             delay_s = min(delay_s * 2, RECONNECT_MAX_S)
 
-    def _hinted(self, event: Event) -> None:
+    def _on_engine_event(self, event: PodmanEvent) -> None:
         if event.action == "died" and POD_CLUSTER_LABEL in event.attributes:
-            self.fanout.tell(RESYNC)  # a pod's infra container died; a listing finds the affected members
-        if event.action not in _HINTS or not self._is_ours(event.attributes):
+            self.fanout.broadcast(RESYNC)  # a pod's infra container died; a listing finds the affected members
+        if event.action not in _RELEVANT_ACTIONS or not self._is_ours(event.attributes):
             return
         container_id, at = ContainerId(event.container), event.at_ns / 1e9
-        if self.ledger.is_news(container_id, event.action, at):
-            self._scope.spawn(self._follow_up(container_id, event.action, at))
+        if self.ledger.is_new_event(container_id, event.action, at):
+            self._scope.spawn(self._refresh_if_new(container_id, event.action, at))
 
-    async def _follow_up(self, container_id: ContainerId, action: str, at: float) -> None:
+    async def _refresh_if_new(self, container_id: ContainerId, action: str, at: float) -> None:
         """Inspect a container, unless a concurrent inspection has already seen the event."""
         with contextlib.suppress(ContainerRuntimeError):
             async with self._lock(container_id):
-                if self.ledger.is_news(container_id, action, at):
+                if self.ledger.is_new_event(container_id, action, at):
                     await self._refresh(container_id)

@@ -20,12 +20,12 @@ import structlog
 
 from swarmlet.model.ids import NodeId
 from swarmlet.node.runtime.interface import ContainerId, ContainerRuntimeError, ContainerState, NoSuchContainer
-from swarmlet.node.runtime.podman.answers import ContainerRun, Pod
-from swarmlet.node.runtime.podman.container_spec import on_bridge
-from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.container_spec import bridge_settings
+from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import EngineRefused
-from swarmlet.node.runtime.podman.ledger import Observation, state_of
-from swarmlet.node.runtime.processes import is_process_of
+from swarmlet.node.runtime.podman.responses import ContainerRunState, Pod
+from swarmlet.node.runtime.podman.state_cache import ContainerObservation, parse_container_state
+from swarmlet.node.runtime.processes import is_container_process
 
 POD_CLUSTER_LABEL = "io.swarmlet.pod.cluster"
 POD_NODE_LABEL = "io.swarmlet.pod.node"
@@ -33,10 +33,10 @@ POD_NODE_LABEL = "io.swarmlet.pod.node"
 log = structlog.get_logger()
 
 
-class Pods:
+class PodManager:
     """Manager that creates and removes this node's pods on demand."""
 
-    def __init__(self, engine: Engine, cluster: str, node_id: NodeId) -> None:
+    def __init__(self, engine: PodmanEngine, cluster: str, node_id: NodeId) -> None:
         self._engine = engine
         self._cluster = cluster
         self._node_id = node_id
@@ -46,7 +46,7 @@ class Pods:
         """Infra container id by pod id, for pods seen with running members."""
 
     @asynccontextmanager
-    async def present(self, pod: str, network: str, own: Mapping[str, Any]) -> AsyncIterator[str]:
+    async def ensure_pod(self, pod: str, network: str, own: Mapping[str, Any]) -> AsyncIterator[str]:
         """Ensure that a pod exists for the duration of the block, and yield its engine name.
 
         `network` and the extra settings in `own` apply if the pod has to be created. Raises `EngineRefused`.
@@ -62,7 +62,7 @@ class Pods:
                 raise
 
     @asynccontextmanager
-    async def passer_by(self, network: str) -> AsyncIterator[None]:
+    async def temporary_pod(self, network: str) -> AsyncIterator[None]:
         """Run an empty pod on a network for the duration of the block. Raises `EngineRefused`."""
         name = f"swarmlet-pod-for-rules-{self._node_id}"
         async with self._lock(name):
@@ -73,8 +73,8 @@ class Pods:
             finally:
                 await self._engine.remove_pod(name, force=True)
 
-    async def left(self, pod_id: str) -> None:
-        """Remove a pod if its last container has been removed. After a failure, `sweep` retries."""
+    async def on_container_removed(self, pod_id: str) -> None:
+        """Remove a pod if its last container has been removed. After a failure, `remove_empty_pods` retries."""
         try:
             pod = await self._inspect(pod_id)
             if pod is not None and pod.name.endswith(f"-{self._node_id}"):
@@ -84,7 +84,7 @@ class Pods:
             self._swept = False
             log.info("empty_pod_left", pod=pod_id, reason=str(refused))
 
-    async def sweep(self) -> None:
+    async def remove_empty_pods(self) -> None:
         """Remove empty pods, once at startup and again after a failed removal.
 
         A refused removal is logged and retried on the next call.
@@ -101,19 +101,19 @@ class Pods:
         else:
             self._swept = True
 
-    async def severed(self, members: Sequence[Observation]) -> list[Observation]:
+    async def find_disconnected_members(self, members: Sequence[ContainerObservation]) -> list[ContainerObservation]:
         """Return the running members whose pod network namespace is gone or was replaced. Raises `EngineRefused`."""
-        disconnected: list[Observation] = []
+        disconnected: list[ContainerObservation] = []
         for pod in {member.pod for member in members}:
             pod_members = [member for member in members if member.pod == pod]
-            if (infra_and_state := await self._holder(pod)) is not None:
+            if (infra_and_state := await self._inspect_infra(pod)) is not None:
                 infra, holder = infra_and_state
                 disconnected += [
-                    member for member in pod_members if await asyncio.to_thread(_is_severed, member, infra, holder)
+                    member for member in pod_members if await asyncio.to_thread(_is_disconnected, member, infra, holder)
                 ]
         return disconnected
 
-    async def _holder(self, pod_id: str) -> tuple[str, ContainerRun] | None:
+    async def _inspect_infra(self, pod_id: str) -> tuple[str, ContainerRunState] | None:
         """Return the id and state of a pod's infra container."""
         if (infra := self._infra.get(pod_id)) is None:
             pod = await self._inspect(pod_id)
@@ -150,7 +150,7 @@ class Pods:
             "name": name,
             "labels": {POD_CLUSTER_LABEL: self._cluster, POD_NODE_LABEL: self._node_id},
             "shared_namespaces": ["net"],
-            **on_bridge(network),
+            **bridge_settings(network),
         }
 
     def _lock(self, name: str) -> asyncio.Lock:
@@ -160,23 +160,23 @@ class Pods:
         return lock
 
 
-def _is_severed(member: Observation, infra: str, holder: ContainerRun) -> bool:
+def _is_disconnected(member: ContainerObservation, infra: str, holder: ContainerRunState) -> bool:
     """Return whether a member has lost its infra container's network namespace. Blocks.
 
     If the processes are not visible, a member that is older than the infra container counts as disconnected.
     """
-    if state_of(holder.status) is not ContainerState.RUNNING:
+    if parse_container_state(holder.status) is not ContainerState.RUNNING:
         return True
-    ours, theirs = _network_of(member.id, member.pid), _network_of(ContainerId(infra), holder.pid)
+    ours, theirs = _network_namespace_id(member.id, member.pid), _network_namespace_id(ContainerId(infra), holder.pid)
     if ours and theirs:
         return ours != theirs
     return (member.started_at or 0.0) < (holder.started_at or 0.0)
 
 
-def _network_of(container_id: ContainerId, pid: int) -> str:
+def _network_namespace_id(container_id: ContainerId, pid: int) -> str:
     """Return a container's network namespace id, or "" if it is unknown or has exited."""
     try:
-        return str(Path(f"/proc/{pid}/ns/net").readlink()) if is_process_of(container_id, pid) else ""
+        return str(Path(f"/proc/{pid}/ns/net").readlink()) if is_container_process(container_id, pid) else ""
     except OSError:
         return ""
 

@@ -13,12 +13,12 @@ from typing import Any
 from swarmlet.model.observed import Endpoint
 from swarmlet.model.service.container import NetworkMode
 from swarmlet.node.runtime.interface import LOOPBACK, ContainerFailed, ContainerSpec, target_ports
-from swarmlet.node.runtime.listeners import free_ports, read_from
+from swarmlet.node.runtime.listeners import free_ports, read_proc_listeners
 
 FORWARDS_LABEL = "io.swarmlet.forwards"
 
 
-def with_forwards(payload: dict[str, Any], spec: ContainerSpec) -> dict[str, Any]:
+def add_port_forwards(payload: dict[str, Any], spec: ContainerSpec) -> dict[str, Any]:
     """Add loopback port forwards to a container payload. Raises `ContainerFailed` and `OSError`."""
     template = spec.template
     if template.options.network is not NetworkMode.BRIDGE:
@@ -41,8 +41,9 @@ def forwarded_endpoints(labels: Mapping[str, str]) -> tuple[Endpoint, ...] | Non
     return tuple(Endpoint(target_port=int(target), host=LOOPBACK, port=port) for target, port in ports.items())
 
 
-def listens_inside(pid: int, port: int) -> bool:
+def is_listening_in_namespace(pid: int, port: int) -> bool:
     """Return whether `port` is listening in a process's network namespace. Blocks."""
     return any(
-        listener.port == port for listener in read_from(Path(f"/proc/{pid}/net", table) for table in ("tcp", "tcp6"))
+        listener.port == port
+        for listener in read_proc_listeners(Path(f"/proc/{pid}/net", table) for table in ("tcp", "tcp6"))
     )

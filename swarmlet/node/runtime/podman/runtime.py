@@ -21,7 +21,7 @@ from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.image_cache import KEYS_MAX
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import HealthCheck, Mount
-from swarmlet.node.runtime.cgroups import Cgroups
+from swarmlet.node.runtime.cgroups import CgroupReader
 from swarmlet.node.runtime.interface import (
     CLUSTER_LABEL,
     LOOPBACK,
@@ -33,51 +33,51 @@ from swarmlet.node.runtime.interface import (
     ContainerId,
     ContainerSpec,
     ContainerState,
+    ContainerUsage,
     ExecResult,
-    HostLacks,
+    HostResourcesExhausted,
     ImageCache,
     ImageUnavailable,
     LogLine,
     NoSuchContainer,
+    RunDiagnostics,
     RuntimeUnavailable,
-    RunVitals,
-    Used,
-    check_lacks,
-    devices_in,
-    image_check_in,
+    devices_from_labels,
+    health_check_from_labels,
+    raise_if_resources_exhausted,
 )
 from swarmlet.node.runtime.lease_files import LEASES_DIR, LeaseFiles
 from swarmlet.node.runtime.listeners import is_listening
 from swarmlet.node.runtime.podman import host_paths, images, rootless, short_names
 from swarmlet.node.runtime.podman.annotations import check_annotations
-from swarmlet.node.runtime.podman.anonymous_volumes import handed_on
-from swarmlet.node.runtime.podman.answers import Row
+from swarmlet.node.runtime.podman.anonymous_volumes import inherited_volumes
 from swarmlet.node.runtime.podman.container_spec import (
+    add_to_pod,
+    bridge_settings,
     container_payload,
-    endpoints_at,
-    in_pod,
-    name_resolution,
-    on_bridge,
+    dns_settings,
+    endpoints_from_labels,
 )
-from swarmlet.node.runtime.podman.defaults import EngineHost, with_defaults
-from swarmlet.node.runtime.podman.docker_names import DockerNames
-from swarmlet.node.runtime.podman.endings import Endings, why_not_run
-from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.defaults import EngineHost, apply_container_defaults
+from swarmlet.node.runtime.podman.docker_dns import DockerDnsRedirect
+from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, EngineRefused
-from swarmlet.node.runtime.podman.execs import Execs
+from swarmlet.node.runtime.podman.execs import ExecRunner
+from swarmlet.node.runtime.podman.exit_reasons import ExitReasonTracker, parse_exec_failure
 from swarmlet.node.runtime.podman.files import file_mounts
-from swarmlet.node.runtime.podman.guard import Guard
-from swarmlet.node.runtime.podman.host_paths import HostPaths
-from swarmlet.node.runtime.podman.ledger import Observation, state_of
-from swarmlet.node.runtime.podman.listing import ContainerListing
+from swarmlet.node.runtime.podman.guard import LeaseGuard
+from swarmlet.node.runtime.podman.host_paths import WrittenHostPaths
+from swarmlet.node.runtime.podman.listing import ContainerLister
 from swarmlet.node.runtime.podman.logs import container_log
-from swarmlet.node.runtime.podman.network_rules import NetworkRules
-from swarmlet.node.runtime.podman.networks import StackNetworks
-from swarmlet.node.runtime.podman.observer import Observer
-from swarmlet.node.runtime.podman.pods import Pods
-from swarmlet.node.runtime.podman.signed_images import SignedImages
-from swarmlet.node.runtime.podman.trust_files import TrustFiles, usual_folder
-from swarmlet.node.runtime.processes import is_process_of
+from swarmlet.node.runtime.podman.network_rules import FirewallRuleRepairer
+from swarmlet.node.runtime.podman.networks import BridgeNetworks
+from swarmlet.node.runtime.podman.observer import ContainerObserver
+from swarmlet.node.runtime.podman.pods import PodManager
+from swarmlet.node.runtime.podman.responses import ContainerSummary
+from swarmlet.node.runtime.podman.signature_policy import SignaturePolicyFiles, default_containers_config_dir
+from swarmlet.node.runtime.podman.signed_images import SignedImagePuller
+from swarmlet.node.runtime.podman.state_cache import ContainerObservation, parse_container_state
+from swarmlet.node.runtime.processes import is_container_process
 
 if TYPE_CHECKING:
     from swarmlet.node.runtime.podman.sessions.serving import PodmanSessions
@@ -86,8 +86,11 @@ log = structlog.get_logger()
 
 IMAGE_ID_DIGITS = 12
 POD_LOST = "the network that it shares with its pod ended"
-LACKS_USERS, SUBORDINATE_IDS = ("enough available IDs", "enough unused IDs"), "containers:2000000000:100000000"
-KILL_WITHIN_S = 30.0
+NO_SUBORDINATE_IDS_MESSAGES, SUBORDINATE_IDS = (
+    ("enough available IDs", "enough unused IDs"),
+    "containers:2000000000:100000000",
+)
+KILL_TIMEOUT_S = 30.0
 """A container that survives SIGKILL this long is stuck in the kernel, and the call fails."""
 
 
@@ -108,25 +111,29 @@ class PodmanRuntime:
         """`state_dir` holds leases, guards and mounted files, and belongs to this node alone."""
         self._cluster = cluster
         self._node_id = node_id
-        self._engine = Engine(socket_url, workers)
-        self._signed = SignedImages(self._engine, TrustFiles(containers_dir or usual_folder()), state_dir / "signed")
-        self._full_names = short_names.RecentFullNames(self._engine)
-        self._execs = Execs(self._engine)
+        self._engine = PodmanEngine(socket_url, workers)
+        self._signed = SignedImagePuller(
+            self._engine, SignaturePolicyFiles(containers_dir or default_containers_config_dir()), state_dir / "signed"
+        )
+        self._full_names = short_names.ImageNameCache(self._engine)
+        self._execs = ExecRunner(self._engine)
         self._sessions: PodmanSessions | None = None
-        self._paths = HostPaths(state_dir / "paths")
+        self._paths = WrittenHostPaths(state_dir / "paths")
         self._leases = LeaseFiles(state_dir / LEASES_DIR)
-        self._guard = Guard(state_dir / "guard", state_dir / LEASES_DIR)
-        self._pods = Pods(self._engine, cluster, node_id)
+        self._guard = LeaseGuard(state_dir / "guard", state_dir / LEASES_DIR)
+        self._pods = PodManager(self._engine, cluster, node_id)
         self._host: EngineHost | None = None
         self._forwards: dict[int, tuple[ContainerId, int]] = {}
         """The container and target port last seen behind each forwarded host port (`rootless`)."""
-        self._cgroups = Cgroups()
-        self._endings = Endings(self._engine, self._cgroups)
-        self._docker_names = DockerNames()
-        self._observer = Observer(self._engine, self._endings, self._is_ours, cluster, self._docker_names.began)
-        self._networks = StackNetworks(self._engine)
-        self._network_rules = NetworkRules(self._engine, self._pods, self._addresses)
-        self._listing = ContainerListing(self._engine, [f"{CLUSTER_LABEL}={cluster}", f"{NODE_LABEL}={node_id}"])
+        self._cgroups = CgroupReader()
+        self._exit_reasons = ExitReasonTracker(self._engine, self._cgroups)
+        self._dns_redirect = DockerDnsRedirect()
+        self._observer = ContainerObserver(
+            self._engine, self._exit_reasons, self._is_ours, cluster, self._dns_redirect.on_container_started
+        )
+        self._networks = BridgeNetworks(self._engine)
+        self._network_rules = FirewallRuleRepairer(self._engine, self._pods, self._addresses)
+        self._listing = ContainerLister(self._engine, [f"{CLUSTER_LABEL}={cluster}", f"{NODE_LABEL}={node_id}"])
 
     async def ping(self) -> None:
         """Check that Podman responds."""
@@ -134,18 +141,20 @@ class PodmanRuntime:
 
     async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
         """Pull an image if the policy requires it, and return its digest ("" if not pulled)."""
-        digest = await images.ensure(self._engine, image, policy)
-        await self._full_names.look_up(image)
+        digest = await images.ensure_image_present(self._engine, image, policy)
+        await self._full_names.refresh(image)
         return digest
 
     async def ensure_signed_image(self, image: str, key_pem: str) -> None:
         """Ensure that the image is present and its signature verified on this host."""
-        await self._signed.ensure(image, key_pem)
+        await self._signed.ensure_verified(image, key_pem)
 
     async def image_check(self, image: str) -> HealthCheck | None:
         """Return the HEALTHCHECK of a local image, if it has one."""
         try:
-            return images.health_check_of(await images.details(self._engine, await self._full_names.of(image)))
+            return images.parse_image_health_check(
+                await images.inspect_local_image(self._engine, await self._full_names.resolve(image))
+            )
         except EngineRefused as refused:
             raise ImageUnavailable(image, str(refused)) from None
 
@@ -157,51 +166,53 @@ class PodmanRuntime:
                 await asyncio.to_thread(self._leases.prepare, spec.task)
             return await self._create(spec)
         except OSError as error:
-            raise HostLacks(f"a task's files can't be written: {error.strerror}") from None
+            raise HostResourcesExhausted(f"a task's files can't be written: {error.strerror}") from None
 
     async def _create(self, spec: ContainerSpec) -> ContainerId:
         mounts = file_mounts(spec)
         guard: dict[str, Any] = {}
         if spec.template.exclusive:
-            mounts, guard = mounts + self._guard.mounts(spec.task), self._guard.payload()
+            mounts, guard = mounts + self._guard.mounts(spec.task), self._guard.init_settings()
         try:
-            host = self._host = self._host or await EngineHost.of(self._engine)
-            spec = replace(spec, template=with_defaults(spec.template, host.limits))
-            network = await self._networks.name_of(spec.network.subnet)
+            host = self._host = self._host or await EngineHost.detect(self._engine)
+            spec = replace(spec, template=apply_container_defaults(spec.template, host.limits))
+            network = await self._networks.ensure_network(spec.network.subnet)
             payload = {**container_payload(spec, self._cluster, self._node_id, network, mounts), **guard}
-            payload["image"] = await self._full_names.of(spec.template.image)
-            payload = rootless.with_forwards(payload, spec) if host.is_rootless else payload
+            payload["image"] = await self._full_names.resolve(spec.template.image)
+            payload = rootless.add_port_forwards(payload, spec) if host.is_rootless else payload
             if "Networks" in payload and not spec.pod:
                 payload["sysctl"] = {**self._networks.sysctls(network), **payload.get("sysctl", {})}
             if spec.template.options.extra_hosts:
                 payload["hostadd"] = await self._networks.extra_hosts(spec.template.options, network)
-            await self._make_mounted_volumes(spec.template.mounts)
-            payload["volumes"] = await self._with_predecessors(payload["volumes"], spec)
+            await self._create_driver_volumes(spec.template.mounts)
+            payload["volumes"] = await self._inherit_anonymous_volumes(payload["volumes"], spec)
             if spec.template.command == () and spec.template.entrypoint is None:
                 # The engine honours an empty command only if the entrypoint is given explicitly.
-                described = await images.details(self._engine, spec.template.image)
+                described = await images.inspect_local_image(self._engine, spec.template.image)
                 payload["entrypoint"] = list(described.entrypoint)
             try:
-                container_id = await self._make(payload, spec, network)
+                container_id = await self._create_with_mount_sources(payload, spec, network)
             except EngineRefused as refused:
                 if "already in use" not in str(refused):
                     raise
-                if await self._is_of(spec.name, spec.task):
+                if await self._belongs_to_task(spec.name, spec.task):
                     raise ContainerFailed(str(refused)) from None
                 # The name belongs to an unrelated container or to leftovers in storage. Neither is ours to remove.
                 log.warning("container_name_taken", name=spec.name, task=spec.task, reason=str(refused))
-                container_id = await self._make(
+                container_id = await self._create_with_mount_sources(
                     {**payload, "name": f"{spec.name}-{secrets.token_hex(3)}"}, spec, network
                 )
         except EngineRefused as refused:
-            check_lacks(str(refused))
+            raise_if_resources_exhausted(str(refused))
             raise ContainerFailed(_create_failure(spec, str(refused))) from None
-        self._observer.ledger.observe(Observation(container_id, spec.task, ContainerState.CREATED))
+        self._observer.ledger.observe(ContainerObservation(container_id, spec.task, ContainerState.CREATED))
         if spec.template.mounts:
-            await asyncio.to_thread(self._paths.remember, spec.template.mounts)
+            await asyncio.to_thread(self._paths.record_mounts, spec.template.mounts)
         return container_id
 
-    async def _with_predecessors(self, volumes: list[dict[str, Any]], spec: ContainerSpec) -> list[dict[str, Any]]:
+    async def _inherit_anonymous_volumes(
+        self, volumes: list[dict[str, Any]], spec: ContainerSpec
+    ) -> list[dict[str, Any]]:
         """Replace anonymous volumes with those of the slot's previous container. Raises `EngineRefused`."""
         by_task = (
             {observation.task: observation for observation in self._observer.ledger.observations()}
@@ -211,12 +222,12 @@ class PodmanRuntime:
         latest = next((by_task[task] for task in spec.predecessors if task in by_task), None)
         if latest is None or latest.running:
             return volumes
-        inherited = await handed_on(self._engine, latest.id, spec.template)
+        inherited = await inherited_volumes(self._engine, latest.id, spec.template)
         if spec.template.options.security.own_users:  # U: chown the files to the new container's user
             inherited = {at: {**volume, "Options": [*volume["Options"], "U"]} for at, volume in inherited.items()}
         return [*(volume for volume in volumes if volume["Dest"] not in inherited), *inherited.values()]
 
-    async def _make_mounted_volumes(self, mounts: Iterable[Mount]) -> None:
+    async def _create_driver_volumes(self, mounts: Iterable[Mount]) -> None:
         """Create the volumes that have `driver_opts`; the engine creates the others itself.
 
         An existing volume is kept even if its options differ, because it may hold data.
@@ -230,26 +241,28 @@ class PodmanRuntime:
                     if not await self._engine.has_volume(mount.source):
                         raise
 
-    async def _make(self, payload: dict[str, Any], spec: ContainerSpec, network: str) -> ContainerId:
+    async def _create_with_mount_sources(
+        self, payload: dict[str, Any], spec: ContainerSpec, network: str
+    ) -> ContainerId:
         """Create the container, first creating missing bind sources, which the engine reports one at a time."""
         for _ in spec.template.mounts:
             try:
-                return await self._make_at_once(payload, spec, network)
+                return await self._create_once(payload, spec, network)
             except EngineRefused as refused:
-                missed = host_paths.missed(spec.template.mounts, str(refused))
+                missed = host_paths.find_missing_mount(spec.template.mounts, str(refused))
                 if missed is None or not missed.may_be_made:
                     raise
-                await asyncio.to_thread(host_paths.make, missed)
-        return await self._make_at_once(payload, spec, network)
+                await asyncio.to_thread(host_paths.create_mount_source, missed)
+        return await self._create_once(payload, spec, network)
 
-    async def _make_at_once(self, payload: dict[str, Any], spec: ContainerSpec, network: str) -> ContainerId:
+    async def _create_once(self, payload: dict[str, Any], spec: ContainerSpec, network: str) -> ContainerId:
         if not spec.pod:
             return await self._engine.create_container(payload)
-        own = {**name_resolution(spec), "sysctl": self._networks.sysctls(network), **on_bridge(network, spec)}
-        async with self._pods.present(spec.pod, network, own) as name:
-            return await self._engine.create_container(in_pod(payload, name))
+        own = {**dns_settings(spec), "sysctl": self._networks.sysctls(network), **bridge_settings(network, spec)}
+        async with self._pods.ensure_pod(spec.pod, network, own) as name:
+            return await self._engine.create_container(add_to_pod(payload, name))
 
-    async def _is_of(self, name: str, task: TaskId) -> bool:
+    async def _belongs_to_task(self, name: str, task: TaskId) -> bool:
         """Return whether the container with this name belongs to this task."""
         try:
             labels = (await self._engine.inspect_container(name)).labels
@@ -259,7 +272,7 @@ class PodmanRuntime:
 
     async def start(self, container_id: ContainerId) -> None:
         """Start a container, checking its annotations before the first run."""
-        observation = self._observer.ledger.last(container_id) or await self._observer.refresh(container_id)
+        observation = self._observer.ledger.last_observation(container_id) or await self._observer.refresh(container_id)
         if observation.abandoned:
             # The engine believes it is running and will never start it again.
             await self.remove(container_id)
@@ -269,10 +282,10 @@ class PodmanRuntime:
                 check_annotations(await self._engine.inspect_container(container_id))
             await self._engine.start_container(container_id)
         except ContainerFailed as refused:
-            check_lacks(str(refused))
-            failure = why_not_run(str(refused))
+            raise_if_resources_exhausted(str(refused))
+            failure = parse_exec_failure(str(refused))
             raise ContainerFailed(failure[1]) if failure else refused from None
-        await self._networks.settle_bridges()
+        await self._networks.pin_bridge_macs()
         try:
             await self._observer.refresh(container_id)
         except ContainerFailed as unclear:
@@ -285,27 +298,27 @@ class PodmanRuntime:
             return
         if grace_s > 0:
             await self.send_signal(container_id, observation.stop_signal)
-            if await self._observer.wait_ended(container_id, grace_s):
+            if await self._observer.wait_for_exit(container_id, grace_s):
                 return
         await self.send_signal(container_id, signal.SIGKILL)
-        if not await self._observer.wait_ended(container_id, KILL_WITHIN_S):
-            raise ContainerFailed(f"container {container_id[:12]} did not end within {KILL_WITHIN_S:g} s of SIGKILL")
+        if not await self._observer.wait_for_exit(container_id, KILL_TIMEOUT_S):
+            raise ContainerFailed(f"container {container_id[:12]} did not end within {KILL_TIMEOUT_S:g} s of SIGKILL")
 
     async def remove(self, container_id: ContainerId) -> None:
         """Kill and remove a container, and its pod if that becomes empty."""
-        known = self._observer.ledger.last(container_id)
+        known = self._observer.ledger.last_observation(container_id)
         with suppress(NoSuchContainer):
             try:
                 await self.stop(container_id, grace_s=0)
             except ContainerFailed:
                 # The engine cannot inspect a half-removed container, but it can delete it.
-                if (last := self._observer.ledger.last(container_id)) is not None and last.running:
+                if (last := self._observer.ledger.last_observation(container_id)) is not None and last.running:
                     raise
-            known = self._observer.ledger.last(container_id) or known
+            known = self._observer.ledger.last_observation(container_id) or known
             await self._delete(container_id)
             await self._observer.refresh(container_id)
         if known is not None and known.pod:
-            await self._pods.left(known.pod)
+            await self._pods.on_container_removed(known.pod)
 
     async def _delete(self, container_id: ContainerId) -> None:
         """Delete a container. One that lost its conmon or network may need a second call."""
@@ -318,29 +331,30 @@ class PodmanRuntime:
     async def list(self) -> list[Container]:
         """List this node's containers, after cleaning up empty and broken pods."""
         try:
-            await self._pods.sweep()
-            await self._end_severed()
+            await self._pods.remove_empty_pods()
+            await self._kill_disconnected_members()
         except (ContainerFailed, NoSuchContainer) as error:
             log.warning("podman.pods_unclear", reason=str(error))
-        rows = [row for row in await self._listing.rows() if self._is_ours(row.labels)]
-        vanished = self._observer.ledger.known() - {ContainerId(row.id) for row in rows}
+        rows = [row for row in await self._listing.list_containers() if self._is_ours(row.labels)]
+        vanished = self._observer.ledger.container_ids() - {ContainerId(row.id) for row in rows}
         containers = await asyncio.gather(
-            *(self._seen(row) for row in rows), *(self._vanished(container_id) for container_id in vanished)
+            *(self._container_from_summary(row) for row in rows),
+            *(self._refresh_unlisted(container_id) for container_id in vanished),
         )
         return [container for container in containers if container is not None]
 
     def events(self) -> AsyncGenerator[ContainerEvent, None]:
         """Stream container starts and exits, with RESYNC first and after each gap."""
-        self._observer.follow()
+        self._observer.start_following_events()
         return self._observer.fanout.read()
 
     def logs(self, container_id: ContainerId, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
         """Stream a container's log lines."""
         return container_log(self._engine, self._observer, container_id, tail, follow)
 
-    async def vitals(self, container_id: ContainerId) -> RunVitals:
+    async def vitals(self, container_id: ContainerId) -> RunDiagnostics:
         """Return diagnostic data for a container without calling the engine."""
-        return await self._endings.vitals(self._observer.ledger.last(container_id))
+        return await self._exit_reasons.read_diagnostics(self._observer.ledger.last_observation(container_id))
 
     async def execute(self, container_id: ContainerId, argv: tuple[str, ...], timeout_s: float) -> ExecResult:
         """Run a command in a running container and return its exit code and output."""
@@ -356,14 +370,14 @@ class PodmanRuntime:
     async def listens(self, container_id: ContainerId, port: int) -> bool:
         """Return whether this container is the one listening on a host port."""
         owner, target = self._forwards.get(port, (None, 0))
-        if owner == container_id and (seen := self._observer.ledger.last(container_id)):
-            return await asyncio.to_thread(rootless.listens_inside, seen.pid, target)
-        return await asyncio.to_thread(is_listening, port, lambda pid: is_process_of(container_id, pid))
+        if owner == container_id and (seen := self._observer.ledger.last_observation(container_id)):
+            return await asyncio.to_thread(rootless.is_listening_in_namespace, seen.pid, target)
+        return await asyncio.to_thread(is_listening, port, lambda pid: is_container_process(container_id, pid))
 
-    async def usage(self) -> dict[TaskId, Used]:
+    async def usage(self) -> dict[TaskId, ContainerUsage]:
         """Read each running container's CPU and memory usage from its cgroup."""
         running = [seen for seen in self._observer.ledger.observations() if seen.running]
-        usages = await asyncio.to_thread(lambda: [self._cgroups.used(seen.pid, seen.id) for seen in running])
+        usages = await asyncio.to_thread(lambda: [self._cgroups.read_usage(seen.pid, seen.id) for seen in running])
         return {seen.task: used for seen, used in zip(running, usages, strict=True) if used is not None}
 
     async def image_cache(self) -> ImageCache:
@@ -371,12 +385,12 @@ class PodmanRuntime:
         local_images = await self._engine.list_images()
         volumes = await self._engine.list_volumes()
         names = (name for image in local_images for name in image.names)
-        paths = (await asyncio.to_thread(self._paths.known))[: max(0, KEYS_MAX - len(volumes))]
+        paths = (await asyncio.to_thread(self._paths.list_recent))[: max(0, KEYS_MAX - len(volumes))]
         return ImageCache(tuple(names), (*(volume.name for volume in volumes), *paths))
 
     async def mend_network(self) -> bool:
         """Restore Podman's firewall rules if they were removed, and return whether they were."""
-        return await self._network_rules.mend()
+        return await self._network_rules.restore_rules()
 
     def _addresses(self) -> Collection[str]:
         """Return the IPs of running containers on Podman networks."""
@@ -389,7 +403,7 @@ class PodmanRuntime:
             await self._sessions.close()
         await self._execs.close()
         await self._observer.close()
-        self._docker_names.close()
+        self._dns_redirect.close()
         await self._engine.close()
 
     def _is_ours(self, labels: Mapping[str, str]) -> bool:
@@ -404,28 +418,30 @@ class PodmanRuntime:
             if seen.running and not await asyncio.to_thread(_signal_process, seen, number):
                 raise refused from None
 
-    async def _end_severed(self) -> None:
+    async def _kill_disconnected_members(self) -> None:
         members = [seen for seen in self._observer.ledger.observations() if seen.running and seen.pod]
-        for seen in await self._pods.severed(members):
+        for seen in await self._pods.find_disconnected_members(members):
             log.warning("podman.pod_network_lost", task=seen.task, pod=seen.pod)
-            self._endings.blame(seen.id, POD_LOST)
+            self._exit_reasons.record_kill_reason(seen.id, POD_LOST)
             await self.send_signal(seen.id, signal.SIGKILL)
 
-    async def _seen(self, row: Row) -> Container | None:
+    async def _container_from_summary(self, row: ContainerSummary) -> Container | None:
         """Convert a list entry to a `Container`, taking its address from the last observation."""
         container_id, task = ContainerId(row.id), TaskId(row.labels[TASK_LABEL])
-        seen = self._observer.ledger.last(container_id)
-        if seen is None or not self._observer.ledger.agrees(container_id, state_of(row.state), row.started_at):
+        seen = self._observer.ledger.last_observation(container_id)
+        if seen is None or not self._observer.ledger.matches_listing(
+            container_id, parse_container_state(row.state), row.started_at
+        ):
             try:
                 seen = await self._observer.refresh(container_id)
             except NoSuchContainer:
                 return None
             except ContainerFailed as error:
                 log.warning("podman.container_unclear", container=container_id, reason=str(error))
-                state = state_of(row.state)
+                state = parse_container_state(row.state)
                 if state is ContainerState.CREATED and row.started_at > 0:  # the host has rebooted
                     state = ContainerState.EXITED
-                seen = seen or Observation(container_id, task, state, started_at=float(row.started_at))
+                seen = seen or ContainerObservation(container_id, task, state, started_at=float(row.started_at))
         forwarded = rootless.forwarded_endpoints(row.labels) if seen.running else None
         self._forwards |= {endpoint.port: (container_id, endpoint.target_port) for endpoint in forwarded or ()}
         return Container(
@@ -434,23 +450,23 @@ class PodmanRuntime:
             state=seen.state,
             exit_code=seen.exit_code,
             started_at=seen.started_at,
-            endpoints=(forwarded or endpoints_at(seen.address, row.labels)) if seen.running else (),
+            endpoints=(forwarded or endpoints_from_labels(seen.address, row.labels)) if seen.running else (),
             image=row.image,
             address=seen.address if seen.running and seen.address != LOOPBACK and forwarded is None else "",
-            devices=devices_in(row.labels),
-            image_check=image_check_in(row.labels),
+            devices=devices_from_labels(row.labels),
+            image_check=health_check_from_labels(row.labels),
             image_id=row.image_id.removeprefix("sha256:")[:IMAGE_ID_DIGITS],
             exit_reason=seen.exit_reason,
         )
 
-    async def _vanished(self, container_id: ContainerId) -> None:
+    async def _refresh_unlisted(self, container_id: ContainerId) -> None:
         """Refresh a container missing from the list: it was either removed or created after the listing."""
         with suppress(NoSuchContainer, ContainerFailed):
             await self._observer.refresh(container_id)
 
 
-def _signal_process(seen: Observation, number: int) -> bool:
-    if not is_process_of(seen.id, seen.pid):
+def _signal_process(seen: ContainerObservation, number: int) -> bool:
+    if not is_container_process(seen.id, seen.pid):
         return False
     try:
         os.kill(seen.pid, number)
@@ -460,9 +476,9 @@ def _signal_process(seen: Observation, number: int) -> bool:
 
 
 def _create_failure(spec: ContainerSpec, message: str) -> str:
-    if spec.template.options.security.own_users and any(marker in message for marker in LACKS_USERS):
+    if spec.template.options.security.own_users and any(marker in message for marker in NO_SUBORDINATE_IDS_MESSAGES):
         return f"{message}: for userns_mode: auto, add {SUBORDINATE_IDS} to this node's /etc/subuid and /etc/subgid"
-    missed = host_paths.missed(spec.template.mounts, message)
+    missed = host_paths.find_missing_mount(spec.template.mounts, message)
     if missed is None:
         return message
     return f"the source {missed.source} of the bind mount on {missed.target} does not exist on this node: put it there"

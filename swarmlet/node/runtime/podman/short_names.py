@@ -17,20 +17,20 @@ from typing import Any
 
 from swarmlet.model.image_reference import DOCKER_HUB, ImageReference
 from swarmlet.node.runtime.interface import ImageUnavailable
-from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.engine import PodmanEngine
 
 LOCAL = "localhost/"
-REMEMBERED_S = 5.0
+CACHE_TTL_S = 5.0
 _IMAGE_ID = re.compile(r"(sha256:)?[0-9a-f]{12,64}")
 
 
-def is_short(image: str) -> bool:
+def is_short_name(image: str) -> bool:
     """Return whether an image name has no registry and no digest, and is not an image id."""
     parsed = ImageReference.parse(image)
     return parsed is not None and not parsed.registry and not parsed.digest and not _IMAGE_ID.fullmatch(image)
 
 
-def full_names(image: str, settings: Iterable[Mapping[str, Any]]) -> list[str]:
+def expand_short_name(image: str, settings: Iterable[Mapping[str, Any]]) -> list[str]:
     """Return a short name's candidate full names, given the host's registries.conf and drop-ins."""
     path, colon, tag = image.partition(":")
     alias, searched = "", list[str]()
@@ -43,46 +43,46 @@ def full_names(image: str, settings: Iterable[Mapping[str, Any]]) -> list[str]:
     return [*dict.fromkeys((*([alias + colon + tag] if alias else []), LOCAL + image, *elsewhere, on_hub))]
 
 
-async def meanings(image: str) -> list[str]:
+async def candidate_names(image: str) -> list[str]:
     """Return the full names that an image name can resolve to on this host. Raises `ImageUnavailable`."""
-    if not is_short(image):
+    if not is_short_name(image):
         return [image]
-    from swarmlet.images.signing.host_settings import registries_conf
+    from swarmlet.images.signing.host_settings import load_registries_conf
 
     try:
-        return full_names(image, await asyncio.to_thread(registries_conf))
+        return expand_short_name(image, await asyncio.to_thread(load_registries_conf))
     except (OSError, ValueError, TypeError, AttributeError) as error:
         raise ImageUnavailable(image, f"this node can't read its registries.conf: {error}") from None
 
 
-async def cached(engine: Engine, image: str) -> str | None:
+async def find_local_image(engine: PodmanEngine, image: str) -> str | None:
     """Return the full name of the local image, or None. Raises `ImageUnavailable` and `EngineRefused`."""
-    for name in await meanings(image):
+    for name in await candidate_names(image):
         if await engine.has_image(name):
             return name
     return None
 
 
-async def exact(engine: Engine, image: str) -> str:
-    """Return a name that matches the intended image or nothing. Raises the same errors as `cached`."""
-    return (await cached(engine, image) or LOCAL + image) if is_short(image) else image
+async def resolve_image_name(engine: PodmanEngine, image: str) -> str:
+    """Return a name that matches the intended image or nothing. Raises the same errors as `find_local_image`."""
+    return (await find_local_image(engine, image) or LOCAL + image) if is_short_name(image) else image
 
 
-class RecentFullNames:
+class ImageNameCache:
     """Short-lived cache of resolved image names, shared by replicas that start together."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: PodmanEngine) -> None:
         self._engine = engine
-        self._found: dict[str, tuple[str, float]] = {}
+        self._entries: dict[str, tuple[str, float]] = {}
         """Full name and expiry time by short name."""
 
-    async def look_up(self, image: str) -> None:
-        """Resolve an image name and cache the result. Raises the same errors as `cached`."""
-        name, now = await exact(self._engine, image), time.monotonic()
-        self._found = {short: found for short, found in self._found.items() if now < found[1]}
-        self._found[image] = name, now + REMEMBERED_S
+    async def refresh(self, image: str) -> None:
+        """Resolve an image name and cache the result. Raises the same errors as `find_local_image`."""
+        name, now = await resolve_image_name(self._engine, image), time.monotonic()
+        self._entries = {short: found for short, found in self._entries.items() if now < found[1]}
+        self._entries[image] = name, now + CACHE_TTL_S
 
-    async def of(self, image: str) -> str:
+    async def resolve(self, image: str) -> str:
         """Return an image's full name, from the cache if it is fresh."""
-        name, until = self._found.get(image, ("", 0.0))
-        return name if time.monotonic() < until else await exact(self._engine, image)
+        name, until = self._entries.get(image, ("", 0.0))
+        return name if time.monotonic() < until else await resolve_image_name(self._engine, image)

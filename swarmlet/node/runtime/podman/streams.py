@@ -12,9 +12,9 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 import aiohttp
 
 from swarmlet.node.runtime.interface import LOG_LINE_CHARS_MAX, LogLine, RuntimeUnavailable, Stream
-from swarmlet.node.runtime.podman.answers import wall_time
 from swarmlet.node.runtime.podman.client import API_VERSION
-from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, refusal, unreachable
+from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, error_from_response, unreachable_error
+from swarmlet.node.runtime.podman.responses import parse_podman_time
 
 API_PATH = f"/v{API_VERSION}/libpod"
 CONNECTIONS_MAX = 512
@@ -38,7 +38,7 @@ class EngineStreams:
         self._is_closed = False
 
     def container_events(self, labels: Sequence[str]) -> ResponseBody:
-        """Follow the events of containers with these `key=value` labels. Read them with `lines`."""
+        """Follow the events of containers with these `key=value` labels. Read them with `read_json_lines`."""
         filters = json.dumps({"type": ["container"], "label": labels})
         return self._open("GET", "/events", {"stream": "true", "filters": filters})
 
@@ -50,11 +50,11 @@ class EngineStreams:
         return self._open("GET", f"/containers/{container}/logs", params, container=container)
 
     def pull(self, image: str) -> ResponseBody:
-        """Pull an image, even if it is present. Read the progress with `lines`."""
+        """Pull an image, even if it is present. Read the progress with `read_json_lines`."""
         return self._open("POST", "/images/pull", {"reference": image, "policy": "always"})
 
     def start_exec(self, exec_id: str) -> ResponseBody:
-        """Start a command that takes no input. Read its output with `frames`."""
+        """Start a command that takes no input. Read its output with `read_output_frames`."""
         return self._open("POST", f"/exec/{exec_id}/start", {}, body={"Detach": False, "Tty": False})
 
     def archive(self, container: str, path: str) -> ResponseBody:
@@ -91,7 +91,7 @@ class EngineStreams:
         try:
             async with self._session.request(method, url, params=params, json=body) as response:
                 if response.status >= 400:
-                    raise refusal(response.status, await response.read(), container)
+                    raise error_from_response(response.status, await response.read(), container)
                 self._responses.add(response)
                 try:
                     yield response.content
@@ -99,17 +99,17 @@ class EngineStreams:
                     self._responses.discard(response)
         except (aiohttp.ClientError, OSError) as error:
             cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
-            raise unreachable(self._socket_path, cause) from None
+            raise unreachable_error(self._socket_path, cause) from None
 
 
-async def lines(reader: aiohttp.StreamReader) -> AsyncGenerator[bytes, None]:
+async def read_json_lines(reader: aiohttp.StreamReader) -> AsyncGenerator[bytes, None]:
     """Yield the non-empty lines of a JSON lines stream."""
     while line := await reader.readline():
         if line.strip():
             yield line
 
 
-async def frames(reader: aiohttp.StreamReader) -> AsyncGenerator[tuple[Stream, bytes], None]:
+async def read_output_frames(reader: aiohttp.StreamReader) -> AsyncGenerator[tuple[Stream, bytes], None]:
     """Yield (stream, data) from multiplexed output. Each frame has a 4-byte type, a 4-byte length and the data."""
     while True:
         try:
@@ -127,9 +127,9 @@ async def frames(reader: aiohttp.StreamReader) -> AsyncGenerator[tuple[Stream, b
 async def log_lines(reader: aiohttp.StreamReader) -> AsyncGenerator[LogLine, None]:
     """Yield a container's log lines. Each frame is a timestamp, a space and a full or partial line."""
     parts: dict[Stream, tuple[float, str]] = {}
-    async for stream, content in frames(reader):
+    async for stream, content in read_output_frames(reader):
         stamp, _, text = content.decode(errors="replace").partition(" ")
-        at, begun = parts.pop(stream, (wall_time(stamp) or 0.0, ""))
+        at, begun = parts.pop(stream, (parse_podman_time(stamp) or 0.0, ""))
         text = begun + text
         if text.endswith("\n") or len(text) > LOG_LINE_CHARS_MAX:
             yield LogLine(at, stream, text.removesuffix("\n"))

@@ -14,14 +14,14 @@ import pwd
 from collections.abc import Mapping
 from pathlib import Path, PurePosixPath
 
-from swarmlet.model.service.container import ContainerOptions, NetworkMode, Security
+from swarmlet.model.service.container import ContainerOptions, NetworkMode, SecurityOptions
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.runtime.interface import ContainerFailed, ContainerSpec, ImageUnavailable
 
 SCRATCH = "scratch"
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
-_OPTIONS_PASSED_OVER = frozenset(
+_IGNORED_OPTIONS = frozenset(
     {"init", "stop_signal", "logging", "annotations", "network", "host_namespaces", "stdin_open", "cpu_shares"}
 )
 
@@ -35,9 +35,11 @@ def refuse_unsupported(template: TaskTemplate) -> None:
         "cap_drop": template.cap_drop,
     }
     named = [key for key, value in refused.items() if value]
-    unset = ContainerOptions(security=Security(may_gain_privileges=template.options.security.may_gain_privileges))
+    unset = ContainerOptions(
+        security=SecurityOptions(may_gain_privileges=template.options.security.may_gain_privileges)
+    )
     asked = ((name, getattr(template.options, name) != getattr(unset, name)) for name in ContainerOptions.model_fields)
-    named += [name for name, differs in asked if differs and name not in _OPTIONS_PASSED_OVER]
+    named += [name for name, differs in asked if differs and name not in _IGNORED_OPTIONS]
     if template.options.network is NetworkMode.NONE:
         named.append("network_mode: none")
     if named:
@@ -46,7 +48,7 @@ def refuse_unsupported(template: TaskTemplate) -> None:
         )
 
 
-def account_of(user: str) -> tuple[int, int] | None:
+def resolve_uid_gid(user: str) -> tuple[int, int] | None:
     """Resolve a Compose `user[:group]` to (uid, gid). Return None to keep the agent's identity."""
     if not user:
         return None
@@ -77,7 +79,7 @@ def _group(name: str) -> int:
         raise ContainerFailed(f"this node has no group {name}") from None
 
 
-def image_folder(images: Path, image: str) -> Path | None:
+def image_directory(images: Path, image: str) -> Path | None:
     """Return an image's directory, or None for `scratch`. Raises `ImageUnavailable` if it is missing."""
     if image == SCRATCH:
         return None
@@ -90,7 +92,7 @@ def image_folder(images: Path, image: str) -> Path | None:
     return folder
 
 
-def command_of(template: TaskTemplate) -> tuple[str, ...]:
+def build_command(template: TaskTemplate) -> tuple[str, ...]:
     """Return the entrypoint followed by the command. Raises `ContainerFailed` if both are empty."""
     command = (*(template.entrypoint or ()), *(template.command or ()))
     if not command:
@@ -98,7 +100,7 @@ def command_of(template: TaskTemplate) -> tuple[str, ...]:
     return command
 
 
-def environment_of(spec: ContainerSpec, image: Path | None, ports: Mapping[int, int]) -> dict[str, str]:
+def build_environment(spec: ContainerSpec, image: Path | None, ports: Mapping[int, int]) -> dict[str, str]:
     """Build a process's environment.
 
     `PORT_<target>` is the local port to listen on for each target port, and `PORT` is that of the first.

@@ -14,28 +14,28 @@ from asyncio.subprocess import DEVNULL, PIPE, STDOUT, Process
 from typing import Any
 
 from swarmlet.node.runtime.interface import EXEC_OUTPUT_BYTES_MAX, ExecResult, ExecTimedOut, RuntimeUnavailable
-from swarmlet.node.runtime.process.command import account_of
-from swarmlet.node.runtime.processes import MARK, end_marked
+from swarmlet.node.runtime.process.command import resolve_uid_gid
+from swarmlet.node.runtime.processes import EXEC_TAG_VARIABLE, kill_tagged_processes
 
 CANNOT_RUN = 126
 NOT_FOUND = 127
-LACKS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN)
+RESOURCE_EXHAUSTION_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN)
 
 
-async def run_beside(
+async def run_in_task_environment(
     argv: tuple[str, ...], environment: dict[str, str], working_dir: str, user: str, timeout_s: float
 ) -> ExecResult:
     """Run a command in a task's environment and return its exit code and output.
 
     As in a shell, the code is 127 if the command does not exist and 126 if it cannot be executed.
     """
-    account = account_of(user)
+    account = resolve_uid_gid(user)
     identity: dict[str, Any] = {"user": account[0], "group": account[1], "extra_groups": []} if account else {}
     name = secrets.token_hex(8)
     try:
         process = await asyncio.create_subprocess_exec(
             *argv,
-            env={**environment, MARK: name},
+            env={**environment, EXEC_TAG_VARIABLE: name},
             cwd=working_dir,
             stdin=DEVNULL,
             stdout=PIPE,
@@ -44,12 +44,12 @@ async def run_beside(
             **identity,
         )
     except asyncio.CancelledError:
-        await asyncio.to_thread(end_marked, name)  # it may already have started
+        await asyncio.to_thread(kill_tagged_processes, name)  # it may already have started
         raise
     except FileNotFoundError as error:
         return ExecResult(NOT_FOUND, f"{error.filename}: {error.strerror}")
     except OSError as error:
-        if error.errno in LACKS:
+        if error.errno in RESOURCE_EXHAUSTION_ERRNOS:
             raise RuntimeUnavailable("process", f"{argv[0]} can't be started: {error.strerror}") from None
         return ExecResult(CANNOT_RUN, f"{error.filename}: {error.strerror}")
     is_over = False
@@ -62,8 +62,8 @@ async def run_beside(
         raise ExecTimedOut(argv, timeout_s) from None
     finally:
         if not is_over:  # timed out or cancelled
-            await asyncio.to_thread(end_marked, name)
-        await _end(process)
+            await asyncio.to_thread(kill_tagged_processes, name)
+        await _kill_group(process)
     return ExecResult(exit_code if exit_code >= 0 else 128 - exit_code, output.decode(errors="replace"))
 
 
@@ -75,7 +75,7 @@ async def _output(process: Process) -> bytes:
     return bytes(output)
 
 
-async def _end(process: Process) -> None:
+async def _kill_group(process: Process) -> None:
     """Kill what remains of the command's process group, which also closes its pipe."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)

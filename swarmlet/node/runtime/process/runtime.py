@@ -22,7 +22,7 @@ from swarmlet.model.observed import Endpoint
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import HealthCheck
 from swarmlet.node.runtime.fanout import EventFanout
-from swarmlet.node.runtime.gauges import session_gauges
+from swarmlet.node.runtime.gauges import read_process_session_gauges
 from swarmlet.node.runtime.interface import (
     LOG_BYTES_MAX,
     LOOPBACK,
@@ -32,47 +32,47 @@ from swarmlet.node.runtime.interface import (
     ContainerId,
     ContainerSpec,
     ContainerState,
+    ContainerUsage,
     EventKind,
     ExecResult,
     ImageCache,
     ImageUnavailable,
     LogLine,
     NoSuchContainer,
-    RunVitals,
-    Used,
-    check_lacks,
+    RunDiagnostics,
+    raise_if_resources_exhausted,
     target_ports,
 )
-from swarmlet.node.runtime.lease_files import LEASES_DIR, UNTIL, LeaseFiles
+from swarmlet.node.runtime.lease_files import EXPIRY_FILE, LEASES_DIR, LeaseFiles
 from swarmlet.node.runtime.listeners import free_ports
 from swarmlet.node.runtime.log_files import read_lines
 from swarmlet.node.runtime.process import supervisor
 from swarmlet.node.runtime.process.command import (
-    account_of,
-    command_of,
-    environment_of,
-    image_folder,
+    build_command,
+    build_environment,
+    image_directory,
     refuse_unsupported,
+    resolve_uid_gid,
 )
-from swarmlet.node.runtime.process.exec import run_beside
-from swarmlet.node.runtime.process.folder import ContainerFolder, Run, folders_in, format_ports
-from swarmlet.node.runtime.process.supervisor import NO_LEASE, STAY
-from swarmlet.node.runtime.processes import ExitWatch, processes
+from swarmlet.node.runtime.process.exec import run_in_task_environment
+from swarmlet.node.runtime.process.state_dir import ContainerStateDir, ProcessRun, format_ports, list_container_dirs
+from swarmlet.node.runtime.process.supervisor import KEEP_CURRENT_ID, NO_LEASE
+from swarmlet.node.runtime.processes import ProcessExitWatcher, iter_processes
 
 SUPERVISOR = (sys.executable, "-I", "-S", "-E", supervisor.__file__)
 START_TIMEOUT_S = 30.0
-KILL_WITHIN_S = 30.0
+KILL_TIMEOUT_S = 30.0
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
-class _Held(Struct):
+class _TrackedContainer(Struct):
     """In-memory state of a container. Its directory is the source of truth."""
 
-    folder: ContainerFolder
+    folder: ContainerStateDir
     spec: ContainerSpec
-    run: Run | None = None
+    run: ProcessRun | None = None
     running: bool = False
     exit_code: int | None = None
     ended: asyncio.Event = field(default_factory=asyncio.Event)
@@ -90,17 +90,17 @@ class ProcessRuntime:
         self._images = images_dir
         self._cluster = cluster
         self._node_id = node_id
-        self._held: dict[ContainerId, _Held] = {}
+        self._tracked: dict[ContainerId, _TrackedContainer] = {}
         self._adopted = False
         self._fanout = EventFanout(connected=True)
-        self._exits = ExitWatch(self._supervisor_ended)
+        self._exits = ProcessExitWatcher(self._supervisor_ended)
 
     async def ping(self) -> None:
         """Do nothing, since there is no engine to check."""
 
     async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
         """Check that the image's directory exists. Nothing is pulled, whatever the policy."""
-        image_folder(self._images, image)
+        image_directory(self._images, image)
         return ""
 
     async def ensure_signed_image(self, image: str, key_pem: str) -> None:
@@ -115,18 +115,18 @@ class ProcessRuntime:
         """Validate the spec and create the container's state directory."""
         self._adopt()
         refuse_unsupported(spec.template)
-        account_of(spec.template.user)
-        if any(held.spec.name == spec.name for held in self._held.values()):
+        resolve_uid_gid(spec.template.user)
+        if any(held.spec.name == spec.name for held in self._tracked.values()):
             raise ContainerFailed(f"the container name {spec.name} is already in use")
-        folder = ContainerFolder(self._containers / secrets.token_hex(8))
+        folder = ContainerStateDir(self._containers / secrets.token_hex(8))
         try:
             folder.create(spec, self._cluster, self._node_id)
         except OSError as error:
             folder.remove()
             message = f"its folder {folder.path} can't be made: {error.strerror}"
-            check_lacks(message)
+            raise_if_resources_exhausted(message)
             raise ContainerFailed(message) from None
-        self._held[folder.id] = _Held(folder, spec)
+        self._tracked[folder.id] = _TrackedContainer(folder, spec)
         return folder.id
 
     async def start(self, container_id: ContainerId) -> None:
@@ -135,16 +135,16 @@ class ProcessRuntime:
         if held.running:
             return
         if held.starting is None:
-            held.starting = asyncio.create_task(self._start(held, *self._supervised(held)))
+            held.starting = asyncio.create_task(self._start(held, *self._supervisor_command(held)))
         if (report := await asyncio.shield(held.starting)) != "ok":
-            check_lacks(report)
+            raise_if_resources_exhausted(report)
             raise ContainerFailed(report)
 
-    async def _start(self, held: _Held, argv: tuple[str, ...], environment: dict[str, str]) -> str:
+    async def _start(self, held: _TrackedContainer, argv: tuple[str, ...], environment: dict[str, str]) -> str:
         report = await asyncio.to_thread(_launch, argv, environment)
         held.starting = None
         if report == "ok":
-            self._began(held)
+            self._on_started(held)
         return report
 
     async def stop(self, container_id: ContainerId, grace_s: float) -> None:
@@ -159,8 +159,8 @@ class ProcessRuntime:
             if await _ended_within(held, grace_s):
                 return
         _signal_group(held, signal.SIGKILL)
-        if not await _ended_within(held, KILL_WITHIN_S):
-            raise ContainerFailed(f"the process of {container_id} did not end within {KILL_WITHIN_S:g} s of SIGKILL")
+        if not await _ended_within(held, KILL_TIMEOUT_S):
+            raise ContainerFailed(f"the process of {container_id} did not end within {KILL_TIMEOUT_S:g} s of SIGKILL")
 
     async def send_signal(self, container_id: ContainerId, number: int) -> None:
         """Send a signal to the main process, if it is running."""
@@ -172,17 +172,17 @@ class ProcessRuntime:
     async def remove(self, container_id: ContainerId) -> None:
         """Kill the process and delete its state directory."""
         self._adopt()
-        held = self._held.get(container_id)
+        held = self._tracked.get(container_id)
         if held is None:
             return
         await self.stop(container_id, grace_s=0)
-        self._held.pop(container_id, None)
+        self._tracked.pop(container_id, None)
         await asyncio.to_thread(held.folder.remove)
 
     async def list(self) -> list[Container]:
         """List this node's containers."""
         self._adopt()
-        return [_seen(held) for held in self._held.values()]
+        return [_to_container(held) for held in self._tracked.values()]
 
     def events(self) -> AsyncGenerator[ContainerEvent, None]:
         """Stream process starts and exits, beginning with RESYNC."""
@@ -200,34 +200,36 @@ class ProcessRuntime:
         held = self._find(container_id)
         if not held.running or held.run is None:
             raise ContainerFailed(f"container {container_id} is not running")
-        image = image_folder(self._images, held.spec.template.image)
-        environment = environment_of(held.spec, image, held.run.ports)
-        return await run_beside(argv, environment, self._working_dir(held, image), held.spec.template.user, timeout_s)
+        image = image_directory(self._images, held.spec.template.image)
+        environment = build_environment(held.spec, image, held.run.ports)
+        return await run_in_task_environment(
+            argv, environment, self._working_dir(held, image), held.spec.template.user, timeout_s
+        )
 
     async def listens(self, container_id: ContainerId, port: int) -> bool:
         """Return True, since each process is given ports that were free."""
         return True
 
-    async def vitals(self, container_id: ContainerId) -> RunVitals:
+    async def vitals(self, container_id: ContainerId) -> RunDiagnostics:
         """Return diagnostic data for a process's current or last run."""
-        held = self._held.get(container_id)
+        held = self._tracked.get(container_id)
         if held is None or (run := held.run) is None:
-            return RunVitals()
-        gauges = await asyncio.to_thread(session_gauges, run.process.pid) if held.running else TaskGauges()
+            return RunDiagnostics()
+        gauges = await asyncio.to_thread(read_process_session_gauges, run.process.pid) if held.running else TaskGauges()
         environment = tuple(f"{name}={value}" for name, value in held.spec.template.environment.items())
-        return RunVitals(run.started_at, environment=environment, gauges=gauges)
+        return RunDiagnostics(run.started_at, environment=environment, gauges=gauges)
 
-    async def usage(self) -> dict[TaskId, Used]:
+    async def usage(self) -> dict[TaskId, ContainerUsage]:
         """Return the CPU and memory usage of each running task's session."""
         self._adopt()
-        leaders = {held.run.process.pid: held.spec.task for held in self._held.values() if held.run and held.running}
-        usages = await asyncio.to_thread(used_by_sessions, frozenset(leaders)) if leaders else {}
+        leaders = {held.run.process.pid: held.spec.task for held in self._tracked.values() if held.run and held.running}
+        usages = await asyncio.to_thread(usage_by_process_session, frozenset(leaders)) if leaders else {}
         return {leaders[pid]: used for pid, used in usages.items()}
 
     async def image_cache(self) -> ImageCache:
         """List the images in use. Nothing is ever pulled, and processes have no volumes."""
         self._adopt()
-        return ImageCache(tuple(sorted({held.spec.template.image for held in self._held.values()})), ())
+        return ImageCache(tuple(sorted({held.spec.template.image for held in self._tracked.values()})), ())
 
     async def mend_network(self) -> bool:
         """Return False, since processes use the host network and need no firewall rules."""
@@ -243,54 +245,54 @@ class ProcessRuntime:
         if self._adopted:
             return
         self._adopted = True
-        for folder in folders_in(self._containers):
+        for folder in list_container_dirs(self._containers):
             if (spec := folder.read_spec(self._cluster, self._node_id)) is not None:
-                held = self._held[folder.id] = _Held(folder, spec, folder.read_run())
+                held = self._tracked[folder.id] = _TrackedContainer(folder, spec, folder.read_run())
                 if held.run is not None:
                     held.running = True
                     self._watch(held, held.run)
 
-    def _find(self, container_id: ContainerId) -> _Held:
+    def _find(self, container_id: ContainerId) -> _TrackedContainer:
         self._adopt()
-        if container_id not in self._held:
+        if container_id not in self._tracked:
             raise NoSuchContainer(container_id)
-        return self._held[container_id]
+        return self._tracked[container_id]
 
-    def _supervised(self, held: _Held) -> tuple[tuple[str, ...], dict[str, str]]:
+    def _supervisor_command(self, held: _TrackedContainer) -> tuple[tuple[str, ...], dict[str, str]]:
         template = held.spec.template
-        image = image_folder(self._images, template.image)
-        uid, gid = account_of(template.user) or (STAY, STAY)
+        image = image_directory(self._images, template.image)
+        uid, gid = resolve_uid_gid(template.user) or (KEEP_CURRENT_ID, KEEP_CURRENT_ID)
         ports = free_ports((*target_ports(template), *(port.target for port in template.exposed_ports)))
         number = held.run.number + 1 if held.run else 1
-        lease = str(self._leases.folder_of(held.spec.task) / UNTIL) if template.exclusive else NO_LEASE
+        lease = str(self._leases.directory_for(held.spec.task) / EXPIRY_FILE) if template.exclusive else NO_LEASE
         argv = (
             *SUPERVISOR,
             *(str(held.folder.path), str(number), str(uid), str(gid), self._working_dir(held, image)),
-            *(format_ports(ports), str(LOG_BYTES_MAX), lease, *command_of(template)),
+            *(format_ports(ports), str(LOG_BYTES_MAX), lease, *build_command(template)),
         )
-        return argv, environment_of(held.spec, image, ports)
+        return argv, build_environment(held.spec, image, ports)
 
-    def _working_dir(self, held: _Held, image: Path | None) -> str:
+    def _working_dir(self, held: _TrackedContainer, image: Path | None) -> str:
         template = held.spec.template
-        return template.working_dir or str(image or held.folder.working_folder(account_of(template.user)))
+        return template.working_dir or str(image or held.folder.ensure_working_dir(resolve_uid_gid(template.user)))
 
-    def _began(self, held: _Held) -> None:
+    def _on_started(self, held: _TrackedContainer) -> None:
         held.run = held.folder.read_run()
         if held.run is None:
             raise ContainerFailed(f"its folder {held.folder.path} is gone")
         held.running, held.exit_code = True, None
         held.ended.clear()
-        self._fanout.tell(ContainerEvent(held.folder.id, held.spec.task, EventKind.STARTED))
+        self._fanout.broadcast(ContainerEvent(held.folder.id, held.spec.task, EventKind.STARTED))
         self._watch(held, held.run)
 
-    def _watch(self, held: _Held, run: Run) -> None:
+    def _watch(self, held: _TrackedContainer, run: ProcessRun) -> None:
         """Watch for the supervisor's exit, by which time the task's exit has been recorded."""
         if not self._exits.add(held.folder.id, run.supervisor.pid) or not run.supervisor.alive:
             self._exits.drop(held.folder.id)
             self._supervisor_ended(held.folder.id)
 
     def _supervisor_ended(self, name: str) -> None:
-        held = self._held.get(ContainerId(name))
+        held = self._tracked.get(ContainerId(name))
         if held is None or held.run is None:
             return
         held.running, held.exit_code = False, held.folder.read_exit_code(held.run)
@@ -298,20 +300,20 @@ class ProcessRuntime:
             # The supervisor was killed, so nothing would read the process's output or record its exit.
             _signal_group(held, signal.SIGKILL)
         held.ended.set()
-        self._fanout.tell(ContainerEvent(held.folder.id, held.spec.task, EventKind.EXITED, held.exit_code))
+        self._fanout.broadcast(ContainerEvent(held.folder.id, held.spec.task, EventKind.EXITED, held.exit_code))
 
 
-def used_by_sessions(leaders: Set[int]) -> dict[int, Used]:
+def usage_by_process_session(leaders: Set[int]) -> dict[int, ContainerUsage]:
     """Return the total CPU and memory usage of each process session, keyed by its leader's pid.
 
     One scan serves all tasks. Exited processes count once their parent has reaped them; processes that started their
     own session are missed. Shared memory counts once per process.
     """
-    used: dict[int, Used] = {}
-    for process in processes(leaders):
-        before = used.get(process.session, Used(0.0, 0))
+    used: dict[int, ContainerUsage] = {}
+    for process in iter_processes(leaders):
+        before = used.get(process.session, ContainerUsage(0.0, 0))
         cpu_s, memory_bytes = process.cpu_ticks / _TICKS_PER_S, process.memory_pages * _PAGE_BYTES
-        used[process.session] = Used(before.cpu_s + cpu_s, before.memory_bytes + memory_bytes)
+        used[process.session] = ContainerUsage(before.cpu_s + cpu_s, before.memory_bytes + memory_bytes)
     return used
 
 
@@ -332,7 +334,7 @@ def _launch(argv: tuple[str, ...], environment: dict[str, str]) -> str:
     return " ".join(done.stdout.decode(errors="replace").split()) or "its supervisor ended without a word"
 
 
-def _signal_group(held: _Held, number: int) -> None:
+def _signal_group(held: _TrackedContainer, number: int) -> None:
     if held.run is not None and held.run.process.alive:
         try:
             os.killpg(held.run.process.pid, number)
@@ -340,7 +342,7 @@ def _signal_group(held: _Held, number: int) -> None:
             return
 
 
-async def _ended_within(held: _Held, timeout_s: float) -> bool:
+async def _ended_within(held: _TrackedContainer, timeout_s: float) -> bool:
     try:
         async with asyncio.timeout(timeout_s):
             await held.ended.wait()
@@ -349,7 +351,7 @@ async def _ended_within(held: _Held, timeout_s: float) -> bool:
     return True
 
 
-def _seen(held: _Held) -> Container:
+def _to_container(held: _TrackedContainer) -> Container:
     state = ContainerState.RUNNING if held.running else ContainerState.EXITED if held.run else ContainerState.CREATED
     ports = held.run.ports if held.run and held.running else {}
     return Container(

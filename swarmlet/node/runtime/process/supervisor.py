@@ -21,10 +21,10 @@ import time
 READ_BYTES = 65_536
 LINE_BYTES_MAX = 65_536
 FAILED_TO_START = 127
-STAY = "-"
+KEEP_CURRENT_ID = "-"
 NO_LEASE = "-"
-LEASE_LOOK_MS = 250
-LAPSED = 75
+LEASE_POLL_MS = 250
+LEASE_EXPIRED_EXIT_CODE = 75
 """Must match `swarmlet.node.runtime.interface`."""
 PR_SET_PDEATHSIG = 1
 
@@ -35,9 +35,9 @@ def main(arguments: list[str]) -> None:
     if os.fork():
         os._exit(0)
     os.setsid()
-    if lease != NO_LEASE and not is_leased(lease):
-        report(b"it has no lease")
-        os._exit(LAPSED)
+    if lease != NO_LEASE and not has_valid_lease(lease):
+        report_startup_result(b"it has no lease")
+        os._exit(LEASE_EXPIRED_EXIT_CODE)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     # Blocked until there is a process group to forward it to.
@@ -47,33 +47,35 @@ def main(arguments: list[str]) -> None:
     error_read, error_write = os.pipe()
     pid = os.fork()
     if pid == 0:
-        become_task(command, working_dir, uid, gid, stdout_write, stderr_write, error_write, lease)
+        exec_task(command, working_dir, uid, gid, stdout_write, stderr_write, error_write, lease)
     for fd in (stdout_write, stderr_write, error_write):
         os.close(fd)
     with os.fdopen(error_read, "rb") as errors:
         failure = errors.read()
     if failure:
         os.waitpid(pid, 0)
-        report(failure)
+        report_startup_result(failure)
         os._exit(FAILED_TO_START)
-    signal.signal(signal.SIGTERM, lambda *_: to_group(pid, signal.SIGTERM))
+    signal.signal(signal.SIGTERM, lambda *_: signal_process_group(pid, signal.SIGTERM))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     me = os.getpid()
-    record = f"{run} {me} {start_ticks(me)} {pid} {start_ticks(pid)} {time.time():.6f} {ports or '-'}\n"
+    record = f"{run} {me} {process_start_ticks(me)} {pid} {process_start_ticks(pid)} {time.time():.6f} {ports or '-'}\n"
     try:
         replace_file(folder + "/run", record.encode())
     except OSError as error:  # disk full: a process that cannot be found again must not run
-        to_group(pid, signal.SIGKILL)
+        signal_process_group(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
-        report(f"{folder}/run can't be written: {error.strerror}".encode())
+        report_startup_result(f"{folder}/run can't be written: {error.strerror}".encode())
         os._exit(FAILED_TO_START)
-    report(b"ok")
-    exit_code = follow(pid, {stdout_read: b"o", stderr_read: b"e"}, Log(folder, int(log_bytes_max)), lease)
+    report_startup_result(b"ok")
+    exit_code = supervise_until_exit(
+        pid, {stdout_read: b"o", stderr_read: b"e"}, RotatingLog(folder, int(log_bytes_max)), lease
+    )
     replace_file(folder + "/exit", f"{run} {exit_code} {time.time():.6f}\n".encode())
     os._exit(0)
 
 
-def become_task(
+def exec_task(
     command: list[str], working_dir: str, uid: str, gid: str, stdout: int, stderr: int, error_pipe: int, lease: str
 ) -> None:
     """Set up the forked child and exec the task. Never returns.
@@ -93,14 +95,14 @@ def become_task(
         signal.pthread_sigmask(signal.SIG_SETMASK, [])
         os.chdir(working_dir)
         os.umask(0o022)  # the container default, instead of the agent's restrictive umask
-        if gid != STAY:
+        if gid != KEEP_CURRENT_ID:
             os.setgroups([int(gid)])
             os.setgid(int(gid))
-        if uid != STAY:
+        if uid != KEEP_CURRENT_ID:
             os.setuid(int(uid))
         if lease != NO_LEASE:
             die_with_parent()
-        execute(programs, command)
+        exec_first_available(programs, command)
     except OSError as error:
         about = error.filename if isinstance(error.filename, str) else command[0]
         os.write(error_pipe, f"{about}: {error.strerror}".encode())
@@ -110,7 +112,7 @@ def become_task(
         os._exit(FAILED_TO_START)
 
 
-def execute(programs: list[str], command: list[str]) -> None:
+def exec_first_available(programs: list[str], command: list[str]) -> None:
     """Exec the first usable program. Raises `OSError` if there is none."""
     denied: OSError | None = None
     for program in programs:
@@ -123,9 +125,9 @@ def execute(programs: list[str], command: list[str]) -> None:
     raise denied or FileNotFoundError(2, "No such file or directory", command[0])
 
 
-def follow(pid: int, streams: dict[int, bytes], log: "Log", lease: str) -> int:
+def supervise_until_exit(pid: int, streams: dict[int, bytes], log: "RotatingLog", lease: str) -> int:
     """Copy the task's output to its log until it exits or loses its lease, and return its exit code."""
-    look_ms = None if lease == NO_LEASE else LEASE_LOOK_MS
+    look_ms = None if lease == NO_LEASE else LEASE_POLL_MS
     unfinished = dict.fromkeys(streams, b"")
     ended = os.pidfd_open(pid)
     poll = select.poll()
@@ -133,29 +135,29 @@ def follow(pid: int, streams: dict[int, bytes], log: "Log", lease: str) -> int:
         poll.register(fd, select.POLLIN)
     alive = True
     while alive:
-        if look_ms is not None and not is_leased(lease):
+        if look_ms is not None and not has_valid_lease(lease):
             break
         for fd, _ in poll.poll(look_ms):
             if fd == ended:
                 alive = False
-            elif not copy(fd, streams[fd], unfinished, log):
+            elif not copy_output_to_log(fd, streams[fd], unfinished, log):
                 poll.unregister(fd)
     # Kill the group before waitpid frees its id for reuse.
-    to_group(pid, signal.SIGKILL)
+    signal_process_group(pid, signal.SIGKILL)
     _, status = os.waitpid(pid, 0)
     for fd, name in streams.items():
         # Drain without blocking: a grandchild that left the group may hold the pipe open.
         os.set_blocking(fd, False)
-        while copy(fd, name, unfinished, log):
+        while copy_output_to_log(fd, name, unfinished, log):
             pass
         if unfinished[fd]:
             log.write(name, unfinished[fd])
     if alive:
-        return LAPSED
+        return LEASE_EXPIRED_EXIT_CODE
     return os.WEXITSTATUS(status) if os.WIFEXITED(status) else 128 + os.WTERMSIG(status)
 
 
-def is_leased(lease: str) -> bool:
+def has_valid_lease(lease: str) -> bool:
     """Return whether the lease file is from this boot and has not expired."""
     try:
         boot_id, until = read_file(lease).split()
@@ -178,7 +180,7 @@ def die_with_parent() -> None:
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
 
-def copy(fd: int, name: bytes, unfinished: dict[int, bytes], log: "Log") -> bool:
+def copy_output_to_log(fd: int, name: bytes, unfinished: dict[int, bytes], log: "RotatingLog") -> bool:
     """Copy complete lines from a pipe to the log. Return False if no data was read."""
     try:
         data = os.read(fd, READ_BYTES)
@@ -194,7 +196,7 @@ def copy(fd: int, name: bytes, unfinished: dict[int, bytes], log: "Log") -> bool
     return bool(data)
 
 
-class Log:
+class RotatingLog:
     """A log of `TIME o|e TEXT` lines, rotated from `log` to `log.1` at half the size limit."""
 
     def __init__(self, folder: str, bytes_max: int) -> None:
@@ -223,12 +225,12 @@ class Log:
             return
 
 
-def start_ticks(pid: int) -> int:
+def process_start_ticks(pid: int) -> int:
     """Return a process's start time in clock ticks, which disambiguates reused pids."""
     return int(read_file(f"/proc/{pid}/stat").rpartition(")")[2].split()[19])
 
 
-def to_group(pid: int, number: int) -> None:
+def signal_process_group(pid: int, number: int) -> None:
     """Send a signal to a process group, if it still exists."""
     try:
         os.killpg(pid, number)
@@ -236,7 +238,7 @@ def to_group(pid: int, number: int) -> None:
         return
 
 
-def report(words: bytes) -> None:
+def report_startup_result(words: bytes) -> None:
     """Write the startup result to stdout, then redirect the standard streams to /dev/null."""
     os.write(1, words)
     nothing = os.open("/dev/null", os.O_RDWR)

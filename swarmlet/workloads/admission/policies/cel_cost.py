@@ -31,7 +31,7 @@ _LINEAR = frozenset({
 # fmt: on
 
 
-class Extent(NamedTuple):
+class SizeBound(NamedTuple):
     """An upper bound on the size of a CEL value."""
 
     lengths: tuple[int, ...] = ()
@@ -45,9 +45,9 @@ class Extent(NamedTuple):
         return self.lengths[0] if self.lengths else 0
 
     @property
-    def element(self) -> "Extent":
+    def element(self) -> "SizeBound":
         """The size bound of one element."""
-        return Extent(self.lengths[1:], self.text_bytes)
+        return SizeBound(self.lengths[1:], self.text_bytes)
 
     @property
     def steps(self) -> int:
@@ -55,26 +55,26 @@ class Extent(NamedTuple):
         return prod(max(1, each) for each in self.lengths) * (2 + self.text_bytes // BYTES_PER_STEP)
 
 
-def extent_of(value: object) -> Extent:
+def size_bound_of(value: object) -> SizeBound:
     """Return a value's size bound, rounded up to powers of two so that similar services share a cached estimate."""
     if isinstance(value, str):
-        return Extent((), _rounded(max(BYTES_PER_STEP, len(value) * (1 if value.isascii() else 4))))
+        return SizeBound((), _rounded(max(BYTES_PER_STEP, len(value) * (1 if value.isascii() else 4))))
     if isinstance(value, dict):
-        return _collection(_rounded(len(value)), [*map(extent_of, value), *map(extent_of, value.values())])
+        return _collection(_rounded(len(value)), [*map(size_bound_of, value), *map(size_bound_of, value.values())])
     if isinstance(value, list):
-        return _collection(_rounded(len(value)), [*map(extent_of, value)])
-    return Extent()
+        return _collection(_rounded(len(value)), [*map(size_bound_of, value)])
+    return SizeBound()
 
 
-def estimate(node: CelNode, variables: Mapping[str, Extent]) -> tuple[int, Extent]:
+def estimate_cel_cost(node: CelNode, variables: Mapping[str, SizeBound]) -> tuple[int, SizeBound]:
     """Return an expression's worst-case steps and result size. Raises `InvalidExpression` if the cost is unknown."""
     if node.kind is CelKind.CONSTANT:
-        return 1, Extent((), len(node.text))
+        return 1, SizeBound((), len(node.text))
     if node.kind is CelKind.IDENTIFIER:
-        return NODE_STEPS, variables.get(node.text, Extent())  # otherwise it names a type
+        return NODE_STEPS, variables.get(node.text, SizeBound())  # otherwise it names a type
     if node.kind is CelKind.COMPREHENSION:
         return _comprehension(node, variables)
-    children = [estimate(each, variables) for each in node.children]
+    children = [estimate_cel_cost(each, variables) for each in node.children]
     steps, values = NODE_STEPS + sum(steps for steps, _ in children), [value for _, value in children]
     if node.kind is CelKind.SELECT:
         return steps, values[0].element
@@ -84,25 +84,25 @@ def estimate(node: CelNode, variables: Mapping[str, Extent]) -> tuple[int, Exten
     return steps + sum(each.steps for each in values), _collection(len(values), values)
 
 
-def _comprehension(node: CelNode, variables: Mapping[str, Extent]) -> tuple[int, Extent]:
+def _comprehension(node: CelNode, variables: Mapping[str, SizeBound]) -> tuple[int, SizeBound]:
     """Estimate a macro. Its accumulator is a boolean, a count, or a list that grows equally per iteration."""
     over, condition, step = node.children
-    steps, items = estimate(over, variables)
-    inner = {**variables, node.text: items.element, ACCUMULATOR: Extent()}
-    iteration_steps, added = estimate(step, inner)
-    iteration_steps += estimate(condition, inner)[0] + items.element.steps
-    result = _collection(items.length * added.length, [added.element]) if added.lengths else Extent()
+    steps, items = estimate_cel_cost(over, variables)
+    inner = {**variables, node.text: items.element, ACCUMULATOR: SizeBound()}
+    iteration_steps, added = estimate_cel_cost(step, inner)
+    iteration_steps += estimate_cel_cost(condition, inner)[0] + items.element.steps
+    result = _collection(items.length * added.length, [added.element]) if added.lengths else SizeBound()
     copies = result.length  # the evaluator may copy the list in each iteration
     return steps + 2 * NODE_STEPS + items.length * (iteration_steps + copies), result
 
 
-def _call(node: CelNode, values: Sequence[Extent]) -> tuple[int, Extent]:
+def _call(node: CelNode, values: Sequence[SizeBound]) -> tuple[int, SizeBound]:
     linear = sum(each.steps for each in values)
     match node.text:
         case name if name in _CONSTANT_TIME:
-            return 0, Extent()
+            return 0, SizeBound()
         case name if name in _LINEAR:
-            return linear, Extent()
+            return linear, SizeBound()
         case "_?_:_" | "dyn":
             return 0, _largest(values)
         case "_[_]":
@@ -110,13 +110,13 @@ def _call(node: CelNode, values: Sequence[Extent]) -> tuple[int, Extent]:
         case "_+_":
             either, text_bytes = _largest(values), sum(each.text_bytes for each in values)
             lengths = (sum(each.length for each in values), *either.lengths[1:]) if either.lengths else ()
-            return linear, Extent(lengths, text_bytes)
+            return linear, SizeBound(lengths, text_bytes)
         case "string" | "bytes":
-            return linear, Extent((), max(NUMBER_BYTES, values[0].text_bytes))
+            return linear, SizeBound((), max(NUMBER_BYTES, values[0].text_bytes))
         case "contains":
-            return values[0].steps * values[1].steps, Extent()
+            return values[0].steps * values[1].steps, SizeBound()
         case "matches":
-            return _pattern_size(node.children[1]) * (4 + values[0].text_bytes // 8), Extent()
+            return _pattern_size(node.children[1]) * (4 + values[0].text_bytes // 8), SizeBound()
     raise InvalidExpression(f"rules can't call {node.text}()")
 
 
@@ -138,14 +138,14 @@ def _pattern_size(pattern: CelNode) -> int:
     return size * copies
 
 
-def _collection(length: int, elements: Sequence[Extent]) -> Extent:
+def _collection(length: int, elements: Sequence[SizeBound]) -> SizeBound:
     element = _largest(elements)
-    return Extent((length, *element.lengths), element.text_bytes)
+    return SizeBound((length, *element.lengths), element.text_bytes)
 
 
-def _largest(values: Sequence[Extent]) -> Extent:
+def _largest(values: Sequence[SizeBound]) -> SizeBound:
     lengths = zip_longest(*(each.lengths for each in values), fillvalue=0)
-    return Extent(tuple(map(max, lengths)), max((each.text_bytes for each in values), default=0))
+    return SizeBound(tuple(map(max, lengths)), max((each.text_bytes for each in values), default=0))
 
 
 def _rounded(size: int) -> int:

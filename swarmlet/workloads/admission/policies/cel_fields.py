@@ -7,7 +7,7 @@ variables, never their values.
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from swarmlet.model.spec import ServiceSpec, autoscaled
+from swarmlet.model.spec import ServiceSpec, get_autoscale_settings
 
 _TEXTS, _PAIRS, _RECORDS = "list<string>", "map<string,string>", "list<map<string,dyn>>"
 
@@ -41,7 +41,7 @@ def _volumes(spec: ServiceSpec) -> object:
 
 
 def _replicas_max(spec: ServiceSpec) -> int:
-    scaling = autoscaled(spec)
+    scaling = get_autoscale_settings(spec)
     return scaling.replicas_max if scaling else spec.replicas
 
 

@@ -16,13 +16,13 @@ from typing import NamedTuple
 
 from cel_expr_python import cel
 
-from swarmlet.errors import one_line
+from swarmlet.errors import escape_unprintable
+from swarmlet.model.encrypted_fields import SensitiveField, get_field_ciphertexts
 from swarmlet.model.policy import CelRule
-from swarmlet.model.sealed_fields import PrivateField, sealed_texts
 from swarmlet.model.spec import ServiceSpec
-from swarmlet.workloads.admission.policies.cel_cost import Extent, estimate, extent_of
+from swarmlet.workloads.admission.policies.cel_cost import SizeBound, estimate_cel_cost, size_bound_of
 from swarmlet.workloads.admission.policies.cel_fields import FIELDS
-from swarmlet.workloads.admission.policies.cel_tree import CelKind, CelNode, InvalidExpression, tree_of
+from swarmlet.workloads.admission.policies.cel_tree import CelKind, CelNode, InvalidExpression, decode_cel_tree
 from swarmlet.workloads.admission.policies.standards import RuleViolation
 
 STEPS_MAX = 100_000
@@ -40,21 +40,21 @@ class _CompiledRule(NamedTuple):
     variables: tuple[str, ...]
 
 
-def check_rules(rules: Sequence[CelRule]) -> None:
+def validate_cel_rules(rules: Sequence[CelRule]) -> None:
     """Raise `InvalidExpression` unless all rules compile and together fit the budget for a small service."""
-    small = {name: Extent((4,) * kind.count("<"), 32) for name, kind in _TYPES.items()}
-    if sum(estimate(_compiled(each.expression).tree, small)[0] for each in rules) > STEPS_MAX:
+    small = {name: SizeBound((4,) * kind.count("<"), 32) for name, kind in _TYPES.items()}
+    if sum(estimate_cel_cost(_compiled(each.expression).tree, small)[0] for each in rules) > STEPS_MAX:
         raise InvalidExpression(f"the rules would be over their budget of {STEPS_MAX:,} steps, write fewer loops")
 
 
-def compile_ahead(expressions: Iterable[str]) -> None:
+def precompile_rules(expressions: Iterable[str]) -> None:
     """Compile expressions into the cache, ignoring invalid ones."""
     for each in expressions:
-        with suppress(InvalidExpression):  # `violations` reports it
+        with suppress(InvalidExpression):  # `evaluate_cel_rules` reports it
             _compiled(each)
 
 
-def violations(rules: Sequence[CelRule], stack: str, spec: ServiceSpec) -> Iterator[tuple[str, RuleViolation]]:
+def evaluate_cel_rules(rules: Sequence[CelRule], stack: str, spec: ServiceSpec) -> Iterator[tuple[str, RuleViolation]]:
     """Evaluate the rules for a service and yield (rule name, violation) pairs."""
     compiled: list[tuple[CelRule, _CompiledRule]] = []
     for rule in rules:
@@ -64,10 +64,12 @@ def violations(rules: Sequence[CelRule], stack: str, spec: ServiceSpec) -> Itera
             yield rule.name, RuleViolation("", f"this release can't run the rule ({error}); upgrade this node")
     names = {name for _, each in compiled for name in each.variables}
     values = {name: stack if name == STACK else FIELDS[name].read(spec) for name in names}
-    extent = {name: extent_of(value) for name, value in values.items()}.__getitem__
+    extent = {name: size_bound_of(value) for name, value in values.items()}.__getitem__
     costs = [_steps(rule.expression, *map(extent, each.variables)) for rule, each in compiled]
     activation, spent = _environment().Activation(values), 0
-    sealed = {f"service.{each}" for each in sealed_texts(spec.template) if each is not PrivateField.ENVIRONMENT}
+    sealed = {
+        f"service.{each}" for each in get_field_ciphertexts(spec.template) if each is not SensitiveField.ENVIRONMENT
+    }
     for place in sorted(range(len(costs)), key=costs.__getitem__):
         (rule, each), spent = compiled[place], spent + costs[place]
         if spent > STEPS_MAX:
@@ -89,8 +91,12 @@ def _problem(rule: CelRule, program: cel.Expression, activation: cel.Activation)
         result = error
     if result is True:
         return ""
-    message = rule.message or f"write it so that this holds: {one_line(rule.expression)[:ERROR_CHARS_MAX]}"
-    return message if result is False else f"the rule fails ({one_line(str(result)[:ERROR_CHARS_MAX])}); {message}"
+    message = rule.message or f"write it so that this holds: {escape_unprintable(rule.expression)[:ERROR_CHARS_MAX]}"
+    return (
+        message
+        if result is False
+        else f"the rule fails ({escape_unprintable(str(result)[:ERROR_CHARS_MAX])}); {message}"
+    )
 
 
 @cache
@@ -108,15 +114,17 @@ def _compiled(expression: str) -> _CompiledRule:
         raise InvalidExpression(first[:ERROR_CHARS_MAX]) from error
     if program.return_type() != cel.Type.BOOL:
         raise InvalidExpression("it is neither true nor false, write a comparison")
-    tree = tree_of(program.serialize(), is_checked=True)
-    estimate(tree, {})
+    tree = decode_cel_tree(program.serialize(), is_checked=True)
+    estimate_cel_cost(tree, {})
     names = (each.text for each in tree.walk() if each.kind is CelKind.IDENTIFIER)
     return _CompiledRule(program, tree, tuple(dict.fromkeys(name for name in names if name in _TYPES)))
 
 
 def _check_syntax(expression: str) -> None:
     """Reject constructs that could overload the type checker: each `.map(x, {x: x})` doubles a type's size."""
-    nodes = [*tree_of(_environment().compile(expression, disable_check=True).serialize(), is_checked=False).walk()]
+    nodes = [
+        *decode_cel_tree(_environment().compile(expression, disable_check=True).serialize(), is_checked=False).walk()
+    ]
     for node in nodes:
         if node.kind is CelKind.MAP and any(key.kind is not CelKind.CONSTANT for key in node.children[::2]):
             raise InvalidExpression("write the keys of a map as literals")
@@ -127,7 +135,7 @@ def _check_syntax(expression: str) -> None:
 
 
 @lru_cache(ESTIMATES_KEPT_MAX)
-def _steps(expression: str, *extents: Extent) -> int:
+def _steps(expression: str, *extents: SizeBound) -> int:
     found = _compiled(expression)
     reading = sum(each.steps for each in extents)
-    return reading + estimate(found.tree, dict(zip(found.variables, extents, strict=True)))[0]
+    return reading + estimate_cel_cost(found.tree, dict(zip(found.variables, extents, strict=True)))[0]

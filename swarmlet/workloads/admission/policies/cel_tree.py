@@ -52,7 +52,7 @@ class CelNode(Struct, frozen=True):
             yield from child.walk()
 
 
-def tree_of(serialized: bytes, *, is_checked: bool) -> CelNode:
+def decode_cel_tree(serialized: bytes, *, is_checked: bool) -> CelNode:
     """Decode a `CheckedExpr` or `ParsedExpr` wrapped in a protobuf `Any`. Raises `InvalidExpression`."""
     whole = _fields(_fields(serialized)[2][0])
     return _node(whole[4 if is_checked else 2][0], 0)

@@ -18,22 +18,22 @@ from swarmlet.model.transaction import Compare, Delete, Transaction, put
 from swarmlet.workloads.admission.policies.cel_extra import NEEDS_CEL, missing_cel_message
 from swarmlet.workloads.admission.policies.cel_tree import InvalidExpression
 from swarmlet.workloads.admission.policies.enforcement import BUILT_IN_RULES, effective_policy, stored_policy
-from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind, Refused, unknown
+from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind, Refused, not_found_error
 
 EXPRESSIONS_CHARS_MAX = 20_000
 """Per policy, because a new leader compiles all rules on first use."""
 Named = TypeVar("Named", CelRule, ImageSigner)
 
 
-def configure(state: ClusterState, scope: str, **settings: object) -> Transaction:
+def configure_policy(state: ClusterState, scope: str, **settings: object) -> Transaction:
     """Set a policy's level, allowed registries or requirements. None restores the inherited value."""
-    return _written(state, scope, f"set {', '.join(settings)}", **settings)
+    return _update_policy(state, scope, f"set {', '.join(settings)}", **settings)
 
 
 def add_rule(state: ClusterState, scope: str, rule: CelRule) -> Transaction:
     """Validate a CEL rule and add it to a policy, replacing one of the same name."""
     try:
-        from swarmlet.workloads.admission.policies.cel_rules import check_rules
+        from swarmlet.workloads.admission.policies.cel_rules import validate_cel_rules
     except ImportError as error:
         refusal = AdmissionRefusal(NEEDS_CEL, POLICIES + scope, missing_cel_message(state), RefusalKind.IN_THE_WAY)
         raise Refused(refusal) from error
@@ -43,53 +43,53 @@ def add_rule(state: ClusterState, scope: str, rule: CelRule) -> Transaction:
     if sum(len(each.expression) for each in rules) > EXPRESSIONS_CHARS_MAX:
         raise _invalid(scope, f"a policy's rules have at most {EXPRESSIONS_CHARS_MAX:,} characters, remove some")
     try:
-        check_rules(rules if scope == CLUSTER_SCOPE else rules + stored_policy(state, CLUSTER_SCOPE).rules)
+        validate_cel_rules(rules if scope == CLUSTER_SCOPE else rules + stored_policy(state, CLUSTER_SCOPE).rules)
     except InvalidExpression as error:
         raise _invalid(scope, f"rule {rule.name}: {error}") from error
-    return _written(state, scope, f"add the rule {rule.name}", rules=rules)
+    return _update_policy(state, scope, f"add the rule {rule.name}", rules=rules)
 
 
 def remove_rule(state: ClusterState, scope: str, name: str) -> Transaction:
     """Remove a CEL rule from a policy by name."""
     rules = _without(stored_policy(state, scope).rules, name, "rule", scope)
-    return _written(state, scope, f"remove the rule {name}", rules=rules)
+    return _update_policy(state, scope, f"remove the rule {name}", rules=rules)
 
 
 def add_signer(state: ClusterState, scope: str, signer: ImageSigner) -> Transaction:
     """Add a trusted image signer to a policy, replacing one of the same name."""
     signers = _with(stored_policy(state, scope).signers, signer)
-    return _written(state, scope, f"add the signer {signer.name}", signers=signers)
+    return _update_policy(state, scope, f"add the signer {signer.name}", signers=signers)
 
 
 def remove_signer(state: ClusterState, scope: str, name: str) -> Transaction:
     """Remove a trusted image signer from a policy by name."""
     signers = _without(stored_policy(state, scope).signers, name, "signer", scope)
-    return _written(state, scope, f"remove the signer {name}", signers=signers)
+    return _update_policy(state, scope, f"remove the signer {name}", signers=signers)
 
 
-def allow(state: ClusterState, stack: str, wanted: PolicyException) -> Transaction:
+def grant_policy_exception(state: ClusterState, stack: str, wanted: PolicyException) -> Transaction:
     """Grant a stack or service an exception from a rule, replacing any existing one."""
     if stack == CLUSTER_SCOPE:
         raise _invalid(stack, "an exception is for a stack or a service, name one")
     policy = effective_policy(state, stack)
     known = [*(each.name for each in policy.rules), *BUILT_IN_RULES]
     if wanted.rule not in known:
-        raise unknown("rule", POLICIES + stack, wanted.rule, known)
+        raise not_found_error("rule", POLICIES + stack, wanted.rule, known)
     others = (each for each in policy.exceptions if (each.rule, each.service) != (wanted.rule, wanted.service))
-    return _written(state, stack, f"allow {wanted.rule}, owner {wanted.owner}", exceptions=(*others, wanted))
+    return _update_policy(state, stack, f"allow {wanted.rule}, owner {wanted.owner}", exceptions=(*others, wanted))
 
 
-def revoke(state: ClusterState, stack: str, service: str, rule: str) -> Transaction:
+def revoke_policy_exception(state: ClusterState, stack: str, service: str, rule: str) -> Transaction:
     """Remove a stack's or service's exception from a rule."""
     before = stored_policy(state, stack).exceptions
     after = tuple(each for each in before if (each.rule, each.service) != (rule, service))
     if after == before:
         known = [f"{each.rule} for {each.service or 'the stack'}" for each in before]
-        raise unknown("exception", POLICIES + stack, f"{rule} for {service or 'the stack'}", known)
-    return _written(state, stack, f"revoke the exception from {rule}", exceptions=after)
+        raise not_found_error("exception", POLICIES + stack, f"{rule} for {service or 'the stack'}", known)
+    return _update_policy(state, stack, f"revoke the exception from {rule}", exceptions=after)
 
 
-def _written(state: ClusterState, scope: str, what: str, /, **changes: object) -> Transaction:
+def _update_policy(state: ClusterState, scope: str, what: str, /, **changes: object) -> Transaction:
     before = stored_policy(state, scope)
     after = before.model_copy(update=changes)
     if before.key in state.unreadable:
@@ -112,7 +112,7 @@ def _with(entries: Sequence[Named], added: Named) -> tuple[Named, ...]:
 
 def _without(entries: Sequence[Named], name: str, what: str, scope: str) -> tuple[Named, ...]:
     if name not in (names := [each.name for each in entries]):
-        raise unknown(what, POLICIES + scope, name, names)
+        raise not_found_error(what, POLICIES + scope, name, names)
     return tuple(each for each in entries if each.name != name)
 
 

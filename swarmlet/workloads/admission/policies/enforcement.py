@@ -12,7 +12,6 @@ from functools import cached_property
 
 from msgspec import Struct
 
-from swarmlet.model.bonds import as_stored
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.policy import (
@@ -22,16 +21,17 @@ from swarmlet.model.policy import (
     SecurityLevel,
     SecurityPolicy,
 )
-from swarmlet.model.spec import MountKind, ServiceSpec, StackSpec, autoscaled
+from swarmlet.model.revision_links import link_service_revisions
+from swarmlet.model.spec import MountKind, ServiceSpec, StackSpec, get_autoscale_settings
 from swarmlet.model.state import ClusterState
-from swarmlet.workloads.admission.change import NOTHING_KNOWN, AdmissionContext, Review
+from swarmlet.workloads.admission.change import EMPTY_ADMISSION_CONTEXT, AdmissionContext, AdmissionReview
 from swarmlet.workloads.admission.policies.cel_extra import NEEDS_CEL, missing_cel_message
 from swarmlet.workloads.admission.policies.requirements import (
     REGISTRIES,
     REQUIREMENTS,
     SIGNATURE,
-    from_registries,
-    signed,
+    check_allowed_registries,
+    check_image_signature,
 )
 from swarmlet.workloads.admission.policies.standards import (
     HOST_PATHS,
@@ -39,8 +39,8 @@ from swarmlet.workloads.admission.policies.standards import (
     LEVELS,
     RESTRICTED,
     RuleViolation,
+    check_extra_hosts,
     host_path_of,
-    opened_nodes,
 )
 from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind
 
@@ -63,7 +63,7 @@ class PolicyFinding(Struct, frozen=True):
         """Return whether an unexpired exception covers this violation."""
         return self.exception is not None and now < self.exception.ends_at
 
-    def refusal(self) -> AdmissionRefusal:
+    def to_refusal(self) -> AdmissionRefusal:
         """Build the admission refusal for this violation."""
         if not self.is_evaluated:
             message = f"'{self.service}' is under the policy rule {self.rule}, but {self.message}"
@@ -96,7 +96,7 @@ def effective_policy(state: ClusterState, stack: str) -> SecurityPolicy:
     )
 
 
-def rules_to_run(state: ClusterState) -> int:
+def count_cel_evaluations(state: ClusterState) -> int:
     """Count the CEL rule evaluations needed to check every service once."""
     rules = {scope: len(each.value.rules) for scope, each in state.tables[POLICIES].objects.items() if each.value.rules}
     of_stacks = sum(
@@ -111,12 +111,12 @@ class PolicyChecker(Struct, frozen=True, dict=True):
     """A checker of services against the security policies in a cluster state."""
 
     state: ClusterState
-    context: AdmissionContext = NOTHING_KNOWN
+    context: AdmissionContext = EMPTY_ADMISSION_CONTEXT
 
     def findings(self, id_: ServiceId, spec: ServiceSpec) -> Iterator[PolicyFinding]:
         """Yield a service's violations of built-in and CEL rules, including those with exceptions."""
         policy = effective_policy(self.state, id_.partition(".")[0])
-        spec = self._opened(id_, spec) if policy.rules else spec
+        spec = self._decrypted(id_, spec) if policy.rules else spec
 
         def finding(rule: str, violation: RuleViolation, *, is_evaluated: bool = True) -> PolicyFinding:
             granted = (each for each in policy.exceptions if each.rule == rule and each.service in ("", spec.name))
@@ -132,19 +132,19 @@ class PolicyChecker(Struct, frozen=True, dict=True):
             missing = RuleViolation("", missing_cel_message(self.state))
             yield from (finding(rule.name, missing, is_evaluated=False) for rule in policy.rules)
         else:
-            yield from (finding(*found) for found in cel_rules.violations(policy.rules, policy.scope, spec))
+            yield from (finding(*found) for found in cel_rules.evaluate_cel_rules(policy.rules, policy.scope, spec))
 
-    def of_running(self, is_wanted: Callable[[str], bool] = lambda _stack: True) -> Iterator[PolicyFinding]:
+    def audit_running_services(self, is_wanted: Callable[[str], bool] = lambda _stack: True) -> Iterator[PolicyFinding]:
         """Yield the violations of all deployed services in the stacks that `is_wanted` selects."""
         for id_, each in sorted(self.state.services.items()):
             if is_wanted(each.value.stack):
                 yield from self.findings(id_, each.value.spec)
 
-    def _opened(self, id_: ServiceId, spec: ServiceSpec) -> ServiceSpec:
+    def _decrypted(self, id_: ServiceId, spec: ServiceSpec) -> ServiceSpec:
         """Decrypt the template for CEL rules, which read commands and label values. Built-in rules read only names."""
-        if self.state.unseal is None:
+        if self.state.decrypt_template is None:
             return spec
-        template = spec.template.model_copy(update=self.state.unseal(self.state, id_, spec.template))
+        template = spec.template.model_copy(update=self.state.decrypt_template(self.state, id_, spec.template))
         return spec.model_copy(update={"template": template})
 
     def _built_in_violations(self, policy: SecurityPolicy, spec: ServiceSpec) -> Iterator[tuple[str, RuleViolation]]:
@@ -154,9 +154,11 @@ class PolicyChecker(Struct, frozen=True, dict=True):
         if HOST_PATHS in checks:
             yield from ((HOST_PATHS, found) for found in self._borrowed_host_paths(spec))
         if HOST_PORTS in checks:
-            yield from ((HOST_PORTS, found) for found in opened_nodes(spec, self.context.addresses))
-        yield from ((REGISTRIES, found) for found in from_registries(spec, policy.registries or ()))
-        yield from ((SIGNATURE, found) for found in signed(spec, policy.signers, self.context.unverified))
+            yield from ((HOST_PORTS, found) for found in check_extra_hosts(spec, self.context.addresses))
+        yield from ((REGISTRIES, found) for found in check_allowed_registries(spec, policy.registries or ()))
+        yield from (
+            (SIGNATURE, found) for found in check_image_signature(spec, policy.signers, self.context.unverified)
+        )
 
     def _borrowed_host_paths(self, spec: ServiceSpec) -> Iterator[RuleViolation]:
         """Flag volumes that another mount binds to a host path: the engine keeps a volume's original options."""
@@ -171,34 +173,36 @@ class PolicyChecker(Struct, frozen=True, dict=True):
         return {each.source for each in mounts if each.driver_options and host_path_of(each)}
 
 
-def policies_allow_it(review: Review) -> Iterator[AdmissionRefusal]:
+def check_security_policies(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject changed services that violate a security policy without a valid exception."""
-    judged = _judged(review)
+    judged = _services_to_check(review)
     for key in sorted(policy_keys(review) & review.state.unreadable.keys()) if judged else ():
         message = f"a newer release wrote {key}: upgrade this node, or ask another one"
         yield AdmissionRefusal("needs-upgrade", key, message, RefusalKind.IN_THE_WAY)
     checker = PolicyChecker(review.state, review.context)
     for id_, spec in judged.items():
-        yield from (each.refusal() for each in checker.findings(id_, spec) if not each.is_allowed(review.now))
+        yield from (each.to_refusal() for each in checker.findings(id_, spec) if not each.is_allowed(review.now))
 
 
-def policy_keys(review: Review) -> set[str]:
+def policy_keys(review: AdmissionReview) -> set[str]:
     """Return the store keys of the policies that apply to a change, whether or not they exist."""
     return {POLICIES + scope for id_ in review.change.services for scope in (CLUSTER_SCOPE, id_.partition(".")[0])}
 
 
-def _judged(review: Review) -> dict[ServiceId, ServiceSpec]:
+def _services_to_check(review: AdmissionReview) -> dict[ServiceId, ServiceSpec]:
     state, change = review.state, review.change
     if change.restarts or change.rotates_to or not change.services:
         return {}
     wanted = dict(change.services)
-    if change.declares:
-        stack = as_stored(StackSpec(name=change.declares, services={each.name: each for each in wanted.values()}))
+    if change.deployed_stack:
+        stack = link_service_revisions(
+            StackSpec(name=change.deployed_stack, services={each.name: each for each in wanted.values()})
+        )
         wanted = {id_: stack.services[each.name] for id_, each in wanted.items()}
     judged = {}
     for id_, spec in wanted.items():
         stored = state.services.get(id_)
-        keeps_replicas = change.declares is not None and autoscaled(spec) is not None
+        keeps_replicas = change.deployed_stack is not None and get_autoscale_settings(spec) is not None
         grows = stored is not None and spec.replicas > stored.value.spec.replicas and not keeps_replicas
         if stored is None or grows or _declared(spec) != _declared(stored.value.spec):
             judged[id_] = spec

@@ -6,18 +6,18 @@ from datetime import UTC, datetime
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission.policies.enforcement import stored_policy
-from swarmlet.workloads.admission.refusals import named
+from swarmlet.workloads.admission.refusals import format_name_list
 
 WARNED_BEFORE_S = 7 * 24 * 3600
 
 
-def gaps(observed: ObservedState) -> Iterator[str]:
+def unconfined_node_warnings(observed: ObservedState) -> Iterator[str]:
     """Yield a warning if nodes run tasks as plain processes, which no security level confines."""
     if bare := sorted(each.name for each in observed.nodes.values() if each.facts and each.facts.runtime == "process"):
-        yield f"no level confines tasks on {named(bare)}: they are plain processes there"
+        yield f"no level confines tasks on {format_name_list(bare)}: they are plain processes there"
 
 
-def ending_exceptions(state: ClusterState, stack: str, now: float) -> Iterator[str]:
+def expiring_exception_warnings(state: ClusterState, stack: str, now: float) -> Iterator[str]:
     """Yield a warning for each of the stack's policy exceptions that has expired or does so within a week."""
     for each in stored_policy(state, stack).exceptions:
         if each.ends_at < now + WARNED_BEFORE_S:

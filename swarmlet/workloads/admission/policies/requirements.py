@@ -6,42 +6,44 @@ Signatures are not verified here. A deploy does that before admission and record
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from swarmlet.errors import shown
+from swarmlet.errors import quote_for_message
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.policy import ImageSigner, PolicyRequirement
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import RestartCondition, ServiceSpec
 from swarmlet.workloads.admission.policies.standards import PolicyCheck, RuleViolation
-from swarmlet.workloads.admission.refusals import named
+from swarmlet.workloads.admission.refusals import format_name_list
 
 REGISTRIES, SIGNATURE = "registries", "signature"
 
 
-def from_registries(spec: ServiceSpec, allowed: Sequence[str]) -> Iterator[RuleViolation]:
+def check_allowed_registries(spec: ServiceSpec, allowed: Sequence[str]) -> Iterator[RuleViolation]:
     """Yield a violation if the image is outside the allowed registries. An empty list allows all."""
     image = ImageReference.parse(spec.template.image)
     if allowed and (image is None or not any(map(image.is_within, allowed))):
-        instead = f"write the full name of an image below {named(allowed)}"
-        yield RuleViolation("image", f"{shown(spec.template.image)} names no allowed registry; {instead}")
+        instead = f"write the full name of an image below {format_name_list(allowed)}"
+        yield RuleViolation("image", f"{quote_for_message(spec.template.image)} names no allowed registry; {instead}")
 
 
-def signers_of(image: ImageReference, signers: Sequence[ImageSigner]) -> list[ImageSigner]:
+def signers_for_image(image: ImageReference, signers: Sequence[ImageSigner]) -> list[ImageSigner]:
     """Return the signers that apply to an image. A signature from any one of them suffices."""
     return [each for each in signers if each.images is None or image.is_within(each.images)]
 
 
-def signed(spec: ServiceSpec, signers: Sequence[ImageSigner], unverified: Mapping[str, str]) -> Iterator[RuleViolation]:
+def check_image_signature(
+    spec: ServiceSpec, signers: Sequence[ImageSigner], unverified: Mapping[str, str]
+) -> Iterator[RuleViolation]:
     """Yield a violation if the image lacks a required signature. `unverified` maps images to verification errors."""
     if not signers:
         return
     template, image = spec.template, ImageReference.parse(spec.template.image)
     if image is None or not image.registry:
         # A host could resolve a short name or an id to an image that needs a signature.
-        yield RuleViolation("image", f"{shown(template.image)} names no registry; write REGISTRY/NAME:TAG")
-    elif wanted := signers_of(image, signers):
+        yield RuleViolation("image", f"{quote_for_message(template.image)} names no registry; write REGISTRY/NAME:TAG")
+    elif wanted := signers_for_image(image, signers):
         if not image.digest or template.signed_by not in (each.public_key for each in wanted):
             why = unverified.get(template.image, "none was verified when it was deployed")
-            names = named([each.name for each in wanted])
+            names = format_name_list([each.name for each in wanted])
             instead = (
                 "sign it with 'cosign sign --key' (with cosign 3 add '--new-bundle-format=false "
                 "--use-signing-config=false': its own format is not read) and deploy again"
@@ -54,13 +56,15 @@ def signed(spec: ServiceSpec, signers: Sequence[ImageSigner], unverified: Mappin
 def _digest(spec: ServiceSpec) -> Iterator[RuleViolation]:
     image = ImageReference.parse(spec.template.image)
     if image is None or not image.digest:
-        yield RuleViolation("image", f"{shown(spec.template.image)} has no digest; write NAME@sha256:…")
+        yield RuleViolation("image", f"{quote_for_message(spec.template.image)} has no digest; write NAME@sha256:…")
 
 
 def _no_latest(spec: ServiceSpec) -> Iterator[RuleViolation]:
     image = ImageReference.parse(spec.template.image)
     if image is None or image.effective_tag == "latest":
-        yield RuleViolation("image", f"{shown(spec.template.image)} names no version; write a tag other than 'latest'")
+        yield RuleViolation(
+            "image", f"{quote_for_message(spec.template.image)} names no version; write a tag other than 'latest'"
+        )
 
 
 def _limits(spec: ServiceSpec) -> Iterator[RuleViolation]:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from posixpath import normpath
 from typing import NamedTuple
 
-from swarmlet.errors import shown
+from swarmlet.errors import quote_for_message
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.policy import SecurityLevel
 from swarmlet.model.service.container import HOST_GATEWAY, Namespace, NetworkMode
@@ -86,15 +86,17 @@ def _host_namespaces(spec: ServiceSpec) -> Iterator[RuleViolation]:
         yield RuleViolation(key, f"it shares its host's {shared} namespace; remove '{key}'")
 
 
-def opened_nodes(spec: ServiceSpec, addresses: Container[str]) -> Iterator[RuleViolation]:
+def check_extra_hosts(spec: ServiceSpec, addresses: Container[str]) -> Iterator[RuleViolation]:
     """Flag `extra_hosts` entries that name a node, which opens its ports to the task (`traffic.egress`)."""
     for line in spec.template.options.extra_hosts:
         if line.partition(":")[2] in addresses:
-            yield RuleViolation("extra_hosts", f"{shown(line)} opens a host's ports to it; remove that line")
+            yield RuleViolation(
+                "extra_hosts", f"{quote_for_message(line)} opens a host's ports to it; remove that line"
+            )
 
 
 def _host_ports(spec: ServiceSpec) -> Iterator[RuleViolation]:
-    yield from opened_nodes(spec, {HOST_GATEWAY})
+    yield from check_extra_hosts(spec, {HOST_GATEWAY})
     if spec.allow_to_nodes:
         yield RuleViolation(
             "x-swarmlet.allow_to_nodes", "it calls ports of the hosts themselves; remove 'allow_to_nodes'"
@@ -110,21 +112,23 @@ def _host_paths(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for mount in spec.template.mounts:
         if path := host_path_of(mount):
             instead = "a named volume or 'configs'" if mount.kind is MountKind.BIND else "no 'driver_opts'"
-            yield RuleViolation(f"volumes.{mount.target}", f"it mounts {shown(path)} of its host; write {instead}")
+            yield RuleViolation(
+                f"volumes.{mount.target}", f"it mounts {quote_for_message(path)} of its host; write {instead}"
+            )
 
 
 def _engine_socket(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for mount in spec.template.mounts:
         if (path := host_path_of(mount)) and re.fullmatch(_ENGINE_SOCKET, normpath("/" + path.lstrip("/"))):
             yield RuleViolation(
-                f"volumes.{mount.target}", f"{shown(path)} hands it the container engine; remove the mount"
+                f"volumes.{mount.target}", f"{quote_for_message(path)} hands it the container engine; remove the mount"
             )
 
 
 def _devices(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for device in spec.template.options.devices:
         instead = "write 'deploy.resources.reservations.devices' for one that a node offers"
-        yield RuleViolation("devices", f"it takes the device {shown(device.source)}; {instead}")
+        yield RuleViolation("devices", f"it takes the device {quote_for_message(device.source)}; {instead}")
     for mount in spec.template.mounts:
         if "dev" in (*mount.options, *mount.driver_options.get("o", "").split(",")):
             yield RuleViolation(
@@ -136,14 +140,14 @@ def _seccomp(spec: ServiceSpec) -> Iterator[RuleViolation]:
     profile = spec.template.options.security.seccomp
     if profile and (normpath(profile) != profile or not profile.startswith(SECCOMP_FOLDERS)):
         instead = f"remove it, or write a profile below {SECCOMP_FOLDERS[0]}"
-        yield RuleViolation("security_opt", f"its seccomp profile is {shown(profile)}; {instead}")
+        yield RuleViolation("security_opt", f"its seccomp profile is {quote_for_message(profile)}; {instead}")
 
 
 def _apparmor(spec: ServiceSpec) -> Iterator[RuleViolation]:
     profile = spec.template.options.security.apparmor
     if profile and (profile == "unconfined" or not re.fullmatch(r"[\w.-]+", profile)):
         yield RuleViolation(
-            "security_opt", f"its AppArmor profile is {shown(profile)}; remove it, or write a loaded one"
+            "security_opt", f"its AppArmor profile is {quote_for_message(profile)}; remove it, or write a loaded one"
         )
 
 
@@ -151,7 +155,7 @@ def _selinux(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for option in spec.template.options.security.selinux:
         if not re.fullmatch(_SAFE_SELINUX, option):
             yield RuleViolation(
-                "security_opt", f"its SELinux label has {shown(option)}; write 'label=type:container_t'"
+                "security_opt", f"its SELinux label has {quote_for_message(option)}; write 'label=type:container_t'"
             )
 
 
@@ -162,7 +166,7 @@ def _proc_mount(spec: ServiceSpec) -> Iterator[RuleViolation]:
 
 def _sysctls(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for name in sorted(spec.template.options.sysctls.keys() - SAFE_SYSCTLS):
-        yield RuleViolation("sysctls", f"it sets {shown(name)}; remove that from 'sysctls'")
+        yield RuleViolation("sysctls", f"it sets {quote_for_message(name)}; remove that from 'sysctls'")
 
 
 def _engine_options(spec: ServiceSpec) -> Iterator[RuleViolation]:
@@ -170,7 +174,9 @@ def _engine_options(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for key, names in (("annotations", options.annotations), ("labels", spec.template.labels)):
         for name in names:
             if name.startswith(ENGINE_PREFIXES):
-                yield RuleViolation(key, f"{shown(name)} gives orders to the engine; remove that from '{key}'")
+                yield RuleViolation(
+                    key, f"{quote_for_message(name)} gives orders to the engine; remove that from '{key}'"
+                )
     if "keep-groups" in options.group_add:
         yield RuleViolation("group_add", "it keeps the groups of the engine; remove 'keep-groups'")
 
@@ -186,7 +192,9 @@ def _host_priority(spec: ServiceSpec) -> Iterator[RuleViolation]:
 
 def _image_source(spec: ServiceSpec) -> Iterator[RuleViolation]:
     if ImageReference.parse(spec.template.image) is None:
-        yield RuleViolation("image", f"{shown(spec.template.image)} is no image of a registry; write REGISTRY/NAME:TAG")
+        yield RuleViolation(
+            "image", f"{quote_for_message(spec.template.image)} is no image of a registry; write REGISTRY/NAME:TAG"
+        )
 
 
 def _volume_types(spec: ServiceSpec) -> Iterator[RuleViolation]:

@@ -16,7 +16,7 @@ PART_CHARS_MAX = 200
 """Each healthy revision of each service stores a summary."""
 
 
-def policy_summary(state: ClusterState, service: Service, now: float) -> dict[str, str]:
+def summarize_policy(state: ClusterState, service: Service, now: float) -> dict[str, str]:
     """Summarize the service's effective policy. Summaries are stored, so their wording must not change."""
     policy = effective_policy(state, service.stack)
     own = (each for each in policy.exceptions if each.service in ("", service.spec.name))
@@ -31,7 +31,7 @@ def policy_summary(state: ClusterState, service: Service, now: float) -> dict[st
     return {part: text for part, text in parts.items() if text}
 
 
-def policy_changes(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[str]:
+def diff_policy_summaries(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[str]:
     """Yield an "old -> new" line for each part that differs between two policy summaries."""
     for part in sorted({*before, *after}):
         if before.get(part) != after.get(part):

@@ -12,18 +12,18 @@ from posixpath import basename, dirname
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmlet.errors import shown
-from swarmlet.workloads.compose.file import Include
-from swarmlet.workloads.compose.files.extends import ComposeFile, ExtendedServices
-from swarmlet.workloads.compose.files.merging import merge, rebase, settled
-from swarmlet.workloads.compose.forms import resolved
-from swarmlet.workloads.compose.keys import each, long_form
-from swarmlet.workloads.compose.marks import Mapping, Node, alike, is_null, value_in
-from swarmlet.workloads.compose.reading import ComposeSource, ReadingBudget, StackReading, refused
-from swarmlet.workloads.compose.scalars import mapping
+from swarmlet.errors import quote_for_message
+from swarmlet.workloads.compose.files.extends import ComposeFile, ExtendsResolver
+from swarmlet.workloads.compose.files.merging import apply_merge_tags, merge, rebase_relative_paths
+from swarmlet.workloads.compose.keys import expand_short_syntax, list_reader
+from swarmlet.workloads.compose.normalization import resolve_relative_path
+from swarmlet.workloads.compose.parse_context import ComposeSource, ParseBudget, ParseContext, compose_error_at
+from swarmlet.workloads.compose.scalars import expect_mapping
+from swarmlet.workloads.compose.top_level import IncludeFields
 from swarmlet.workloads.compose.tree.env_file import parse_env_file
-from swarmlet.workloads.compose.tree.interpolation import interpolate, layered
-from swarmlet.workloads.compose.tree.source import Expansion, read_tree
+from swarmlet.workloads.compose.tree.interpolation import chain_variables, interpolate
+from swarmlet.workloads.compose.tree.yaml_parser import YamlAliasExpander, parse_yaml_tree
+from swarmlet.workloads.compose.yaml_nodes import Mapping, Node, get_mapping_value, is_null, trees_equal
 
 FILES_MAX = 1_000
 """Maximum number of files per stack, counting each inclusion. Some projects include a hundred."""
@@ -31,7 +31,7 @@ DEPTH_MAX = 16
 """Maximum nesting depth of `include`."""
 TEXT_LENGTH_MAX = 4 * 1024 * 1024
 """Maximum total length of a stack's interpolated values, in characters."""
-_REMOTE = ("://", "git@")
+_REMOTE_MARKERS = ("://", "git@")
 
 
 class _Project(Struct, frozen=True):
@@ -43,21 +43,21 @@ class _Project(Struct, frozen=True):
     """Paths of the files whose includes led to this project."""
 
 
-class Assembly:
+class StackAssembler:
     """Loads all Compose files of a stack and merges them into one YAML tree."""
 
-    def __init__(self, reading: StackReading) -> None:
+    def __init__(self, reading: ParseContext) -> None:
         self.broken: set[str] = set()
         self._reading = reading
-        self._expansion = Expansion()
-        self._texts = ReadingBudget(
+        self._expansion = YamlAliasExpander()
+        self._text_budget = ParseBudget(
             TEXT_LENGTH_MAX, "more than {limit} characters from variables, write shorter values"
         )
-        self._count = ReadingBudget(
+        self._count = ParseBudget(
             FILES_MAX, "more than {limit} files in one stack, include fewer or write fewer 'extends'"
         )
 
-    def stack(self) -> Node:
+    def assemble(self) -> Node:
         """Return the whole stack as one merged YAML tree.
 
         Raises:
@@ -65,77 +65,85 @@ class Assembly:
         """
         given = self._reading.given
         chain = tuple(map(_path_of, given.sources))
-        return settled(self._project(given.sources, _Project(given.variables, "", chain)))
+        return apply_merge_tags(self._load_project(given.sources, _Project(given.variables, "", chain)))
 
-    def _project(self, sources: tuple[ComposeSource, ...], project: _Project) -> Node:
+    def _load_project(self, sources: tuple[ComposeSource, ...], project: _Project) -> Node:
         merged: Node | None = None
         for source in sources:
             file = self._read(source, project)
             opened = {file.path: file}
             opening = functools.partial(self._open, project, opened)
-            root = ExtendedServices(opening, self._expansion, self._reading, self.broken).file(file)
-            includes = value_in(root, "include")
+            root = ExtendsResolver(opening, self._expansion, self._reading, self.broken).resolve_file(file)
+            includes = get_mapping_value(root, "include")
             if includes is not None:
                 root = replace(root, entries=tuple(entry for entry in root.entries if entry.key != "include"))
-                with self._reading.collecting():
-                    for included in each(functools.partial(self._included, project))(includes, self._reading):
-                        root = self._beside(root, included)
+                with self._reading.collect_errors():
+                    for included in list_reader(functools.partial(self._load_include, project))(
+                        includes, self._reading
+                    ):
+                        root = self._add_included(root, included)
             merged = root if merged is None else merge(merged, root, "")
         assert isinstance(merged, Mapping), "there is at least one file, and a mapping merged stays one"
         return merged
 
     def _read(self, source: ComposeSource, project: _Project) -> ComposeFile:
-        tree = self._expansion.file(read_tree(source.text, source.filename))
-        filled = interpolate(tree, project.variables, self._reading.findings, self._texts)
+        tree = self._expansion.expand(parse_yaml_tree(source.text, source.filename))
+        filled = interpolate(tree, project.variables, self._reading.findings, self._text_budget)
         path = source.filename if project.base else _path_of(source)
-        return ComposeFile(path, mapping(rebase(filled, project.base)))
+        return ComposeFile(path, expect_mapping(rebase_relative_paths(filled, project.base)))
 
     def _open(self, project: _Project, opened: dict[str, ComposeFile], path: str, node: Node) -> ComposeFile:
         """Load a file named by `extends`. It shares the project's variables but has its own base directory."""
         if path not in opened:
-            opened[path] = self._read(self._source(path, node), replace(project, base=dirname(path)))
+            opened[path] = self._read(self._load_source(path, node), replace(project, base=dirname(path)))
         return opened[path]
 
-    def _source(self, path: str, node: Node) -> ComposeSource:
-        if any(mark in path for mark in _REMOTE):
-            raise refused(node, f"{shown(path)} is not a file of this machine, write the path of one")
-        self._count.pay(1, node.place, node.path)
+    def _load_source(self, path: str, node: Node) -> ComposeSource:
+        if any(mark in path for mark in _REMOTE_MARKERS):
+            raise compose_error_at(
+                node, f"{quote_for_message(path)} is not a file of this machine, write the path of one"
+            )
+        self._count.consume(1, node.place, node.path)
         text = self._reading.given.files.get(path)
         if text is None:
-            raise refused(node, f"the file {path} is missing, create it or write the path of one that is there")
+            raise compose_error_at(
+                node, f"the file {path} is missing, create it or write the path of one that is there"
+            )
         return ComposeSource(path, text)
 
-    def _included(self, project: _Project, item: Node) -> Mapping:
-        include = Include(long_form("path", item), self._reading)
+    def _load_include(self, project: _Project, item: Node) -> Mapping:
+        include = IncludeFields(expand_short_syntax("path", item), self._reading)
         paths, env_files, base = include.path, include.env_file, include.project_directory
         if not paths:
-            raise refused(item, "includes no file, write 'path: other.yaml'")
+            raise compose_error_at(item, "includes no file, write 'path: other.yaml'")
         for path in paths:
             if path in project.chain:
                 cycle = " → ".join(map(basename, (*project.chain[project.chain.index(path) :], path)))
-                raise refused(item, f"a cycle of files that include each other ({cycle}), remove one 'include'")
+                raise compose_error_at(
+                    item, f"a cycle of files that include each other ({cycle}), remove one 'include'"
+                )
         if len(project.chain) > DEPTH_MAX:
-            raise refused(item, f"files are included deeper than {DEPTH_MAX} levels, include them further up")
+            raise compose_error_at(item, f"files are included deeper than {DEPTH_MAX} levels, include them further up")
         base = base or dirname(paths[0])
-        variables = self._variables(env_files, base, item, project)
-        sources = tuple(self._source(path, item) for path in paths)
+        variables = self._include_variables(env_files, base, item, project)
+        sources = tuple(self._load_source(path, item) for path in paths)
         # The chain holds paths. An included source's filename is its path.
-        return mapping(self._project(sources, _Project(variables, base, (*project.chain, *paths))))
+        return expect_mapping(self._load_project(sources, _Project(variables, base, (*project.chain, *paths))))
 
-    def _variables(
+    def _include_variables(
         self, env_files: tuple[str, ...] | None, base: str, node: Node, project: _Project
     ) -> MappingOf[str, str]:
         """Return the variables of an included project. Its env files only supply defaults."""
         values: dict[str, str] = {}
-        for path in (resolved(base, ".env"),) if env_files is None else env_files:
+        for path in (resolve_relative_path(base, ".env"),) if env_files is None else env_files:
             text = self._reading.given.files.get(path)
             if text is not None:
-                values |= parse_env_file(text, path, project.variables, self._reading.findings.unset)
+                values |= parse_env_file(text, path, project.variables, self._reading.findings.warn_unset_variable)
             elif env_files is not None:
-                raise refused(node, f"the file {path} is missing, create it or remove it from 'env_file'")
-        return layered(project.variables, values)
+                raise compose_error_at(node, f"the file {path} is missing, create it or remove it from 'env_file'")
+        return chain_variables(project.variables, values)
 
-    def _beside(self, root: Mapping, included: Mapping) -> Mapping:
+    def _add_included(self, root: Mapping, included: Mapping) -> Mapping:
         """Add an included file's declarations to `root`, rejecting conflicting duplicates."""
         sections = {entry.key: entry for entry in root.entries}
         for section in included.entries:
@@ -145,22 +153,25 @@ class Assembly:
             elif section.key in ("name", "version") or section.key.startswith("x-") or is_null(section.value):
                 continue  # the including file's value wins
             elif isinstance(existing.value, Mapping) and isinstance(section.value, Mapping):
-                sections[section.key] = replace(existing, value=self._united(existing.value, section.value))
+                sections[section.key] = replace(existing, value=self._merge_sections(existing.value, section.value))
             else:
                 message = (
-                    f"{shown(section.key)} is {existing.value.kind} in one file and {section.value.kind} in another"
+                    f"{quote_for_message(section.key)} is {existing.value.kind} in "
+                    f"one file and {section.value.kind} in another"
                 )
-                self._reading.refuse(section.value, f"{message}, write a mapping in both")
+                self._reading.report_error(section.value, f"{message}, write a mapping in both")
         return replace(root, entries=tuple(sections.values()))
 
-    def _united(self, existing: Mapping, included: Mapping) -> Mapping:
+    def _merge_sections(self, existing: Mapping, included: Mapping) -> Mapping:
         declared = {entry.key: entry for entry in existing.entries}
         for entry in included.entries:
             before = declared.setdefault(entry.key, entry)
-            if not alike(before.value, entry.value):
+            if not trees_equal(before.value, entry.value):
                 remedy = "write changes into a second file ('-f'), or rename one of the two"
-                message = f"{shown(entry.key)} is declared in an included file too ({entry.place}), {remedy}"
-                self._reading.refuse(before, message)
+                message = (
+                    f"{quote_for_message(entry.key)} is declared in an included file too ({entry.place}), {remedy}"
+                )
+                self._reading.report_error(before, message)
         return replace(existing, entries=tuple(declared.values()))
 
 

@@ -11,22 +11,22 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from swarmlet.errors import shown
-from swarmlet.model.service.ingress import HttpPolicy, PlainHttp
-from swarmlet.workloads.compose.proxy_labels.words import (
-    EVERYBODY,
-    INSTEAD,
-    Changes,
+from swarmlet.errors import quote_for_message
+from swarmlet.model.service.ingress import HttpPolicy, PlainHttpMode
+from swarmlet.workloads.compose.proxy_labels.common import (
+    NO_POLICY_CHANGES,
+    USE_INGRESS_HINT,
     HostAndPath,
+    IgnorableLabelError,
     Label,
     LabelledRoute,
-    NoEffect,
-    Untold,
+    PolicyChanges,
+    UnsupportedLabelError,
     Warn,
-    host_of,
-    merged,
+    merge_policy_changes,
+    normalize_host,
 )
-from swarmlet.workloads.compose.service.ingress import BCRYPT, header_fault
+from swarmlet.workloads.compose.service.ingress import BCRYPT, header_problem
 
 _SITE = re.compile(r"caddy(_[0-9]+)?")
 _NUMBERS = re.compile(r"^[0-9]+_|_[0-9]+$")
@@ -36,25 +36,25 @@ _UPSTREAMS = re.compile(
 )
 _PATH = re.compile(r"(/[A-Za-z0-9._~!$&'()+,;=:@%/-]*)?\*?")
 _REDIRECT = re.compile(r"(?P<to>https?://[A-Za-z0-9.:-]+)\{uri\}(?:\s+(?:permanent|temporary|30[12378]))?")
-_WAYS = frozenset({"handle", "handle_path", "redir", "reverse_proxy"})
-_SILENT = frozenset({"log", "tls"})
+_HANDLER_DIRECTIVES = frozenset({"handle", "handle_path", "redir", "reverse_proxy"})
+_IGNORED_SILENTLY = frozenset({"log", "tls"})
 """Directives ignored without a warning. They do not affect requests, and certificates are automatic."""
-_HARMLESS = frozenset({"encode", "handle_errors"})
+_IGNORED_WITH_WARNING = frozenset({"encode", "handle_errors"})
 
 Site = Mapping[str, Label]
 """A Caddy site's labels, keyed by the part after the site name, such as `tls` or `handle_1.reverse_proxy`."""
 
 
-class _Way(NamedTuple):
+class _Handler(NamedTuple):
     """A Caddy handler, which proxies or redirects the requests for a path."""
 
     path: str
     """The path matcher in Caddy's syntax."""
-    changes: Changes
+    changes: PolicyChanges
     port: int | None = None
 
 
-def routes_of(labels: Sequence[Label], warn: Warn) -> Iterator[LabelledRoute]:
+def routes_from_labels(labels: Sequence[Label], warn: Warn) -> Iterator[LabelledRoute]:
     """Yield the ingress routes that a service's Caddy labels define, or none if any site is unsupported."""
     sites: dict[str, dict[str, Label]] = defaultdict(dict)
     for label in labels:
@@ -67,105 +67,110 @@ def routes_of(labels: Sequence[Label], warn: Warn) -> Iterator[LabelledRoute]:
             continue  # global options
         try:
             routes += _routes(directives, warn)
-        except Untold as error:
-            reason = f"since Caddy's site {shown(name)} can't be had: {error}"
-            warn(directives[""].node, f"nobody answers by these labels, {reason}; {INSTEAD}")
+        except UnsupportedLabelError as error:
+            reason = f"since Caddy's site {quote_for_message(name)} can't be had: {error}"
+            warn(directives[""].node, f"nobody answers by these labels, {reason}; {USE_INGRESS_HINT}")
             return
     yield from routes
 
 
 def _routes(site: Site, warn: Warn) -> Iterator[LabelledRoute]:
-    """Yield the routes of one Caddy site. Raises `Untold`."""
-    handlers, conditions = list[_Way](), EVERYBODY
+    """Yield the routes of one Caddy site. Raises `UnsupportedLabelError`."""
+    handlers, conditions = list[_Handler](), NO_POLICY_CHANGES
     for path, label in site.items():
         first, _, subdirective = path.partition(".")
         directive = _NUMBERS.sub("", first)
         try:
-            if directive in _WAYS:
-                handlers += _way(directive, _NUMBERS.sub("", subdirective), label, site.get(first))
+            if directive in _HANDLER_DIRECTIVES:
+                handlers += _parse_handler(directive, _NUMBERS.sub("", subdirective), label, site.get(first))
             else:
-                conditions = merged(conditions, _condition(directive, subdirective, label))
-        except NoEffect as error:
+                conditions = merge_policy_changes(conditions, _parse_policy_directive(directive, subdirective, label))
+        except IgnorableLabelError as error:
             warn(label.node, f"{label.name} has no effect: {error}")
     if not handlers:
-        raise Untold("it names no service to ask")
+        raise UnsupportedLabelError("it names no service to ask")
     if conditions.get("users") == {}:
-        raise Untold("it asks for a password, and nobody has one")
+        raise UnsupportedLabelError("it asks for a password, and nobody has one")
     for host, plain in _addresses(site[""].value):
         for handler in handlers:
-            place, settings = _place(host, handler.path), {"plain": plain, **conditions, **handler.changes}
+            place, settings = _host_and_path(host, handler.path), {"plain": plain, **conditions, **handler.changes}
             policy = HttpPolicy(is_exact=place.is_exact, **settings)
             yield LabelledRoute(place, policy, site[""].node, handler.port)
 
 
-def _way(directive: str, subdirective: str, label: Label, parent: Label | None) -> list[_Way]:
-    """Translate a handler directive. `parent` is the label of the directive itself. Raises `Untold`."""
+def _parse_handler(directive: str, subdirective: str, label: Label, parent: Label | None) -> list[_Handler]:
+    """Translate a handler directive. `parent` is the label of the directive itself. Raises `UnsupportedLabelError`."""
     if directive == "redir" and not subdirective:
-        return [_Way("", {"redirect": _redirected(label)})]
+        return [_Handler("", {"redirect": _parse_redirect(label)})]
     if directive == "reverse_proxy" and not subdirective:
-        return [_proxied(label)]
+        return [_parse_reverse_proxy(label)]
     if directive == "reverse_proxy":
-        raise NoEffect("nodes choose among tasks, and connect to them, in their own way")
+        raise IgnorableLabelError("nodes choose among tasks, and connect to them, in their own way")
     if subdirective == "reverse_proxy":
-        handler = _proxied(label)
+        handler = _parse_reverse_proxy(label)
         changes = {**handler.changes, "strips_path": directive == "handle_path"}
         return [handler._replace(path=parent.value if parent else "", changes=changes)]
     if subdirective:
-        raise Untold(f"nodes don't know {shown(label.name)}")
+        raise UnsupportedLabelError(f"nodes don't know {quote_for_message(label.name)}")
     return []
 
 
-def _condition(directive: str, below: str, label: Label) -> Changes:
-    """Translate a directive that is not a handler into policy changes. Raises `Untold`."""
-    if directive in _HARMLESS:
-        raise NoEffect("nodes pass answers on as they are")
-    if directive in _SILENT and not below.startswith("client_auth"):
+def _parse_policy_directive(directive: str, below: str, label: Label) -> PolicyChanges:
+    """Translate a directive that is not a handler into policy changes. Raises `UnsupportedLabelError`."""
+    if directive in _IGNORED_WITH_WARNING:
+        raise IgnorableLabelError("nodes pass answers on as they are")
+    if directive in _IGNORED_SILENTLY and not below.startswith("client_auth"):
         return {}
     if directive in ("basic_auth", "basicauth"):
         return {"users": _user(below, label)}
     if directive == "header" and below:
         return {"response_headers": _header(below, label)}
     if directive:
-        raise Untold(f"nodes don't know {shown(label.name)}")
+        raise UnsupportedLabelError(f"nodes don't know {quote_for_message(label.name)}")
     return {}
 
 
-def _addresses(addresses: str) -> Iterator[tuple[str, PlainHttp]]:
-    """Yield each host of a site address list and how it treats plain HTTP. Raises `Untold`."""
+def _addresses(addresses: str) -> Iterator[tuple[str, PlainHttpMode]]:
+    """Yield each host of a site address list and how it treats plain HTTP. Raises `UnsupportedLabelError`."""
     for address in re.split(r"[\s,]+", addresses.strip(" ,")):
         match = _ADDRESS.fullmatch(address)
         if match is None or (match["port"] or "443") not in ("80", "443") or (match["path"] or "/").strip("/*"):
-            raise Untold(f"{shown(address)} can't be said, write a host")
+            raise UnsupportedLabelError(f"{quote_for_message(address)} can't be said, write a host")
         is_plain = match["scheme"] == "http" or match["port"] == "80"
         is_any = match["host"] == "" and match["port"] is not None
-        yield "" if is_any else host_of(match["host"]), PlainHttp.SERVE if is_plain else PlainHttp.REDIRECT
+        yield (
+            "" if is_any else normalize_host(match["host"]),
+            PlainHttpMode.SERVE if is_plain else PlainHttpMode.REDIRECT,
+        )
 
 
-def _place(host: str, matcher: str) -> HostAndPath:
+def _host_and_path(host: str, matcher: str) -> HostAndPath:
     """Convert a Caddy path matcher, which is an exact path or a prefix that ends in `*`."""
     if not _PATH.fullmatch(matcher):
-        raise Untold(f"{shown(matcher)} is no path alone, write one like /api/*")
+        raise UnsupportedLabelError(f"{quote_for_message(matcher)} is no path alone, write one like /api/*")
     path = matcher.removesuffix("*")
     return HostAndPath(host, path.rstrip("/") or "/", is_exact=matcher not in ("", "*") and not matcher.endswith("*"))
 
 
-def _proxied(label: Label) -> _Way:
-    """Translate a `reverse_proxy` directive. Raises `Untold`."""
+def _parse_reverse_proxy(label: Label) -> _Handler:
+    """Translate a `reverse_proxy` directive. Raises `UnsupportedLabelError`."""
     match = _UPSTREAMS.fullmatch(label.value.strip())
     if match is None or match["scheme"] not in (None, "http", "h2c"):
-        raise Untold(f"{shown(label.value)} is more than its own tasks by HTTP, write '{{{{upstreams 80}}}}'")
+        raise UnsupportedLabelError(
+            f"{quote_for_message(label.value)} is more than its own tasks by HTTP, write '{{{{upstreams 80}}}}'"
+        )
     port = int(match["port"]) if match["port"] else None
     if port is not None and not 0 < port < 1 << 16:
-        raise Untold(f"{port} is no port, write one like 8080")
-    return _Way(match["path"] or "", {"is_http2": match["scheme"] == "h2c"}, port)
+        raise UnsupportedLabelError(f"{port} is no port, write one like 8080")
+    return _Handler(match["path"] or "", {"is_http2": match["scheme"] == "h2c"}, port)
 
 
-def _redirected(label: Label) -> str:
+def _parse_redirect(label: Label) -> str:
     match = _REDIRECT.fullmatch(label.value.strip())
     if match is None:
         # a redirect to a local path leaves other paths unaffected
-        kind = NoEffect if label.value.startswith("/") else Untold
-        raise kind(f"{shown(label.value)} can't be said, write 'redirect: https://…' for a host and a path")
+        kind = IgnorableLabelError if label.value.startswith("/") else UnsupportedLabelError
+        raise kind(f"{quote_for_message(label.value)} can't be said, write 'redirect: https://…' for a host and a path")
     return match["to"]
 
 
@@ -173,7 +178,7 @@ def _user(name: str, label: Label) -> dict[str, str]:
     if not name and label.value in ("", "*", "/*", "bcrypt"):
         return {}
     if not name or not BCRYPT.fullmatch(label.value):
-        raise Untold(
+        raise UnsupportedLabelError(
             "a user has no password hashed by bcrypt, write what 'caddy hash-password' prints, with each $ twice"
         )
     return {name: label.value}
@@ -182,6 +187,6 @@ def _user(name: str, label: Label) -> dict[str, str]:
 def _header(name: str, label: Label) -> dict[str, str]:
     """Translate a `header` directive. `-NAME` removes the header."""
     bare, value = name.removeprefix("-"), label.value.strip("\"'` ")
-    if problem := header_fault(bare, value):
-        raise NoEffect(problem)
+    if problem := header_problem(bare, value):
+        raise IgnorableLabelError(problem)
     return {bare: "" if name.startswith("-") else value}

@@ -15,31 +15,34 @@ from typing import Any
 
 from msgspec import Struct
 
-from swarmlet.errors import shown
-from swarmlet.model.service.ingress import HttpPolicy, PlainHttp
-from swarmlet.workloads.compose.proxy_labels.middlewares import TO_HTTPS, changes_of
-from swarmlet.workloads.compose.proxy_labels.traefik_rules import places_of
-from swarmlet.workloads.compose.proxy_labels.words import (
-    INSTEAD,
-    Changes,
+from swarmlet.errors import quote_for_message
+from swarmlet.model.service.ingress import HttpPolicy, PlainHttpMode
+from swarmlet.workloads.compose.proxy_labels.common import (
+    USE_INGRESS_HINT,
     HostAndPath,
+    IgnorableLabelError,
     Label,
     LabelledRoute,
     Labels,
-    NoEffect,
-    Untold,
+    PolicyChanges,
+    UnsupportedLabelError,
     Warn,
-    merged,
-    port_number,
+    merge_policy_changes,
+    parse_port_label,
 )
+from swarmlet.workloads.compose.proxy_labels.middlewares import REDIRECT_TO_HTTPS, translate_middleware
+from swarmlet.workloads.compose.proxy_labels.traefik_rules import parse_traefik_rule
 
 PREFIX = "traefik."
 ENABLE = f"{PREFIX}enable"
 CHAIN_MAX = 50
 """Maximum number of middlewares per router, including the members of chains."""
-_FOR_ALL, _FOR_SOME = re.compile(r"web|http|secure|80|443"), re.compile(r"intern|lan|local|private|vpn|admin")
+_PUBLIC_ENTRY_POINT, _PRIVATE_ENTRY_POINT = (
+    re.compile(r"web|http|secure|80|443"),
+    re.compile(r"intern|lan|local|private|vpn|admin"),
+)
 _SECURE = re.compile(r"secure|https|tls|ssl|443")
-_SENDS_ELSEWHERE, _KEEPS_OUT = (
+_REDIRECT_NAME, _AUTH_NAME = (
     re.compile(r"redirect|^(force-?|to-?)?https(-?only)?(@|$)"),
     re.compile(r"auth|login|sso"),
 )
@@ -61,25 +64,25 @@ class _Router(Struct):
         return [item.strip() for item in value.split(",") if item.strip()]
 
     @property
-    def entries(self) -> list[str]:
-        """The router's public entry points. Raises `NoEffect` if it has only private ones."""
+    def public_entry_points(self) -> list[str]:
+        """The router's public entry points. Raises `IgnorableLabelError` if it has only private ones."""
         names = self.listed("entrypoints")
-        public = [name for name in names if _FOR_ALL.search(name) and not _FOR_SOME.search(name)]
+        public = [name for name in names if _PUBLIC_ENTRY_POINT.search(name) and not _PRIVATE_ENTRY_POINT.search(name)]
         if names and not public:
-            raise NoEffect(f"its entry point {shown(names[0])} may not be for everybody")
+            raise IgnorableLabelError(f"its entry point {quote_for_message(names[0])} may not be for everybody")
         return public
 
     @property
-    def plain(self) -> PlainHttp:
+    def plain_http_mode(self) -> PlainHttpMode:
         """How the router itself treats plain HTTP.
 
         The labels never prove that plain HTTP is served, because Traefik's static configuration often redirects it.
         """
-        is_secure = self.has_tls or (self.entries and all(map(_SECURE.search, self.entries)))
-        return PlainHttp.REDIRECT if is_secure else PlainHttp.AUTO
+        is_secure = self.has_tls or (self.public_entry_points and all(map(_SECURE.search, self.public_entry_points)))
+        return PlainHttpMode.REDIRECT if is_secure else PlainHttpMode.AUTO
 
     @property
-    def is_plain_alone(self) -> bool:
+    def is_http_only(self) -> bool:
         entries = self.listed("entrypoints")
         return bool(entries) and not self.has_tls and not any(map(_SECURE.search, entries))
 
@@ -89,11 +92,11 @@ class _Router(Struct):
         return any(label.value != "false" for label in tls_labels)
 
 
-Groups = Mapping[str, Labels]
+LabelGroups = Mapping[str, Labels]
 """The options of each Traefik router, service or middleware, by its name."""
 
 
-def grouped(labels: Iterable[Label], kind: str) -> Groups:
+def group_labels_by_name(labels: Iterable[Label], kind: str) -> LabelGroups:
     """Group Traefik's HTTP labels by object name. `kind` is `routers`, `services` or `middlewares`."""
     groups: dict[str, dict[str, Label]] = defaultdict(dict)
     start = f"{PREFIX}http.{kind}."
@@ -104,100 +107,106 @@ def grouped(labels: Iterable[Label], kind: str) -> Groups:
     return groups
 
 
-def routes_of(labels: Sequence[Label], middlewares: Groups, warn: Warn) -> Iterator[LabelledRoute]:
+def routes_from_labels(labels: Sequence[Label], middlewares: LabelGroups, warn: Warn) -> Iterator[LabelledRoute]:
     """Yield the ingress routes that a service's Traefik labels define.
 
     `middlewares` come from the whole file, because most are declared once and shared.
     """
-    routers = [_Router(name, options) for name, options in grouped(labels, "routers").items()]
-    services = grouped(labels, "services")
+    routers = [_Router(name, options) for name, options in group_labels_by_name(labels, "routers").items()]
+    services = group_labels_by_name(labels, "services")
     routes: dict[HostAndPath, LabelledRoute] = {}
     # If two routers match the same host and path, the HTTPS router takes precedence.
-    for router in sorted(routers, key=lambda router: router.is_plain_alone):
+    for router in sorted(routers, key=lambda router: router.is_http_only):
         try:
             for route in _routes(router, services, middlewares, warn):
                 existing = routes.get(route.place)
-                if existing is None and router.is_plain_alone and route.policy.plain is PlainHttp.REDIRECT:
-                    raise NoEffect("it sends clients to HTTPS, where no other router of the service answers")
-                routes[route.place] = existing.with_plain(route.policy.plain) if existing else route
-        except NoEffect as error:
-            warn(router.node, f"Traefik's router {shown(router.name)} has no effect: {error}")
-        except Untold as error:
-            reason = f"since Traefik's router {shown(router.name)} can't be had: {error}"
-            warn(router.node, f"nobody answers by these labels, {reason}; {INSTEAD}")
+                if existing is None and router.is_http_only and route.policy.plain is PlainHttpMode.REDIRECT:
+                    raise IgnorableLabelError("it sends clients to HTTPS, where no other router of the service answers")
+                routes[route.place] = existing.with_plain_http_mode(route.policy.plain) if existing else route
+        except IgnorableLabelError as error:
+            warn(router.node, f"Traefik's router {quote_for_message(router.name)} has no effect: {error}")
+        except UnsupportedLabelError as error:
+            reason = f"since Traefik's router {quote_for_message(router.name)} can't be had: {error}"
+            warn(router.node, f"nobody answers by these labels, {reason}; {USE_INGRESS_HINT}")
             return
     yield from routes.values()
     if not routers:
-        _warn_of_none(labels, warn)
+        _warn_without_routers(labels, warn)
 
 
-def _warn_of_none(labels: Sequence[Label], warn: Warn) -> None:
+def _warn_without_routers(labels: Sequence[Label], warn: Warn) -> None:
     """Warn about labels that Traefik would act on although they define no HTTP router."""
     for label in labels:
         name = label.name.lower()
         if name.startswith((f"{PREFIX}tcp.", f"{PREFIX}udp.")):
             warn(label.node, "Traefik's TCP and UDP have no effect, publish the port by 'ports'")
         elif name == ENABLE or name.startswith(f"{PREFIX}frontend."):
-            warn(label.node, f"nothing answers for it: its labels have no rule of Traefik 2 or 3; {INSTEAD}")
+            warn(label.node, f"nothing answers for it: its labels have no rule of Traefik 2 or 3; {USE_INGRESS_HINT}")
 
 
-def _routes(router: _Router, services: Groups, middlewares: Groups, warn: Warn) -> list[LabelledRoute]:
-    """Return the routes of one router. Raises `Untold`."""
+def _routes(router: _Router, services: LabelGroups, middlewares: LabelGroups, warn: Warn) -> list[LabelledRoute]:
+    """Return the routes of one router. Raises `UnsupportedLabelError`."""
     if "rule" not in router.labels:
-        raise NoEffect(f"it has no rule; {INSTEAD}")
+        raise IgnorableLabelError(f"it has no rule; {USE_INGRESS_HINT}")
     if "priority" in router.labels:
         warn(router.node, "priorities of Traefik's routers have no effect, the most exact rule wins")
     if "tls.options" in router.labels:
-        raise Untold("it has options for TLS, which may ask clients for certificates")
+        raise UnsupportedLabelError("it has options for TLS, which may ask clients for certificates")
     service_options = _service(router, services)
-    middleware_names, routes = list(_chained(router.listed("middlewares"), middlewares)), list[LabelledRoute]()
-    for place in places_of(router.labels["rule"].value):
-        changes: Changes = {"is_exact": place.is_exact, "plain": router.plain, **_of_service(service_options)}
+    middleware_names, routes = list(_expand_chains(router.listed("middlewares"), middlewares)), list[LabelledRoute]()
+    for place in parse_traefik_rule(router.labels["rule"].value):
+        changes: PolicyChanges = {
+            "is_exact": place.is_exact,
+            "plain": router.plain_http_mode,
+            **_translate_service(service_options),
+        }
         for name in middleware_names:
             try:
-                middleware_changes = _meaning(name, middlewares, place, router)
-            except NoEffect as error:
-                warn(router.node, f"Traefik's middleware {shown(name)} has no effect: {error}")
+                middleware_changes = _resolve_middleware(name, middlewares, place, router)
+            except IgnorableLabelError as error:
+                warn(router.node, f"Traefik's middleware {quote_for_message(name)} has no effect: {error}")
                 middleware_changes = error.changes
             if changes.keys() & middleware_changes.keys() & {"users", "allow_from"}:
-                raise Untold("two of its middlewares keep people out, write one that says what both do")
-            changes = merged(changes, middleware_changes)
+                raise UnsupportedLabelError("two of its middlewares keep people out, write one that says what both do")
+            changes = merge_policy_changes(changes, middleware_changes)
         if _INTERNAL in "".join(router.listed("service")) and not changes.get("redirect"):
-            raise NoEffect("it is for Traefik's own pages")
+            raise IgnorableLabelError("it is for Traefik's own pages")
         port = service_options.get("loadbalancer.server.port")
-        routes.append(LabelledRoute(place, HttpPolicy(**changes), router.node, port_number(port) if port else None))
+        routes.append(
+            LabelledRoute(place, HttpPolicy(**changes), router.node, parse_port_label(port) if port else None)
+        )
     return routes
 
 
-def _service(router: _Router, services: Groups) -> Labels:
+def _service(router: _Router, services: LabelGroups) -> Labels:
     """Return the options of the Traefik service that the router names, or of the only service."""
     names = router.listed("service")
     if not names:
         if len(services) > 1 and router.name not in services:
-            raise Untold(f"it names none of several services ({', '.join(services)})")
+            raise UnsupportedLabelError(f"it names none of several services ({', '.join(services)})")
         return services.get(router.name) or next(iter(services.values()), {})
     name = names[0].partition("@")[0]
     if name not in services and _INTERNAL not in names[0]:
-        raise Untold(f"its service {shown(name)} is not among the labels beside it")
+        raise UnsupportedLabelError(f"its service {quote_for_message(name)} is not among the labels beside it")
     return services.get(name, {})
 
 
-def _of_service(labels: Labels) -> Changes:
-    """Translate a Traefik service's options into policy changes. Raises `Untold`."""
+def _translate_service(labels: Labels) -> PolicyChanges:
+    """Translate a Traefik service's options into policy changes. Raises `UnsupportedLabelError`."""
     scheme = labels["loadbalancer.server.scheme"].value.lower() if "loadbalancer.server.scheme" in labels else "http"
     if scheme not in ("http", "h2c"):
-        raise Untold(f"nodes ask services by http or h2c, and not by {shown(scheme)}")
+        raise UnsupportedLabelError(f"nodes ask services by http or h2c, and not by {quote_for_message(scheme)}")
     sticky = any(name.startswith("loadbalancer.sticky") and label.value != "false" for name, label in labels.items())
     return {"is_sticky": sticky, "is_http2": scheme == "h2c"}
 
 
-def _chained(names: Iterable[str], middlewares: Groups) -> Iterator[str]:
-    """Yield middleware names in order, expanding chains into their members. Raises `Untold`."""
+def _expand_chains(names: Iterable[str], middlewares: LabelGroups) -> Iterator[str]:
+    """Yield middleware names in order, expanding chains into their members. Raises `UnsupportedLabelError`."""
     pending, count = list(names)[::-1], 0
     while pending:
         count += 1
         if count > CHAIN_MAX:
-            raise Untold(f"it has more than {CHAIN_MAX} middlewares")
+            raise UnsupportedLabelError(f"it has more than {CHAIN_MAX} middlewares")
         name = pending.pop().removesuffix("@docker").removesuffix("@swarm")
         chain = middlewares.get(name, {}).get("chain.middlewares")
         if chain is None:
@@ -206,16 +215,20 @@ def _chained(names: Iterable[str], middlewares: Groups) -> Iterator[str]:
             pending += [member.strip().lower() for member in chain.value.split(",")][::-1]
 
 
-def _meaning(name: str, middlewares: Groups, place: HostAndPath, router: _Router) -> Changes:
-    """Look up a middleware by name and translate it into policy changes. Raises `Untold`."""
+def _resolve_middleware(name: str, middlewares: LabelGroups, place: HostAndPath, router: _Router) -> PolicyChanges:
+    """Look up a middleware by name and translate it into policy changes. Raises `UnsupportedLabelError`."""
     labels = middlewares.get(name)
     if labels is None:
-        if not _SENDS_ELSEWHERE.search(name) or _KEEPS_OUT.search(name):
-            raise Untold(f"its middleware {shown(name)} is not in this file")
-        if router.is_plain_alone:
-            return TO_HTTPS
-        raise NoEffect("it is not in this file")
+        if not _REDIRECT_NAME.search(name) or _AUTH_NAME.search(name):
+            raise UnsupportedLabelError(f"its middleware {quote_for_message(name)} is not in this file")
+        if router.is_http_only:
+            return REDIRECT_TO_HTTPS
+        raise IgnorableLabelError("it is not in this file")
     kinds = {option.partition(".")[0] for option in labels}
     if len(kinds) > 1:
-        raise Untold(f"its middleware {shown(name)} is several in one, which Traefik takes for none")
-    return changes_of(kinds.pop(), {option.partition(".")[2]: label for option, label in labels.items()}, place)
+        raise UnsupportedLabelError(
+            f"its middleware {quote_for_message(name)} is several in one, which Traefik takes for none"
+        )
+    return translate_middleware(
+        kinds.pop(), {option.partition(".")[2]: label for option, label in labels.items()}, place
+    )

@@ -7,127 +7,138 @@ to all the host and path pairs that it matches. Only host and path matchers are 
 import re
 from collections.abc import Iterator
 
-from swarmlet.errors import shown
-from swarmlet.workloads.compose.proxy_labels.words import HostAndPath, Untold, host_of
-from swarmlet.workloads.compose.service.ingress import ROUTES_MAX, is_below
+from swarmlet.errors import quote_for_message
+from swarmlet.workloads.compose.proxy_labels.common import HostAndPath, UnsupportedLabelError, normalize_host
+from swarmlet.workloads.compose.service.ingress import ROUTES_MAX, path_matches_route
 
-ANYWHERE = HostAndPath()
-_WORD = re.compile(r"\s*(&&|\|\||[()!,]|[A-Za-z]+|`[^`]*`|\"[^\"]*\")")
+ANY_HOST_AND_PATH = HostAndPath()
+_TOKEN = re.compile(r"\s*(&&|\|\||[()!,]|[A-Za-z]+|`[^`]*`|\"[^\"]*\")")
 _PATH = re.compile(r"/[A-Za-z0-9._~!$&'()+,;=:@%/-]*")
 # The common patterns for any host or any subdomain: '{any:.+}', '^[a-z0-9-]+\.example\.org$'.
 _PATTERN = re.compile(r"\^?(?:\{\w+:)?(?:\.|\[[^\]]+\])[+*]\}?(?:\\*\.(?P<parent>[A-Za-z0-9.\\-]+))?\$?")
 _DEPTH_MAX = 20
 
 
-def places_of(rule: str) -> tuple[HostAndPath, ...]:
-    """Return the host and path pairs that a Traefik rule matches. Raises `Untold` if the rule is unsupported."""
-    tokens = list(_words(rule))
-    places = _Reader(tokens).all_of_it()
+def parse_traefik_rule(rule: str) -> tuple[HostAndPath, ...]:
+    """Return the host and path pairs that a Traefik rule matches.
+
+    Raises `UnsupportedLabelError` if the rule is unsupported.
+    """
+    tokens = list(_tokenize(rule))
+    places = _RuleParser(tokens).parse()
     if not places:
-        raise Untold(f"no request fits {shown(rule)}, write one host and path")
+        raise UnsupportedLabelError(f"no request fits {quote_for_message(rule)}, write one host and path")
     return tuple(dict.fromkeys(places))
 
 
-def _words(rule: str) -> Iterator[str]:
+def _tokenize(rule: str) -> Iterator[str]:
     offset = 0
     while rule[offset:].strip():
-        match = _WORD.match(rule, offset)
+        match = _TOKEN.match(rule, offset)
         if match is None:
-            raise Untold(f"{shown(rule)} is no rule, write one like Host(`shop.example.org`)")
+            raise UnsupportedLabelError(
+                f"{quote_for_message(rule)} is no rule, write one like Host(`shop.example.org`)"
+            )
         yield match[1]
         offset = match.end()
 
 
-class _Reader:
+class _RuleParser:
     """A recursive-descent parser for one rule. `&&` binds tighter than `||`."""
 
     def __init__(self, tokens: list[str]) -> None:
-        self._words = tokens[::-1]
+        self._tokens = tokens[::-1]
         self._depth = 0
 
-    def all_of_it(self) -> list[HostAndPath]:
-        matchers = self._either()
-        if self._words:
+    def parse(self) -> list[HostAndPath]:
+        matchers = self._parse_or()
+        if self._tokens:
             raise self._unexpected()
         return matchers
 
-    def _either(self) -> list[HostAndPath]:
+    def _parse_or(self) -> list[HostAndPath]:
         self._depth += 1
         if self._depth > _DEPTH_MAX:
-            raise Untold("a rule has too many brackets in each other, write a simpler one")
-        matchers = self._both()
-        while self._takes("||"):
-            matchers += self._both()
+            raise UnsupportedLabelError("a rule has too many brackets in each other, write a simpler one")
+        matchers = self._parse_and()
+        while self._accept("||"):
+            matchers += self._parse_and()
         self._depth -= 1
         return matchers
 
-    def _both(self) -> list[HostAndPath]:
-        matchers = self._one()
-        while self._takes("&&"):
-            others = self._one()
+    def _parse_and(self) -> list[HostAndPath]:
+        matchers = self._parse_term()
+        while self._accept("&&"):
+            others = self._parse_term()
             if len(matchers) * len(others) > ROUTES_MAX:
-                raise Untold(f"a rule has more than {ROUTES_MAX} hosts and paths, write several")
-            matchers = [both for left in matchers for right in others if (both := _together(left, right)) is not None]
+                raise UnsupportedLabelError(f"a rule has more than {ROUTES_MAX} hosts and paths, write several")
+            matchers = [both for left in matchers for right in others if (both := _intersect(left, right)) is not None]
         return matchers
 
-    def _one(self) -> list[HostAndPath]:
-        if self._takes("("):
-            matchers = self._either()
-            self._must_have(")")
+    def _parse_term(self) -> list[HostAndPath]:
+        if self._accept("("):
+            matchers = self._parse_or()
+            self._expect(")")
             return matchers
         matcher = self._next()
         if matcher == "!":
-            raise Untold("what a rule excludes can't be said (yet), write the paths that are meant")
-        self._must_have("(")
+            raise UnsupportedLabelError("what a rule excludes can't be said (yet), write the paths that are meant")
+        self._expect("(")
         values = [self._next()]
-        while self._takes(","):
+        while self._accept(","):
             values.append(self._next())
-        self._must_have(")")
-        return [_place(matcher, value[1:-1]) for value in values]
+        self._expect(")")
+        return [_parse_matcher(matcher, value[1:-1]) for value in values]
 
     def _next(self) -> str:
-        if not self._words:
-            raise Untold("a rule breaks off, write one like Host(`shop.example.org`)")
-        return self._words.pop()
+        if not self._tokens:
+            raise UnsupportedLabelError("a rule breaks off, write one like Host(`shop.example.org`)")
+        return self._tokens.pop()
 
-    def _takes(self, token: str) -> bool:
-        if not self._words or self._words[-1] != token:
+    def _accept(self, token: str) -> bool:
+        if not self._tokens or self._tokens[-1] != token:
             return False
-        self._words.pop()
+        self._tokens.pop()
         return True
 
-    def _must_have(self, token: str) -> None:
-        if not self._takes(token):
+    def _expect(self, token: str) -> None:
+        if not self._accept(token):
             raise self._unexpected()
 
-    def _unexpected(self) -> Untold:
-        position = shown(self._words[-1]) if self._words else "its end"
-        return Untold(f"a rule can't be read at {position}, write one like Host(`shop.example.org`)")
+    def _unexpected(self) -> UnsupportedLabelError:
+        position = quote_for_message(self._tokens[-1]) if self._tokens else "its end"
+        return UnsupportedLabelError(f"a rule can't be read at {position}, write one like Host(`shop.example.org`)")
 
 
-def _place(matcher: str, value: str) -> HostAndPath:
+def _parse_matcher(matcher: str, value: str) -> HostAndPath:
     match matcher.lower():
         case "host":
-            return ANYWHERE._replace(host=host_of(value))
+            return ANY_HOST_AND_PATH._replace(host=normalize_host(value))
         case "pathprefix" if _PATH.fullmatch(value):
-            return ANYWHERE._replace(path=value.rstrip("/") or "/")
+            return ANY_HOST_AND_PATH._replace(path=value.rstrip("/") or "/")
         case "path" if _PATH.fullmatch(value):
-            return ANYWHERE._replace(path=value, is_exact=True)
+            return ANY_HOST_AND_PATH._replace(path=value, is_exact=True)
         case "hostregexp" if pattern := _PATTERN.fullmatch(value):
             parent = (pattern["parent"] or "").replace("\\", "")
-            return ANYWHERE._replace(host=host_of(f"*.{parent}") if parent else "")
+            return ANY_HOST_AND_PATH._replace(host=normalize_host(f"*.{parent}") if parent else "")
         case "hostregexp":
-            raise Untold("hosts can't be said by a pattern, write 'host: \"*.example.org\"' for all of a domain")
+            raise UnsupportedLabelError(
+                "hosts can't be said by a pattern, write 'host: \"*.example.org\"' for all of a domain"
+            )
         case "path" | "pathprefix" | "pathregexp":
-            raise Untold(f"paths can't be said by a pattern like {shown(value)}, write the path alone")
-    raise Untold(f"{shown(matcher)} in a rule can't be said (yet), write hosts and paths alone")
+            raise UnsupportedLabelError(
+                f"paths can't be said by a pattern like {quote_for_message(value)}, write the path alone"
+            )
+    raise UnsupportedLabelError(
+        f"{quote_for_message(matcher)} in a rule can't be said (yet), write hosts and paths alone"
+    )
 
 
-def _together(left: HostAndPath, right: HostAndPath) -> HostAndPath | None:
+def _intersect(left: HostAndPath, right: HostAndPath) -> HostAndPath | None:
     """Return the intersection of two host and path matchers, or None if it is empty."""
     if left.host and right.host and left.host != right.host:
         return None
     for narrow, wide in ((left, right), (right, left)):
-        if not wide.is_exact and is_below(narrow.path, wide.path, is_exact=False):
+        if not wide.is_exact and path_matches_route(narrow.path, wide.path, is_exact=False):
             return narrow._replace(host=left.host or right.host)
     return left._replace(host=left.host or right.host) if left[1:] == right[1:] else None

@@ -3,19 +3,19 @@
 import re
 from ipaddress import ip_network
 
-from swarmlet.errors import shown
-from swarmlet.model.service.callers import Caller
-from swarmlet.workloads.compose.keys import Section, each, key
-from swarmlet.workloads.compose.marks import Node
-from swarmlet.workloads.compose.reading import StackReading, refused
+from swarmlet.errors import quote_for_message
+from swarmlet.model.service.callers import AllowedSource
+from swarmlet.workloads.compose.keys import Section, key, list_reader
+from swarmlet.workloads.compose.parse_context import ParseContext, compose_error_at
 from swarmlet.workloads.compose.scalars import port_number, string
 from swarmlet.workloads.compose.service.network import full_network_name
-from swarmlet.workloads.compose.service.placement import service_name
+from swarmlet.workloads.compose.service.placement import read_service_reference
+from swarmlet.workloads.compose.yaml_nodes import Node
 
 _ADDRESSES = re.compile(r"[0-9]+\.[0-9.]+(/[0-9]+)?|[0-9a-fA-F.]*:[0-9a-fA-F:.]*(/[0-9]+)?")
 
 
-def addresses(node: Node) -> str:
+def read_cidr(node: Node) -> str:
     """Parse an IP address or CIDR range into canonical CIDR notation."""
     value = string(node)
     try:
@@ -25,31 +25,33 @@ def addresses(node: Node) -> str:
             remedy = f"write {ip_network(value, strict=False)}"
         except ValueError:
             remedy = "write some like 10.0.0.0/8 or 192.0.2.7"
-        raise refused(node, f"{shown(value)} is no address or range, {remedy}") from None
+        raise compose_error_at(node, f"{quote_for_message(value)} is no address or range, {remedy}") from None
 
 
-def _service(node: Node, reading: StackReading) -> str:
-    name = service_name(node)
+def _service(node: Node, reading: ParseContext) -> str:
+    name = read_service_reference(node)
     return name if "." in name else f"{reading.stack}.{name}"
 
 
-def caller(node: Node, reading: StackReading) -> Caller:
+def read_allowed_caller(node: Node, reading: ParseContext) -> AllowedSource:
     """Parse the short syntax of an `allow_from` item: `SERVICE`, `STACK.SERVICE`, or an IP address or range."""
     if _ADDRESSES.fullmatch(string(node)):
-        return Caller(addresses=addresses(node))
-    return Caller(service=_service(node, reading))
+        return AllowedSource(addresses=read_cidr(node))
+    return AllowedSource(service=_service(node, reading))
 
 
-class CallerFields(Section[Caller]):
+class CallerFields(Section[AllowedSource]):
     """The long syntax of an `allow_from` item, which can also restrict ports."""
 
     service = key(_service, "")
     network = key(lambda node, reading: full_network_name(node, string(node), reading), "")
-    addresses = key(addresses, "")
-    ports = key(each(port_number), ())
+    addresses = key(read_cidr, "")
+    ports = key(list_reader(port_number), ())
 
-    def meaning(self) -> Caller:
+    def to_value(self) -> AllowedSource:
         """Build the allowed caller, which must name exactly one service, network or address range."""
-        if sum(map(self.has, ("service", "network", "addresses"))) != 1:
-            raise self.lack("must name one of three, write 'service: NAME', 'network: NAME' or 'addresses: 10.0.0.0/8'")
-        return self.built(Caller)
+        if sum(map(self.has_key, ("service", "network", "addresses"))) != 1:
+            raise self.missing_key_error(
+                "must name one of three, write 'service: NAME', 'network: NAME' or 'addresses: 10.0.0.0/8'"
+            )
+        return self.build_model(AllowedSource)

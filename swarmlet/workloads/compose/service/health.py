@@ -5,7 +5,7 @@ an empty `test` count as unset. A task that fails its readiness probe gets no co
 is busy rather than broken.
 """
 
-from swarmlet.errors import shown
+from swarmlet.errors import quote_for_message
 from swarmlet.model.spec import (
     CommandProbe,
     HealthCheck,
@@ -13,88 +13,92 @@ from swarmlet.model.spec import (
     ImageHealthCheck,
     Probe,
     TcpProbe,
-    health_command,
+    parse_healthcheck_test,
 )
 from swarmlet.workloads.compose import scalars as read
-from swarmlet.workloads.compose.forms import always
-from swarmlet.workloads.compose.keys import Fields, Section, key, needed
-from swarmlet.workloads.compose.marks import Node, Sequence
-from swarmlet.workloads.compose.reading import refused
+from swarmlet.workloads.compose.keys import Fields, Section, key, required_key
+from swarmlet.workloads.compose.normalization import always_replace
+from swarmlet.workloads.compose.parse_context import compose_error_at
+from swarmlet.workloads.compose.yaml_nodes import Node, Sequence
 
 RETRIES_MAX = 1_000
-http_path = read.matching(r"/[!-\x7f]*", "is no path, write one that begins with / and has no spaces, like /healthz")
+http_path = read.pattern_reader(
+    r"/[!-\x7f]*", "is no path, write one that begins with / and has no spaces, like /healthz"
+)
 """Reader for the path of an HTTP request that a node sends to a task."""
 
 
-class HttpFields(Section[HttpProbe]):
+class HttpProbeFields(Section[HttpProbe]):
     """The keys of an HTTP probe."""
 
     model = HttpProbe
-    port = needed(read.port_number, "8080")
+    port = required_key(read.port_number, "8080")
     path = key(http_path, "/")
 
 
-class TcpFields(Section[TcpProbe]):
+class TcpProbeFields(Section[TcpProbe]):
     """The keys of a TCP probe."""
 
     model = TcpProbe
-    port = needed(read.port_number, "8080")
+    port = required_key(read.port_number, "8080")
 
 
-class NodeProbe(Fields):
+class ProbeFields(Fields):
     """The keys of an HTTP or TCP probe, which the node runs instead of a command in the container."""
 
-    http = key(HttpFields.read, None)
-    tcp = key(TcpFields.read, None)
+    http = key(HttpProbeFields.read, None)
+    tcp = key(TcpProbeFields.read, None)
 
-    def probe(self) -> Probe | None:
+    def to_probe(self) -> Probe | None:
         """Return the probe, or None if it is invalid. Raises `ComposeError` unless exactly one is set."""
-        if self.has("http") == self.has("tcp"):
-            raise self.lack("must have one probe, write 'http: {port: 8080, path: /}' or 'tcp: {port: 8080}'")
+        if self.has_key("http") == self.has_key("tcp"):
+            raise self.missing_key_error(
+                "must have one probe, write 'http: {port: 8080, path: /}' or 'tcp: {port: 8080}'"
+            )
         return self.http or self.tcp
 
 
-class HealthProbe(NodeProbe, Section[Probe | None]):
+class HealthProbeFields(ProbeFields, Section[Probe | None]):
     """The keys of the liveness probe, `x-swarmlet.health`."""
 
-    def meaning(self) -> Probe | None:
+    def to_value(self) -> Probe | None:
         """Return the liveness probe, or None if it is invalid."""
-        return self.probe()
+        return self.to_probe()
 
 
-class Readiness(NodeProbe, Section[HealthCheck | None]):
+class ReadinessProbeFields(ProbeFields, Section[HealthCheck | None]):
     """The keys of the readiness probe, `x-swarmlet.readiness`."""
 
     interval_s = key(read.positive_duration, 5.0, name="interval")
     timeout_s = key(read.positive_duration, 5.0, name="timeout")
     retries = key(read.integer(1, RETRIES_MAX), 3)
 
-    def meaning(self) -> HealthCheck | None:
+    def to_value(self) -> HealthCheck | None:
         """Build the readiness check, or return None if its probe is invalid."""
-        probe = self.probe()
-        return self.built(HealthCheck, probe=probe) if probe else None
+        probe = self.to_probe()
+        return self.build_model(HealthCheck, probe=probe) if probe else None
 
 
 def _test(node: Node) -> tuple[str, ...] | None:
     """Parse `healthcheck.test` into a command. `NONE` gives None and an empty test gives an empty tuple."""
-    arguments = read.strings(node) if isinstance(node, Sequence) else ("CMD-SHELL", read.any_string(node))
+    arguments = read.string_list(node) if isinstance(node, Sequence) else ("CMD-SHELL", read.any_string(node))
     if arguments in ((), ("CMD-SHELL", "")):
         return ()
     try:
-        return health_command(arguments)
+        return parse_healthcheck_test(arguments)
     except ValueError as error:
         remedy = 'write ["CMD", program, argument, …], ["CMD-SHELL", "one command"] or ["NONE"]'
-        raise refused(node, f"begins with {shown(arguments[0])}, {remedy}") from error
+        raise compose_error_at(node, f"begins with {quote_for_message(arguments[0])}, {remedy}") from error
 
 
 def _timing(node: Node) -> float | None:
     return read.duration(node) or None
 
 
-class Healthcheck(Fields):
+class HealthcheckFields(Fields):
     """The keys of a service's `healthcheck`."""
 
-    test = key(_test, (), replaces=always)
+    test = key(_test, (), replaces=always_replace)
     interval_s = key(_timing, None, name="interval")
     timeout_s = key(_timing, None, name="timeout")
     retries = key(lambda node: read.integer(0, RETRIES_MAX)(node) or None, None)
@@ -102,15 +106,21 @@ class Healthcheck(Fields):
     start_interval_s = key(_timing, None, name="start_interval")
     disable = key(read.boolean, False)
 
-    def checks(self, probe: Probe | None, probe_node: Node | None) -> tuple[HealthCheck | None, ImageHealthCheck]:
+    def to_health_checks(
+        self, probe: Probe | None, probe_node: Node | None
+    ) -> tuple[HealthCheck | None, ImageHealthCheck]:
         """Return the service's own health check, if any, and the settings for the image's HEALTHCHECK.
 
-        `probe` and `probe_node` come from `x-swarmlet.health`. Raises `ComposeError` if `test` is set as well.
+        `to_probe` and `probe_node` come from `x-swarmlet.health`. Raises `ComposeError` if `test` is set as well.
         """
         if self.disable or self.test is None:
             return None, ImageHealthCheck()
         if self.test and probe_node is not None:
-            raise refused(probe_node, "there is a 'healthcheck.test' too, write only one of the two")
-        image_check = self.built(ImageHealthCheck, enabled=True)
+            raise compose_error_at(probe_node, "there is a 'healthcheck.test' too, write only one of the two")
+        image_check = self.build_model(ImageHealthCheck, enabled=True)
         probe = probe or (CommandProbe(argv=self.test) if self.test else None)
-        return (image_check.applied_to(HealthCheck(probe=probe)), ImageHealthCheck()) if probe else (None, image_check)
+        return (
+            (image_check.apply_overrides(HealthCheck(probe=probe)), ImageHealthCheck())
+            if probe
+            else (None, image_check)
+        )

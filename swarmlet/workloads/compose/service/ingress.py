@@ -1,6 +1,7 @@
 """Parse `x-swarmlet: ingress`, which lists the HTTP routes of a service and their policies.
 
-A host name alone is a complete route. The port defaults to the one that the service declares elsewhere (`port_of`).
+A host name alone is a complete route. The port defaults to the one that the service declares elsewhere
+(`choose_http_port`).
 """
 
 import base64
@@ -8,14 +9,14 @@ import re
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 
-from swarmlet.errors import shown
-from swarmlet.model.secrets import SecretKind, owner_of, secret_id
-from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary, PlainHttp, RequestRate
+from swarmlet.errors import quote_for_message
+from swarmlet.model.secrets import SecretKind, secret_id, secret_owner_stack
+from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary, PlainHttpMode, RequestRateLimit
 from swarmlet.workloads.compose import scalars as read
-from swarmlet.workloads.compose.keys import EMPTY, Fields, Section, each, key, needed, part
-from swarmlet.workloads.compose.marks import Mapping, Node, Sequence
-from swarmlet.workloads.compose.reading import StackReading, nearest, refused
-from swarmlet.workloads.compose.service.callers import addresses
+from swarmlet.workloads.compose.keys import EMPTY, Fields, Section, key, list_reader, nested_key, required_key
+from swarmlet.workloads.compose.parse_context import ParseContext, compose_error_at, suggest_closest
+from swarmlet.workloads.compose.service.callers import read_cidr
+from swarmlet.workloads.compose.yaml_nodes import Mapping, Node, Sequence
 
 HTTP_PORT = 80
 ROUTES_MAX = 500
@@ -30,7 +31,7 @@ _PATH = r"/[A-Za-z0-9._~!$&'()+,;=:@%/-]*"
 _URL = re.compile(rf"https?://(?P<host>{_LABEL}(\.{_LABEL})*)(:[0-9]{{1,5}})?(?P<path>{_PATH})?")
 _HEADER = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,100}")
 _HEADER_VALUE = re.compile(r"[\t -~]{0,4000}")
-_OF_CONNECTIONS = frozenset(
+_HOP_BY_HOP_HEADERS = frozenset(
     {"connection", "content-length", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"}
 )
 """Hop-by-hop headers (RFC 9110, 7.6.1)."""
@@ -44,7 +45,7 @@ def is_proxy_label(name: str) -> bool:
     return _PROXY_LABEL.match(name) is not None
 
 
-def host_name(node: Node, value: str) -> str:
+def parse_route_host(node: Node, value: str) -> str:
     """Validate and normalize a route's host name. `*` (any host) becomes ""."""
     host = value.lower().removesuffix(".")
     if host == "*":
@@ -53,38 +54,44 @@ def host_name(node: Node, value: str) -> str:
         return host
     bare = re.sub(r"^[a-z]+://|[:/].*$", "", host)
     if bare != host and HOST.fullmatch(bare):
-        raise refused(node, f"{shown(value)} is more than a host, write {bare} here, and a path at 'path'")
-    raise refused(node, f"{shown(value)} is no host name, write one like shop.example.com or *.example.com")
+        raise compose_error_at(
+            node, f"{quote_for_message(value)} is more than a host, write {bare} here, and a path at 'path'"
+        )
+    raise compose_error_at(
+        node, f"{quote_for_message(value)} is no host name, write one like shop.example.com or *.example.com"
+    )
 
 
 def _hosts(node: Node) -> tuple[str, ...]:
     host_nodes = node.items if isinstance(node, Sequence) else (node,)
     if not 1 <= len(host_nodes) <= ROUTES_MAX:
-        raise refused(node, f"has {len(host_nodes)} hosts, write 1 to {ROUTES_MAX}, or remove it for any host")
-    return tuple(dict.fromkeys(host_name(item, read.string(item)) for item in host_nodes))
+        raise compose_error_at(node, f"has {len(host_nodes)} hosts, write 1 to {ROUTES_MAX}, or remove it for any host")
+    return tuple(dict.fromkeys(parse_route_host(item, read.string(item)) for item in host_nodes))
 
 
-def url_path(node: Node, path: str) -> str:
+def check_url_path(node: Node, path: str) -> str:
     """Validate a route's URL path, which must not contain wildcards."""
     if "*" in path:
-        raise refused(node, f"{shown(path)} has a *, write the path alone: all below it is meant, too")
-    return read.checked(node, path, _PATH, "is no path of a URL, write one like /api")
+        raise compose_error_at(
+            node, f"{quote_for_message(path)} has a *, write the path alone: all below it is meant, too"
+        )
+    return read.check_pattern(node, path, _PATH, "is no path of a URL, write one like /api")
 
 
-class ExactPath(Fields):
+class ExactPathFields(Fields):
     """The `path: {exact: PATH}` syntax, which matches a path exactly instead of as a prefix."""
 
-    exact = needed(lambda node: url_path(node, read.string(node)), "/api")
+    exact = required_key(lambda node: check_url_path(node, read.string(node)), "/api")
 
 
-def _path(node: Node, reading: StackReading) -> tuple[str, bool]:
+def _path(node: Node, reading: ParseContext) -> tuple[str, bool]:
     """Parse a route's path and return it with whether it must match exactly."""
     if isinstance(node, Mapping):
-        return ExactPath(node, reading).exact, True
-    return url_path(node, read.string(node)).rstrip("/") or "/", False
+        return ExactPathFields(node, reading).exact, True
+    return check_url_path(node, read.string(node)).rstrip("/") or "/", False
 
 
-def is_below(request_path: str, path: str, *, is_exact: bool) -> bool:
+def path_matches_route(request_path: str, path: str, *, is_exact: bool) -> bool:
     """Return whether a route for `path` matches `request_path`, exactly or as a prefix of whole segments."""
     return request_path == path if is_exact else f"{request_path}/".startswith(f"{path.rstrip('/')}/")
 
@@ -92,30 +99,32 @@ def is_below(request_path: str, path: str, *, is_exact: bool) -> bool:
 def _redirect(node: Node) -> str:
     url = read.string(node)
     if not _URL.fullmatch(url):
-        raise refused(node, f"{shown(url)} is nowhere to send clients, write one like https://shop.example.com")
+        raise compose_error_at(
+            node, f"{quote_for_message(url)} is nowhere to send clients, write one like https://shop.example.com"
+        )
     return url
 
 
-def header_fault(name: str, value: str) -> str:
+def header_problem(name: str, value: str) -> str:
     """Return why an HTTP header cannot be set, or "" if it is valid."""
-    if name.lower() in _OF_CONNECTIONS:
-        return f"{shown(name)} is each connection's own, remove it"
+    if name.lower() in _HOP_BY_HOP_HEADERS:
+        return f"{quote_for_message(name)} is each connection's own, remove it"
     if not _HEADER.fullmatch(name) or not _HEADER_VALUE.fullmatch(value):
-        return f"{shown(name)} can't be sent, write a header's name and its value, like X-Env: prod"
+        return f"{quote_for_message(name)} can't be sent, write a header's name and its value, like X-Env: prod"
     return ""
 
 
 def _headers(node: Node) -> dict[str, str]:
-    headers = {pair.name: pair.value or "" for pair in read.pairs(node)}
+    headers = {pair.name: pair.value or "" for pair in read.name_value_pairs(node)}
     for name, value in headers.items():
-        if problem := header_fault(name, value):
-            raise refused(node, problem)
+        if problem := header_problem(name, value):
+            raise compose_error_at(node, problem)
     if len(headers) > HEADERS_MAX:
-        raise refused(node, f"has {len(headers)} headers, write at most {HEADERS_MAX}")
+        raise compose_error_at(node, f"has {len(headers)} headers, write at most {HEADERS_MAX}")
     return headers
 
 
-class Headers(Fields):
+class RouteHeadersFields(Fields):
     """The request and response headers that a route sets."""
 
     request = key(_headers, EMPTY)
@@ -123,37 +132,38 @@ class Headers(Fields):
 
 
 def _users(node: Node) -> dict[str, str]:
-    users = {pair.name: pair.value or "" for pair in read.pairs(node)}
+    users = {pair.name: pair.value or "" for pair in read.name_value_pairs(node)}
     for name, hashed in users.items():
         if ":" in name or not BCRYPT.fullmatch(hashed):
-            raise refused(
+            raise compose_error_at(
                 node,
-                f"{shown(name)} has no hash of a password there: write what 'htpasswd -nB NAME' prints behind the ':', "
+                f"{quote_for_message(name)} has no hash of a password there: "
+                "write what 'htpasswd -nB NAME' prints behind the ':', "
                 "with each $ twice ($$2y$$…)",
             )
     if not 1 <= len(users) <= USERS_MAX:
-        raise refused(node, f"has {len(users)} users, write 1 to {USERS_MAX}, or remove it")
+        raise compose_error_at(node, f"has {len(users)} users, write 1 to {USERS_MAX}, or remove it")
     return users
 
 
-class RateSection(Section[RequestRate]):
+class RateLimitFields(Section[RequestRateLimit]):
     """The keys of a route's `rate_limit`."""
 
-    requests = needed(read.integer(1, REQUESTS_MAX), "100")
+    requests = required_key(read.integer(1, REQUESTS_MAX), "100")
     per_s = key(read.positive_duration, 1.0, name="per")
     burst = key(read.integer(1, REQUESTS_MAX), None)
 
-    def meaning(self) -> RequestRate:
+    def to_value(self) -> RequestRateLimit:
         """Build the rate limit. The burst defaults to the number of requests per period."""
-        return RequestRate(requests_per_s=self.requests / self.per_s, burst=self.burst or self.requests)
+        return RequestRateLimit(requests_per_s=self.requests / self.per_s, burst=self.burst or self.requests)
 
 
-class CanarySection(Section[IngressCanary]):
+class RouteCanaryFields(Section[IngressCanary]):
     """The keys of a route's `canary`, which sends a percentage of requests to another service."""
 
     model = IngressCanary
-    service = needed(read.string, "web-next")
-    percent = needed(read.integer(1, 100), "10")
+    service = required_key(read.string, "web-next")
+    percent = required_key(read.integer(1, 100), "10")
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,48 +180,48 @@ class RouteCertificate:
     node: Node = field(compare=False)
 
 
-def _secret(node: Node, reading: StackReading) -> bytes:
+def _secret(node: Node, reading: ParseContext) -> bytes:
     """Return a referenced secret's content, or b"" if it is unavailable (which is reported at the secret)."""
     name, declared = read.string(node), reading.contents.get("secrets", {})
     if name not in declared:
         # Do not quote the value, because the user may have pasted the private key here.
-        remedy = nearest(name, declared, "the name of one below 'secrets:' at the top level")
-        raise refused(node, f"is no declared secret, {remedy}")
+        remedy = suggest_closest(name, declared, "the name of one below 'secrets:' at the top level")
+        raise compose_error_at(node, f"is no declared secret, {remedy}")
     secret = declared[name]
     if secret is None:
         return b""
-    if owner_of(secret.source) is None:
-        raise refused(node, "is external, write a secret with 'file' or use `swarmlet network cert import`")
+    if secret_owner_stack(secret.source) is None:
+        raise compose_error_at(node, "is external, write a secret with 'file' or use `swarmlet network cert import`")
     # the peer must read the certificate to validate it
-    reading.sealable.pop(secret_id(SecretKind.SECRET, secret.source), None)
+    reading.encryptable_contents.pop(secret_id(SecretKind.SECRET, secret.source), None)
     return base64.b64decode(secret.content_base64)
 
 
 class CertificateSecrets(Fields):
     """The secrets that hold a route's certificate chain and private key."""
 
-    chain_pem = needed(_secret, "shop-cert", name="cert")
-    key_pem = needed(_secret, "shop-key", name="key")
+    chain_pem = required_key(_secret, "shop-cert", name="cert")
+    key_pem = required_key(_secret, "shop-key", name="key")
 
 
 class RouteFields(Fields):
     """The keys of one item of `x-swarmlet.ingress`."""
 
     hosts = key(_hosts, ("",), name="host")
-    path = key(_path, ("/", False), below=ExactPath)
+    path = key(_path, ("/", False), below=ExactPathFields)
     port = key(read.port_number, None)
     protocol = key(read.one_of("http", "h2c", "grpc"), "http")
     strips_path = key(read.boolean, False, name="strip_path")
     redirect = key(_redirect, "")
-    plain = key(read.one_of(*PlainHttp), PlainHttp.AUTO, name="http")
-    headers = part(Headers)
+    plain = key(read.one_of(*PlainHttpMode), PlainHttpMode.AUTO, name="http")
+    headers = nested_key(RouteHeadersFields)
     users = key(_users, EMPTY, name="basic_auth")
-    allow_from = key(each(addresses), ())
-    body_bytes_max = key(read.size, 0, name="max_body")
-    answer_within_s = key(read.at_most(read.positive_duration, TIMEOUT_S_MAX), 60.0, name="timeout")
-    rate = key(RateSection.read, None, name="rate_limit")
+    allow_from = key(list_reader(read_cidr), ())
+    body_bytes_max = key(read.byte_size, 0, name="max_body")
+    answer_within_s = key(read.duration_at_most(read.positive_duration, TIMEOUT_S_MAX), 60.0, name="timeout")
+    rate = key(RateLimitFields.read, None, name="rate_limit")
     is_sticky = key(read.boolean, False, name="sticky")
-    canary = key(CanarySection.read, None)
+    canary = key(RouteCanaryFields.read, None)
     secrets = key(CertificateSecrets, None, name="certificate")
 
     @property
@@ -224,20 +234,24 @@ class RouteFields(Fields):
 
     def check(self) -> None:
         """Reject a redirect that loops or is combined with proxy settings."""
-        if not self.has("redirect"):
+        if not self.has_key("redirect"):
             return
         for name in ("port", "protocol", "strip_path", "timeout", "sticky", "canary"):
-            self.refuse(name, "is for a service that is asked, and 'redirect' asks none: remove one of the two")
+            self.report_error(name, "is for a service that is asked, and 'redirect' asks none: remove one of the two")
         path, is_exact = self.path
         target = _URL.fullmatch(self.redirect)
-        if target and target["host"] in self.hosts and is_below(target["path"] or "/", path, is_exact=is_exact):
+        if (
+            target
+            and target["host"] in self.hosts
+            and path_matches_route(target["path"] or "/", path, is_exact=is_exact)
+        ):
             message = "sends clients to where they are, write another host, or 'http: redirect' for HTTPS"
-            self.refuse("redirect", message)
+            self.report_error("redirect", message)
 
-    def routes(self, port: int) -> Iterator[HttpRoute]:
+    def to_http_routes(self, port: int) -> Iterator[HttpRoute]:
         """Yield one HTTP route per host, using `port` if the item specifies none."""
         path, is_exact = self.path
-        policy = self.built(
+        policy = self.build_model(
             HttpPolicy,
             is_exact=is_exact,
             is_http2=self.protocol != "http",
@@ -249,7 +263,7 @@ class RouteFields(Fields):
             yield HttpRoute(host=host, path=path, port=self.port or port, policy=policy)
 
 
-def port_of(declared_ports: Collection[int]) -> int | None:
+def choose_http_port(declared_ports: Collection[int]) -> int | None:
     """Choose the HTTP port among a service's declared ports, or return None if the choice is ambiguous."""
     if len(declared_ports) == 1:
         return next(iter(declared_ports))

@@ -2,7 +2,7 @@
 
 import re
 
-from swarmlet.errors import shown
+from swarmlet.errors import quote_for_message
 from swarmlet.model.signals import signal_number
 from swarmlet.model.spec import (
     DependencyCondition,
@@ -10,21 +10,26 @@ from swarmlet.model.spec import (
     RestartPolicy,
 )
 from swarmlet.workloads.compose import scalars as read
-from swarmlet.workloads.compose.forms import as_mapping, resolved, text_of, unless_both_mappings
 from swarmlet.workloads.compose.keys import (
     EMPTY,
     Fields,
     Section,
-    each,
-    each_named,
-    elsewhere,
+    ignored_key,
     key,
-    needed,
-    unsupported,
-    warned,
+    list_reader,
+    read_named_entries,
+    required_key,
+    unparsed_key,
+    unsupported_key,
 )
-from swarmlet.workloads.compose.marks import Mapping, MappingEntry, Node, Scalar
-from swarmlet.workloads.compose.reading import StackReading, refused
+from swarmlet.workloads.compose.normalization import (
+    names_to_mapping,
+    replace_unless_both_mappings,
+    resolve_relative_path,
+    scalar_text,
+)
+from swarmlet.workloads.compose.parse_context import ParseContext, compose_error_at
+from swarmlet.workloads.compose.yaml_nodes import Mapping, MappingEntry, Node, Scalar
 
 ATTEMPTS_MAX = 1_000_000
 _CONDITIONS = {
@@ -32,43 +37,47 @@ _CONDITIONS = {
     "on-failure": RestartCondition.ON_FAILURE,
     "none": RestartCondition.NEVER,
 }
-_OF_RESTART = {"always": "any", "unless-stopped": "any", "no": "none"}
+_RESTART_TO_CONDITION = {"always": "any", "unless-stopped": "any", "no": "none"}
 """Maps values of `restart`, which users also put in `restart_policy`, to that key's conditions."""
-_HOOK = "[].command [].user [].privileged [].working_dir [].environment"
+_HOOK_KEYS = "[].command [].user [].privileged [].working_dir [].environment"
 
 
-class Dependency(Fields):
+class DependsOnFields(Fields):
     """The keys of one `depends_on` entry."""
 
-    condition = needed(read.one_of(*DependencyCondition), "service_started")
+    condition = required_key(read.one_of(*DependencyCondition), "service_started")
     required = key(read.boolean, True)
     restart = key(read.boolean, False)
 
 
-def _dependencies(node: Node, reading: StackReading) -> dict[str, Dependency]:
+def _dependencies(node: Node, reading: ParseContext) -> dict[str, DependsOnFields]:
     """Parse `depends_on` into dependencies by service name."""
     if isinstance(node, Mapping):
-        return each_named(node, lambda entry: Dependency(entry.value, reading), reading)
-    return dict(each(lambda item: (read.string(item), Dependency(_started(item), reading)))(node, reading))
+        return read_named_entries(node, lambda entry: DependsOnFields(entry.value, reading), reading)
+    return dict(
+        list_reader(lambda item: (read.string(item), DependsOnFields(_default_dependency_node(item), reading)))(
+            node, reading
+        )
+    )
 
 
-def _started(item: Node) -> Node:
+def _default_dependency_node(item: Node) -> Node:
     condition = Scalar(item.place, item.path, DependencyCondition.STARTED, plain=True)
     return Mapping(item.place, item.path, (MappingEntry("condition", item.place, condition),))
 
 
-class Extends(Fields):
+class ExtendsFields(Fields):
     """The keys of a service's `extends`."""
 
-    service = needed(read.string, "base")
-    file = key(read.string, "", moved=resolved)
+    service = required_key(read.string, "base")
+    file = key(read.string, "", moved=resolve_relative_path)
 
 
-def _condition(node: Node, reading: StackReading) -> RestartCondition:
-    value = read.text(node)
-    equivalent = _OF_RESTART.get(value)
+def _condition(node: Node, reading: ParseContext) -> RestartCondition:
+    value = read.scalar_as_text(node)
+    equivalent = _RESTART_TO_CONDITION.get(value)
     if equivalent is not None:
-        reading.warn(node, f"{shown(value)} is a word of 'restart', taken as {equivalent}")
+        reading.warn(node, f"{quote_for_message(value)} is a word of 'restart', taken as {equivalent}")
     return _CONDITIONS[equivalent or read.one_of(*_CONDITIONS)(node)]
 
 
@@ -78,44 +87,58 @@ class RestartPolicyFields(Section[RestartPolicy]):
     model = RestartPolicy
     condition = key(_condition, RestartCondition.ALWAYS)
     attempts_max = key(read.integer(0, ATTEMPTS_MAX), 0, name="max_attempts")
-    delay = warned(
+    delay = ignored_key(
         "has no effect, restarts wait longer each time: from under a second to minutes", reader=read.duration
     )
-    window = warned("has no effect, a task has proven itself when it was healthy for a while", reader=read.duration)
+    window = ignored_key(
+        "has no effect, a task has proven itself when it was healthy for a while", reader=read.duration
+    )
 
 
 def _restart(node: Node) -> RestartPolicy:
-    value = read.text(node)
+    value = read.scalar_as_text(node)
     condition, colon, attempts = value.partition(":")
-    if condition not in (*_OF_RESTART, "on-failure") or (colon and condition != "on-failure"):
+    if condition not in (*_RESTART_TO_CONDITION, "on-failure") or (colon and condition != "on-failure"):
         choices = "always, unless-stopped, on-failure, on-failure:5 or no"
-        raise refused(node, f"cannot be {shown(value)}, write {choices}")
+        raise compose_error_at(node, f"cannot be {quote_for_message(value)}, write {choices}")
     if colon and not (re.fullmatch("[0-9]{1,7}", attempts) and 1 <= int(attempts) <= ATTEMPTS_MAX):
-        raise refused(node, f"{shown(attempts)} is no number of restarts, write on-failure:1 to {ATTEMPTS_MAX}")
-    return RestartPolicy(condition=_CONDITIONS[_OF_RESTART.get(condition, condition)], attempts_max=int(attempts or 0))
+        raise compose_error_at(
+            node, f"{quote_for_message(attempts)} is no number of restarts, write on-failure:1 to {ATTEMPTS_MAX}"
+        )
+    return RestartPolicy(
+        condition=_CONDITIONS[_RESTART_TO_CONDITION.get(condition, condition)], attempts_max=int(attempts or 0)
+    )
 
 
 def _signal(node: Node) -> int:
-    if (number := signal_number(read.text(node))) is None:
-        raise refused(node, f"{shown(read.text(node))} is no signal, write one of signal(7), like SIGINT")
+    if (number := signal_number(read.scalar_as_text(node))) is None:
+        raise compose_error_at(
+            node, f"{quote_for_message(read.scalar_as_text(node))} is no signal, write one of signal(7), like SIGINT"
+        )
     return number
 
 
-class Lifecycle(Fields):
+class LifecycleFields(Fields):
     """The service keys that control when tasks start, stop and restart."""
 
-    extends = elsewhere(replaces=unless_both_mappings, below=Extends)
+    extends = unparsed_key(replaces=replace_unless_both_mappings, below=ExtendsFields)
     profiles = key(
-        each(read.matching(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*", "is no name for a profile, write letters, digits and _ . -")),
+        list_reader(
+            read.pattern_reader(
+                r"[a-zA-Z0-9][a-zA-Z0-9_.-]*", "is no name for a profile, write letters, digits and _ . -"
+            )
+        ),
         (),
-        unique=text_of,
+        unique=scalar_text,
     )
-    depends_on = key(_dependencies, EMPTY, form=as_mapping(_started), below=Dependency, suffix=".*")
+    depends_on = key(
+        _dependencies, EMPTY, form=names_to_mapping(_default_dependency_node), below=DependsOnFields, suffix=".*"
+    )
     restart = key(_restart, None)
     stop_grace_period_s = key(read.duration, 10.0, name="stop_grace_period")
     stop_signal = key(_signal, 0)
-    pre_start = unsupported(
-        "write what runs before as a service, and 'depends_on' it: service_completed_successfully", _HOOK
+    pre_start = unsupported_key(
+        "write what runs before as a service, and 'depends_on' it: service_completed_successfully", _HOOK_KEYS
     )
-    post_start = unsupported("remove it and do it in the image's entry point", _HOOK)
-    pre_stop = unsupported("remove it and handle the stop signal in the program", _HOOK)
+    post_start = unsupported_key("remove it and do it in the image's entry point", _HOOK_KEYS)
+    pre_stop = unsupported_key("remove it and handle the stop signal in the program", _HOOK_KEYS)

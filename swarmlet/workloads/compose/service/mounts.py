@@ -10,14 +10,45 @@ from typing import Any
 
 from msgspec import Struct
 
-from swarmlet.errors import shown
+from swarmlet.errors import quote_for_message
 from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import Mount, MountKind
-from swarmlet.workloads.compose.forms import as_list, name_of, resolved, text_of, value_at
-from swarmlet.workloads.compose.keys import Fields, Section, each_or_one, items, key, needed, part, unsupported, warned
-from swarmlet.workloads.compose.marks import Node, Scalar
-from swarmlet.workloads.compose.reading import VOLUME_NAME, DeclaredVolume, StackReading, nearest, refused
-from swarmlet.workloads.compose.scalars import boolean, checked, integer, one_of, pairs, permissions, size, string
+from swarmlet.workloads.compose.keys import (
+    Fields,
+    Section,
+    ignored_key,
+    key,
+    list_key,
+    list_or_single_reader,
+    nested_key,
+    required_key,
+    unsupported_key,
+)
+from swarmlet.workloads.compose.normalization import (
+    assignment_name,
+    resolve_relative_path,
+    scalar_text,
+    scalar_text_at_key,
+    wrap_in_list,
+)
+from swarmlet.workloads.compose.parse_context import (
+    VOLUME_NAME_PATTERN,
+    DeclaredVolume,
+    ParseContext,
+    compose_error_at,
+    suggest_closest,
+)
+from swarmlet.workloads.compose.scalars import (
+    boolean,
+    byte_size,
+    check_pattern,
+    file_mode,
+    integer,
+    name_value_pairs,
+    one_of,
+    string,
+)
+from swarmlet.workloads.compose.yaml_nodes import Node, Scalar
 
 HOME_VARIABLE = "HOME"
 PROPAGATIONS = ("rprivate", "private", "rshared", "shared", "rslave", "slave")
@@ -34,55 +65,55 @@ _TMPFS_WITHOUT_EFFECT = (
     "nostrictatime",
 )
 """Options of mount(8) and tmpfs(5) that Docker accepts but Podman does not."""
-SERVICE_BYTES_MAX = 256 * 1024
+SERVICE_FILES_BYTES_MAX = 256 * 1024
 """Maximum total size of a service's configs and secrets. A 1 MiB store object holds them in base64."""
-FOLDERS = {"configs": "/", "secrets": "/run/secrets"}
+DEFAULT_TARGET_DIRS = {"configs": "/", "secrets": "/run/secrets"}
 TARGET_DEPTH_MAX = 64
 """Maximum directory depth of a config's or secret's target. Nodes remove the directories recursively."""
 _ID_MAX = 2**31 - 1
 _ENGINE_SOCKETS = ("docker.sock", "podman.sock")
-_ENGINE = (
+_ENGINE_SOCKET_WARNING = (
     "hands the node's engine over, and with it all of the node: only for what you trust with that (the engine of nodes "
     "is Podman, at /run/podman/podman.sock)"
 )
 
 
-class WrittenMount(Struct, frozen=True):
+class ParsedMount(Struct, frozen=True):
     """A parsed mount and the YAML node that declares it."""
 
     mount: Mount
     node: Node
-    is_from_here: bool = False
+    is_client_relative: bool = False
     """Whether the source was written relative to a directory on the client's machine."""
 
 
-def _written(node: Node, kind: MountKind, source: DeclaredVolume, **others: Any) -> WrittenMount:
+def _build_mount(node: Node, kind: MountKind, source: DeclaredVolume, **others: Any) -> ParsedMount:
     options = dict(source.driver_options)
     mount = Mount(kind=kind, source=source.name, driver_options=options, **others)
-    return WrittenMount(mount, node, source.is_from_here)
+    return ParsedMount(mount, node, source.is_client_relative)
 
 
-def _short(node: Node, reading: StackReading) -> WrittenMount:
+def _read_short_mount(node: Node, reading: ParseContext) -> ParsedMount:
     parts = string(node).split(":")
     if len(parts) == 1:
-        return _written(node, MountKind.VOLUME, DeclaredVolume(""), target=_target(node, parts[0]))
+        return _build_mount(node, MountKind.VOLUME, DeclaredVolume(""), target=_target(node, parts[0]))
     if len(parts) > 3:
-        raise refused(node, "too many colons, write SOURCE:TARGET or SOURCE:TARGET:ro")
+        raise compose_error_at(node, "too many colons, write SOURCE:TARGET or SOURCE:TARGET:ro")
     source = parts[0]
     read_only, propagation = _options(node, parts[2] if len(parts) == 3 else "", reading)
     if not source:
-        raise refused(node, "has no source (a variable that is not set?), write NAME:TARGET or /PATH:TARGET")
+        raise compose_error_at(node, "has no source (a variable that is not set?), write NAME:TARGET or /PATH:TARGET")
     if source.startswith((".", "~")) or "/" in source:
         kind, volume = MountKind.BIND, _path(node, source, reading)
     else:
         kind, volume = MountKind.VOLUME, _volume(node, source, reading)
     if propagation and kind is not MountKind.BIND:
-        raise refused(node, f"the option {propagation} has no meaning for a {kind}, remove it")
+        raise compose_error_at(node, f"the option {propagation} has no meaning for a {kind}, remove it")
     target = _target(node, parts[1])
-    return _written(node, kind, volume, target=target, read_only=read_only, propagation=propagation)
+    return _build_mount(node, kind, volume, target=target, read_only=read_only, propagation=propagation)
 
 
-def _options(node: Node, options_text: str, reading: StackReading) -> tuple[bool, str]:
+def _options(node: Node, options_text: str, reading: ParseContext) -> tuple[bool, str]:
     """Parse the options of the short syntax into (read-only, propagation)."""
     read_only, propagation = False, ""
     for option in options_text.split(",") if options_text else ():
@@ -93,49 +124,55 @@ def _options(node: Node, options_text: str, reading: StackReading) -> tuple[bool
         elif option in _WITHOUT_EFFECT:
             reading.warn(node, f"the option {option} has no effect, {_WITHOUT_EFFECT[option]}")
         else:
-            raise refused(node, f"the option {shown(option)} is not supported by swarmlet (yet), write ro or rw")
+            raise compose_error_at(
+                node, f"the option {quote_for_message(option)} is not supported by swarmlet (yet), write ro or rw"
+            )
     return read_only, propagation
 
 
-def _path(node: Node, source: str, reading: StackReading) -> DeclaredVolume:
-    return DeclaredVolume(path_on_nodes(node, source, reading), is_from_here=not source.startswith("/"))
+def _path(node: Node, source: str, reading: ParseContext) -> DeclaredVolume:
+    return DeclaredVolume(resolve_host_path(node, source, reading), is_client_relative=not source.startswith("/"))
 
 
-def path_on_nodes(node: Node, source: str, reading: StackReading) -> str:
+def resolve_host_path(node: Node, source: str, reading: ParseContext) -> str:
     """Resolve a bind mount's source to an absolute host path, warning if it was relative."""
     if source.startswith("/"):
         return source
     at_home = source == "~" or source.startswith("~/")
     base = reading.given.variables.get(HOME_VARIABLE, "") if at_home else reading.given.folder
     if not base or (source.startswith("~") and not at_home):
-        message = f"{shown(source)} is relative to this machine, write an absolute path that exists on every node"
-        raise refused(node, message)
+        message = (
+            f"{quote_for_message(source)} is relative to this machine, write an absolute path that exists on every node"
+        )
+        raise compose_error_at(node, message)
     message = f"is relative and taken from {base} on whichever node a task runs, copy there what it needs"
     reading.warn(node, message)
     return normpath(join(base, source.removeprefix("~").lstrip("/") if at_home else source))
 
 
 def _target(node: Node, target: str) -> str:
-    return normpath(checked(node, target, "/.*", "is no path in the container, write an absolute one like /data"))
+    return normpath(check_pattern(node, target, "/.*", "is no path in the container, write an absolute one like /data"))
 
 
-def _volume(node: Node, name: str, reading: StackReading) -> DeclaredVolume:
-    checked(node, name, VOLUME_NAME, "is no volume and no absolute path, write NAME:TARGET or /PATH:TARGET")
+def _volume(node: Node, name: str, reading: ParseContext) -> DeclaredVolume:
+    check_pattern(
+        node, name, VOLUME_NAME_PATTERN, "is no volume and no absolute path, write NAME:TARGET or /PATH:TARGET"
+    )
     declared = reading.volumes
     if declared is None:
         return DeclaredVolume(name)
     if name not in declared:
-        remedy = nearest(name, declared, f"'{name}:' below 'volumes:' at the top level")
-        raise refused(node, f"the volume {shown(name)} is not declared, {remedy}")
+        remedy = suggest_closest(name, declared, f"'{name}:' below 'volumes:' at the top level")
+        raise compose_error_at(node, f"the volume {quote_for_message(name)} is not declared, {remedy}")
     return declared[name]
 
 
-def moved(folder: str, text: str) -> str:
+def rebase_mount_source(folder: str, text: str) -> str:
     """Rebase a mount source that starts with a dot. The result keeps a leading dot to differ from a volume name."""
     if not text.startswith("."):
         return text
     source, colon, rest = text.partition(":")
-    path = resolved(folder, source)
+    path = resolve_relative_path(folder, source)
     return f"{path if path.startswith(('.', '/')) else f'./{path}'}{colon}{rest}"
 
 
@@ -144,58 +181,58 @@ class BindOptions(Fields):
 
     propagation = key(one_of(*PROPAGATIONS), "")
     create_source = key(boolean, True, name="create_host_path")
-    recursive = warned("has no effect, mounts below the path are there too")
-    selinux = warned("has no effect, the path keeps its label")
+    recursive = ignored_key("has no effect, mounts below the path are there too")
+    selinux = ignored_key("has no effect, the path keeps its label")
 
 
 class VolumeOptions(Fields):
     """The `volume` options of a mount in the long syntax."""
 
-    labels = warned("have no effect, a volume is made without labels", reader=pairs)
-    nocopy = warned("has no effect, a new volume gets what the image has at its target", reader=boolean)
-    subpath = unsupported("remove it and mount the whole volume")
+    labels = ignored_key("have no effect, a volume is made without labels", reader=name_value_pairs)
+    nocopy = ignored_key("has no effect, a new volume gets what the image has at its target", reader=boolean)
+    subpath = unsupported_key("remove it and mount the whole volume")
 
 
 class TmpfsOptions(Fields):
     """The `tmpfs` options of a mount in the long syntax."""
 
-    size_bytes = key(size, 0, name="size")
-    mode = key(permissions, 0)
+    size_bytes = key(byte_size, 0, name="size")
+    mode = key(file_mode, 0)
 
 
-class LongMount(Section[WrittenMount]):
+class LongMountFields(Section[ParsedMount]):
     """The long syntax of an item in a service's `volumes`."""
 
-    kind = needed(one_of(*MountKind), "volume", name="type")
-    source = key(string, "", moved=moved)
-    target = needed(lambda node: _target(node, string(node)), "/path/in/the/container")
+    kind = required_key(one_of(*MountKind), "volume", name="type")
+    source = key(string, "", moved=rebase_mount_source)
+    target = required_key(lambda node: _target(node, string(node)), "/path/in/the/container")
     read_only = key(boolean, False)
-    consistency = warned("has no effect on Linux")
-    bind = part(BindOptions, nullable=True)
-    volume = part(VolumeOptions, nullable=True)
-    tmpfs = part(TmpfsOptions, nullable=True)
-    image = unsupported("remove it, build the files into the service's own image", ".subpath")
+    consistency = ignored_key("has no effect on Linux")
+    bind = nested_key(BindOptions, nullable=True)
+    volume = nested_key(VolumeOptions, nullable=True)
+    tmpfs = nested_key(TmpfsOptions, nullable=True)
+    image = unsupported_key("remove it, build the files into the service's own image", ".subpath")
 
-    def meaning(self) -> WrittenMount:
+    def to_value(self) -> ParsedMount:
         """Build the mount, rejecting options that do not apply to its type."""
-        kind, node = self.kind, self.node_of("source")
+        kind, node = self.kind, self.node_for_key("source")
         source = DeclaredVolume("")
         if kind is MountKind.BIND:
             if node is None:
-                raise self.lack("has no 'source', write 'source: /path/on/the/node'")
+                raise self.missing_key_error("has no 'source', write 'source: /path/on/the/node'")
             source = _path(node, string(node), self.reading)
         elif kind is MountKind.VOLUME and node is not None and self.source:
-            with self.reading.collecting():
+            with self.reading.collect_errors():
                 source = _volume(node, self.source, self.reading)
         for other in ("source" if kind is MountKind.TMPFS else "", *MountKind):
             if other and other != kind:
-                self.refuse(other, f"has no meaning for a {kind}, remove it or write another type")
+                self.report_error(other, f"has no meaning for a {kind}, remove it or write another type")
         bind_options = {"propagation": self.bind.propagation, "create_source": self.bind.create_source}
         options = {**bind_options, "size_bytes": self.tmpfs.size_bytes, "mode": self.tmpfs.mode}
-        return _written(self.node, kind, source, target=self.target, read_only=self.read_only, **options)
+        return _build_mount(self.node, kind, source, target=self.target, read_only=self.read_only, **options)
 
 
-def _tmpfs(node: Node, reading: StackReading) -> WrittenMount:
+def _tmpfs(node: Node, reading: ParseContext) -> ParsedMount:
     target, _, options_text = string(node).partition(":")
     fields: dict[str, int] = {}
     options: list[str] = []
@@ -203,9 +240,9 @@ def _tmpfs(node: Node, reading: StackReading) -> WrittenMount:
         name, _, text = option.partition("=")
         value = Scalar(node.place, node.path, text, plain=False)
         if name == "size":
-            fields["size_bytes"] = size(value)
+            fields["size_bytes"] = byte_size(value)
         elif name == "mode":
-            fields["mode"] = permissions(value)
+            fields["mode"] = file_mode(value)
         elif option in ("ro", "rw"):
             fields["read_only"] = option == "ro"
         elif option in _TMPFS_FLAGS or re.fullmatch(r"[ug]id=[0-9]{1,9}", option):
@@ -214,42 +251,44 @@ def _tmpfs(node: Node, reading: StackReading) -> WrittenMount:
             reading.warn(node, f"the option {name} has no effect, engines mount without it")
         else:
             remedy = "write some of size=…, mode=…, uid=…, gid=…, ro, noexec, nosuid, nodev"
-            raise refused(node, f"{shown(option)} is no option of a tmpfs, {remedy}")
-    return _written(
+            raise compose_error_at(node, f"{quote_for_message(option)} is no option of a tmpfs, {remedy}")
+    return _build_mount(
         node, MountKind.TMPFS, DeclaredVolume(""), target=_target(node, target), options=tuple(options), **fields
     )
 
 
-def _told_apart(node: Node) -> str:
+def _mount_identity(node: Node) -> str:
     """Return a mount's target, which identifies it when lists are merged."""
-    parts = text_of(node).split(":")
-    return (parts[0] if len(parts) == 1 else parts[1]).rstrip("/") or value_at(node, "target").rstrip("/")
+    parts = scalar_text(node).split(":")
+    return (parts[0] if len(parts) == 1 else parts[1]).rstrip("/") or scalar_text_at_key(node, "target").rstrip("/")
 
 
-class MountedFile(Fields):
+class FileMountFields(Fields):
     """The keys of an item in a service's `configs` or `secrets`."""
 
-    source = needed(string, "its-name")
+    source = required_key(string, "its-name")
     target = key(string, "")
     uid = key(integer(0, _ID_MAX), 0)
     gid = key(integer(0, _ID_MAX), 0)
-    mode = key(permissions, 0o444)
+    mode = key(file_mode, 0o444)
 
-    def mounted(self, kind: str) -> FileMount | None:
+    def to_file_mount(self, kind: str) -> FileMount | None:
         """Build the file mount, or return None if the content is unavailable.
 
         `kind` is `configs` or `secrets`. Raises `ComposeError` if the source is undeclared or the target is too deep.
         """
         declared = self.reading.contents.get(kind, {})
         if self.source not in declared:
-            remedy = nearest(self.source, declared, f"'{self.source}:' below '{kind}:' at the top level")
-            raise refused(self.node, f"{shown(self.source)} is not declared, {remedy}")
-        content, target = declared[self.source], normpath(join(FOLDERS[kind], self.target or self.source))
+            remedy = suggest_closest(self.source, declared, f"'{self.source}:' below '{kind}:' at the top level")
+            raise compose_error_at(self.node, f"{quote_for_message(self.source)} is not declared, {remedy}")
+        content, target = declared[self.source], normpath(join(DEFAULT_TARGET_DIRS[kind], self.target or self.source))
         if target.count("/") > TARGET_DEPTH_MAX:
-            raise refused(self.node, f"its target is more than {TARGET_DEPTH_MAX} folders deep, write a shorter path")
+            raise compose_error_at(
+                self.node, f"its target is more than {TARGET_DEPTH_MAX} folders deep, write a shorter path"
+            )
         if content is None:
             return None
-        return self.built(
+        return self.build_model(
             FileMount,
             target=target,
             source=content.source,
@@ -259,25 +298,29 @@ class MountedFile(Fields):
 
 
 def _name_in_folder(node: Node) -> str:
-    return text_of(node) or value_at(node, "target") or value_at(node, "source")
+    return scalar_text(node) or scalar_text_at_key(node, "target") or scalar_text_at_key(node, "source")
 
 
-class Mounts(Fields):
+class MountFields(Fields):
     """The service keys that mount volumes, tmpfs, configs and secrets."""
 
-    configs = items(MountedFile, short="source", unique=lambda node: join(FOLDERS["configs"], _name_in_folder(node)))
-    secrets = items(MountedFile, short="source", unique=lambda node: join(FOLDERS["secrets"], _name_in_folder(node)))
-    volumes = items(LongMount.read, short=_short, unique=_told_apart, moved=moved)
-    tmpfs = key(each_or_one(_tmpfs), (), form=as_list, unique=name_of)
-    volumes_from = unsupported("mount the same declared volume in both services")
-    storage_opt = warned("has no effect, the node's storage decides")
+    configs = list_key(
+        FileMountFields, short="source", unique=lambda node: join(DEFAULT_TARGET_DIRS["configs"], _name_in_folder(node))
+    )
+    secrets = list_key(
+        FileMountFields, short="source", unique=lambda node: join(DEFAULT_TARGET_DIRS["secrets"], _name_in_folder(node))
+    )
+    volumes = list_key(LongMountFields.read, short=_read_short_mount, unique=_mount_identity, moved=rebase_mount_source)
+    tmpfs = key(list_or_single_reader(_tmpfs), (), form=wrap_in_list, unique=assignment_name)
+    volumes_from = unsupported_key("mount the same declared volume in both services")
+    storage_opt = ignored_key("has no effect, the node's storage decides")
 
-    def mounts(self) -> dict[str, WrittenMount]:
+    def mounts_by_target(self) -> dict[str, ParsedMount]:
         """Return the volume and tmpfs mounts by target. As in Compose, the last mount for a target wins."""
-        kept: dict[str, WrittenMount] = {}
+        kept: dict[str, ParsedMount] = {}
         for item in (*self.volumes, *self.tmpfs):
             if item.mount.kind is MountKind.BIND and basename(item.mount.source) in _ENGINE_SOCKETS:
-                self.reading.warn(item.node, _ENGINE)
+                self.reading.warn(item.node, _ENGINE_SOCKET_WARNING)
             before = kept.get(item.mount.target)
             if before is not None and before.mount != item.mount:
                 message = f"counts instead of what line {before.node.place.line} mounts there, remove one of the two"
@@ -285,7 +328,7 @@ class Mounts(Fields):
             kept[item.mount.target] = item
         return kept
 
-    def files(self, lines: dict[str, int]) -> tuple[FileMount, ...]:
+    def file_mounts(self, lines: dict[str, int]) -> tuple[FileMount, ...]:
         """Return the config and secret mounts, recording an error for each duplicate target.
 
         `lines` maps the targets of the other mounts to their line numbers.
@@ -298,19 +341,23 @@ class Mounts(Fields):
         ]
         for kind, reference in references:
             file = None
-            with self.reading.collecting():
-                file = reference.mounted(kind)
+            with self.reading.collect_errors():
+                file = reference.to_file_mount(kind)
             if file is None:
                 continue
             file_mounts.append(file)
             if file.target in lines:
                 line = lines[file.target]
-                message = f"line {line} mounts something at {shown(file.target)} too, write another 'target'"
-                self.reading.refuse(reference.node, message)
+                message = (
+                    f"line {line} mounts something at {quote_for_message(file.target)} too, write another 'target'"
+                )
+                self.reading.report_error(reference.node, message)
             lines.setdefault(file.target, reference.node.place.line)
             size += len(file.content)
-            if size > SERVICE_BYTES_MAX:
-                message = f"more than {SERVICE_BYTES_MAX:,} bytes of configs and secrets in one service, write a volume"
-                self.reading.refuse(reference.node, message)
+            if size > SERVICE_FILES_BYTES_MAX:
+                message = (
+                    f"more than {SERVICE_FILES_BYTES_MAX:,} bytes of configs and secrets in one service, write a volume"
+                )
+                self.reading.report_error(reference.node, message)
                 break
         return tuple(file_mounts)

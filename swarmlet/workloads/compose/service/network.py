@@ -16,25 +16,41 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmlet.errors import shown
+from swarmlet.errors import quote_for_message
 from swarmlet.model.service.container import HOST_GATEWAY, NetworkMode
 from swarmlet.model.spec import ExposedPort, PublishedPort
-from swarmlet.workloads.compose.forms import as_list, as_mapping, name_of, null, text_of, value_at
-from swarmlet.workloads.compose.ipam import fixed_address
-from swarmlet.workloads.compose.keys import EMPTY, Fields, Section, each, items, key, needed, warned
-from swarmlet.workloads.compose.marks import Mapping, Node, Scalar, Sequence, is_null
-from swarmlet.workloads.compose.reading import StackReading, nearest, refused
+from swarmlet.workloads.compose.ipam import read_static_address
+from swarmlet.workloads.compose.keys import (
+    EMPTY,
+    Fields,
+    Section,
+    ignored_key,
+    key,
+    list_key,
+    list_reader,
+    required_key,
+)
+from swarmlet.workloads.compose.normalization import (
+    assignment_name,
+    names_to_mapping,
+    null_node_at,
+    scalar_text,
+    scalar_text_at_key,
+    wrap_in_list,
+)
+from swarmlet.workloads.compose.parse_context import ParseContext, compose_error_at, suggest_closest
 from swarmlet.workloads.compose.scalars import (
     PORT_MAX,
-    address,
-    checked,
-    matching,
+    check_pattern,
+    expect_sequence,
     one_of,
+    parse_ip_address,
+    pattern_reader,
     port_number,
-    sequence,
+    scalar_as_text,
     string,
-    text,
 )
+from swarmlet.workloads.compose.yaml_nodes import Mapping, Node, Scalar, Sequence, is_null
 
 _HOST_NAME = r"(?=.{1,253}$)(?!-)[A-Za-z0-9_-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9_-]{1,63}(?<!-))*\.?"
 """Host names per RFC 1123 and RFC 1035, plus `_`, which container engines allow."""
@@ -43,10 +59,10 @@ EXPOSED_MAX = 64
 """Maximum number of `expose` ports kept per service. A rootless container needs a host port for each."""
 KERNEL_NAME_MAX = 64
 """Maximum name length for sethostname(2) and setdomainname(2)."""
-_RESOLVER_OPTION = matching(r"[a-z0-9-]+(:[0-9]+)?", "is no option of resolv.conf(5), write one like ndots:2")
+_RESOLVER_OPTION = pattern_reader(r"[a-z0-9-]+(:[0-9]+)?", "is no option of resolv.conf(5), write one like ndots:2")
 
 
-class WrittenPorts(Struct, frozen=True):
+class ParsedPortRange(Struct, frozen=True):
     """One item of `ports`, which is a single port or a range."""
 
     targets: range
@@ -58,21 +74,21 @@ class WrittenPorts(Struct, frozen=True):
     name: str = ""
 
 
-class WrittenPort(Struct, frozen=True):
+class ParsedPort(Struct, frozen=True):
     """A published port and the YAML node that declares it, for reporting conflicts with other ports."""
 
     port: PublishedPort
     node: Node
 
 
-def _short(node: Node) -> WrittenPorts:
-    host, published, target, protocol = _parts(text(node))
+def _read_short_port(node: Node) -> ParsedPortRange:
+    host, published, target, protocol = _split_port_spec(scalar_as_text(node))
     targets = _range(node, target)
     numbers = _range(node, published) if published else range(0)
-    return WrittenPorts(targets, numbers, _address(node, host), _protocol(node, protocol), node)
+    return ParsedPortRange(targets, numbers, _address(node, host), _protocol(node, protocol), node)
 
 
-def _parts(spec: str) -> tuple[str, str, str, str]:
+def _split_port_spec(spec: str) -> tuple[str, str, str, str]:
     """Split the short syntax into (address, published port, target port, protocol)."""
     body, slash, protocol = spec.partition("/")
     rest, _, target = body.rpartition(":")
@@ -85,58 +101,58 @@ def _range(node: Node, spec: str) -> range:
     first = _number(node, first_text)
     last = _number(node, last_text) if dash else first
     if last < first:
-        raise refused(node, f"the range {shown(spec)} ends before it begins, write {last}-{first}")
+        raise compose_error_at(node, f"the range {quote_for_message(spec)} ends before it begins, write {last}-{first}")
     return range(first, last + 1)
 
 
 def _number(node: Node, digits: str) -> int:
     number = int(digits) if digits.isascii() and digits.isdigit() and len(digits) <= 5 else 0
     if not 1 <= number <= PORT_MAX:
-        message = f'{shown(digits)} is no port number, write 1 to {PORT_MAX}, like "80" or "8080:80"'
-        raise refused(node, message)
+        message = f'{quote_for_message(digits)} is no port number, write 1 to {PORT_MAX}, like "80" or "8080:80"'
+        raise compose_error_at(node, message)
     return number
 
 
 def _address(node: Node, value: str) -> str:
-    return address(node, value, "127.0.0.1 or [::1]") if value else ""
+    return parse_ip_address(node, value, "127.0.0.1 or [::1]") if value else ""
 
 
 def _protocol(node: Node, value: str) -> str:
-    return checked(node, value, "(?i)tcp|udp|sctp", "is no protocol, write tcp or udp").lower()
+    return check_pattern(node, value, "(?i)tcp|udp|sctp", "is no protocol, write tcp or udp").lower()
 
 
-def _check_mode(node: Node, reading: StackReading) -> None:
+def _check_mode(node: Node, reading: ParseContext) -> None:
     if one_of("ingress", "host")(node) == "host":
         reading.warn(node, "host has no effect, the port answers on every node and leads to all of the service's tasks")
 
 
-class LongPort(Section[WrittenPorts]):
+class LongPortFields(Section[ParsedPortRange]):
     """The long syntax of an item in a service's `ports`."""
 
-    target = needed(port_number, "80")
-    published = key(text, "0")
-    host_ip = key(lambda node: _address(node, text(node)), "")
-    protocol = key(lambda node: _protocol(node, text(node)), "tcp")
+    target = required_key(port_number, "80")
+    published = key(scalar_as_text, "0")
+    host_ip = key(lambda node: _address(node, scalar_as_text(node)), "")
+    protocol = key(lambda node: _protocol(node, scalar_as_text(node)), "tcp")
     mode = key(_check_mode, None)
-    name = key(text, "")
-    app_protocol = warned("has no effect here, connections are passed on as they are")
+    name = key(scalar_as_text, "")
+    app_protocol = ignored_key("has no effect here, connections are passed on as they are")
 
-    def meaning(self) -> WrittenPorts:
+    def to_value(self) -> ParsedPortRange:
         """Build the port mapping. A published port of 0 means any free port."""
         published = range(0) if self.published == "0" else _range(self.node, self.published)
         targets = range(self.target, self.target + 1)
-        return WrittenPorts(targets, published, self.host_ip, self.protocol, self.node, self.name)
+        return ParsedPortRange(targets, published, self.host_ip, self.protocol, self.node, self.name)
 
 
-def _told_apart(node: Node) -> str:
+def _port_identity(node: Node) -> str:
     """Return a port's identity for merging (address, published, target, protocol) in either syntax."""
     if isinstance(node, Scalar):
-        return "\0".join(_parts(node.text))
-    parts = [value_at(node, name) for name in ("host_ip", "published", "target", "protocol")]
+        return "\0".join(_split_port_spec(node.text))
+    parts = [scalar_text_at_key(node, name) for name in ("host_ip", "published", "target", "protocol")]
     return "\0".join((*parts[:-1], parts[-1] or "tcp"))
 
 
-def _published(port_range: WrittenPorts, reading: StackReading) -> list[PublishedPort]:
+def _expand_port_range(port_range: ParsedPortRange, reading: ParseContext) -> list[PublishedPort]:
     if port_range.protocol == "sctp":
         reading.warn(port_range.node, "sctp is not carried by swarmlet's proxies (yet): this port is left out")
         return []
@@ -148,12 +164,12 @@ def _published(port_range: WrittenPorts, reading: StackReading) -> list[Publishe
         return [port(target=targets[0], published=None, choice=choice)]
     if len(numbers) != len(targets):
         message = f"{len(numbers)} ports are published for {len(targets)}, write ranges of equal length"
-        raise refused(port_range.node, message)
+        raise compose_error_at(port_range.node, message)
     pairs = zip(numbers, targets, strict=True)
     return [port(target=target, published=number) for number, target in pairs]
 
 
-def refuse_clashes(services: MappingOf[str, tuple[WrittenPort, ...]], reading: StackReading) -> None:
+def check_port_conflicts(services: MappingOf[str, tuple[ParsedPort, ...]], reading: ParseContext) -> None:
     """Record an error for each published port that conflicts with an earlier one in the stack."""
     taken: dict[int | None, list[tuple[str, PublishedPort]]] = {}
     for service, ports in services.items():
@@ -163,65 +179,65 @@ def refuse_clashes(services: MappingOf[str, tuple[WrittenPort, ...]], reading: S
             if owner is not None:
                 number = parsed.port.published
                 message = f"port {number} is already published by services.{owner}, write another number"
-                reading.refuse(parsed.node, message)
+                reading.report_error(parsed.node, message)
                 break
             others.append((service, parsed.port))
 
 
-def _network_mode(node: Node, reading: StackReading) -> NetworkMode:
+def _network_mode(node: Node, reading: ParseContext) -> NetworkMode:
     """Parse `network_mode`. Sharing another service's network is resolved later, into a pod."""
     mode = string(node)
     if mode in list(NetworkMode):
         return NetworkMode(mode)
     near = get_close_matches(mode, NetworkMode, n=1)
     if near:
-        raise refused(node, f"cannot be {shown(mode)}, write {near[0]}")
+        raise compose_error_at(node, f"cannot be {quote_for_message(mode)}, write {near[0]}")
     if not mode.startswith(("service:", "container:")) and mode != "default":
         reading.warn(node, "names a network that is not here, the service is in its node's own")
     return NetworkMode.BRIDGE
 
 
-class JoinedNetwork(Fields):
+class NetworkAttachmentFields(Fields):
     """A service's settings for one network that it joins."""
 
-    aliases = key(each(lambda item: _host_name(item, string(item))), ())
-    ipv4_address = key(fixed_address, "")
-    ipv6_address = warned("has no effect, others reach the service by its names", reader=string)
-    link_local_ips = warned("have no effect, others reach the service by its names")
-    interface_name = warned("has no effect, a container has one interface for all of its networks")
-    mac_address = warned("has no effect, the engine gives each container its own")
-    driver_opts = warned("have no effect, networks reach over all nodes")
-    priority = warned("has no effect, a container has one interface for all of its networks")
-    gw_priority = warned("has no effect, a container has one interface for all of its networks")
+    aliases = key(list_reader(lambda item: _host_name(item, string(item))), ())
+    ipv4_address = key(read_static_address, "")
+    ipv6_address = ignored_key("has no effect, others reach the service by its names", reader=string)
+    link_local_ips = ignored_key("have no effect, others reach the service by its names")
+    interface_name = ignored_key("has no effect, a container has one interface for all of its networks")
+    mac_address = ignored_key("has no effect, the engine gives each container its own")
+    driver_opts = ignored_key("have no effect, networks reach over all nodes")
+    priority = ignored_key("has no effect, a container has one interface for all of its networks")
+    gw_priority = ignored_key("has no effect, a container has one interface for all of its networks")
 
 
-def _networks(node: Node, reading: StackReading) -> dict[str, JoinedNetwork | None]:
+def _networks(node: Node, reading: ParseContext) -> dict[str, NetworkAttachmentFields | None]:
     """Parse a service's `networks` into its per-network settings, by full network name."""
     if isinstance(node, Mapping):
         named = [(entry.key, entry.value) for entry in node.entries]
     else:
-        named = [(string(item), null(item)) for item in sequence(node).items]
-    attachments: dict[str, JoinedNetwork | None] = {}
+        named = [(string(item), null_node_at(item)) for item in expect_sequence(node).items]
+    attachments: dict[str, NetworkAttachmentFields | None] = {}
     for name, settings in named:
-        with reading.collecting():
+        with reading.collect_errors():
             full_name = full_network_name(settings, name, reading)
-            attachments[full_name] = None if is_null(settings) else JoinedNetwork(settings, reading)
+            attachments[full_name] = None if is_null(settings) else NetworkAttachmentFields(settings, reading)
     return attachments
 
 
-def full_network_name(node: Node, name: str, reading: StackReading) -> str:
+def full_network_name(node: Node, name: str, reading: ParseContext) -> str:
     """Return the cluster-wide name for a network's key in the file. Raises `ComposeError` if undeclared."""
     declared = reading.networks
     if declared is not None and name not in declared:
-        remedy = nearest(name, declared, f"'{name}:' below 'networks:' at the top level")
-        raise refused(node, f"the network {shown(name)} is not declared, {remedy}")
+        remedy = suggest_closest(name, declared, f"'{name}:' below 'networks:' at the top level")
+        raise compose_error_at(node, f"the network {quote_for_message(name)} is not declared, {remedy}")
     return name if declared is None else declared[name]
 
 
 def _links(node: Node) -> dict[str, str]:
     """Parse `SERVICE[:ALIAS]` items into services by alias. Items without an alias add nothing and are dropped."""
     links: dict[str, str] = {}
-    for item in sequence(node).items:
+    for item in expect_sequence(node).items:
         service, _, alias = string(item).partition(":")
         if alias:
             links[_host_name(item, alias)] = service
@@ -229,13 +245,17 @@ def _links(node: Node) -> dict[str, str]:
 
 
 def _host_name(node: Node, name: str) -> str:
-    return checked(node, name, _HOST_NAME, "is no host name, write letters, digits, - and dots, like db.example.org")
+    return check_pattern(
+        node, name, _HOST_NAME, "is no host name, write letters, digits, - and dots, like db.example.org"
+    )
 
 
 def _kernel_name(node: Node) -> str:
     name = _host_name(node, string(node))
     if len(name) > KERNEL_NAME_MAX:
-        raise refused(node, f"{shown(name)} has more than {KERNEL_NAME_MAX} characters, write a shorter name")
+        raise compose_error_at(
+            node, f"{quote_for_message(name)} has more than {KERNEL_NAME_MAX} characters, write a shorter name"
+        )
     return name
 
 
@@ -244,7 +264,7 @@ def _items(node: Node) -> tuple[Node, ...]:
 
 
 def _name_servers(node: Node) -> tuple[str, ...]:
-    return tuple(address(item, value, _EXAMPLE) for item in _items(node) if (value := text(item)))
+    return tuple(parse_ip_address(item, value, _EXAMPLE) for item in _items(node) if (value := scalar_as_text(item)))
 
 
 def _search_domains(node: Node) -> tuple[str, ...]:
@@ -255,13 +275,13 @@ def _search_domains(node: Node) -> tuple[str, ...]:
 def _extra_hosts(node: Node) -> tuple[str, ...]:
     """Parse `extra_hosts` into `NAME:ADDRESS` strings, in order."""
     hosts: dict[str, None] = {}
-    for item in sequence(_as_hosts(node)).items:
+    for item in expect_sequence(_as_hosts(node)).items:
         value = string(item)
         name, separator, rest = value.partition("=") if "=" in value else value.partition(":")
         if not separator:
-            raise refused(item, f"{shown(value)} has no address, write NAME=ADDRESS")
+            raise compose_error_at(item, f"{quote_for_message(value)} has no address, write NAME=ADDRESS")
         host, rest = _host_name(item, name.strip()), rest.strip()
-        hosts[f"{host}:{rest if rest == HOST_GATEWAY else address(item, rest, _EXAMPLE)}"] = None
+        hosts[f"{host}:{rest if rest == HOST_GATEWAY else parse_ip_address(item, rest, _EXAMPLE)}"] = None
     return tuple(hosts)
 
 
@@ -279,22 +299,22 @@ def _as_hosts(node: Node) -> Node:
     return Sequence(node.place, node.path, tuple(hosts))
 
 
-class Networking(Fields):
+class NetworkingFields(Fields):
     """The service keys for ports, networks, host names and DNS."""
 
-    ports = items(LongPort.read, short=_short, unique=_told_apart)
-    expose = key(each(text), ())
+    ports = list_key(LongPortFields.read, short=_read_short_port, unique=_port_identity)
+    expose = key(list_reader(scalar_as_text), ())
     network = key(_network_mode, NetworkMode.BRIDGE, name="network_mode")
-    networks = key(_networks, EMPTY, form=as_mapping(null), below=JoinedNetwork, suffix=".*")
+    networks = key(_networks, EMPTY, form=names_to_mapping(null_node_at), below=NetworkAttachmentFields, suffix=".*")
     links = key(_links, EMPTY)
-    external_links = warned("have no effect, share an external network with the other stack")
-    mac_address = warned("has no effect, the engine gives each container its own")
+    external_links = ignored_key("have no effect, share an external network with the other stack")
+    mac_address = ignored_key("has no effect, the engine gives each container its own")
     hostname = key(_kernel_name, "")
     domainname = key(_kernel_name, "")
-    extra_hosts = key(_extra_hosts, (), form=_as_hosts, unique=text_of)
-    dns = key(_name_servers, (), form=as_list, unique=name_of)
-    dns_search = key(_search_domains, (), form=as_list, unique=name_of)
-    dns_options = key(each(_RESOLVER_OPTION), (), name="dns_opt", form=as_list, unique=name_of)
+    extra_hosts = key(_extra_hosts, (), form=_as_hosts, unique=scalar_text)
+    dns = key(_name_servers, (), form=wrap_in_list, unique=assignment_name)
+    dns_search = key(_search_domains, (), form=wrap_in_list, unique=assignment_name)
+    dns_options = key(list_reader(_RESOLVER_OPTION), (), name="dns_opt", form=wrap_in_list, unique=assignment_name)
 
     @property
     def aliases(self) -> dict[str, tuple[str, ...]]:
@@ -311,12 +331,12 @@ class Networking(Fields):
         }
 
     @property
-    def network_owner(self) -> tuple[str, str]:
+    def network_namespace_owner(self) -> tuple[str, str]:
         """The kind (`service` or `container`) and name in `network_mode`. The name is "" if unshared."""
-        kind, _, name = text_of(self.node_of("network_mode")).partition(":")
+        kind, _, name = scalar_text(self.node_for_key("network_mode")).partition(":")
         return kind, name
 
-    def exposed(self) -> tuple[ExposedPort, ...]:
+    def to_exposed_ports(self) -> tuple[ExposedPort, ...]:
         """Return the TCP and UDP ports in `expose`. Other items are skipped, as containers do not need them."""
         ports: dict[ExposedPort, None] = {}
         for item in self.expose[:EXPOSED_MAX]:
@@ -331,22 +351,22 @@ class Networking(Fields):
         named = (port for port in self.ports if re.fullmatch(r"[A-Za-z0-9_-]{1,62}", port.name))
         return {f"_{port.name.lower()}._{port.protocol}": port.targets[0] for port in named}
 
-    def published(self, on_host: bool) -> tuple[WrittenPort, ...]:
+    def to_published_ports(self, on_host: bool) -> tuple[ParsedPort, ...]:
         """Return the service's published ports. `on_host` is true for `network_mode: host`."""
-        node = self.node_of("ports")
+        node = self.node_for_key("ports")
         if on_host and node is not None and self.ports:
             message = "nothing is published with 'network_mode: host': the program takes its ports of its node itself"
             self.reading.warn(node, message)
-        parsed_ports: list[WrittenPort] = []
+        parsed_ports: list[ParsedPort] = []
         for item in self.ports:
-            with self.reading.collecting():
+            with self.reading.collect_errors():
                 # Charge the budget before expanding, because a range may cover all ports.
-                self.reading.ports.pay(len(item.targets), item.node.place, item.node.path)
+                self.reading.ports.consume(len(item.targets), item.node.place, item.node.path)
                 if not on_host:
-                    ports = _published(item, self.reading)
+                    ports = _expand_port_range(item, self.reading)
                 else:
                     targets = item.targets if item.protocol == "tcp" else ()
                     ports = [PublishedPort(target=target, published=target) for target in targets]
-                parsed_ports.extend(WrittenPort(port, item.node) for port in ports)
+                parsed_ports.extend(ParsedPort(port, item.node) for port in ports)
         # As in Compose, identical ports are deduplicated.
         return tuple({item.port: item for item in reversed(parsed_ports)}.values())[::-1]

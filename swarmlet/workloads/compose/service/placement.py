@@ -2,125 +2,140 @@
 
 import re
 
-from swarmlet.errors import shown
+from swarmlet.errors import quote_for_message
 from swarmlet.model.ids import NAME_PATTERN, SERVICE_NAME_PATTERN
 from swarmlet.model.service import placement as model
 from swarmlet.model.spec import REPLICAS_MAX
-from swarmlet.workloads.compose.keys import Fields, Section, each, items, key, needed
-from swarmlet.workloads.compose.marks import Mapping, Node
-from swarmlet.workloads.compose.reading import refused
-from swarmlet.workloads.compose.scalars import boolean, integer, matched, matching, one_of, string, text
+from swarmlet.workloads.compose.keys import Fields, Section, key, list_key, list_reader, required_key
+from swarmlet.workloads.compose.parse_context import compose_error_at
+from swarmlet.workloads.compose.scalars import (
+    boolean,
+    integer,
+    match_pattern,
+    one_of,
+    pattern_reader,
+    scalar_as_text,
+    string,
+)
+from swarmlet.workloads.compose.yaml_nodes import Mapping, Node
 
 _CONSTRAINT = r"\s*(\S+?)\s*(==|!=)\s*(\S(?:.*\S)?)\s*"
 _LABEL = r"(node|engine)\.labels\.([A-Za-z0-9][A-Za-z0-9_./-]*)"
-platform = matching(r"[a-z0-9]+(/[a-z0-9_]+(/[a-z0-9]+)?)?", "is no platform, write one like linux/arm64")
+platform = pattern_reader(r"[a-z0-9]+(/[a-z0-9_]+(/[a-z0-9]+)?)?", "is no platform, write one like linux/arm64")
 _ATTRIBUTES = (model.NODE_ID, model.HOSTNAME, model.ROLE, model.OS, model.ARCHITECTURE)
 _ROLES = ("manager", "worker")
 
 
 def _constraint(node: Node) -> model.Constraint:
     problem = "is no constraint, write one like node.labels.disk==ssd (or !=)"
-    attribute, operator, value = matched(node, string(node), _CONSTRAINT, problem).groups()
+    attribute, operator, value = match_pattern(node, string(node), _CONSTRAINT, problem).groups()
     if label := re.fullmatch(_LABEL, attribute):
         attribute = model.LABEL_PREFIX + label[2]
     elif attribute not in _ATTRIBUTES:
         hint = f"write {model.LABEL_PREFIX}NAME or one of {', '.join(_ATTRIBUTES)}"
-        raise refused(node, f"{shown(attribute)} is nothing that nodes are told apart by, {hint}")
+        raise compose_error_at(node, f"{quote_for_message(attribute)} is nothing that nodes are told apart by, {hint}")
     if attribute == model.ROLE and value not in _ROLES:
-        raise refused(node, f"{shown(value)} is no role, write manager (a node that votes) or worker")
+        raise compose_error_at(
+            node, f"{quote_for_message(value)} is no role, write manager (a node that votes) or worker"
+        )
     return model.Constraint(attribute=attribute, value=value, equal=operator == "==")
 
 
 def _label(node: Node) -> str:
-    match = matched(node, string(node), _LABEL, "is no label of nodes, write one like node.labels.zone")
+    match = match_pattern(node, string(node), _LABEL, "is no label of nodes, write one like node.labels.zone")
     return model.LABEL_PREFIX + match[2]
 
 
-class Spread(Section[str]):
+class SpreadPreferenceFields(Section[str]):
     """An item of `deploy.placement.preferences`, which spreads tasks over the values of a node label."""
 
-    spread = needed(_label, "node.labels.zone")
+    spread = required_key(_label, "node.labels.zone")
 
 
-class DeployPlacement(Fields):
+class DeployPlacementFields(Fields):
     """The keys of `deploy.placement`."""
 
-    constraints = key(each(_constraint), ())
-    spread = items(Spread.read, name="preferences")
+    constraints = key(list_reader(_constraint), ())
+    spread = list_key(SpreadPreferenceFields.read, name="preferences")
     per_node_max = key(integer(0, REPLICAS_MAX), 0, name="max_replicas_per_node")
 
 
-def service_name(node: Node) -> str:
+def read_service_reference(node: Node) -> str:
     """Parse a reference to a service, written as `NAME` or `STACK.NAME`."""
     reference = string(node)
     stack, dot, name = reference.partition(".")
     is_service = re.fullmatch(SERVICE_NAME_PATTERN, name if dot else reference)
     if not is_service or (dot and not re.fullmatch(NAME_PATTERN, stack)):
-        raise refused(node, f"{shown(reference)} is no service, write NAME (of this stack) or STACK.NAME")
+        raise compose_error_at(
+            node, f"{quote_for_message(reference)} is no service, write NAME (of this stack) or STACK.NAME"
+        )
     return reference
 
 
-class Wish(Section[model.ServiceAffinity | model.NodePreference]):
+class AffinityFields(Section[model.ServiceAffinity | model.NodePreference]):
     """The keys of an affinity to a service or to matching nodes."""
 
     away = False
-    service = key(service_name, "")
+    service = key(read_service_reference, "")
     liked = key(_constraint, None, name="node")
     per = key(lambda node: model.NODE_ID if string(node) == "node" else _label(node), model.NODE_ID)
     required = key(boolean, None)
     weight = key(integer(1, model.WEIGHT_MAX), 1)
 
-    def meaning(self) -> model.ServiceAffinity | model.NodePreference:
+    def to_value(self) -> model.ServiceAffinity | model.NodePreference:
         """Build a service affinity (required by default) or a node preference (never required)."""
-        if self.has("service") == self.has("node"):
+        if self.has_key("service") == self.has_key("node"):
             message = "must name one thing, write 'service: NAME' or 'node: node.labels.disk==ssd'"
-            both = self.node_of("node")
-            raise refused(both, message) if both is not None else self.lack(message)
+            both = self.node_for_key("node")
+            raise compose_error_at(both, message) if both is not None else self.missing_key_error(message)
         if self.liked is None:
             required = self.required if self.required is not None else self.service != ""
             service = self.service if "." in self.service else f"{self.reading.stack}.{self.service}"
-            return self.built(model.ServiceAffinity, service=service, away=self.away, required=required)
+            return self.build_model(model.ServiceAffinity, service=service, away=self.away, required=required)
         if self.required:
             message = "what is required of nodes is a constraint, write it in deploy.placement.constraints"
-            raise refused(self.node, message)
+            raise compose_error_at(self.node, message)
         return model.NodePreference(constraint=self.liked, away=self.away, weight=self.weight)
 
 
-class WishAway(Wish):
+class AntiAffinityFields(AffinityFields):
     """The keys of an anti-affinity to a service or to matching nodes."""
 
     away = True
 
 
-class OurPlacement(Fields):
+class ExtensionPlacementFields(Fields):
     """The keys of `x-swarmlet.placement`."""
 
-    strategy = key(one_of(*model.Strategy), model.Strategy.SPREAD)
-    affinity = items(Wish.read)
-    anti_affinity = items(WishAway.read)
+    strategy = key(one_of(*model.PlacementStrategy), model.PlacementStrategy.SPREAD)
+    affinity = list_key(AffinityFields.read)
+    anti_affinity = list_key(AntiAffinityFields.read)
 
 
 class TolerationFields(Section[model.Toleration]):
     """The keys of a toleration, which lets tasks run on tainted nodes."""
 
     taint = key(string, "", name="key")
-    value = key(text, None)
+    value = key(scalar_as_text, None)
     effect = key(one_of(*model.TaintEffect), None)
 
-    def meaning(self) -> model.Toleration:
+    def to_value(self) -> model.Toleration:
         """Build the toleration, rejecting an empty mapping."""
         if isinstance(self.node, Mapping) and not self.node.entries:
             message = "says nothing, write 'key: NAME' (or 'effect: no-schedule' for every taint of it)"
-            raise refused(self.node, message)
-        return self.built(model.Toleration, key=self.taint)
+            raise compose_error_at(self.node, message)
+        return self.build_model(model.Toleration, key=self.taint)
 
 
-def placement_of(
-    deploy: DeployPlacement, platform: str, extension: OurPlacement, tolerations: tuple[model.Toleration, ...]
+def build_placement(
+    deploy: DeployPlacementFields,
+    platform: str,
+    extension: ExtensionPlacementFields,
+    tolerations: tuple[model.Toleration, ...],
 ) -> model.Placement:
     """Combine all of a service's scheduling keys into its placement."""
     affinities = (*extension.affinity, *extension.anti_affinity)
-    return deploy.built(
+    return deploy.build_model(
         model.Placement,
         platform=platform,
         tolerations=tolerations,

@@ -3,9 +3,9 @@
 Limits may appear both in `deploy.resources` and in the equivalent service-level keys, if they agree.
 
 Devices are reserved through `reservations.devices`, `generic_resources` and `gpus`, and are counted by kind. Kinds are
-defined in the node configuration (`resources.devices`). The first of Compose's `capabilities` is the kind, so `[gpu]`
-requests devices of the kind `gpu`. As in Compose, omitting the count requests all devices, and `device_ids` requests
-exactly those devices.
+defined in the node configuration (`limits_and_reservations.devices`). The first of Compose's `capabilities` is the
+kind, so `[gpu]` requests devices of the kind `gpu`. As in Compose, omitting the count requests all devices, and
+`device_ids` requests exactly those devices.
 """
 
 from collections.abc import Callable
@@ -13,34 +13,42 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from swarmlet.errors import shown
+from swarmlet.errors import quote_for_message
 from swarmlet.model.service.container import DEVICE_ID_PATTERN, UNLIMITED, Logging, Ulimit
-from swarmlet.model.spec import ALL_DEVICES, Resources, total
-from swarmlet.workloads.compose.forms import value_at
+from swarmlet.model.spec import ALL_DEVICES, Resources, sum_resources
 from swarmlet.workloads.compose.keys import (
     Fields,
     Key,
     Section,
-    each,
-    each_named,
+    ignored_key,
     key,
-    needed,
-    part,
-    unsupported,
-    warned,
+    list_reader,
+    nested_key,
+    read_named_entries,
+    required_key,
+    unsupported_key,
 )
-from swarmlet.workloads.compose.marks import Mapping, MappingEntry, Node, Scalar, Sequence, is_null, value_in
-from swarmlet.workloads.compose.reading import StackReading, nearest, refused
+from swarmlet.workloads.compose.normalization import scalar_text_at_key
+from swarmlet.workloads.compose.parse_context import ParseContext, compose_error_at, suggest_closest
 from swarmlet.workloads.compose.scalars import (
-    checked,
+    byte_size,
+    check_pattern,
     decimal,
+    expect_mapping,
+    expect_sequence,
     integer,
-    mapping,
-    matching,
-    sequence,
-    size,
+    pattern_reader,
+    scalar_as_text,
     string,
-    text,
+)
+from swarmlet.workloads.compose.yaml_nodes import (
+    Mapping,
+    MappingEntry,
+    Node,
+    Scalar,
+    Sequence,
+    get_mapping_value,
+    is_null,
 )
 
 GPU = "gpu"
@@ -62,93 +70,95 @@ ULIMITS = frozenset({
 })  # fmt: skip
 """The limits of setrlimit(2), except `as`, which no container engine accepts."""
 _FILE_DRIVERS = ("json-file", "local", "k8s-file")
-_CPUSET = matching(
+_CPUSET = pattern_reader(
     r"[0-9]{1,5}(-[0-9]{1,5})?(,[0-9]{1,5}(-[0-9]{1,5})?)*",
     "is no set of processors, write numbers and ranges, like 0-3 or 0,1",
-    text,
+    scalar_as_text,
 )
 _ULIMIT = integer(UNLIMITED, 2**63 - 1)
 _KIND = r"[a-z0-9]([a-z0-9_.-]{0,61}[a-z0-9])?"
 
-_ID = matching(DEVICE_ID_PATTERN, "is no id of a device, write one that a node's configuration names", text)
+_ID = pattern_reader(
+    DEVICE_ID_PATTERN, "is no id of a device, write one that a node's configuration names", scalar_as_text
+)
 _count = integer(1, COUNT_MAX)
 
 
 def _kind(node: Node) -> str:
-    return checked(node, string(node).lower(), _KIND, "is no kind of device, write a word like gpu")
+    return check_pattern(node, string(node).lower(), _KIND, "is no kind of device, write a word like gpu")
 
 
 def _ids(node: Node) -> tuple[str, ...]:
-    ids = tuple(map(_ID, sequence(node).items))
+    ids = tuple(map(_ID, expect_sequence(node).items))
     if len(set(ids)) < len(ids):
-        raise refused(node, "asks for one device twice, write each id once")
+        raise compose_error_at(node, "asks for one device twice, write each id once")
     if not ids:
-        raise refused(node, "has no id, write some like '0', or 'count: all' instead")
+        raise compose_error_at(node, "has no id, write some like '0', or 'count: all' instead")
     return ids
 
 
-class Gpu(Section[Resources]):
+class GpuRequestFields(Section[Resources]):
     """The keys of a device request in `gpus`."""
 
-    capabilities = key(lambda node: tuple(map(_kind, sequence(node).items)), ())
+    capabilities = key(lambda node: tuple(map(_kind, expect_sequence(node).items)), ())
     # `docker compose config` writes -1 for "all".
-    count = key(lambda node: ALL_DEVICES if text(node) in (ALL, "-1") else _count(node), ALL_DEVICES)
+    count = key(lambda node: ALL_DEVICES if scalar_as_text(node) in (ALL, "-1") else _count(node), ALL_DEVICES)
     device_ids = key(_ids, ())
-    driver = warned("has no effect, the kind of a device is its first capability", reader=string)
-    options = warned("have no effect, a device is given as it is")
+    driver = ignored_key("has no effect, the kind of a device is its first capability", reader=string)
+    options = ignored_key("have no effect, a device is given as it is")
 
-    def meaning(self) -> Resources:
+    def to_value(self) -> Resources:
         """Build the device reservation from either a count or a list of device ids."""
         kind = self.capabilities[0] if self.capabilities else GPU
         if not self.device_ids:
             return Resources(devices={kind: self.count})
-        if self.has("count"):
-            raise refused(self.node, "has 'count' and 'device_ids', remove one of them")
+        if self.has_key("count"):
+            raise compose_error_at(self.node, "has 'count' and 'device_ids', remove one of them")
         return Resources(devices={kind: len(self.device_ids)}, device_ids={kind: self.device_ids})
 
 
-class ReservedDevice(Gpu):
+class DeviceRequestFields(GpuRequestFields):
     """A device request in `deploy.resources.reservations.devices`."""
 
-    def meaning(self) -> Resources:
+    def to_value(self) -> Resources:
         """Build the device reservation, requiring `capabilities` to name the kind."""
-        if not self.has("capabilities"):
-            raise self.lack("has no 'capabilities', write 'capabilities: [gpu]'")
-        return super().meaning()
+        if not self.has_key("capabilities"):
+            raise self.missing_key_error("has no 'capabilities', write 'capabilities: [gpu]'")
+        return super().to_value()
 
 
-class DiscreteResource(Section[Resources]):
+class DiscreteResourceFields(Section[Resources]):
     """The keys of `discrete_resource_spec`, which reserves a number of devices of one kind."""
 
-    kind = needed(_kind, "gpu")
-    value = needed(_count, "1")
+    kind = required_key(_kind, "gpu")
+    value = required_key(_count, "1")
 
-    def meaning(self) -> Resources:
+    def to_value(self) -> Resources:
         """Build the reservation of `value` devices of this kind."""
         return Resources(devices={self.kind: self.value})
 
 
-class GenericResource(Section[Resources]):
+class GenericResourceFields(Section[Resources]):
     """An item of `deploy.resources.reservations.generic_resources`."""
 
-    discrete_resource_spec = needed(DiscreteResource.read, "{kind: gpu, value: 1}")
+    discrete_resource_spec = required_key(DiscreteResourceFields.read, "{kind: gpu, value: 1}")
 
 
-def _all_of(kind: Callable[[Node, StackReading], Resources]) -> Callable[[Node, StackReading], Resources]:
-    return lambda node, reading: total(each(kind)(node, reading))
+def _summing_reader(kind: Callable[[Node, ParseContext], Resources]) -> Callable[[Node, ParseContext], Resources]:
+    return lambda node, reading: sum_resources(list_reader(kind)(node, reading))
 
 
-def _gpus(node: Node, reading: StackReading) -> Resources:
+def _gpus(node: Node, reading: ParseContext) -> Resources:
     if isinstance(node, Sequence):
-        return _all_of(Gpu.read)(node, reading)
-    if text(node) != ALL:
-        raise refused(node, "must be 'all' or a list, write lines like '- count: 1'")
+        return _summing_reader(GpuRequestFields.read)(node, reading)
+    if scalar_as_text(node) != ALL:
+        raise compose_error_at(node, "must be 'all' or a list, write lines like '- count: 1'")
     return Resources(devices={GPU: ALL_DEVICES})
 
 
 def _kind_of(node: Node) -> str:
     """Return the kind of an unparsed generic resource, which identifies it when lists are merged."""
-    return value_at(value_in(node, "discrete_resource_spec"), "kind")
+    return scalar_text_at_key(get_mapping_value(node, "discrete_resource_spec"), "kind")
 
 
 def _pids(node: Node) -> int:
@@ -159,14 +169,14 @@ def _pids(node: Node) -> int:
 
 def _memory_limit(node: Node) -> int:
     """Parse a memory limit in bytes. 0 means the node's default."""
-    limit = size(node)
+    limit = byte_size(node)
     if 0 < limit < MEMORY_LIMIT_BYTES_MIN:
         message = f"{limit} bytes are too few for any container, write at least 6m (a size without unit is in bytes)"
-        raise refused(node, message)
+        raise compose_error_at(node, message)
     return limit
 
 
-class Limits(Fields):
+class ResourceLimitFields(Fields):
     """The keys of `deploy.resources.limits`."""
 
     cpus = key(decimal(CPUS_MAX), 0.0)
@@ -178,39 +188,45 @@ class ReservationFields(Fields):
     """The keys of `deploy.resources.reservations`."""
 
     cpus = key(decimal(CPUS_MAX), 0.0)
-    memory = key(size, 0)
-    devices = key(_all_of(ReservedDevice.read), Resources(), below=ReservedDevice, suffix="[]")
+    memory = key(byte_size, 0)
+    devices = key(_summing_reader(DeviceRequestFields.read), Resources(), below=DeviceRequestFields, suffix="[]")
     generic_resources = key(
-        _all_of(GenericResource.read), Resources(), below=GenericResource, suffix="[]", unique=_kind_of
+        _summing_reader(GenericResourceFields.read),
+        Resources(),
+        below=GenericResourceFields,
+        suffix="[]",
+        unique=_kind_of,
     )
 
 
-class DeployResources(Fields):
+class DeployResourceFields(Fields):
     """The keys of `deploy.resources`."""
 
-    limits = part(Limits)
-    reservations = part(ReservationFields)
+    limits = nested_key(ResourceLimitFields)
+    reservations = nested_key(ReservationFields)
 
 
 class UlimitFields(Fields):
     """The soft and hard values of one ulimit."""
 
-    soft = needed(_ULIMIT, "1024")
-    hard = needed(_ULIMIT, "2048")
+    soft = required_key(_ULIMIT, "1024")
+    hard = required_key(_ULIMIT, "2048")
 
 
-def _ulimits(node: Node, reading: StackReading) -> tuple[Ulimit, ...]:
+def _ulimits(node: Node, reading: ParseContext) -> tuple[Ulimit, ...]:
     def ulimit(entry: MappingEntry) -> Ulimit:
         if entry.key not in ULIMITS:
-            remedy = nearest(entry.key, ULIMITS, f"one of {', '.join(sorted(ULIMITS))}")
-            raise refused(entry, f"no limit of this name, {remedy}")
+            remedy = suggest_closest(entry.key, ULIMITS, f"one of {', '.join(sorted(ULIMITS))}")
+            raise compose_error_at(entry, f"no limit of this name, {remedy}")
         fields = UlimitFields(_soft_and_hard(entry.value), reading)
         soft, hard = fields.soft, fields.hard
         if hard != UNLIMITED and (soft == UNLIMITED or soft > hard):
-            raise refused(entry.value, f"the soft limit {soft} is above the hard one {hard}, write at most that")
+            raise compose_error_at(
+                entry.value, f"the soft limit {soft} is above the hard one {hard}, write at most that"
+            )
         return Ulimit(name=entry.key, soft=soft, hard=hard)
 
-    return tuple(limit for _, limit in sorted(each_named(node, ulimit, reading).items()))
+    return tuple(limit for _, limit in sorted(read_named_entries(node, ulimit, reading).items()))
 
 
 def _as_mappings(node: Node) -> Node:
@@ -225,15 +241,15 @@ def _soft_and_hard(limit: Node) -> Node:
     return Mapping(limit.place, limit.path, tuple(MappingEntry(name, limit.place, limit) for name in ("soft", "hard")))
 
 
-def _log_size(node: Node, reading: StackReading) -> int:
+def _log_size(node: Node, reading: ParseContext) -> int:
     limit = 0
-    for entry in mapping(node).entries:
+    for entry in expect_mapping(node).entries:
         if entry.key != "max-size":
             reading.warn(entry, "has no effect, only max-size has: one file a task is kept")
             continue
-        limit = size(entry.value)
+        limit = byte_size(entry.value)
         if limit < 1:
-            raise refused(entry.value, "must be more than 0, write a size like 1m")
+            raise compose_error_at(entry.value, "must be more than 0, write a size like 1m")
         if limit > LOG_BYTES_MAX:
             message = f"no more than {LOG_BYTES_MAX >> 20}m of a task's output are kept, write that or less"
             reading.warn(entry.value, message)
@@ -247,48 +263,51 @@ class LoggingFields(Section[Logging]):
     driver = key(string, "json-file")
     options = key(_log_size, 0)
 
-    def meaning(self) -> Logging:
+    def to_value(self) -> Logging:
         """Build the logging settings, warning about log drivers that are not used."""
         if self.driver == "none":
             return Logging(driver="none")
-        node = self.node_of("driver")
+        node = self.node_for_key("driver")
         if self.driver not in _FILE_DRIVERS and node is not None:
-            message = f"{shown(self.driver)} is not used: output is kept on its node and read with `swarmlet logs`"
+            message = (
+                f"{quote_for_message(self.driver)} is not used: "
+                "output is kept on its node and read with `swarmlet logs`"
+            )
             self.reading.warn(node, message)
         return Logging(size_bytes_max=self.options)
 
 
-def _other_driver(base: Node, override: Node) -> bool:
+def _changes_log_driver(base: Node, override: Node) -> bool:
     """Return whether an override changes the log driver, which makes the earlier options meaningless."""
-    base_driver, override_driver = value_at(base, "driver"), value_at(override, "driver")
+    base_driver, override_driver = scalar_text_at_key(base, "driver"), scalar_text_at_key(override, "driver")
     return bool(base_driver and override_driver and base_driver != override_driver)
 
 
-class Bounds(Fields):
+class ServiceResourceFields(Fields):
     """The service-level keys for resource limits, GPUs, ulimits and logging."""
 
-    gpus = key(_gpus, Resources(), below=Gpu, suffix="[]")
+    gpus = key(_gpus, Resources(), below=GpuRequestFields, suffix="[]")
     cpus = key(decimal(CPUS_MAX), None)
     mem_limit = key(_memory_limit, None)
     pids_limit = key(_pids, None)
-    mem_reservation = key(size, None)
+    mem_reservation = key(byte_size, None)
     cpu_shares = key(integer(0, CPU_SHARES_MAX), 0)
     cpuset = key(_CPUSET, "")
-    shm_size_bytes = key(size, 0, name="shm_size")
+    shm_size_bytes = key(byte_size, 0, name="shm_size")
     oom_score_adj = key(integer(-1000, 1000), 0)
     ulimits = key(_ulimits, (), form=_as_mappings, below=UlimitFields, suffix=".*")
-    logging = key(LoggingFields.read, Logging(), nullable=True, replaces=_other_driver)
-    cpu_quota = unsupported("write `cpus`: the quota divided by the period")
-    cpu_period = unsupported("write `cpus`: the quota divided by the period")
-    cpu_rt_period = unsupported("remove it, tasks have no real-time budget")
-    cpu_rt_runtime = unsupported("remove it, tasks have no real-time budget")
-    cgroup_parent = unsupported("remove it and write `deploy.resources.limits`")
-    cpu_count = warned("has no effect on Linux, write `cpus`")
-    cpu_percent = warned("has no effect on Linux, write `cpus`")
-    mem_swappiness = warned("has no effect, a task may swap as much as its memory limit is")
-    memswap_limit = warned("has no effect, swapping is the node's to decide")
-    oom_kill_disable = warned("has no effect, a task beyond its memory limit is killed and restarted")
-    blkio_config = warned(
+    logging = key(LoggingFields.read, Logging(), nullable=True, replaces=_changes_log_driver)
+    cpu_quota = unsupported_key("write `cpus`: the quota divided by the period")
+    cpu_period = unsupported_key("write `cpus`: the quota divided by the period")
+    cpu_rt_period = unsupported_key("remove it, tasks have no real-time budget")
+    cpu_rt_runtime = unsupported_key("remove it, tasks have no real-time budget")
+    cgroup_parent = unsupported_key("remove it and write `deploy.resources.limits`")
+    cpu_count = ignored_key("has no effect on Linux, write `cpus`")
+    cpu_percent = ignored_key("has no effect on Linux, write `cpus`")
+    mem_swappiness = ignored_key("has no effect, a task may swap as much as its memory limit is")
+    memswap_limit = ignored_key("has no effect, swapping is the node's to decide")
+    oom_kill_disable = ignored_key("has no effect, a task beyond its memory limit is killed and restarted")
+    blkio_config = ignored_key(
         "has no effect, disks are not shared out (yet)",
         ".weight .weight_device .weight_device[].path .weight_device[].weight "
         ".device_read_bps .device_read_bps[].path .device_read_bps[].rate "
@@ -297,16 +316,30 @@ class Bounds(Fields):
         ".device_write_iops .device_write_iops[].path .device_write_iops[].rate",
     )
 
-    def resources(self, deploy: DeployResources) -> tuple[Resources, Resources]:
+    def limits_and_reservations(self, deploy: DeployResourceFields) -> tuple[Resources, Resources]:
         """Return (limits, reservations), combining the service-level keys with `deploy.resources`."""
         limits, reservations = deploy.limits, deploy.reservations
-        devices = self._reserved(reservations)
+        devices = self._reserved_devices(reservations)
         limited = Resources(
-            cpus=self.agreed(Bounds.cpus, limits.cpus or None, "resources.limits.cpus") or 0.0,
-            memory_bytes=self.agreed(Bounds.mem_limit, limits.memory or None, "resources.limits.memory") or 0,
-            pids=self.agreed(Bounds.pids_limit, limits.pids or None, "resources.limits.pids") or 0,
+            cpus=self.reconcile_with_deploy_key(
+                ServiceResourceFields.cpus, limits.cpus or None, "resources.limits.cpus"
+            )
+            or 0.0,
+            memory_bytes=self.reconcile_with_deploy_key(
+                ServiceResourceFields.mem_limit, limits.memory or None, "resources.limits.memory"
+            )
+            or 0,
+            pids=self.reconcile_with_deploy_key(
+                ServiceResourceFields.pids_limit, limits.pids or None, "resources.limits.pids"
+            )
+            or 0,
         )
-        memory = self.agreed(Bounds.mem_reservation, reservations.memory or None, "resources.reservations.memory") or 0
+        memory = (
+            self.reconcile_with_deploy_key(
+                ServiceResourceFields.mem_reservation, reservations.memory or None, "resources.reservations.memory"
+            )
+            or 0
+        )
         reserved = Resources(
             cpus=reservations.cpus, memory_bytes=memory, devices=devices.devices, device_ids=devices.device_ids
         )
@@ -315,21 +348,21 @@ class Bounds(Fields):
             ("memory", 0 < limited.memory_bytes < reserved.memory_bytes),
         ):
             if is_over:
-                key_name = "deploy" if self.has("deploy") else "mem_reservation"
-                self.refuse(key_name, f"reserves more {resource} than its limit allows, write at most the limit")
+                key_name = "deploy" if self.has_key("deploy") else "mem_reservation"
+                self.report_error(key_name, f"reserves more {resource} than its limit allows, write at most the limit")
         return limited, reserved
 
-    def _reserved(self, deploy: ReservationFields) -> Resources:
+    def _reserved_devices(self, deploy: ReservationFields) -> Resources:
         """Return the reserved devices. A kind in both `gpus` and `deploy` is an error, as it would count twice."""
-        reserved = total((deploy.devices, deploy.generic_resources))
+        reserved = sum_resources((deploy.devices, deploy.generic_resources))
         if reserved.devices.keys() & self.gpus.devices.keys():
-            self.refuse("gpus", "deploy.resources.reservations has devices of this kind too, remove one of them")
+            self.report_error("gpus", "deploy.resources.reservations has devices of this kind too, remove one of them")
             return self.gpus
-        return total((self.gpus, reserved))
+        return sum_resources((self.gpus, reserved))
 
-    def agreed(self, key: Key[T | None], deploy_value: T | None, deploy_path: str) -> T | None:
+    def reconcile_with_deploy_key(self, key: Key[T | None], deploy_value: T | None, deploy_path: str) -> T | None:
         """Return the value of a service-level key or its `deploy` equivalent, recording an error if they differ."""
         service_value = self.value_of(key)
         if service_value is not None and deploy_value is not None and service_value != deploy_value:
-            self.refuse(key.name, f"says something else than deploy.{deploy_path}, remove one of the two")
+            self.report_error(key.name, f"says something else than deploy.{deploy_path}, remove one of the two")
         return deploy_value if service_value is None else service_value

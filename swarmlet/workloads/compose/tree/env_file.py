@@ -16,13 +16,18 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from types import MappingProxyType
 
-from swarmlet.errors import shown
-from swarmlet.workloads.compose.marks import Place
-from swarmlet.workloads.compose.reading import ComposeError, ReadingBudget
-from swarmlet.workloads.compose.tree.interpolation import TemplateError, layered, parse_template, render
-from swarmlet.workloads.compose.tree.source import check_size
+from swarmlet.errors import quote_for_message
+from swarmlet.workloads.compose.parse_context import ComposeError, ParseBudget
+from swarmlet.workloads.compose.tree.interpolation import (
+    TemplateError,
+    chain_variables,
+    parse_template,
+    render_template,
+)
+from swarmlet.workloads.compose.tree.yaml_parser import check_file_size
+from swarmlet.workloads.compose.yaml_nodes import SourceLocation
 
-OnUnset = Callable[[Place, str], None]
+OnUnset = Callable[[SourceLocation, str], None]
 TEXT_LENGTH_MAX = 4 * 1024 * 1024
 """Maximum total length of one file's values after interpolation, in characters."""
 
@@ -35,7 +40,7 @@ _ESCAPE = re.compile(r"\\(.)", re.DOTALL)
 _ESCAPES = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "\\": "\\", "$": "$$"}
 
 
-Assignment = tuple[str, Place, str | None]
+Assignment = tuple[str, SourceLocation, str | None]
 """A variable's name, source location and value template. The template is None for a bare name."""
 
 
@@ -48,32 +53,34 @@ def parse_env_file(
 ) -> dict[str, str]:
     """Parse an env file into its variables. Raises `ComposeError` with a location in that file."""
     values: dict[str, str] = {}
-    scope = layered(variables, values, earlier)
-    budget = ReadingBudget(TEXT_LENGTH_MAX, "more than {limit} characters with its variables, write shorter values")
+    scope = chain_variables(variables, values, earlier)
+    budget = ParseBudget(TEXT_LENGTH_MAX, "more than {limit} characters with its variables, write shorter values")
     for name, place, template in _assignments(text, filename):
         if template is None:
             value = variables.get(name)
         else:
             try:
-                value = render(parse_template(template), scope, partial(on_unset, place))
+                value = render_template(parse_template(template), scope, partial(on_unset, place))
             except TemplateError as error:
                 raise ComposeError(place, name, str(error)) from error
         if value is not None:
-            budget.pay(len(value), place, name)
+            budget.consume(len(value), place, name)
             values[name] = value
     return values
 
 
 def parse_raw_env_file(text: str, filename: str, variables: Mapping[str, str]) -> dict[str, str]:
     """Parse an env file like `docker run --env-file`, taking values literally. Raises `ComposeError`."""
-    check_size(text, filename)
+    check_file_size(text, filename)
     values: dict[str, str] = {}
     for number, line in enumerate(text.removeprefix("\ufeff").replace("\r\n", "\n").split("\n"), 1):
         name, equals, value = line.lstrip().partition("=")
         if (not name.strip() and not equals) or name.startswith("#"):
             continue
         if not name or any(char.isspace() for char in name):
-            raise ComposeError(Place(filename, number, 1), "", f"{shown(line)} is no variable, write NAME=value")
+            raise ComposeError(
+                SourceLocation(filename, number, 1), "", f"{quote_for_message(line)} is no variable, write NAME=value"
+            )
         if equals:
             values[name] = value
         elif name in variables:
@@ -82,7 +89,7 @@ def parse_raw_env_file(text: str, filename: str, variables: Mapping[str, str]) -
 
 
 def _assignments(text: str, filename: str) -> Iterator[Assignment]:
-    check_size(text, filename)
+    check_file_size(text, filename)
     text = text.removeprefix("\ufeff").replace("\r\n", "\n")
     offset, line = 0, 1
     while offset < len(text):
@@ -90,18 +97,20 @@ def _assignments(text: str, filename: str) -> Iterator[Assignment]:
         if blank:
             end = blank.end()
         else:
-            assignment, end = _assignment(text, offset, Place(filename, line, 1))
+            assignment, end = _assignment(text, offset, SourceLocation(filename, line, 1))
             yield assignment
         line += text.count("\n", offset, end)
         offset = end
 
 
-def _assignment(text: str, offset: int, place: Place) -> tuple[Assignment, int]:
+def _assignment(text: str, offset: int, place: SourceLocation) -> tuple[Assignment, int]:
     """Parse the assignment at `offset` and return it with the offset of the next line."""
     head = _NAME.match(text, offset)
     bare_name = _BLANK.match(text, head.end()) if head and not head[2] else None
     if head is None or not (head[2] or bare_name):
-        raise ComposeError(place, "", f"{shown(_line(text, offset).strip())} is no variable, write NAME=value")
+        raise ComposeError(
+            place, "", f"{quote_for_message(_line(text, offset).strip())} is no variable, write NAME=value"
+        )
     name = head[1]
     if bare_name:
         return (name, place, None), bare_name.end()
@@ -116,7 +125,7 @@ def _assignment(text: str, offset: int, place: Place) -> tuple[Assignment, int]:
     return (name, place, value), end
 
 
-def _quoted(text: str, start: int, name: str, place: Place) -> tuple[str, int]:
+def _quoted(text: str, start: int, name: str, place: SourceLocation) -> tuple[str, int]:
     quote = text[start]
     matched = _QUOTED[quote].match(text, start)
     if matched is None:
@@ -125,7 +134,9 @@ def _quoted(text: str, start: int, name: str, place: Place) -> tuple[str, int]:
     if rest is None:
         extra = _line(text, matched.end()).strip()
         raise ComposeError(
-            place, name, f"{shown(extra)} stands after the closing quote, remove it or quote all of the value"
+            place,
+            name,
+            f"{quote_for_message(extra)} stands after the closing quote, remove it or quote all of the value",
         )
     content = matched.group(1)
     if quote == "'":

@@ -15,9 +15,9 @@ from typing import cast
 
 from msgspec import Struct
 
-from swarmlet.errors import SwarmletError, shown
-from swarmlet.workloads.compose.marks import Node, Scalar, with_values
-from swarmlet.workloads.compose.reading import Findings, ReadingBudget, refused
+from swarmlet.errors import SwarmletError, quote_for_message
+from swarmlet.workloads.compose.parse_context import ParseBudget, ParseDiagnostics, compose_error_at
+from swarmlet.workloads.compose.yaml_nodes import Node, Scalar, map_children
 
 NESTING_MAX = 16
 TEXT_LENGTH_MAX = 1024 * 1024
@@ -32,7 +32,7 @@ class TemplateError(SwarmletError):
     """An interpolation template cannot be parsed or rendered. The message ends with a suggested fix."""
 
 
-class Variable(Struct, frozen=True):
+class VariableReference(Struct, frozen=True):
     """A variable reference in a template, such as `${NAME:-default}`."""
 
     name: str
@@ -40,10 +40,10 @@ class Variable(Struct, frozen=True):
     operand: "Template" = ()
 
 
-Template = tuple[str | Variable, ...]
+Template = tuple[str | VariableReference, ...]
 
 
-def layered(*layers: Mapping[str, str]) -> Mapping[str, str]:
+def chain_variables(*layers: Mapping[str, str]) -> Mapping[str, str]:
     """Chain mappings so that the first one with a name wins.
 
     Nothing is copied, because `RecordedLookups` only iterates over names that were already looked up.
@@ -56,12 +56,12 @@ def parse_template(text: str) -> Template:
     return tuple(_parts(text, depth=0))
 
 
-def render(template: Template, variables: Mapping[str, str], on_unset: Callable[[str], None]) -> str:
+def render_template(template: Template, variables: Mapping[str, str], on_unset: Callable[[str], None]) -> str:
     """Substitute variables into a template, calling `on_unset` for each unset plain `$VAR`."""
     rendered: list[str] = []
     length = 0
     for part in template:
-        piece = part if isinstance(part, str) else _value(part, variables, on_unset)
+        piece = part if isinstance(part, str) else _evaluate(part, variables, on_unset)
         length += len(piece)
         if length > TEXT_LENGTH_MAX:
             raise TemplateError(f"longer than {TEXT_LENGTH_MAX:,} characters with its variables, write a shorter value")
@@ -69,7 +69,7 @@ def render(template: Template, variables: Mapping[str, str], on_unset: Callable[
     return "".join(rendered)
 
 
-def _value(variable: Variable, variables: Mapping[str, str], on_unset: Callable[[str], None]) -> str:
+def _evaluate(variable: VariableReference, variables: Mapping[str, str], on_unset: Callable[[str], None]) -> str:
     value = variables.get(variable.name)
     colon = variable.operator.startswith(":")
     present = bool(value) if colon else value is not None
@@ -79,17 +79,17 @@ def _value(variable: Variable, variables: Mapping[str, str], on_unset: Callable[
                 on_unset(variable.name)
             return value or ""
         case "-":
-            return (value or "") if present else render(variable.operand, variables, on_unset)
+            return (value or "") if present else render_template(variable.operand, variables, on_unset)
         case "+":
-            return render(variable.operand, variables, on_unset) if present else ""
+            return render_template(variable.operand, variables, on_unset) if present else ""
     if present:
         return value or ""
-    reason = " ".join(render(variable.operand, variables, on_unset).split()) or "it is required"
+    reason = " ".join(render_template(variable.operand, variables, on_unset).split()) or "it is required"
     state = "empty" if value is not None else "not set"
     raise TemplateError(f"the variable {variable.name} is {state}: {reason}, set {variable.name} and deploy again")
 
 
-def _parts(text: str, depth: int) -> Iterator[str | Variable]:
+def _parts(text: str, depth: int) -> Iterator[str | VariableReference]:
     if depth > NESTING_MAX:
         raise TemplateError(f"defaults nested deeper than {NESTING_MAX} levels, write fewer")
     offset = 0
@@ -102,10 +102,10 @@ def _parts(text: str, depth: int) -> Iterator[str | Variable]:
             offset = after + 1
         elif text.startswith("{", after):
             end = _closing_brace(text, after)
-            yield _braced(text[after + 1 : end], depth)
+            yield _parse_braced(text[after + 1 : end], depth)
             offset = end + 1
         elif name := _NAME.match(text, after):
-            yield Variable(name.group())
+            yield VariableReference(name.group())
             offset = name.end()
         else:
             yield "$"
@@ -120,30 +120,34 @@ def _closing_brace(text: str, opening: int) -> int:
         nesting += 1 if brace.group() == "{" else -1
         if nesting == 0:
             return brace.start()
-    raise TemplateError(f"{shown(text[opening - 1 :])} has no closing brace, write ${{NAME}} (or $$ for a dollar sign)")
+    raise TemplateError(
+        f"{quote_for_message(text[opening - 1 :])} has no closing brace, write ${{NAME}} (or $$ for a dollar sign)"
+    )
 
 
-def _braced(content: str, depth: int) -> Variable:
+def _parse_braced(content: str, depth: int) -> VariableReference:
     name = _NAME.match(content)
     rest = content[name.end() :] if name else content
     operator = next(operator for operator in _OPERATORS if rest.startswith(operator))
     if name is None or (rest and not operator):
         remedy = "write ${NAME}, ${NAME:-default}, ${NAME:?message} or ${NAME:+replacement}"
-        raise TemplateError(f"{shown('${' + content + '}')} is no variable, {remedy}")
-    return Variable(name.group(), operator, tuple(_parts(rest[len(operator) :], depth + 1)))
+        raise TemplateError(f"{quote_for_message('${' + content + '}')} is no variable, {remedy}")
+    return VariableReference(name.group(), operator, tuple(_parts(rest[len(operator) :], depth + 1)))
 
 
-def interpolate(node: Node, variables: Mapping[str, str], findings: Findings, texts: ReadingBudget) -> Node:
+def interpolate(node: Node, variables: Mapping[str, str], findings: ParseDiagnostics, texts: ParseBudget) -> Node:
     """Substitute variables in all scalar values of a YAML tree, recording errors and unset variables."""
     if not isinstance(node, Scalar):
-        return with_values(node, lambda value, _: interpolate(value, variables, findings, texts))
+        return map_children(node, lambda value, _: interpolate(value, variables, findings, texts))
     text = node.text
     if "$" not in text:
         return node
     try:
-        text = render(parse_template(text), variables, lambda name: findings.unset(node.place, name, node.path))
+        text = render_template(
+            parse_template(text), variables, lambda name: findings.warn_unset_variable(node.place, name, node.path)
+        )
     except TemplateError as error:
-        findings.spoil(refused(node, str(error)))
-    with findings.collecting():
-        texts.pay(len(text), node.place, node.path)
+        findings.report_root_cause(compose_error_at(node, str(error)))
+    with findings.collect_errors():
+        texts.consume(len(text), node.place, node.path)
     return Scalar(node.place, node.path, text, plain=False, tag=node.tag)

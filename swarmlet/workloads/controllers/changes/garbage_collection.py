@@ -6,36 +6,38 @@ present. Tasks must be stopped first, so `services.dead_tasks` and `jobs.runs` d
 
 from collections.abc import Collection, Iterator
 
-from swarmlet.model.kinds import KINDS, SHARED, Owner
+from swarmlet.model.kinds import KINDS, SHARED_PREFIXES, OwnerReference
 from swarmlet.model.state import ClusterState
-from swarmlet.model.tables import Table
+from swarmlet.model.tables import ObjectTable
 from swarmlet.model.transaction import Compare, Delete, Transaction
-from swarmlet.workloads.controllers.changes.steps import pack
+from swarmlet.workloads.controllers.changes.steps import pack_steps
 
-COLLECTED = "forget what belongs to nothing any more"
+GARBAGE_COLLECTION_REASON = "forget what belongs to nothing any more"
 
 
-def collected(state: ClusterState, written: Collection[str]) -> list[Transaction]:
+def collect_garbage(state: ClusterState, written: Collection[str]) -> list[Transaction]:
     """Return transactions that delete orphaned objects, skipping the keys in `written`, which this pass writes."""
     steps = [
         step
         for table in state.tables.values()
         if not table.kind.outlives_owners
         for owner in table.kind.owners
-        for step in _ownerless(state, table, owner, written)
+        for step in _delete_orphans(state, table, owner, written)
     ]
-    steps += _not_referred_to(state)
-    return pack(steps, COLLECTED)
+    steps += _delete_unreferenced(state)
+    return pack_steps(steps, GARBAGE_COLLECTION_REASON)
 
 
-def _not_referred_to(state: ClusterState) -> Iterator[Transaction]:
-    for prefix in SHARED:
+def _delete_unreferenced(state: ClusterState) -> Iterator[Transaction]:
+    for prefix in SHARED_PREFIXES:
         for name, stored in state.tables[prefix].objects.items():
-            if not state.references.to(prefix + name):
+            if not state.references.referrers_of(prefix + name):
                 yield Transaction((Compare(prefix + name, stored.revision),), (Delete(prefix + name),))
 
 
-def _ownerless(state: ClusterState, table: Table, owner: Owner, written: Collection[str]) -> Iterator[Transaction]:
+def _delete_orphans(
+    state: ClusterState, table: ObjectTable, owner: OwnerReference, written: Collection[str]
+) -> Iterator[Transaction]:
     for name, owned in table.by[owner.field].items():
         key = owner.prefix + name
         found = state.tables[owner.prefix].objects.get(name)
@@ -44,7 +46,7 @@ def _ownerless(state: ClusterState, table: Table, owner: Owner, written: Collect
         because = Compare(key, found.revision if found else 0)
         for each in owned.values():
             if each.value.key not in written and not _owns_any(state, table.kind.prefix, each.value.key):
-                yield each.deleted().given(because)
+                yield each.build_delete().with_preconditions(because)
 
 
 def _owns_any(state: ClusterState, prefix: str, key: str) -> bool:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
-from swarmlet.model.objects import Desired
+from swarmlet.model.objects import DesiredTaskState
 from swarmlet.model.service.job import TaskOutcome
 from swarmlet.model.transaction import Compare, Put, Transaction
 from swarmlet.workloads.controllers.view.cluster import TaskRecord
@@ -20,7 +20,7 @@ BYTES_MAX = 1024 * 1024
 """Per transaction, for services with large templates. A single step may exceed both limits."""
 
 
-def pack(steps: Iterable[Transaction], reason: str, shared: tuple[Compare, ...] = ()) -> list[Transaction]:
+def pack_steps(steps: Iterable[Transaction], reason: str, shared: tuple[Compare, ...] = ()) -> list[Transaction]:
     """Merge steps, in order, into as few transactions as the limits allow, each guarded by `shared`."""
     packed = []
     for chunk in _chunks(steps):
@@ -53,7 +53,7 @@ class StopDecision(Struct):
 
     record: TaskRecord
     reason: str
-    because: tuple[Compare, ...]
+    guards: tuple[Compare, ...]
     drop: bool = False
     """Delete the task object instead of marking it to stop."""
     outcome: TaskOutcome = TaskOutcome.NONE
@@ -61,14 +61,14 @@ class StopDecision(Struct):
     if_others_stay: bool = False
     """The stop is valid only while the service's other tasks keep running."""
 
-    def step(self, now: float) -> Transaction:
+    def to_transaction(self, now: float) -> Transaction:
         """Return the guarded transaction that stops or deletes the task."""
         stored, outcome = self.record.stored, self.outcome or self.record.task.outcome
-        stopped = {"desired": Desired.STOP, "stop_reason": self.reason, "stopped_at": now, "outcome": outcome}
-        return (stored.deleted() if self.drop else stored.changed(**stopped)).given(*self.because)
+        stopped = {"desired": DesiredTaskState.STOP, "stop_reason": self.reason, "stopped_at": now, "outcome": outcome}
+        return (stored.build_delete() if self.drop else stored.build_update(**stopped)).with_preconditions(*self.guards)
 
     @property
-    def rests_on_change(self) -> bool:
+    def depends_on_node_update(self) -> bool:
         """Whether the stop depends on a node update of this pass, so that both must commit together."""
         node = self.record.node
-        return node is not None and node.changes and node.compare in self.because
+        return node is not None and node.changes and node.compare in self.guards

@@ -13,15 +13,15 @@ from msgspec.structs import replace
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import SERVICES, Service
 from swarmlet.model.service.container import Logging
-from swarmlet.model.service.job import Cause, JobPolicy, OneOffRun, RunId
+from swarmlet.model.service.job import JobPolicy, OneOffRun, RunId, RunTrigger
 from swarmlet.model.service.placement import ServiceAffinity
-from swarmlet.model.spec import ImageHealthCheck, Mode, RestartCondition, RestartPolicy, ServiceSpec
+from swarmlet.model.spec import ImageHealthCheck, RestartCondition, RestartPolicy, ServiceMode, ServiceSpec
 from swarmlet.model.state import ClusterState, Versioned
-from swarmlet.model.transaction import Transaction, write
-from swarmlet.workloads.admission import AdmissionRefusal, DesiredChange, RefusalKind, Refused, admitted
-from swarmlet.workloads.admission.refusals import known_service
-from swarmlet.workloads.controllers.jobs.begin import run_id
+from swarmlet.model.transaction import Transaction, build_write
+from swarmlet.workloads.admission import AdmissionRefusal, DesiredChange, RefusalKind, Refused, admit_change
+from swarmlet.workloads.admission.refusals import require_service
 from swarmlet.workloads.controllers.jobs.runs import RunPlan, plan_run
+from swarmlet.workloads.controllers.jobs.triggers import run_id
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 
 ACTIVE_RUNS_MAX = 10
@@ -30,10 +30,10 @@ ACTIVE_RUNS_MAX = 10
 
 def one_off_id(service: ServiceId, name: str) -> RunId:
     """Return the id of the run that a client has given this name. Names cannot collide across services."""
-    return run_id(service, Cause.ONE_OFF, name)
+    return run_id(service, RunTrigger.ONE_OFF, name)
 
 
-def start(
+def start_one_off_run(
     state: ClusterState,
     service: ServiceId,
     name: str,
@@ -47,7 +47,7 @@ def start(
     Raises:
         Refused: If the service is unknown or exclusive, has too many commands running, or admission refuses the task.
     """
-    stored, id_ = known_service(state, service), one_off_id(service, name)
+    stored, id_ = require_service(state, service), one_off_id(service, name)
     if id_ in state.one_off_runs:
         return Transaction((), ())
     if stored.value.spec.template.exclusive:
@@ -62,19 +62,21 @@ def start(
         number=1,
         revision=stored.value.revision,
         policy=JobPolicy(retries=0, deadline_s=timeout_s),
-        cause=Cause.ONE_OFF,
+        cause=RunTrigger.ONE_OFF,
         created_at=now,
         command=command,
         sealed_command=sealed_command,
     )
-    compares = admitted(state, DesiredChange({service: _as_job(stored.value, run)}), now=now).compares
-    return write(run, None, f"{service}: one-off command {id_} requested").given(*compares)
+    compares = admit_change(state, DesiredChange({service: _as_job(stored.value, run)}), now=now).compares
+    return build_write(run, None, f"{service}: one-off command {id_} requested").with_preconditions(*compares)
 
 
-def remove(state: ClusterState, service: ServiceId, name: str) -> Transaction:
+def remove_one_off_run(state: ClusterState, service: ServiceId, name: str) -> Transaction:
     """Return the transaction that deletes a one-off run, if it exists. The leader then stops and deletes its task."""
     stored = state.one_off_runs.get(one_off_id(service, name))
-    return stored.deleted(f"{service}: one-off command {stored.value.id} removed") if stored else Transaction((), ())
+    return (
+        stored.build_delete(f"{service}: one-off command {stored.value.id} removed") if stored else Transaction((), ())
+    )
 
 
 def plan_one_off_runs(view: ClusterView, service: Versioned[Service]) -> dict[RunId, RunPlan]:
@@ -113,7 +115,7 @@ def _as_job(service: Service, run: OneOffRun) -> ServiceSpec:
         update={
             "template": template.model_copy(update=task),
             "job": run.policy,
-            "mode": Mode.REPLICATED,
+            "mode": ServiceMode.REPLICATED,
             "replicas": 1,
             "placement": placement,
             "autoscale": None,

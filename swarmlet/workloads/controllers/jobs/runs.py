@@ -27,17 +27,21 @@ from msgspec import Struct
 
 from swarmlet.model.ids import NO_NODE, ServiceId
 from swarmlet.model.objects import Service
-from swarmlet.model.service.job import Cause, Concurrency, JobRun, RunId, RunState, TaskOutcome
+from swarmlet.model.service.job import ConcurrencyPolicy, JobRun, RunId, RunState, RunTrigger, TaskOutcome
 from swarmlet.model.state import Versioned
 from swarmlet.model.transaction import Compare, Transaction
-from swarmlet.workloads.controllers.changes.steps import StopDecision, pack
-from swarmlet.workloads.controllers.dependencies import UNSEEN, UNSEEN_MAX, may_yet_be_seen
-from swarmlet.workloads.controllers.nodes.eligibility import repelled_by
-from swarmlet.workloads.controllers.services.eviction import is_overdue
+from swarmlet.workloads.controllers.changes.steps import StopDecision, pack_steps
+from swarmlet.workloads.controllers.dependencies import (
+    RERUN_AFTER_UNKNOWN_EXIT,
+    UNKNOWN_EXIT_RERUNS_MAX,
+    is_exit_code_pending,
+)
+from swarmlet.workloads.controllers.nodes.eligibility import find_evicting_taint
+from swarmlet.workloads.controllers.services.eviction import is_drain_overdue
 from swarmlet.workloads.controllers.services.plan import Plan, Vacancy
-from swarmlet.workloads.controllers.view.cluster import ClusterView, Standing, TaskRecord
+from swarmlet.workloads.controllers.view.cluster import ClusterView, TaskReadiness, TaskRecord
 
-GIVEN_UP = (TaskOutcome.LOST, TaskOutcome.STOPPED)
+ABANDONED_OUTCOMES = (TaskOutcome.LOST, TaskOutcome.STOPPED)
 """Outcomes that can be recorded while the task is still running on its node."""
 
 
@@ -58,7 +62,7 @@ class RunPlan(Plan, kw_only=True):
     busy: bool = False
     """The run is active, or one of its tasks may still be running."""
 
-    def displace(self, record: TaskRecord, reason: str, compare: Compare) -> None:
+    def preempt(self, record: TaskRecord, reason: str, compare: Compare) -> None:
         """Preempt one of the run's tasks in favour of the service that `compare` guards."""
         self.stops[record.id] = _ending(record, TaskOutcome.LOST, reason, compare)
         self.run = self.run.model_copy(update={"lost": self.run.lost + 1})
@@ -81,8 +85,8 @@ class _Completion(Struct):
 
 def plan_runs(view: ClusterView, service: Versioned[Service]) -> dict[RunId, RunPlan]:
     """Plan all runs of one job, oldest first."""
-    stored = view.state.runs_of(service.value.id)
-    deployed = [run.value.id for run in stored if run.value.cause is Cause.DEPLOY]
+    stored = view.state.job_runs_of(service.value.id)
+    deployed = [run.value.id for run in stored if run.value.cause is RunTrigger.DEPLOY]
     superseded = frozenset(deployed[:-1])
     return {
         run.value.id: plan_run(view, service, run, is_latest=run is stored[-1], redeployed=run.value.id in superseded)
@@ -102,7 +106,7 @@ def plan_run(
         all_ = slots.values()
         counted = {"succeeded": sum(each.done for each in all_), "failed": sum(each.failures for each in all_)}
         plan.run = run.model_copy(update={**counted, "lost": sum(each.lost for each in all_)})
-        _judge(view, plan, slots, is_latest, redeployed)
+        _decide_run_state(view, plan, slots, is_latest, redeployed)
     if not plan.run.state.is_active:
         reason = plan.run.reason or f"the run has {plan.run.state}"
         for each in tasks:
@@ -112,20 +116,20 @@ def plan_run(
     return plan
 
 
-def open_slots(view: ClusterView, plan: RunPlan) -> None:
+def add_run_vacancies(view: ClusterView, plan: RunPlan) -> None:
     """Add a vacancy to the plan for each completion that should start now. Call only once the run may begin."""
     if not plan.run.state.is_active:
         return
     slots, policy = _slots(view, plan), plan.run.policy
-    free = policy.at_once(plan.run.completions) - sum(slot.running for slot in slots.values())
+    free = policy.max_parallel_tasks(plan.run.completions) - sum(slot.running for slot in slots.values())
     for number, slot in sorted(slots.items()):
         if free <= 0:
             return
-        if slot.done or slot.running or _is_given_up(view, plan, number, slot):
+        if slot.done or slot.running or _is_abandoned(view, plan, number, slot):
             continue
         if slot.failures:
-            due = slot.failed_at + policy.delay_s(slot.failures)
-            view.wake_after(due)
+            due = slot.failed_at + policy.retry_delay_s(slot.failures)
+            view.schedule_wake_up(due)
             if view.now < due:
                 continue
         key = number, plan.run.nodes[number - 1] if plan.run.nodes else NO_NODE
@@ -143,37 +147,38 @@ def _observed_endings(view: ClusterView, plan: RunPlan) -> Iterable[StopDecision
             yield _ending(record, TaskOutcome.SUCCEEDED, "completed")
         elif not record.runs:
             yield _ending(record, TaskOutcome.STOPPED, record.task.stop_reason)
-        elif record.standing is Standing.ENDED:
-            yield from _bad_end(view, plan, record)
-        elif record.standing is Standing.LOST:
+        elif record.readiness is TaskReadiness.ENDED:
+            yield from _classify_failure(view, plan, record)
+        elif record.readiness is TaskReadiness.LOST:
             yield _ending(record, TaskOutcome.LOST, "node lost")
-        elif is_overdue(view, record):
+        elif is_drain_overdue(view, record):
             yield _ending(record, TaskOutcome.LOST, f"{record.eviction_reason}, past its deadline")
-        elif _has_to_go(record, plan.service):
+        elif _must_evict_now(record, plan.service):
             yield _ending(record, TaskOutcome.LOST, record.eviction_reason)
 
 
-def _has_to_go(record: TaskRecord, job: Service) -> bool:
+def _must_evict_now(record: TaskRecord, job: Service) -> bool:
     """Return whether the task must leave at once: its node cannot start it, or has a taint it does not tolerate."""
     node, status = record.node, record.status
     if node is None:
         return False
     is_stranded = record.eviction_reason != "" and node.disk_failed and status is not None and status.waits
-    return is_stranded or repelled_by(node.node, job.spec) is not None
+    return is_stranded or find_evicting_taint(node.node, job.spec) is not None
 
 
-def _bad_end(view: ClusterView, plan: RunPlan, record: TaskRecord) -> Iterable[StopDecision]:
+def _classify_failure(view: ClusterView, plan: RunPlan, record: TaskRecord) -> Iterable[StopDecision]:
     status = record.status
     assert status is not None, "ended, as its node says"
     unseen_before = sum(
-        other.task.slot == record.task.slot and other.task.stop_reason == UNSEEN for other in plan.tasks
+        other.task.slot == record.task.slot and other.task.stop_reason == RERUN_AFTER_UNKNOWN_EXIT
+        for other in plan.tasks
     )
     if status.exit_code is not None:
         yield _ending(record, TaskOutcome.FAILED, f"exit status {status.exit_code}")
-    elif status.never_served or unseen_before >= UNSEEN_MAX:  # its agent saw that it could not start
+    elif status.never_served or unseen_before >= UNKNOWN_EXIT_RERUNS_MAX:  # its agent saw that it could not start
         yield _ending(record, TaskOutcome.FAILED, status.message)
-    elif not may_yet_be_seen(view, record):
-        yield _ending(record, TaskOutcome.LOST, UNSEEN)
+    elif not is_exit_code_pending(view, record):
+        yield _ending(record, TaskOutcome.LOST, RERUN_AFTER_UNKNOWN_EXIT)
 
 
 def _slots(view: ClusterView, plan: RunPlan) -> dict[int, _Completion]:
@@ -190,36 +195,38 @@ def _slots(view: ClusterView, plan: RunPlan) -> dict[int, _Completion]:
             slot.failures += 1
             slot.failed_at = view.now if ending else record.task.stopped_at
             reason = ending.reason if ending else record.task.stop_reason
-            slot.why = f"{reason} on {view.name_of(record.task.node)}"
+            slot.why = f"{reason} on {view.node_name(record.task.node)}"
     return slots
 
 
 def _may_run(view: ClusterView, record: TaskRecord, outcome: TaskOutcome) -> bool:
     if outcome is TaskOutcome.NONE:
         return True
-    if outcome not in GIVEN_UP or record.on_lost_node or record.standing is Standing.ENDED:
+    if outcome not in ABANDONED_OUTCOMES or record.on_lost_node or record.readiness is TaskReadiness.ENDED:
         return False
-    return record.runs or not view.is_dead(record)
+    return record.runs or not view.is_task_dead(record)
 
 
-def _judge(view: ClusterView, plan: RunPlan, slots: dict[int, _Completion], is_latest: bool, redeployed: bool) -> None:
+def _decide_run_state(
+    view: ClusterView, plan: RunPlan, slots: dict[int, _Completion], is_latest: bool, redeployed: bool
+) -> None:
     run, policy, now = plan.run, plan.run.policy, view.now
-    open_ = [number for number, slot in slots.items() if not slot.done and not _is_given_up(view, plan, number, slot)]
+    open_ = [number for number, slot in slots.items() if not slot.done and not _is_abandoned(view, plan, number, slot)]
     exhausted = [number for number, slot in sorted(slots.items()) if not slot.done and slot.failures > policy.retries]
-    deadline_at = max(run.created_at, view.leapt_at) + policy.deadline_s
+    deadline_at = max(run.created_at, view.clock_jumped_at) + policy.deadline_s
     if policy.deadline_s:
-        view.wake_after(deadline_at)
+        view.schedule_wake_up(deadline_at)
     if not open_ and run.succeeded:
         plan.end(RunState.SUCCEEDED, now)
     elif not open_:
         plan.end(RunState.FAILED, now, "all of its nodes were lost, or take none of its tasks any more")
-    elif run.cause is Cause.ONE_OFF and run.lost:
+    elif run.cause is RunTrigger.ONE_OFF and run.lost:
         plan.end(RunState.FAILED, now, "its node was lost or had to be left; the command may have run in part")
-    elif run.revision != plan.service.revision and not (run.cause is Cause.ONE_OFF and run.started):
+    elif run.revision != plan.service.revision and not (run.cause is RunTrigger.ONE_OFF and run.started):
         plan.end(RunState.CANCELLED, now, "a new revision was deployed")
     elif redeployed:
         plan.end(RunState.CANCELLED, now, "the job was deployed anew")
-    elif policy.concurrency is Concurrency.REPLACE and not is_latest:
+    elif policy.concurrency is ConcurrencyPolicy.REPLACE and not is_latest:
         plan.end(RunState.CANCELLED, now, "replaced by a later run")
     elif exhausted:
         slot = slots[exhausted[0]]
@@ -229,14 +236,14 @@ def _judge(view: ClusterView, plan: RunPlan, slots: dict[int, _Completion], is_l
         plan.end(RunState.FAILED, now, f"deadline: not over after {policy.deadline_s:g} s")
 
 
-def _is_given_up(view: ClusterView, plan: RunPlan, number: int, slot: _Completion) -> bool:
+def _is_abandoned(view: ClusterView, plan: RunPlan, number: int, slot: _Completion) -> bool:
     """Return whether a global job's completion is abandoned with its node. Exhausted retries remain a failure."""
     if not plan.run.nodes or slot.running or slot.failures > plan.run.policy.retries:
         return False
     record = view.nodes.get(plan.run.nodes[number - 1])
     if record is None or record.gone:
         return True
-    return not view.eligibility.takes(record.node, plan.service.spec)
+    return not view.eligibility.allows_service(record.node, plan.service.spec)
 
 
 TASKS_KEPT_MAX = 20
@@ -245,7 +252,7 @@ TASKS_KEPT_MAX = 20
 
 def expire_runs(view: ClusterView, job: ServiceId) -> list[Transaction]:
     """Return transactions that delete the job's finished runs and tasks beyond its history limits."""
-    policy, runs = view.state.services[job].value.spec.job, view.state.runs_of(job)
+    policy, runs = view.state.services[job].value.spec.job, view.state.job_runs_of(job)
     assert policy is not None, f"{job} is no job"
     succeeded = [run.value.id for run in runs if run.value.state is RunState.SUCCEEDED]
     finished = [run for run in runs if not run.value.state.is_active]
@@ -253,7 +260,7 @@ def expire_runs(view: ClusterView, job: ServiceId) -> list[Transaction]:
     kept = {*succeeded[::-1][: policy.history_succeeded], *failed[::-1][: policy.history_failed]}
     awaited = [] if policy.schedule else runs[-1:]
     steps = [step for run in finished for step in _expire(view, run, run.value.id in kept, run in awaited)]
-    return pack(steps, f"{job}: kept long enough")
+    return pack_steps(steps, f"{job}: kept long enough")
 
 
 def _expire(view: ClusterView, run: Versioned[JobRun], is_kept: bool, is_awaited: bool) -> Iterator[Transaction]:
@@ -262,7 +269,7 @@ def _expire(view: ClusterView, run: Versioned[JobRun], is_kept: bool, is_awaited
         return  # its outcome is still being recorded
     tasks = sorted(tasks, key=lambda each: (each.task.outcome is TaskOutcome.FAILED, each.task.created_at, each.id))
     for each in tasks[: -TASKS_KEPT_MAX if is_kept else None]:
-        if each.task.outcome not in GIVEN_UP or view.is_dead(each):  # otherwise it may still be running
-            yield each.stored.deleted().given(run.compare)
+        if each.task.outcome not in ABANDONED_OUTCOMES or view.is_task_dead(each):  # otherwise it may still be running
+            yield each.stored.build_delete().with_preconditions(run.compare)
     if not is_kept and not is_awaited and not tasks:
-        yield run.deleted()
+        yield run.build_delete()

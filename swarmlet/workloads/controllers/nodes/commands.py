@@ -13,35 +13,35 @@ from swarmlet.model.objects import Drain, Node, NodeStatus
 from swarmlet.model.service.placement import Taint, TaintEffect
 from swarmlet.model.state import ClusterState, Versioned
 from swarmlet.model.transaction import Delete, Transaction, put
-from swarmlet.workloads.admission import DesiredChange, admitted, named_node
+from swarmlet.workloads.admission import DesiredChange, admit_change, resolve_node_id
 
 
-class UnwantedTaint(Struct, frozen=True):
+class TaintSelector(Struct, frozen=True):
     """A selector for the taints to remove from a node."""
 
     key: str
     effect: TaintEffect | None = None
     """None means every effect."""
 
-    def meets(self, taint: Taint) -> bool:
+    def matches(self, taint: Taint) -> bool:
         """Return whether the taint has this key and effect."""
         return taint.key == self.key and self.effect in (None, taint.effect)
 
 
-def change(
+def build_node_update(
     state: ClusterState,
     name: str,
     *,
     cordoned: bool | None = None,
     labels: Mapping[str, str | None] | None = None,
     taints: Collection[Taint] = (),
-    untaint: Collection[UnwantedTaint] = (),
+    untaint: Collection[TaintSelector] = (),
 ) -> Transaction:
     """Return the transaction that updates a node's cordon, labels and taints. Raises `Refused`.
 
     A label with the value None is removed. A taint replaces the one with the same key and effect.
     """
-    stored = find(state, name)
+    stored = find_stored_node(state, name)
     before = stored.value
     after = before
     if cordoned is not None:
@@ -51,12 +51,12 @@ def change(
         after = after.model_copy(update={"labels": {key: value for key, value in wanted if value is not None}})
     if taints or untaint:
         after = after.model_copy(update={"taints": _taints(before, taints, untaint)})
-    return _write(state, stored, after, f"node {before.name}: {_what(before, after)}")
+    return _write(state, stored, after, f"node {before.name}: {_describe_update(before, after)}")
 
 
-def drain(state: ClusterState, name: str, now: float, deadline_s: float | None) -> Transaction:
+def build_node_drain(state: ClusterState, name: str, now: float, deadline_s: float | None) -> Transaction:
     """Return the transaction that cordons and drains a node. If it is draining already, only the deadline changes."""
-    stored = find(state, name)
+    stored = find_stored_node(state, name)
     before = stored.value
     since = before.drain.since if before.drain else now
     wanted = Drain(since=since, deadline=None if deadline_s is None else now + deadline_s)
@@ -65,33 +65,33 @@ def drain(state: ClusterState, name: str, now: float, deadline_s: float | None) 
     return _write(state, stored, after, f"node {before.name}: drain{within}")
 
 
-def forget(state: ClusterState, name: str) -> Transaction:
+def build_node_deletion(state: ClusterState, name: str) -> Transaction:
     """Return the transaction that deletes a failed node without tasks. If it returns, it counts as a new member."""
-    node = find(state, name).value
-    compares = admitted(state, DesiredChange(nodes={node.id: None})).compares
+    node = find_stored_node(state, name).value
+    compares = admit_change(state, DesiredChange(nodes={node.id: None})).compares
     return Transaction(compares, (Delete(node.key),), reason=f"node {node.name}: forgotten")
 
 
-def find(state: ClusterState, name: str) -> Versioned[Node]:
+def find_stored_node(state: ClusterState, name: str) -> Versioned[Node]:
     """Look up a node by name or id. Raises `Refused`."""
     candidates = {id_: (node.value.name, node.value.status is NodeStatus.UP) for id_, node in state.nodes.items()}
-    return state.nodes[named_node(name, candidates)]
+    return state.nodes[resolve_node_id(name, candidates)]
 
 
 def _write(state: ClusterState, stored: Versioned[Node], after: Node, reason: str) -> Transaction:
     if after == stored.value:
         return Transaction((), (), reason=f"{reason} (already so)")
-    compares = admitted(state, DesiredChange(nodes={after.id: after})).compares
+    compares = admit_change(state, DesiredChange(nodes={after.id: after})).compares
     return Transaction(compares, (put(after.key, after),), reason=reason)
 
 
-def _taints(before: Node, wanted: Iterable[Taint], unwanted: Collection[UnwantedTaint]) -> tuple[Taint, ...]:
-    kept = [taint for taint in before.taints if not any(each.meets(taint) for each in unwanted)]
+def _taints(before: Node, wanted: Iterable[Taint], unwanted: Collection[TaintSelector]) -> tuple[Taint, ...]:
+    kept = [taint for taint in before.taints if not any(each.matches(taint) for each in unwanted)]
     taints = {(taint.key, taint.effect): taint for taint in (*kept, *wanted)}
     return tuple(taint for _, taint in sorted(taints.items()))
 
 
-def _what(before: Node, after: Node) -> str:
+def _describe_update(before: Node, after: Node) -> str:
     """Describe a node update for the event stream."""
     changes = []
     if before.cordoned != after.cordoned or before.drain != after.drain:

@@ -20,7 +20,7 @@ from swarmlet.model.objects import DATA_LOCATIONS, DataLocation, Service, Task
 from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.spec import MountKind
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, write
+from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.workloads.controllers.nodes.records import NodeRecord
 
 NO_TASK = TaskId("")
@@ -32,7 +32,7 @@ class DataLocations(Struct, frozen=True):
     state: ClusterState
     nodes: Mapping[NodeId, NodeRecord]
 
-    def of(self, service: Service, slot: int) -> list[DataLocation]:
+    def for_replica(self, service: Service, slot: int) -> list[DataLocation]:
         """Return the locations that bind the replica's next task; empty if it may run anywhere."""
         if not service.spec.is_pinned_by_data:
             return []
@@ -41,39 +41,39 @@ class DataLocations(Struct, frozen=True):
 
     def nodes_of(self, service: Service, slot: int) -> frozenset[NodeId]:
         """Return the nodes that hold the replica's data."""
-        return frozenset(location.node for location in self.of(service, slot))
+        return frozenset(location.node for location in self.for_replica(service, slot))
 
     def hold(self, service: Service, task: Task) -> bool:
         """Return whether the task's node may have data for it, so that it must not be replaced elsewhere."""
         return any(
             location.only_task != task.id or not self._only_task_never_started(location)
-            for location in self.of(service, task.slot)
+            for location in self.for_replica(service, task.slot)
         )
 
     def keys(self, service: Service, slot: int) -> set[str]:
         """Return the store keys of the replica's locations, whether or not they exist yet."""
         return {DATA_LOCATIONS + id_ for id_, _ in _data_of(service, slot)}
 
-    def record(self, service: Service, task: Task) -> Transaction:
+    def record_placement(self, service: Service, task: Task) -> Transaction:
         """Return the step that records a new task's data on its node, to be committed together with the task."""
         step = Transaction((), ())
         for id_, name in _data_of(service, task.slot):
             stored = self.state.data_locations.get(id_)
             if stored is None or stored.value.node != task.node or self._is_unused(stored.value):
                 location = DataLocation(id=id_, name=name, slot=task.slot, node=task.node, only_task=task.id)
-                step = step.plus(write(location, stored))
+                step = step.merge(build_write(location, stored))
             elif stored.value.only_task:
-                step = step.plus(stored.changed(only_task=NO_TASK))
+                step = step.merge(stored.build_update(only_task=NO_TASK))
             else:
-                step = step.given(stored.compare)
+                step = step.with_preconditions(stored.compare)
         return step
 
-    def confirmations(self, written: Container[str]) -> Iterator[Transaction]:
+    def confirm_started(self, written: Container[str]) -> Iterator[Transaction]:
         """Yield the steps that make locations final whose first task has started. `written` keys are skipped."""
         for stored in self.state.data_locations.values():
             status = self._status(stored.value) if stored.value.only_task else None
             if status is not None and not status.never_started and stored.key not in written:
-                yield stored.changed(only_task=NO_TASK)
+                yield stored.build_update(only_task=NO_TASK)
 
     def _is_unused(self, location: DataLocation) -> bool:
         status = self._status(location)

@@ -20,15 +20,15 @@ from swarmlet.model.image_cache import volume_key
 from swarmlet.model.objects import Node, NodeStatus, Service, Task
 from swarmlet.model.observed import Liveness, TaskStatus
 from swarmlet.model.service.placement import ROLE, Taint, TaintEffect
-from swarmlet.model.service.rollout import Order
-from swarmlet.model.spec import Mode, ServiceSpec
-from swarmlet.workloads.controllers.nodes.records import NodeRecord, request_of
-from swarmlet.workloads.scheduler import Cluster, NodeAccount
-from swarmlet.workloads.scheduler.filters import DISK_FAILED, ELIGIBILITY
-from swarmlet.workloads.scheduler.rules import Prepared, Rules
+from swarmlet.model.service.rollout import UpdateOrder
+from swarmlet.model.spec import ServiceMode, ServiceSpec
+from swarmlet.workloads.controllers.nodes.records import NodeRecord, build_placement_request
+from swarmlet.workloads.scheduler import ClusterTopology, NodeAccount
+from swarmlet.workloads.scheduler.filters import DISK_FAILED, ELIGIBILITY_FILTERS
+from swarmlet.workloads.scheduler.rules import PreparedRules, SchedulerRules
 
-_RULES = Rules(ELIGIBILITY, ())
-_NO_CLUSTER = Cluster(())
+_RULES = SchedulerRules(ELIGIBILITY_FILTERS, ())
+_NO_CLUSTER = ClusterTopology(())
 _NOBODY = ServiceId("")
 
 
@@ -36,16 +36,16 @@ class Eligibility:
     """Cached checks of whether a node matches a service's constraints, platform and tolerations."""
 
     def __init__(self, nodes: Mapping[NodeId, NodeAccount], held: Container[ServiceId] = ()) -> None:
-        """`held` lists the services that are pinned by their data (`view.pods.held_by_data`)."""
+        """`held` lists the services that are pinned by their data (`view.pods.services_pinned_by_data`)."""
         self._nodes, self._held = nodes, held
-        self._found: dict[tuple[int, NodeId], tuple[ServiceSpec, str]] = {}
+        self._cache: dict[tuple[int, NodeId], tuple[ServiceSpec, str]] = {}
         """Keyed by the spec's `id()`. The spec is kept alive so that its id is not reused."""
 
     def update_caches(self, nodes: Mapping[NodeId, NodeAccount]) -> None:
         """Replace nodes whose only change is their cached images or volumes."""
         self._nodes = {**self._nodes, **nodes}
 
-    def ineligible_because(self, spec: ServiceSpec, node: NodeId) -> str:
+    def ineligibility_reason(self, spec: ServiceSpec, node: NodeId) -> str:
         """Return why the node violates the service's constraints or platform; empty if it matches."""
         if not spec.placement.constraints and not spec.placement.platform:
             return ""
@@ -53,44 +53,46 @@ class Eligibility:
         if account is None or account.capacity is None:
             return ""
         key = (id(spec), node)
-        if key not in self._found:
-            self._found[key] = spec, _ineligible_because(spec, account)
-        return self._found[key][1]
+        if key not in self._cache:
+            self._cache[key] = spec, _ineligible_because(spec, account)
+        return self._cache[key][1]
 
-    def takes(self, node: Node, spec: ServiceSpec, *, has_task: bool = False) -> bool:
+    def allows_service(self, node: Node, spec: ServiceSpec, *, has_task: bool = False) -> bool:
         """Return whether the node's constraints, taints and drain state allow a task of the service."""
-        is_open = has_task or not any(_repels(taint, spec) for taint in node.taints)
-        return is_open and not must_leave(node, spec) and not self.ineligible_because(spec, node.id)
+        is_open = has_task or not any(_is_untolerated(taint, spec) for taint in node.taints)
+        return is_open and not must_leave_node(node, spec) and not self.ineligibility_reason(spec, node.id)
 
-    def is_held_by_data(self, service: ServiceId) -> bool:
+    def is_pinned_by_data(self, service: ServiceId) -> bool:
         """Return whether the service, or another member of its pod, is pinned by its data."""
         return service in self._held
 
-    def why_misplaced(self, service: ServiceId, spec: ServiceSpec, node: NodeId) -> str:
+    def misplacement_reason(self, service: ServiceId, spec: ServiceSpec, node: NodeId) -> str:
         """Return why a task must leave a node that no longer matches its service; empty if it may stay."""
-        return "" if service in self._held else self.ineligible_because(spec, node)
+        return "" if service in self._held else self.ineligibility_reason(spec, node)
 
-    def is_open(self, node: NodeId, spec: ServiceSpec) -> bool:
+    def accepts_new_tasks(self, node: NodeId, spec: ServiceSpec) -> bool:
         """Return whether the node accepts new tasks of the service, ignoring capacity."""
         account = self._nodes[node]
         is_alive = account.status is NodeStatus.UP and account.liveness is Liveness.ALIVE
-        is_closed = account.cordoned or account.disk_failed or any(_repels(taint, spec) for taint in account.taints)
-        return is_alive and not is_closed and not self.ineligible_because(spec, node)
+        is_closed = (
+            account.cordoned or account.disk_failed or any(_is_untolerated(taint, spec) for taint in account.taints)
+        )
+        return is_alive and not is_closed and not self.ineligibility_reason(spec, node)
 
-    def why_stranded(self, task: Task, spec: ServiceSpec, status: TaskStatus | None) -> str:
+    def cannot_start_reason(self, task: Task, spec: ServiceSpec, status: TaskStatus | None) -> str:
         """Return why a task should move off a node that cannot start it (missing image, failed disk).
 
         The result is empty if no other node would do better, or for pod members and global tasks. The caller checks
         data pinning.
         """
         account = self._nodes.get(task.node)
-        if status is None or account is None or spec.mode is Mode.GLOBAL or task.template.pod:
+        if status is None or account is None or spec.mode is ServiceMode.GLOBAL or task.template.pod:
             return ""
         lacks_image = bool(status.lacks_image) and status.lacks_image not in account.images
         lacks_disk = account.disk_failed and status.waits
         if not (lacks_image or lacks_disk) or _volumes_of(task) & account.volumes:
             return ""
-        if lacks_disk and any(self.is_open(each, spec) for each in self._nodes):
+        if lacks_disk and any(self.accepts_new_tasks(each, spec) for each in self._nodes):
             return f"{account.name} {DISK_FAILED}"
         alive = (each for each in self._nodes.values() if each.liveness is Liveness.ALIVE)
         others_have_it = lacks_image and any(status.lacks_image in each.images for each in alive)
@@ -104,44 +106,44 @@ def _volumes_of(task: Task) -> set[str]:
 def _ineligible_because(spec: ServiceSpec, node: NodeAccount) -> str:
     lasting = tuple(each for each in spec.placement.constraints if each.attribute != ROLE)
     placement = spec.placement.model_copy(update={"constraints": lasting})
-    request = request_of(_NOBODY, spec.template, spec.model_copy(update={"placement": placement}))
-    refusal = Prepared.of(request, _NO_CLUSTER, _RULES).refusal(node)
+    request = build_placement_request(_NOBODY, spec.template, spec.model_copy(update={"placement": placement}))
+    refusal = PreparedRules.of(request, _NO_CLUSTER, _RULES).rejection_reason(node)
     return f"{node.name}: {refusal}" if refusal else ""
 
 
-def why_evicted(
+def find_eviction_reason(
     task: Task, record: NodeRecord | None, service: Service | None, eligibility: Eligibility, now: float
 ) -> str:
     """Return why the task must be evicted from its node; empty if it may stay."""
     spec = service.spec if service else None
     if record is not None:
         node = record.node
-        if node.drain is not None and (node.drain.is_overdue(now) or not eligibility.is_held_by_data(task.service)):
+        if node.drain is not None and (node.drain.is_overdue(now) or not eligibility.is_pinned_by_data(task.service)):
             return f"{node.name} is drained"
-        if (taint := repelled_by(node, spec)) is not None:
+        if (taint := find_evicting_taint(node, spec)) is not None:
             return f"{node.name} has the taint {taint.key}"
         is_current = service is not None and task.revision == service.revision
-        if service is not None and (is_current or service.spec.mode is Mode.GLOBAL or task.template.pod):
-            return eligibility.why_misplaced(service.id, service.spec, node.id) or task.relocate
+        if service is not None and (is_current or service.spec.mode is ServiceMode.GLOBAL or task.template.pod):
+            return eligibility.misplacement_reason(service.id, service.spec, node.id) or task.relocate
     return task.relocate
 
 
-def runs_alone(spec: ServiceSpec) -> bool:
+def requires_stop_first(spec: ServiceSpec) -> bool:
     """Return whether a replica's old task must have stopped before its replacement starts."""
-    stop_first = spec.rollout.update.order is Order.STOP_FIRST and not spec.rollout.blue_green
+    stop_first = spec.rollout.update.order is UpdateOrder.STOP_FIRST and not spec.rollout.blue_green
     return stop_first or spec.template.exclusive or any(mount.keeps_data for mount in spec.template.mounts)
 
 
-def must_leave(node: Node, spec: ServiceSpec | None) -> bool:
+def must_leave_node(node: Node, spec: ServiceSpec | None) -> bool:
     """Return whether a drain or taint evicts the service's tasks even if no other node accepts them."""
-    return node.drain is not None or repelled_by(node, spec) is not None
+    return node.drain is not None or find_evicting_taint(node, spec) is not None
 
 
-def repelled_by(node: Node, spec: ServiceSpec | None) -> Taint | None:
+def find_evicting_taint(node: Node, spec: ServiceSpec | None) -> Taint | None:
     """Return the node's first no-execute taint that the service does not tolerate."""
-    found = (taint for taint in node.taints if taint.effect is TaintEffect.NO_EXECUTE and _repels(taint, spec))
+    found = (taint for taint in node.taints if taint.effect is TaintEffect.NO_EXECUTE and _is_untolerated(taint, spec))
     return next(found, None)
 
 
-def _repels(taint: Taint, spec: ServiceSpec | None) -> bool:
+def _is_untolerated(taint: Taint, spec: ServiceSpec | None) -> bool:
     return spec is None or not spec.placement.tolerates(taint)

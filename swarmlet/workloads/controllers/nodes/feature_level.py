@@ -9,28 +9,30 @@ from collections.abc import Collection
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness, ObservedState
 from swarmlet.model.releases.features import FeatureLevel
-from swarmlet.model.releases.versions import FIRST_LEVEL, LEVEL
+from swarmlet.model.releases.versions import FIRST_LEVEL, SUPPORTED_LEVEL
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, write
+from swarmlet.model.transaction import Transaction, build_write
 
 
-def raised(state: ClusterState, observed: ObservedState, members: Collection[NodeId]) -> Transaction | None:
+def raise_feature_level(
+    state: ClusterState, observed: ObservedState, members: Collection[NodeId]
+) -> Transaction | None:
     """Return the transaction that raises the feature level to what all nodes and Raft `members` support, or None."""
-    everybody = _known(state, observed) | set(members)
-    level = min((level_of(observed, node) for node in everybody), default=FIRST_LEVEL)
-    if state.feature_level is not None and min(level, LEVEL) <= state.level:
+    everybody = _member_ids(state, observed) | set(members)
+    level = min((node_feature_level(observed, node) for node in everybody), default=FIRST_LEVEL)
+    if state.feature_level is not None and min(level, SUPPORTED_LEVEL) <= state.level:
         return None
-    raised = FeatureLevel(level=min(level, LEVEL))
-    return write(raised, state.feature_level, f"all nodes understand feature level {level}")
+    raised = FeatureLevel(level=min(level, SUPPORTED_LEVEL))
+    return build_write(raised, state.feature_level, f"all nodes understand feature level {level}")
 
 
-def level_of(observed: ObservedState, node: NodeId) -> int:
+def node_feature_level(observed: ObservedState, node: NodeId) -> int:
     """Return the feature level that a node advertises, or the lowest level if it is unknown."""
     member = observed.nodes.get(node)
     return member.level if member else FIRST_LEVEL
 
 
-def behind(state: ClusterState, observed: ObservedState) -> list[str]:
+def outdated_node_names(state: ClusterState, observed: ObservedState) -> list[str]:
     """Return the names of the nodes that must be upgraded to enable all features of this release.
 
     Live nodes that have not reported their facts yet are omitted, since they may have just joined.
@@ -38,10 +40,14 @@ def behind(state: ClusterState, observed: ObservedState) -> list[str]:
     names = {id_: node.value.name for id_, node in state.nodes.items()}
     names |= {id_: node.name for id_, node in observed.nodes.items()}
     silent = {id_ for id_, node in observed.nodes.items() if node.liveness is Liveness.ALIVE and node.facts is None}
-    return sorted(names[node] for node in _known(state, observed) - silent if level_of(observed, node) < LEVEL)
+    return sorted(
+        names[node]
+        for node in _member_ids(state, observed) - silent
+        if node_feature_level(observed, node) < SUPPORTED_LEVEL
+    )
 
 
-def problems(state: ClusterState, observed: ObservedState) -> list[str]:
+def version_skew_warnings(state: ClusterState, observed: ObservedState) -> list[str]:
     """Return warnings about nodes that are too old for the cluster, or absent and blocking an upgrade."""
     alive = {node.name: node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE}
     too_old = sorted(name for name, node in alive.items() if node.facts is not None and node.level < state.level)
@@ -49,7 +55,7 @@ def problems(state: ClusterState, observed: ObservedState) -> list[str]:
         f"{name} runs an older version than the cluster has agreed on, and can't read all that is written: upgrade it"
         for name in too_old
     ]
-    absent = behind(state, observed) if state.level < LEVEL else []
+    absent = outdated_node_names(state, observed) if state.level < SUPPORTED_LEVEL else []
     if absent and alive.keys().isdisjoint(absent):
         messages.append(
             f"what is new in this version waits for {', '.join(absent)}, last seen with an older one: upgrade them, or "
@@ -58,6 +64,6 @@ def problems(state: ClusterState, observed: ObservedState) -> list[str]:
     return messages
 
 
-def _known(state: ClusterState, observed: ObservedState) -> set[NodeId]:
+def _member_ids(state: ClusterState, observed: ObservedState) -> set[NodeId]:
     alive = (id_ for id_, node in observed.nodes.items() if node.liveness is Liveness.ALIVE)
     return {*state.nodes, *filter(state.role_of, alive)}

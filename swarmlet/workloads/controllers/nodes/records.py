@@ -20,10 +20,10 @@ from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.image_cache import image_key, volume_key
 from swarmlet.model.objects import Node, NodeStatus, Service
 from swarmlet.model.observed import Liveness, ObservedNode, Phase
-from swarmlet.model.service.placement import Placement, Toleration, architecture
-from swarmlet.model.spec import Mode, Mount, MountKind, Resources, ServiceSpec, TaskTemplate, total
+from swarmlet.model.service.placement import Placement, Toleration, normalize_architecture
+from swarmlet.model.spec import Mount, MountKind, Resources, ServiceMode, ServiceSpec, TaskTemplate, sum_resources
 from swarmlet.model.transaction import Compare, Versioned
-from swarmlet.workloads.controllers.outcome import ControllerSettings, Situation
+from swarmlet.workloads.controllers.outcome import ControllerSettings, ReconcileInput
 from swarmlet.workloads.scheduler import NodeAccount, PlacementRequest
 
 DOWNS_KEPT_MAX = 5
@@ -65,22 +65,24 @@ class NodeRecord(Struct, frozen=True):
     @property
     def disk_failed(self) -> bool:
         """Whether the node reports a disk failure."""
-        return self.observed is not None and self.observed.own_problems.disk_failed
+        return self.observed is not None and self.observed.node_problems.disk_failed
 
 
-def node_records(situation: Situation) -> dict[NodeId, NodeRecord]:
+def node_records(situation: ReconcileInput) -> dict[NodeId, NodeRecord]:
     """Compute every node's next state from the store, gossip and the voters' failure reports."""
     state, observed, now, settings = situation.state, situation.observed, situation.now, situation.settings
     listening_since, records = situation.listening_since, {}
     for id_ in sorted({*state.nodes, *observed.nodes}):
         stored, seen = state.nodes.get(id_), observed.nodes.get(id_)
         before = stored.value if stored else None
-        known_from = unseen_until(before, listening_since, settings) if before and listening_since is not None else None
+        known_from = (
+            unseen_grace_deadline(before, listening_since, settings) if before and listening_since is not None else None
+        )
         is_gone = id_ in situation.gone and (seen is not None or (known_from is not None and now >= known_from))
-        gone_as = NodeStatus.LEFT if id_ in situation.hosts_there else NodeStatus.DOWN
-        after = _after(before, seen, now, gone_as if is_gone else None)
+        gone_as = NodeStatus.LEFT if id_ in situation.hosts_without_agent else NodeStatus.DOWN
+        after = _next_node_state(before, seen, now, gone_as if is_gone else None)
         if after is not None:
-            after = _as_joined(after, state.identities.get(id_), is_new=before is None)
+            after = _apply_identity(after, state.identities.get(id_), is_new=before is None)
         if after is not None:
             left_for_good = after.status is NodeStatus.LEFT and now >= after.status_since + settings.agent_grace_s
             records[id_] = NodeRecord(
@@ -93,7 +95,7 @@ def node_records(situation: Situation) -> dict[NodeId, NodeRecord]:
     return records
 
 
-def _as_joined(node: Node, stored: Versioned[NodeIdentity] | None, *, is_new: bool) -> Node | None:
+def _apply_identity(node: Node, stored: Versioned[NodeIdentity] | None, *, is_new: bool) -> Node | None:
     """Apply the name, role and initial labels from the node's identity. A new node without one gets no object."""
     if stored is None or stored.value.is_removed:
         return None if is_new else node
@@ -104,12 +106,14 @@ def _as_joined(node: Node, stored: Versioned[NodeIdentity] | None, *, is_new: bo
     )
 
 
-def unseen_until(node: Node, listening_since: float, settings: ControllerSettings) -> float:
+def unseen_grace_deadline(node: Node, listening_since: float, settings: ControllerSettings) -> float:
     """Return the time until which a node that gossip has not seen may still be starting or joining."""
     return max(listening_since, node.status_since) + settings.unseen_after_s
 
 
-def _after(before: Node | None, seen: ObservedNode | None, now: float, gone_as: NodeStatus | None) -> Node | None:
+def _next_node_state(
+    before: Node | None, seen: ObservedNode | None, now: float, gone_as: NodeStatus | None
+) -> Node | None:
     status = gone_as or (STATUS_OF.get(seen.liveness) if seen else None)
     if before is None:
         # A node never seen alive here is not a member yet: gossip may still mention long-dead nodes.
@@ -133,7 +137,7 @@ def _after(before: Node | None, seen: ObservedNode | None, now: float, gone_as: 
 
 MANAGER, WORKER = "manager", "worker"
 """Docker Swarm's words for who votes and who does not."""
-DOWNS_COUNT_S = 600.0
+FLAP_WINDOW_S = 600.0
 """How long a node failure counts as recent."""
 IMAGE_MISSED_S = 60.0
 """How long to avoid a node that could not pull an image. Short, since the pull may recover and others may be full."""
@@ -141,7 +145,7 @@ LINUX = "linux"
 """The only operating system that agents run on."""
 
 
-def node_account(
+def build_node_account(
     node: Node, seen: ObservedNode | None, voters: Container[NodeId], now: float, level: int
 ) -> NodeAccount:
     """Build the scheduler's view of a node, without tasks. `level` is the cluster's feature level."""
@@ -154,30 +158,32 @@ def node_account(
         liveness=seen.liveness if seen else None,
         capacity=capacity,
         device_ids=facts.device_ids if facts else {},
-        labels={**(facts.own_labels(is_worker=node.is_worker) if facts else {}), **node.labels},
+        labels={**(facts.self_declared_labels(is_worker=node.is_worker) if facts else {}), **node.labels},
         role=MANAGER if node.id in voters else WORKER,
         os=LINUX if facts else "",
-        architecture=architecture(facts.architecture) if facts else "",
+        architecture=normalize_architecture(facts.architecture) if facts else "",
         taints=node.taints,
         cordoned=node.cordoned,
         too_old=seen is not None and seen.level < level,
         images=frozenset(facts.images if facts else ()),
-        images_missed=images_missed(seen, now) if seen else frozenset(),
+        images_missed=failed_image_pulls(seen, now) if seen else frozenset(),
         volumes=frozenset(facts.volumes if facts else ()),
-        disk_failed=seen is not None and seen.own_problems.disk_failed,
-        downs=sum(now - at < DOWNS_COUNT_S for at in node.downs),
+        disk_failed=seen is not None and seen.node_problems.disk_failed,
+        downs=sum(now - at < FLAP_WINDOW_S for at in node.downs),
         host_ports=dict.fromkeys((*seen.ports.agent, *seen.ports.others), 1) if seen else {},
     )
 
 
-def images_missed(seen: ObservedNode, now: float) -> frozenset[str]:
+def failed_image_pulls(seen: ObservedNode, now: float) -> frozenset[str]:
     """Return the images that the node failed to pull. Recently stopped tasks count, so replacements avoid it."""
     lacking = (status for status in seen.tasks.values() if status.lacks_image)
     still = (each for each in lacking if each.phase is not Phase.STOPPED or now - each.changed_at < IMAGE_MISSED_S)
     return frozenset(each.lacks_image for each in still)
 
 
-def request_of(service: ServiceId, template: TaskTemplate, spec: ServiceSpec | None = None) -> PlacementRequest:
+def build_placement_request(
+    service: ServiceId, template: TaskTemplate, spec: ServiceSpec | None = None
+) -> PlacementRequest:
     """Build the scheduler's placement request for a task. `spec` is None if its service was removed."""
     return PlacementRequest(
         service=service,
@@ -186,10 +192,13 @@ def request_of(service: ServiceId, template: TaskTemplate, spec: ServiceSpec | N
         priority=spec.priority if spec else 0,
         image=image_key(template.image),
         volumes=tuple(volume_key(mount.source) for mount in template.mounts if mount.keeps_data and _is_named(mount)),
-        paths=tuple(volume_key(mount.source) for mount in template.mounts if mount.is_written_path),
+        paths=tuple(volume_key(mount.source) for mount in template.mounts if mount.is_writable_host_path),
         host_ports=template.host_ports,
-        on_every_node=spec is not None and spec.mode is Mode.GLOBAL,
-        is_single=spec is not None and spec.mode is Mode.REPLICATED and spec.replicas == 1 and spec.autoscale is None,
+        is_global=spec is not None and spec.mode is ServiceMode.GLOBAL,
+        is_single=spec is not None
+        and spec.mode is ServiceMode.REPLICATED
+        and spec.replicas == 1
+        and spec.autoscale is None,
     )
 
 
@@ -197,21 +206,21 @@ def _is_named(mount: Mount) -> bool:
     return mount.kind is MountKind.VOLUME and mount.source != ""
 
 
-def together(own: PlacementRequest, members: Iterable[Service]) -> PlacementRequest:
+def merge_pod_request(own: PlacementRequest, members: Iterable[Service]) -> PlacementRequest:
     """Merge the requirements of all pod members into one request, keeping the preferences of `own`."""
-    requests = [request_of(member.id, member.spec.template, member.spec) for member in members]
+    requests = [build_placement_request(member.id, member.spec.template, member.spec) for member in members]
     return replace(
         own,
-        reservations=total([each.reservations for each in requests]),
-        placement=_all_of(own.placement, [each.placement for each in requests]),
+        reservations=sum_resources([each.reservations for each in requests]),
+        placement=_merge_placements(own.placement, [each.placement for each in requests]),
         volumes=tuple(sorted({volume for each in requests for volume in each.volumes})),
         paths=tuple(sorted({path for each in requests for path in each.paths})),
         host_ports=tuple(sorted({port for each in requests for port in each.host_ports})),
-        on_every_node=False,
+        is_global=False,
     )
 
 
-def _all_of(own: Placement, placements: Iterable[Placement]) -> Placement:
+def _merge_placements(own: Placement, placements: Iterable[Placement]) -> Placement:
     """Combine placements into the union of their requirements and the intersection of their tolerations."""
     placements = list(placements)
     required = (affinity for each in placements for affinity in each.affinities if affinity.required)
@@ -223,13 +232,13 @@ def _all_of(own: Placement, placements: Iterable[Placement]) -> Placement:
             "platform": max(
                 (each.platform for each in placements), key=lambda platform: platform.count("/"), default=""
             ),
-            "tolerations": reduce(_borne_by_both, (each.tolerations for each in placements)),
+            "tolerations": reduce(_intersect_tolerations, (each.tolerations for each in placements)),
             "affinities": tuple(dict.fromkeys((*required, *preferred))),
             "per_node_max": min(limits, default=0),
         }
     )
 
 
-def _borne_by_both(ours: tuple[Toleration, ...], theirs: tuple[Toleration, ...]) -> tuple[Toleration, ...]:
+def _intersect_tolerations(ours: tuple[Toleration, ...], theirs: tuple[Toleration, ...]) -> tuple[Toleration, ...]:
     shared = (one.shared(other) for one in ours for other in theirs)
     return tuple(dict.fromkeys(each for each in shared if each is not None))

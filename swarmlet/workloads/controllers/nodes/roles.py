@@ -16,39 +16,39 @@ from swarmlet.model.objects import NODES
 from swarmlet.model.observed import Liveness, ObservedState
 from swarmlet.model.state import ClusterState, Versioned
 from swarmlet.model.transaction import Compare, Transaction
-from swarmlet.workloads.admission import AdmissionRefusal, RefusalKind, Refused, named_node
+from swarmlet.workloads.admission import AdmissionRefusal, RefusalKind, Refused, resolve_node_id
 from swarmlet.workloads.controllers.voters import VOTER_LIST, has_majority
 
-AFTER_A_VOTER = (
+VOTER_REMOVED_WARNING = (
     "{name} was a voter, so it could read all secrets. The cluster now replaces its data key and its CA. If the host "
     "may be in other hands, also change every secret and the keys of ingress certificates, and look for nodes, join "
     "tokens and API tokens that you did not make"
 )
 
 
-def set_role(state: ClusterState, observed: ObservedState, name: str, role: NodeRole) -> Transaction:
+def build_role_change(state: ClusterState, observed: ObservedState, name: str, role: NodeRole) -> Transaction:
     """Return the transaction that promotes or demotes a node. Raises `Refused`."""
-    stored = identity_called(state, name)
+    stored = find_node_identity(state, name)
     reason = f"node {stored.value.name}: role {role}"
     if stored.value.role is role:
         return Transaction((), (), reason=f"{reason} (already so)")
-    steps = [_changed(state, stored, role=role)]
+    steps = [_update_identity(state, stored, role=role)]
     if role is NodeRole.NODE:
         _check_another_can_lead(state, observed, stored.value)
-        steps += _off_the_voter_list(state, stored.value.node)
+        steps += _remove_from_voter_list(state, stored.value.node)
     if (node := state.nodes.get(stored.value.node)) is not None:
-        steps.append(node.changed(is_worker=role is NodeRole.NODE))
-    return _together(state, stored.value.node, steps, reason)
+        steps.append(node.build_update(is_worker=role is NodeRole.NODE))
+    return _guarded_transaction(state, stored.value.node, steps, reason)
 
 
-def remove(
+def build_node_removal(
     state: ClusterState, observed: ObservedState, quorums: Iterable[frozenset[NodeId]], name: str
 ) -> Transaction:
     """Return the transaction that removes a node from the cluster. Raises `Refused`.
 
     `quorums` holds the current voter set, or both sets during joint consensus.
     """
-    stored = identity_called(state, name)
+    stored = find_node_identity(state, name)
     id_, name = stored.value.node, stored.value.name
     if stored.value.role is NodeRole.VOTER:
         _check_another_can_lead(state, observed, stored.value)
@@ -59,16 +59,16 @@ def remove(
             f"start the other voters, or run `swarmlet node demote {name}` first"
         )
         raise Refused(AdmissionRefusal("no-living-quorum", stored.key, message, RefusalKind.IN_THE_WAY))
-    steps = [_changed(state, stored, is_removed=True), *_off_the_voter_list(state, id_)]
+    steps = [_update_identity(state, stored, is_removed=True), *_remove_from_voter_list(state, id_)]
     if id_ in state.nodes:
-        steps.append(state.nodes[id_].deleted())
-    return _together(state, id_, steps, f"node {name}: removed")
+        steps.append(state.nodes[id_].build_delete())
+    return _guarded_transaction(state, id_, steps, f"node {name}: removed")
 
 
-def identity_called(state: ClusterState, name: str) -> Versioned[NodeIdentity]:
+def find_node_identity(state: ClusterState, name: str) -> Versioned[NodeIdentity]:
     """Look up a node identity by name or id, even if the node joined but never ran. Raises `Refused`."""
     members = _members(state)
-    return members[named_node(name, {id_: (each.value.name, True) for id_, each in members.items()})]
+    return members[resolve_node_id(name, {id_: (each.value.name, True) for id_, each in members.items()})]
 
 
 def _members(state: ClusterState) -> Mapping[NodeId, Versioned[NodeIdentity]]:
@@ -85,22 +85,22 @@ def _check_another_can_lead(state: ClusterState, observed: ObservedState, leavin
         raise Refused(AdmissionRefusal("last-voter", leaving.key, message, RefusalKind.IN_THE_WAY))
 
 
-def _changed(state: ClusterState, stored: Versioned[NodeIdentity], **fields: object) -> Transaction:
+def _update_identity(state: ClusterState, stored: Versioned[NodeIdentity], **fields: object) -> Transaction:
     if stored.value.role is NodeRole.VOTER:
         roots = state.tables[ROOTS].objects.values()
         fields["knows_roots"] = tuple(sorted(root_digest(each.value.certificate) for each in roots))
-    return stored.changed(**fields)
+    return stored.build_update(**fields)
 
 
-def _off_the_voter_list(state: ClusterState, node: NodeId) -> list[Transaction]:
+def _remove_from_voter_list(state: ClusterState, node: NodeId) -> list[Transaction]:
     listed = state.voter_list
     if listed is None or node not in listed.value.nodes:
         return []
     others = tuple(each for each in listed.value.nodes if each != node)
-    return [listed.changed(nodes=others) if others else listed.deleted()]
+    return [listed.build_update(nodes=others) if others else listed.build_delete()]
 
 
-def _together(state: ClusterState, node: NodeId, steps: list[Transaction], reason: str) -> Transaction:
+def _guarded_transaction(state: ClusterState, node: NodeId, steps: list[Transaction], reason: str) -> Transaction:
     voters = (each.key for each in _members(state).values() if each.value.role is NodeRole.VOTER)
     read = sorted({IDENTITIES + node, NODES + node, VOTER_LIST, *voters})
     operations = tuple(operation for step in steps for operation in step.operations)

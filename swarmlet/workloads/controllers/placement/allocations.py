@@ -19,13 +19,19 @@ from msgspec.structs import replace
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
 from swarmlet.model.objects import Service
 from swarmlet.model.spec import TaskTemplate
-from swarmlet.workloads.controllers.isolation import isolated
-from swarmlet.workloads.controllers.nodes.records import NodeRecord, node_account, request_of
-from swarmlet.workloads.controllers.outcome import Situation
+from swarmlet.workloads.controllers.isolation import run_with_fault_isolation
+from swarmlet.workloads.controllers.nodes.records import NodeRecord, build_node_account, build_placement_request
+from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.plans import Plans
 from swarmlet.workloads.controllers.services.plan import ServicePlan
-from swarmlet.workloads.controllers.view.cluster import ClusterView, Standing, TaskRecord
-from swarmlet.workloads.scheduler import ClusterCapacity, NodeAccount, NodeVerdict, PlacementRequest, explain
+from swarmlet.workloads.controllers.view.cluster import ClusterView, TaskReadiness, TaskRecord
+from swarmlet.workloads.scheduler import (
+    ClusterCapacity,
+    NodeAccount,
+    NodeVerdict,
+    PlacementRequest,
+    explain_node_verdicts,
+)
 
 
 class Allocation(Struct, frozen=True):
@@ -47,21 +53,21 @@ class Allocations:
     """A lazily updated cache of all tasks' allocations, by service and by node."""
 
     def __init__(self) -> None:
-        self._of: dict[ServiceId, list[Allocation]] = {}
+        self._by_service: dict[ServiceId, list[Allocation]] = {}
         self._on_node: dict[NodeId, dict[ServiceId, list[Allocation]]] = defaultdict(dict)
         self._accounts: dict[NodeId, NodeAccount] = {}
         self._outdated: dict[ServiceId, ServicePlan | None] = {}
 
-    def outdate(self, plans: Plans, services: Iterable[ServiceId]) -> None:
+    def invalidate(self, plans: Plans, services: Iterable[ServiceId]) -> None:
         """Mark the services' allocations as stale. They are rebuilt on demand, since most passes place nothing."""
         self._outdated |= {id_: plans.services.get(id_) for id_ in services}
 
     def all(self, view: ClusterView) -> list[Allocation]:
         """Return every task's allocation, ordered by service."""
         self._update(view)
-        return [each for _, found in sorted(self._of.items()) for each in found]
+        return [each for _, found in sorted(self._by_service.items()) for each in found]
 
-    def ledger(self, view: ClusterView, without: Iterable[Allocation] = ()) -> ClusterCapacity:
+    def build_ledger(self, view: ClusterView, without: Iterable[Allocation] = ()) -> ClusterCapacity:
         """Return a new, mutable capacity ledger of all nodes, leaving out the allocations in `without`."""
         self._update(view)
         left_out: dict[NodeId, set[int]] = defaultdict(set)
@@ -72,12 +78,12 @@ class Allocations:
     def _update(self, view: ClusterView) -> None:
         while self._outdated:
             id_, plan = next(iter(self._outdated.items()))
-            with view.deciding_on(id_):
+            with view.service_scope(id_):
                 found = list(_of_service(view, id_, plan))
             del self._outdated[id_]
-            after: dict[NodeId, list[Allocation]] = {each.node: [] for each in self._of.pop(id_, ())}
+            after: dict[NodeId, list[Allocation]] = {each.node: [] for each in self._by_service.pop(id_, ())}
             if found:
-                self._of[id_] = found
+                self._by_service[id_] = found
             for each in found:
                 after.setdefault(each.node, []).append(each)
             for node, there in after.items():
@@ -87,17 +93,20 @@ class Allocations:
                     self._on_node[node][id_] = there
 
     def _account(self, view: ClusterView, record: NodeRecord, without: Collection[int] | None) -> NodeAccount:
-        id_, empty = record.node.id, node_account(record.node, record.observed, view.voters, view.now, view.state.level)
+        id_, empty = (
+            record.node.id,
+            build_node_account(record.node, record.observed, view.voters, view.now, view.state.level),
+        )
         if without or id_ not in self._accounts:
-            account = replace(empty).with_tasks_of(empty)
+            account = replace(empty).copy_bookings_from(empty)
             for _, found in sorted(self._on_node[id_].items()):
                 for each in found:
                     if not without or id(each) not in without:
-                        account.book(each.request, 1, each.leaving)
+                        account.book_task(each.request, 1, each.leaving)
             if without:
                 return account
             self._accounts[id_] = account
-        return empty.with_tasks_of(self._accounts[id_])
+        return empty.copy_bookings_from(self._accounts[id_])
 
 
 def _is_alike(before: Sequence[Allocation], after: Sequence[Allocation]) -> bool:
@@ -114,37 +123,39 @@ def _of_service(view: ClusterView, service: ServiceId, plan: ServicePlan | None)
     revision, stopping = declared.revision if declared else None, plan.stops if plan else {}
     requests: dict[RevisionHash, PlacementRequest] = {}
     for each in view.tasks_of(service):
-        if takes_nothing(view, each):
+        if holds_no_resources(view, each):
             continue
         request = PlacementRequest(service)
-        if each.standing is not Standing.ENDED:
+        if each.readiness is not TaskReadiness.ENDED:
             if each.task.revision not in requests:
-                requests[each.task.revision] = request_of(service, each.task.template, spec if declared else None)
-            request = _with_its_own(each, requests[each.task.revision])
+                requests[each.task.revision] = build_placement_request(
+                    service, each.task.template, spec if declared else None
+                )
+            request = _with_task_devices(each, requests[each.task.revision])
         stays = each.task.revision == revision and each.runs and not each.eviction_reason and each.id not in stopping
         yield Allocation(each, request, not stays, declared is not None and not is_aside)
     for each in view.run_tasks_of(service):
         # An exited job task does not count for spreading: the next one may take its place.
-        if not (each.standing is Standing.ENDED or each.is_gone or view.is_dead(each)):
+        if not (each.readiness is TaskReadiness.ENDED or each.is_gone or view.is_task_dead(each)):
             is_planned = spec is not None and spec.job is not None and each.task.run in view.state.job_runs
-            request = _with_its_own(each, request_of(service, each.task.template, spec))
+            request = _with_task_devices(each, build_placement_request(service, each.task.template, spec))
             yield Allocation(each, request, not each.runs or each.task.is_one_off, is_planned and not is_aside)
 
 
-def takes_nothing(view: ClusterView, record: TaskRecord) -> bool:
+def holds_no_resources(view: ClusterView, record: TaskRecord) -> bool:
     """Return whether the task is gone, dead or stopped after exiting, and so has no allocation."""
-    return record.is_gone or view.is_dead(record) or (not record.runs and record.standing is Standing.ENDED)
+    return record.is_gone or view.is_task_dead(record) or (not record.runs and record.readiness is TaskReadiness.ENDED)
 
 
-def _with_its_own(record: TaskRecord, request: PlacementRequest) -> PlacementRequest:
+def _with_task_devices(record: TaskRecord, request: PlacementRequest) -> PlacementRequest:
     """Add the task's own device assignments to the request that its revision shares."""
     return replace(request, allocated=record.task.devices) if record.task.devices else request
 
 
-def allocations_of(view: ClusterView, plans: Plans) -> Allocations:
+def build_allocations(view: ClusterView, plans: Plans) -> Allocations:
     """Build the allocations of all services from scratch."""
     allocations = Allocations()
-    allocations.outdate(plans, view.with_tasks())
+    allocations.invalidate(plans, view.services_with_tasks())
     return allocations
 
 
@@ -164,22 +175,22 @@ def _next_slot(view: ClusterView, service: Service) -> int:
     return min(set(range(1, len(filled) + 2)) - filled)
 
 
-def explain_place(
-    situation: Situation, service: ServiceId, template: TaskTemplate, task: TaskId | None = None
+def explain_task_placement(
+    situation: ReconcileInput, service: ServiceId, template: TaskTemplate, task: TaskId | None = None
 ) -> PlacementVerdicts:
     """Explain how the scheduler rates each node for an existing task, or for one more replica."""
     stored = situation.state.services.get(service)
-    request = request_of(service, template, stored.value.spec if stored else None)
+    request = build_placement_request(service, template, stored.value.spec if stored else None)
 
     def allocate(aside: Mapping[ServiceId, str]) -> tuple[ClusterView, list[Allocation], Allocations]:
         view = ClusterView.of(replace(situation, aside=aside))
-        allocations = allocations_of(view, Plans.of(view))
+        allocations = build_allocations(view, Plans.of(view))
         return view, allocations.all(view), allocations
 
-    view, existing, allocations = isolated(allocate)
+    view, existing, allocations = run_with_fault_isolation(allocate)
     own = next((each for each in existing if each.task.id == task), None)
-    ledger = allocations.ledger(view, without=[own] if own else [])
+    ledger = allocations.build_ledger(view, without=[own] if own else [])
     if stored is not None:
         slot = situation.state.tasks[task].value.slot if task else _next_slot(view, stored.value)
         request = replace(request, data_nodes=view.data.nodes_of(stored.value, slot))
-    return PlacementVerdicts(explain(request, ledger.cluster), own.task.eviction_reason if own else "")
+    return PlacementVerdicts(explain_node_verdicts(request, ledger.cluster), own.task.eviction_reason if own else "")

@@ -8,17 +8,17 @@ earlier run is still busy, unless its policy allows concurrency. A pass writes a
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import Service
-from swarmlet.model.service.job import Cause, Concurrency, RunState
+from swarmlet.model.service.job import ConcurrencyPolicy, RunState, RunTrigger
 from swarmlet.model.service.schedule import BadSchedule
 from swarmlet.model.state import Versioned
-from swarmlet.model.transaction import Transaction, write
-from swarmlet.workloads.controllers.changes.clocks import schedule_held_up
-from swarmlet.workloads.controllers.changes.steps import BYTES_MAX, pack
-from swarmlet.workloads.controllers.dependencies import waits_for
-from swarmlet.workloads.controllers.jobs.begin import begin
-from swarmlet.workloads.controllers.jobs.runs import RunPlan, expire_runs, open_slots
-from swarmlet.workloads.controllers.outcome import Decisions, Report
-from swarmlet.workloads.controllers.placement.tasks import Placing
+from swarmlet.model.transaction import Transaction, build_write
+from swarmlet.workloads.controllers.changes.clock_skew import schedule_stall_message
+from swarmlet.workloads.controllers.changes.steps import BYTES_MAX, pack_steps
+from swarmlet.workloads.controllers.dependencies import unmet_dependencies
+from swarmlet.workloads.controllers.jobs.runs import RunPlan, add_run_vacancies, expire_runs
+from swarmlet.workloads.controllers.jobs.triggers import start_due_run
+from swarmlet.workloads.controllers.outcome import ProblemCollector, ServiceDecisions
+from swarmlet.workloads.controllers.placement.tasks import TaskPlacer
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 
 NODES_SHOWN_MAX = 5
@@ -26,81 +26,83 @@ TASKS_PER_PASS_MAX = 100
 """Tasks of one run that fit into one transaction."""
 
 
-def plan_job(view: ClusterView, service: Versioned[Service], placing: Placing, decisions: Decisions) -> None:
+def reconcile_job(
+    view: ClusterView, service: Versioned[Service], placing: TaskPlacer, decisions: ServiceDecisions
+) -> None:
     """Reconcile one job. Call it after all higher priorities, so that its preempted tasks are known."""
-    id_, report = service.value.id, Report()
-    transactions = decisions.of_services[id_] = []
-    runs = [placing.reservations.plans.runs[run.value.id] for run in view.state.runs_of(id_)]
+    id_, report = service.value.id, ProblemCollector()
+    transactions = decisions.service_transactions[id_] = []
+    runs = [placing.reservations.plans.runs[run.value.id] for run in view.state.job_runs_of(id_)]
     try:
-        started = begin(view, service, runs)
+        started = start_due_run(view, service, runs)
     except BadSchedule as error:
-        report.say(str(error))
+        report.add_message(str(error))
     else:
-        transactions += pack([started] if started else [], f"{id_}: a run is due or was missed")
+        transactions += pack_steps([started] if started else [], f"{id_}: a run is due or was missed")
         job = view.state.jobs.get(id_)
-        if job is not None and (held_up := schedule_held_up(job.value, view.now)):
-            report.say(held_up)
+        if job is not None and (held_up := schedule_stall_message(job.value, view.now)):
+            report.add_message(held_up)
     in_the_way = False
     for plan in runs:
         plan.report = report
-        if not _is_held(view, plan, in_the_way):
-            open_slots(view, plan)
+        if not _is_blocked(view, plan, in_the_way):
+            add_run_vacancies(view, plan)
             _start(plan, placing)
         in_the_way |= plan.busy
-        step, rests_on_change = _step(view, plan)
+        step, rests_on_change = _run_transaction(view, plan)
         if step is not None and rests_on_change:
             decisions.with_nodes.append(step)
         elif step is not None:
-            transactions += pack([step], _describe(plan))
+            transactions += pack_steps([step], _describe(plan))
     transactions += expire_runs(view, id_)
     if report.lines:
-        decisions.problems[id_] = report.problem(id_)
+        decisions.problems[id_] = report.to_problem(id_)
 
 
-def place_one_off_runs(view: ClusterView, service: ServiceId, placing: Placing, decisions: Decisions) -> None:
+def place_one_off_runs(view: ClusterView, service: ServiceId, placing: TaskPlacer, decisions: ServiceDecisions) -> None:
     """Start a service's one-off commands, record how they ended, and delete those that no client has cleaned up."""
     for stored in view.state.one_off_runs_of(service):
         plan = placing.reservations.plans.runs[stored.value.id]
-        open_slots(view, plan)
+        add_run_vacancies(view, plan)
         _start(plan, placing)
         if plan.run.state.is_active:
             # Reported on the run, because it is not a problem of the service.
             nodes = [f"{node}: {why}" for node, why in plan.report.per_node.items()][:NODES_SHOWN_MAX]
             plan.run = plan.run.model_copy(update={"reason": "; ".join((*plan.report.lines, *nodes))})
-        step, rests_on_change = _step(view, plan)
+        step, rests_on_change = _run_transaction(view, plan)
         if step is None and not plan.run.state.is_active:
             expires_at = plan.run.ended_at + view.settings.dead_kept_s
-            view.wake_after(expires_at)
-            step = stored.deleted() if view.now >= expires_at else None
+            view.schedule_wake_up(expires_at)
+            step = stored.build_delete() if view.now >= expires_at else None
         if step is not None and rests_on_change:
             decisions.with_nodes.append(step)
         elif step is not None:
             reason = f"{service}: one-off command {plan.run.id} ({plan.run.state})"
-            decisions.of_services.setdefault(service, []).extend(pack([step], reason))
+            decisions.service_transactions.setdefault(service, []).extend(pack_steps([step], reason))
 
 
-def _is_held(view: ClusterView, plan: RunPlan, in_the_way: bool) -> bool:
+def _is_blocked(view: ClusterView, plan: RunPlan, in_the_way: bool) -> bool:
     run = plan.run
     if run.started or not run.state.is_active:
         return False
-    if in_the_way and run.policy.concurrency is not Concurrency.ALLOW:
-        plan.report.say(f"run {run.number} waits until nothing of an earlier run is left")
+    if in_the_way and run.policy.concurrency is not ConcurrencyPolicy.ALLOW:
+        plan.report.add_message(f"run {run.number} waits until nothing of an earlier run is left")
         return True
-    if waiting := waits_for(view, plan.service):
-        plan.report.say(f"run {run.number} {waiting.text}")
+    if waiting := unmet_dependencies(view, plan.service):
+        plan.report.add_message(f"run {run.number} {waiting.text}")
     return waiting is not None
 
 
-def _start(plan: RunPlan, placing: Placing) -> None:
+def _start(plan: RunPlan, placing: TaskPlacer) -> None:
     if plan.vacancies:
         size_bytes = len(encode(plan.service.spec.template))
         room = min(TASKS_PER_PASS_MAX - len(plan.stops), max(BYTES_MAX // size_bytes, 1))
-        is_one_off = plan.run.cause is Cause.ONE_OFF
+        is_one_off = plan.run.cause is RunTrigger.ONE_OFF
         of = "1 task" if is_one_off else f"{plan.run.completions} tasks of run {plan.run.number}"
         placing.place(plan, plan.vacancies[: max(room, 0)], of)
 
 
-def _step(view: ClusterView, plan: RunPlan) -> tuple[Transaction | None, bool]:
+def _run_transaction(view: ClusterView, plan: RunPlan) -> tuple[Transaction | None, bool]:
     """Return the run's transaction for this pass, and whether it depends on a node update of the same pass."""
     endings, created = list(plan.stops.values())[:TASKS_PER_PASS_MAX], plan.creations
     if len(endings) < len(plan.stops) and plan.run.state is not plan.before.value.state:
@@ -112,10 +114,10 @@ def _step(view: ClusterView, plan: RunPlan) -> tuple[Transaction | None, bool]:
         plan.run = plan.run.model_copy(update=changes)
     if plan.run == plan.before.value and not endings:
         return None, False
-    step = write(plan.run, plan.before).given(plan.compare)
-    for each in (*(ending.step(view.now) for ending in endings), *(creation.step for creation in created)):
-        step = step.plus(each)
-    rests_on_change = any(each.rests_on_change for each in endings) or any(each.node.changes for each in created)
+    step = build_write(plan.run, plan.before).with_preconditions(plan.compare)
+    for each in (*(ending.to_transaction(view.now) for ending in endings), *(creation.step for creation in created)):
+        step = step.merge(each)
+    rests_on_change = any(each.depends_on_node_update for each in endings) or any(each.node.changes for each in created)
     return step, rests_on_change
 
 

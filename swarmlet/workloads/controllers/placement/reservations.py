@@ -20,17 +20,17 @@ from msgspec import Struct, field
 
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.state import ClusterState
-from swarmlet.workloads.controllers.isolation import NeedsWholePass
+from swarmlet.workloads.controllers.isolation import NeedsFullPass
 from swarmlet.workloads.controllers.placement.allocations import Allocation, Allocations
 from swarmlet.workloads.controllers.plans import Plans
 from swarmlet.workloads.controllers.services.plan import Plan
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.scheduler import ClusterCapacity, Placed, PlacementRequest
-from swarmlet.workloads.scheduler.preemption import Displacement, Preemption, Resident
+from swarmlet.workloads.scheduler.preemption import Preemption, PreemptionCandidate, PreemptionPlan
 
 ServiceSlot = tuple[ServiceId, int]
 
-SEARCHED_AGAIN_MAX = 32
+EXTRA_NODE_SEARCHES_MAX = 32
 """Node searches for victims allowed per pass, in addition to one search of every node.
 
 Each search blocks the agent for about 0.25 ms.
@@ -40,7 +40,7 @@ Each search blocks the agent for about 0.25 ms.
 def lowest_priority(state: ClusterState, aside: Container[ServiceId] = ()) -> int:
     """Return the lowest priority of any service or job with runs. Only higher priorities can preempt."""
     services = (each.value for id_, each in state.services.items() if id_ not in aside)
-    priorities = (each.spec.priority for each in services if each.spec.job is None or state.runs_of(each.id))
+    priorities = (each.spec.priority for each in services if each.spec.job is None or state.job_runs_of(each.id))
     return min(priorities, default=0)
 
 
@@ -50,10 +50,10 @@ class ReservationLedger(Struct):
     view: ClusterView
     plans: Plans
     allocations: Allocations
-    is_whole: bool = True
+    is_full_pass: bool = True
     """The plans cover all services (a full pass)."""
     _ledger: ClusterCapacity | None = None
-    _future: "_Future | None" = None
+    _future: "_Projection | None" = None
     _searched: int = 0
     """Nodes searched by successful preemptions."""
     _placed: list[Placed] = field(default_factory=list)
@@ -63,28 +63,28 @@ class ReservationLedger(Struct):
     def ledger(self) -> ClusterCapacity:
         """The current capacity ledger, built on first use because most passes place nothing."""
         if self._ledger is None:
-            self._ledger = self.allocations.ledger(self.view)
+            self._ledger = self.allocations.build_ledger(self.view)
         return self._ledger
 
     @property
-    def used_up(self) -> bool:
+    def is_preemption_exhausted(self) -> bool:
         """Whether this pass has exhausted its preemption budget and must place nothing more."""
-        return self._searched > len(self.view.nodes) + SEARCHED_AGAIN_MAX
+        return self._searched > len(self.view.nodes) + EXTRA_NODE_SEARCHES_MAX
 
-    def note(self, placed: Placed) -> None:
+    def record_placement(self, placed: Placed) -> None:
         """Record a placed task in the projected ledger as well."""
         self._placed.append(placed)
         if self._future is not None:
             self._future.ledger.assign(placed.node, placed.request)
 
-    def keep(self, slot: ServiceSlot, node: NodeId, room: PlacementRequest) -> None:
+    def hold_capacity(self, slot: ServiceSlot, node: NodeId, room: PlacementRequest) -> None:
         """Hold capacity on a node, in the current and projected ledgers, for a pending pod member."""
         kept = self._kept[slot] = Placed(node, self.ledger.reserve(node, room, leaving=True))
         if self._future is not None:
             self._future.ledger.assign(node, kept.request, leaving=True)
 
-    def keep_no_longer(self, slot: ServiceSlot) -> None:
-        """Release the capacity that `keep` held for the slot."""
+    def release_held_capacity(self, slot: ServiceSlot) -> None:
+        """Release the capacity that `hold_capacity` held for the slot."""
         if kept := self._kept.pop(slot, None):
             for ledger in [self.ledger, *([self._future.ledger] if self._future else [])]:
                 ledger.release(kept.node, kept.request, leaving=True)
@@ -93,13 +93,13 @@ class ReservationLedger(Struct):
         """Reserve future capacity for a task that does not fit now, preempting if needed. Return whether it worked."""
         if request.priority <= lowest_priority(self.view.state, self.view.aside):
             return False
-        if not self.is_whole:
-            raise NeedsWholePass  # the victim may belong to a service outside this incremental pass
+        if not self.is_full_pass:
+            raise NeedsFullPass  # the victim may belong to a service outside this incremental pass
         future = self._projected()
         placed = future.place(request, only)
         if placed is None:
             searched = future.preemption.searched
-            found = future.preemption.displace(request, only)
+            found = future.preemption.find_victims(request, only)
             if found is None:
                 return False
             self._searched += future.preemption.searched - searched
@@ -108,7 +108,7 @@ class ReservationLedger(Struct):
         self.ledger.assign(placed.node, placed.request)
         return True
 
-    def has_room_soon(self, request: PlacementRequest, only: NodeId | None) -> bool:
+    def fits_after_stops(self, request: PlacementRequest, only: NodeId | None) -> bool:
         """Return whether the task will fit once stopping tasks are gone, without reserving anything."""
         if all(each.task.runs for each in self.allocations.all(self.view)):
             return False
@@ -118,50 +118,52 @@ class ReservationLedger(Struct):
             future.ledger.release(placed.node, placed.request)
         return placed is not None
 
-    def _displace(self, future: "_Future", plan: Plan, found: Displacement) -> None:
+    def _displace(self, future: "_Projection", plan: Plan, found: PreemptionPlan) -> None:
         reason = f"displaced by {plan.service.id}, whose priority is {plan.service.spec.priority}"
         for victim in found.victims:
             future.ledger.release(found.node, victim.request)
             future.residents[found.node].remove(victim)
             task = future.tasks[victim.task].task
             if task.task.run:
-                self.plans.runs[task.task.run].displace(task, reason, plan.compare)
+                self.plans.runs[task.task.run].preempt(task, reason, plan.compare)
             else:
-                self.plans.services[task.task.service].stop(task, reason, plan.compare)
+                self.plans.services[task.task.service].stop_task(task, reason, plan.compare)
             self.ledger.release(found.node, victim.request)
             self.ledger.assign(found.node, victim.request, leaving=True)
 
-    def _projected(self) -> "_Future":
+    def _projected(self) -> "_Projection":
         if self._future is not None:
             return self._future
         plans = (*self.plans.services.values(), *self.plans.runs.values())
         stopping = {task for plan in plans for task in plan.stops}
         existing = self.allocations.all(self.view)
         tasks = {each.task.id: each for each in existing if each.task.runs and each.task.id not in stopping}
-        residents: dict[NodeId, list[Resident]] = defaultdict(list)
+        residents: dict[NodeId, list[PreemptionCandidate]] = defaultdict(list)
         for each in tasks.values():
             # Tasks of removed services stop anyway, and quarantined services are left alone.
             if each.is_planned and not each.leaving and not each.task.task.template.pod:
-                residents[each.node].append(Resident(each.task.id, each.request))
-        ledger = self.allocations.ledger(self.view, without=(each for each in existing if each.task.id not in tasks))
+                residents[each.node].append(PreemptionCandidate(each.task.id, each.request))
+        ledger = self.allocations.build_ledger(
+            self.view, without=(each for each in existing if each.task.id not in tasks)
+        )
         for placed in self._placed:
             ledger.assign(placed.node, placed.request)
         for placed in self._kept.values():
             ledger.assign(placed.node, placed.request, leaving=True)
-        self._future = _Future(ledger, residents, tasks, Preemption(ledger, residents))
+        self._future = _Projection(ledger, residents, tasks, Preemption(ledger, residents))
         return self._future
 
 
-class _Future(Struct, frozen=True):
+class _Projection(Struct, frozen=True):
     """The cluster's projected capacity once all stopping tasks are gone."""
 
     ledger: ClusterCapacity
-    residents: dict[NodeId, list[Resident]]
+    residents: dict[NodeId, list[PreemptionCandidate]]
     tasks: dict[TaskId, Allocation]
     preemption: Preemption
 
     def place(self, request: PlacementRequest, only: NodeId | None) -> Placed | None:
         if only is None:
-            return self.ledger.take_best(request)
+            return self.ledger.try_place(request)
         answer = self.ledger.place_on(only, request)
         return answer if isinstance(answer, Placed) else None

@@ -24,23 +24,23 @@ from msgspec.structs import replace
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, TaskId
 from swarmlet.model.objects import DataLocation, Service, Task
 from swarmlet.model.observed import UnplaceableTasks
-from swarmlet.model.transaction import Compare, write
-from swarmlet.workloads.controllers.nodes.records import NodeRecord, request_of, together
+from swarmlet.model.transaction import Compare, build_write
+from swarmlet.workloads.controllers.nodes.records import NodeRecord, build_placement_request, merge_pod_request
 from swarmlet.workloads.controllers.placement.reservations import ReservationLedger
 from swarmlet.workloads.controllers.services import data_waits, eviction, revision_history
-from swarmlet.workloads.controllers.services.plan import Creation, Plan, ServicePlan, Vacancy
-from swarmlet.workloads.controllers.services.revision_history import INSTANT_S
+from swarmlet.workloads.controllers.services.plan import Plan, ServicePlan, TaskCreation, Vacancy
+from swarmlet.workloads.controllers.services.revision_history import TIMESTAMP_STEP_S
 from swarmlet.workloads.controllers.view.cluster import ClusterView
-from swarmlet.workloads.controllers.view.pods import PodKey, key_of
+from swarmlet.workloads.controllers.view.pods import PodKey, pod_key_of
 from swarmlet.workloads.scheduler import Placed, PlacementRequest, Unplaceable
 from swarmlet.workloads.scheduler.filters import data_is_there
-from swarmlet.workloads.scheduler.rules import name_of
+from swarmlet.workloads.scheduler.rules import rule_display_name
 
 COLLISIONS_MAX = 100
 """48-bit ids rarely collide; 100 collisions in a row indicate a bug."""
 
 
-class _Answers(Struct):
+class _PlacementResults(Struct):
     """The scheduler's results for a group of identical tasks."""
 
     placed: list[tuple[Vacancy, Placed]] = field(default_factory=list)
@@ -50,14 +50,14 @@ class _Answers(Struct):
     unplaced: int = 0
 
 
-class Placing:
+class TaskPlacer:
     """The placer that assigns one pass's new tasks to nodes."""
 
     def __init__(self, view: ClusterView, reservations: ReservationLedger) -> None:
         self.view, self.reservations = view, reservations
         self._pods: dict[PodKey, NodeId] = {}
         """The current or planned node of each pod instance."""
-        self._witnesses: dict[PodKey, Compare] = {}
+        self._pod_guards: dict[PodKey, Compare] = {}
         """Per pod, a guard that an existing member is unchanged, required to place another beside it."""
         self._data_written: set[str] = set()
         """Keys of the data locations that this pass writes."""
@@ -67,14 +67,14 @@ class Placing:
             if any(member.id not in plans for member in members):
                 continue  # this pass places nothing; otherwise all members would be planned
             there = (each for member in members for each in plans[member.id].slots.get((key.slot, NO_NODE), ()))
-            staying = [each for each in there if key_of(each.task) == key and each.task.node == anchor.task.node]
+            staying = [each for each in there if pod_key_of(each.task) == key and each.task.node == anchor.task.node]
             if staying:
-                self._pods[key], self._witnesses[key] = anchor.task.node, staying[0].compare
+                self._pods[key], self._pod_guards[key] = anchor.task.node, staying[0].compare
                 for member in members:
                     if (key.slot, NO_NODE) not in plans[member.id].slots and key.slot <= member.spec.replicas:
-                        self._keep_room(key, member)
+                        self._hold_capacity(key, member)
 
-    def fill(self, plan: ServicePlan, *, beside: bool) -> None:
+    def fill_vacancies(self, plan: ServicePlan, *, beside: bool) -> None:
         """Create tasks for the plan's surge (`beside`) or empty-slot vacancies, and report those that do not fit."""
         leaving = self.view.pods.leaving
         vacancies = [each for each in plan.vacancies if each.beside is beside and each.pod not in leaving]
@@ -87,7 +87,7 @@ class Placing:
         if not alike:
             return
         service = alike[0].service
-        request = request_of(service.id, service.spec.template, service.spec)
+        request = build_placement_request(service.id, service.spec.template, service.spec)
         free = []
         for vacancy in alike:
             if self._data_written and not self._data_written.isdisjoint(self.view.data.keys(service, vacancy.key[0])):
@@ -103,42 +103,42 @@ class Placing:
         pod = vacancy.pod
         members = self.view.pods.members.get((pod.stack, pod.pod), []) if pod else []
         services = [vacancy.service, *(member for member in members if member.id != vacancy.service.id)]
-        return [location for service in services for location in self.view.data.of(service, vacancy.key[0])]
+        return [location for service in services for location in self.view.data.for_replica(service, vacancy.key[0])]
 
     def _place_with_data(
         self, plan: Plan, vacancy: Vacancy, request: PlacementRequest, locations: Sequence[DataLocation]
     ) -> None:
         request = replace(request, data_nodes=frozenset(location.node for location in locations))
         node, replica = min(request.data_nodes), f"replica {vacancy.key[0]}"
-        answers = self._ask(plan, [vacancy], request)
+        answers = self._schedule(plan, [vacancy], request)
         plan.creations += [self._creation(plan, vacancy, placed) for _, placed in answers.placed]
         if not answers.reserved and not answers.unplaced:
             return
-        if answers.reserved or (not vacancy.beside and self.reservations.has_room_soon(request, node)):
-            plan.report.say(f"{replica} waits until other tasks on {self.view.name_of(node)} have stopped")
+        if answers.reserved or (not vacancy.beside and self.reservations.fits_after_stops(request, node)):
+            plan.report.add_message(f"{replica} waits until other tasks on {self.view.node_name(node)} have stopped")
             return
         refusal = answers.refused[0].reasons.get(node, "the rest of its pod is on another node")
-        plan.waits_because = f"{replica} waits, {data_waits.describe_wait(self.view, locations, refusal)}"
-        plan.report.say(plan.waits_because)
-        plan.report.per_node.setdefault(self.view.name_of(node), refusal)
-        unplaceable, reason = plan.report.unplaceable, name_of(data_is_there)
+        plan.blocked_reason = f"{replica} waits, {data_waits.describe_data_wait(self.view, locations, refusal)}"
+        plan.report.add_message(plan.blocked_reason)
+        plan.report.per_node.setdefault(self.view.node_name(node), refusal)
+        unplaceable, reason = plan.report.unplaceable, rule_display_name(data_is_there)
         count = unplaceable.pop().count if unplaceable and unplaceable[-1].reason == reason else 0
         unplaceable.append(UnplaceableTasks(count=count + 1, reason=reason, reservations=request.reservations))
 
     def _place_anywhere(self, plan: Plan, alike: Sequence[Vacancy], request: PlacementRequest, of: str) -> None:
-        answers = self._ask(plan, alike, request)
+        answers = self._schedule(plan, alike, request)
         if answers.reserved:
-            plan.report.say(f"{answers.reserved} of {of} wait until those that make room for them are gone")
+            plan.report.add_message(f"{answers.reserved} of {of} wait until those that make room for them are gone")
         if answers.unplaced:
             self._report(plan, alike[-1], request, answers, f"{answers.unplaced} of {of}")
         plan.creations += [self._creation(plan, vacancy, placed) for vacancy, placed in answers.placed]
 
-    def _ask(self, plan: Plan, alike: Sequence[Vacancy], request: PlacementRequest) -> _Answers:
-        results, ledger = _Answers(), self.reservations.ledger
+    def _schedule(self, plan: Plan, alike: Sequence[Vacancy], request: PlacementRequest) -> _PlacementResults:
+        results, ledger = _PlacementResults(), self.reservations.ledger
         no_room: Unplaceable | None = None
         """As an equal task was told, since when no more than reservations were made."""
         for number, vacancy in enumerate(alike):
-            if self.reservations.used_up:
+            if self.reservations.is_preemption_exhausted:
                 break
             if vacancy.node:
                 answer = ledger.place_on(vacancy.node, request)
@@ -149,10 +149,10 @@ class Placing:
             else:
                 answer = no_room or ledger.place(request)
             if isinstance(answer, Placed):
-                self.reservations.note(answer)
+                self.reservations.record_placement(answer)
                 results.placed.append((vacancy, answer))
             elif vacancy.leaving is not None and vacancy.leaving.task.relocate_to:
-                plan.spared.append(vacancy.leaving)
+                plan.cancelled_evictions.append(vacancy.leaving)
             elif not vacancy.beside and not vacancy.pod and self.reservations.reserve(plan, request, vacancy.node):
                 results.reserved += 1
                 no_room = no_room if vacancy.node else answer
@@ -168,54 +168,54 @@ class Placing:
         ledger = self.reservations.ledger
         if pod not in self._pods:
             members = self.view.pods.members[pod.stack, pod.pod]
-            answer = ledger.place(together(request, members))
+            answer = ledger.place(merge_pod_request(request, members))
             if isinstance(answer, Unplaceable):
                 return answer
             ledger.release(answer.node, answer.request)
             self._pods[pod] = answer.node
             for member in members:
-                self._keep_room(pod, member)
-        self.reservations.keep_no_longer((service.id, pod.slot))
-        answer = ledger.place_on(self._pods[pod], replace(request, on_every_node=True))
+                self._hold_capacity(pod, member)
+        self.reservations.release_held_capacity((service.id, pod.slot))
+        answer = ledger.place_on(self._pods[pod], replace(request, is_global=True))
         if isinstance(answer, Unplaceable):
-            self._keep_room(pod, service)
+            self._hold_capacity(pod, service)
         return answer
 
-    def _keep_room(self, pod: PodKey, service: Service) -> None:
-        request = request_of(service.id, service.spec.template)
+    def _hold_capacity(self, pod: PodKey, service: Service) -> None:
+        request = build_placement_request(service.id, service.spec.template)
         room = PlacementRequest(service.id, request.reservations, host_ports=request.host_ports)
-        self.reservations.keep((service.id, pod.slot), self._pods[pod], room)
+        self.reservations.hold_capacity((service.id, pod.slot), self._pods[pod], room)
 
     def _report(
-        self, plan: Plan, last: Vacancy, request: PlacementRequest, answers: _Answers, description: str
+        self, plan: Plan, last: Vacancy, request: PlacementRequest, answers: _PlacementResults, description: str
     ) -> None:
         report = plan.report
-        if not last.beside and self.reservations.has_room_soon(request, last.node):
-            report.say(f"{description} wait until others that are stopping have left")
+        if not last.beside and self.reservations.fits_after_stops(request, last.node):
+            report.add_message(f"{description} wait until others that are stopping have left")
             return
         wanted, closest = request.placement, answers.refused[-1]
         asked = {"reservations": request.reservations, "constraints": wanted.constraints, "platform": wanted.platform}
         report.unplaceable.append(UnplaceableTasks(count=answers.unplaced, reason=closest.rule, **asked))
-        plan.waits_because = "there is no room for new tasks"
+        plan.blocked_reason = "there is no room for new tasks"
         if last.beside:
             assert isinstance(plan, ServicePlan)
-            leaving = any(eviction.leaving(slot) for slot in plan.slots.values())
+            leaving = any(eviction.evicted_tasks(slot) for slot in plan.slots.values())
             moving = "the relocation" if leaving else "the rollout"
-            report.say(f"{moving} waits: no room for new tasks beside the old ones")
+            report.add_message(f"{moving} waits: no room for new tasks beside the old ones")
         elif not self.view.nodes:
-            report.say("there is no node")
+            report.add_message("there is no node")
         else:
-            report.say(f"{description} can't be placed" if last.key[1] else f"no node can take {description}")
+            report.add_message(f"{description} can't be placed" if last.key[1] else f"no node can take {description}")
         refused = {node: reason for each in answers.refused for node, reason in each.reasons.items()}
         for node, reason in refused.items():
-            report.per_node.setdefault(self.view.name_of(node), reason)
+            report.per_node.setdefault(self.view.node_name(node), reason)
 
-    def _creation(self, plan: Plan, vacancy: Vacancy, placed: Placed) -> Creation:
+    def _creation(self, plan: Plan, vacancy: Vacancy, placed: Placed) -> TaskCreation:
         service, node, predecessor = vacancy.service, self.view.nodes[placed.node], plan.newest.get(vacancy.key)
         last, slot = predecessor.id if predecessor else None, self._slot(plan, vacancy)
-        follows_at = predecessor.task.created_at + INSTANT_S if predecessor else 0.0
+        follows_at = predecessor.task.created_at + TIMESTAMP_STEP_S if predecessor else 0.0
         task = Task(
-            id=derived_task_id(service.id, plan.compare.revision, slot, last, self.view.state.tasks),
+            id=derive_task_id(service.id, plan.compare.revision, slot, last, self.view.state.tasks),
             service=service.id,
             slot=vacancy.key[0],
             node=placed.node,
@@ -229,13 +229,13 @@ class Placing:
             is_one_off=plan.run_id in self.view.state.one_off_runs,
             devices=dict(placed.request.allocated),
         )
-        witness = self._witnesses.get(vacancy.pod) if vacancy.pod else None
-        step = write(task, None).given(plan.compare, node.compare, *([witness] if witness else []))
+        witness = self._pod_guards.get(vacancy.pod) if vacancy.pod else None
+        step = build_write(task, None).with_preconditions(plan.compare, node.compare, *([witness] if witness else []))
         if service.spec.pin_to_data or not task.is_one_off:  # else the location stays where the replica last ran
-            locations = self.view.data.record(service, task)
+            locations = self.view.data.record_placement(service, task)
             self._data_written.update(operation.key for operation in locations.operations)
-            step = step.plus(locations)
-        return Creation(vacancy, task, step, node)
+            step = step.merge(locations)
+        return TaskCreation(vacancy, task, step, node)
 
     def _slot(self, plan: Plan, vacancy: Vacancy) -> str:
         slot, node = vacancy.key
@@ -251,7 +251,7 @@ def _image_digest(view: ClusterView, service: Service, node: NodeRecord) -> str:
     return digests.get(facts.architecture, "") if facts else ""
 
 
-def derived_task_id(
+def derive_task_id(
     service: ServiceId, service_revision: int, slot: str, predecessor: TaskId | None, taken: Container[TaskId]
 ) -> TaskId:
     """Derive a deterministic, unused task id. `slot` names the replica index, or the node and its uptime start."""

@@ -42,7 +42,7 @@ class ReplicaProposal(Struct, frozen=True):
     why: str
 
 
-class _Part(Struct, frozen=True):
+class _TaskSample(Struct, frozen=True):
     """One task's contribution to a metric's average."""
 
     ready: bool
@@ -52,7 +52,7 @@ class _Part(Struct, frozen=True):
     """The usage assumed for a missing sample when scaling down."""
 
 
-def proposals(
+def propose_replicas(
     scaling: Autoscale, current: int, template: TaskTemplate, tasks: Sequence[ScaledTask]
 ) -> list[ReplicaProposal]:
     """Return one replica proposal per metric, in declared order. An empty slot counts as an unready task."""
@@ -65,7 +65,7 @@ def proposals(
     ):
         share = percent / 100
         parts = [
-            _Part(task.ready, used(task.usage) if task.usage else None, whole * share, whole * max(1.0, share))
+            _TaskSample(task.ready, used(task.usage) if task.usage else None, whole * share, whole * max(1.0, share))
             for task in everyone
             if (whole := base(task.template))  # otherwise an older revision without a reservation or limit
         ]
@@ -75,7 +75,7 @@ def proposals(
     for metric in scaling.metrics:
         key, target = metric.key, metric.target_average
         values = [task.usage.metrics.get(key) if task.usage else None for task in everyone]
-        parts = [_Part(task.ready, value, target, target) for task, value in zip(everyone, values, strict=True)]
+        parts = [_TaskSample(task.ready, value, target, target) for task, value in zip(everyone, values, strict=True)]
         results.append(_propose(metric.name, target, "", parts, current, scaling.tolerance, problem))
     return results
 
@@ -90,7 +90,7 @@ def _memory_base_bytes(template: TaskTemplate) -> float:
 
 
 def _propose(
-    metric: str, target: float, unit: str, parts: list[_Part], current: int, tolerance: float, problem: str = ""
+    metric: str, target: float, unit: str, parts: list[_TaskSample], current: int, tolerance: float, problem: str = ""
 ) -> ReplicaProposal:
     """Compute one metric's proposal. `problem` is the reported reason for missing samples."""
     ready = [part for part in parts if part.ready]
@@ -113,7 +113,12 @@ def _propose(
 
 
 def _dampened(
-    ratio: float, measured: list[_Part], missing: list[_Part], unready: list[_Part], current: int, tolerance: float
+    ratio: float,
+    measured: list[_TaskSample],
+    missing: list[_TaskSample],
+    unready: list[_TaskSample],
+    current: int,
+    tolerance: float,
 ) -> int:
     idle = unready if ratio > 1 else []
     if not missing and not idle:
@@ -129,7 +134,7 @@ def _dampened(
     return current if turned else replicas
 
 
-def _ratio(values: Sequence[float], parts: Sequence[_Part]) -> float:
+def _ratio(values: Sequence[float], parts: Sequence[_TaskSample]) -> float:
     return math.fsum(values) / math.fsum(part.target for part in parts)
 
 

@@ -23,12 +23,12 @@ PERCENT_DIGITS = 9
 class CanaryVerdict(Struct, frozen=True):
     """The result of a canary analysis: passed, pending or failed."""
 
-    objection: str = ""
+    blocking_reason: str = ""
     """Why the step may not complete, with the measurements; empty if it may."""
     has_failed: bool = False
 
 
-class AnalysisRun(Struct, frozen=True):
+class CanaryAnalysisRun(Struct, frozen=True):
     """The analysis of one canary step."""
 
     service: Service
@@ -36,14 +36,14 @@ class AnalysisRun(Struct, frozen=True):
     window: str
 
     @classmethod
-    def of(cls, state: ClusterState, service: Service, rollout: Rollout) -> "AnalysisRun | None":
+    def of(cls, state: ClusterState, service: Service, rollout: Rollout) -> "CanaryAnalysisRun | None":
         """Return the analysis of the rollout's current canary step, or None if none applies."""
         canary = service.spec.rollout.canary
         if canary is None or canary.analysis is None or rollout.step >= len(canary.steps):
             return None
         if rollout.rollback or rollout.state is RolloutState.DONE or rollout.revision != service.revision:
             return None
-        if state.last_healthy(service.id, service.revision) is None:
+        if state.last_healthy_revision(service.id, service.revision) is None:
             return None
         # A different latency limit changes which requests count as slow.
         window = f"{rollout.step}/{rollout.judged_from or rollout.begun_at:.3f}/{canary.analysis.latency_s_max:g}"
@@ -61,20 +61,20 @@ class AnalysisRun(Struct, frozen=True):
             counts = node.canaries.get(self.service.id)
             if counts is not None and counts.window == self.window:
                 total = total.plus(counts.requests, counts.errors, counts.slow)
-        return _judged(total, self.limits)
+        return _evaluate(total, self.limits)
 
 
-def running_analyses(state: ClusterState) -> dict[ServiceId, AnalysisRun]:
+def active_canary_analyses(state: ClusterState) -> dict[ServiceId, CanaryAnalysisRun]:
     """Return the active canary analyses, for which the nodes must count requests."""
     analyses = (
-        AnalysisRun.of(state, state.services[id_].value, rollout.value)
+        CanaryAnalysisRun.of(state, state.services[id_].value, rollout.value)
         for id_, rollout in state.rollouts.items()
         if rollout.value.state is RolloutState.RUNNING and id_ in state.services
     )
     return {run.service.id: run for run in analyses if run is not None}
 
 
-def _judged(total: CanaryCounts, limits: CanaryAnalysis) -> CanaryVerdict:
+def _evaluate(total: CanaryCounts, limits: CanaryAnalysis) -> CanaryVerdict:
     if total.requests < limits.requests_min:
         return CanaryVerdict(f"the canary has had {total.requests} of the {limits.requests_min} requests that it needs")
     for count, percent_max, what in (

@@ -6,14 +6,16 @@ from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import DataLocation, Service
-from swarmlet.workloads.controllers.nodes.records import node_account, request_of
-from swarmlet.workloads.controllers.view.cluster import ClusterView, Standing, TaskRecord
-from swarmlet.workloads.scheduler import Cluster
+from swarmlet.workloads.controllers.nodes.records import build_node_account, build_placement_request
+from swarmlet.workloads.controllers.view.cluster import ClusterView, TaskReadiness, TaskRecord
+from swarmlet.workloads.scheduler import ClusterTopology
 from swarmlet.workloads.scheduler.filters import FILTERS, away_from_others, beside_others, not_repelled
-from swarmlet.workloads.scheduler.rules import Prepared, Rules
+from swarmlet.workloads.scheduler.rules import PreparedRules, SchedulerRules
 
 NAMES_SHOWN_MAX = 3
-_OF_ONE_NODE = Rules([rule for rule in FILTERS if rule not in (beside_others, away_from_others, not_repelled)], ())
+_SINGLE_NODE_RULES = SchedulerRules(
+    [rule for rule in FILTERS if rule not in (beside_others, away_from_others, not_repelled)], ()
+)
 """Affinities need the accounts of all nodes, which exist only once tasks are being placed."""
 
 
@@ -26,33 +28,33 @@ def replacement_refusal(view: ClusterView, service: Service, old: TaskRecord) ->
     record = view.nodes.get(min(data_nodes)) if data_nodes else None
     if record is None:
         return ""
-    account = node_account(record.node, record.observed, view.voters, view.now, view.state.level)
+    account = build_node_account(record.node, record.observed, view.voters, view.now, view.state.level)
     for id_ in sorted({task.service for task in view.state.tasks_on(account.id)}):
         stored = view.state.services.get(id_)
         if stored is None or stored.value.spec.priority < service.spec.priority:
             continue  # its tasks are stopping, or can be preempted
         for other in (*view.tasks_of(id_), *view.run_tasks_of(id_)):
-            stays = other.runs and other.standing is not Standing.ENDED and other.id != old.id
+            stays = other.runs and other.readiness is not TaskReadiness.ENDED and other.id != old.id
             if stays and other.task.node == account.id:
-                request = replace(request_of(id_, other.task.template), allocated=other.task.devices)
-                account.book(request, leaving=id_ == service.id)
-    request = replace(request_of(service.id, service.spec.template, service.spec), data_nodes=data_nodes)
-    return Prepared.of(request, Cluster([account]), _OF_ONE_NODE).refusal(account) or ""
+                request = replace(build_placement_request(id_, other.task.template), allocated=other.task.devices)
+                account.book_task(request, leaving=id_ == service.id)
+    request = replace(build_placement_request(service.id, service.spec.template, service.spec), data_nodes=data_nodes)
+    return PreparedRules.of(request, ClusterTopology([account]), _SINGLE_NODE_RULES).rejection_reason(account) or ""
 
 
-def describe_wait(view: ClusterView, locations: Sequence[DataLocation], refusal: str) -> str:
+def describe_data_wait(view: ClusterView, locations: Sequence[DataLocation], refusal: str) -> str:
     """Describe where a replica's data is, why that node refuses the task, and the next step."""
     nodes = sorted({location.node for location in locations})
     if len(nodes) > 1:
-        places = ", ".join(f"{location.name} on {view.name_of(location.node)}" for location in locations)
+        places = ", ".join(f"{location.name} on {view.node_name(location.node)}" for location in locations)
         return f"its data is on several nodes ({places}): copy it to one, see 'x-swarmlet.pin_to_data'"
-    name = view.name_of(nodes[0])
+    name = view.node_name(nodes[0])
     return f"its data ({_names(locations)}) is on {name} ({refusal}): {_next_step(view, nodes[0])}"
 
 
-def describe_drain(view: ClusterView, task: TaskRecord) -> str:
+def describe_blocked_drain(view: ClusterView, task: TaskRecord) -> str:
     """Describe why a task keeps running on a draining node, and how to stop it."""
-    name = view.name_of(task.task.node)
+    name = view.node_name(task.task.node)
     drain = task.node.node.drain if task.node else None
     if drain is not None and drain.deadline is not None:
         return (
@@ -67,7 +69,7 @@ def _names(locations: Sequence[DataLocation]) -> str:
 
 
 def _next_step(view: ClusterView, node: NodeId) -> str:
-    record, name = view.nodes.get(node), view.name_of(node)
+    record, name = view.nodes.get(node), view.node_name(node)
     if record is None or not record.is_alive:
         return f"bring it back, or give up the data with 'swarmlet node rm {name}'"
     if record.node.cordoned:

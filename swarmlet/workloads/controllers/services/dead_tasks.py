@@ -16,12 +16,12 @@ from swarmlet.workloads.controllers.view.cluster import ClusterView, TaskRecord
 from swarmlet.workloads.controllers.view.task import SlotKey, slot_key
 
 
-def expire(view: ClusterView, plan: ServicePlan) -> None:
+def expire_dead_tasks(view: ClusterView, plan: ServicePlan) -> None:
     """Add deletions to the plan for the service's dead tasks that exceed the retention limits."""
     mode, succeeded = plan.service.spec.mode, {creation.vacancy.key for creation in plan.creations}
     dead: dict[SlotKey, list[TaskRecord]] = defaultdict(list)
     for each in view.tasks_of(plan.service.id):
-        if view.is_dead(each) or (each.id in plan.stops and each.is_gone):
+        if view.is_task_dead(each) or (each.id in plan.stops and each.is_gone):
             dead[slot_key(each.task, mode)].append(each)
     wanted = frozenset(plan.wanted_slots)
     for key, tasks in dead.items():
@@ -35,7 +35,7 @@ def expire(view: ClusterView, plan: ServicePlan) -> None:
 def _expire_one(view: ClusterView, plan: ServicePlan, record: TaskRecord, rank: int) -> None:
     expires_at = _stopped_at(view, record) + view.settings.dead_kept_s
     if rank < view.settings.dead_kept_max and view.now < expires_at:
-        view.wake_after(expires_at)
+        view.schedule_wake_up(expires_at)
         return
     if record.id in plan.stops:
         plan.stops[record.id].drop = True
@@ -43,7 +43,7 @@ def _expire_one(view: ClusterView, plan: ServicePlan, record: TaskRecord, rank: 
         plan.stops[record.id] = StopDecision(record, "kept long enough", (), drop=True)
 
 
-def clear_removed(view: ClusterView, service: ServiceId) -> list[StopDecision]:
+def stop_orphaned_tasks(view: ClusterView, service: ServiceId) -> list[StopDecision]:
     """Stop the tasks of a removed service or run and delete them once dead. Garbage collection deletes the runs."""
     stored = view.state.services.get(service)
     because, is_job = Compare(SERVICES + service, stored.revision if stored else 0), stored and stored.value.spec.job
@@ -56,7 +56,7 @@ def clear_removed(view: ClusterView, service: ServiceId) -> list[StopDecision]:
         if each.runs:
             node = (each.node_compare,) if each.on_lost_node else ()
             stops.append(StopDecision(each, SERVICE_REMOVED, (because, *node), drop=each.is_gone))
-        elif view.is_dead(each):
+        elif view.is_task_dead(each):
             stops.append(StopDecision(each, SERVICE_REMOVED, (because,), drop=True))
     return stops
 

@@ -1,9 +1,9 @@
 """Eviction: move tasks off their nodes. `eligibility` decides which tasks leave and `placement` where they go.
 
-- A replacement starts elsewhere first. The evicted task counts as outdated in its slot (`view.task.Slot`) and stops
-  when the replacement is ready. The rollout's parallelism limits concurrent evictions.
-- A stop-first task (`runs_alone`) stops within the disruption budget, and its slot is refilled once it is gone. If it
-  need not leave, it stays while no node is eligible.
+- A replacement starts elsewhere first. The evicted task counts as outdated in its slot (`view.task.ReplicaSlot`) and
+  stops when the replacement is ready. The rollout's parallelism limits concurrent evictions.
+- A stop-first task (`requires_stop_first`) stops within the disruption budget, and its slot is refilled once it is
+  gone. If it need not leave, it stays while no node is eligible.
 - Pod members leave together (see `plans`).
 - A task that failed its rollout or never served uses no budget, since it may never serve.
 - An unready task stops at once. After a drain's deadline all tasks do.
@@ -18,16 +18,16 @@ from msgspec import Struct
 
 from swarmlet.model.ids import NO_NODE, NodeId, TaskId
 from swarmlet.model.objects import Service, Task
-from swarmlet.model.spec import MaxUnavailable, Mode
+from swarmlet.model.spec import MaxUnavailable, ServiceMode
 from swarmlet.model.state import Versioned
 from swarmlet.model.transaction import Transaction
-from swarmlet.workloads.controllers.nodes.eligibility import must_leave, runs_alone
-from swarmlet.workloads.controllers.services.rollout import RolloutContext, follower, is_freed_by_switch
-from swarmlet.workloads.controllers.view.cluster import ClusterView, Standing, TaskRecord
-from swarmlet.workloads.controllers.view.pods import key_of
-from swarmlet.workloads.controllers.view.task import Slot
+from swarmlet.workloads.controllers.nodes.eligibility import must_leave_node, requires_stop_first
+from swarmlet.workloads.controllers.services.rollout import RolloutContext, find_replacement_task, is_stopped_by_switch
+from swarmlet.workloads.controllers.view.cluster import ClusterView, TaskReadiness, TaskRecord
+from swarmlet.workloads.controllers.view.pods import pod_key_of
+from swarmlet.workloads.controllers.view.task import ReplicaSlot
 
-SERVING = (Standing.READY, Standing.ENDED)
+SERVING = (TaskReadiness.READY, TaskReadiness.ENDED)
 
 
 class DisruptionBudget(Struct):
@@ -44,20 +44,20 @@ class DisruptionBudget(Struct):
 
     @classmethod
     def of(
-        cls, limit: MaxUnavailable, slots: Collection[Slot], wanted: int, excused: Container[TaskId] = ()
+        cls, limit: MaxUnavailable, slots: Collection[ReplicaSlot], wanted: int, excused: Container[TaskId] = ()
     ) -> "DisruptionBudget":
         """Compute the budget from the service's slots. Tasks in `excused` count as serving."""
-        serving = sum(slot.best.standing in SERVING or slot.best.id in excused for slot in slots)
-        return cls(limit.of(wanted), max(0, wanted - serving))
+        serving = sum(slot.best_task.readiness in SERVING or slot.best_task.id in excused for slot in slots)
+        return cls(limit.count_for(wanted), max(0, wanted - serving))
 
-    def allows(self, record: TaskRecord) -> bool:
+    def allows_stop(self, record: TaskRecord) -> bool:
         """Return whether the slot's only task may be stopped now."""
-        return record.standing is Standing.UNREADY or self.unavailable < self.allowed
+        return record.readiness is TaskReadiness.UNREADY or self.unavailable < self.allowed
 
     def take(self, record: TaskRecord) -> bool:
         """Return whether the task may be stopped, and if so count its slot as unavailable."""
-        allowed = self.allows(record)
-        if allowed and record.standing in SERVING:
+        allowed = self.allows_stop(record)
+        if allowed and record.readiness in SERVING:
             self.unavailable += 1
         return allowed
 
@@ -67,10 +67,10 @@ class DisruptionBudget(Struct):
 
 def request_eviction(task: Versioned[Task], reason: str, to: NodeId = NO_NODE) -> Transaction:
     """Return the transaction that asks a task to move to node `to`, or to wherever the scheduler chooses."""
-    return task.changed(relocate=reason, relocate_to=to)
+    return task.build_update(relocate=reason, relocate_to=to)
 
 
-def is_overdue(view: ClusterView, task: TaskRecord) -> bool:
+def is_drain_overdue(view: ClusterView, task: TaskRecord) -> bool:
     """Return whether the drain deadline of the task's node has passed."""
     drain = task.node.node.drain if task.node else None
     return drain is not None and drain.is_overdue(view.now)
@@ -78,35 +78,47 @@ def is_overdue(view: ClusterView, task: TaskRecord) -> bool:
 
 def may_stop_first(view: ClusterView, task: TaskRecord, services: Collection[Service]) -> bool:
     """Return whether the task may stop before it is replaced: it must leave, or another node is eligible."""
-    if task.node is None or any(must_leave(task.node.node, service.spec) for service in services):
+    if task.node is None or any(must_leave_node(task.node.node, service.spec) for service in services):
         return True
-    return has_somewhere_to_go(view, services)
+    return has_eligible_node(view, services)
 
 
-def has_somewhere_to_go(view: ClusterView, services: Collection[Service]) -> bool:
+def has_eligible_node(view: ClusterView, services: Collection[Service]) -> bool:
     """Return whether any node accepts new tasks of all the services, ignoring capacity."""
-    return any(all(view.eligibility.is_open(node, service.spec) for service in services) for node in view.nodes)
+    return any(
+        all(view.eligibility.accepts_new_tasks(node, service.spec) for service in services) for node in view.nodes
+    )
 
 
-def leaves_with_its_pod(view: ClusterView, service: Service, slot: Slot) -> bool:
+def is_evicted_with_pod(view: ClusterView, service: Service, slot: ReplicaSlot) -> bool:
     """Return whether the slot's only task is evicted together with its pod.
 
     If the slot has two tasks, the evicted one is replaced like any outdated task.
     """
     if not view.pods.leaving:
         return False
-    tasks = leaving(slot)
-    return len(slot) == len(tasks) == 1 and key_of(tasks[0].task) in view.pods.leaving and runs_alone(service.spec)
+    tasks = evicted_tasks(slot)
+    return (
+        len(slot) == len(tasks) == 1
+        and pod_key_of(tasks[0].task) in view.pods.leaving
+        and requires_stop_first(service.spec)
+    )
 
 
-def to_be_followed(service: Service, slots: Iterable[Slot], context: RolloutContext) -> list[tuple[Slot, TaskRecord]]:
+def slots_needing_replacement(
+    service: Service, slots: Iterable[ReplicaSlot], context: RolloutContext
+) -> list[tuple[ReplicaSlot, TaskRecord]]:
     """Return the slots, with their evicted task, that need a replacement started beside it."""
-    if service.spec.mode is Mode.GLOBAL or runs_alone(service.spec):
+    if service.spec.mode is ServiceMode.GLOBAL or requires_stop_first(service.spec):
         return []
-    waiting = [slot for slot in slots if len(leaving(slot)) == 1 and len(slot) <= 2 and follower(slot, context) is None]
-    return [(slot, leaving(slot)[0]) for slot in waiting if not is_freed_by_switch(slot, context)]
+    waiting = [
+        slot
+        for slot in slots
+        if len(evicted_tasks(slot)) == 1 and len(slot) <= 2 and find_replacement_task(slot, context) is None
+    ]
+    return [(slot, evicted_tasks(slot)[0]) for slot in waiting if not is_stopped_by_switch(slot, context)]
 
 
-def leaving(slot: Slot) -> list[TaskRecord]:
+def evicted_tasks(slot: ReplicaSlot) -> list[TaskRecord]:
     """Return the slot's tasks that are being evicted."""
     return [each for each in slot.outdated if each.eviction_reason]

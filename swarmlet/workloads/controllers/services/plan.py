@@ -4,8 +4,8 @@ In order: give up lost tasks; keep one updated task per slot; clear surplus slot
 advance the rollout (see `rollout_progress` and `rollout`); evict tasks (see `eviction`); list vacancies. `placement`
 then chooses the nodes.
 
-- An empty slot is filled at once, or, for stop-first services (`runs_alone`), when its old tasks are gone. An outdated
-  slot gets a new task beside the old one when the rollout reaches it, within the surge.
+- An empty slot is filled at once, or, for stop-first services (`requires_stop_first`), when its old tasks are gone. An
+  outdated slot gets a new task beside the old one when the rollout reaches it, within the surge.
 - Replacements for evicted tasks do not count against the surge. If the rollout's new tasks are failing, a replacement
   keeps the evicted task's revision.
 - While the rollout is partial (paused, waiting for dependencies, at a canary step, before a blue-green switch), lost
@@ -24,24 +24,24 @@ from msgspec.structs import replace
 from swarmlet.model.ids import NO_NODE, NodeId, TaskId
 from swarmlet.model.objects import NodeStatus, Service, Task
 from swarmlet.model.service.job import RunId
-from swarmlet.model.spec import Mode
+from swarmlet.model.spec import ServiceMode
 from swarmlet.model.state import Versioned
 from swarmlet.model.transaction import Compare, Transaction
 from swarmlet.workloads.controllers.changes.steps import StopDecision
-from swarmlet.workloads.controllers.dependencies import waits_for
-from swarmlet.workloads.controllers.nodes.eligibility import runs_alone
+from swarmlet.workloads.controllers.dependencies import unmet_dependencies
+from swarmlet.workloads.controllers.nodes.eligibility import requires_stop_first
 from swarmlet.workloads.controllers.nodes.records import NodeRecord
-from swarmlet.workloads.controllers.outcome import Report
+from swarmlet.workloads.controllers.outcome import ProblemCollector
 from swarmlet.workloads.controllers.services import data_waits, eviction, revision_history, rollout
 from swarmlet.workloads.controllers.services.eviction import DisruptionBudget
-from swarmlet.workloads.controllers.services.rollout import RolloutContext, is_failing, never_served
+from swarmlet.workloads.controllers.services.rollout import RolloutContext, is_failing, is_stuck_since_creation
 from swarmlet.workloads.controllers.services.rollout_progress import RolloutProgress
-from swarmlet.workloads.controllers.view.cluster import NO_RUN, ClusterView, Standing, TaskRecord
-from swarmlet.workloads.controllers.view.pods import PodKey, shares
-from swarmlet.workloads.controllers.view.task import Slot, SlotKey, slot_key, slots_of
+from swarmlet.workloads.controllers.view.cluster import NO_RUN, ClusterView, TaskReadiness, TaskRecord
+from swarmlet.workloads.controllers.view.pods import PodKey, is_pod_member
+from swarmlet.workloads.controllers.view.task import ReplicaSlot, SlotKey, group_into_slots, slot_key
 from swarmlet.workloads.scheduler.filters import DISK_FAILED
 
-MAKES_ROOM = "makes room for a new revision"
+STOP_FIRST_REASON = "makes room for a new revision"
 
 
 class Vacancy(Struct, frozen=True):
@@ -64,10 +64,10 @@ class Vacancy(Struct, frozen=True):
     def pod(self) -> PodKey | None:
         """The pod instance that the new task belongs to, if any."""
         slot, spec = self.key[0], self.service.spec
-        return PodKey(self.service.stack, spec.template.pod, slot) if slot and shares(spec) else None
+        return PodKey(self.service.stack, spec.template.pod, slot) if slot and is_pod_member(spec) else None
 
 
-class Creation(Struct, frozen=True):
+class TaskCreation(Struct, frozen=True):
     """A placed new task, with its vacancy, node and creating transaction."""
 
     vacancy: Vacancy
@@ -89,24 +89,24 @@ class Plan(Struct, kw_only=True):
     """Lower bound for the creation time of new tasks."""
     stops: dict[TaskId, StopDecision] = field(default_factory=dict)
     vacancies: list[Vacancy] = field(default_factory=list)
-    creations: list[Creation] = field(default_factory=list)
+    creations: list[TaskCreation] = field(default_factory=list)
     """The new tasks that were placed."""
-    spared: list[TaskRecord] = field(default_factory=list)
+    cancelled_evictions: list[TaskRecord] = field(default_factory=list)
     """Tasks whose eviction request is withdrawn because the target node rejects them."""
-    report: Report = field(default_factory=Report)
-    waits_because: str = ""
+    report: ProblemCollector = field(default_factory=ProblemCollector)
+    blocked_reason: str = ""
     """Why a pending change is blocked."""
 
-    def made_room(self, vacancy: Vacancy) -> TaskRecord | None:
+    def stopped_predecessor(self, vacancy: Vacancy) -> TaskRecord | None:
         """Return the slot's previous task if a stop-first rollout stopped it to start this one."""
         last = None if vacancy.beside else self.newest.get(vacancy.key)
-        return last if last is not None and last.task.stop_reason == MAKES_ROOM else None
+        return last if last is not None and last.task.stop_reason == STOP_FIRST_REASON else None
 
 
 class ServicePlan(Plan, kw_only=True):
     """The plan of a long-running service, with its slots and rollout progress."""
 
-    slots: dict[SlotKey, Slot]
+    slots: dict[SlotKey, ReplicaSlot]
     """The slots as they will be after the planned stops."""
     wanted_slots: list[SlotKey]
     """The slots that the service should have."""
@@ -121,29 +121,29 @@ class ServicePlan(Plan, kw_only=True):
     @property
     def is_global(self) -> bool:
         """Whether the service runs one task on every node."""
-        return self.service.spec.mode is Mode.GLOBAL
+        return self.service.spec.mode is ServiceMode.GLOBAL
 
     @property
     def wanted(self) -> int:
         """The desired number of replicas."""
         return len(self.wanted_slots)
 
-    def stop(self, record: TaskRecord, reason: str, *because: Compare, if_others_stay: bool = False) -> None:
+    def stop_task(self, record: TaskRecord, reason: str, *because: Compare, if_others_stay: bool = False) -> None:
         """Plan to stop a task, guarded by the comparisons in `because`."""
         self.stops[record.id] = StopDecision(record, reason, because, if_others_stay=if_others_stay)
 
-    def stay(self, view: ClusterView, count: int) -> None:
+    def report_no_eligible_node(self, view: ClusterView, count: int) -> None:
         """Report that `count` tasks have no eligible node to move to, with each node's reason."""
         what = "task stays where it is" if count == 1 else "tasks stay where they are"
-        self.waits_because = f"{count} {what}: no node is what the service asks for"
-        self.report.say(self.waits_because)
+        self.blocked_reason = f"{count} {what}: no node is what the service asks for"
+        self.report.add_message(self.blocked_reason)
         for id_, record in view.nodes.items():
-            if why := view.eligibility.ineligible_because(self.service.spec, id_) or (
+            if why := view.eligibility.ineligibility_reason(self.service.spec, id_) or (
                 DISK_FAILED if record.disk_failed else ""
             ):
-                self.report.per_node.setdefault(view.name_of(id_), why)
+                self.report.per_node.setdefault(view.node_name(id_), why)
 
-    def clear_slots(self) -> None:
+    def remove_stopping_tasks(self) -> None:
         """Remove the tasks that are planned to stop from their slots, and drop empty slots."""
         if not self.stops:
             return
@@ -160,57 +160,59 @@ def plan_service(view: ClusterView, versioned: Versioned[Service]) -> ServicePla
     _one_new_task_per_slot(plan)
     if not plan.is_global:
         _clear_surplus_slots(plan)
-    _move_on(view, plan)
+    _advance(view, plan)
     return plan
 
 
-def _move_on(view: ClusterView, plan: ServicePlan) -> None:
+def _advance(view: ClusterView, plan: ServicePlan) -> None:
     """Advance the rollout, evict tasks and list the vacancies."""
     progress = plan.progress
-    progress.judge(plan.slots.values())
-    wait = waits_for(view, plan.service)
-    if wait is not None and wait.in_vain and progress.rolls_back is None:
-        progress.give_up(wait.text)
-    if progress.rolls_back is not None:
+    progress.check_for_failure(plan.slots.values())
+    wait = unmet_dependencies(view, plan.service)
+    if wait is not None and wait.is_permanent and progress.rollback_transaction is None:
+        progress.fail_permanently(wait.text)
+    if progress.rollback_transaction is not None:
         return
-    context = progress.context(plan.slots.values())
+    context = progress.advance(plan.slots.values())
     if wait is not None:
         context = replace(context, held=True)
-    for stop in rollout.no_longer_needed(view, plan.slots.values(), context, plan.compare):
+    for stop in rollout.stop_obsolete_tasks(view, plan.slots.values(), context, plan.compare):
         plan.stops[stop.record.id] = stop
-    plan.clear_slots()
-    _make_room(view, plan, context)
-    _let_leave(view, plan, context)
-    other = _waits_for_its_last(view, plan.service)
+    plan.remove_stopping_tasks()
+    _stop_outdated_first(view, plan, context)
+    _stop_evicted(view, plan, context)
+    other = _exclusive_wait_reason(view, plan.service)
     if not other:
         plan.vacancies = _Vacancies(view, plan, context).vacancies()
     if wait is not None:
         plan.vacancies = [vacancy for vacancy in plan.vacancies if vacancy.service is not plan.service]
-        plan.report.say(wait.text)
+        plan.report.add_message(wait.text)
     elif other and len(plan.slots) < plan.wanted:
-        plan.report.say(other)
-    progress.finish(plan.slots.values(), context)
+        plan.report.add_message(other)
+    progress.mark_done_if_complete(plan.slots.values(), context)
     _report_held_drains(view, plan)
     _report_stuck_rollout(view, plan)
 
 
-def _waits_for_its_last(view: ClusterView, service: Service) -> str:
+def _exclusive_wait_reason(view: ClusterView, service: Service) -> str:
     """Return why an exclusive service must wait for its previous task; empty if it need not.
 
     This uses the state before the pass, because a task that the pass stops may just have renewed its lease.
     """
     for each in view.tasks_of(service.id) if service.spec.template.exclusive else ():
-        if each.runs or not view.is_dead(each):
-            view.wake_after(each.lease_end)
-            return f"waits until task {each.id} on {view.name_of(each.task.node)} has stopped or its lease has run out"
+        if each.runs or not view.is_task_dead(each):
+            view.schedule_wake_up(each.lease_end)
+            return (
+                f"waits until task {each.id} on {view.node_name(each.task.node)} has stopped or its lease has run out"
+            )
     return ""
 
 
-def finish(plan: ServicePlan) -> None:
+def finalize_plan(plan: ServicePlan) -> None:
     """Check the rollout's deadline for blocked changes and report its status. Call once, after placement."""
-    if plan.waits_because and plan.progress.rolls_back is None:
-        plan.progress.judge_waiting(plan.waits_because)
-    plan.report.say(plan.progress.message)
+    if plan.blocked_reason and plan.progress.rollback_transaction is None:
+        plan.progress.fail_if_stalled(plan.blocked_reason)
+    plan.report.add_message(plan.progress.message)
 
 
 def _start(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan:
@@ -218,17 +220,17 @@ def _start(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan:
     everyone = view.tasks_of(service.id)
     running = [each for each in everyone if each.runs]
     # A global task is lost with its node even if it has exited; any other exited task has done its work.
-    is_global = mode is Mode.GLOBAL
-    lost = {each.id for each in running if each.standing is Standing.LOST or (is_global and each.on_lost_node)}
+    is_global = mode is ServiceMode.GLOBAL
+    lost = {each.id for each in running if each.readiness is TaskReadiness.LOST or (is_global and each.on_lost_node)}
     if is_global:
-        wanted_slots = [(0, record.node.id) for record in view.hosts_of(service)]
+        wanted_slots = [(0, record.node.id) for record in view.global_service_nodes(service)]
     else:
-        wanted_slots = [(slot, NO_NODE) for slot in range(1, view.state.replicas_of(service) + 1)]
+        wanted_slots = [(slot, NO_NODE) for slot in range(1, view.state.desired_replicas_of(service) + 1)]
     progress = RolloutProgress.of(view, versioned, len(wanted_slots))
     plan = ServicePlan(
         service=service,
         compare=versioned.compare,
-        slots=slots_of((each for each in running if each.id not in lost), mode, service.revision),
+        slots=group_into_slots((each for each in running if each.id not in lost), mode, service.revision),
         wanted_slots=wanted_slots,
         newest={
             slot_key(each.task, mode): each
@@ -240,7 +242,7 @@ def _start(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan:
     for each in running:
         if each.id in lost:
             left = each.node is not None and each.node.node.status is NodeStatus.LEFT
-            plan.stop(each, "node left" if left else "node lost", each.node_compare)
+            plan.stop_task(each, "node left" if left else "node lost", each.node_compare)
             plan.stops[each.id].drop = is_global
     return plan
 
@@ -250,8 +252,8 @@ def _one_new_task_per_slot(plan: ServicePlan) -> None:
         kept = slot.new_task
         for other in slot.updated:
             if kept is not None and other is not kept:
-                plan.stop(other, f"duplicate of task {kept.id}", plan.compare, kept.compare)
-    plan.clear_slots()
+                plan.stop_task(other, f"duplicate of task {kept.id}", plan.compare, kept.compare)
+    plan.remove_stopping_tasks()
 
 
 def _clear_surplus_slots(plan: ServicePlan) -> None:
@@ -265,107 +267,109 @@ def _clear_surplus_slots(plan: ServicePlan) -> None:
         surplus = _least_valuable(plan.slots.values(), len(plan.slots) - plan.wanted)
     for slot in surplus:
         for each in slot:
-            plan.stop(each, "scaled down", plan.compare, if_others_stay=True)
-    plan.clear_slots()
+            plan.stop_task(each, "scaled down", plan.compare, if_others_stay=True)
+    plan.remove_stopping_tasks()
 
 
-def _least_valuable(slots: Collection[Slot], count: int) -> list[Slot]:
+def _least_valuable(slots: Collection[ReplicaSlot], count: int) -> list[ReplicaSlot]:
     """Choose slots to remove: unready first, then outdated or evicted, then those on the most crowded nodes."""
     if count <= 0:
         return []
-    worth = {slot.key: (slot.best.standing, bool(slot.updated)) for slot in slots}
-    there: dict[NodeId, list[Slot]] = defaultdict(list)
+    worth = {slot.key: (slot.best_task.readiness, bool(slot.updated)) for slot in slots}
+    there: dict[NodeId, list[ReplicaSlot]] = defaultdict(list)
     for slot in sorted(slots, key=lambda slot: (worth[slot.key], -slot.key[0])):
-        there[slot.best.task.node].append(slot)
+        there[slot.best_task.task.node].append(slot)
     crowd = {slot.key: len(alike) - place for alike in there.values() for place, slot in enumerate(alike)}
     return sorted(slots, key=lambda slot: (worth[slot.key], -crowd[slot.key], -slot.key[0], slot.key))[:count]
 
 
-def _make_room(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:
+def _stop_outdated_first(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:
     if context.held or not context.stop_first:
         return
     slots = plan.slots.values()
-    outdated = sum(not slot.updated and not eviction.leaving(slot) for slot in slots)
-    is_pinned = any(view.data.of(plan.service, slot.key[0]) for slot in slots)
-    if outdated and not plan.is_global and not is_pinned and not eviction.has_somewhere_to_go(view, [plan.service]):
-        plan.stay(view, outdated)
+    outdated = sum(not slot.updated and not eviction.evicted_tasks(slot) for slot in slots)
+    is_pinned = any(view.data.for_replica(plan.service, slot.key[0]) for slot in slots)
+    if outdated and not plan.is_global and not is_pinned and not eviction.has_eligible_node(view, [plan.service]):
+        plan.report_no_eligible_node(view, outdated)
         return
     budget = DisruptionBudget.of(plan.service.spec.max_unavailable, slots, plan.wanted)
     among = [
         slot
         for slot in slots
-        if not eviction.leaves_with_its_pod(view, plan.service, slot)
-        and all(eviction.may_stop_first(view, each, [plan.service]) for each in eviction.leaving(slot))
+        if not eviction.is_evicted_with_pod(view, plan.service, slot)
+        and all(eviction.may_stop_first(view, each, [plan.service]) for each in eviction.evicted_tasks(slot))
     ]
     chosen: list[TaskRecord] = []
-    for slot in rollout.turns(view, slots, context, among):
+    for slot in rollout.next_slots_to_update(view, slots, context, among):
         if is_pinned and _keeps_old_task(view, plan, slot):
             continue
-        if not budget.take(slot.best):
+        if not budget.take(slot.best_task):
             break
         chosen += slot.outdated
     for each in chosen:
-        plan.stop(each, each.eviction_reason or MAKES_ROOM, plan.compare, if_others_stay=True)
-    if not chosen and not plan.waits_because and context.new_max is None and any(slot.outdated for slot in among):
-        plan.waits_because = str(budget)
-    plan.clear_slots()
+        plan.stop_task(each, each.eviction_reason or STOP_FIRST_REASON, plan.compare, if_others_stay=True)
+    if not chosen and not plan.blocked_reason and context.new_max is None and any(slot.outdated for slot in among):
+        plan.blocked_reason = str(budget)
+    plan.remove_stopping_tasks()
 
 
-def _keeps_old_task(view: ClusterView, plan: ServicePlan, slot: Slot) -> bool:
+def _keeps_old_task(view: ClusterView, plan: ServicePlan, slot: ReplicaSlot) -> bool:
     """Return whether the slot's task must keep running because its replacement has no place, and report why."""
-    old = slot.best
+    old = slot.best_task
     if old.eviction_reason or not view.data.hold(plan.service, old.task):
         return False
     refusal = data_waits.replacement_refusal(view, plan.service, old)
     if refusal:
-        why = data_waits.describe_wait(view, view.data.of(plan.service, old.task.slot), refusal)
-        plan.waits_because, plan.waits_for_data_node = f"replica {old.task.slot} is not replaced yet, {why}", True
-        plan.report.say(plan.waits_because)
-        plan.report.per_node.setdefault(view.name_of(old.task.node), refusal)
+        why = data_waits.describe_data_wait(view, view.data.for_replica(plan.service, old.task.slot), refusal)
+        plan.blocked_reason, plan.waits_for_data_node = f"replica {old.task.slot} is not replaced yet, {why}", True
+        plan.report.add_message(plan.blocked_reason)
+        plan.report.per_node.setdefault(view.node_name(old.task.node), refusal)
     return bool(refusal)
 
 
 def _report_held_drains(view: ClusterView, plan: ServicePlan) -> None:
-    if not view.eligibility.is_held_by_data(plan.service.id):
+    if not view.eligibility.is_pinned_by_data(plan.service.id):
         return
     for task in (task for slot in plan.slots.values() for task in slot):
         is_draining = task.node is not None and task.node.node.drain is not None
-        if is_draining and not task.eviction_reason and task.standing is not Standing.ENDED:
-            plan.report.say(data_waits.describe_drain(view, task))
+        if is_draining and not task.eviction_reason and task.readiness is not TaskReadiness.ENDED:
+            plan.report.add_message(data_waits.describe_blocked_drain(view, task))
 
 
-def _let_leave(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:
+def _stop_evicted(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:
     """Stop the evicted tasks that may or must stop now. Stop-first evictions are left to `plans`."""
     slots, spec = plan.slots.values(), plan.service.spec
     if not any(each.eviction_reason for slot in slots for each in slot.outdated):
         return
-    best, policy = (slot.best for slot in slots), spec.rollout
-    plan.excused = frozenset(each.id for each in best if each.id in context.failed or never_served(view, each, policy))
+    best, policy = (slot.best_task for slot in slots), spec.rollout
+    plan.excused = frozenset(
+        each.id for each in best if each.id in context.failed or is_stuck_since_creation(view, each, policy)
+    )
     for slot in slots:
-        for task in eviction.leaving(slot):
-            if eviction.is_overdue(view, task):
-                plan.stop(task, f"{task.eviction_reason}, past its deadline", plan.compare, task.node_compare)
-            elif eviction.leaves_with_its_pod(view, plan.service, slot):
+        for task in eviction.evicted_tasks(slot):
+            if eviction.is_drain_overdue(view, task):
+                plan.stop_task(task, f"{task.eviction_reason}, past its deadline", plan.compare, task.node_compare)
+            elif eviction.is_evicted_with_pod(view, plan.service, slot):
                 plan.leaving.append(task)
             elif plan.is_global:
                 if task.task.node not in view.unfinished_drains:
-                    plan.stop(task, task.eviction_reason, plan.compare, task.node_compare)
-            elif task.standing is Standing.UNREADY:
-                plan.stop(task, task.eviction_reason, plan.compare, task.node_compare)
-            elif runs_alone(spec) and rollout.follower(slot, context) is None:
+                    plan.stop_task(task, task.eviction_reason, plan.compare, task.node_compare)
+            elif task.readiness is TaskReadiness.UNREADY:
+                plan.stop_task(task, task.eviction_reason, plan.compare, task.node_compare)
+            elif requires_stop_first(spec) and rollout.find_replacement_task(slot, context) is None:
                 plan.leaving.append(task)
-    plan.clear_slots()
+    plan.remove_stopping_tasks()
 
 
 def _report_stuck_rollout(view: ClusterView, plan: ServicePlan) -> None:
     """Report the failing new tasks that keep old ones from being stopped."""
     waited_for = [slot.new_task for slot in plan.slots.values() if slot.outdated and slot.new_task is not None]
-    stuck = [(each, why) for each in waited_for if (why := rollout.failure_reason(each))]
+    stuck = [(each, why) for each in waited_for if (why := rollout.describe_task_failure(each))]
     if stuck:
         # No count here: the rollout's own message counts failed tasks, which may be fewer.
-        plan.report.say("the rollout waits for new tasks that do not become ready; the old ones are kept")
+        plan.report.add_message("the rollout waits for new tasks that do not become ready; the old ones are kept")
         for each, why in stuck:
-            plan.report.per_node.setdefault(view.name_of(each.task.node), f"task {each.id} {why}")
+            plan.report.per_node.setdefault(view.node_name(each.task.node), f"task {each.id} {why}")
 
 
 class _Vacancies(Struct, frozen=True):
@@ -377,13 +381,18 @@ class _Vacancies(Struct, frozen=True):
 
     def vacancies(self) -> list[Vacancy]:
         slots = self.plan.slots.values()
-        successors = islice(self._successors(), max(0, self.context.at_once - rollout.following(slots, self.context)))
-        stand_ins = islice(self._stand_ins(), max(0, rollout.room(slots, self.context)))
+        successors = islice(
+            self._successors(), max(0, self.context.at_once - rollout.count_eviction_replacements(slots, self.context))
+        )
+        stand_ins = islice(self._stand_ins(), max(0, rollout.remaining_surge(slots, self.context)))
         followers = [*successors, *stand_ins]
         return [*self._empty_slots(), *followers, *self._turns(len(followers))]
 
     def _empty_slots(self) -> Iterator[Vacancy]:
-        earlier, share = self.context.earlier, rollout.share(self.plan.slots.values(), self.context)
+        earlier, share = (
+            self.context.fallback_service,
+            rollout.remaining_new_slots(self.plan.slots.values(), self.context),
+        )
         for key in sorted(self._empty_keys(), key=lambda key: not self._had_new(key)):
             if earlier is None or share > 0 or (self.context.held and self._had_new(key)):
                 share -= 1
@@ -400,33 +409,33 @@ class _Vacancies(Struct, frozen=True):
 
     def _lingering(self) -> set[SlotKey]:
         """Return the stop-first slots whose previous task is not gone yet."""
-        if not (self.context.stop_first or runs_alone(self.plan.service.spec)):
+        if not (self.context.stop_first or requires_stop_first(self.plan.service.spec)):
             return set()
         tasks = self.view.tasks_of(self.plan.service.id)
-        there = (each for each in tasks if not (each.is_gone or self.view.is_dead(each)))
+        there = (each for each in tasks if not (each.is_gone or self.view.is_task_dead(each)))
         return {slot_key(each.task, self.plan.service.spec.mode) for each in there} - self.plan.slots.keys()
 
     def _had_new(self, key: SlotKey) -> bool:
         return key in self.plan.newest and self.plan.newest[key].task.revision == self.plan.service.revision
 
     def _successors(self) -> Iterator[Vacancy]:
-        for slot, task in eviction.to_be_followed(self.plan.service, self.plan.slots.values(), self.context):
+        for slot, task in eviction.slots_needing_replacement(self.plan.service, self.plan.slots.values(), self.context):
             declared = self._successor(slot, task)
             if declared is not None:
                 yield Vacancy(slot.key, declared, beside=True, leaving=task)
 
-    def _successor(self, slot: Slot, task: TaskRecord) -> Service | None:
+    def _successor(self, slot: ReplicaSlot, task: TaskRecord) -> Service | None:
         """Return the service at the revision for an evicted task's replacement, or None if it is unavailable."""
         if slot.updated or self.context.failed:  # the new revision is not taking over here, or fails elsewhere
-            before = revision_history.as_it_was(self.view.state, self.plan.service, task.task.revision)
+            before = revision_history.service_at_revision(self.view.state, self.plan.service, task.task.revision)
             if before is not None or slot.updated:
                 return before
-        earlier = self.context.earlier
+        earlier = self.context.fallback_service
         return self.plan.service if earlier is None or task.task.revision == self.plan.service.revision else earlier
 
     def _stand_ins(self) -> Iterator[Vacancy]:
         """Yield old-revision vacancies for slots that have only a new task which is not serving."""
-        context, earlier = self.context, self.context.earlier
+        context, earlier = self.context, self.context.fallback_service
         if earlier is None or not (context.blue_green or context.held):
             return
         for slot in self.plan.slots.values():
@@ -443,10 +452,10 @@ class _Vacancies(Struct, frozen=True):
             slot
             for slot in slots
             # A global slot is tied to its node, so a new task would be evicted at once.
-            if not eviction.leaving(slot) or (not is_global and rollout.is_freed_by_switch(slot, self.context))
+            if not eviction.evicted_tasks(slot) or (not is_global and rollout.is_stopped_by_switch(slot, self.context))
         ]
         context = replace(self.context, surge=self.context.surge - taken)
-        for slot in rollout.turns(self.view, slots, context, waiting):
+        for slot in rollout.next_slots_to_update(self.view, slots, context, waiting):
             host = self.view.nodes.get(slot.key[1])
             if not is_global or (host is not None and host.is_alive):
                 yield Vacancy(slot.key, self.plan.service, beside=True)

@@ -22,13 +22,13 @@ from msgspec import Struct
 from swarmlet.model.ids import RevisionHash, TaskId
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import Health, Phase, TaskStatus
-from swarmlet.model.revisions import NOBODY
-from swarmlet.model.service.rollout import Order, RolloutPolicy, UpdatePolicy
+from swarmlet.model.revisions import NO_REVISION
+from swarmlet.model.service.rollout import RolloutPolicy, UpdateOrder, UpdatePolicy
 from swarmlet.model.transaction import Compare
-from swarmlet.workloads.controllers.changes.clocks import changed_at, is_ahead
+from swarmlet.workloads.controllers.changes.clock_skew import is_in_future, task_changed_at
 from swarmlet.workloads.controllers.changes.steps import StopDecision
-from swarmlet.workloads.controllers.view.cluster import ClusterView, Standing, TaskRecord
-from swarmlet.workloads.controllers.view.task import Slot
+from swarmlet.workloads.controllers.view.cluster import ClusterView, TaskReadiness, TaskRecord
+from swarmlet.workloads.controllers.view.task import ReplicaSlot
 
 
 class RolloutContext(Struct, frozen=True):
@@ -44,7 +44,7 @@ class RolloutContext(Struct, frozen=True):
     new_max: int | None = None
     """The current limit on slots with a task of the new revision."""
     blue_green: bool = False
-    serving: RevisionHash = NOBODY
+    serving: RevisionHash = NO_REVISION
     """Blue-green: the revision that receives the traffic."""
     before: Service | None = None
     """The service at its last healthy revision, if one is usable."""
@@ -52,17 +52,17 @@ class RolloutContext(Struct, frozen=True):
     """New tasks that are considered failed."""
 
     @property
-    def switched(self) -> bool:
+    def has_switched_traffic(self) -> bool:
         """Whether blue-green traffic has switched to the new revision."""
         return self.serving == self.revision
 
     @property
     def awaits_switch(self) -> bool:
         """Whether this is a blue-green rollout whose new tasks do not receive traffic yet."""
-        return self.blue_green and not self.switched
+        return self.blue_green and not self.has_switched_traffic
 
     @property
-    def earlier(self) -> Service | None:
+    def fallback_service(self) -> Service | None:
         """The old revision that replaces lost tasks while the rollout is partial; otherwise None."""
         partial = self.held or self.new_max is not None or self.awaits_switch
         return self.before if partial else None
@@ -70,11 +70,11 @@ class RolloutContext(Struct, frozen=True):
     @property
     def stop_first(self) -> bool:
         """Whether an old task stops before its replacement starts."""
-        return self.policy.order is Order.STOP_FIRST and not self.blue_green
+        return self.policy.order is UpdateOrder.STOP_FIRST and not self.blue_green
 
 
-def no_longer_needed(
-    view: ClusterView, slots: Collection[Slot], context: RolloutContext, service: Compare
+def stop_obsolete_tasks(
+    view: ClusterView, slots: Collection[ReplicaSlot], context: RolloutContext, service: Compare
 ) -> list[StopDecision]:
     """Return stop decisions for the tasks that the rollout no longer needs. The slots are not modified."""
     stops: list[StopDecision] = []
@@ -84,8 +84,8 @@ def no_longer_needed(
         slot_stops = list(_stops_in(view, slot, context, service))
         stopped = {stop.record.id for stop in slot_stops}
         stops += slot_stops
-        kept = _holder(slot, [each for each in slot.outdated if each.id not in stopped], context)
-        next_one = follower(slot, context)
+        kept = _primary_task(slot, [each for each in slot.outdated if each.id not in stopped], context)
+        next_one = find_replacement_task(slot, context)
         for each in slot:
             if each.id not in stopped and each is not kept:
                 (following if each is next_one else beside).append(each)
@@ -93,25 +93,27 @@ def no_longer_needed(
     return stops + _above_surge(beside, len(beside) - context.surge, service)
 
 
-def _stops_in(view: ClusterView, slot: Slot, context: RolloutContext, service: Compare) -> Iterator[StopDecision]:
+def _stops_in(
+    view: ClusterView, slot: ReplicaSlot, context: RolloutContext, service: Compare
+) -> Iterator[StopDecision]:
     new_task, outdated = slot.new_task, slot.outdated
     if context.blue_green:
         replaced = [old for old in outdated if old.task.revision != context.revision]
         outdated = [old for old in outdated if old not in replaced]
-        for old in replaced if context.switched else ():
+        for old in replaced if context.has_switched_traffic else ():
             yield StopDecision(old, "replaced by a new revision", (service,))
-    if new_task is not None and any(replaces(view, new_task, old, context) for old in outdated):
+    if new_task is not None and any(has_taken_over(view, new_task, old, context) for old in outdated):
         for old in outdated:
             reason = old.eviction_reason or "replaced by a new revision"
             yield StopDecision(old, reason, (service, new_task.compare))
         return
-    if context.blue_green and context.switched:
+    if context.blue_green and context.has_switched_traffic:
         return
-    keeper = _keeper(slot.outdated, context)
+    keeper = _old_task_to_keep(slot.outdated, context)
     for old in slot.outdated:
         if keeper is None or old is keeper:
             continue
-        if old.standing is Standing.UNKNOWN and keeper.standing is not Standing.READY:
+        if old.readiness is TaskReadiness.UNKNOWN and keeper.readiness is not TaskReadiness.READY:
             continue  # its node has not reported yet, and it may be the serving task
         if keeper.eviction_reason and not old.eviction_reason and _is_as_before(old, keeper, context):
             continue  # it replaces the evicted task and will become ready
@@ -120,11 +122,11 @@ def _stops_in(view: ClusterView, slot: Slot, context: RolloutContext, service: C
 
 
 def _is_as_before(old: TaskRecord, keeper: TaskRecord, context: RolloutContext) -> bool:
-    earlier = context.earlier.revision if context.earlier else keeper.task.revision
+    earlier = context.fallback_service.revision if context.fallback_service else keeper.task.revision
     return old.task.revision in (keeper.task.revision, earlier)
 
 
-def follower(slot: Slot, context: RolloutContext) -> TaskRecord | None:
+def find_replacement_task(slot: ReplicaSlot, context: RolloutContext) -> TaskRecord | None:
     """Return the task that replaces the slot's evicted task, or None."""
     if not any(old.eviction_reason for old in slot.outdated):
         return None
@@ -132,72 +134,78 @@ def follower(slot: Slot, context: RolloutContext) -> TaskRecord | None:
     return next((each for each in tasks if not each.eviction_reason and each.id not in context.failed), None)
 
 
-def is_freed_by_switch(slot: Slot, context: RolloutContext) -> bool:
+def is_stopped_by_switch(slot: ReplicaSlot, context: RolloutContext) -> bool:
     """Return whether the pending blue-green switch will stop the slot's old tasks anyway."""
     fails = slot.new_task is not None and slot.new_task.id in context.failed
     return context.awaits_switch and not context.held and not fails
 
 
-def replaces(view: ClusterView, new_task: TaskRecord, old: TaskRecord, context: RolloutContext) -> bool:
+def has_taken_over(view: ClusterView, new_task: TaskRecord, old: TaskRecord, context: RolloutContext) -> bool:
     """Return whether the new task has taken over, so that the old one can stop."""
     if is_available(view, new_task, context.policy.monitor_s):
         return True
-    if new_task.standing is not Standing.ENDED:
+    if new_task.readiness is not TaskReadiness.ENDED:
         return False
     # An exited task serves nothing, so it only replaces one that has also exited or is unready.
-    return old.standing is Standing.ENDED or (new_task.succeeded and old.standing is Standing.UNREADY)
+    return old.readiness is TaskReadiness.ENDED or (new_task.succeeded and old.readiness is TaskReadiness.UNREADY)
 
 
-def _keeper(outdated: list[TaskRecord], context: RolloutContext) -> TaskRecord | None:
+def _old_task_to_keep(outdated: list[TaskRecord], context: RolloutContext) -> TaskRecord | None:
     """Choose the old task to keep: from the serving revision, the newest ready unevicted one, else the oldest."""
     if context.blue_green:
         outdated = [old for old in outdated if old.task.revision == context.serving] or outdated
-    ready = [old for old in outdated if old.standing is Standing.READY]
+    ready = [old for old in outdated if old.readiness is TaskReadiness.READY]
     if ready:
         return ([old for old in ready if not old.eviction_reason] or ready)[-1]
     return outdated[0] if outdated else None
 
 
-def _holder(slot: Slot, outdated: list[TaskRecord], context: RolloutContext) -> TaskRecord | None:
+def _primary_task(slot: ReplicaSlot, outdated: list[TaskRecord], context: RolloutContext) -> TaskRecord | None:
     """Return the slot's primary task, preferring a ready one. All others count as surge."""
-    keeper, new_task = _keeper(outdated, context), slot.new_task
+    keeper, new_task = _old_task_to_keep(outdated, context), slot.new_task
     if keeper is None:
         return new_task
-    serves = new_task is not None and not context.blue_green and new_task.standing is Standing.READY
-    return new_task if serves and keeper.standing is not Standing.READY else keeper
+    serves = new_task is not None and not context.blue_green and new_task.readiness is TaskReadiness.READY
+    return new_task if serves and keeper.readiness is not TaskReadiness.READY else keeper
 
 
 def _above_surge(beside: list[TaskRecord], excess: int, service: Compare) -> list[StopDecision]:
     """Stop surge tasks that exceed the limit after a scale-down, least healthy and newest first."""
-    beside = sorted(beside, key=lambda each: (each.standing, -each.task.created_at, each.id))
+    beside = sorted(beside, key=lambda each: (each.readiness, -each.task.created_at, each.id))
     reason = "held back: fewer tasks may be replaced at a time"
     return [StopDecision(each, reason, (service,)) for each in beside[: max(excess, 0)]]
 
 
-def room(slots: Collection[Slot], context: RolloutContext) -> int:
+def remaining_surge(slots: Collection[ReplicaSlot], context: RolloutContext) -> int:
     """Return how many more surge tasks may start."""
-    return context.surge - sum(len(slot) - 1 for slot in slots) + following(slots, context)
+    return context.surge - sum(len(slot) - 1 for slot in slots) + count_eviction_replacements(slots, context)
 
 
-def following(slots: Collection[Slot], context: RolloutContext) -> int:
+def count_eviction_replacements(slots: Collection[ReplicaSlot], context: RolloutContext) -> int:
     """Count the replacements in progress for evicted tasks. At most `at_once` are allowed."""
-    return sum(len(slot) > 1 and follower(slot, context) is not None for slot in slots)
+    return sum(len(slot) > 1 and find_replacement_task(slot, context) is not None for slot in slots)
 
 
-def turns(view: ClusterView, slots: Collection[Slot], context: RolloutContext, among: Collection[Slot]) -> list[Slot]:
+def next_slots_to_update(
+    view: ClusterView, slots: Collection[ReplicaSlot], context: RolloutContext, among: Collection[ReplicaSlot]
+) -> list[ReplicaSlot]:
     """Return the slots to update next, least healthy first, then by index."""
     free = context.wanted
     if not context.blue_green:
-        ready = settled(view, slots, context.policy.monitor_s + context.policy.delay_s)
+        ready = available_new_tasks(view, slots, context.policy.monitor_s + context.policy.delay_s)
         free = context.at_once + len(ready) - sum(slot.new_task is not None for slot in slots)
-    free = free - missing(slots, context) if context.stop_first else min(free, room(slots, context))
+    free = (
+        free - count_empty_slots(slots, context) if context.stop_first else min(free, remaining_surge(slots, context))
+    )
     if context.new_max is not None:
-        free = min(free, share(slots, context) - missing(slots, context))
-    waiting = sorted((slot for slot in among if not slot.updated), key=lambda slot: (slot.best.standing, slot.key))
+        free = min(free, remaining_new_slots(slots, context) - count_empty_slots(slots, context))
+    waiting = sorted(
+        (slot for slot in among if not slot.updated), key=lambda slot: (slot.best_task.readiness, slot.key)
+    )
     return waiting[: max(free, 0)]
 
 
-def share(slots: Collection[Slot], context: RolloutContext) -> int:
+def remaining_new_slots(slots: Collection[ReplicaSlot], context: RolloutContext) -> int:
     """Return how many more slots may get a task of the new revision now."""
     if context.held or context.awaits_switch:
         return 0
@@ -205,7 +213,7 @@ def share(slots: Collection[Slot], context: RolloutContext) -> int:
     return (context.wanted if context.new_max is None else context.new_max) - having
 
 
-def missing(slots: Collection[Slot], context: RolloutContext) -> int:
+def count_empty_slots(slots: Collection[ReplicaSlot], context: RolloutContext) -> int:
     """Count the desired slots that have no task."""
     return max(0, context.wanted - len(slots))
 
@@ -214,7 +222,7 @@ FAILING_RESTARTS = 3
 """Restarts without becoming ready after which a task counts as failing."""
 
 
-def settled(view: ClusterView, slots: Iterable[Slot], monitor_s: float) -> list[TaskRecord]:
+def available_new_tasks(view: ClusterView, slots: Iterable[ReplicaSlot], monitor_s: float) -> list[TaskRecord]:
     """Return the new tasks that are available or have exited successfully."""
     updated = [slot.new_task for slot in slots if slot.new_task is not None]
     return [each for each in updated if each.succeeded or is_available(view, each, monitor_s)]
@@ -222,41 +230,41 @@ def settled(view: ClusterView, slots: Iterable[Slot], monitor_s: float) -> list[
 
 def is_available(view: ClusterView, record: TaskRecord, monitor_s: float) -> bool:
     """Return whether the task has been ready for `monitor_s` without interruption, by its node's clock."""
-    if record.standing is not Standing.READY:
+    if record.readiness is not TaskReadiness.READY:
         return False
-    available_at = changed_at(view, record) + monitor_s
-    view.wake_after(available_at)
+    available_at = task_changed_at(view, record) + monitor_s
+    view.schedule_wake_up(available_at)
     return monitor_s <= 0 or view.now >= available_at
 
 
-def failure(view: ClusterView, record: TaskRecord, policy: RolloutPolicy, judged_from: float) -> str:
+def rollout_failure_reason(view: ClusterView, record: TaskRecord, policy: RolloutPolicy, judged_from: float) -> str:
     """Return why a new task counts as failed for the rollout; empty if it does not yet."""
-    if record.standing is Standing.ENDED:
-        return "" if record.succeeded else failure_reason(record)
-    if record.standing is not Standing.UNREADY:
+    if record.readiness is TaskReadiness.ENDED:
+        return "" if record.succeeded else describe_task_failure(record)
+    if record.readiness is not TaskReadiness.UNREADY:
         return ""
     begun_at = max(record.task.created_at, judged_from)
     check = record.task.template.health_check
     if is_failing(record.status):
         patient_until = begun_at + policy.patience_s + (check.start_period_s if check else 0.0)
-        view.wake_after(patient_until)
+        view.schedule_wake_up(patient_until)
         if view.now >= patient_until:
-            return failure_reason(record)
-    if is_overdue(view, record, policy, judged_from):
-        return failure_reason(record) or f"is not ready after {policy.deadline_s:g} s"
+            return describe_task_failure(record)
+    if is_readiness_overdue(view, record, policy, judged_from):
+        return describe_task_failure(record) or f"is not ready after {policy.deadline_s:g} s"
     return ""
 
 
-def is_overdue(view: ClusterView, record: TaskRecord, policy: RolloutPolicy, judged_from: float) -> bool:
+def is_readiness_overdue(view: ClusterView, record: TaskRecord, policy: RolloutPolicy, judged_from: float) -> bool:
     """Return whether an unready task has missed its readiness deadline, which restarts if it was ready before."""
-    if record.standing is not Standing.UNREADY:
+    if record.readiness is not TaskReadiness.UNREADY:
         return False
     since = max(record.task.created_at, judged_from)
     if record.status is not None and not record.status.never_served and not is_failing(record.status):
-        if is_ahead(record.status.changed_at, view.now):
+        if is_in_future(record.status.changed_at, view.now):
             return False  # it has served, but its node's clock cannot tell when it stopped
-        since = max(since, changed_at(view, record))
-    view.wake_after(since + policy.deadline_s)
+        since = max(since, task_changed_at(view, record))
+    view.schedule_wake_up(since + policy.deadline_s)
     return view.now >= since + policy.deadline_s
 
 
@@ -275,14 +283,14 @@ def is_stuck(status: TaskStatus | None) -> bool:
     return is_failing(status) or (status.phase in (Phase.PENDING, Phase.PULLING) and bool(status.message))
 
 
-def never_served(view: ClusterView, record: TaskRecord, policy: RolloutPolicy) -> bool:
+def is_stuck_since_creation(view: ClusterView, record: TaskRecord, policy: RolloutPolicy) -> bool:
     """Return whether the slot's first task has been stuck from the start, for longer than `patience_s`."""
     if record.status is None or not record.status.never_served or record.task.generation:
         return False
     return is_stuck(record.status) and view.now >= record.task.created_at + policy.patience_s
 
 
-def failure_reason(record: TaskRecord) -> str:
+def describe_task_failure(record: TaskRecord) -> str:
     """Describe why the task is not becoming ready; empty if it may just need more time."""
     status = record.status
     if status is None:

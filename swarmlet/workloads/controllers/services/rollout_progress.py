@@ -4,7 +4,8 @@
 - It fails when the share of failed new tasks exceeds the policy, or a task or the whole rollout misses its deadline.
   The policy then either rolls back to the last healthy revision or pauses. A rollback is never rolled back, and a
   paused rollout is not evaluated.
-- With `on_crash_loop: rollback`, a crash loop fails even a finished rollout within `PROBATION_S` of its start.
+- With `on_crash_loop: rollback`, a crash loop fails even a finished rollout within `CRASH_LOOP_PROBATION_S` of its
+  start.
 - Canary: the current step limits the updated slots. It is reached when they are all available, and ends after its hold
   time or on manual promotion. With `canary_analysis`, each step must also pass that, even at 100 %.
 - Blue-green: traffic stays with the old revision until every new task is available.
@@ -19,21 +20,21 @@ from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Service
-from swarmlet.model.revisions import NOBODY, REASON_CHARS_MAX, Revision, RevisionOutcome, Rollout, RolloutState
-from swarmlet.model.service.rollout import FailureAction, UpdatePolicy, surge
+from swarmlet.model.revisions import NO_REVISION, REASON_CHARS_MAX, Revision, RevisionOutcome, Rollout, RolloutState
+from swarmlet.model.service.rollout import FailureAction, UpdatePolicy, compute_max_surge
 from swarmlet.model.spec import CrashLoopAction
 from swarmlet.model.state import Versioned
-from swarmlet.model.transaction import Transaction, write
-from swarmlet.workloads.admission import Refused, Who
-from swarmlet.workloads.controllers.changes.clocks import changed_at
+from swarmlet.model.transaction import Transaction, build_write
+from swarmlet.workloads.admission import Initiator, Refused
+from swarmlet.workloads.controllers.changes.clock_skew import task_changed_at
 from swarmlet.workloads.controllers.services import revision_history, rollout
-from swarmlet.workloads.controllers.services.canary_analysis import AnalysisRun, CanaryVerdict
-from swarmlet.workloads.controllers.services.rollout import RolloutContext, failure, is_overdue
-from swarmlet.workloads.controllers.view.cluster import ClusterView, Standing, TaskRecord
-from swarmlet.workloads.controllers.view.task import Slot
+from swarmlet.workloads.controllers.services.canary_analysis import CanaryAnalysisRun, CanaryVerdict
+from swarmlet.workloads.controllers.services.rollout import RolloutContext, is_readiness_overdue, rollout_failure_reason
+from swarmlet.workloads.controllers.view.cluster import ClusterView, TaskReadiness, TaskRecord
+from swarmlet.workloads.controllers.view.task import ReplicaSlot
 
 FAILURES_SHOWN_MAX = 3
-PROBATION_S = 3600.0
+CRASH_LOOP_PROBATION_S = 3600.0
 """A revision that has worked this long is rarely the cause of a crash loop."""
 
 
@@ -45,11 +46,11 @@ class RolloutProgress(Struct):
     wanted: int
     rollout: Rollout
     """The rollout record as it will be after this pass."""
-    rolls_back: Transaction | None = None
+    rollback_transaction: Transaction | None = None
     """The rollback transaction if the rollout has failed; this pass then changes nothing else of the service."""
     message: str = ""
     """A human-readable reason why the rollout is blocked."""
-    is_proven: bool = False
+    has_available_task: bool = False
     """A task of the revision is available. A rollout to zero replicas does not prove that it works."""
 
     @classmethod
@@ -58,35 +59,37 @@ class RolloutProgress(Struct):
         stored = view.state.rollouts.get(service.value.id)
         if stored is None or stored.value.revision != service.value.revision:
             return cls(view, service, wanted, revision_history.new_rollout(view.state, service.value, view.now))
-        return cls(view, service, wanted, _after_leap(_as_declared(stored.value, service.value), view.leapt_at))
+        return cls(
+            view, service, wanted, _after_clock_jump(_as_declared(stored.value, service.value), view.clock_jumped_at)
+        )
 
     @property
-    def _goes_back(self) -> bool:
+    def _is_rolling_back(self) -> bool:
         """Whether a rollback is in progress. Once it is done, the update policy applies again."""
         return self.rollout.rollback and self.rollout.state is not RolloutState.DONE
 
     @property
     def policy(self) -> UpdatePolicy:
         """The update or rollback policy in effect, with parallelism 1 during a rolling restart."""
-        paced = self.service.value.spec.rollout.paced(self._goes_back)
+        paced = self.service.value.spec.rollout.effective_update_policy(self._is_rolling_back)
         one_by_one = self.rollout.one_by_one and self.rollout.state is not RolloutState.DONE
         return paced.model_copy(update={"parallelism": 1}) if one_by_one else paced
 
     @property
-    def _judges(self) -> bool:
+    def _can_fail(self) -> bool:
         return self.rollout.state is RolloutState.RUNNING and self.policy.failure_action is not FailureAction.CONTINUE
 
     @property
-    def _analysis(self) -> AnalysisRun | None:
+    def _analysis(self) -> CanaryAnalysisRun | None:
         """The current canary analysis; None for a service without replicas, which gets no requests."""
-        return AnalysisRun.of(self.view.state, self.service.value, self.rollout) if self.wanted else None
+        return CanaryAnalysisRun.of(self.view.state, self.service.value, self.rollout) if self.wanted else None
 
     def _canary_verdict(self) -> CanaryVerdict:
         if (analysis := self._analysis) is None:
             return CanaryVerdict()
         return analysis.verdict(node.observed for node in self.view.nodes.values() if node.observed is not None)
 
-    def context(self, slots: Collection[Slot]) -> RolloutContext:
+    def advance(self, slots: Collection[ReplicaSlot]) -> RolloutContext:
         """Advance the canary step or blue-green switch, and return the rollout's current parameters."""
         declared, is_done = self.service.value.spec.rollout, self.rollout.state is RolloutState.DONE
         # A rollback must not fall back to the revision that it undoes.
@@ -96,33 +99,35 @@ class RolloutProgress(Struct):
             revision=self.service.value.revision,
             policy=self.policy,
             wanted=self.wanted,
-            at_once=self.policy.at_once(self.wanted),
-            surge=surge(declared, self.wanted, is_rollback=self._goes_back),
+            at_once=self.policy.max_parallel_updates(self.wanted),
+            surge=compute_max_surge(declared, self.wanted, is_rollback=self._is_rolling_back),
             held=self.rollout.state is RolloutState.PAUSED,
-            blue_green=self.rollout.serving != NOBODY,
+            blue_green=self.rollout.serving != NO_REVISION,
             serving=self.rollout.serving,
-            before=None if no_way_back else revision_history.before(self.view.state, self.service.value),
+            before=None
+            if no_way_back
+            else revision_history.service_at_last_healthy(self.view.state, self.service.value),
             failed=frozenset(() if is_done else failed),
         )
         if context.held:
             self.message = f"the rollout is paused: {self.rollout.reason}".removesuffix(": ")
             return context
-        if context.blue_green and not context.switched:
-            settled = rollout.settled(self.view, slots, context.policy.monitor_s)
+        if context.blue_green and not context.has_switched_traffic:
+            settled = rollout.available_new_tasks(self.view, slots, context.policy.monitor_s)
             if len(settled) == len(slots) >= self.wanted:
                 self._change(serving=context.revision)
-                return self.context(slots)
+                return self.advance(slots)
         return self._with_canary(context, slots)
 
-    def _with_canary(self, context: RolloutContext, slots: Collection[Slot]) -> RolloutContext:
+    def _with_canary(self, context: RolloutContext, slots: Collection[ReplicaSlot]) -> RolloutContext:
         canary = self.service.value.spec.rollout.canary
         if canary is None or self.rollout.rollback or self.rollout.state is RolloutState.DONE:
             return context
         while self.rollout.step < len(canary.steps):
             percent = canary.steps[self.rollout.step]
             new_max = math.ceil(self.wanted * percent / 100)
-            settled = rollout.settled(self.view, slots, context.policy.monitor_s)
-            ready_since = [changed_at(self.view, each) for each in settled]
+            settled = rollout.available_new_tasks(self.view, slots, context.policy.monitor_s)
+            ready_since = [task_changed_at(self.view, each) for each in settled]
             if len(ready_since) < new_max:
                 if self.rollout.step_reached_at:
                     self._change(step_reached_at=0.0)
@@ -134,10 +139,10 @@ class RolloutProgress(Struct):
                     self.message = f"the rollout waits at {percent} % until it is resumed"
                 return replace(context, new_max=new_max)
             hold_until = max([self.rollout.step_reached_at, *ready_since]) + canary.hold_s
-            self.view.wake_after(hold_until)
+            self.view.schedule_wake_up(hold_until)
             if self.view.now < hold_until:
                 return replace(context, new_max=new_max)
-            if objection := self._canary_verdict().objection:
+            if objection := self._canary_verdict().blocking_reason:
                 self.message = f"the rollout waits at {percent} %: {objection}"
                 return replace(context, new_max=new_max)
             self._change(step=self.rollout.step + 1, step_reached_at=0.0, judged_from=self.view.now)
@@ -145,68 +150,71 @@ class RolloutProgress(Struct):
 
     # Failure
 
-    def judge(self, slots: Collection[Slot]) -> None:
+    def check_for_failure(self, slots: Collection[ReplicaSlot]) -> None:
         """Check for failure, and pause or roll back if needed. Call it before any task is changed."""
         if (why := self._crash_loop(slots)) and (target := self._target()) is not None:
             self._roll_back(target, why)
             return
-        if not self._judges:
+        if not self._can_fail:
             return
         declared = self.service.value.spec.rollout
         failed = [(slot.new_task, why) for slot in slots if slot.new_task is not None and (why := self._failure(slot))]
         too_many = len(failed) > self.policy.failure_ratio_max * self.wanted
-        overdue = any(is_overdue(self.view, each, declared, self.rollout.judged_from) for each, _ in failed)
+        overdue = any(is_readiness_overdue(self.view, each, declared, self.rollout.judged_from) for each, _ in failed)
         if failed and (too_many or overdue):
             shown = "; ".join(
-                f"{self.view.name_of(each.task.node)}: task {each.id} {why}"
+                f"{self.view.node_name(each.task.node)}: task {each.id} {why}"
                 for each, why in failed[:FAILURES_SHOWN_MAX]
             )
-            shown += _diagnosed(each for each, _ in failed)
+            shown += _diagnosis_suffix(each for each, _ in failed)
             what = "task" if len(failed) == 1 else "tasks"
             self._fail(f"{len(failed)} new {what} of {self.wanted} failed: {shown}")
         elif (verdict := self._canary_verdict()).has_failed:
-            self._fail(verdict.objection)
+            self._fail(verdict.blocking_reason)
 
-    def _crash_loop(self, slots: Collection[Slot]) -> str:
+    def _crash_loop(self, slots: Collection[ReplicaSlot]) -> str:
         """Return why the crash-loop policy rolls the revision back; empty if it does not."""
         is_asked = self.service.value.spec.template.restart.on_crash_loop is CrashLoopAction.ROLLBACK
         if not is_asked or self.rollout.rollback or self.rollout.state is RolloutState.PAUSED:
             return ""
         looping = [each for slot in slots if (each := slot.new_task) and each.status and each.status.crash_looping]
-        is_young = self.view.now < self.rollout.begun_at + PROBATION_S
+        is_young = self.view.now < self.rollout.begun_at + CRASH_LOOP_PROBATION_S
         if not is_young or len(looping) <= self.policy.failure_ratio_max * self.wanted:
             return ""
-        first = f"{self.view.name_of(looping[0].task.node)}: task {looping[0].id} {rollout.failure_reason(looping[0])}"
-        first += _diagnosed(looping)
+        first = (
+            f"{self.view.node_name(looping[0].task.node)}: "
+            f"task {looping[0].id} {rollout.describe_task_failure(looping[0])}"
+        )
+        first += _diagnosis_suffix(looping)
         return f"{len(looping)} of {self.wanted} tasks are in a crash loop (on_crash_loop: rollback): {first}"
 
-    def _failure(self, slot: Slot) -> str:
+    def _failure(self, slot: ReplicaSlot) -> str:
         new_task, declared = slot.new_task, self.service.value.spec.rollout
         assert new_task is not None
-        if new_task.succeeded and any(old.standing is Standing.READY for old in slot.outdated):
+        if new_task.succeeded and any(old.readiness is TaskReadiness.READY for old in slot.outdated):
             patient_until = max(new_task.task.created_at, self.rollout.judged_from) + declared.patience_s
-            self.view.wake_after(patient_until)
+            self.view.schedule_wake_up(patient_until)
             if self.view.now >= patient_until:
                 return "has ended, where the one that it was to replace serves"
-        return failure(self.view, new_task, declared, self.rollout.judged_from)
+        return rollout_failure_reason(self.view, new_task, declared, self.rollout.judged_from)
 
-    def judge_waiting(self, why: str) -> None:
+    def fail_if_stalled(self, why: str) -> None:
         """Fail a blocked rollout that has made no progress for a task's whole deadline."""
         nodes = self.view.up_nodes()
-        if not self._judges or any(node.observed is None or node.observed.facts is None for node in nodes):
+        if not self._can_fail or any(node.observed is None or node.observed.facts is None for node in nodes):
             return  # a node that has not reported yet may have capacity
         timestamps = [self.rollout.begun_at, self.rollout.judged_from, self.rollout.step_reached_at]
         for each in self.view.tasks_of(self.service.value.id):
-            timestamps += [each.task.stopped_at, changed_at(self.view, each)]
+            timestamps += [each.task.stopped_at, task_changed_at(self.view, each)]
         deadline_s = self.service.value.spec.rollout.deadline_s
         stalled_at = max(timestamps) + self.policy.monitor_s + self.policy.delay_s + deadline_s
-        self.view.wake_after(stalled_at)
+        self.view.schedule_wake_up(stalled_at)
         if self.view.now >= stalled_at and (self._target() or self.policy.failure_action is FailureAction.PAUSE):
             self._fail(f"nothing has moved for {deadline_s:g} s: {why}")
 
-    def give_up(self, why: str) -> None:
+    def fail_permanently(self, why: str) -> None:
         """Fail the rollout because a dependency can never be met, unless its policy is to continue."""
-        if self._judges:
+        if self._can_fail:
             self._fail(why)
 
     def _fail(self, why: str) -> None:
@@ -221,12 +229,12 @@ class RolloutProgress(Struct):
     def _target(self) -> Revision | None:
         """Return the revision to roll back to."""
         service = self.service.value
-        return self.view.state.last_healthy(service.id, service.revision)
+        return self.view.state.last_healthy_revision(service.id, service.revision)
 
     def _roll_back(self, target: Revision, why: str) -> None:
         try:
-            self.rolls_back = revision_history.going_back(
-                self.view.state, self.service, target.number, self.view.now, why, Who.CLUSTER, keep_replicas=False
+            self.rollback_transaction = revision_history.build_rollback(
+                self.view.state, self.service, target.number, self.view.now, why, Initiator.CLUSTER, keep_replicas=False
             )
         except Refused as refused:
             reason = f"it can't go back to revision {target.number}, {refused}; it has failed: {why}"
@@ -236,13 +244,13 @@ class RolloutProgress(Struct):
 
     # Completion and persistence
 
-    def finish(self, slots: Collection[Slot], context: RolloutContext) -> None:
+    def mark_done_if_complete(self, slots: Collection[ReplicaSlot], context: RolloutContext) -> None:
         """Mark the rollout as done if every slot holds only an available new task."""
-        settled = rollout.settled(self.view, slots, context.policy.monitor_s)
-        self.is_proven = bool(settled)
+        settled = rollout.available_new_tasks(self.view, slots, context.policy.monitor_s)
+        self.has_available_task = bool(settled)
         is_complete = len(settled) == len(slots) >= self.wanted and not any(slot.outdated for slot in slots)
         if self.rollout.state is not RolloutState.DONE and is_complete and self._analysis is None:
-            self._change(state=RolloutState.DONE, serving=NOBODY)
+            self._change(state=RolloutState.DONE, serving=NO_REVISION)
             self.message = ""
 
     def _change(self, **changes: object) -> None:
@@ -272,46 +280,46 @@ class RolloutProgress(Struct):
     def describe(self) -> str:
         """Describe the rollout's state for the event stream."""
         what = f"the rollout of revision {self.rollout.number}"
-        if self.rolls_back is not None:
+        if self.rollback_transaction is not None:
             return f"{self.service.value.id}: {what} has failed and is taken back"
         return f"{self.service.value.id}: {what} is {self.rollout.state}"
 
-    def step(self) -> Transaction | None:
+    def to_transaction(self) -> Transaction | None:
         """Return the transaction that stores the rollout's changes, or None if there are none."""
-        if self.rolls_back is not None:
-            return self.rolls_back
+        if self.rollback_transaction is not None:
+            return self.rollback_transaction
         state, service = self.view.state, self.service.value
         stored = state.rollouts.get(service.id)
         step = Transaction((self.service.compare,), ())
-        is_healthy = self.rollout.state is RolloutState.DONE and self.is_proven
+        is_healthy = self.rollout.state is RolloutState.DONE and self.has_available_task
         if stored is None or stored.value.number != self.rollout.number:
             outcome = RevisionOutcome.HEALTHY if is_healthy else RevisionOutcome.ROLLING
-            return step.plus(revision_history.begin(state, service, self.rollout, outcome))
+            return step.merge(revision_history.record_rollout_start(state, service, self.rollout, outcome))
         if self.rollout != stored.value:
-            step = step.plus(write(self.rollout, stored))
+            step = step.merge(build_write(self.rollout, stored))
         changes: dict[str, object] = {"spec": service.spec, "image_digests": self._image_digests()}
-        history = revision_history.history_of(state, service.id)
+        history = revision_history.revisions_of(state, service.id)
         recorded = history.get(self.rollout.number)
         if is_healthy and recorded is not None and recorded.value.outcome is not RevisionOutcome.HEALTHY:
-            changes["baseline"] = revision_history.baseline(state, service, self.view.now)
+            changes["baseline"] = revision_history.capture_baseline(state, service, self.view.now)
             changes["outcome"] = RevisionOutcome.HEALTHY
-        step = step.plus(revision_history.noted(history, self.rollout.number, changes))
+        step = step.merge(revision_history.update_revision(history, self.rollout.number, changes))
         return step if step.operations else None
 
 
-def _diagnosed(failed: Iterable[TaskRecord]) -> str:
+def _diagnosis_suffix(failed: Iterable[TaskRecord]) -> str:
     """Return a message suffix with the failure cause that a node diagnosed, if any."""
     return next((f"; {each.status.verdict}" for each in failed if each.status and each.status.verdict), "")
 
 
 def _as_declared(rollout: Rollout, service: Service) -> Rollout:
     """Continue an unswitched blue-green rollout as a normal one if the service is no longer blue-green."""
-    if service.spec.rollout.blue_green or rollout.serving in (NOBODY, rollout.revision):
+    if service.spec.rollout.blue_green or rollout.serving in (NO_REVISION, rollout.revision):
         return rollout
-    return rollout.model_copy(update={"serving": NOBODY})
+    return rollout.model_copy(update={"serving": NO_REVISION})
 
 
-def _after_leap(rollout: Rollout, leapt_at: float) -> Rollout:
+def _after_clock_jump(rollout: Rollout, leapt_at: float) -> Rollout:
     """Restart deadlines and the canary hold after a clock jump. This is stored for the next leader."""
     if rollout.state is not RolloutState.RUNNING or leapt_at <= max(rollout.begun_at, rollout.judged_from):
         return rollout

@@ -10,42 +10,46 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from swarmlet.model.bonds import as_stored
 from swarmlet.model.frozen import decode
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName, service_id
 from swarmlet.model.objects import ASLEEP, SERVICES, STACKS, Service, Stack
-from swarmlet.model.releases.features import at_level
+from swarmlet.model.releases.features import downgrade_to_level
+from swarmlet.model.revision_links import link_service_revisions
 from swarmlet.model.service.job import JOBS
 from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.model.state import ClusterState, Versioned
 from swarmlet.model.transaction import Compare, Delete, Operation, Put, Transaction, put
 from swarmlet.workloads.admission import (
-    NOTHING_KNOWN,
+    EMPTY_ADMISSION_CONTEXT,
     AdmissionContext,
     AdmissionRefusal,
     DesiredChange,
+    Initiator,
     Refused,
-    Who,
-    admitted,
+    admit_change,
 )
-from swarmlet.workloads.admission.refusals import known_service, known_stack
+from swarmlet.workloads.admission.refusals import require_service, require_stack
 from swarmlet.workloads.controllers import dependencies
-from swarmlet.workloads.controllers.jobs import begin as jobs
-from swarmlet.workloads.controllers.scaling.autoscale import kept_replicas
+from swarmlet.workloads.controllers.jobs import triggers as jobs
+from swarmlet.workloads.controllers.scaling.autoscale import replicas_after_deploy
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.view import pods
 
 
-def deploy(
-    state: ClusterState, spec: StackSpec, now: float, context: AdmissionContext = NOTHING_KNOWN, salt: str = ""
+def build_deploy(
+    state: ClusterState,
+    spec: StackSpec,
+    now: float,
+    context: AdmissionContext = EMPTY_ADMISSION_CONTEXT,
+    salt: str = "",
 ) -> Transaction:
     """Return the transaction that deploys a stack. `salt` is a random value for new revisions. Raises `Refused`."""
     name = StackName(spec.name)
-    admission = admitted(state, DesiredChange.of_stack(spec), Who.PERSON, context, now)
-    lowered = {id_: at_level(each, state.level) for id_, each in admission.change.services.items()}
+    admission = admit_change(state, DesiredChange.of_stack(spec), Initiator.PERSON, context, now)
+    lowered = {id_: downgrade_to_level(each, state.level) for id_, each in admission.change.services.items()}
     salted = {each.name: _salted(state, id_, each, salt) for id_, each in lowered.items()}
-    spec = as_stored(at_level(spec.model_copy(update={"services": salted}), state.level))
-    before = services_of(state, name)
+    spec = link_service_revisions(downgrade_to_level(spec.model_copy(update={"services": salted}), state.level))
+    before = services_of_stack(state, name)
     wanted = (_wanted(name, each, before) for _, each in sorted(spec.services.items()))
     after = {each.id: each for each in wanted}
     changed = [each for each in after.values() if each.id not in before or before[each.id].value != each]
@@ -60,8 +64,11 @@ def deploy(
         operations.append(put(stack.key, stack))
     reason = f"deploy {name}: {len(changed)} services changed, {len(removed)} removed"
     deployed = Transaction(admission.compares, (*operations, *admission.operations), reason=reason)
-    for step in (*dependencies.run_again(state, after.values(), now), *jobs.again(state, after.values())):
-        deployed = deployed.plus(step)
+    for step in (
+        *dependencies.rerun_failed_init_services(state, after.values(), now),
+        *jobs.rerun_failed_jobs(state, after.values()),
+    ):
+        deployed = deployed.merge(step)
     return deployed
 
 
@@ -82,14 +89,16 @@ def _declared(template: TaskTemplate) -> TaskTemplate:
 def _wanted(stack: StackName, wanted: ServiceSpec, before: Mapping[ServiceId, Versioned[Service]]) -> Service:
     id_ = service_id(stack, wanted.name)
     stored = before.get(id_)
-    replicas = kept_replicas(wanted, stored.value.spec if stored else None)
+    replicas = replicas_after_deploy(wanted, stored.value.spec if stored else None)
     spec = wanted.model_copy(update={"replicas": replicas})
     return Service(id=id_, stack=stack, spec=spec, revision=spec.template.revision())
 
 
-def revisions_after(state: ClusterState, stack: StackName, deployed: Transaction) -> dict[ServiceId, RevisionHash]:
+def revisions_after_deploy(
+    state: ClusterState, stack: StackName, deployed: Transaction
+) -> dict[ServiceId, RevisionHash]:
     """Return each service's revision after the deploy transaction, which must be based on `state`."""
-    revisions = {id_: each.value.revision for id_, each in services_of(state, stack).items()}
+    revisions = {id_: each.value.revision for id_, each in services_of_stack(state, stack).items()}
     for operation in deployed.operations:
         if operation.key.startswith(SERVICES):
             id_ = ServiceId(operation.key.removeprefix(SERVICES))
@@ -99,12 +108,12 @@ def revisions_after(state: ClusterState, stack: StackName, deployed: Transaction
     return dict(sorted(revisions.items()))
 
 
-def remove(state: ClusterState, stack: StackName) -> Transaction:
+def build_stack_removal(state: ClusterState, stack: StackName) -> Transaction:
     """Return the transaction that deletes a stack and its services; their tasks stop later. Raises `Refused`."""
-    services = services_of(state, stack)
+    services = services_of_stack(state, stack)
     if not services:
-        known_stack(state, stack)
-    compares = admitted(state, DesiredChange(declares=stack)).compares
+        require_stack(state, stack)
+    compares = admit_change(state, DesiredChange(deployed_stack=stack)).compares
     operations: list[Operation] = [Delete(SERVICES + id_) for id_ in services]
     # A redeployed job starts fresh, as if it had never run.
     operations += [Delete(JOBS + id_) for id_ in services if id_ in state.jobs]
@@ -112,13 +121,13 @@ def remove(state: ClusterState, stack: StackName) -> Transaction:
     return Transaction(compares, tuple(operations), reason=f"remove {stack}")
 
 
-def scale(state: ClusterState, service: ServiceId, replicas: int, now: float = math.inf) -> Transaction:
+def build_scale(state: ClusterState, service: ServiceId, replicas: int, now: float = math.inf) -> Transaction:
     """Return the transaction that sets the replica count of a service and its pod's members. Raises `Refused`."""
-    stored = known_service(state, service).value
+    stored = require_service(state, service).value
     before = stored.spec.replicas
-    pod_members = pods.members(state).get((stored.stack, stored.spec.template.pod), [stored])
+    pod_members = pods.services_by_pod(state).get((stored.stack, stored.spec.template.pod), [stored])
     wanted = {each.id: each.spec.model_copy(update={"replicas": replicas}) for each in pod_members}
-    admission = admitted(state, DesiredChange(wanted, scales=service), now=now)
+    admission = admit_change(state, DesiredChange(wanted, scales=service), now=now)
     woken = tuple(Delete(ASLEEP + each.id) for each in pod_members if each.id in state.asleep)
     if replicas == before:
         return Transaction(admission.compares, woken, reason=f"scale {service}: it has {replicas} replicas already")
@@ -127,10 +136,10 @@ def scale(state: ClusterState, service: ServiceId, replicas: int, now: float = m
     return Transaction(admission.compares, operations, reason=f"scale {service} from {before} to {replicas}")
 
 
-def restart(state: ClusterState, service: ServiceId, salt: str) -> Transaction:
+def build_restart(state: ClusterState, service: ServiceId, salt: str) -> Transaction:
     """Return the transaction that replaces all tasks of a service by changing its `salt`. Raises `Refused`."""
-    current = known_service(state, service).value
-    before = services_of(state, current.stack)
+    current = require_service(state, service).value
+    before = services_of_stack(state, current.stack)
     specs = {each.value.spec.name: each.value.spec for each in before.values()}
     template = current.spec.template.model_copy(update={"salt": salt})
     specs[current.spec.name] = current.spec.model_copy(update={"template": template})
@@ -138,9 +147,9 @@ def restart(state: ClusterState, service: ServiceId, salt: str) -> Transaction:
     return replace(revised, reason=f"restart {service}")
 
 
-def rolling_restart(state: ClusterState, service: ServiceId, salt: str, now: float) -> Transaction:
+def build_rolling_restart(state: ClusterState, service: ServiceId, salt: str, now: float) -> Transaction:
     """Return the transaction that restarts a service's tasks one at a time. Raises `Refused`."""
-    change = restart(state, service, salt)
+    change = build_restart(state, service, salt)
     written = change.written()[SERVICES + service]
     assert written is not None
     after = decode(Service, written)
@@ -148,33 +157,34 @@ def rolling_restart(state: ClusterState, service: ServiceId, salt: str, now: flo
         message = f"'{service}' is blue-green, which switches all tasks at once: restart it without --rolling"
         raise Refused(AdmissionRefusal("not-rolling", SERVICES + service, message))
     rollout = revision_history.new_rollout(state, after, now, one_by_one=True)
-    return change.plus(revision_history.begin(state, after, rollout))
+    return change.merge(revision_history.record_rollout_start(state, after, rollout))
 
 
-def with_value(state: ClusterState, stack: StackName, secret: str, value: str) -> Transaction:
+def build_secret_rollout(state: ClusterState, stack: StackName, secret: str, value: str) -> Transaction:
     """Return the transaction that points the stack's mounts of a secret at a new value id. Raises `Refused`."""
     specs = {
         spec.name: spec.with_files(
-            file.referring(file.source, value) if file.secret_id == secret else file for file in spec.template.files
+            file.with_secret_reference(file.source, value) if file.secret_id == secret else file
+            for file in spec.template.files
         )
-        for spec in (each.value.spec for each in services_of(state, stack).values())
+        for spec in (each.value.spec for each in services_of_stack(state, stack).values())
     }
     return _revised(state, StackSpec(name=stack, services=specs), DesiredChange(rotates_to=value))
 
 
 def _revised(state: ClusterState, spec: StackSpec, why: DesiredChange) -> Transaction:
     """Write new revisions of the changed services and of those bound to them."""
-    before, stack = services_of(state, StackName(spec.name)), as_stored(spec)
+    before, stack = services_of_stack(state, StackName(spec.name)), link_service_revisions(spec)
     wanted = {id_: stack.services[each.value.spec.name] for id_, each in before.items()}
     wanted = {id_: each for id_, each in wanted.items() if each != before[id_].value.spec}
     changed = [
         before[id_].value.model_copy(update={"spec": spec, "revision": spec.template.revision()})
-        for id_, spec in admitted(state, replace(why, services=wanted)).change.services.items()
+        for id_, spec in admit_change(state, replace(why, services=wanted)).change.services.items()
     ]
     compares = tuple(Compare(SERVICES + id_, each.revision) for id_, each in before.items())
     return Transaction(compares, tuple(put(each.key, each) for each in changed))
 
 
-def services_of(state: ClusterState, stack: StackName) -> dict[ServiceId, Versioned[Service]]:
+def services_of_stack(state: ClusterState, stack: StackName) -> dict[ServiceId, Versioned[Service]]:
     """Return the stack's stored services, ordered by id."""
     return {id_: each for id_, each in sorted(state.services.items()) if each.value.stack == stack}

@@ -15,16 +15,16 @@ from msgspec.structs import replace
 
 from swarmlet.model.frozen import decode
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
-from swarmlet.model.objects import SERVICES, TASKS, Desired, NodeStatus, Service, Task
+from swarmlet.model.objects import SERVICES, TASKS, DesiredTaskState, NodeStatus, Service, Task
 from swarmlet.model.observed import Health, Liveness, ObservedNode, ObservedState, Phase, ServiceProblem, TaskStatus
 from swarmlet.model.revisions import ROLLOUTS, Rollout
 from swarmlet.model.service.job import RunState, TaskOutcome
-from swarmlet.model.spec import Mode
+from swarmlet.model.spec import ServiceMode
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Put, Transaction
 from swarmlet.workloads.controllers.dependencies import deployed_run, init_services
-from swarmlet.workloads.controllers.isolation import isolated
-from swarmlet.workloads.controllers.outcome import Outcome, Situation
+from swarmlet.workloads.controllers.isolation import run_with_fault_isolation
+from swarmlet.workloads.controllers.outcome import ReconcileInput, ReconcileResult
 from swarmlet.workloads.controllers.reconcile import reconcile
 
 PASSES_MAX = 500
@@ -68,26 +68,26 @@ class DryRun(Struct):
         found = self.after.tasks.get(task)
         if before is None and found is not None:
             self.created[task] = found.value
-        elif before is not None and before.desired is Desired.RUN and task in self.before.tasks:
+        elif before is not None and before.desired is DesiredTaskState.RUN and task in self.before.tasks:
             if found is None:
                 self.stopped[task] = before
-            elif found.value.desired is Desired.STOP:
+            elif found.value.desired is DesiredTaskState.STOP:
                 self.stopped[task] = found.value
 
     @property
-    def moved(self) -> dict[TaskId, Task]:
+    def changed_tasks(self) -> dict[TaskId, Task]:
         """All tasks that were created or stopped."""
         return self.created | self.stopped
 
     @property
-    def staying(self) -> dict[TaskId, Task]:
+    def surviving_tasks(self) -> dict[TaskId, Task]:
         """The created tasks that still run at the end or completed a job; a rollout may stop others again."""
         found = [self.after.tasks[task].value for task in self.created if task in self.after.tasks]
         done = TaskOutcome.SUCCEEDED
-        return {each.id: each for each in found if each.desired is Desired.RUN or each.outcome is done}
+        return {each.id: each for each in found if each.desired is DesiredTaskState.RUN or each.outcome is done}
 
 
-def simulate(
+def simulate_deploy(
     state: ClusterState,
     observed: ObservedState,
     transaction: Transaction | None,
@@ -102,7 +102,7 @@ def simulate(
     end = now + HORIZON_S
     for played.passes in range(1, PASSES_MAX + 1):
         outcome = _reconcile(played.after, observed, now, voters)
-        failed = _taken_back(played, outcome.transactions, watched)
+        failed = _rollback_problems(played, outcome.transactions, watched)
         if failed:
             played.problems = {**played.problems, **failed}
             break
@@ -110,10 +110,10 @@ def simulate(
             played.apply(each)
         played.problems = outcome.problems
         jobs = {id_ for id_, each in played.after.services.items() if each.value.spec.job is not None}
-        imagined = obey(played.after, observed, jobs | init_services(played.after), now)
+        imagined = simulate_node_convergence(played.after, observed, jobs | init_services(played.after), now)
         is_quiet = not outcome.transactions and imagined == observed
         observed = imagined
-        played.settled = is_quiet and all(_as_declared(played, service) for service in watched)
+        played.settled = is_quiet and all(_has_converged(played, service) for service in watched)
         if played.settled:
             break
         if not is_quiet:
@@ -127,13 +127,13 @@ def simulate(
     return played
 
 
-def _reconcile(state: ClusterState, observed: ObservedState, now: float, voters: Collection[NodeId]) -> Outcome:
+def _reconcile(state: ClusterState, observed: ObservedState, now: float, voters: Collection[NodeId]) -> ReconcileResult:
     down = frozenset(id_ for id_, node in state.nodes.items() if node.value.status is NodeStatus.DOWN)
-    situation = Situation(state, observed, now, gone=down, voters=frozenset(voters))
-    return isolated(lambda aside: reconcile(replace(situation, aside=aside)))
+    situation = ReconcileInput(state, observed, now, gone=down, voters=frozenset(voters))
+    return run_with_fault_isolation(lambda aside: reconcile(replace(situation, aside=aside)))
 
 
-def _taken_back(
+def _rollback_problems(
     played: DryRun, transactions: Iterable[Transaction], watched: Collection[ServiceId]
 ) -> dict[ServiceId, ServiceProblem]:
     """Return a problem for each watched service that the transactions would roll back."""
@@ -150,10 +150,10 @@ def _taken_back(
     return failed
 
 
-def _as_declared(played: DryRun, service: ServiceId) -> bool:
+def _has_converged(played: DryRun, service: ServiceId) -> bool:
     """Return whether the service has exactly its desired tasks; for a global one, whether it has no problem."""
     found = played.after.services.get(service)
-    running = [each.value for each in played.after.tasks_of(service) if each.value.desired is Desired.RUN]
+    running = [each.value for each in played.after.tasks_of(service) if each.value.desired is DesiredTaskState.RUN]
     if found is None:
         return not running
     spec = found.value.spec
@@ -162,19 +162,23 @@ def _as_declared(played: DryRun, service: ServiceId) -> bool:
         return bool(spec.job.schedule) or (run is not None and run.state is RunState.SUCCEEDED)
     is_complete = (
         service not in played.problems
-        if spec.mode is Mode.GLOBAL
-        else len(running) == played.after.replicas_of(found.value)
+        if spec.mode is ServiceMode.GLOBAL
+        else len(running) == played.after.desired_replicas_of(found.value)
     )
     return is_complete and all(task.revision == found.value.revision for task in running)
 
 
-def obey(state: ClusterState, observed: ObservedState, completing: Collection[ServiceId], now: float) -> ObservedState:
+def simulate_node_convergence(
+    state: ClusterState, observed: ObservedState, completing: Collection[ServiceId], now: float
+) -> ObservedState:
     """Simulate the observed state after all live nodes have converged. Tasks of `completing` services exit with 0."""
-    nodes = {id_: _obeyed(node, state.tasks_on(id_), completing, now) for id_, node in observed.nodes.items()}
+    nodes = {id_: _converged_node(node, state.tasks_on(id_), completing, now) for id_, node in observed.nodes.items()}
     return replace(observed, nodes=nodes)
 
 
-def _obeyed(node: ObservedNode, tasks: list[Task], completing: Collection[ServiceId], now: float) -> ObservedNode:
+def _converged_node(
+    node: ObservedNode, tasks: list[Task], completing: Collection[ServiceId], now: float
+) -> ObservedNode:
     if node.liveness is not Liveness.ALIVE:
         return node
     statuses: Mapping[TaskId, TaskStatus] = {
@@ -185,7 +189,7 @@ def _obeyed(node: ObservedNode, tasks: list[Task], completing: Collection[Servic
 
 def _status(task: Task, known: TaskStatus | None, completes: bool, now: float) -> TaskStatus:
     phase, health, code = Phase.RUNNING, Health.HEALTHY, None
-    if task.desired is Desired.STOP:
+    if task.desired is DesiredTaskState.STOP:
         phase, health = Phase.STOPPED, Health.UNKNOWN
     elif known is not None and known.phase is Phase.EXITED:
         return known

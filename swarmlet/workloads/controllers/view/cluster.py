@@ -10,20 +10,31 @@ from msgspec.structs import replace
 
 from swarmlet.model.exclusive import Leases
 from swarmlet.model.ids import NodeId, ServiceId
-from swarmlet.model.objects import Desired, NodeStatus, Service, Task
+from swarmlet.model.objects import DesiredTaskState, NodeStatus, Service, Task
 from swarmlet.model.observed import Liveness, ObservedNode, ObservedState
 from swarmlet.model.service.job import RunId
-from swarmlet.model.spec import Mode
+from swarmlet.model.spec import ServiceMode
 from swarmlet.model.state import ClusterState, Versioned
-from swarmlet.workloads.controllers.isolation import ServiceFault, deciding_on
+from swarmlet.workloads.controllers.isolation import ServiceFault, attribute_faults_to
 from swarmlet.workloads.controllers.nodes.data_locations import DataLocations
-from swarmlet.workloads.controllers.nodes.eligibility import Eligibility, why_evicted
-from swarmlet.workloads.controllers.nodes.records import NodeRecord, node_account, node_records, unseen_until
-from swarmlet.workloads.controllers.outcome import ControllerSettings, Situation
-from swarmlet.workloads.controllers.view.pods import PodTasks, held_by_data, key_of, sharing_with, stand_together
-from swarmlet.workloads.controllers.view.task import Standing, TaskRecord, standing_of
+from swarmlet.workloads.controllers.nodes.eligibility import Eligibility, find_eviction_reason
+from swarmlet.workloads.controllers.nodes.records import (
+    NodeRecord,
+    build_node_account,
+    node_records,
+    unseen_grace_deadline,
+)
+from swarmlet.workloads.controllers.outcome import ControllerSettings, ReconcileInput
+from swarmlet.workloads.controllers.view.pods import (
+    PodTasks,
+    group_pod_tasks,
+    pod_key_of,
+    services_pinned_by_data,
+    with_pod_partners,
+)
+from swarmlet.workloads.controllers.view.task import TaskReadiness, TaskRecord, classify_readiness
 
-__all__ = ["ClusterView", "Standing", "TaskRecord"]
+__all__ = ["ClusterView", "TaskReadiness", "TaskRecord"]
 
 
 NO_RUN = RunId("")
@@ -40,14 +51,14 @@ class ClusterView(Struct):
     eligibility: Eligibility
     aside: frozenset[ServiceId] = frozenset()
     """Quarantined services, which this pass leaves unchanged (see `isolation`)."""
-    leapt_at: float = 0.0
-    """The time after the last clock jump, as in `Situation`."""
+    clock_jumped_at: float = 0.0
+    """The time after the last clock jump, as in `ReconcileInput`."""
     tasks: dict[ServiceId, list[TaskRecord]] = field(default_factory=dict)
     """Each service's tasks, oldest first."""
     run_tasks: dict[RunId, list[TaskRecord]] = field(default_factory=dict)
     """Each job run's tasks, oldest first."""
     pods: PodTasks = field(default_factory=PodTasks)
-    alarms: dict[ServiceId | None, float] = field(default_factory=dict)
+    wake_times: dict[ServiceId | None, float] = field(default_factory=dict)
     """When each service must next be reconciled. The key None applies to all services."""
     unfinished_drains: frozenset[NodeId] = frozenset()
     """Draining nodes that still run non-global tasks."""
@@ -62,27 +73,31 @@ class ClusterView(Struct):
     """Each job's runs that have tasks."""
 
     @classmethod
-    def of(cls, situation: Situation) -> "ClusterView":
+    def of(cls, situation: ReconcileInput) -> "ClusterView":
         """Build the view from a pass's inputs and set the node-related timers."""
         state, observed, now, since = situation.state, situation.observed, situation.now, situation.listening_since
-        nodes, aside = node_records(situation), sharing_with(state, situation.aside)
+        nodes, aside = node_records(situation), with_pod_partners(state, situation.aside)
         voters, level = situation.voters, state.level
-        scheduled = {id_: node_account(each.node, each.observed, voters, now, level) for id_, each in nodes.items()}
-        view = cls(now, situation.settings, state, nodes, voters, Eligibility(scheduled, held_by_data(state)), aside)
-        view.node_names, view.leapt_at = _names(nodes), situation.leapt_at
-        view.refresh({task.value.service for task in state.tasks.values()}, observed, situation.leases)
-        view.pods = stand_together(state, view.tasks, aside)
-        view.unfinished_drains = frozenset(view.drained_from())
+        scheduled = {
+            id_: build_node_account(each.node, each.observed, voters, now, level) for id_, each in nodes.items()
+        }
+        view = cls(
+            now, situation.settings, state, nodes, voters, Eligibility(scheduled, services_pinned_by_data(state)), aside
+        )
+        view.node_names, view.clock_jumped_at = _names(nodes), situation.clock_jumped_at
+        view.refresh_tasks({task.value.service for task in state.tasks.values()}, observed, situation.leases)
+        view.pods = group_pod_tasks(state, view.tasks, aside)
+        view.unfinished_drains = frozenset(view.nodes_still_draining())
         for each in (each for siblings in view.tasks.values() for each in siblings if each.lease_end):
             if each.node is not None and each.node.node.status is NodeStatus.LEFT:
-                view.wake_after(each.lease_end)
+                view.schedule_wake_up(each.lease_end)
         for record in nodes.values():
             if record.node.drain is not None and record.node.drain.deadline is not None:
-                view.wake_after(record.node.drain.deadline)
+                view.schedule_wake_up(record.node.drain.deadline)
             if record.node.status is NodeStatus.LEFT:
-                view.wake_after(record.node.status_since + situation.settings.agent_grace_s)
+                view.schedule_wake_up(record.node.status_since + situation.settings.agent_grace_s)
             if since is not None and record.is_up and record.observed is None:
-                view.wake_after(unseen_until(record.node, since, situation.settings))
+                view.schedule_wake_up(unseen_grace_deadline(record.node, since, situation.settings))
         return view
 
     @property
@@ -90,7 +105,7 @@ class ClusterView(Struct):
         """The records of which nodes hold the replicas' data."""
         return DataLocations(self.state, self.nodes)
 
-    def refresh(self, services: Iterable[ServiceId], observed: ObservedState, leases: Leases) -> None:
+    def refresh_tasks(self, services: Iterable[ServiceId], observed: ObservedState, leases: Leases) -> None:
         """Rebuild the task records of these services. Pod membership must be recomputed afterwards."""
         for id_ in sorted(services):
             for run in self._runs.pop(id_, ()):
@@ -98,13 +113,13 @@ class ClusterView(Struct):
             self.tasks.pop(id_, None)
             by_run: dict[RunId, list[TaskRecord]] = defaultdict(list)
             for task in self.state.all_tasks_of(id_):
-                by_run[task.value.run].append(self._seen(task, observed, leases))
+                by_run[task.value.run].append(self._task_record(task, observed, leases))
             for siblings in by_run.values():
                 siblings.sort(key=lambda each: (each.task.created_at, each.id))
             records = [each for siblings in by_run.values() for each in siblings]
             for kind, applies in (
                 (self.lacking_images, any(each.status and each.status.lacks_image for each in records)),
-                (self.in_pods, any(key_of(each.task) for each in records)),
+                (self.in_pods, any(pod_key_of(each.task) for each in records)),
             ):
                 (kind.add if applies else kind.discard)(id_)
             if NO_RUN in by_run:
@@ -113,66 +128,69 @@ class ClusterView(Struct):
                 self.run_tasks |= by_run
                 self._runs[id_] = set(by_run)
 
-    def _seen(self, versioned: Versioned[Task], observed: ObservedState, leases: Leases) -> TaskRecord:
+    def _task_record(self, versioned: Versioned[Task], observed: ObservedState, leases: Leases) -> TaskRecord:
         task, record = versioned.value, self.nodes.get(versioned.value.node)
         status = observed.status(task.node, task.id)
         stored = self.state.services.get(task.service)
         service = stored.value if stored else None
-        end = leases.end_of(task.id) if task.template.exclusive else 0.0
-        standing, eviction_reason = standing_of(task, record, status, end <= self.now), ""
+        end = leases.expiry_of(task.id) if task.template.exclusive else 0.0
+        standing, eviction_reason = classify_readiness(task, record, status, end <= self.now), ""
         # An exited task is not evicted: that would repeat its work elsewhere.
-        if standing is not Standing.ENDED and task.service not in self.aside:
+        if standing is not TaskReadiness.ENDED and task.service not in self.aside:
             try:
-                eviction_reason = why_evicted(task, record, service, self.eligibility, self.now)
+                eviction_reason = find_eviction_reason(task, record, service, self.eligibility, self.now)
                 if not eviction_reason and service is not None:
-                    stranded = self.eligibility.why_stranded(task, service.spec, status)
+                    stranded = self.eligibility.cannot_start_reason(task, service.spec, status)
                     eviction_reason = stranded if stranded and not self.data.hold(service, task) else ""
             except Exception as error:
                 raise ServiceFault(task.service, error) from error
-        over = task.desired is Desired.STOP and end <= self.now
+        over = task.desired is DesiredTaskState.STOP and end <= self.now
         return TaskRecord(task, versioned, status, standing, record, eviction_reason, end, over)
 
-    def hear_of(self, nodes: Mapping[NodeId, ObservedNode]) -> None:
+    def update_observed_nodes(self, nodes: Mapping[NodeId, ObservedNode]) -> None:
         """Update the nodes' observed state. Of their facts, only images and volumes may have changed."""
         records = {id_: replace(self.nodes[id_], observed=node) for id_, node in nodes.items() if id_ in self.nodes}
         self.nodes = {**self.nodes, **records}
         level = self.state.level
         self.eligibility.update_caches(
-            {id_: node_account(each.node, each.observed, self.voters, self.now, level) for id_, each in records.items()}
+            {
+                id_: build_node_account(each.node, each.observed, self.voters, self.now, level)
+                for id_, each in records.items()
+            }
         )
 
-    def drained_from(self) -> Iterator[NodeId]:
+    def nodes_still_draining(self) -> Iterator[NodeId]:
         """Yield the draining nodes that still run non-global tasks, possibly repeatedly."""
         drained = {id_ for id_, record in self.nodes.items() if record.node.drain is not None}
         for tasks in (*self.tasks.values(), *self.run_tasks.values()) if drained else ():
             stored = self.state.services.get(tasks[0].task.service)
-            if stored is None or stored.value.spec.mode is not Mode.GLOBAL:
+            if stored is None or stored.value.spec.mode is not ServiceMode.GLOBAL:
                 for each in tasks:
-                    is_there = each.task.node in drained and each.standing is not Standing.ENDED
-                    if is_there and not (each.is_gone or self.is_dead(each)):
+                    is_there = each.task.node in drained and each.readiness is not TaskReadiness.ENDED
+                    if is_there and not (each.is_gone or self.is_task_dead(each)):
                         yield each.task.node
 
     @contextmanager
-    def deciding_on(self, service: ServiceId) -> Iterator[None]:
+    def service_scope(self, service: ServiceId) -> Iterator[None]:
         """Attribute exceptions and timers in the block to this service."""
         before, self._subject = self._subject, service
         try:
-            with deciding_on(service):
+            with attribute_faults_to(service):
                 yield
         finally:
             self._subject = before
 
-    def wake_after(self, moment: float) -> None:
+    def schedule_wake_up(self, moment: float) -> None:
         """Request another pass at the given time, if that is in the future."""
-        if moment > self.now and moment < self.alarms.get(self._subject, math.inf):
-            self.alarms[self._subject] = moment
+        if moment > self.now and moment < self.wake_times.get(self._subject, math.inf):
+            self.wake_times[self._subject] = moment
 
-    def reset_alarms(self, services: Iterable[ServiceId]) -> None:
+    def clear_wake_times(self, services: Iterable[ServiceId]) -> None:
         """Clear the services' timers before they are reconciled again."""
         for id_ in services:
-            self.alarms.pop(id_, None)
+            self.wake_times.pop(id_, None)
 
-    def is_dead(self, task: TaskRecord) -> bool:
+    def is_task_dead(self, task: TaskRecord) -> bool:
         """Return whether the task was told to stop and its node confirms that, is lost, or does not know it."""
         return not task.runs and (task.is_gone or self._is_unknown_there(task))
 
@@ -185,7 +203,7 @@ class ClusterView(Struct):
         if task.node.observed is None or task.node.observed.facts is None or task.node.observed.facts.is_new:
             return False
         unknown_at = task.task.stopped_at + self.settings.unknown_after_s
-        self.wake_after(unknown_at)
+        self.schedule_wake_up(unknown_at)
         return self.now >= unknown_at
 
     def tasks_of(self, service: ServiceId) -> list[TaskRecord]:
@@ -197,11 +215,11 @@ class ClusterView(Struct):
         for run in sorted(self._runs.get(job, ())):
             yield from self.run_tasks[run]
 
-    def with_tasks(self) -> set[ServiceId]:
+    def services_with_tasks(self) -> set[ServiceId]:
         """Return the services and jobs that have tasks, including removed ones."""
         return self.tasks.keys() | self._runs.keys()
 
-    def name_of(self, node: NodeId) -> str:
+    def node_name(self, node: NodeId) -> str:
         """Return a node's display name."""
         return self.node_names.get(node, node)
 
@@ -209,10 +227,10 @@ class ClusterView(Struct):
         """Return the nodes whose status is UP."""
         return [record for record in self.nodes.values() if record.is_up]
 
-    def hosts_of(self, service: Service) -> list[NodeRecord]:
+    def global_service_nodes(self, service: Service) -> list[NodeRecord]:
         """Return the nodes on which a global service should have a task."""
         has_task = {each.task.node for each in self.tasks_of(service.id) if each.runs}
-        takes, spec = self.eligibility.takes, service.spec
+        takes, spec = self.eligibility.allows_service, service.spec
         return [each for each in self.up_nodes() if takes(each.node, spec, has_task=each.node.id in has_task)]
 
 

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Service, Task
-from swarmlet.model.spec import Mode, ServiceSpec
+from swarmlet.model.spec import ServiceMode, ServiceSpec
 from swarmlet.model.state import ClusterState
-from swarmlet.workloads.controllers.view.task import Standing, TaskRecord
+from swarmlet.workloads.controllers.view.task import TaskReadiness, TaskRecord
 
 
 class PodKey(NamedTuple):
@@ -28,37 +28,37 @@ class PodKey(NamedTuple):
     slot: int
 
 
-def key_of(task: Task) -> PodKey | None:
+def pod_key_of(task: Task) -> PodKey | None:
     """Return the task's pod instance, or None if it is global or in no pod."""
     pod, slot = task.template.pod, task.slot
     return PodKey(StackName(task.service.partition(".")[0]), pod, slot) if pod and slot else None
 
 
-def members(state: ClusterState) -> dict[tuple[StackName, str], list[Service]]:
+def services_by_pod(state: ClusterState) -> dict[tuple[StackName, str], list[Service]]:
     """Return the replicated services of each (stack, pod), sorted by name."""
     by_pod: dict[tuple[StackName, str], list[Service]] = defaultdict(list)
     for _, versioned in sorted(state.services.items()):
         service = versioned.value
-        if shares(service.spec):
+        if is_pod_member(service.spec):
             by_pod[service.stack, service.spec.template.pod].append(service)
     return dict(by_pod)
 
 
-def shares(spec: ServiceSpec) -> bool:
+def is_pod_member(spec: ServiceSpec) -> bool:
     """Return whether the spec is a replicated, non-job member of a pod."""
-    return bool(spec.template.pod) and spec.mode is Mode.REPLICATED and spec.job is None
+    return bool(spec.template.pod) and spec.mode is ServiceMode.REPLICATED and spec.job is None
 
 
-def sharing_with(state: ClusterState, services: Collection[ServiceId]) -> frozenset[ServiceId]:
+def with_pod_partners(state: ClusterState, services: Collection[ServiceId]) -> frozenset[ServiceId]:
     """Return the given services and all that share a pod with any of them."""
-    pods = [{each.id for each in sharing} for sharing in members(state).values()] if services else []
+    pods = [{each.id for each in sharing} for sharing in services_by_pod(state).values()] if services else []
     return frozenset(services).union(*(pod for pod in pods if not pod.isdisjoint(services)))
 
 
-def held_by_data(state: ClusterState) -> frozenset[ServiceId]:
+def services_pinned_by_data(state: ClusterState) -> frozenset[ServiceId]:
     """Return the services that are pinned by their data, and all that share a pod with them."""
     specs = ((id_, each.value.spec) for id_, each in state.services.items())
-    return sharing_with(state, {id_ for id_, spec in specs if spec.is_pinned_by_data and spec.job is None})
+    return with_pod_partners(state, {id_ for id_, spec in specs if spec.is_pinned_by_data and spec.job is None})
 
 
 class PodTasks(Struct, frozen=True):
@@ -70,22 +70,22 @@ class PodTasks(Struct, frozen=True):
     leaving: frozenset[PodKey] = frozenset()
 
 
-def stand_together(
+def group_pod_tasks(
     state: ClusterState, tasks: Mapping[ServiceId, list[TaskRecord]], aside: frozenset[ServiceId] = frozenset()
 ) -> PodTasks:
     """Group tasks into pod instances and mark, in `tasks`, the members that are evicted with their pod.
 
     Services in `aside`, which must include their pod partners, are skipped.
     """
-    sharing = {pod: services for pod, services in members(state).items() if services[0].id not in aside}
+    sharing = {pod: services for pod, services in services_by_pod(state).items() if services[0].id not in aside}
     if not sharing:
         return PodTasks()
     ids = {service.id for services in sharing.values() for service in services}
     instances: dict[PodKey, list[TaskRecord]] = defaultdict(list)
     for id_ in sorted(ids):
         for each in tasks.get(id_, ()):
-            key = key_of(each.task)
-            if key is not None and _holds(each):
+            key = pod_key_of(each.task)
+            if key is not None and _ties_pod_to_node(each):
                 instances[key].append(each)
     anchors = {key: min(found, key=lambda each: (each.task.created_at, each.id)) for key, found in instances.items()}
     leaving: dict[PodKey, str] = {}
@@ -98,19 +98,19 @@ def stand_together(
         if reasons:
             leaving[key] = reasons[0]
     for id_ in ids & tasks.keys():
-        tasks[id_][:] = [_with_its_pod(each, anchors, leaving) for each in tasks[id_]]
+        tasks[id_][:] = [_with_pod_eviction(each, anchors, leaving) for each in tasks[id_]]
     return PodTasks(sharing, anchors, frozenset(leaving))
 
 
-def _holds(record: TaskRecord) -> bool:
-    return record.runs and record.standing not in (Standing.LOST, Standing.ENDED)
+def _ties_pod_to_node(record: TaskRecord) -> bool:
+    return record.runs and record.readiness not in (TaskReadiness.LOST, TaskReadiness.ENDED)
 
 
-def _with_its_pod(
+def _with_pod_eviction(
     record: TaskRecord, anchors: Mapping[PodKey, TaskRecord], leaving: Mapping[PodKey, str]
 ) -> TaskRecord:
-    key = key_of(record.task)
-    if key is None or not _holds(record) or record.eviction_reason:
+    key = pod_key_of(record.task)
+    if key is None or not _ties_pod_to_node(record) or record.eviction_reason:
         return record
     anchor = anchors[key]
     if record.task.node != anchor.task.node:

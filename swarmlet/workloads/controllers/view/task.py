@@ -13,14 +13,14 @@ from enum import IntEnum
 from msgspec import Struct, field
 
 from swarmlet.model.ids import NO_NODE, NodeId, RevisionHash, TaskId
-from swarmlet.model.objects import NODES, Desired, NodeStatus, Task
+from swarmlet.model.objects import NODES, DesiredTaskState, NodeStatus, Task
 from swarmlet.model.observed import Phase, TaskStatus
-from swarmlet.model.spec import Mode
+from swarmlet.model.spec import ServiceMode
 from swarmlet.model.transaction import Compare, Versioned
 from swarmlet.workloads.controllers.nodes.records import NodeRecord
 
 
-class Standing(IntEnum):
+class TaskReadiness(IntEnum):
     """A task's readiness rank for its service; higher is more valuable."""
 
     LOST = 0
@@ -39,7 +39,7 @@ class TaskRecord(Struct, frozen=True):
     stored: Versioned[Task]
     """The task with its store revision."""
     status: TaskStatus | None
-    standing: Standing
+    readiness: TaskReadiness
     node: NodeRecord | None
     eviction_reason: str = ""
     """Why it must leave its node; empty if it may stay or has exited."""
@@ -56,7 +56,7 @@ class TaskRecord(Struct, frozen=True):
     @property
     def runs(self) -> bool:
         """Whether the task's desired state is to run, regardless of its observed state."""
-        return self.task.desired is Desired.RUN
+        return self.task.desired is DesiredTaskState.RUN
 
     @property
     def compare(self) -> Compare:
@@ -98,31 +98,33 @@ class TaskRecord(Struct, frozen=True):
         return self.status.exit_code
 
 
-def standing_of(task: Task, node: NodeRecord | None, status: TaskStatus | None, lease_is_over: bool) -> Standing:
+def classify_readiness(
+    task: Task, node: NodeRecord | None, status: TaskStatus | None, lease_is_over: bool
+) -> TaskReadiness:
     """Classify a task as lost, unready, unknown, ended or ready from its status and its node."""
     if task.ended_with is not None or (status is not None and status.phase is Phase.EXITED):
-        return Standing.ENDED
+        return TaskReadiness.ENDED
     if node is None or node.gone:
-        return Standing.LOST
+        return TaskReadiness.LOST
     if task.template.exclusive and lease_is_over and node.node.status is NodeStatus.LEFT:
-        return Standing.LOST  # its lease watchdog has killed it, so a returning agent would find nothing
+        return TaskReadiness.LOST  # its lease watchdog has killed it, so a returning agent would find nothing
     if status is None or not node.is_alive or status.out_of_sight:
-        return Standing.UNKNOWN
-    return Standing.READY if status.ready else Standing.UNREADY
+        return TaskReadiness.UNKNOWN
+    return TaskReadiness.READY if status.ready else TaskReadiness.UNREADY
 
 
 SlotKey = tuple[int, NodeId]
 """(replica index, no node) for a replicated service, or (0, node) for a global one."""
 
 
-def slot_key(task: Task, mode: Mode) -> SlotKey:
+def slot_key(task: Task, mode: ServiceMode) -> SlotKey:
     """Return the task's slot. After a change from global to replicated mode, old tasks keep slots of their own."""
-    if mode is Mode.GLOBAL or task.slot == 0:
+    if mode is ServiceMode.GLOBAL or task.slot == 0:
         return 0, task.node
     return task.slot, NO_NODE
 
 
-class Slot(Struct):
+class ReplicaSlot(Struct):
     """One replica of a service, with its updated and outdated tasks."""
 
     key: SlotKey
@@ -134,13 +136,13 @@ class Slot(Struct):
     @property
     def new_task(self) -> TaskRecord | None:
         """The slot's best task of the desired revision, if any."""
-        return self.updated[0] if len(self.updated) == 1 else max(self.updated, key=worth, default=None)
+        return self.updated[0] if len(self.updated) == 1 else max(self.updated, key=task_rank, default=None)
 
     @property
-    def best(self) -> TaskRecord:
+    def best_task(self) -> TaskRecord:
         """The slot's highest-ranked task of any revision."""
         tasks = [*self.updated, *self.outdated]
-        return tasks[0] if len(tasks) == 1 else max(tasks, key=worth)
+        return tasks[0] if len(tasks) == 1 else max(tasks, key=task_rank)
 
     def __iter__(self) -> Iterator[TaskRecord]:
         yield from self.outdated
@@ -150,17 +152,19 @@ class Slot(Struct):
         return len(self.outdated) + len(self.updated)
 
 
-def worth(record: TaskRecord) -> tuple[Standing, float, str]:
+def task_rank(record: TaskRecord) -> tuple[TaskReadiness, float, str]:
     """Return a deterministic sort key that ranks tasks by standing, then age, then id."""
-    return record.standing, -record.task.created_at, record.id
+    return record.readiness, -record.task.created_at, record.id
 
 
-def slots_of(tasks: Iterable[TaskRecord], mode: Mode, revision: RevisionHash) -> dict[SlotKey, Slot]:
+def group_into_slots(
+    tasks: Iterable[TaskRecord], mode: ServiceMode, revision: RevisionHash
+) -> dict[SlotKey, ReplicaSlot]:
     """Group a service's tasks into slots, as updated or outdated."""
-    slots: dict[SlotKey, Slot] = {}
+    slots: dict[SlotKey, ReplicaSlot] = {}
     for each in tasks:
         key = slot_key(each.task, mode)
-        slot = slots.setdefault(key, Slot(key))
+        slot = slots.setdefault(key, ReplicaSlot(key))
         stays = each.task.revision == revision and not each.eviction_reason
         (slot.updated if stays else slot.outdated).append(each)
     return dict(sorted(slots.items()))

@@ -21,11 +21,11 @@ from swarmlet.cluster.gossip.core.codec import (
 )
 from swarmlet.cluster.gossip.core.events import (
     DatagramReceived,
-    ExchangeAnswered,
     ExchangeReply,
     ExchangeRequested,
+    ExchangeResponseReceived,
     GossipError,
-    Malformed,
+    MalformedPacket,
 )
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import (
@@ -33,6 +33,7 @@ from swarmlet.cluster.gossip.core.messages import (
     Digest,
     DigestEntry,
     ExchangeState,
+    LivenessVerdict,
     Member,
     MemberClaim,
     Message,
@@ -42,7 +43,6 @@ from swarmlet.cluster.gossip.core.messages import (
     PingRequest,
     Record,
     RecordEntry,
-    Verdict,
 )
 from swarmlet.cluster.gossip.core.settings import EXCHANGE_SIZE_BYTES_MAX
 from swarmlet.model.observed import Address, Liveness
@@ -64,9 +64,9 @@ ONE_OF_EACH: list[Message] = [
     Ack(3),
     Nack(4),
     alive("b"),
-    Verdict(node("b"), Liveness.SUSPECT, 1, 2, node("c")),
-    Verdict(node("b"), Liveness.DEAD, 1, 2, node("c")),
-    Verdict(node("b"), Liveness.LEFT, 1, 2, node("b")),
+    LivenessVerdict(node("b"), Liveness.SUSPECT, 1, 2, node("c")),
+    LivenessVerdict(node("b"), Liveness.DEAD, 1, 2, node("c")),
+    LivenessVerdict(node("b"), Liveness.LEFT, 1, 2, node("b")),
     Record(node("b"), 1, 2, "task/x", b"\x00\xff"),
     Record(node("b"), 1, 3, "task/x", None),
     Digest((DigestEntry(node("b"), 1, 2, 2, 2, (1 << 64) - 1), DigestEntry(node("c"), 1, 2, 5, 9, 0))),
@@ -143,7 +143,7 @@ def test_a_body_that_expands_beyond_an_exchange_is_refused_before_it_takes_the_m
     assert len(bomb) < EXCHANGE_SIZE_BYTES_MAX
 
     tracemalloc.start()
-    with pytest.raises(Malformed):
+    with pytest.raises(MalformedPacket):
         decode_exchange(bomb, CLUSTER)
     _, peak_bytes = tracemalloc.get_traced_memory()
     tracemalloc.stop()
@@ -156,7 +156,7 @@ def test_a_compressed_body_that_is_harmed_is_refused(harm: str) -> None:
     good = encode_exchange(BULK, CLUSTER, compress=True)
     bad = {"cut off": good[:-3], "followed": good + b"x", "not zlib": COMPRESSED + b"x" * 50, "of nothing": COMPRESSED}
 
-    with pytest.raises(Malformed):
+    with pytest.raises(MalformedPacket):
         decode_exchange(bad[harm], CLUSTER)
 
 
@@ -201,7 +201,7 @@ def test_random_bytes_are_dropped(payload: bytes) -> None:
 
     core.step(DatagramReceived(address("b"), payload), START)
     core.step(ExchangeRequested(payload), START)
-    core.step(ExchangeAnswered(payload), START)
+    core.step(ExchangeResponseReceived(payload), START)
 
     assert counted(core) == (3 if payload else 2)
 
@@ -226,7 +226,7 @@ def test_a_flipped_or_cut_byte_never_raises(at: int, byte: int, cut: bool) -> No
 
         core.step(DatagramReceived(address("b"), broken), START)
         core.step(ExchangeRequested(broken), START)
-        core.step(ExchangeAnswered(broken), START)
+        core.step(ExchangeResponseReceived(broken), START)
 
 
 @given(st.lists(PLAIN, max_size=6))
@@ -236,7 +236,7 @@ def test_exchanges_of_any_shape_never_raise(parts: list[object]) -> None:
     payload = msgpack.packb([1, CLUSTER, "id-b", *parts])
 
     replies = [e for e in core.step(ExchangeRequested(payload), START) if isinstance(e, ExchangeReply)]
-    core.step(ExchangeAnswered(payload), START)
+    core.step(ExchangeResponseReceived(payload), START)
 
     assert len(replies) == 1
 

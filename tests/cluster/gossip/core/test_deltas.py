@@ -7,11 +7,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmlet.cluster.gossip.core.codec import decode_exchange, encode_exchange
-from swarmlet.cluster.gossip.core.events import Exchange, ExchangeAnswered, ExchangeReply, ExchangeRequested, SetRecord
-from swarmlet.cluster.gossip.core.exchange import within_budget
+from swarmlet.cluster.gossip.core.events import (
+    Exchange,
+    ExchangeReply,
+    ExchangeRequested,
+    ExchangeResponseReceived,
+    SetRecord,
+)
+from swarmlet.cluster.gossip.core.exchange import trim_deltas_to_budget
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Digest, ExchangeState, KnownVersions, NodeDelta, Record, RecordEntry
-from swarmlet.cluster.gossip.core.records import Records
+from swarmlet.cluster.gossip.core.records import RecordStore
 from swarmlet.cluster.gossip.core.settings import GossipSettings
 from swarmlet.cluster.gossip.core.shared import GossipCounters
 from tests.cluster.gossip.core.gossip_builders import START, a_core, alive, hear, node
@@ -26,16 +32,16 @@ def known(*spans: tuple[int, int]) -> KnownVersions:
     return versions
 
 
-def an_owner_with(writes: int, keys: int = 1000) -> tuple[Records, list[Record]]:
-    owner = Records(OWNER, 1, GossipCounters())
+def an_owner_with(writes: int, keys: int = 1000) -> tuple[RecordStore, list[Record]]:
+    owner = RecordStore(OWNER, 1, GossipCounters())
     made = [owner.set_own(f"k{number % keys}", b"%d" % number, 0.0) for number in range(writes)]
     return owner, [record for record in made if record is not None]
 
 
-def a_peer(*heard: Record) -> Records:
-    peer = Records(node("p"), 1, GossipCounters())
+def a_peer(*heard: Record) -> RecordStore:
+    peer = RecordStore(node("p"), 1, GossipCounters())
     for record in heard:
-        peer.hear(record, True, 0.0)
+        peer.apply_write(record, True, 0.0)
     return peer
 
 
@@ -93,7 +99,7 @@ def test_the_newest_writes_go_first_within_the_budget() -> None:
     whole = owner.own.delta_for(peer.digest(OWNER))
     assert whole is not None
 
-    (cut,), truncated = within_budget([whole], 400)
+    (cut,), truncated = trim_deltas_to_budget([whole], 400)
 
     assert truncated
     assert versions(cut) == list(range(100, 100 - len(cut.entries), -1))
@@ -107,7 +113,7 @@ def test_with_little_room_everyone_gets_a_turn() -> None:
         for letter in "bcd"
     ]
 
-    cut, truncated = within_budget(deltas, 1000)
+    cut, truncated = trim_deltas_to_budget(deltas, 1000)
 
     assert truncated
     assert len(cut) == 3
@@ -124,7 +130,7 @@ def test_small_deltas_bring_everything_in_time(seed: int) -> None:
         delta = owner.own.delta_for(peer.digest(OWNER))
         if delta is None:
             break
-        (cut,), _ = within_budget([delta], 300)
+        (cut,), _ = trim_deltas_to_budget([delta], 300)
         peer.merge(cut, True, 0.0)
 
     assert dict(peer.values(OWNER)) == owner.own.values
@@ -135,7 +141,7 @@ def test_a_third_party_passes_on_what_it_has() -> None:
     owner, writes = an_owner_with(10)
     middle, peer = a_peer(*writes[:8]), a_peer(*writes[:3])
 
-    delta = middle.copy_of(OWNER).delta_for(peer.digest(OWNER))
+    delta = middle.get_copy(OWNER).delta_for(peer.digest(OWNER))
     assert delta is not None
     peer.merge(delta, False, 0.0)
 
@@ -200,10 +206,10 @@ def test_the_asker_sends_what_the_answer_says_is_lacking() -> None:
     core = a_core()
     hear(core, "b", [alive("b")])
     core.step(SetRecord("mine", b"v"), START)
-    digest = Records(core.node_id, 0, GossipCounters()).own.digest()
+    digest = RecordStore(core.node_id, 0, GossipCounters()).own.digest()
 
     effects = core.step(
-        ExchangeAnswered(encode_exchange(ExchangeState(node("b"), False, digests=(digest,)), "test")), START
+        ExchangeResponseReceived(encode_exchange(ExchangeState(node("b"), False, digests=(digest,)), "test")), START
     )
 
     states = [decode_exchange(effect.payload, "test") for effect in effects if isinstance(effect, Exchange)]

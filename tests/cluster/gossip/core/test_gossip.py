@@ -6,12 +6,13 @@ from swarmlet.cluster.gossip.core.events import (
     Conflict,
     ConflictKind,
     DatagramReceived,
+    DuplicateNodeSeen,
     Exchange,
     ExchangeFailed,
     GossipTick,
     Join,
     Leave,
-    Missed,
+    PeerUnresponsive,
     PortUnreachable,
     ProbeStream,
     RecordChanged,
@@ -19,10 +20,9 @@ from swarmlet.cluster.gossip.core.events import (
     SetRecord,
     StreamOutcome,
     StreamProbed,
-    TwinSeen,
 )
 from swarmlet.cluster.gossip.core.gossip import Gossip
-from swarmlet.cluster.gossip.core.messages import Ack, Member, Nack, Ping, PingRequest, Record, Verdict
+from swarmlet.cluster.gossip.core.messages import Ack, LivenessVerdict, Member, Nack, Ping, PingRequest, Record
 from swarmlet.cluster.gossip.core.settings import GossipSettings
 from swarmlet.model.observed import Liveness
 from tests.cluster.gossip.core.gossip_builders import (
@@ -40,12 +40,12 @@ from tests.cluster.gossip.core.gossip_builders import (
 )
 
 
-def suspect(letter: str, accuser: str, incarnation: int = 0) -> Verdict:
-    return Verdict(node(letter), Liveness.SUSPECT, 1, incarnation, node(accuser))
+def suspect(letter: str, accuser: str, incarnation: int = 0) -> LivenessVerdict:
+    return LivenessVerdict(node(letter), Liveness.SUSPECT, 1, incarnation, node(accuser))
 
 
-def dead(letter: str, accuser: str, incarnation: int = 0) -> Verdict:
-    return Verdict(node(letter), Liveness.DEAD, 1, incarnation, node(accuser))
+def dead(letter: str, accuser: str, incarnation: int = 0) -> LivenessVerdict:
+    return LivenessVerdict(node(letter), Liveness.DEAD, 1, incarnation, node(accuser))
 
 
 def test_a_ping_is_answered_to_where_it_came_from() -> None:
@@ -114,7 +114,7 @@ def test_a_suspicion_is_believed_passed_on_and_probed_at_once() -> None:
 
     assert livenesses(effects, "b") == [Liveness.SUSPECT]
     assert node("b") in [ping.target for ping in sent(effects, Ping, to="b")]
-    assert suspect("b", "a") in sent(effects, Verdict, to="b"), "a suspect hears of its suspicion first"
+    assert suspect("b", "a") in sent(effects, LivenessVerdict, to="b"), "a suspect hears of its suspicion first"
 
 
 def test_a_refutation_needs_a_higher_incarnation() -> None:
@@ -171,7 +171,7 @@ def test_a_leaving_node_tells_several_peers_and_is_silent_after() -> None:
 
     effects = core.step(Leave(), START)
 
-    goodbyes = [verdict for verdict in sent(effects, Verdict) if verdict.liveness is Liveness.LEFT]
+    goodbyes = [verdict for verdict in sent(effects, LivenessVerdict) if verdict.liveness is Liveness.LEFT]
     assert len(goodbyes) >= 3
     assert hear(core, "b", [Ping(1, node("a"))]) == []
     assert wait(core, START, 5.0) == []
@@ -179,7 +179,7 @@ def test_a_leaving_node_tells_several_peers_and_is_silent_after() -> None:
 
 def test_who_left_is_not_called_dead() -> None:
     core = a_core_with("b", "c")
-    hear(core, "b", [Verdict(node("b"), Liveness.LEFT, 1, 0, node("b"))])
+    hear(core, "b", [LivenessVerdict(node("b"), Liveness.LEFT, 1, 0, node("b"))])
 
     effects = hear(core, "c", [dead("b", "c")], START + 2.0)
 
@@ -190,9 +190,9 @@ def test_who_left_is_not_called_dead() -> None:
 def test_a_node_that_is_missed_is_probed_out_of_turn_and_not_accused_for_that() -> None:
     core = a_core_with("b", "c")
 
-    (ping,) = sent(core.step(Missed(node("b")), START), Ping, to="b")
-    assert not sent(core.step(Missed(node("b")), START), Ping), "one probe at a time"
-    assert not sent(core.step(Missed(node("z")), START), Ping)
+    (ping,) = sent(core.step(PeerUnresponsive(node("b")), START), Ping, to="b")
+    assert not sent(core.step(PeerUnresponsive(node("b")), START), Ping), "one probe at a time"
+    assert not sent(core.step(PeerUnresponsive(node("z")), START), Ping)
     hear(core, "b", [Ack(ping.sequence)], START + 0.01)
 
     assert livenesses(wait(core, START + 0.01, 0.3), "b") == []
@@ -368,7 +368,7 @@ def test_a_twin_is_told_of_as_long_as_it_is_heard() -> None:
     for now in (START, START + 1.0, START + 6.0, START + 600.0):
         claimed = core.members()[node("a")].generation + 1
         effects = hear(core, "b", [Member(node("a"), "a", address("z"), claimed, 0)], now)
-        seen.append([effect.address for effect in effects if isinstance(effect, TwinSeen)])
+        seen.append([effect.address for effect in effects if isinstance(effect, DuplicateNodeSeen)])
 
     assert seen == [[address("z")], [], [address("z")], [address("z")]]
 

@@ -4,7 +4,7 @@ from gossip_sim.network import GossipNetwork
 from swarmlet.cluster.gossip.core.events import StreamOutcome, StreamProbed
 from swarmlet.cluster.gossip.core.messages import Nack
 from swarmlet.cluster.gossip.core.settings import GossipSettings
-from swarmlet.cluster.gossip.core.suspicion import PEERS_MIN, SILENT_INTERVALS, Isolation
+from swarmlet.cluster.gossip.core.suspicion import PEERS_MIN, SILENT_INTERVALS, IsolationDetector
 from swarmlet.model.observed import Liveness
 from tests.cluster.gossip.core.gossip_builders import START, a_core_with, hear, livenesses, wait
 
@@ -13,7 +13,7 @@ ISOLATED_AFTER_S = SILENT_INTERVALS * GossipSettings().probe_interval_s
 
 
 def test_silence_is_isolation_after_a_while_and_not_for_ever() -> None:
-    isolation = Isolation(GossipSettings(), now=0.0)
+    isolation = IsolationDetector(GossipSettings(), now=0.0)
 
     assert isolation.isolated_until(PEERS_MIN, now=0.9 * ISOLATED_AFTER_S) <= 0.9 * ISOLATED_AFTER_S
     assert isolation.isolated_until(PEERS_MIN, now=ISOLATED_AFTER_S) == MAX_S
@@ -21,14 +21,14 @@ def test_silence_is_isolation_after_a_while_and_not_for_ever() -> None:
 
 
 def test_where_probes_are_rare_silence_is_longer() -> None:
-    isolation = Isolation(GossipSettings(probe_interval_s=3.0), now=0.0)
+    isolation = IsolationDetector(GossipSettings(probe_interval_s=3.0), now=0.0)
 
     assert isolation.isolated_until(PEERS_MIN, now=5.0) <= 5.0
-    assert isolation.heard(now=5.0) == 0.0
+    assert isolation.record_contact(now=5.0) == 0.0
 
 
 def test_with_two_peers_silence_is_what_is_left_of_the_dead() -> None:
-    isolation = Isolation(GossipSettings(), now=0.0)
+    isolation = IsolationDetector(GossipSettings(), now=0.0)
 
     assert isolation.isolated_until(PEERS_MIN - 1, now=5.0) <= 5.0
 

@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 
-from swarmlet.cluster.gossip.core.dissemination import Dissemination, transmit_limit
-from swarmlet.cluster.gossip.core.members import ProbeOrder, RoundTrip
+from swarmlet.cluster.gossip.core.dissemination import BroadcastQueue, transmit_limit
+from swarmlet.cluster.gossip.core.members import ProbeOrder, RoundTripEstimator
 from swarmlet.cluster.gossip.core.settings import GossipSettings
-from swarmlet.cluster.gossip.core.shared import Awareness
+from swarmlet.cluster.gossip.core.shared import LocalHealthScore
 from swarmlet.cluster.gossip.core.suspicion import Suspicion
 from swarmlet.model.ids import NodeId
 
@@ -61,7 +61,7 @@ def test_a_refused_port_shortens_a_suspicion_without_confirmation() -> None:
 
 
 def test_awareness_stays_between_zero_and_its_maximum() -> None:
-    awareness = Awareness(8)
+    awareness = LocalHealthScore(8)
     awareness.apply(-3)
     assert awareness.multiplier == 1
 
@@ -71,14 +71,14 @@ def test_awareness_stays_between_zero_and_its_maximum() -> None:
 
 
 def test_the_timeout_follows_the_round_trip_within_its_limits() -> None:
-    round_trip = RoundTrip()
+    round_trip = RoundTripEstimator()
     assert round_trip.timeout_s(0.1, 0.2) == 0.2
 
     for _ in range(20):
-        round_trip.measured(0.001)
+        round_trip.add_sample(0.001)
     assert round_trip.timeout_s(0.1, 0.2) == 0.1
     for _ in range(20):
-        round_trip.measured(0.12)
+        round_trip.add_sample(0.12)
     assert 0.12 < round_trip.timeout_s(0.1, 0.2) <= 0.2
 
 
@@ -101,7 +101,7 @@ def test_who_is_no_longer_probeable_is_passed_over() -> None:
 
 
 def test_news_is_sent_a_limited_number_of_times() -> None:
-    news = Dissemination(10)
+    news = BroadcastQueue(10)
     news.put("x", b"item")
 
     rounds = [news.take(100, limit=3) for _ in range(4)]
@@ -111,7 +111,7 @@ def test_news_is_sent_a_limited_number_of_times() -> None:
 
 
 def test_the_least_sent_goes_first_and_of_those_the_newest() -> None:
-    news = Dissemination(10)
+    news = BroadcastQueue(10)
     news.put("old", b"o" * 40)
     news.take(40, limit=9)
     news.put("new", b"n" * 40)
@@ -122,7 +122,7 @@ def test_the_least_sent_goes_first_and_of_those_the_newest() -> None:
 
 
 def test_newer_news_replaces_the_older_of_its_subject() -> None:
-    news = Dissemination(10)
+    news = BroadcastQueue(10)
     news.put("x", b"before")
     news.take(100, limit=2)
     news.put("x", b"after")
@@ -131,7 +131,7 @@ def test_newer_news_replaces_the_older_of_its_subject() -> None:
 
 
 def test_what_does_not_fit_waits_and_smaller_news_goes_ahead() -> None:
-    news = Dissemination(10)
+    news = BroadcastQueue(10)
     news.put("small", b"s" * 20)
     news.put("large", b"l" * 500)
 
@@ -140,7 +140,7 @@ def test_what_does_not_fit_waits_and_smaller_news_goes_ahead() -> None:
 
 
 def test_a_full_queue_lets_go_of_what_was_sent_most() -> None:
-    news = Dissemination(2)
+    news = BroadcastQueue(2)
     news.put("sent", b"1" * 20)
     news.take(20, limit=9)
     news.put("waiting", b"2" * 20)

@@ -10,7 +10,7 @@ from swarmlet.cluster.gossip.core.events import (
     Effect,
     Exchange,
     GossipTick,
-    Missed,
+    PeerUnresponsive,
     PortUnreachable,
     ProbeStream,
     SendDatagram,
@@ -20,7 +20,7 @@ from swarmlet.cluster.gossip.core.events import (
 )
 from swarmlet.cluster.gossip.core.exchange import PARTNERS
 from swarmlet.cluster.gossip.core.gossip import Gossip
-from swarmlet.cluster.gossip.core.messages import Ack, Digest, DigestEntry, Ping, PingRequest, Record, Verdict
+from swarmlet.cluster.gossip.core.messages import Ack, Digest, DigestEntry, LivenessVerdict, Ping, PingRequest, Record
 from swarmlet.cluster.gossip.core.settings import GossipSettings
 from swarmlet.model.observed import Liveness
 from tests.cluster.gossip.core.gossip_builders import START, a_core, a_core_with, alive, hear, node, sent, wait
@@ -60,7 +60,7 @@ def stream_probes(effects: list[Effect]) -> list[ProbeStream]:
 
 
 def time_to_ask_others_s(core: Gossip, now: float) -> float:
-    core.step(Missed(node("b")), now)
+    core.step(PeerUnresponsive(node("b")), now)
     return until(core, now, stream_probes)[1] - now
 
 
@@ -71,7 +71,7 @@ def test_a_late_answer_stretches_the_next_wait_in_a_large_cluster_and_a_lost_one
     waits_s = {}
     for answered in ("first", "second"):
         core, now = a_quiet_core(peers)
-        (first,) = sent(core.step(Missed(node("b")), now), Ping)
+        (first,) = sent(core.step(PeerUnresponsive(node("b")), now), Ping)
         second, now = until(core, now, lambda effects: sent(effects, Ping, to="b"))
 
         hear(core, "b", [Ack((first if answered == "first" else second).sequence)], now)
@@ -84,32 +84,32 @@ def test_a_late_answer_stretches_the_next_wait_in_a_large_cluster_and_a_lost_one
 def test_a_peer_whose_host_is_there_is_asked_over_a_stream_before_it_is_accused_however_long_probes_take() -> None:
     core = a_core(settings=replace(QUIET, stall_patience_s=0.01))
     hear(core, "b", [alive("b")])
-    core.step(Missed(node("b")), START)
+    core.step(PeerUnresponsive(node("b")), START)
     first, now = until(core, START, stream_probes)
 
     core.step(StreamProbed(first.probe, StreamOutcome.ACCEPTED), now)
 
-    assert until(core, now, stream_probes)[0].asks_agent
+    assert until(core, now, stream_probes)[0].ping_agent
     assert core.counters.suspicions == 0
 
 
 def test_only_a_peer_that_has_missed_a_whole_probe_is_asked_over_a_stream_and_from_then_on_at_once() -> None:
     core, now = a_quiet_core(["b"])
-    core.step(Missed(node("b")), now)
+    core.step(PeerUnresponsive(node("b")), now)
 
     first, now = until(core, now, stream_probes)
     core.step(StreamProbed(first.probe, StreamOutcome.ACCEPTED), now)
     repeated, now = until(core, now, stream_probes)
     core.step(StreamProbed(repeated.probe, StreamOutcome.ANSWERED), now)
-    core.step(Missed(node("b")), now)
+    core.step(PeerUnresponsive(node("b")), now)
     later, _ = until(core, now, stream_probes)
 
-    assert [probe.asks_agent for probe in (first, repeated, later)] == [False, True, True]
+    assert [probe.ping_agent for probe in (first, repeated, later)] == [False, True, True]
 
 
 def test_a_refutation_does_not_wait_behind_records() -> None:
     core = a_core_with("b", "c")
-    hear(core, "b", [Verdict(core.node_id, Liveness.SUSPECT, 1, 0, node("b"))])
+    hear(core, "b", [LivenessVerdict(core.node_id, Liveness.SUSPECT, 1, 0, node("b"))])
     for number in range(100):
         core.step(SetRecord(f"task/{number}", bytes(200)), START)
 
@@ -172,7 +172,7 @@ def test_few_of_a_large_cluster_turn_to_a_node_that_is_back_or_refuses_them() ->
     exchanges = probes = 0
     for seed in range(40):
         core, now = a_quiet_core(MANY, seed)
-        hear(core, "c", [Verdict(node("b"), Liveness.DEAD, 1, 0, node("c"))], now)
+        hear(core, "c", [LivenessVerdict(node("b"), Liveness.DEAD, 1, 0, node("c"))], now)
 
         exchanges += len(of_kind(hear(core, "c", [alive("b", incarnation=1)], now), Exchange))
         probes += bool(sent(core.step(PortUnreachable(alive("d").address), now), PingRequest))

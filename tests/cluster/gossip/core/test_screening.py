@@ -7,12 +7,12 @@ import pytest
 from msgspec.structs import replace
 
 from swarmlet.cluster.gossip.core import events, messages
+from swarmlet.cluster.gossip.core.claim_filter import SIGNATURE_CHECKS_MAX
 from swarmlet.cluster.gossip.core.codec import encode_exchange
 from swarmlet.cluster.gossip.core.gossip import Gossip
-from swarmlet.cluster.gossip.core.messages import Member, MemberClaim, NodeDelta, Record, RecordEntry, Verdict
-from swarmlet.cluster.gossip.core.screening import CHECKS_MAX
+from swarmlet.cluster.gossip.core.messages import LivenessVerdict, Member, MemberClaim, NodeDelta, Record, RecordEntry
 from swarmlet.cluster.gossip.core.settings import GossipSettings
-from swarmlet.cluster.gossip.core.signatures import signed
+from swarmlet.cluster.gossip.core.signatures import sign_message
 from swarmlet.model.observed import Liveness
 from tests.cluster.gossip.core.gossip_builders import CLUSTER, START, address, alive, datagram, node, sent
 from tests.cluster.gossip.encryption.certified_nodes import certified_nodes
@@ -58,7 +58,7 @@ class SignedCluster:
                     case events.Exchange(to, payload):
                         waiting.append((self._names[to], events.ExchangeRequested(payload, node(name)), name))
                     case events.ExchangeReply(payload) if asker:
-                        waiting.append((asker, events.ExchangeAnswered(payload, node(name)), ""))
+                        waiting.append((asker, events.ExchangeResponseReceived(payload, node(name)), ""))
 
     def run(self, for_s: float) -> None:
         for _ in range(round(for_s / TICK_S)):
@@ -110,7 +110,7 @@ def test_a_worker_passes_on_what_others_have_signed(cluster: SignedCluster) -> N
 
 
 def test_a_worker_passes_on_that_a_node_has_left(cluster: SignedCluster) -> None:
-    goodbye = sent(cluster.cores["c"].step(events.Leave(), cluster.now), Verdict)[0]
+    goodbye = sent(cluster.cores["c"].step(events.Leave(), cluster.now), LivenessVerdict)[0]
 
     cluster.lie(goodbye, to="d")
     cluster.run(0.2)
@@ -159,7 +159,7 @@ def test_t3_2_a_message_in_a_voters_name_is_refused(cluster: SignedCluster, prov
 
     cluster.feed("a", events.DatagramReceived(address("b"), datagram("b", [record]), sender))
     cluster.feed("a", events.ExchangeRequested(encode_exchange(state, CLUSTER), sender))
-    cluster.feed("a", events.ExchangeAnswered(encode_exchange(state, CLUSTER), sender))
+    cluster.feed("a", events.ExchangeResponseReceived(encode_exchange(state, CLUSTER), sender))
 
     assert cluster.values() == {b"true"}
     assert cluster.cores["a"].counters.senders_refused == 3
@@ -172,10 +172,10 @@ def test_t3_2_a_message_in_a_voters_name_is_refused(cluster: SignedCluster, prov
     ids=str,
 )  # fmt: skip
 def test_t3_7_a_worker_cannot_write_anothers_record(cluster: SignedCluster, change: dict[str, object]) -> None:
-    (genuine,) = cluster.cores["w"].records.copy_of(VICTIM).entries()
-    changed, before = replace(genuine.record_of(VICTIM, 1), **change), cluster.views()
+    (genuine,) = cluster.cores["w"].records.get_copy(VICTIM).entries()
+    changed, before = replace(genuine.to_record(VICTIM, 1), **change), cluster.views()
 
-    for forged in (changed, replace(changed, signature=b""), signed(changed, cluster.nodes["w"].signers)):
+    for forged in (changed, replace(changed, signature=b""), sign_message(changed, cluster.nodes["w"].signers)):
         cluster.lie(forged)
         cluster.lie(NodeDelta(forged.node_id, forged.generation, ((1, forged.version),), (forged.entry,)))
 
@@ -192,8 +192,8 @@ def test_t3_7_a_worker_cannot_write_anothers_record(cluster: SignedCluster, chan
         NodeDelta(VICTIM, 1, (), (), reset=True, floor=HUGE),
         messages.Digest((messages.DigestEntry(VICTIM, HUGE, 0, 0, 0, 0),)),
         messages.Digest((messages.DigestEntry(VICTIM, 1, HUGE, HUGE, HUGE, 0),)),
-        Verdict(VICTIM, Liveness.SUSPECT, 1, HUGE, node("w")),
-        Verdict(VICTIM, Liveness.DEAD, HUGE, 0, node("w")),
+        LivenessVerdict(VICTIM, Liveness.SUSPECT, 1, HUGE, node("w")),
+        LivenessVerdict(VICTIM, Liveness.DEAD, HUGE, 0, node("w")),
         MemberClaim(replace(alive("c", HUGE), liveness=Liveness.DEAD), 0),
     ],
 )
@@ -224,7 +224,7 @@ def test_t3_8_a_write_that_a_worker_keeps_back_comes_from_its_owner(cluster: Sig
 def test_t3_8_an_exchange_full_of_forgeries_costs_a_bounded_number_of_checks(cluster: SignedCluster) -> None:
     cluster.lie(NodeDelta(VICTIM, 1, (), tuple(RecordEntry(f"k{n}", n + 2, b"", b"x") for n in range(4000))), to="a")
 
-    assert cluster.cores["a"].counters.claims_refused == CHECKS_MAX
+    assert cluster.cores["a"].counters.claims_refused == SIGNATURE_CHECKS_MAX
 
 
 @pytest.mark.parametrize(
@@ -232,7 +232,7 @@ def test_t3_8_an_exchange_full_of_forgeries_costs_a_bounded_number_of_checks(clu
     ids=["an invented node", "another's name", "another's address"],
 )  # fmt: skip
 def test_t3_9_a_worker_announces_only_itself(cluster: SignedCluster, said: Member) -> None:
-    before, forged = cluster.views(), signed(said, cluster.nodes["w"].signers)
+    before, forged = cluster.views(), sign_message(said, cluster.nodes["w"].signers)
 
     cluster.lie(forged)
     cluster.lie(MemberClaim(forged, 0))
@@ -246,8 +246,10 @@ def test_t3_10_nobody_doubts_a_healthy_node_on_a_workers_word(cluster: SignedClu
     for _ in range(20):
         accused = replace(cluster.victim_at("a"), liveness=liveness)
         for accuser in "bcw":
-            cluster.lie(Verdict.on(accused, node(accuser)), to="abd")
-            cluster.lie(signed(Verdict.on(accused, node(accuser)), cluster.nodes["w"].signers), to="abd")
+            cluster.lie(LivenessVerdict.for_member(accused, node(accuser)), to="abd")
+            cluster.lie(
+                sign_message(LivenessVerdict.for_member(accused, node(accuser)), cluster.nodes["w"].signers), to="abd"
+            )
         cluster.lie(MemberClaim(accused, 0))
         cluster.run(0.25)
 
@@ -262,7 +264,7 @@ def test_t3_10_nothing_that_a_worker_says_of_itself_spoils_what_others_send(clus
         first, last, version, floor = rng.choices((0, 1, 2, 5, 9, HUGE), k=4)
         generation, entry = turn // 5, RecordEntry(rng.choice("klm"), version, rng.choice((b"", None)))
         cluster.lie(NodeDelta(liar, generation, ((first, last),), (entry,), rng.random() < 0.2, floor), to="a")
-        cluster.lie(Verdict(liar, rng.choice(list(Liveness)[1:]), generation, first, node("b")), to="a")
+        cluster.lie(LivenessVerdict(liar, rng.choice(list(Liveness)[1:]), generation, first, node("b")), to="a")
         cluster.lie(alive("w", generation, last), to="a")
         cluster.run(TICK_S)
 

@@ -10,7 +10,7 @@ from swarmlet.cluster.gossip.core.events import (
     Effect,
     ExchangeReply,
     ExchangeRequested,
-    Incompatible,
+    IncompatiblePeer,
     SendDatagram,
 )
 from swarmlet.cluster.gossip.core.gossip import Gossip
@@ -32,8 +32,8 @@ def spoken(effects: list[Effect]) -> set[int]:
     return {msgpack.unpackb(effect.payload)[0] for effect in effects if isinstance(effect, SendDatagram)}
 
 
-def refusals(effects: list[Effect]) -> list[Incompatible]:
-    return [effect for effect in effects if isinstance(effect, Incompatible)]
+def refusals(effects: list[Effect]) -> list[IncompatiblePeer]:
+    return [effect for effect in effects if isinstance(effect, IncompatiblePeer)]
 
 
 def test_a_node_without_a_common_version_is_refused_counted_and_reported_once() -> None:

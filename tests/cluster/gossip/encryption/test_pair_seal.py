@@ -6,13 +6,13 @@ from random import Random
 import pytest
 
 from swarmlet.cluster.gossip.core.settings import DATAGRAM_SIZE_BYTES_MAX
-from swarmlet.cluster.gossip.encryption import pair_seal
-from swarmlet.cluster.gossip.encryption.handshake import FIELD_BYTES, PREFIX_BYTES, PairKind, hello
-from swarmlet.cluster.gossip.encryption.pair_seal import PairSealer
+from swarmlet.cluster.gossip.encryption import pairwise_cipher
+from swarmlet.cluster.gossip.encryption.handshake import FIELD_BYTES, PREFIX_BYTES, PacketType, build_hello
+from swarmlet.cluster.gossip.encryption.pairwise_cipher import PairwiseCipher
 from swarmlet.cluster.gossip.encryption.signers import GossipSigners
-from swarmlet.cluster.pki import seal
-from swarmlet.cluster.pki.authority import LIFE_S, ClusterCa
-from swarmlet.cluster.pki.seal import DropReason, Opened
+from swarmlet.cluster.pki import datagram_security
+from swarmlet.cluster.pki.authority import CERTIFICATE_LIFETIME_S, ClusterCa
+from swarmlet.cluster.pki.datagram_security import DatagramDecryptResult, DropReason
 from swarmlet.model.ids import Address
 from tests.cluster.gossip.encryption.certified_nodes import TODAY, CertifiedNode, certified_nodes
 
@@ -26,19 +26,19 @@ class Wire:
 
     def __init__(self, nodes: dict[str, CertifiedNode]) -> None:
         self.nodes, self.now = nodes, 100.0
-        self.sealers: dict[str, PairSealer] = {}
+        self.sealers: dict[str, PairwiseCipher] = {}
         self.recorded: list[tuple[str, str, bytes]] = []
         self.refusals: list[DropReason] = []
         for name, node in nodes.items():
             self.start(name, node.signers)
 
     def start(self, name: str, signers: GossipSigners) -> None:
-        self.sealers[name] = PairSealer(signers, self.now)
+        self.sealers[name] = PairwiseCipher(signers, self.now)
 
     def sealed(self, sender: str, receiver: str, payload: bytes = b"news") -> tuple[bytes, ...]:
         return self.sealers[sender].datagrams(payload, at(receiver), self.now)
 
-    def bring(self, source: str, receiver: str, datagram: bytes) -> Opened:
+    def bring(self, source: str, receiver: str, datagram: bytes) -> DatagramDecryptResult:
         return self.sealers[receiver].open(datagram, at(source), self.now)
 
     def say(self, sender: str, receiver: str, lost: int = -1, after_s: float = 1.0) -> list[str | None]:
@@ -49,7 +49,7 @@ class Wire:
         while flying:
             self.recorded.append(flying.popleft())
             source, target, datagram = self.recorded[-1]
-            opened = Opened() if len(self.recorded) - 1 == lost else self.bring(source, target, datagram)
+            opened = DatagramDecryptResult() if len(self.recorded) - 1 == lost else self.bring(source, target, datagram)
             flying.extend((target, source, each) for each in opened.answers)
             self.refusals += [opened.refusal] if opened.refusal else []
             senders += [opened.sender] if opened.payload == b"news" else []
@@ -71,7 +71,7 @@ def test_one_handshake_serves_both_directions(wire: Wire) -> None:
 
 
 def test_a_full_datagram_fits_an_mtu_of_1400() -> None:
-    assert 40 + 8 + pair_seal.OVERHEAD_BYTES + DATAGRAM_SIZE_BYTES_MAX <= 1400
+    assert 40 + 8 + pairwise_cipher.OVERHEAD_BYTES + DATAGRAM_SIZE_BYTES_MAX <= 1400
 
 
 @pytest.mark.parametrize("restarted", "ab")
@@ -100,12 +100,12 @@ def test_both_ends_may_begin_at_once(wire: Wire) -> None:
 def test_a_host_may_answer_from_another_address(wire: Wire) -> None:
     (offer,) = wire.bring("w", "a", *wire.sealed("w", "a")).answers
 
-    assert wire.bring("another", "w", offer).answers_to == at("a")
+    assert wire.bring("another", "w", offer).reply_address == at("a")
 
 
 def test_keys_are_renewed_each_day(wire: Wire) -> None:
-    assert wire.say("a", "b", after_s=seal.SESSION_S) == ["id-a"]
-    assert wire.recorded[0][2].startswith(PairKind.HELLO.prefix)
+    assert wire.say("a", "b", after_s=datagram_security.SESSION_S) == ["id-a"]
+    assert wire.recorded[0][2].startswith(PacketType.HELLO.prefix)
     assert wire.say("b", "a") == ["id-b"]
 
 
@@ -129,7 +129,7 @@ def test_t3_1_a_node_of_another_authority_neither_speaks_nor_reads(wire: Wire, n
 
 
 def test_t3_1_an_expired_certificate_introduces_nobody() -> None:
-    wire = Wire(certified_nodes("a", "w", signed_at=TODAY - LIFE_S - 1))
+    wire = Wire(certified_nodes("a", "w", signed_at=TODAY - CERTIFICATE_LIFETIME_S - 1))
     wire.nodes["a"].has_not_heard_of(wire.nodes["w"])
 
     assert wire.say("w", "a") == []
@@ -140,7 +140,7 @@ def test_t3_1_no_changed_byte_and_no_noise_passes(wire: Wire) -> None:
     rng, (data,) = Random(1), wire.sealed("a", "b")
     changed = [data[:n] + bytes([data[n] ^ 1]) + data[n + 1 :] for n in range(len(data))]
     cut = [whole[:n] for _, _, whole in wire.recorded for n in range(60)]
-    noise = [kind.prefix + rng.randbytes(rng.randrange(1000)) for kind in PairKind for _ in range(50)]
+    noise = [kind.prefix + rng.randbytes(rng.randrange(1000)) for kind in PacketType for _ in range(50)]
 
     assert all(wire.bring("a", "b", each).refusal for each in changed + cut + noise)
     assert wire.bring("a", "b", data).payload == b"news"
@@ -159,9 +159,9 @@ def test_t3_2_a_worker_cannot_shake_hands_as_another_node(wire: Wire, shown: str
 
 def test_t3_2_a_recorded_introduction_is_useless_with_a_fresh_cookie(wire: Wire) -> None:
     finish, end = wire.recorded[2][2], PREFIX_BYTES + 2 * FIELD_BYTES
-    (offer,) = wire.bring("w", "b", hello(bytes(FIELD_BYTES))).answers
+    (offer,) = wire.bring("w", "b", build_hello(bytes(FIELD_BYTES))).answers
 
-    forged = PairKind.FINISH.prefix + offer[PREFIX_BYTES:end] + finish[end:]
+    forged = PacketType.FINISH.prefix + offer[PREFIX_BYTES:end] + finish[end:]
 
     assert wire.bring("w", "b", forged).refusal is DropReason.FOREIGN
 
@@ -181,7 +181,7 @@ def test_t3_3_nor_after_a_restart(wire: Wire) -> None:
 
 def test_t3_3_a_datagram_that_was_held_back_is_refused(wire: Wire) -> None:
     (held,) = wire.sealed("a", "b")
-    wire.now += seal.LATE_S + 1
+    wire.now += datagram_security.DATAGRAM_AGE_MAX_S + 1
 
     assert wire.bring("a", "b", held).refusal is DropReason.UNPROVEN
 
@@ -200,7 +200,7 @@ def test_t3_3_a_reflected_handshake_fails(wire: Wire) -> None:
 
 
 def test_t3_4_a_forged_reset_ends_nothing(wire: Wire) -> None:
-    wire.bring("b", "a", PairKind.RESET.prefix + pair_seal.HEADER.unpack_from(wire.recorded[-1][2])[1])
+    wire.bring("b", "a", PacketType.RESET.prefix + pairwise_cipher.HEADER.unpack_from(wire.recorded[-1][2])[1])
 
     assert wire.say("a", "b") == ["id-a"]
     assert len(wire.recorded) == 1
@@ -227,17 +227,19 @@ def test_t3_5_a_node_that_only_a_retired_root_vouched_for_is_cut_off(wire: Wire)
 
 
 def test_t3_6_a_stranger_gets_no_more_bytes_than_it_sends(wire: Wire) -> None:
-    for datagram in (kind.prefix + bytes(size) for kind in PairKind for size in range(1400)):
+    for datagram in (kind.prefix + bytes(size) for kind in PacketType for size in range(1400)):
         assert sum(map(len, wire.bring("x", "a", datagram).answers)) <= len(datagram)
 
 
-@pytest.mark.parametrize(("hosts", "checked"), [(1, pair_seal.FAILURES_OF_A_HOST_MAX), (300, pair_seal.FAILURES_MAX)])
+@pytest.mark.parametrize(
+    ("hosts", "checked"), [(1, pairwise_cipher.FAILURES_OF_A_HOST_MAX), (300, pairwise_cipher.FAILURES_MAX)]
+)
 def test_t3_6_a_flood_of_handshakes_is_cut_short_and_keeps_no_peer_out(wire: Wire, hosts: int, checked: int) -> None:
     wire.now += 5
     refusals = []
     for source in (f"x{n % hosts}" for n in range(300)):
-        (offer,) = wire.bring(source, "a", hello(bytes(FIELD_BYTES))).answers
-        refusals.append(wire.bring(source, "a", PairKind.FINISH.prefix + offer[PREFIX_BYTES:]).refusal)
+        (offer,) = wire.bring(source, "a", build_hello(bytes(FIELD_BYTES))).answers
+        refusals.append(wire.bring(source, "a", PacketType.FINISH.prefix + offer[PREFIX_BYTES:]).refusal)
     wire.start("b", wire.nodes["b"].signers)
 
     assert refusals == [DropReason.FOREIGN] * checked + [DropReason.THROTTLED] * (300 - checked)

@@ -7,13 +7,22 @@ from swarmlet.cluster.raft.core.durable import (
     Entry,
     EntryKind,
     HardState,
-    LostTail,
+    LostLogTail,
     Membership,
     RestoredState,
     Snapshot,
     encode_membership,
 )
-from swarmlet.cluster.raft.core.events import Effect, Event, MessageReceived, Persist, PersistDone, Role, Send, Tick
+from swarmlet.cluster.raft.core.events import (
+    Effect,
+    Event,
+    MessageReceived,
+    Persist,
+    PersistDone,
+    Role,
+    SendMessage,
+    Tick,
+)
 from swarmlet.cluster.raft.core.messages import Message, PreVoteResponse, VoteResponse
 from swarmlet.cluster.raft.core.raft import Raft
 from swarmlet.cluster.raft.core.settings import RaftSettings
@@ -50,7 +59,7 @@ class Driven:
         snapshot: Snapshot | None = None,
         settings: RaftSettings | None = None,
         seed: int = 1,
-        lost_tail: LostTail | None = None,
+        lost_tail: LostLogTail | None = None,
     ) -> None:
         last_term = log[-1].term if log else snapshot.last_term if snapshot else 0
         hard_state = HardState(last_term if term is None else term, voted_for)
@@ -65,7 +74,7 @@ class Driven:
         return self._synced(self.raft.step(event, self.now))
 
     def step_all(self, *events: Event) -> list[Effect]:
-        return self._synced(self.raft.step_all(events, self.now))
+        return self._synced(self.raft.step_batch(events, self.now))
 
     def receive(self, sender: NodeId, message: Message) -> list[Effect]:
         return self.step(MessageReceived(sender, message))
@@ -131,7 +140,11 @@ def the(effects: list[Effect], kind: type[T]) -> T:
 
 def sent(effects: list[Effect], kind: type[T], to: NodeId | None = None) -> list[T]:
     """Messages of one kind, to one server or to all."""
-    return [send.message for send in of_kind(effects, Send) if isinstance(send.message, kind) and to in (None, send.to)]
+    return [
+        send.message
+        for send in of_kind(effects, SendMessage)
+        if isinstance(send.message, kind) and to in (None, send.to)
+    ]
 
 
 def a_follower(*terms: int, voters: str = "abc", node: NodeId = A, **options: object) -> Driven:

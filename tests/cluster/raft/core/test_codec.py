@@ -6,7 +6,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import fields
 
-from swarmlet.cluster.raft.core.codec import NUMBERS, VERSION, MessageInvalid, decode_message, encode_message
+from swarmlet.cluster.raft.core.codec import (
+    MESSAGE_TYPE_NUMBERS,
+    VERSION,
+    InvalidRaftMessage,
+    decode_message,
+    encode_message,
+)
 from swarmlet.cluster.raft.core.durable import Entry, EntryKind, Membership
 from swarmlet.cluster.raft.core.messages import AppendEntries, Heartbeat, InstallSnapshot
 from tests.tiers import scaled
@@ -27,7 +33,9 @@ BY_TYPE = {
     Membership: st.builds(Membership, NODES, NODES, NODES),
     tuple[Entry, ...]: st.builds(_entries, st.integers(1, 2**40), ROWS),
 }
-MESSAGES = st.one_of(*(st.builds(kind, *(BY_TYPE[field.type] for field in fields(kind))) for kind in NUMBERS))
+MESSAGES = st.one_of(
+    *(st.builds(kind, *(BY_TYPE[field.type] for field in fields(kind))) for kind in MESSAGE_TYPE_NUMBERS)
+)
 
 
 @given(MESSAGES)
@@ -37,7 +45,7 @@ def test_a_message_comes_back_as_it_was(message):
 
 @given(st.binary(max_size=60))
 def test_foreign_bytes_are_refused_and_nothing_else_is_raised(data):
-    with suppress(MessageInvalid):
+    with suppress(InvalidRaftMessage):
         decode_message(data)
 
 
@@ -48,7 +56,7 @@ def test_a_mutated_message_is_refused_or_is_a_message(message, data):
     for _ in range(data.draw(st.integers(1, 3))):
         mutated[data.draw(st.integers(0, len(mutated) - 1))] = data.draw(st.integers(0, 255))
 
-    with suppress(MessageInvalid):
+    with suppress(InvalidRaftMessage):
         found = decode_message(bytes(mutated[: data.draw(st.integers(0, len(mutated)))]))
         assert decode_message(encode_message(found)) == found
 
@@ -57,16 +65,16 @@ ATOMS = st.one_of(st.integers(-3, 2**64 - 1), st.none(), st.booleans(), st.float
 PLAIN = st.recursive(ATOMS, lambda inner: st.lists(inner, max_size=6) | st.dictionaries(ATOMS, inner, max_size=3))
 
 
-@given(st.integers(0, max(NUMBERS.values()) + 1), st.lists(PLAIN, max_size=9))
+@given(st.integers(0, max(MESSAGE_TYPE_NUMBERS.values()) + 1), st.lists(PLAIN, max_size=9))
 @settings(max_examples=scaled(300))
 def test_fields_of_any_kind_are_refused_or_are_a_message(number, values):
-    with suppress(MessageInvalid):
+    with suppress(InvalidRaftMessage):
         decode_message(msgpack.packb([VERSION, number, *values]))
 
 
 @pytest.mark.parametrize("payload", [b"\xdd\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff", b"\x91" * 5000])
 def test_what_claims_to_be_huge_or_is_nested_without_end_is_refused(payload):
-    with pytest.raises(MessageInvalid):
+    with pytest.raises(InvalidRaftMessage):
         decode_message(payload)
 
 
@@ -77,17 +85,17 @@ def test_what_claims_to_be_huge_or_is_nested_without_end_is_refused(payload):
         [],
         [VERSION],
         [VERSION, 99],
-        [VERSION + 1, NUMBERS[Heartbeat], 1, 2, 3],
-        [VERSION, NUMBERS[Heartbeat], 1, 2],
-        [VERSION, NUMBERS[Heartbeat], 1, 2, -3],
-        [VERSION, NUMBERS[Heartbeat], 1, 2, True],
-        [VERSION, NUMBERS[Heartbeat], 1, 2, "3"],
-        [VERSION, NUMBERS[Heartbeat], 1, 2, 2**63],
-        [VERSION, NUMBERS[AppendEntries], 1, 0, 0, 0, [1, [[1, 7, b""]]]],
-        [VERSION, NUMBERS[AppendEntries], 1, 0, 0, 0, 5],
-        [VERSION, NUMBERS[InstallSnapshot], 1, 1, 1, [["a"], [], [7]], 0, b"", True],
+        [VERSION + 1, MESSAGE_TYPE_NUMBERS[Heartbeat], 1, 2, 3],
+        [VERSION, MESSAGE_TYPE_NUMBERS[Heartbeat], 1, 2],
+        [VERSION, MESSAGE_TYPE_NUMBERS[Heartbeat], 1, 2, -3],
+        [VERSION, MESSAGE_TYPE_NUMBERS[Heartbeat], 1, 2, True],
+        [VERSION, MESSAGE_TYPE_NUMBERS[Heartbeat], 1, 2, "3"],
+        [VERSION, MESSAGE_TYPE_NUMBERS[Heartbeat], 1, 2, 2**63],
+        [VERSION, MESSAGE_TYPE_NUMBERS[AppendEntries], 1, 0, 0, 0, [1, [[1, 7, b""]]]],
+        [VERSION, MESSAGE_TYPE_NUMBERS[AppendEntries], 1, 0, 0, 0, 5],
+        [VERSION, MESSAGE_TYPE_NUMBERS[InstallSnapshot], 1, 1, 1, [["a"], [], [7]], 0, b"", True],
     ],
 )
 def test_a_message_with_a_wrong_field_is_refused(plain):
-    with pytest.raises(MessageInvalid):
+    with pytest.raises(InvalidRaftMessage):
         decode_message(msgpack.packb(plain))

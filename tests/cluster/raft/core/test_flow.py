@@ -3,14 +3,14 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmlet.cluster.raft.core.events import FollowerSilent, ProposalAccepted, Propose, Role, Tick
+from swarmlet.cluster.raft.core.events import FollowerUnresponsive, ProposalAccepted, Propose, Role, Tick
 from swarmlet.cluster.raft.core.messages import (
     AppendAccepted,
     AppendEntries,
     AppendRejected,
     CommitAdvanced,
     Heartbeat,
-    HeartbeatAnswer,
+    HeartbeatResponse,
     PreVoteRequest,
     PreVoteResponse,
 )
@@ -43,9 +43,9 @@ def told_silent(*rounds: str) -> list[str]:
         leader.now += 0.01
         for node in (B, C, D):
             if node in answering:
-                leader.receive(node, HeartbeatAnswer(2, number))
+                leader.receive(node, HeartbeatResponse(2, number))
         leader.now += leader.settings.heartbeat_interval_s
-        told.append("".join(each.node_id for each in of_kind(leader.step(Tick()), FollowerSilent)))
+        told.append("".join(each.node_id for each in of_kind(leader.step(Tick()), FollowerUnresponsive)))
     return told
 
 
@@ -65,7 +65,7 @@ def test_a_follower_that_does_not_answer_holds_up_nobody_else():
         leader.receive(B, AppendAccepted(2, 4 + number))
 
     assert leader.raft.commit_index == 8
-    assert leader.raft.progress()[C].match_index == 3
+    assert leader.raft.replication_progress()[C].match_index == 3
 
 
 def test_the_answers_of_learners_do_not_keep_a_leader_in_office():
@@ -73,7 +73,7 @@ def test_the_answers_of_learners_do_not_keep_a_leader_in_office():
 
     for _ in range(8):
         for heartbeat in sent(leader.tick(0.1), Heartbeat, D):
-            leader.receive(D, HeartbeatAnswer(2, heartbeat.round))
+            leader.receive(D, HeartbeatResponse(2, heartbeat.round))
 
     assert leader.raft.role is Role.FOLLOWER
 
@@ -123,5 +123,5 @@ def test_logs_are_made_equal_with_no_more_rejections_than_there_are_terms(common
     rejections = exchange(leader, follower, leader.elect(B, C))
 
     assert follower.raft.last_index == leader.raft.last_index
-    assert leader.raft.progress()[B].match_index == leader.raft.last_index
+    assert leader.raft.replication_progress()[B].match_index == leader.raft.last_index
     assert rejections <= len({*common, *followers_own, *leaders_own}) + 1

@@ -9,17 +9,17 @@ from swarmlet.cluster.raft.core.events import (
     ProposeMembership,
     ReadReady,
     ReadRequest,
-    Refusal,
+    RejectionReason,
     RequestRefused,
     Role,
     TransferLeadership,
 )
-from swarmlet.cluster.raft.core.membership import changed
+from swarmlet.cluster.raft.core.membership import apply_membership_change
 from swarmlet.cluster.raft.core.messages import (
     AppendAccepted,
     AppendEntries,
     Heartbeat,
-    HeartbeatAnswer,
+    HeartbeatResponse,
     PreVoteRequest,
     PreVoteResponse,
     TimeoutNow,
@@ -68,7 +68,7 @@ def changing(leader: Driven, after: str, removed: str = "") -> int:
     return the(leader.step(ProposeMembership(1, change)), ProposalAccepted).index
 
 
-def refusal(leader: Driven, after: str) -> Refusal:
+def refusal(leader: Driven, after: str) -> RejectionReason:
     return the(leader.step(ProposeMembership(1, ChangeVoters(voters(after)))), RequestRefused).reason
 
 
@@ -91,11 +91,13 @@ def acknowledge(leader: Driven, index: int, *peers: NodeId) -> None:
     ],
 )
 def test_who_votes_no_more_stays_as_a_learner_unless_removed(change, after):
-    assert changed(a_membership("abc", "def"), change) == after
+    assert apply_membership_change(a_membership("abc", "def"), change) == after
 
 
 def test_a_change_that_leaves_the_voters_alone_needs_no_joint_membership():
-    assert changed(a_membership("abc", "def"), ChangeVoters(voters("abc"), voters("d"))) == a_membership("abc", "ef")
+    assert apply_membership_change(
+        a_membership("abc", "def"), ChangeVoters(voters("abc"), voters("d"))
+    ) == a_membership("abc", "ef")
 
 
 def test_a_joint_membership_survives_its_encoding():
@@ -110,35 +112,35 @@ def test_a_joint_membership_survives_its_encoding():
 def test_new_voters_have_to_be_learners_that_have_caught_up():
     leader = a_settled_leader(learners="de", settings=RaftSettings(promotion_lag_max=0))
 
-    assert refusal(leader, "adf") is Refusal.NOT_A_MEMBER
+    assert refusal(leader, "adf") is RejectionReason.NOT_A_MEMBER
 
     leader = a_leader(voters="abc", learners="de", settings=RaftSettings(promotion_lag_max=0))
     acknowledge(leader, 2, B, C, D)
-    assert refusal(leader, "ade") is Refusal.LEARNER_BEHIND
+    assert refusal(leader, "ade") is RejectionReason.LEARNER_BEHIND
 
     acknowledge(leader, 2, E)
     assert changing(leader, "ade") == 3
 
 
 def test_a_joint_change_waits_for_the_first_commit_of_the_term():
-    assert refusal(a_leader(voters="abc", learners="de"), "ade") is Refusal.TERM_TOO_YOUNG
+    assert refusal(a_leader(voters="abc", learners="de"), "ade") is RejectionReason.TERM_TOO_YOUNG
 
 
 def test_a_change_to_no_voters_or_to_the_same_is_refused():
     leader = a_settled_leader()
 
-    assert refusal(leader, "") is Refusal.LAST_VOTER
-    assert refusal(leader, "abc") is Refusal.NO_CHANGE
+    assert refusal(leader, "") is RejectionReason.LAST_VOTER
+    assert refusal(leader, "abc") is RejectionReason.NO_CHANGE
 
 
 def test_no_other_change_begins_before_the_joint_membership_is_left():
     leader = a_settled_leader()
     index = changing(leader, "ade")
-    assert refusal(leader, "abf") is Refusal.CHANGE_IN_PROGRESS
+    assert refusal(leader, "abf") is RejectionReason.CHANGE_IN_PROGRESS
 
     acknowledge(leader, index, B, D)
     assert not leader.raft.membership.is_joint
-    assert refusal(leader, "abf") is Refusal.CHANGE_IN_PROGRESS
+    assert refusal(leader, "abf") is RejectionReason.CHANGE_IN_PROGRESS
 
     acknowledge(leader, index + 1, D)
     assert changing(leader, "abd") == index + 2
@@ -206,8 +208,8 @@ def test_a_read_during_the_change_needs_both_majorities():
     changing(leader, "ade")
 
     round_number = sent(leader.step(ReadRequest(5)), Heartbeat, B)[-1].round
-    assert not of_kind(leader.receive(B, HeartbeatAnswer(2, round_number)), ReadReady)
-    assert the(leader.receive(E, HeartbeatAnswer(2, round_number)), ReadReady).request == 5
+    assert not of_kind(leader.receive(B, HeartbeatResponse(2, round_number)), ReadReady)
+    assert the(leader.receive(E, HeartbeatResponse(2, round_number)), ReadReady).request == 5
 
 
 def test_a_leader_without_the_answers_of_the_new_voters_steps_down():
@@ -216,7 +218,7 @@ def test_a_leader_without_the_answers_of_the_new_voters_steps_down():
 
     for _ in range(8):
         for heartbeat in sent(leader.tick(0.1), Heartbeat, B):
-            leader.receive(B, HeartbeatAnswer(2, heartbeat.round))
+            leader.receive(B, HeartbeatResponse(2, heartbeat.round))
 
     assert leader.raft.role is Role.FOLLOWER
 
@@ -244,7 +246,7 @@ def test_a_removed_voter_votes_until_the_joint_membership_is_left_and_is_then_a_
 
     assert leader.raft.commit_index == index
     assert leader.raft.membership == a_membership("ade", "f")
-    assert set(leader.raft.progress()) == {D, E, F}
+    assert set(leader.raft.replication_progress()) == {D, E, F}
 
 
 # Over changes of the leader
@@ -304,8 +306,8 @@ def test_a_handover_that_fails_in_the_middle_is_followed_by_the_end_of_the_chang
 
     for _ in range(12):
         for heartbeat in sent(leader.tick(0.1), Heartbeat, B):
-            leader.receive(B, HeartbeatAnswer(2, heartbeat.round))
-            leader.receive(D, HeartbeatAnswer(2, heartbeat.round))
+            leader.receive(B, HeartbeatResponse(2, heartbeat.round))
+            leader.receive(D, HeartbeatResponse(2, heartbeat.round))
 
     assert leader.raft.role is Role.LEADER
     assert leader.raft.membership == a_membership("ade", "bcf")

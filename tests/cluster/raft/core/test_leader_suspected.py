@@ -1,6 +1,6 @@
 """Evidence that the leader's process is gone: its followers campaign soon, and a wrong guess does no harm."""
 
-from swarmlet.cluster.raft.core.events import LeaderUnreachable, Role, Send
+from swarmlet.cluster.raft.core.events import LeaderUnreachable, Role, SendMessage
 from swarmlet.cluster.raft.core.messages import Heartbeat, PreVoteRequest, PreVoteResponse, VoteRequest, VoteResponse
 from swarmlet.cluster.raft.core.settings import RaftSettings
 from tests.cluster.raft.core.raft_builders import A, B, C, Driven, a_follower, a_log, of_kind, sent
@@ -88,12 +88,14 @@ def test_two_whose_pre_votes_cross_elect_one_of_them_without_another_wait() -> N
     under_way = [
         (node, send)
         for node, server in servers.items()
-        for send in of_kind(server.tick_until_role(Role.PRE_CANDIDATE), Send)
+        for send in of_kind(server.tick_until_role(Role.PRE_CANDIDATE), SendMessage)
     ]
     while under_way:
         sender, send = under_way.pop(0)
         if send.to in servers:
-            under_way += [(send.to, each) for each in of_kind(servers[send.to].receive(sender, send.message), Send)]
+            under_way += [
+                (send.to, each) for each in of_kind(servers[send.to].receive(sender, send.message), SendMessage)
+            ]
 
     assert (servers[B].raft.role, servers[C].raft.leader_id) == (Role.LEADER, B)
 

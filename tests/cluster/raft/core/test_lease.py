@@ -16,7 +16,7 @@ from swarmlet.cluster.raft.core.events import (
 from swarmlet.cluster.raft.core.messages import (
     AppendAccepted,
     Heartbeat,
-    HeartbeatAnswer,
+    HeartbeatResponse,
     StaleTerm,
     TimeoutNow,
     VoteRequest,
@@ -40,7 +40,7 @@ def a_leader_with_a_lease(learners: str = "", settings: RaftSettings = LEASES) -
 
 def confirm_round(leader: Driven) -> None:
     """The next round of heartbeats, answered by b at once."""
-    leader.receive(B, HeartbeatAnswer(2, next_round(leader)))
+    leader.receive(B, HeartbeatResponse(2, next_round(leader)))
 
 
 def next_round(leader: Driven) -> int:
@@ -104,7 +104,7 @@ def test_a_lease_counts_from_the_beginning_of_the_round_and_not_from_its_answer(
     round_number = next_round(leader)
 
     leader.tick(0.35)
-    leader.receive(B, HeartbeatAnswer(2, round_number))
+    leader.receive(B, HeartbeatResponse(2, round_number))
     assert is_answered_at_once(leader)
 
     leader.tick(0.06)
@@ -127,7 +127,7 @@ def test_answers_that_waited_while_the_leader_was_stopped_give_no_lease():
     round_number = next_round(leader)
 
     leader.now += 10.0
-    leader.receive(B, HeartbeatAnswer(2, round_number))
+    leader.receive(B, HeartbeatResponse(2, round_number))
 
     assert leader.raft.role is Role.LEADER
     assert not is_answered_at_once(leader)
@@ -183,8 +183,8 @@ def test_during_a_change_of_voters_both_majorities_renew_the_lease():
     asked = read(leader)
     assert not of_kind(asked, ReadReady)
 
-    leader.receive(B, HeartbeatAnswer(2, sent(asked, Heartbeat, B)[0].round))
-    leader.receive("d", HeartbeatAnswer(2, sent(asked, Heartbeat, "d")[0].round))
+    leader.receive(B, HeartbeatResponse(2, sent(asked, Heartbeat, B)[0].round))
+    leader.receive("d", HeartbeatResponse(2, sent(asked, Heartbeat, "d")[0].round))
     assert is_answered_at_once(leader)
 
 
@@ -194,7 +194,7 @@ def test_a_learners_answer_renews_no_lease():
 
     leader.now += 0.3
     heartbeat = sent(leader.step(Tick()), Heartbeat, B)[-1]
-    leader.receive("d", HeartbeatAnswer(2, heartbeat.round))
+    leader.receive("d", HeartbeatResponse(2, heartbeat.round))
     leader.now += 0.2
 
     assert not is_answered_at_once(leader)
@@ -206,6 +206,6 @@ def test_reads_that_wait_for_a_round_are_answered_by_a_lease_that_begins_meanwhi
     earlier = sent(leader.step(ReadRequest(1)), Heartbeat, B)[-1].round
     leader.step(ReadRequest(2))
 
-    effects = leader.receive(B, HeartbeatAnswer(2, earlier))
+    effects = leader.receive(B, HeartbeatResponse(2, earlier))
 
     assert [ready.request for ready in of_kind(effects, ReadReady)] == [1, 2]

@@ -37,10 +37,10 @@ def test_a_log_whose_end_was_lost_before_the_snapshots_end_begins_after_it():
 def test_a_batch_has_at_least_one_entry_and_no_more_bytes_than_allowed():
     log = a_raft_log(1, 1, 1, 1)
 
-    assert len(log.batch(1, bytes_max=1, entries_max=9)[0]) == 1
-    assert len(log.batch(1, bytes_max=100, entries_max=9)[0]) == 2
-    assert len(log.batch(2, bytes_max=10_000, entries_max=2)[0]) == 2
-    assert log.batch(5, bytes_max=10_000, entries_max=9) == ((), 0)
+    assert len(log.read_batch(1, bytes_max=1, entries_max=9)[0]) == 1
+    assert len(log.read_batch(1, bytes_max=100, entries_max=9)[0]) == 2
+    assert len(log.read_batch(2, bytes_max=10_000, entries_max=2)[0]) == 2
+    assert log.read_batch(5, bytes_max=10_000, entries_max=9) == ((), 0)
 
 
 def test_compaction_keeps_a_tail_bounded_in_entries_and_in_bytes():
@@ -66,4 +66,4 @@ def test_the_last_position_with_a_term_at_most_is_found_without_looking_at_all(t
 
     every = [0, *terms]
     positions = [at for at in range(min(index, len(terms)) + 1) if every[at] <= term]
-    assert log.last_with_term_at_most(index, term) == positions[-1]
+    assert log.last_index_with_term_at_most(index, term) == positions[-1]

@@ -1,12 +1,12 @@
 """A server whose disk lost what it had acknowledged has no say in elections until it has caught up."""
 
-from swarmlet.cluster.raft.core.durable import LostTail
+from swarmlet.cluster.raft.core.durable import LostLogTail
 from swarmlet.cluster.raft.core.events import DiskFailed, Persist, Role
 from swarmlet.cluster.raft.core.messages import (
     AppendAccepted,
     AppendEntries,
     Heartbeat,
-    HeartbeatAnswer,
+    HeartbeatResponse,
     PreVoteRequest,
     PreVoteResponse,
     TimeoutNow,
@@ -18,7 +18,7 @@ from tests.cluster.raft.core.raft_builders import A, B, C, Driven, a_follower, a
 
 def a_server_that_lost(last_index: int, term: int) -> Driven:
     """Its log ends at index 3, and it hears no leader."""
-    server = a_follower(1, 1, term=term, lost_tail=LostTail(last_index, term))
+    server = a_follower(1, 1, term=term, lost_tail=LostLogTail(last_index, term))
     server.forget_leader()
     return server
 
@@ -41,7 +41,7 @@ def test_it_does_not_campaign_not_even_when_it_is_told_to():
 
 
 def test_a_lone_voter_does_not_lead_as_if_nothing_had_happened():
-    server = Driven(A, a_log(1, voters="a"), lost_tail=LostTail(5, 1))
+    server = Driven(A, a_log(1, voters="a"), lost_tail=LostLogTail(5, 1))
 
     server.tick(5.0)
 
@@ -53,7 +53,7 @@ def test_it_acknowledges_what_it_has_and_votes_again_once_it_has_caught_up():
 
     taken = server.receive(B, AppendEntries(1, 3, 1, 4, (command(4, 1), command(5, 1))))
     assert sent(taken, AppendAccepted) == [AppendAccepted(1, 5)]
-    assert server.raft.lost_tail == LostTail(5, 1), "index 5 is not known to be committed"
+    assert server.raft.lost_tail == LostLogTail(5, 1), "index 5 is not known to be committed"
 
     server.receive(B, Heartbeat(1, 1, 5))
     assert server.raft.lost_tail is None
@@ -66,7 +66,7 @@ def test_what_is_not_on_its_disk_yet_does_not_count():
     server.disk_waits = True
 
     server.receive(B, AppendEntries(1, 3, 1, 5, (command(4, 1), command(5, 1))))
-    assert server.raft.lost_tail == LostTail(5, 1)
+    assert server.raft.lost_tail == LostLogTail(5, 1)
 
     server.sync()
     assert server.raft.lost_tail is None
@@ -85,7 +85,7 @@ def test_an_entry_of_a_term_in_which_it_may_have_acknowledged_more_does_not():
 
     server.receive(B, AppendEntries(2, 3, 1, 4, (command(4, 2),)))
 
-    assert server.raft.lost_tail == LostTail(50, 2)
+    assert server.raft.lost_tail == LostLogTail(50, 2)
 
 
 def test_once_it_has_caught_up_its_vote_in_this_term_is_its_leaders():
@@ -101,7 +101,7 @@ def test_a_leader_whose_disk_fails_hands_over_at_once_to_the_best_successor():
     leader = Driven(A, a_log(1))
     leader.elect(B, C)
     leader.receive(B, AppendAccepted(leader.raft.term, 3))
-    leader.receive(C, HeartbeatAnswer(leader.raft.term, 1))
+    leader.receive(C, HeartbeatResponse(leader.raft.term, 1))
 
     effects = leader.step(DiskFailed())
 

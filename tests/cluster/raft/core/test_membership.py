@@ -1,14 +1,14 @@
 import pytest
 
 from swarmlet.cluster.raft.core.durable import Entry, EntryKind, encode_membership
-from swarmlet.cluster.raft.core.events import ProposalAccepted, ProposeMembership, Refusal, RequestRefused, Role
-from swarmlet.cluster.raft.core.membership import changed
+from swarmlet.cluster.raft.core.events import ProposalAccepted, ProposeMembership, RejectionReason, RequestRefused, Role
+from swarmlet.cluster.raft.core.membership import apply_membership_change
 from swarmlet.cluster.raft.core.messages import (
     AppendAccepted,
     AppendEntries,
     CommitAdvanced,
     Heartbeat,
-    HeartbeatAnswer,
+    HeartbeatResponse,
     PreVoteRequest,
     PreVoteResponse,
     TimeoutNow,
@@ -16,11 +16,11 @@ from swarmlet.cluster.raft.core.messages import (
 )
 from swarmlet.cluster.raft.core.settings import RaftSettings
 from swarmlet.model.ids import NodeId
-from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, Remove
+from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, RemoveMember
 from tests.cluster.raft.core.raft_builders import A, B, C, D, a_follower, a_leader, a_membership, of_kind, sent, the
 
 
-def refusal(leader, change: MembershipChange) -> Refusal:
+def refusal(leader, change: MembershipChange) -> RejectionReason:
     return the(leader.step(ProposeMembership(1, change)), RequestRefused).reason
 
 
@@ -42,12 +42,12 @@ def a_settled_leader(voters: str = "abc", learners: str = "", settings: RaftSett
     [
         (AddLearners(frozenset({D})), "abc", "d"),
         (AddLearners(frozenset({A})), "abc", ""),
-        (Remove(C), "ab", ""),
-        (Remove(D), "abc", ""),
+        (RemoveMember(C), "ab", ""),
+        (RemoveMember(D), "abc", ""),
     ],
 )
 def test_a_change_moves_one_node(change, voters, learners):
-    assert changed(a_membership("abc"), change) == a_membership(voters, learners)
+    assert apply_membership_change(a_membership("abc"), change) == a_membership(voters, learners)
 
 
 def test_a_membership_holds_from_the_moment_it_is_appended():
@@ -72,38 +72,38 @@ def test_a_membership_that_is_cut_off_never_held():
 
 
 def test_a_leader_changes_nothing_before_the_first_commit_of_its_term():
-    assert refusal(a_leader(), AddLearners(frozenset({D}))) is Refusal.TERM_TOO_YOUNG
+    assert refusal(a_leader(), AddLearners(frozenset({D}))) is RejectionReason.TERM_TOO_YOUNG
 
 
 def test_one_change_at_a_time():
     leader = a_settled_leader()
     leader.step(ProposeMembership(1, AddLearners(frozenset({D}))))
 
-    assert refusal(leader, Remove(C)) is Refusal.CHANGE_IN_PROGRESS
+    assert refusal(leader, RemoveMember(C)) is RejectionReason.CHANGE_IN_PROGRESS
 
     leader.receive(B, AppendAccepted(2, 3))
-    assert the(leader.step(ProposeMembership(2, Remove(C))), ProposalAccepted).index == 4
+    assert the(leader.step(ProposeMembership(2, RemoveMember(C))), ProposalAccepted).index == 4
 
 
 def test_what_changes_nothing_is_refused():
     leader = a_settled_leader(learners="d")
 
-    assert refusal(leader, AddLearners(frozenset({D}))) is Refusal.NO_CHANGE
-    assert refusal(leader, with_voter(leader, B)) is Refusal.NO_CHANGE
-    assert refusal(leader, with_voter(leader, NodeId("x"))) is Refusal.NOT_A_MEMBER
+    assert refusal(leader, AddLearners(frozenset({D}))) is RejectionReason.NO_CHANGE
+    assert refusal(leader, with_voter(leader, B)) is RejectionReason.NO_CHANGE
+    assert refusal(leader, with_voter(leader, NodeId("x"))) is RejectionReason.NOT_A_MEMBER
 
 
 def test_the_last_voter_stays():
     leader = a_settled_leader(voters="a", learners="b")
 
-    assert refusal(leader, Remove(A)) is Refusal.LAST_VOTER
-    assert refusal(leader, ChangeVoters(frozenset())) is Refusal.LAST_VOTER
+    assert refusal(leader, RemoveMember(A)) is RejectionReason.LAST_VOTER
+    assert refusal(leader, ChangeVoters(frozenset())) is RejectionReason.LAST_VOTER
 
 
 def test_a_learner_is_promoted_once_it_has_caught_up():
     leader = a_settled_leader(learners="d", settings=RaftSettings(promotion_lag_max=0))
 
-    assert refusal(leader, with_voter(leader, D)) is Refusal.LEARNER_BEHIND
+    assert refusal(leader, with_voter(leader, D)) is RejectionReason.LEARNER_BEHIND
 
     leader.receive(D, AppendAccepted(2, 2))
     assert of_kind(leader.step(ProposeMembership(1, with_voter(leader, D))), ProposalAccepted)
@@ -132,7 +132,7 @@ def test_a_learner_never_stands():
 def test_a_leader_that_is_removed_leads_until_that_is_committed_without_counting_itself():
     leader = a_settled_leader()
 
-    leader.step(ProposeMembership(1, Remove(A)))
+    leader.step(ProposeMembership(1, RemoveMember(A)))
     leader.receive(B, AppendAccepted(2, 3))
     assert (leader.raft.role, leader.raft.commit_index) == (Role.LEADER, 2)
 
@@ -144,7 +144,7 @@ def test_a_leader_that_is_removed_leads_until_that_is_committed_without_counting
 def test_a_server_whose_removal_may_not_be_committed_still_stands_when_needed():
     """Server b alone votes in the new membership but lacks its entry, so only a can be elected (thesis §4.2.2)."""
     leader = a_settled_leader(voters="ab")
-    leader.step(ProposeMembership(1, Remove(A)))
+    leader.step(ProposeMembership(1, RemoveMember(A)))
     leader.tick(1.0)
     assert leader.raft.role is Role.FOLLOWER
 
@@ -159,9 +159,9 @@ def test_a_server_whose_removal_may_not_be_committed_still_stands_when_needed():
 
 def test_a_removed_member_is_told_so_and_then_forgotten():
     leader = a_settled_leader()
-    effects = leader.step(ProposeMembership(1, Remove(C)))
+    effects = leader.step(ProposeMembership(1, RemoveMember(C)))
     assert sent(effects, AppendEntries, C)
-    assert C not in leader.raft.progress()
+    assert C not in leader.raft.replication_progress()
 
     leader.receive(B, AppendAccepted(2, 3))
     assert sent(leader.receive(C, AppendAccepted(2, 3)), CommitAdvanced, C) == [CommitAdvanced(2, 3)]
@@ -171,13 +171,13 @@ def test_a_removed_member_is_told_so_and_then_forgotten():
 
 def test_a_removed_member_that_does_not_answer_is_forgotten_after_a_while():
     leader = a_settled_leader(settings=RaftSettings(farewell_s=0.5))
-    leader.step(ProposeMembership(1, Remove(C)))
+    leader.step(ProposeMembership(1, RemoveMember(C)))
 
     heard = []
     for _ in range(10):
         effects = leader.tick(0.1)
         heard.append(bool(sent(effects, Heartbeat, C)))
         for heartbeat in sent(effects, Heartbeat, B):
-            leader.receive(B, HeartbeatAnswer(2, heartbeat.round))
+            leader.receive(B, HeartbeatResponse(2, heartbeat.round))
 
     assert heard[0] and not any(heard[6:])

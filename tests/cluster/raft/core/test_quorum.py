@@ -2,7 +2,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmlet.cluster.raft.core.durable import Membership
-from swarmlet.cluster.raft.core.membership import EVERYTHING, VoteResult, committed_index, vote_result
+from swarmlet.cluster.raft.core.membership import INFINITE_INDEX, VoteResult, committed_index, vote_result
 
 VOTERS = st.sets(st.integers(1, 9), max_size=7)
 ACKED = st.dictionaries(st.integers(1, 9), st.integers(0, 20))
@@ -20,7 +20,7 @@ def test_a_majority_of_three_commits_what_two_have():
 
 
 def test_a_membership_without_voters_commits_everything_and_wins():
-    assert committed_index(of(set()), {}) == EVERYTHING
+    assert committed_index(of(set()), {}) == INFINITE_INDEX
     assert vote_result(of(set()), {}) is VoteResult.WON
 
 

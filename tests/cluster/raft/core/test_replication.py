@@ -4,11 +4,11 @@ from swarmlet.cluster.raft.core.durable import Snapshot
 from swarmlet.cluster.raft.core.events import (
     ApplyEntries,
     ApplySnapshot,
-    Compact,
+    CompactLog,
     Persist,
     ProposalAccepted,
     Propose,
-    Refusal,
+    RejectionReason,
     RequestRefused,
     Role,
     Tick,
@@ -17,11 +17,11 @@ from swarmlet.cluster.raft.core.messages import (
     AppendAccepted,
     AppendEntries,
     AppendRejected,
-    ChunkAccepted,
     CommitAdvanced,
     Heartbeat,
-    HeartbeatAnswer,
+    HeartbeatResponse,
     InstallSnapshot,
+    SnapshotChunkAccepted,
 )
 from swarmlet.cluster.raft.core.settings import RaftSettings
 from tests.cluster.raft.core.raft_builders import (
@@ -105,7 +105,7 @@ def test_a_lost_append_is_found_and_sent_again():
     for n in range(3):
         leader.step(Propose(n, b"x"))
 
-    (asked,) = sent(leader.receive(B, HeartbeatAnswer(2, 1)), AppendEntries, B)
+    (asked,) = sent(leader.receive(B, HeartbeatResponse(2, 1)), AppendEntries, B)
     assert (asked.prev_index, asked.entries) == (6, ())
     retried = leader.receive(B, AppendRejected(2, 6, 3, 2))
 
@@ -128,19 +128,19 @@ def test_a_follower_that_lost_the_end_of_its_log_is_believed():
 
     leader.step(Propose(1, b"x"))
     leader.receive(B, AppendRejected(2, 3, 2, 1))
-    leader.receive(B, HeartbeatAnswer(2, 1))
+    leader.receive(B, HeartbeatResponse(2, 1))
     leader.receive(B, AppendRejected(2, 4, 2, 1))
     effects = leader.receive(B, AppendRejected(2, 3, 2, 1))
 
     assert indices(sent(effects, AppendEntries, B)) == [[3, 4]]
-    assert leader.raft.progress()[B].match_index == 2
+    assert leader.raft.replication_progress()[B].match_index == 2
 
 
 def test_too_much_uncommitted_is_refused_until_it_is_committed():
     leader = a_replicating_leader(RaftSettings(uncommitted_bytes_max=1_000))
 
     assert the(leader.step(Propose(1, bytes(900))), ProposalAccepted)
-    assert the(leader.step(Propose(2, bytes(900))), RequestRefused).reason is Refusal.OVERLOADED
+    assert the(leader.step(Propose(2, bytes(900))), RequestRefused).reason is RejectionReason.OVERLOADED
 
     leader.receive(B, AppendAccepted(2, 4))
     assert the(leader.step(Propose(3, bytes(900))), ProposalAccepted)
@@ -149,7 +149,7 @@ def test_too_much_uncommitted_is_refused_until_it_is_committed():
 def test_a_command_larger_than_an_entry_may_be_is_refused():
     leader = a_replicating_leader(RaftSettings(entry_bytes_max=10))
 
-    assert the(leader.step(Propose(1, bytes(11))), RequestRefused).reason is Refusal.TOO_LARGE
+    assert the(leader.step(Propose(1, bytes(11))), RequestRefused).reason is RejectionReason.TOO_LARGE
 
 
 def test_few_entries_are_applied_in_one_step_and_the_next_goes_on_at_once():
@@ -157,11 +157,11 @@ def test_few_entries_are_applied_in_one_step_and_the_next_goes_on_at_once():
 
     first = follower.receive(B, Heartbeat(1, 1, 8))
     assert [entry.index for entry in the(first, ApplyEntries).entries] == [1, 2, 3, 4]
-    assert follower.raft.tick_within_s == 0
+    assert follower.raft.next_tick_in_s == 0
 
     second = follower.step(Tick())
     assert [entry.index for entry in the(second, ApplyEntries).entries] == [5, 6, 7, 8]
-    assert follower.raft.tick_within_s > 0
+    assert follower.raft.next_tick_in_s > 0
 
 
 # Compaction and snapshots (§7)
@@ -171,14 +171,14 @@ def a_compacted_leader(data: bytes = b"0123456789") -> Driven:
     """Entries up to 3 are in its snapshot and gone from its log; chunks are of four bytes."""
     settings = RaftSettings(compaction_tail_entries=0, snapshot_chunk_bytes=4, snapshot_retry_s=0.5)
     leader = a_replicating_leader(settings, learners="d")
-    leader.step(Compact(3, data))
+    leader.step(CompactLog(3, data))
     return leader
 
 
 def test_compaction_writes_the_snapshot_and_drops_what_lies_before_the_tail():
     leader = a_replicating_leader(RaftSettings(compaction_tail_entries=1))
 
-    persist = the(leader.step(Compact(3, b"state")), Persist)
+    persist = the(leader.step(CompactLog(3, b"state")), Persist)
 
     assert persist.snapshot == Snapshot(3, 2, a_membership("abc"), b"state")
     assert persist.compact_to == 2
@@ -187,7 +187,7 @@ def test_compaction_writes_the_snapshot_and_drops_what_lies_before_the_tail():
 def test_a_snapshot_that_says_nothing_new_is_ignored():
     leader = a_compacted_leader()
 
-    assert leader.step(Compact(3, b"again")) == []
+    assert leader.step(CompactLog(3, b"again")) == []
 
 
 def test_a_follower_too_far_behind_gets_the_snapshot_chunk_by_chunk_and_then_the_log():
@@ -195,8 +195,8 @@ def test_a_follower_too_far_behind_gets_the_snapshot_chunk_by_chunk_and_then_the
     d = "d"
 
     (first,) = sent(leader.receive(d, AppendRejected(2, 2, 0, 0)), InstallSnapshot, d)
-    (second,) = sent(leader.receive(d, ChunkAccepted(2, 3, 4)), InstallSnapshot, d)
-    (third,) = sent(leader.receive(d, ChunkAccepted(2, 3, 8)), InstallSnapshot, d)
+    (second,) = sent(leader.receive(d, SnapshotChunkAccepted(2, 3, 4)), InstallSnapshot, d)
+    (third,) = sent(leader.receive(d, SnapshotChunkAccepted(2, 3, 8)), InstallSnapshot, d)
     leader.step(Propose(1, b"x"))
     after = leader.receive(d, AppendAccepted(2, 3))
 
@@ -209,14 +209,14 @@ def test_a_lost_chunk_is_sent_again_to_a_follower_that_answers():
     leader = a_compacted_leader()
     leader.receive("d", AppendRejected(2, 2, 0, 0))
 
-    assert not sent(leader.receive("d", HeartbeatAnswer(2, 1)), InstallSnapshot)
+    assert not sent(leader.receive("d", HeartbeatResponse(2, 1)), InstallSnapshot)
     leader.now += 0.25
     leader.step(Tick())
-    leader.receive(B, HeartbeatAnswer(2, 1))
+    leader.receive(B, HeartbeatResponse(2, 1))
     leader.now += 0.25
     leader.step(Tick())
 
-    assert sent(leader.receive("d", HeartbeatAnswer(2, 1)), InstallSnapshot)[0].offset == 0
+    assert sent(leader.receive("d", HeartbeatResponse(2, 1)), InstallSnapshot)[0].offset == 0
     assert leader.raft.role is Role.LEADER
 
 
@@ -230,7 +230,7 @@ def test_a_follower_installs_a_snapshot_when_its_last_chunk_is_there_and_on_disk
 
     first = follower.receive(B, chunk(0, b"sta", done=False))
     last = follower.receive(B, chunk(3, b"te", done=True))
-    assert sent(first, ChunkAccepted) == [ChunkAccepted(3, 9, 3)]
+    assert sent(first, SnapshotChunkAccepted) == [SnapshotChunkAccepted(3, 9, 3)]
     assert not sent(last, AppendAccepted) and not of_kind(last, ApplySnapshot)
     synced = follower.sync()
 
@@ -248,7 +248,9 @@ def test_chunks_out_of_turn_are_answered_with_what_is_wanted():
     repeated = follower.receive(B, chunk(0, b"sta", done=False))
     early = follower.receive(B, chunk(7, b"x", done=True))
 
-    assert sent(repeated, ChunkAccepted) == sent(early, ChunkAccepted) == [ChunkAccepted(3, 9, 3)]
+    assert (
+        sent(repeated, SnapshotChunkAccepted) == sent(early, SnapshotChunkAccepted) == [SnapshotChunkAccepted(3, 9, 3)]
+    )
 
 
 def test_a_snapshot_of_what_the_log_has_already_only_commits_it():

@@ -4,14 +4,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmlet.cluster.raft.core.codec import INDEX_MAX
-from swarmlet.cluster.raft.core.events import ApplySnapshot, Compact, Persist, Propose, Tick
+from swarmlet.cluster.raft.core.events import ApplySnapshot, CompactLog, Persist, Propose, Tick
 from swarmlet.cluster.raft.core.messages import (
     AppendAccepted,
     AppendEntries,
     AppendRejected,
-    ChunkAccepted,
-    HeartbeatAnswer,
+    HeartbeatResponse,
     InstallSnapshot,
+    SnapshotChunkAccepted,
     StaleTerm,
 )
 from swarmlet.cluster.raft.core.settings import RaftSettings
@@ -37,7 +37,7 @@ def a_sending_leader() -> Driven:
     leader = a_leader(1, learners="d", settings=CHUNKS)
     for follower in (B, C):
         leader.receive(follower, AppendAccepted(2, 3))
-    leader.step(Compact(3, b"0123456789"))
+    leader.step(CompactLog(3, b"0123456789"))
     leader.receive(D, AppendRejected(2, 2, 0, 0))
     return leader
 
@@ -48,34 +48,34 @@ def chunk(offset: int, data: bytes, term: int = 3, done: bool = False) -> Instal
 
 def test_a_lost_chunk_is_sent_again_from_where_it_was_lost():
     leader = a_sending_leader()
-    assert sent(leader.receive(D, ChunkAccepted(2, 3, 4)), InstallSnapshot, D)[0].offset == 4
+    assert sent(leader.receive(D, SnapshotChunkAccepted(2, 3, 4)), InstallSnapshot, D)[0].offset == 4
 
     for _ in range(2):
         leader.now += 0.25
         leader.step(Tick())
-        leader.receive(B, HeartbeatAnswer(2, 1))
-    again = sent(leader.receive(D, HeartbeatAnswer(2, 1)), InstallSnapshot, D)
+        leader.receive(B, HeartbeatResponse(2, 1))
+    again = sent(leader.receive(D, HeartbeatResponse(2, 1)), InstallSnapshot, D)
 
     assert [(part.offset, part.data) for part in again] == [(4, b"4567")]
 
 
 def test_a_follower_that_restarted_in_the_middle_gets_it_from_the_beginning():
     leader = a_sending_leader()
-    leader.receive(D, ChunkAccepted(2, 3, 4))
+    leader.receive(D, SnapshotChunkAccepted(2, 3, 4))
     restarted = Driven(D, settings=CHUNKS)
 
-    (wanted,) = sent(restarted.receive(A, chunk(4, b"4567", term=2)), ChunkAccepted, A)
+    (wanted,) = sent(restarted.receive(A, chunk(4, b"4567", term=2)), SnapshotChunkAccepted, A)
     assert wanted.next_offset == 0
-    (first,) = sent(leader.receive(D, ChunkAccepted(2, 3, 0)), InstallSnapshot, D)
+    (first,) = sent(leader.receive(D, SnapshotChunkAccepted(2, 3, 0)), InstallSnapshot, D)
 
     assert (first.offset, first.data) == (0, b"0123")
 
 
 def test_an_answer_that_comes_twice_sends_nothing_twice():
     leader = a_sending_leader()
-    leader.receive(D, ChunkAccepted(2, 3, 4))
+    leader.receive(D, SnapshotChunkAccepted(2, 3, 4))
 
-    assert not sent(leader.receive(D, ChunkAccepted(2, 3, 4)), InstallSnapshot)
+    assert not sent(leader.receive(D, SnapshotChunkAccepted(2, 3, 4)), InstallSnapshot)
 
 
 def test_a_snapshot_of_a_new_leader_is_not_put_together_with_parts_of_the_old_ones():
@@ -83,7 +83,7 @@ def test_a_snapshot_of_a_new_leader_is_not_put_together_with_parts_of_the_old_on
     follower = Driven(D, settings=CHUNKS)
     follower.receive(B, chunk(0, b"old "))
 
-    (wanted,) = sent(follower.receive(C, chunk(4, b"part", term=4)), ChunkAccepted, C)
+    (wanted,) = sent(follower.receive(C, chunk(4, b"part", term=4)), SnapshotChunkAccepted, C)
     late = follower.receive(B, chunk(4, b"late"))
     follower.receive(C, chunk(0, b"new ", term=4))
     installed = follower.receive(C, chunk(4, b"part", term=4, done=True))
@@ -96,7 +96,7 @@ def test_a_snapshot_of_a_new_leader_is_not_put_together_with_parts_of_the_old_on
 def test_a_new_leader_sends_its_own_snapshot_to_who_needs_one():
     follower = a_follower(1, settings=RaftSettings(compaction_tail_entries=0))
     follower.receive(B, AppendEntries(1, 2, 1, 2, ()))
-    follower.step(Compact(2, b"my own state"))
+    follower.step(CompactLog(2, b"my own state"))
     follower.elect(B)
 
     (part,) = sent(follower.receive(C, AppendRejected(2, 2, 0, 0)), InstallSnapshot, C)
@@ -109,11 +109,11 @@ def test_a_snapshot_under_way_is_finished_though_a_newer_one_was_taken():
     leader.step(Propose(1, b"x"))
     for follower in (B, C):
         leader.receive(follower, AppendAccepted(2, 4))
-    leader.step(Compact(4, b"newer"))
+    leader.step(CompactLog(4, b"newer"))
 
-    (second,) = sent(leader.receive(D, ChunkAccepted(2, 3, 4)), InstallSnapshot, D)
+    (second,) = sent(leader.receive(D, SnapshotChunkAccepted(2, 3, 4)), InstallSnapshot, D)
     assert (second.last_index, second.data) == (3, b"4567")
-    leader.receive(D, ChunkAccepted(2, 3, 8))
+    leader.receive(D, SnapshotChunkAccepted(2, 3, 8))
     (newer,) = sent(leader.receive(D, AppendAccepted(2, 3)), InstallSnapshot, D)
 
     assert (newer.last_index, newer.offset, newer.data) == (4, 0, b"newe")
@@ -123,7 +123,7 @@ def test_a_snapshot_beyond_the_limit_is_not_collected():
     follower = Driven(D, settings=RaftSettings(snapshot_bytes_max=6))
     follower.receive(B, chunk(0, b"0123"))
 
-    (answer,) = sent(follower.receive(B, chunk(4, b"4567", done=True)), ChunkAccepted, B)
+    (answer,) = sent(follower.receive(B, chunk(4, b"4567", done=True)), SnapshotChunkAccepted, B)
 
     assert answer.next_offset == 4
     assert not of_kind(follower.step(Tick()), ApplySnapshot)
@@ -136,7 +136,7 @@ def test_a_follower_within_the_tail_that_compaction_leaves_needs_no_snapshot():
         leader.step(Propose(number, b"x"))
     leader.receive(B, AppendAccepted(2, 7))
 
-    persist = the(leader.step(Compact(7, b"state")), Persist)
+    persist = the(leader.step(CompactLog(7, b"state")), Persist)
     effects = leader.receive(C, AppendAccepted(2, 5))
 
     assert persist.compact_to == 5
@@ -147,7 +147,7 @@ def test_a_follower_within_the_tail_that_compaction_leaves_needs_no_snapshot():
 NUMBERS = st.integers(0, 11) | st.just(INDEX_MAX)
 ANSWERS = st.one_of(
     st.builds(kind, st.just(2), *[NUMBERS] * fields)
-    for kind, fields in ((AppendAccepted, 1), (AppendRejected, 3), (HeartbeatAnswer, 1), (ChunkAccepted, 2))
+    for kind, fields in ((AppendAccepted, 1), (AppendRejected, 3), (HeartbeatResponse, 1), (SnapshotChunkAccepted, 2))
 )
 
 

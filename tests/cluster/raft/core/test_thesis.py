@@ -9,7 +9,7 @@ from swarmlet.cluster.raft.core.events import (
     Propose,
     ReadReady,
     ReadRequest,
-    Refusal,
+    RejectionReason,
     RequestRefused,
     Role,
     Tick,
@@ -19,7 +19,7 @@ from swarmlet.cluster.raft.core.messages import (
     AppendAccepted,
     AppendEntries,
     Heartbeat,
-    HeartbeatAnswer,
+    HeartbeatResponse,
     PreVoteRequest,
     PreVoteResponse,
     StaleTerm,
@@ -137,8 +137,8 @@ def test_8_a_follower_names_the_leader_to_who_asks_it():
     follower = a_follower(1)
     follower.receive(B, Heartbeat(1, 1, 0))
 
-    assert the(follower.step(Propose(7, b"x")), RequestRefused) == RequestRefused(7, Refusal.NOT_LEADER, B)
-    assert the(follower.step(ReadRequest(8)), RequestRefused) == RequestRefused(8, Refusal.NOT_LEADER, B)
+    assert the(follower.step(Propose(7, b"x")), RequestRefused) == RequestRefused(7, RejectionReason.NOT_LEADER, B)
+    assert the(follower.step(ReadRequest(8)), RequestRefused) == RequestRefused(8, RejectionReason.NOT_LEADER, B)
 
 
 def test_thesis_6_4_a_read_waits_for_a_round_of_heartbeats_that_began_after_it():
@@ -148,16 +148,16 @@ def test_thesis_6_4_a_read_waits_for_a_round_of_heartbeats_that_began_after_it()
 
     asked = leader.step(ReadRequest(5))
     round_number = sent(asked, Heartbeat, B)[-1].round
-    assert not of_kind(leader.receive(B, HeartbeatAnswer(2, earlier)), ReadReady)
+    assert not of_kind(leader.receive(B, HeartbeatResponse(2, earlier)), ReadReady)
 
-    assert the(leader.receive(C, HeartbeatAnswer(2, round_number)), ReadReady) == ReadReady(5, 3)
+    assert the(leader.receive(C, HeartbeatResponse(2, round_number)), ReadReady) == ReadReady(5, 3)
 
 
 def test_thesis_6_4_a_read_waits_for_the_first_commit_of_the_leaders_term():
     leader = a_leader(1)
     round_number = sent(leader.step(ReadRequest(5)), Heartbeat, B)[-1].round
 
-    assert not of_kind(leader.receive(B, HeartbeatAnswer(2, round_number)), ReadReady)
+    assert not of_kind(leader.receive(B, HeartbeatResponse(2, round_number)), ReadReady)
     assert the(leader.receive(B, AppendAccepted(2, 3)), ReadReady) == ReadReady(5, 3)
 
 
@@ -168,11 +168,11 @@ def test_thesis_6_4_reads_that_arrive_during_a_round_share_the_next_one():
     first = sent(leader.step(ReadRequest(1)), Heartbeat, B)[-1].round
     assert not sent(leader.step(ReadRequest(2)), Heartbeat)
     assert not sent(leader.step(ReadRequest(3)), Heartbeat)
-    done = leader.receive(B, HeartbeatAnswer(2, first))
+    done = leader.receive(B, HeartbeatResponse(2, first))
 
     (second,) = sent(done, Heartbeat, B)
     assert [ready.request for ready in of_kind(done, ReadReady)] == [1]
-    ready = of_kind(leader.receive(B, HeartbeatAnswer(2, second.round)), ReadReady)
+    ready = of_kind(leader.receive(B, HeartbeatResponse(2, second.round)), ReadReady)
     assert [read.request for read in ready] == [2, 3]
 
 
@@ -263,7 +263,7 @@ def test_thesis_6_2_a_leader_that_a_quorum_answers_stays():
 
     for _ in range(40):
         for heartbeat in sent(leader.tick(0.1), Heartbeat, B):
-            leader.receive(B, HeartbeatAnswer(2, heartbeat.round))
+            leader.receive(B, HeartbeatResponse(2, heartbeat.round))
 
     assert leader.raft.role is Role.LEADER
 
@@ -289,7 +289,7 @@ def test_a_leader_whose_disk_has_stalled_hands_over():
         effects = leader.tick(0.1)
         told += sent(effects, TimeoutNow, B)
         for heartbeat in sent(effects, Heartbeat, B):
-            leader.receive(B, HeartbeatAnswer(2, heartbeat.round))
+            leader.receive(B, HeartbeatResponse(2, heartbeat.round))
 
     assert leader.raft.role is Role.FOLLOWER
     assert told == [TimeoutNow(2)]
@@ -307,7 +307,7 @@ def test_thesis_3_10_the_successor_is_told_once_it_has_the_whole_log():
     told = leader.receive(B, AppendAccepted(2, 3))
 
     assert not sent(waiting, TimeoutNow)
-    assert the(refused, RequestRefused).reason is Refusal.TRANSFERRING
+    assert the(refused, RequestRefused).reason is RejectionReason.TRANSFERRING
     assert sent(told, TimeoutNow, B) == [TimeoutNow(2)]
 
 
@@ -329,7 +329,7 @@ def test_thesis_3_10_a_transfer_that_fails_is_given_up_after_an_election_timeout
 
     for _ in range(12):
         for heartbeat in sent(leader.tick(0.1), Heartbeat, C):
-            leader.receive(C, HeartbeatAnswer(2, heartbeat.round))
+            leader.receive(C, HeartbeatResponse(2, heartbeat.round))
 
     assert the(leader.step(Propose(1, b"x")), ProposalAccepted).index == 4
 
@@ -350,10 +350,10 @@ def test_a_follower_that_hears_its_leader_need_not_be_told_the_time_and_one_that
     half_awake_s = follower.settings.election_timeout_min_s / 4
 
     follower.receive(B, Heartbeat(1, 1, 2))
-    assert follower.raft.tick_within_s == half_awake_s > follower.settings.heartbeat_interval_s
+    assert follower.raft.next_tick_in_s == half_awake_s > follower.settings.heartbeat_interval_s
 
     while follower.raft.role is Role.FOLLOWER:  # told in time, it misses its leader at the very moment that it chose
-        within_s = follower.raft.tick_within_s
+        within_s = follower.raft.next_tick_in_s
         assert 0.0 < within_s <= half_awake_s
         follower.now += within_s + 1e-6
         follower.step(Tick())

@@ -10,7 +10,7 @@ from pathlib import Path
 from swarmlet.cluster.raft.core.durable import Entry, EntryKind, HardState, Membership, RestoredState, Snapshot
 from swarmlet.cluster.raft.core.events import Persist
 from swarmlet.cluster.raft.storage import RaftStorage
-from swarmlet.cluster.raft.storage.progress import mark_path
+from swarmlet.cluster.raft.storage.progress import progress_file_path
 from swarmlet.model.ids import NodeId
 
 DEADLINE_S = 60.0
@@ -72,7 +72,7 @@ def loaded(path: Path) -> RestoredState:
 def as_after_a_crash(path: Path, copy: Path) -> Path:
     """The files as they are on the disk now, without the storage being closed."""
     copy.mkdir(exist_ok=True)
-    for file in (path, path.with_name(path.name + "-wal"), mark_path(path)):
+    for file in (path, path.with_name(path.name + "-wal"), progress_file_path(path)):
         if file.exists():
             shutil.copy(file, copy / file.name)
     return copy / path.name

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.cluster.raft.core.durable import HardState, LostTail, RestoredState
+from swarmlet.cluster.raft.core.durable import HardState, LostLogTail, RestoredState
 from swarmlet.cluster.raft.storage import DamagedLog, RaftStorage
 from swarmlet.cluster.raft.storage.errors import LogUnusable
-from swarmlet.cluster.raft.storage.progress import mark_path
+from swarmlet.cluster.raft.storage.progress import progress_file_path
 from swarmlet.model.releases.versions import LOG_FORMAT
 from tests.cluster.raft.storage.storage_builders import (
     a_persist,
@@ -184,19 +184,19 @@ def test_whatever_is_left_of_a_torn_write_ahead_log_is_a_whole_prefix(tmp_path: 
             whole = len(restored.entries) // 3
             assert restored.entries == entries(1, 3 * whole), "a write is there whole or not at all"
             assert restored.hard_state == HardState(6, None), "no vote is forgotten"
-            assert restored.lost_tail == LostTail(18, 6) and whole < 6
+            assert restored.lost_tail == LostLogTail(18, 6) and whole < 6
 
 
 def test_a_transaction_that_was_torn_before_it_was_reported_is_no_loss(tmp_path: Path) -> None:
     original = tmp_path / "raft.db"
     with closing(RaftStorage.open(original)) as storage:
         write_and_wait(storage, a_persist(1, entries(1, 3)))
-        mark = mark_path(original).read_bytes()
+        mark = progress_file_path(original).read_bytes()
         write_and_wait(storage, a_persist(2, entries(4, 6)))
         copy = as_after_a_crash(original, tmp_path / "copy")
     wal = copy.with_name("raft.db-wal")
     wal.write_bytes(wal.read_bytes()[:-1])
-    mark_path(copy).write_bytes(mark)
+    progress_file_path(copy).write_bytes(mark)
 
     restored = loaded(copy)
 
@@ -206,10 +206,10 @@ def test_a_transaction_that_was_torn_before_it_was_reported_is_no_loss(tmp_path:
 
 def test_what_was_lost_is_remembered_until_the_server_says_that_it_has_caught_up(path: Path) -> None:
     damage(path, FLIPPED, 9)
-    assert loaded(path).lost_tail == LostTail(9, 2)
+    assert loaded(path).lost_tail == LostLogTail(9, 2)
 
     written(path, a_persist(1, entries(9, 9)))
-    assert loaded(path).lost_tail == LostTail(9, 2)
+    assert loaded(path).lost_tail == LostLogTail(9, 2)
 
     with closing(RaftStorage.open(path)) as storage:
         storage.load()
@@ -232,12 +232,12 @@ def test_entries_that_are_gone_from_the_end_without_a_trace_are_missed(path: Pat
     restored = loaded(path)
 
     assert restored.entries == entries(4, 6)
-    assert restored.lost_tail == LostTail(9, 2)
+    assert restored.lost_tail == LostLogTail(9, 2)
 
 
 @pytest.mark.parametrize("content", [b"", b"\0" * 1024, b"nonsense" * 128])
 def test_a_mark_that_is_spoilt_costs_nothing_while_the_log_is_whole(path: Path, content: bytes) -> None:
-    mark_path(path).write_bytes(content)
+    progress_file_path(path).write_bytes(content)
 
     restored = loaded(path)
 
@@ -258,4 +258,4 @@ def test_a_flipped_byte_in_the_write_ahead_log_cuts_what_comes_after(tmp_path: P
     restored = loaded(copy)
 
     assert restored.entries == entries(1, 3)
-    assert restored.lost_tail == LostTail(4, 0)
+    assert restored.lost_tail == LostLogTail(4, 0)

@@ -11,7 +11,7 @@ from swarmlet.cluster.raft.storage import DataDirectory
 from swarmlet.cluster.raft.storage.errors import (
     DirectoryDamaged,
     DirectoryInUse,
-    DirectoryOwned,
+    DirectoryOwnerMismatch,
     DirectoryUnusable,
     UnsupportedDirectoryFormat,
 )
@@ -98,7 +98,7 @@ def test_a_directory_of_another_cluster_or_node_is_refused_and_left_as_it_is(
     opened(path).close()
     before = {file.name: (file.read_bytes(), file.stat().st_mtime_ns) for file in path.iterdir()}
 
-    with pytest.raises(DirectoryOwned) as refused:
+    with pytest.raises(DirectoryOwnerMismatch) as refused:
         opened(path, cluster, name)
 
     assert (refused.value.what, refused.value.owner) == (what, owner)

@@ -13,8 +13,8 @@ from swarmlet.cluster.raft.core.events import Persist
 from swarmlet.cluster.raft.storage import RaftStorage, new_lineage, raft_storage
 from swarmlet.cluster.raft.storage.errors import LogUnusable, StorageFailed
 from swarmlet.cluster.raft.storage.log_database import LogDatabase
+from swarmlet.model.chunked_bytes import ChunkedBytes
 from swarmlet.model.ids import NodeId
-from swarmlet.model.pieces import Pieces
 from tests.cluster.raft.storage.storage_builders import (
     DEADLINE_S,
     a_persist,
@@ -79,24 +79,24 @@ def test_a_snapshot_replaces_the_log_up_to_where_it_is_compacted(path: Path) -> 
 
 
 def test_a_large_snapshot_is_kept_in_pieces(path: Path) -> None:
-    data = Pieces([bytes([number]) * 100_000 for number in range(10)])
+    data = ChunkedBytes([bytes([number]) * 100_000 for number in range(10)])
     written(path, a_persist(1, snapshot=a_snapshot(5)), a_persist(2, snapshot=replace(a_snapshot(9), data=data)))
 
     found = loaded(path).snapshot
 
     assert found is not None and found.data == data
-    assert isinstance(found.data, Pieces), "it was read without being joined"
+    assert isinstance(found.data, ChunkedBytes), "it was read without being joined"
 
 
 def stage_and_wait(storage: RaftStorage, last_index: int, position: int, *pieces: bytes) -> None:
     done: queue.Queue[BaseException | None] = queue.Queue()
-    storage.stage(last_index, position, pieces, done.put)
+    storage.stage_snapshot_chunks(last_index, position, pieces, done.put)
     assert done.get(timeout=DEADLINE_S) is None
 
 
 def test_a_snapshot_that_was_staged_counts_once_it_is_written(path: Path) -> None:
     pieces = [bytes([number]) * 300_000 for number in range(3)]
-    snapshot = replace(a_snapshot(9), data=Pieces(pieces))
+    snapshot = replace(a_snapshot(9), data=ChunkedBytes(pieces))
     with closing(RaftStorage.open(path)) as storage:
         write_and_wait(storage, a_persist(1, snapshot=a_snapshot(5)))
         stage_and_wait(storage, 9, 0, *pieces[:2])
@@ -111,7 +111,7 @@ def test_a_snapshot_that_was_staged_counts_once_it_is_written(path: Path) -> Non
 @pytest.mark.parametrize("staged", [(0, 1), (1, 2), (0, 1, 2, 3)], ids=["too few", "without the first", "too many"])
 def test_a_snapshot_that_was_staged_in_part_or_otherwise_is_written_whole(path: Path, staged: tuple[int, ...]) -> None:
     pieces = [bytes([number]) * 300_000 for number in range(3)]
-    snapshot = replace(a_snapshot(9), data=Pieces(pieces))
+    snapshot = replace(a_snapshot(9), data=ChunkedBytes(pieces))
     with closing(RaftStorage.open(path)) as storage:
         for number in staged:
             stage_and_wait(storage, 9, number, b"x" * 300_000)
@@ -126,7 +126,7 @@ def test_what_earlier_snapshots_left_is_dropped_in_time(path: Path) -> None:
         for index in range(5, 50, 5):
             write_and_wait(storage, a_persist(index, snapshot=a_snapshot(index, b"x" * 600_000)))
         deadline = time.monotonic() + DEADLINE_S
-        while storage._database.has_unused and time.monotonic() < deadline:
+        while storage._database.has_garbage and time.monotonic() < deadline:
             write_and_wait(storage, a_persist(99))
         (count,) = storage._database._connection.execute("SELECT count(*) FROM snapshot_piece").fetchone()
 
@@ -266,10 +266,10 @@ def test_a_long_log_is_compacted_in_parts_and_is_whole_between_them(path: Path, 
     database.write([a_persist(1, entries(1, 1_200))])
 
     database.write([a_persist(2, snapshot=a_snapshot(1_100), compact_to=1_000)])
-    assert database.has_unused
+    assert database.has_garbage
     between = loaded(as_after_a_crash(path, tmp_path / "copy"))
-    while database.has_unused:
-        database.drop_unused()
+    while database.has_garbage:
+        database.collect_garbage()
     database.close()
 
     assert between.snapshot == a_snapshot(1_100)

@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 
-from swarmlet.cluster.transport.mux import Connection, Event, Received, Stream
+from swarmlet.cluster.transport.mux import Connection, DataReceived, Event, Stream
 
 ALL = 1 << 40
 
@@ -13,7 +13,7 @@ class End:
     def __init__(self, *, has_dialled: bool, is_slow: bool = False, is_shared: bool = True) -> None:
         self.mux = Connection(has_dialled=has_dialled, is_shared=is_shared)
         self.is_slow = is_slow
-        self.unread: list[Received] = []
+        self.unread: list[DataReceived] = []
         self.events: list[Event] = []
         self.data: defaultdict[Stream, bytearray] = defaultdict(bytearray)
         self.opened: list[Stream] = []
@@ -22,9 +22,9 @@ class End:
         for event in self.mux.receive(data):
             self.events.append(event)
             stream = getattr(event, "stream", None)
-            if stream is not None and not stream.is_ours and stream not in self.opened:
+            if stream is not None and not stream.is_local and stream not in self.opened:
                 self.opened.append(stream)
-            if isinstance(event, Received):
+            if isinstance(event, DataReceived):
                 self.data[event.stream] += event.data
                 self.unread.append(event)
         if not self.is_slow:
@@ -33,7 +33,7 @@ class End:
     def read(self, count: int | None = None) -> None:
         reading, self.unread = self.unread[:count], self.unread[count:] if count is not None else []
         for received in reading:
-            self.mux.consumed(received.stream, received.cost_bytes)
+            self.mux.mark_consumed(received.stream, received.cost_bytes)
 
     def said(self, size_bytes: int = ALL) -> bytes:
         return b"".join(self.mux.take(size_bytes))

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from swarmlet.cluster.transport.mux import Connection, Ended, Received, Reset, Stream, Urgency
+from swarmlet.cluster.transport.mux import Connection, DataReceived, Stream, StreamEnded, StreamReset, Urgency
 from tests.tiers import scaled
 
 PATTERN = random.Random(0).randbytes(3 << 20)
@@ -39,7 +39,7 @@ class Side:
         self.told: dict[Stream, Direction] = {}
         self.reset: set[Stream] = set()
         """By either side, as this one knows."""
-        self.unread: list[Received] = []
+        self.unread: list[DataReceived] = []
         self.wire = bytearray()
         """On its way to this side."""
 
@@ -53,16 +53,16 @@ class Side:
         for event in self.mux.receive(data):
             stream = getattr(event, "stream", None)
             if stream is not None and stream not in self.told:
-                assert not stream.is_ours
+                assert not stream.is_local
                 self.add(stream)
             match event:
-                case Received(stream, data, ends_message, _):
+                case DataReceived(stream, data, ends_message, _):
                     self.on_data(stream, data, ends_message)
                     self.unread.append(event)
-                case Ended(stream, failure):
+                case StreamEnded(stream, failure):
                     assert self.told[stream].end is None and stream not in self.reset
                     self.told[stream].end = failure or b""
-                case Reset(stream):
+                case StreamReset(stream):
                     assert stream not in self.reset, "told twice"
                     self.reset.add(stream)
 
@@ -76,11 +76,11 @@ class Side:
 
     def read(self, count: int) -> None:
         for received in self.unread[:count]:
-            self.mux.consumed(received.stream, received.cost_bytes)
+            self.mux.mark_consumed(received.stream, received.cost_bytes)
         del self.unread[:count]
 
     def can_send(self) -> list[Stream]:
-        return [stream for stream in self.streams if not stream.has_ended_here and stream not in self.reset]
+        return [stream for stream in self.streams if not stream.has_ended_locally and stream not in self.reset]
 
 
 class AnySchedule(RuleBasedStateMachine):
@@ -120,7 +120,7 @@ class AnySchedule(RuleBasedStateMachine):
     @rule(side=SIDES, choice=st.randoms(use_true_random=False))
     def reset(self, side: int, choice: random.Random) -> None:
         here = self.sides[side]
-        if streams := [stream for stream in here.streams if not stream.is_over]:
+        if streams := [stream for stream in here.streams if not stream.is_closed]:
             stream = choice.choice(streams)
             here.mux.reset(stream)
             here.reset.add(stream)
@@ -175,9 +175,9 @@ class AnySchedule(RuleBasedStateMachine):
             known = {stream.number: stream for stream in there.streams}
             for stream in here.streams:
                 other_end = known.get(stream.number) if stream.number else None
-                has_ended = stream.has_ended_here and stream.has_ended_there
-                assert stream.is_over == (has_ended or stream in here.reset)
-                assert other_end is None or other_end.is_over == stream.is_over
+                has_ended = stream.has_ended_locally and stream.has_ended_remotely
+                assert stream.is_closed == (has_ended or stream in here.reset)
+                assert other_end is None or other_end.is_closed == stream.is_closed
 
 
 AnySchedule.TestCase.settings = settings(

@@ -3,19 +3,19 @@
 import pytest
 
 from swarmlet.cluster.transport.mux import (
-    Agreed,
     Connection,
-    Ended,
-    Messages,
+    DataReceived,
+    HelloReceived,
+    MessageAssembler,
     MessageTooLarge,
     ProtocolViolation,
-    Reason,
-    Received,
-    Reset,
+    ResetReason,
+    StreamEnded,
+    StreamReset,
     Urgency,
     connection,
 )
-from swarmlet.cluster.transport.mux.connection import ASK_AFTER_S, ASKS_MAX
+from swarmlet.cluster.transport.mux.connection import PING_AFTER_S, PINGS_MAX
 from swarmlet.cluster.transport.mux.frames import (
     HEADER,
     PAYLOAD_BYTES_MAX,
@@ -39,8 +39,8 @@ def test_a_question_and_its_answer_are_a_stream_that_is_over_on_both_sides() -> 
     talk(alice, bob)
 
     assert bytes(alice.data[question]) == b"well"
-    assert alice.of(question)[-1] == Ended(question, None)
-    assert question.is_over and asked.is_over
+    assert alice.of(question)[-1] == StreamEnded(question, None)
+    assert question.is_closed and asked.is_closed
 
 
 def test_each_direction_ends_on_its_own() -> None:
@@ -50,7 +50,7 @@ def test_each_direction_ends_on_its_own() -> None:
     alice.mux.end(stream)
     talk(alice, bob)
     [there] = bob.opened
-    assert bob.of(there)[-1] == Ended(there, None) and not there.is_over
+    assert bob.of(there)[-1] == StreamEnded(there, None) and not there.is_closed
 
     for _ in range(3):
         bob.mux.send(there, b"more ")
@@ -59,7 +59,7 @@ def test_each_direction_ends_on_its_own() -> None:
     assert bytes(alice.data[stream]) == b"more more more "
     bob.mux.end(there)
     talk(alice, bob)
-    assert stream.is_over and there.is_over
+    assert stream.is_closed and there.is_closed
 
 
 def test_a_failure_comes_after_what_was_sent_before_it() -> None:
@@ -72,7 +72,7 @@ def test_a_failure_comes_after_what_was_sent_before_it() -> None:
 
     [there] = bob.opened
     assert len(bob.data[there]) == 100_000
-    assert bob.of(there)[-1] == Ended(there, b"the disk is full")
+    assert bob.of(there)[-1] == StreamEnded(there, b"the disk is full")
 
 
 def test_a_reset_ends_both_directions_and_forgets_what_has_not_left() -> None:
@@ -84,10 +84,10 @@ def test_a_reset_ends_both_directions_and_forgets_what_has_not_left() -> None:
     alice.mux.send(stream, b"never")
     bob.mux.send(there, b"crosses the reset")
 
-    alice.mux.reset(stream, Reason.REFUSED)
+    alice.mux.reset(stream, ResetReason.REFUSED)
     talk(alice, bob)
 
-    assert bob.of(there)[-1] == Reset(there, Reason.REFUSED) and bytes(bob.data[there]) == b"first"
+    assert bob.of(there)[-1] == StreamReset(there, ResetReason.REFUSED) and bytes(bob.data[there]) == b"first"
     assert alice.of(stream) == [] and not alice.mux.queued_bytes
     bob.mux.send(there, b"goes nowhere")
     assert not bob.mux.queued_bytes
@@ -113,16 +113,16 @@ def test_messages_keep_their_boundaries_whatever_their_size() -> None:
         alice.mux.send(stream, message, ends_message=True)
     talk(alice, bob)
 
-    messages = Messages(limit_bytes=300_000)
+    messages = MessageAssembler(limit_bytes=300_000)
     for event in bob.events:
-        if isinstance(event, Received):
+        if isinstance(event, DataReceived):
             messages.add(event)
     assert [messages.take()[0] for _ in range(len(messages))] == sent
 
 
 def test_a_message_larger_than_the_window_passes_and_a_second_one_waits_for_the_reader() -> None:
     alice, bob = a_pair(is_slow=True)
-    stream, messages = alice.mux.open(), Messages(limit_bytes=8 << 20)
+    stream, messages = alice.mux.open(), MessageAssembler(limit_bytes=8 << 20)
     for letter in b"abc":
         alice.mux.send(stream, bytes([letter]) * (5 << 20), ends_message=True)
 
@@ -131,7 +131,7 @@ def test_a_message_larger_than_the_window_passes_and_a_second_one_waits_for_the_
         while bob.unread:
             cost_bytes = sum(messages.add(received) for received in bob.unread)
             bob.unread.clear()
-            bob.mux.consumed(bob.opened[0], cost_bytes)
+            bob.mux.mark_consumed(bob.opened[0], cost_bytes)
             talk(alice, bob)
 
     for letter in b"abc":
@@ -139,7 +139,7 @@ def test_a_message_larger_than_the_window_passes_and_a_second_one_waits_for_the_
         assert len(messages) == 1
         message, cost_bytes = messages.take()
         assert message == bytes([letter]) * (5 << 20)
-        bob.mux.consumed(bob.opened[0], cost_bytes)
+        bob.mux.mark_consumed(bob.opened[0], cost_bytes)
 
 
 def test_a_message_over_its_readers_limit_is_not_gathered() -> None:
@@ -147,10 +147,10 @@ def test_a_message_over_its_readers_limit_is_not_gathered() -> None:
     alice.mux.send(alice.mux.open(), bytes(200_000), ends_message=True)
     talk(alice, bob)
 
-    messages = Messages(limit_bytes=100_000)
+    messages = MessageAssembler(limit_bytes=100_000)
     with pytest.raises(MessageTooLarge):
         for event in bob.events:
-            if isinstance(event, Received):
+            if isinstance(event, DataReceived):
                 messages.add(event)
 
 
@@ -221,7 +221,7 @@ def test_one_stream_too_many_is_refused_and_may_be_tried_again(monkeypatch: pyte
         alice.mux.send(stream, b"please")
     talk(alice, bob)
 
-    assert alice.events[-1] == Reset(streams[2], Reason.REFUSED)
+    assert alice.events[-1] == StreamReset(streams[2], ResetReason.REFUSED)
     assert len(bob.opened) == 2
     alice.mux.reset(streams[0])
     alice.mux.send(alice.mux.open(), b"again")
@@ -232,7 +232,9 @@ def test_one_stream_too_many_is_refused_and_may_be_tried_again(monkeypatch: pyte
 def test_a_hello_agrees_on_a_version_and_ignores_features_it_does_not_know() -> None:
     newer = encode(FrameKind.HELLO, 0, bytes((VERSIONS[0], 9)) + b"datagrams  zstd")
 
-    assert Connection(has_dialled=False).receive(newer) == [Agreed(VERSIONS[1], frozenset({"datagrams", "zstd"}))]
+    assert Connection(has_dialled=False).receive(newer) == [
+        HelloReceived(VERSIONS[1], frozenset({"datagrams", "zstd"}))
+    ]
     with pytest.raises(ProtocolViolation, match="speaks versions 8 to 9"):
         Connection(has_dialled=False).receive(encode(FrameKind.HELLO, 0, bytes((8, 9))))
 
@@ -244,7 +246,7 @@ def test_frames_of_unknown_kinds_are_skipped() -> None:
     alice.mux.send(alice.mux.open(), b"known")
     talk(alice, bob)
 
-    assert [type(event) for event in bob.events] == [Agreed, Received]
+    assert [type(event) for event in bob.events] == [HelloReceived, DataReceived]
 
 
 def test_a_peer_that_is_silent_while_it_is_waited_for_is_asked_and_then_given_up() -> None:
@@ -259,7 +261,7 @@ def test_a_peer_that_is_silent_while_it_is_waited_for_is_asked_and_then_given_up
     alice.said()
 
     given_up = [now for now in range(200, 300, 5) if not alice.mux.tick(now)]
-    assert given_up[0] == 195 + 5 * ASKS_MAX, "it was asked at 195 for the first time"
+    assert given_up[0] == 195 + 5 * PINGS_MAX, "it was asked at 195 for the first time"
 
 
 def test_a_process_that_stood_still_itself_asks_its_peer_before_it_gives_it_up() -> None:
@@ -267,15 +269,15 @@ def test_a_process_that_stood_still_itself_asks_its_peer_before_it_gives_it_up()
     talk(alice, bob)
     alice.mux.send(alice.mux.open(), b"a question", ends=True)
     alice.said()
-    assert alice.mux.tick(0.0) and alice.mux.tick(ASK_AFTER_S - 1) and not alice.said()
+    assert alice.mux.tick(0.0) and alice.mux.tick(PING_AFTER_S - 1) and not alice.said()
 
-    later_s = 100 * ASK_AFTER_S
-    assert [alice.mux.tick(later_s) for _ in range(ASKS_MAX)] == [True] * ASKS_MAX
+    later_s = 100 * PING_AFTER_S
+    assert [alice.mux.tick(later_s) for _ in range(PINGS_MAX)] == [True] * PINGS_MAX
     assert not alice.mux.tick(later_s)
 
     bob.hear(alice.said())
     alice.hear(bob.said())
-    assert alice.mux.tick(later_s) and alice.mux.tick(later_s + ASK_AFTER_S), "any word will do"
+    assert alice.mux.tick(later_s) and alice.mux.tick(later_s + PING_AFTER_S), "any word will do"
 
 
 def test_a_connection_for_one_stream_at_a_time_leaves_flow_control_to_tcp() -> None:
@@ -290,9 +292,9 @@ def test_a_connection_for_one_stream_at_a_time_leaves_flow_control_to_tcp() -> N
         second = alice.mux.open()
         alice.mux.send(second, b"?")
         talk(alice, bob)
-        assert alice.events[-1] == Reset(second, Reason.REFUSED)
+        assert alice.events[-1] == StreamReset(second, ResetReason.REFUSED)
 
         bob.read()
         bob.mux.end(there)
         talk(alice, bob)
-        assert stream.is_over and there.is_over
+        assert stream.is_closed and there.is_closed

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from swarmlet.cluster.transport.mux import Connection, ProtocolViolation
-from swarmlet.cluster.transport.mux.connection import ANSWERS_MAX
+from swarmlet.cluster.transport.mux.connection import CONTROL_FRAMES_MAX
 from swarmlet.cluster.transport.mux.frames import (
     CONNECTION_WINDOW_BYTES,
     CREDIT,
@@ -87,7 +87,7 @@ def test_a_peer_that_reads_no_answers_costs_little(flood: Callable[[Connection, 
 
     tracemalloc.start()
     try:
-        for number in range(3 * ANSWERS_MAX):
+        for number in range(3 * CONTROL_FRAMES_MAX):
             flood(victim, number)
     except ProtocolViolation as error:
         assert "reads no answers" in str(error)
@@ -136,7 +136,7 @@ def test_what_was_sent_on_a_stream_that_is_reset_gives_its_room_back(is_slow: bo
         bob.hear(alice.said(ALL if is_slow else 1))
         bob.mux.reset(bob.opened[-1])
         talk(alice, bob)
-        assert stream.is_over and not alice.mux.queued_bytes
+        assert stream.is_closed and not alice.mux.queued_bytes
 
     alice.mux.send(alice.mux.open(), bytes(900_000))
     talk(alice, bob)

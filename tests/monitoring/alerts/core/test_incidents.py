@@ -4,11 +4,11 @@ import pytest
 
 from swarmlet.model.alerts import AlertReceiver, AlertRule, AlertSilence, Incident
 from swarmlet.model.frozen import Stored, encode
-from swarmlet.model.secrets import Sealed
+from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.state import ClusterState
-from swarmlet.monitoring.alerts.core.deliveries import ATTEMPTS_MAX, DeliverySchedule, delivery_problems
+from swarmlet.monitoring.alerts.core.deliveries import ATTEMPTS_MAX, NotificationSchedule, delivery_problems
 from swarmlet.monitoring.alerts.core.incidents import RESOLVED_MAX, AlertCondition, AlertKey, IncidentTracker
-from swarmlet.monitoring.alerts.core.readings import DiskTrend, clock_ahead_s, near_limit
+from swarmlet.monitoring.alerts.core.readings import DiskFullForecast, estimate_clock_skew_s, tasks_near_memory_limit
 
 LOST = AlertCondition(AlertKey(AlertRule.NODE_LOST, "n1"), "lost", "", 2, is_critical=True)
 SICK = AlertCondition(AlertKey(AlertRule.SERVICE_DEGRADED, "a.b"), "sick", "", 5, stack="a", explained_by=(LOST.key,))
@@ -18,7 +18,7 @@ class Leader:
     def __init__(self, **options: bool) -> None:
         self.state, self.now, self.incidents = ClusterState(), 0.0, dict[str, Incident]()
         self.outcome: dict[str, object] = {"is_sent": True}
-        sealed = Sealed(by="", text="")
+        sealed = Ciphertext(by="", text="")
         self.put(AlertReceiver(name="ops", kind="webhook", server="", address=sealed, **options))
         self.changes()
 
@@ -26,18 +26,20 @@ class Leader:
         self.state.put(value.key, encode(value), 1)
 
     def changes(self) -> None:
-        self.tracker, self.schedule = IncidentTracker(), DeliverySchedule()
+        self.tracker, self.schedule = IncidentTracker(), NotificationSchedule()
 
     def sends(self, seconds: int, *conditions: AlertCondition) -> list[str]:
         sent, known = [], self.incidents
         for _ in range(seconds):
             self.now += 1
-            changes = self.tracker.step(conditions, [*known.values()], self.now, self.now)
+            changes = self.tracker.evaluate(conditions, [*known.values()], self.now, self.now)
             known |= {each.id: each for each in (*changes.opened, *changes.changed)}
             for each in changes.forgotten:
                 del known[each.id]
             holding = {each.key for each in conditions}
-            for id_, to, delivery in self.schedule.due(self.state, known.values(), holding, self.now, self.now):
+            for id_, to, delivery in self.schedule.due_attempts(
+                self.state, known.values(), holding, self.now, self.now
+            ):
                 known[id_] = known[id_].model_copy(
                     update={"deliveries": {to: delivery.model_copy(update=self.outcome)}}
                 )
@@ -145,17 +147,17 @@ def test_old_incidents_are_forgotten() -> None:
     ],
 )
 def test_a_disk_fills_by_a_trend_and_not_by_a_burst(free, found_at: int | None) -> None:
-    trend = DiskTrend(4 * 3600)
+    trend = DiskFullForecast(4 * 3600)
 
-    found = (at for at in range(0, 2400, 2) if trend.full_in_s(free(at), 100_000, at) is not None)
+    found = (at for at in range(0, 2400, 2) if trend.forecast_full_in_s(free(at), 100_000, at) is not None)
 
     assert next(found, None) == found_at
 
 
 def test_memory_has_to_fall_well_below_the_threshold() -> None:
-    assert near_limit({"a": 87, "b": 87, "c": 90}, dict.fromkeys("abcd", 100), {"a"}) == {"a": 87, "c": 90}
+    assert tasks_near_memory_limit({"a": 87, "b": 87, "c": 90}, dict.fromkeys("abcd", 100), {"a"}) == {"a": 87, "c": 90}
 
 
 @pytest.mark.parametrize(("others", "ahead_s"), [([-60, -60], 60), ([3600, 0], 0), ([3600], 0), ([4, 5], 0), ([], 0)])
 def test_a_clock_is_off_only_against_most_voters(others: list[float], ahead_s: int) -> None:
-    assert clock_ahead_s(others, 3) == ahead_s
+    assert estimate_clock_skew_s(others, 3) == ahead_s

@@ -5,18 +5,18 @@ from msgspec.structs import replace
 
 from swarmlet.model.alerts import Incident
 from swarmlet.model.authority import CertificateInUse
-from swarmlet.model.certificates import Certificate, Source
+from swarmlet.model.certificates import Certificate, CertificateSource
 from swarmlet.model.objects import Drain
-from swarmlet.model.observed import DiskReading, Health, Liveness, NodeProblems, NodeReadings, Phase
-from swarmlet.model.revisions import PAUSED_BY_HAND
-from swarmlet.model.secrets import Sealed
+from swarmlet.model.observed import DiskReading, Health, Liveness, NodeAlertReadings, NodeProblems, Phase
+from swarmlet.model.revisions import PAUSED_MANUALLY
+from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.service.job import JobPolicy
 from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy
 from swarmlet.model.spec import DependencyCondition, Resources, RestartPolicy
-from swarmlet.model.transaction import write
-from swarmlet.monitoring.alerts.core.cluster_rules import AlertFacts, cluster_conditions, quorum_lost
+from swarmlet.model.transaction import build_write
+from swarmlet.monitoring.alerts.core.cluster_rules import AlertContext, check_quorum_lost, evaluate_cluster_rules
 from swarmlet.monitoring.alerts.core.incidents import IncidentTracker
-from swarmlet.monitoring.alerts.core.service_rules import service_conditions
+from swarmlet.monitoring.alerts.core.service_rules import evaluate_service_rules
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template, refused
@@ -37,16 +37,16 @@ class World(FakeCluster):
         own = {"restart": RestartPolicy(on_crash_loop=action), "limits": Resources(memory_bytes=2**26)}
         self.deploy(a_stack(a_service("app", replicas, a_template(version).model_copy(update=own), **more)))
 
-    def facts(self, own: str = "n1") -> AlertFacts:
+    def facts(self, own: str = "n1") -> AlertContext:
         silent = self.silent | {id_ for id_, each in self.nodes.items() if each.liveness is not Liveness.ALIVE}
-        return AlertFacts(self.state, self.observed, own, self.now, frozenset(self.nodes), frozenset(silent))
+        return AlertContext(self.state, self.observed, own, self.now, frozenset(self.nodes), frozenset(silent))
 
     def after(self, seconds: int, *, nodes_act: bool = False) -> list[str]:
         """All incidents so far."""
         for _ in range(seconds):
             self.nodes["n1"] = replace(self.nodes["n1"], problems=self.reconcile().problems)
-            conditions = [*cluster_conditions(facts := self.facts()), *service_conditions(facts)]
-            changes = self.tracker.step(conditions, [*self.incidents.values()], self.now, self.now)
+            conditions = [*evaluate_cluster_rules(facts := self.facts()), *evaluate_service_rules(facts)]
+            changes = self.tracker.evaluate(conditions, [*self.incidents.values()], self.now, self.now)
             self.incidents |= {each.id: each for each in (*changes.opened, *changes.changed)}
             if nodes_act:
                 self.nodes_act()
@@ -61,7 +61,7 @@ class World(FakeCluster):
         self.publish(self.running(service)[-1], Phase.BACKOFF, crash_looping=True, restarts=4, message="exits with 3")
 
     def reads(self, node: str, **readings) -> None:
-        self.nodes[node] = replace(self.nodes[node], own_problems=NodeProblems(readings=NodeReadings(**readings)))
+        self.nodes[node] = replace(self.nodes[node], node_problems=NodeProblems(readings=NodeAlertReadings(**readings)))
 
 
 @pytest.fixture
@@ -72,9 +72,9 @@ def world() -> World:
 def test_slow_starts_scaling_and_what_people_do_to_rollouts_are_no_alerts(world: World) -> None:
     world.version("2", replicas=9)
     world.after(100)
-    world.commit(revision_history.pause(world.state, APP, PAUSED_BY_HAND))
+    world.commit(revision_history.pause_rollout(world.state, APP, PAUSED_MANUALLY))
     world.after(10)
-    world.commit(revision_history.rollback(world.state, APP, 1, world.now))
+    world.commit(revision_history.roll_back_service(world.state, APP, 1, world.now))
 
     assert world.after(20, nodes_act=True) == []
 
@@ -115,7 +115,7 @@ def test_a_stopped_agent_has_its_grace_period(world: World) -> None:
 
 
 def test_a_drained_voter_that_is_switched_off_is_not_lost_but_risks_the_quorum(world: World) -> None:
-    world.commit(world.state.nodes["n3"].changed(cordoned=True, drain=Drain(since=world.now)))
+    world.commit(world.state.nodes["n3"].build_update(cordoned=True, drain=Drain(since=world.now)))
     world.settle()
     world.set_liveness("n3", Liveness.DEAD)
 
@@ -135,7 +135,7 @@ def test_five_voters_can_spare_one(world: World) -> None:
 def test_one_voter_of_a_partition_tells_of_a_lost_quorum(world: World) -> None:
     world.set_liveness("n1", Liveness.DEAD)
 
-    assert [len([*quorum_lost(world.facts(own))]) for own in ("n2", "n3")] == [1, 0]
+    assert [len([*check_quorum_lost(world.facts(own))]) for own in ("n2", "n3")] == [1, 0]
 
 
 @pytest.mark.parametrize("action", [FailureAction.ROLLBACK, FailureAction.PAUSE])
@@ -184,7 +184,7 @@ def test_a_rolling_restart_replaces_one_task_at_a_time_and_alerts_nobody(world: 
     world.version("1", rollout=RolloutPolicy(update=UpdatePolicy(parallelism=0)))
     before = {task.id for task in world.running()}
 
-    assert world.commit(stacks.rolling_restart(world.state, APP, "salt", world.now))
+    assert world.commit(stacks.build_rolling_restart(world.state, APP, "salt", world.now))
 
     for _ in range(15):
         assert world.after(1, nodes_act=True) == []
@@ -192,7 +192,7 @@ def test_a_rolling_restart_replaces_one_task_at_a_time_and_alerts_nobody(world: 
     assert before.isdisjoint(task.id for task in world.running())
     world.version("1", rollout=RolloutPolicy(blue_green=True))
     with refused("not-rolling"):
-        stacks.rolling_restart(world.state, APP, "pepper", world.now)
+        stacks.build_rolling_restart(world.state, APP, "pepper", world.now)
 
 
 def test_a_failing_dependency_inhibits_those_that_need_it(world: World) -> None:
@@ -235,10 +235,10 @@ def test_a_voters_full_disk_is_one_incident(world: World) -> None:
 
 def test_certificates_are_old_when_their_renewal_is_overdue(world: World) -> None:
     for name, source, life, left in (("a", "imported", 90, 13), ("b", "acme", 6, 3), ("c", "acme", 90, 13)):
-        ends_at, key = world.now + left * DAY_S, Sealed(by="", text="")
+        ends_at, key = world.now + left * DAY_S, Ciphertext(by="", text="")
         same = {"chain": "", "private_key": key, "issuer": "", "begins_at": ends_at - life * DAY_S, "ends_at": ends_at}
-        world.commit(write(Certificate(source=Source(source), name=name, names=(name,), **same), None))
+        world.commit(build_write(Certificate(source=CertificateSource(source), name=name, names=(name,), **same), None))
     for node, left in (("n1", 19), ("n2", 9)):
-        world.commit(write(CertificateInUse(node=node, root="", ends_at=world.now + left * DAY_S), None))
+        world.commit(build_write(CertificateInUse(node=node, root="", ends_at=world.now + left * DAY_S), None))
 
     assert sorted(world.after(3)) == [f"certificate-old {name}" for name in ("a", "c", "n2")]

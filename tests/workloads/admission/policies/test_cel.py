@@ -102,7 +102,7 @@ def test_a_rule_refuses_at_the_line_that_it_reads(expression: str, allowed: str,
 
     refusal = refusals_of(cluster, parsed)["rule0"]
 
-    assert "rule0: write it otherwise" in refusal.message and parsed.place_of("app", refusal.key).line == 4
+    assert "rule0: write it otherwise" in refusal.message and parsed.source_location_of("app", refusal.key).line == 4
     cluster.deploy(written(allowed).spec)
 
 
@@ -113,7 +113,9 @@ def test_every_field_has_its_type_and_its_key_also_in_threads_side_by_side() -> 
     ]
 
     with ThreadPoolExecutor(4) as pool:
-        found = pool.map(lambda spec: [*cel_rules.violations(rules, "web", spec)], [parsed.services["app"]] * 200)
+        found = pool.map(
+            lambda spec: [*cel_rules.evaluate_cel_rules(rules, "web", spec)], [parsed.services["app"]] * 200
+        )
 
     assert not any(found)
-    assert all(parsed.place_of("app", each.key) for each in FIELDS.values())
+    assert all(parsed.source_location_of("app", each.key) for each in FIELDS.values())

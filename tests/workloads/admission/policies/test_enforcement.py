@@ -7,7 +7,7 @@ from swarmlet.model.observed import Liveness
 from swarmlet.model.policy import CLUSTER_SCOPE, CelRule, PolicyException, SecurityLevel
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission.policies import commands
-from swarmlet.workloads.controllers.jobs import begin as jobs
+from swarmlet.workloads.controllers.jobs import triggers as jobs
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, refused
@@ -19,7 +19,7 @@ PRIVILEGED = ("privileged: true", "scale: 2")
 
 
 def set_level(cluster: FakeCluster, level: SecurityLevel | None, scope: str = CLUSTER_SCOPE) -> None:
-    assert cluster.commit(commands.configure(cluster.state, scope, level=level))
+    assert cluster.commit(commands.configure_policy(cluster.state, scope, level=level))
 
 
 @pytest.fixture
@@ -33,16 +33,16 @@ def tightened() -> FakeCluster:
 
 
 def test_what_runs_is_restarted_rescheduled_redeployed_and_scaled_down(tightened: FakeCluster) -> None:
-    assert tightened.commit(stacks.restart(tightened.state, APP, "salt"))
+    assert tightened.commit(stacks.build_restart(tightened.state, APP, "salt"))
     tightened.settle()
     tightened.add_node("n2")
     tightened.set_liveness("n1", Liveness.DEAD)
     tightened.settle()
 
     assert [task.node for task in tightened.ready()] == ["n2", "n2"]
-    assert stacks.deploy(tightened.state, written(*PRIVILEGED).spec, tightened.now).operations == ()
-    assert tightened.commit(stacks.scale(tightened.state, APP, 1))
-    assert tightened.commit(stacks.remove(tightened.state, "web"))
+    assert stacks.build_deploy(tightened.state, written(*PRIVILEGED).spec, tightened.now).operations == ()
+    assert tightened.commit(stacks.build_scale(tightened.state, APP, 1))
+    assert tightened.commit(stacks.build_stack_removal(tightened.state, "web"))
 
 
 def test_a_job_goes_on_running() -> None:
@@ -50,7 +50,7 @@ def test_a_job_goes_on_running() -> None:
     cluster.deploy(a_job(concurrency="allow"))
     set_level(cluster, SecurityLevel.RESTRICTED)
 
-    assert cluster.commit(jobs.run_now(cluster.state, WORK, "token", [], cluster.now))
+    assert cluster.commit(jobs.start_requested_run(cluster.state, WORK, "token", [], cluster.now))
 
 
 @pytest.mark.parametrize("line", ["image: example.org/other:1", "command: [sh]", "scale: 3"])
@@ -60,11 +60,11 @@ def test_t7_5_old_privileges_do_not_pass_to_a_changed_service(tightened: FakeClu
 
 def test_t7_5_nor_to_more_replicas_or_a_rollback(tightened: FakeCluster) -> None:
     with refused("policy:privileged"):
-        stacks.scale(tightened.state, APP, 3, tightened.now)
+        stacks.build_scale(tightened.state, APP, 3, tightened.now)
     tightened.deploy(written().spec)
     tightened.settle()
     with refused("policy:privileged"):
-        revision_history.rollback(tightened.state, APP, 1, tightened.now)
+        revision_history.roll_back_service(tightened.state, APP, 1, tightened.now)
 
 
 def test_t7_5_the_autoscaler_is_refused_until_there_is_an_exception() -> None:
@@ -75,7 +75,7 @@ def test_t7_5_the_autoscaler_is_refused_until_there_is_an_exception() -> None:
     assert cluster.replicas == 1 and "breaks the policy rule one" in cluster.record.changes[-1].why
 
     exception = PolicyException(rule="one", owner="ann", ends_at=cluster.now + 600)
-    cluster.commit(commands.allow(cluster.state, "web", exception))
+    cluster.commit(commands.grant_policy_exception(cluster.state, "web", exception))
     cluster.live(60, load_milli=300)
     assert cluster.replicas > 1
 
@@ -84,20 +84,20 @@ def test_t7_6_an_exception_is_for_its_rule_its_service_and_its_time() -> None:
     cluster = a_cluster_under()
     for rule, service in (("privileged", "app"), ("host-namespaces", "other")):
         exception = PolicyException(rule=rule, service=service, owner="ann", ends_at=cluster.now + 60)
-        cluster.commit(commands.allow(cluster.state, "web", exception))
+        cluster.commit(commands.grant_policy_exception(cluster.state, "web", exception))
 
     cluster.deploy(written(*PRIVILEGED).spec)
-    assert cluster.commit(stacks.scale(cluster.state, APP, 3, cluster.now))
+    assert cluster.commit(stacks.build_scale(cluster.state, APP, 3, cluster.now))
     assert [*refusals_of(cluster, written("pid: host", *PRIVILEGED))] == ["host-namespaces"]
     assert [*refusals_of(cluster, written(*PRIVILEGED, stack="web2"))] == ["privileged"]
     with refused("policy:privileged", match="The exception of ann has ended"):
-        stacks.scale(cluster.state, APP, 4, cluster.now + 60)
+        stacks.build_scale(cluster.state, APP, 4, cluster.now + 60)
 
 
 @pytest.mark.parametrize("scope", [CLUSTER_SCOPE, "web"])
 def test_t7_7_a_deploy_that_was_judged_by_an_older_policy_is_not_written(scope: str) -> None:
     cluster = a_cluster_under()
-    judged = stacks.deploy(cluster.state, written().spec, cluster.now)
+    judged = stacks.build_deploy(cluster.state, written().spec, cluster.now)
 
     set_level(cluster, SecurityLevel.RESTRICTED, scope)
 
@@ -106,7 +106,7 @@ def test_t7_7_a_deploy_that_was_judged_by_an_older_policy_is_not_written(scope: 
 
 def test_t7_7_baseline_holds_before_the_first_leader() -> None:
     with refused("policy:privileged"):
-        stacks.deploy(ClusterState(), written(*PRIVILEGED).spec, 0.0)
+        stacks.build_deploy(ClusterState(), written(*PRIVILEGED).spec, 0.0)
 
 
 def test_t7_7_a_node_that_cannot_read_the_policy_admits_nothing() -> None:
@@ -114,4 +114,4 @@ def test_t7_7_a_node_that_cannot_read_the_policy_admits_nothing() -> None:
     state.put("policies/web", msgpack.packb({"scope": "web", "level": "stricter"}), 9)
 
     with refused("needs-upgrade"):
-        stacks.deploy(state, written().spec, 0.0)
+        stacks.build_deploy(state, written().spec, 0.0)

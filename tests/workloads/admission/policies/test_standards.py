@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.model.policy import PolicyRequirement, SecurityLevel
-from swarmlet.model.service.container import ContainerOptions, Security
+from swarmlet.model.service.container import ContainerOptions, SecurityOptions
 from swarmlet.workloads.admission import AdmissionContext, Refused
 from swarmlet.workloads.admission.policies import commands
 from swarmlet.workloads.admission.policies.cel_fields import FIELDS
@@ -76,7 +76,7 @@ def assert_refused(cluster: FakeCluster, parsed: ParsedStack, rules: str) -> Non
     found = refusals_of(cluster, parsed)
     assert [*found] == rules.split()
     for rule, each in found.items():
-        assert parsed.place_of("app", each.key).line == 4
+        assert parsed.source_location_of("app", each.key).line == 4
         assert "; write " in each.message or "; remove " in each.message
         assert f"swarmlet policy allow web.app {rule} " in each.message
 
@@ -117,14 +117,14 @@ def test_t7_3_a_volume_driver_is_no_way_to_the_host(options: str) -> None:
 def test_t7_1_a_nodes_address_in_extra_hosts_opens_its_ports_and_is_refused() -> None:
     state, known = a_cluster_under().state, AdmissionContext(addresses=frozenset({"192.0.2.1"}))
 
-    stacks.deploy(state, written("extra_hosts: ['printer:192.0.2.9']").spec, 0, known, "")
+    stacks.build_deploy(state, written("extra_hosts: ['printer:192.0.2.9']").spec, 0, known, "")
     with pytest.raises(Refused, match="host-ports"):
-        stacks.deploy(state, written("extra_hosts: ['db:192.0.2.1']").spec, 0, known, "")
+        stacks.build_deploy(state, written("extra_hosts: ['db:192.0.2.1']").spec, 0, known, "")
 
 
 def test_t7_3_nor_is_the_volume_of_a_privileged_stack() -> None:
     cluster, mount = a_cluster_under(), "volumes: ['data:/data']"
-    cluster.commit(commands.configure(cluster.state, "ops", level=SecurityLevel.PRIVILEGED))
+    cluster.commit(commands.configure_policy(cluster.state, "ops", level=SecurityLevel.PRIVILEGED))
     cluster.deploy(written(mount, volume="{driver_opts: {o: bind, device: /etc}}", stack="ops").spec)
 
     assert_refused(cluster, written(mount, volume="{name: ops_data}"), "host-paths")
@@ -201,4 +201,4 @@ def test_whoever_adds_an_option_of_containers_decides_whether_it_needs_a_rule() 
         "tty stdin_open logging mask no_new_privileges own_users"
     )
 
-    assert {*ContainerOptions.model_fields, *Security.model_fields} <= {*checked.split(), *harmless.split()}
+    assert {*ContainerOptions.model_fields, *SecurityOptions.model_fields} <= {*checked.split(), *harmless.split()}

@@ -9,7 +9,7 @@ from swarmlet.model.service.autoscale import (
     PrometheusMetric,
     ScalePolicy,
     ScalingRules,
-    Select,
+    SelectPolicy,
 )
 from tests.workloads.compose.compose_builders import a_file, a_service, the_error
 
@@ -57,8 +57,10 @@ x-swarmlet:
         memory_percent=80,
         metrics=(metric,),
         tolerance=0,
-        scale_up=ScalingRules(stabilization_s=10, policies=(ScalePolicy(tasks=2, period_s=60),), select=Select.MIN),
-        scale_down=ScalingRules(stabilization_s=300, policies=SCALE_DOWN.policies, select=Select.DISABLED),
+        scale_up=ScalingRules(
+            stabilization_s=10, policies=(ScalePolicy(tasks=2, period_s=60),), select=SelectPolicy.MIN
+        ),
+        scale_down=ScalingRules(stabilization_s=300, policies=SCALE_DOWN.policies, select=SelectPolicy.DISABLED),
     )
     assert service.replicas == 2, "it begins with min"
     assert service.template.scraped_ports == (9100,)

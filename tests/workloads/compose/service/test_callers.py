@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from swarmlet.model.service.balancing import Balancing, BalancingMethod, ConnectionLimits, Nearness
-from swarmlet.model.service.callers import Caller
+from swarmlet.model.service.balancing import Balancing, BalancingMethod, ConnectionLimits, Locality
+from swarmlet.model.service.callers import AllowedSource
 from tests.workloads.compose.compose_builders import parse, the_error
 
 FILE = """
@@ -29,16 +29,16 @@ def spec_of(ours: str, also: str = "ports: []") -> Any:
     ("written", "callers"),
     [
         ("[]", ()),
-        ("[web, batch.reports]", (Caller(service="shop.web"), Caller(service="batch.reports"))),
-        ("[my.db, debug]", (Caller(service="shop.my.db"), Caller(service="shop.debug"))),
+        ("[web, batch.reports]", (AllowedSource(service="shop.web"), AllowedSource(service="batch.reports"))),
+        ("[my.db, debug]", (AllowedSource(service="shop.my.db"), AllowedSource(service="shop.debug"))),
         (
             "[10.0.0.0/8, 192.0.2.7, 'fd00::/8']",
-            tuple(Caller(addresses=each) for each in ("10.0.0.0/8", "192.0.2.7/32", "fd00::/8")),
+            tuple(AllowedSource(addresses=each) for each in ("10.0.0.0/8", "192.0.2.7/32", "fd00::/8")),
         ),
-        ("[{network: back, ports: [9100]}]", (Caller(network="shop_back", ports=(9100,)),)),
+        ("[{network: back, ports: [9100]}]", (AllowedSource(network="shop_back", ports=(9100,)),)),
     ],
 )
-def test_callers_are_services_networks_and_addresses(written: str, callers: tuple[Caller, ...]) -> None:
+def test_callers_are_services_networks_and_addresses(written: str, callers: tuple[AllowedSource, ...]) -> None:
     assert spec_of(f"allow_from: {written}").allow_from == callers
 
 
@@ -50,7 +50,7 @@ def test_a_caller_that_is_written_as_in_dns_is_warned_of() -> None:
 
 def test_a_service_says_which_task_a_client_gets_and_where_it_hears_who_that_is() -> None:
     spec = spec_of("balance: {prefer: zone, sticky: true, slow_start: 30s}, proxy_protocol: [443, 80, 80]")
-    assert spec.balancing == Balancing(prefer=Nearness.ZONE, sticky=True, slow_start_s=30.0)
+    assert spec.balancing == Balancing(prefer=Locality.ZONE, sticky=True, slow_start_s=30.0)
     assert spec.template.proxy_protocol == (80, 443)
 
 

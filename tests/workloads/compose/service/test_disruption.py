@@ -21,12 +21,12 @@ def test_a_budget_is_a_number_or_a_share(written: str, read: MaxUnavailable) -> 
 
 
 def test_one_task_at_a_time_is_the_default() -> None:
-    assert a_service().max_unavailable.of(30) == 1
+    assert a_service().max_unavailable.count_for(30) == 1
 
 
 @pytest.mark.parametrize(("percent", "of_seven"), [(1, 1), (30, 3), (50, 4), (100, 7)])
 def test_a_share_is_rounded_up(percent: int, of_seven: int) -> None:
-    assert MaxUnavailable(percent=percent).of(7) == of_seven
+    assert MaxUnavailable(percent=percent).count_for(7) == of_seven
 
 
 @pytest.mark.parametrize("written", ["101%", "-1", "a third", "1.5%", "12.5"])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmlet.model.service.rollout import Order
+from swarmlet.model.service.rollout import UpdateOrder
 from tests.workloads.compose.compose_builders import a_file, a_service, the_error
 
 EXCLUSIVE = "x-swarmlet: {exclusive: true}\n"
@@ -12,7 +12,7 @@ def test_an_exclusive_service_is_updated_stop_first() -> None:
     spec = a_service(EXCLUSIVE)
 
     assert spec.template.exclusive
-    assert spec.rollout.update.order is Order.STOP_FIRST
+    assert spec.rollout.update.order is UpdateOrder.STOP_FIRST
 
 
 def test_a_service_that_becomes_exclusive_gets_new_tasks() -> None:

@@ -26,7 +26,7 @@ def test_no_check_not_even_the_images(written: str) -> None:
     template = a_template(f"healthcheck: {written}")
 
     assert template.health_check is None
-    assert template.image_health_check.applied_to(THE_IMAGES) is None
+    assert template.image_health_check.apply_overrides(THE_IMAGES) is None
 
 
 @pytest.mark.parametrize(
@@ -43,14 +43,16 @@ def test_without_a_test_the_images_own_check_counts(keys: str) -> None:
 
     assert template.health_check is None
     assert template.image_health_check == ImageHealthCheck(enabled=True)
-    assert template.image_health_check.applied_to(THE_IMAGES) == THE_IMAGES
-    assert template.image_health_check.applied_to(None) is None
+    assert template.image_health_check.apply_overrides(THE_IMAGES) == THE_IMAGES
+    assert template.image_health_check.apply_overrides(None) is None
 
 
 def test_timings_without_a_test_change_those_of_the_image() -> None:
     changes = a_template("healthcheck: {start_period: 5m, interval: 1m}").image_health_check
 
-    assert changes.applied_to(THE_IMAGES) == THE_IMAGES.model_copy(update={"start_period_s": 300, "interval_s": 60})
+    assert changes.apply_overrides(THE_IMAGES) == THE_IMAGES.model_copy(
+        update={"start_period_s": 300, "interval_s": 60}
+    )
 
 
 def test_timings() -> None:

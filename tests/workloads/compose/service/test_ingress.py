@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary, PlainHttp, RequestRate
+from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary, PlainHttpMode, RequestRateLimit
 from tests.workloads.compose.compose_builders import a_file, a_service, parse, the_error
 
 HASH = "$2y$10$N9qo8uLOickgx2ZMRZoMyeIjZAgcfl7p92ldGxad68LJZdL17lhWy"
@@ -66,14 +66,14 @@ def test_all_conditions() -> None:
 
     assert found == HttpPolicy(
         strips_path=True,
-        plain=PlainHttp.SERVE,
+        plain=PlainHttpMode.SERVE,
         request_headers={"X-Env": "prod", "Cookie": ""},
         response_headers={"Server": ""},
         users={"ann": HASH},
         allow_from=("192.0.2.0/24",),
         body_bytes_max=10 << 20,
         answer_within_s=300.0,
-        rate=RequestRate(requests_per_s=2.0, burst=120),
+        rate=RequestRateLimit(requests_per_s=2.0, burst=120),
         is_sticky=True,
     )
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from swarmlet.model.service.job import Concurrency, JobPolicy
-from swarmlet.model.spec import Mode, RestartCondition, ServiceSpec
+from swarmlet.model.service.job import ConcurrencyPolicy, JobPolicy
+from swarmlet.model.spec import RestartCondition, ServiceMode, ServiceSpec
 from tests.workloads.compose.compose_builders import parse, the_error
 
 
@@ -17,7 +17,7 @@ def test_swarms_job_modes_make_a_job_of_as_many_completions_as_replicas() -> Non
     assert spec.template.restart.condition is RestartCondition.NEVER
 
     spec = work("    deploy: {mode: global-job}\n")
-    assert (spec.mode, spec.job) == (Mode.GLOBAL, JobPolicy())
+    assert (spec.mode, spec.job) == (ServiceMode.GLOBAL, JobPolicy())
 
 
 def test_a_section_says_all_that_compose_cannot() -> None:
@@ -34,7 +34,7 @@ def test_a_section_says_all_that_compose_cannot() -> None:
         deadline_s=3600,
         schedule="30 2 * * *",
         time_zone="Europe/Berlin",
-        concurrency=Concurrency.REPLACE,
+        concurrency=ConcurrencyPolicy.REPLACE,
         history_succeeded=3,
         history_failed=20,
     )

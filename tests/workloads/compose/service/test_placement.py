@@ -6,8 +6,8 @@ from swarmlet.model.service.placement import (
     Constraint,
     NodePreference,
     Placement,
+    PlacementStrategy,
     ServiceAffinity,
-    Strategy,
     TaintEffect,
     Toleration,
 )
@@ -70,7 +70,7 @@ def test_all_of_it_reaches_the_service() -> None:
             ServiceAffinity(service="shop.web", away=True),
         ),
         preferences=(NodePreference(constraint=Constraint(attribute="node.labels.disk", value="nvme"), weight=3),),
-        strategy=Strategy.BINPACK,
+        strategy=PlacementStrategy.BINPACK,
     )
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from swarmlet.model.bonds import as_stored
-from swarmlet.model.service.rollout import Order
+from swarmlet.model.revision_links import link_service_revisions
+from swarmlet.model.service.rollout import UpdateOrder
 from swarmlet.workloads.compose import check_stack
 from tests.workloads.compose.compose_builders import a_given, parse, the_error
 
@@ -47,8 +47,8 @@ def test_all_that_does_not_fit_is_told_without_a_deploy() -> None:
 
 
 def test_members_are_replaced_stop_first() -> None:
-    assert parse(a_pod()).spec.services["a"].rollout.update.order is Order.START_FIRST
-    assert as_stored(parse(a_pod()).spec).services["a"].rollout.update.order is Order.STOP_FIRST
+    assert parse(a_pod()).spec.services["a"].rollout.update.order is UpdateOrder.START_FIRST
+    assert link_service_revisions(parse(a_pod()).spec).services["a"].rollout.update.order is UpdateOrder.STOP_FIRST
 
 
 def test_services_that_share_a_network_are_a_pod() -> None:

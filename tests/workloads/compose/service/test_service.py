@@ -5,9 +5,9 @@ import pytest
 from swarmlet.model.spec import (
     DependencyCondition,
     ImageHealthCheck,
-    Mode,
     RestartCondition,
     RestartPolicy,
+    ServiceMode,
     ServiceSpec,
     TaskTemplate,
 )
@@ -197,14 +197,14 @@ def test_deploy() -> None:
         """
     )
 
-    assert (service.mode, service.replicas) == (Mode.REPLICATED, 6)
+    assert (service.mode, service.replicas) == (ServiceMode.REPLICATED, 6)
     limits, reservations = service.template.limits, service.template.reservations
     assert (limits.cpus, limits.memory_bytes, limits.pids) == (0.5, 512 * 2**20, 100)
     assert (reservations.cpus, reservations.memory_bytes) == (0.25, 20 * 2**20)
 
 
 def test_a_global_service() -> None:
-    assert a_service("deploy: {mode: global}").mode is Mode.GLOBAL
+    assert a_service("deploy: {mode: global}").mode is ServiceMode.GLOBAL
 
 
 def test_an_empty_deploy_is_none() -> None:

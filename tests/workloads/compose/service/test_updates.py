@@ -2,7 +2,14 @@
 
 import pytest
 
-from swarmlet.model.service.rollout import Canary, CanaryAnalysis, FailureAction, Order, RolloutPolicy, UpdatePolicy
+from swarmlet.model.service.rollout import (
+    Canary,
+    CanaryAnalysis,
+    FailureAction,
+    RolloutPolicy,
+    UpdateOrder,
+    UpdatePolicy,
+)
 from swarmlet.model.spec import HealthCheck, HttpProbe
 from tests.workloads.compose.compose_builders import a_file, a_service, parse, the_error
 
@@ -11,25 +18,25 @@ def test_without_an_update_config_a_failure_is_rolled_back_and_a_third_is_replac
     policy = a_service().rollout
 
     assert policy == RolloutPolicy()
-    assert policy.update.order is Order.START_FIRST
+    assert policy.update.order is UpdateOrder.START_FIRST
     assert policy.update.failure_action is FailureAction.ROLLBACK
-    assert [policy.update.at_once(wanted) for wanted in (0, 1, 3, 4, 30)] == [1, 1, 1, 2, 10]
+    assert [policy.update.max_parallel_updates(wanted) for wanted in (0, 1, 3, 4, 30)] == [1, 1, 1, 2, 10]
 
 
 @pytest.mark.parametrize(
     ("mount", "order"),
     [
-        ("data:/var/lib/postgresql/data", Order.STOP_FIRST),
-        ("/srv/db:/var/lib/postgresql/data", Order.STOP_FIRST),
-        ("data:/data:ro", Order.START_FIRST),
-        ("/etc/localtime:/etc/localtime", Order.START_FIRST),
-        ("/srv/run/app.sock:/app.sock", Order.START_FIRST),
-        ("/etcetera:/data", Order.STOP_FIRST),
-        ("/data", Order.STOP_FIRST),
-        ("{type: tmpfs, target: /tmp}", Order.START_FIRST),
+        ("data:/var/lib/postgresql/data", UpdateOrder.STOP_FIRST),
+        ("/srv/db:/var/lib/postgresql/data", UpdateOrder.STOP_FIRST),
+        ("data:/data:ro", UpdateOrder.START_FIRST),
+        ("/etc/localtime:/etc/localtime", UpdateOrder.START_FIRST),
+        ("/srv/run/app.sock:/app.sock", UpdateOrder.START_FIRST),
+        ("/etcetera:/data", UpdateOrder.STOP_FIRST),
+        ("/data", UpdateOrder.STOP_FIRST),
+        ("{type: tmpfs, target: /tmp}", UpdateOrder.START_FIRST),
     ],
 )
-def test_no_two_tasks_write_to_the_same_files_unless_that_is_asked_for(mount: str, order: Order) -> None:
+def test_no_two_tasks_write_to_the_same_files_unless_that_is_asked_for(mount: str, order: UpdateOrder) -> None:
     """Two databases on one volume would ruin it."""
     volumes = f"volumes: [{mount if mount.startswith('{') else repr(mount)}]"
     asked = f"{volumes}, deploy: {{update_config: {{order: start-first}}}}"
@@ -37,14 +44,14 @@ def test_no_two_tasks_write_to_the_same_files_unless_that_is_asked_for(mount: st
     found = parse(f"{services}\nvolumes: {{data: null}}").spec.services
 
     assert found["web"].rollout.update.order is order
-    assert found["asked"].rollout.update.order is Order.START_FIRST
+    assert found["asked"].rollout.update.order is UpdateOrder.START_FIRST
 
 
 @pytest.mark.parametrize(
     ("also", "order"),
-    [("replicas: 1", Order.STOP_FIRST), ("replicas: 2", Order.START_FIRST)],
+    [("replicas: 1", UpdateOrder.STOP_FIRST), ("replicas: 2", UpdateOrder.START_FIRST)],
 )
-def test_what_all_tasks_share_anyhow_may_be_shared_with_their_successors(also: str, order: Order) -> None:
+def test_what_all_tasks_share_anyhow_may_be_shared_with_their_successors(also: str, order: UpdateOrder) -> None:
     found = parse(
         f"""
         services: {{web: {{image: x, volumes: ["data:/data"], deploy: {{{also}}}}}}}
@@ -56,14 +63,14 @@ def test_what_all_tasks_share_anyhow_may_be_shared_with_their_successors(also: s
 
 def test_a_service_of_which_no_task_may_stop_is_updated_all_the_same() -> None:
     found = parse("services: {web: {image: x, volumes: ['/srv/x:/x'], x-swarmlet: {max_unavailable: 0}}}")
-    assert found.spec.services["web"].rollout.update.order is Order.START_FIRST
+    assert found.spec.services["web"].rollout.update.order is UpdateOrder.START_FIRST
 
 
 def test_in_an_update_config_composes_own_defaults_hold() -> None:
     update = a_service("deploy: {update_config: {delay: 5s}}").rollout.update
 
     assert update == UpdatePolicy(
-        order=Order.STOP_FIRST, parallelism=1, delay_s=5.0, failure_action=FailureAction.PAUSE
+        order=UpdateOrder.STOP_FIRST, parallelism=1, delay_s=5.0, failure_action=FailureAction.PAUSE
     )
 
 
@@ -74,19 +81,19 @@ def test_every_key_of_an_update_config_is_obeyed() -> None:
     ).rollout.update
 
     assert update == UpdatePolicy(
-        order=Order.START_FIRST, parallelism=0, delay_s=60.0, monitor_s=10.0, failure_ratio_max=0.2
+        order=UpdateOrder.START_FIRST, parallelism=0, delay_s=60.0, monitor_s=10.0, failure_ratio_max=0.2
     )
-    assert update.at_once(7) == 7
+    assert update.max_parallel_updates(7) == 7
 
 
 def test_a_rollback_goes_as_the_update_unless_it_is_configured_and_is_not_rolled_back_itself() -> None:
     unsaid = a_service("deploy: {update_config: {parallelism: 2, failure_action: rollback}}").rollout
     said = a_service("deploy: {rollback_config: {parallelism: 3, order: start-first}}").rollout
 
-    assert unsaid.paced(is_rollback=True).parallelism == 2
-    assert unsaid.paced(is_rollback=True).failure_action is FailureAction.PAUSE
-    assert said.paced(is_rollback=True).parallelism == 3
-    assert said.paced(is_rollback=False) == UpdatePolicy()
+    assert unsaid.effective_update_policy(is_rollback=True).parallelism == 2
+    assert unsaid.effective_update_policy(is_rollback=True).failure_action is FailureAction.PAUSE
+    assert said.effective_update_policy(is_rollback=True).parallelism == 3
+    assert said.effective_update_policy(is_rollback=False) == UpdatePolicy()
 
 
 @pytest.mark.parametrize(("hold", "hold_s"), [("hold: 30s", 30.0), ("hold: manual", None), ("", None)])

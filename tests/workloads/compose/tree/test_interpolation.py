@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmlet.workloads.compose import RecordedLookups
-from swarmlet.workloads.compose.tree.interpolation import TemplateError, parse_template, render
+from swarmlet.workloads.compose.tree.interpolation import TemplateError, parse_template, render_template
 from tests.workloads.compose.compose_builders import a_file, a_service, a_template, the_error, the_warnings
 
 NAMES = st.from_regex(r"[A-Za-z_][A-Za-z0-9_]{0,8}", fullmatch=True)
@@ -13,7 +13,7 @@ TEXTS = st.text(alphabet=st.characters(exclude_characters="${}"), max_size=20)
 
 
 def filled(text: str, **variables: str) -> str:
-    return render(parse_template(text), variables, lambda name: None)
+    return render_template(parse_template(text), variables, lambda name: None)
 
 
 @pytest.mark.parametrize(
@@ -116,7 +116,7 @@ def test_every_variable_that_is_mentioned_is_asked_for(parts: list[tuple[str, st
     template = parse_template("".join(f"{text}${{{name}{operator}}}" for name, operator, text in parts))
     asked: list[str] = []
 
-    render(template, RecordedLookups(asked.append), lambda name: None)
+    render_template(template, RecordedLookups(asked.append), lambda name: None)
 
     assert set(asked) == {name for name, _, _ in parts}
 

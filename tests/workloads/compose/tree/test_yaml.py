@@ -3,15 +3,15 @@
 import pytest
 import yaml
 
-from swarmlet.workloads.compose.tree import source
-from swarmlet.workloads.compose.tree.source import FILE_BYTES_MAX
+from swarmlet.workloads.compose.tree import yaml_parser
+from swarmlet.workloads.compose.tree.yaml_parser import FILE_BYTES_MAX
 from tests.workloads.compose.compose_builders import a_file, a_service, a_template, parse, the_error
 
 
 @pytest.fixture(params=["libyaml", "pure"])
 def _each_loader(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     if request.param == "pure":
-        monkeypatch.setattr(source, "_Loader", yaml.SafeLoader)
+        monkeypatch.setattr(yaml_parser, "_Loader", yaml.SafeLoader)
 
 
 pytestmark = pytest.mark.usefixtures("_each_loader")

@@ -3,10 +3,10 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmlet.model.bonds import own_revision
 from swarmlet.model.ids import NodeId, ServiceId
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Health, Liveness, Phase
+from swarmlet.model.revision_links import declared_revision
 from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import DependencyCondition, RestartCondition, RestartPolicy, StackSpec
 from swarmlet.workloads.controllers.stacks import commands as stacks
@@ -66,7 +66,7 @@ def test_a_service_that_has_begun_waits_no_more_under_a_leader_whose_clock_is_be
     (database,) = cluster.running(DB)
 
     cluster.publish(database, Phase.BACKOFF)
-    assert cluster.commit(stacks.scale(cluster.state, APP, 2))
+    assert cluster.commit(stacks.build_scale(cluster.state, APP, 2))
     cluster.reconcile()
 
     assert len(cluster.running(APP)) == 2
@@ -108,7 +108,7 @@ def test_nothing_runs_again_where_nothing_changed_or_only_the_number() -> None:
     cluster = an_updated_cluster()
     before = cluster.tasks(MIGRATE)
 
-    assert stacks.deploy(cluster.state, a_migrated_stack(), cluster.now).operations == ()
+    assert stacks.build_deploy(cluster.state, a_migrated_stack(), cluster.now).operations == ()
     cluster.deploy(a_migrated_stack(replicas=4))
     cluster.settle()
 
@@ -261,7 +261,7 @@ def test_a_new_revision_of_a_dependency_replaces_those_that_restart_with_it_afte
     cluster.settle()
     (after,) = cluster.ready()
     assert after.id != before.id
-    assert own_revision(after.template) == own_revision(before.template)
+    assert declared_revision(after.template) == declared_revision(before.template)
 
     cluster.deploy(spec("2", restart=False))
     cluster.settle()
@@ -272,7 +272,7 @@ def test_a_new_revision_of_a_dependency_replaces_those_that_restart_with_it_afte
 
 
 def test_an_init_service_that_fails_is_judged_by_nobody_else() -> None:
-    stored = stacks.deploy(FakeCluster.of("n1").state, a_migrated_stack(), 0.0)
+    stored = stacks.build_deploy(FakeCluster.of("n1").state, a_migrated_stack(), 0.0)
     cluster = FakeCluster.of("n1")
     assert cluster.commit(stored)
 
@@ -321,7 +321,7 @@ def test_no_new_revision_starts_before_a_run_for_it_has_ended_well(steps: list[t
                 cluster.nodes_act()
         cluster.now += 1
         cluster.reconcile()
-        assert {own_revision(task.template) for task in cluster.tasks()} <= prepared
+        assert {declared_revision(task.template) for task in cluster.tasks()} <= prepared
         running = [
             task
             for task in cluster.tasks(MIGRATE)
@@ -341,5 +341,5 @@ def test_no_new_revision_starts_before_a_run_for_it_has_ended_well(steps: list[t
         cluster.reconcile()
         cluster.nodes_act()
         cluster.now += 1
-    assert {task.template.image for task in cluster.running() if task.desired is Desired.RUN} == {"web:4"}
+    assert {task.template.image for task in cluster.running() if task.desired is DesiredTaskState.RUN} == {"web:4"}
     assert len(cluster.ready()) == 2

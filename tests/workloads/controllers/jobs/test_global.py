@@ -5,7 +5,7 @@ from typing import Any
 from swarmlet.model.observed import Liveness
 from swarmlet.model.service.job import RunState, TaskOutcome
 from swarmlet.model.service.placement import Taint, TaintEffect
-from swarmlet.model.spec import Mode
+from swarmlet.model.spec import ServiceMode
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from tests.workloads.controllers.job_builders import WORK, JobCluster, a_job
 
@@ -16,14 +16,14 @@ OUT = Taint(key="broken", effect=TaintEffect.NO_EXECUTE)
 def a_running_job(**policy: object) -> JobCluster:
     cluster = JobCluster.of("n1", "n2", "n3")
     cluster.endless = True
-    cluster.deploy(a_job(mode=Mode.GLOBAL, **policy))
+    cluster.deploy(a_job(mode=ServiceMode.GLOBAL, **policy))
     for _ in range(4):
         cluster.tick()
     return cluster
 
 
 def change_node(cluster: JobCluster, **change: Any) -> None:
-    assert cluster.commit(nodes.change(cluster.state, "n2", **change))
+    assert cluster.commit(nodes.build_node_update(cluster.state, "n2", **change))
 
 
 def test_a_global_job_is_done_once_on_every_node_and_gives_up_those_that_are_lost() -> None:
@@ -42,7 +42,7 @@ def test_a_global_job_is_done_once_on_every_node_and_gives_up_those_that_are_los
 
 def test_a_global_job_starts_nothing_more_on_a_node_past_its_drains_deadline_and_gives_it_up() -> None:
     cluster = a_running_job()
-    assert cluster.commit(nodes.drain(cluster.state, "n2", cluster.now, 5.0))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, "n2", cluster.now, 5.0))
     for _ in range(60):
         cluster.tick()
 
@@ -55,7 +55,7 @@ def test_a_global_job_starts_nothing_more_on_a_node_past_its_drains_deadline_and
 
 def test_a_global_job_waits_for_what_runs_on_a_draining_node() -> None:
     cluster = a_running_job()
-    assert cluster.commit(nodes.drain(cluster.state, "n2", cluster.now, None))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, "n2", cluster.now, None))
     cluster.endless = False
 
     run = cluster.until_over()
@@ -70,7 +70,7 @@ def test_a_global_job_gives_up_a_node_that_no_longer_executes_its_tasks_until_it
         cluster.tick()
     assert sorted(task.node for task in cluster.running(WORK)) == ["n1", "n3"]
 
-    change_node(cluster, untaint=[nodes.UnwantedTaint(OUT.key)])
+    change_node(cluster, untaint=[nodes.TaintSelector(OUT.key)])
     cluster.endless = False
     run = cluster.until_over()
 
@@ -91,7 +91,7 @@ def test_a_global_job_does_not_try_again_on_a_node_that_takes_no_more_tasks() ->
 def test_a_global_job_of_which_nothing_is_left_to_do_anywhere_has_failed() -> None:
     cluster = a_running_job()
     for name in ("n1", "n2", "n3"):
-        assert cluster.commit(nodes.change(cluster.state, name, taints=[OUT]))
+        assert cluster.commit(nodes.build_node_update(cluster.state, name, taints=[OUT]))
 
     run = cluster.until_over()
 

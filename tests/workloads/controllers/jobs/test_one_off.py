@@ -7,8 +7,8 @@ from swarmlet.model.objects import Task
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.service.job import JobPolicy, OneOffRun, RunState
 from swarmlet.model.service.placement import Placement
-from swarmlet.model.spec import HealthCheck, Mode, Mount, MountKind, RestartCondition, ServiceSpec, TcpProbe
-from swarmlet.node.loop import predecessors
+from swarmlet.model.spec import HealthCheck, Mount, MountKind, RestartCondition, ServiceMode, ServiceSpec, TcpProbe
+from swarmlet.node.loop import previous_tasks_in_slot
 from swarmlet.workloads.controllers.jobs import one_off
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.stacks import commands as stacks
@@ -32,7 +32,7 @@ def with_volume() -> ServiceSpec:
 
 
 def start(cluster: FakeCluster, name: str = "a") -> None:
-    assert cluster.commit(one_off.start(cluster.state, APP, name, ("migrate",), TIMEOUT_S, cluster.now))
+    assert cluster.commit(one_off.start_one_off_run(cluster.state, APP, name, ("migrate",), TIMEOUT_S, cluster.now))
     cluster.settle()
 
 
@@ -61,7 +61,7 @@ def test_the_task_is_the_services_template_with_the_command_and_without_ports_pr
 
 @pytest.mark.parametrize(
     "fields",
-    [{}, {"replicas": 0}, {"mode": Mode.GLOBAL}, {"job": JobPolicy()}],
+    [{}, {"replicas": 0}, {"mode": ServiceMode.GLOBAL}, {"job": JobPolicy()}],
     ids=["replicated", "scaled to 0", "global", "job"],
 )
 @pytest.mark.parametrize("exit_code", [0, 3])
@@ -87,12 +87,12 @@ def test_it_runs_beside_a_replica_that_fills_the_node_with_the_data() -> None:
 
 def test_it_waits_for_the_node_with_the_data_without_making_that_a_problem_of_the_service() -> None:
     cluster = deployed(with_volume())
-    assert cluster.commit(nodes.change(cluster.state, "n2", cordoned=True))
+    assert cluster.commit(nodes.build_node_update(cluster.state, "n2", cordoned=True))
     start(cluster)
     assert "swarmlet node uncordon n2" in the_run(cluster).reason
     assert (its_tasks(cluster), cluster.settle().problems) == ([], {})
 
-    assert cluster.commit(nodes.change(cluster.state, "n2", cordoned=False))
+    assert cluster.commit(nodes.build_node_update(cluster.state, "n2", cordoned=False))
     cluster.settle()
     assert (the_run(cluster).state, the_run(cluster).reason) == (RunState.RUNNING, "")
 
@@ -141,7 +141,9 @@ def test_removing_it_or_its_stack_leaves_nothing_behind(removed: str) -> None:
     state = cluster.state
 
     assert cluster.commit(
-        one_off.remove(state, APP, "a") if removed == "command" else stacks.remove(state, StackName("web"))
+        one_off.remove_one_off_run(state, APP, "a")
+        if removed == "command"
+        else stacks.build_stack_removal(state, StackName("web"))
     )
     cluster.settle()
 
@@ -155,7 +157,7 @@ def test_a_replica_never_inherits_the_anonymous_volumes_of_a_one_off_task() -> N
 
     successor = replica.model_copy(update={"generation": 1})
 
-    assert predecessors(successor, [replica, *its_tasks(cluster)]) == (replica.id,)
+    assert previous_tasks_in_slot(successor, [replica, *its_tasks(cluster)]) == (replica.id,)
 
 
 def test_an_exclusive_service_refuses_it() -> None:

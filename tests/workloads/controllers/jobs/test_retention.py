@@ -3,7 +3,7 @@
 from swarmlet.model.ids import StackName
 from swarmlet.model.observed import Liveness
 from swarmlet.model.service.job import JOBS, RunState, TaskOutcome
-from swarmlet.model.spec import DependencyCondition, Mode
+from swarmlet.model.spec import DependencyCondition, ServiceMode
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.controllers.jobs.runs import TASKS_KEPT_MAX
 from swarmlet.workloads.controllers.stacks import commands as stacks
@@ -45,13 +45,13 @@ def test_without_a_history_the_run_that_others_wait_for_is_remembered_without_it
 def test_without_a_history_a_failed_run_is_remembered_while_the_next_revision_cannot_begin() -> None:
     cluster = JobCluster.of("n1")
     cluster.endless = True
-    cluster.deploy(a_job("1", Mode.GLOBAL, history_failed=0))
+    cluster.deploy(a_job("1", ServiceMode.GLOBAL, history_failed=0))
     cluster.settle()
     cluster.set_liveness("n1", Liveness.DEAD)
-    cluster.deploy(a_job("2", Mode.GLOBAL, history_failed=0))
+    cluster.deploy(a_job("2", ServiceMode.GLOBAL, history_failed=0))
     cluster.settle()
 
-    cluster.deploy(a_job("1", Mode.GLOBAL, history_failed=0))
+    cluster.deploy(a_job("1", ServiceMode.GLOBAL, history_failed=0))
     cluster.set_liveness("n1", Liveness.ALIVE)
     cluster.endless = False
 
@@ -73,12 +73,12 @@ def test_a_removed_job_leaves_nothing_and_runs_again_when_it_is_deployed_anew() 
     cluster = JobCluster.of("n1", "n2", "n3")
     cluster.deploy(a_job())
     cluster.until_over()
-    cluster.commit(stacks.remove(cluster.state, StackName("web")))
+    cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
     cluster.deploy(a_job())
     cluster.settle()
     assert [run.number for run in cluster.runs()] == [1, 2]
 
-    cluster.commit(stacks.remove(cluster.state, StackName("web")))
+    cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
     cluster.settle()
 
     assert (cluster.state.jobs, cluster.state.job_runs, cluster.state.tasks) == ({}, {}, {})
@@ -91,7 +91,7 @@ def test_a_job_is_removed_while_its_node_is_lost() -> None:
     for _ in range(3):
         cluster.tick()
 
-    cluster.commit(stacks.remove(cluster.state, StackName("web")))
+    cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
     cluster.set_liveness("n1", Liveness.DEAD)
     cluster.settle()
 
@@ -103,7 +103,7 @@ def test_a_job_that_is_deployed_anew_is_not_taken_for_the_removed_one_that_its_n
     cluster.deploy(a_job())
     cluster.until_over()
     (former,) = cluster.tasks(WORK)
-    cluster.commit(stacks.remove(cluster.state, StackName("web")))
+    cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
     for _ in range(3):
         cluster.reconcile()
     assert cluster.state.tasks == {} and cluster.status(former) is not None
@@ -121,7 +121,7 @@ def test_a_job_that_is_deployed_anew_while_its_removed_task_still_stops_runs_whe
     cluster.deploy(a_job())
     for _ in range(4):
         cluster.tick()
-    cluster.commit(stacks.remove(cluster.state, StackName("web")))
+    cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
     cluster.reconcile()
 
     cluster.deploy(a_job())

@@ -6,8 +6,8 @@ from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.service.job import RunState, TaskOutcome
 from swarmlet.model.spec import DependencyCondition
 from swarmlet.model.transaction import Compare, Transaction, put
-from swarmlet.workloads.controllers.dependencies import UNSEEN_FOR_S
-from swarmlet.workloads.controllers.jobs import begin as jobs
+from swarmlet.workloads.controllers.dependencies import EXIT_CODE_WAIT_S
+from swarmlet.workloads.controllers.jobs import triggers as jobs
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.workloads.controllers.controllers_builders import APP, START, a_service, a_stack, a_template, refused
 from tests.workloads.controllers.job_builders import WORK, JobCluster, a_job, ask_for_a_run
@@ -137,7 +137,7 @@ def test_a_task_that_ended_with_its_host_is_tried_again_without_counting_as_a_fa
         cluster.reconcile()
         (task,) = cluster.running(WORK)
         cluster.publish(task, Phase.EXITED, exit_code=None, message="ended, nobody saw how")
-        cluster.now += UNSEEN_FOR_S
+        cluster.now += EXIT_CODE_WAIT_S
     cluster.reconcile()
 
     run = cluster.run()
@@ -153,7 +153,7 @@ def test_how_a_task_ended_may_be_known_a_moment_later() -> None:
     (task,) = cluster.running(WORK)
 
     cluster.publish(task, Phase.EXITED, exit_code=None)
-    assert cluster.reconcile().wake_at == cluster.now + UNSEEN_FOR_S
+    assert cluster.reconcile().wake_at == cluster.now + EXIT_CODE_WAIT_S
     cluster.publish(task, Phase.EXITED, exit_code=0)
     cluster.reconcile()
 
@@ -249,12 +249,12 @@ def test_a_run_that_is_asked_for_twice_with_one_token_begins_once() -> None:
     cluster.until_over()
 
     assert ask_for_a_run(cluster)
-    again = jobs.run_now(cluster.state, WORK, "t", (), cluster.now)
+    again = jobs.start_requested_run(cluster.state, WORK, "t", (), cluster.now)
 
     assert again.operations == ()
     assert [run.number for run in cluster.runs()] == [1, 2]
     with refused("run-in-the-way"):
-        jobs.run_now(cluster.state, WORK, "other", (), cluster.now)
+        jobs.start_requested_run(cluster.state, WORK, "other", (), cluster.now)
 
 
 def test_a_cancelled_run_is_over_at_once_and_its_tasks_are_stopped() -> None:
@@ -264,13 +264,13 @@ def test_a_cancelled_run_is_over_at_once_and_its_tasks_are_stopped() -> None:
     for _ in range(3):
         cluster.tick()
 
-    assert cluster.commit(jobs.cancel(cluster.state, cluster.run().id, cluster.now))
+    assert cluster.commit(jobs.cancel_job_run(cluster.state, cluster.run().id, cluster.now))
     cluster.settle()
 
     assert (cluster.run().state, cluster.run().reason) == (RunState.CANCELLED, "cancelled on request")
     assert cluster.alive_tasks() == []
     with refused("run-is-over"):
-        jobs.cancel(cluster.state, cluster.run().id, cluster.now)
+        jobs.cancel_job_run(cluster.state, cluster.run().id, cluster.now)
 
 
 def test_tasks_of_jobs_take_their_room_from_services() -> None:
@@ -281,7 +281,9 @@ def test_tasks_of_jobs_take_their_room_from_services() -> None:
         cluster.tick()
 
     template = a_template(memory_mib=2000)
-    cluster.commit(stacks.deploy(cluster.state, a_stack(a_service("app", template=template), name="big"), cluster.now))
+    cluster.commit(
+        stacks.build_deploy(cluster.state, a_stack(a_service("app", template=template), name="big"), cluster.now)
+    )
 
     assert "no node can take" in cluster.reconcile().problems[ServiceId("big.app")].message
     assert cluster.tasks(ServiceId("big.app")) == []
@@ -362,10 +364,10 @@ def test_what_is_no_job_is_refused() -> None:
     cluster = a_cluster()
     cluster.deploy(a_stack(a_service("app")))
     with refused("unknown-job", match=r"there is no job 'web.app'; there is none at all"):
-        jobs.run_now(cluster.state, ServiceId("web.app"), "t", (), 0)
+        jobs.start_requested_run(cluster.state, ServiceId("web.app"), "t", (), 0)
     cluster.deploy(a_job())
     with refused("job-not-scalable"):
-        stacks.scale(cluster.state, WORK, 3)
+        stacks.build_scale(cluster.state, WORK, 3)
 
 
 def test_two_leaders_cannot_both_start_tasks() -> None:

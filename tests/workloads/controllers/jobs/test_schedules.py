@@ -7,8 +7,8 @@ import hypothesis.strategies as st
 import pytest
 from hypothesis import given
 
-from swarmlet.model.service.job import Concurrency, RunState
-from swarmlet.model.service.schedule import COUNTED_MAX, BadSchedule, schedule_of
+from swarmlet.model.service.job import ConcurrencyPolicy, RunState
+from swarmlet.model.service.schedule import MISSED_RUNS_MAX, BadSchedule, parse_schedule
 from tests.workloads.controllers.controllers_builders import START
 from tests.workloads.controllers.job_builders import WORK, JobCluster, a_job
 
@@ -76,14 +76,14 @@ def test_of_the_moments_that_passed_unseen_the_last_one_is_run_if_it_is_young_an
 
 
 def test_a_long_outage_is_counted_up_to_a_limit_and_the_schedule_goes_on() -> None:
-    cluster = at(a_cluster(), MINUTE + 60 * (COUNTED_MAX + 500))
+    cluster = at(a_cluster(), MINUTE + 60 * (MISSED_RUNS_MAX + 500))
 
-    assert job(cluster)[0] == COUNTED_MAX
+    assert job(cluster)[0] == MISSED_RUNS_MAX
     assert [run.moment for run in cluster.runs()] == [cluster.now]
 
 
 def test_forbid_skips_the_moment() -> None:
-    cluster = a_cluster(concurrency=Concurrency.FORBID)
+    cluster = a_cluster(concurrency=ConcurrencyPolicy.FORBID)
     cluster.endless = True
     at(cluster, MINUTE)
     cluster.tick()
@@ -94,7 +94,7 @@ def test_forbid_skips_the_moment() -> None:
 
 
 def test_replace_cancels_the_earlier_run_and_waits_for_its_end() -> None:
-    cluster = a_cluster(concurrency=Concurrency.REPLACE)
+    cluster = a_cluster(concurrency=ConcurrencyPolicy.REPLACE)
     cluster.endless = True
     at(cluster, MINUTE)
     for _ in range(4):
@@ -112,7 +112,7 @@ def test_replace_cancels_the_earlier_run_and_waits_for_its_end() -> None:
 
 
 def test_allow_runs_them_side_by_side() -> None:
-    cluster = a_cluster(concurrency=Concurrency.ALLOW)
+    cluster = a_cluster(concurrency=ConcurrencyPolicy.ALLOW)
     cluster.endless = True
     for minute in range(12):
         at(cluster, MINUTE + 60 * minute)
@@ -149,7 +149,7 @@ def test_finished_runs_of_a_schedule_are_forgotten_beyond_the_history() -> None:
 
 
 def moments(expression: str, zone: str, start: str, count: int, form: str = "%d %H:%M") -> list[str]:
-    schedule = schedule_of(expression, zone)
+    schedule = parse_schedule(expression, zone)
     moment, found = datetime.fromisoformat(start).replace(tzinfo=ZoneInfo(zone)).timestamp(), []
     for _ in range(count):
         following = schedule.next_after(moment)
@@ -222,11 +222,13 @@ def test_six_fields_name_the_seconds_of_the_minutes_that_five_name(
 ) -> None:
     zone, change_at = change[0], datetime.fromisoformat(change[1]).replace(tzinfo=UTC).timestamp()
     start, end = change_at - 2 * 3600, change_at + 2 * 3600
-    named = schedule_of(f"{minutes} {hours} * * *", zone).between(start - 1, end)
+    named = parse_schedule(f"{minutes} {hours} * * *", zone).times_between(start - 1, end)
 
-    with_seconds = schedule_of(f"{','.join(map(str, seconds))} {minutes} {hours} * * *", zone)
+    with_seconds = parse_schedule(f"{','.join(map(str, seconds))} {minutes} {hours} * * *", zone)
 
-    assert with_seconds.between(start - 1, end + 59) == [minute + each for minute in named for each in sorted(seconds)]
+    assert with_seconds.times_between(start - 1, end + 59) == [
+        minute + each for minute in named for each in sorted(seconds)
+    ]
 
 
 @given(st.sampled_from(CHANGES), MINUTES, HOURS, st.sampled_from(["", "0", "7,50", "*/30"]), st.integers(-9000, 9000))
@@ -234,9 +236,9 @@ def test_what_comes_next_does_not_depend_on_since_when_one_asks(
     change: tuple[str, str], minutes: str, hours: str, seconds: str, offset_s: int
 ) -> None:
     zone, change_at = change[0], datetime.fromisoformat(change[1]).replace(tzinfo=UTC).timestamp()
-    schedule = schedule_of(f"{seconds} {minutes} {hours} * * *", zone)
+    schedule = parse_schedule(f"{seconds} {minutes} {hours} * * *", zone)
     asked_at = change_at + offset_s
-    later = [each for each in schedule.between(change_at - 4 * 3600, change_at + 4 * 3600) if each > asked_at]
+    later = [each for each in schedule.times_between(change_at - 4 * 3600, change_at + 4 * 3600) if each > asked_at]
 
     following = schedule.next_after(asked_at)
 
@@ -245,7 +247,7 @@ def test_what_comes_next_does_not_depend_on_since_when_one_asks(
 
 
 def test_within_an_hour_that_comes_twice_no_moment_comes_again() -> None:
-    schedule = schedule_of("30 2 * * *", "Europe/Berlin")
+    schedule = parse_schedule("30 2 * * *", "Europe/Berlin")
     second = datetime(2026, 10, 25, 2, 10, fold=1, tzinfo=ZoneInfo("Europe/Berlin")).timestamp()
 
     following = schedule.next_after(second)
@@ -268,4 +270,4 @@ def test_within_an_hour_that_comes_twice_no_moment_comes_again() -> None:
 )
 def test_what_is_no_schedule_is_refused(expression: str, zone: str, message: str) -> None:
     with pytest.raises(BadSchedule, match=message):
-        schedule_of(expression, zone)
+        parse_schedule(expression, zone)

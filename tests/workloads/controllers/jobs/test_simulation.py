@@ -16,11 +16,11 @@ from hypothesis.stateful import initialize, invariant, rule
 
 from swarmlet.model.ids import StackName, TaskId
 from swarmlet.model.observed import Liveness
-from swarmlet.model.service.job import Concurrency, RunState, TaskOutcome
+from swarmlet.model.service.job import ConcurrencyPolicy, RunState, TaskOutcome
 from swarmlet.model.service.placement import Taint, TaintEffect
-from swarmlet.model.spec import DependencyCondition, Mode, StackSpec
+from swarmlet.model.spec import DependencyCondition, ServiceMode, StackSpec
 from swarmlet.workloads.admission import Refused
-from swarmlet.workloads.controllers.jobs import begin as jobs
+from swarmlet.workloads.controllers.jobs import triggers as jobs
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.tiers import scaled
@@ -39,7 +39,7 @@ IMPORTANT = a_stack(
 
 class JobLife(SlowLeaders):
     @initialize(
-        mode=st.sampled_from(Mode),
+        mode=st.sampled_from(ServiceMode),
         history=st.sampled_from([0, 3]),
         redeployed_at_last=st.booleans(),
         endless=st.booleans(),
@@ -48,11 +48,11 @@ class JobLife(SlowLeaders):
         parallelism=st.integers(1, 4),
         retries=st.integers(0, 2),
         deadline_s=st.sampled_from([0.0, 40.0]),
-        concurrency=st.sampled_from(Concurrency),
+        concurrency=st.sampled_from(ConcurrencyPolicy),
         schedule=st.sampled_from(["", "*/20 * * * * *"]),
     )
     def start(
-        self, mode: Mode, history: int, redeployed_at_last: bool, endless: bool, seconds: int, **policy: object
+        self, mode: ServiceMode, history: int, redeployed_at_last: bool, endless: bool, seconds: int, **policy: object
     ) -> None:
         self.mode, self.history, self.redeployed_at_last = mode, history, redeployed_at_last
         self.policy = {**policy, "backoff_s": 2, "history_succeeded": history, "history_failed": history}
@@ -83,7 +83,7 @@ class JobLife(SlowLeaders):
         if as_service:
             self.cluster.deploy(a_stack(a_service("work")))
         else:
-            assert self.cluster.commit(stacks.remove(self.cluster.state, WEB))
+            assert self.cluster.commit(stacks.build_stack_removal(self.cluster.state, WEB))
         for kept in looks:
             self.the_leader_is_interrupted(kept)
             self.cluster.nodes_act()
@@ -94,7 +94,7 @@ class JobLife(SlowLeaders):
         self.tokens += 1
         state = self.cluster.state
         try:
-            wanted = jobs.run_now(state, WORK, str(self.tokens), sorted(state.nodes), self.cluster.now)
+            wanted = jobs.start_requested_run(state, WORK, str(self.tokens), sorted(state.nodes), self.cluster.now)
         except Refused:
             return
         assert self.cluster.commit(wanted)
@@ -103,7 +103,7 @@ class JobLife(SlowLeaders):
     def somebody_cancels(self) -> None:
         active = [run for run in self.cluster.runs() if run.state.is_active]
         if active:
-            assert self.cluster.commit(jobs.cancel(self.cluster.state, active[0].id, self.cluster.now))
+            assert self.cluster.commit(jobs.cancel_job_run(self.cluster.state, active[0].id, self.cluster.now))
 
     @rule()
     def an_important_service_comes(self) -> None:
@@ -116,7 +116,7 @@ class JobLife(SlowLeaders):
 
     def remove_important(self) -> None:
         if IMPORTANT.name in self.cluster.state.stacks:
-            assert self.cluster.commit(stacks.remove(self.cluster.state, IMPORTANT.name))
+            assert self.cluster.commit(stacks.build_stack_removal(self.cluster.state, IMPORTANT.name))
 
     # Nodes
 
@@ -139,7 +139,7 @@ class JobLife(SlowLeaders):
     @rule(name=st.sampled_from(NODES), deadline_s=st.sampled_from([None, 0.0, 5.0]))
     def drain(self, name: str, deadline_s: float | None) -> None:
         if name in self.cluster.state.nodes:
-            assert self.cluster.commit(nodes.drain(self.cluster.state, name, self.cluster.now, deadline_s))
+            assert self.cluster.commit(nodes.build_node_drain(self.cluster.state, name, self.cluster.now, deadline_s))
 
     @rule(name=st.sampled_from(NODES), effect=st.sampled_from([TaintEffect.NO_SCHEDULE, TaintEffect.NO_EXECUTE]))
     def taint(self, name: str, effect: TaintEffect) -> None:
@@ -147,11 +147,11 @@ class JobLife(SlowLeaders):
 
     @rule(name=st.sampled_from(NODES))
     def open_again(self, name: str) -> None:
-        self.change(name, cordoned=False, untaint=[nodes.UnwantedTaint(BROKEN)])
+        self.change(name, cordoned=False, untaint=[nodes.TaintSelector(BROKEN)])
 
     def change(self, name: str, **change: Any) -> None:
         if name in self.cluster.state.nodes:
-            assert self.cluster.commit(nodes.change(self.cluster.state, name, **change))
+            assert self.cluster.commit(nodes.build_node_update(self.cluster.state, name, **change))
 
     @rule(share=st.floats(0, 1), random=st.randoms(use_true_random=False))
     def some_tasks_move_on(self, share: float, random: Random) -> None:
@@ -184,9 +184,9 @@ class JobLife(SlowLeaders):
         at_once = Counter(task.run for task in self.cluster.alive_tasks() if task.id not in lost)
         for stored in self.cluster.state.job_runs.values():
             run = stored.value
-            assert at_once[run.id] <= run.policy.at_once(run.completions), run
+            assert at_once[run.id] <= run.policy.max_parallel_tasks(run.completions), run
         runs = {task.run for task in self.cluster.alive_tasks() if task.run and task.id not in lost}
-        assert len(runs) <= 1 or self.policy["concurrency"] is Concurrency.ALLOW, runs
+        assert len(runs) <= 1 or self.policy["concurrency"] is ConcurrencyPolicy.ALLOW, runs
 
     @invariant()
     def no_completion_is_reached_twice(self) -> None:

@@ -8,7 +8,7 @@ from swarmlet.model.objects import Drain, Node
 from swarmlet.model.observed import Liveness
 from swarmlet.model.service.placement import Taint, TaintEffect
 from swarmlet.workloads.controllers.nodes import commands as nodes
-from swarmlet.workloads.controllers.nodes.commands import UnwantedTaint
+from swarmlet.workloads.controllers.nodes.commands import TaintSelector
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, refused
 
 GPU = Taint(key="gpu", value="a100")
@@ -26,7 +26,7 @@ def node(cluster: FakeCluster, name: str = "n1") -> Node:
 
 
 def change(cluster: FakeCluster, **wishes: object) -> None:
-    assert cluster.commit(nodes.change(cluster.state, "n1", **wishes))  # type: ignore[arg-type]  # the test's wishes
+    assert cluster.commit(nodes.build_node_update(cluster.state, "n1", **wishes))  # type: ignore[arg-type]  # the test's wishes
 
 
 def test_a_node_is_cordoned_and_uncordoned() -> None:
@@ -43,7 +43,7 @@ def test_what_is_so_already_takes_no_write() -> None:
     cluster = a_cluster()
     change(cluster, cordoned=True, labels={"disk": "ssd"}, taints=[GPU])
 
-    again = nodes.change(cluster.state, "n1", cordoned=True, labels={"disk": "ssd"}, taints=[GPU])
+    again = nodes.build_node_update(cluster.state, "n1", cordoned=True, labels={"disk": "ssd"}, taints=[GPU])
 
     assert again.operations == ()
 
@@ -70,7 +70,7 @@ def test_taints_are_removed_by_key_or_by_key_and_effect() -> None:
     cluster = a_cluster()
     change(cluster, taints=[GPU, GPU.model_copy(update={"effect": TaintEffect.NO_EXECUTE}), BROKEN])
 
-    change(cluster, untaint=[UnwantedTaint("gpu", TaintEffect.NO_SCHEDULE), UnwantedTaint("broken")])
+    change(cluster, untaint=[TaintSelector("gpu", TaintEffect.NO_SCHEDULE), TaintSelector("broken")])
 
     assert [(taint.key, taint.effect) for taint in node(cluster).taints] == [("gpu", TaintEffect.NO_EXECUTE)]
 
@@ -78,7 +78,7 @@ def test_taints_are_removed_by_key_or_by_key_and_effect() -> None:
 def test_what_people_set_outlives_the_nodes_death_and_return() -> None:
     cluster = a_cluster()
     change(cluster, labels={"disk": "ssd"}, taints=[GPU])
-    assert cluster.commit(nodes.drain(cluster.state, "n1", cluster.now, 60))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, "n1", cluster.now, 60))
     before = node(cluster)
 
     for liveness in (Liveness.DEAD, Liveness.ALIVE, Liveness.LEFT, Liveness.ALIVE):
@@ -96,7 +96,7 @@ def test_what_people_set_outlives_the_nodes_death_and_return() -> None:
 def test_a_drain_cordons_and_an_uncordon_ends_it() -> None:
     cluster = a_cluster()
 
-    assert cluster.commit(nodes.drain(cluster.state, "n1", 100.0, 60))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, "n1", 100.0, 60))
     assert (node(cluster).cordoned, node(cluster).drain) == (True, Drain(since=100.0, deadline=160.0))
 
     change(cluster, cordoned=False)
@@ -105,16 +105,16 @@ def test_a_drain_cordons_and_an_uncordon_ends_it() -> None:
 
 def test_a_second_drain_moves_the_deadline_only() -> None:
     cluster = a_cluster()
-    assert cluster.commit(nodes.drain(cluster.state, "n1", 100.0, 60))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, "n1", 100.0, 60))
 
-    assert cluster.commit(nodes.drain(cluster.state, "n1", 130.0, None))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, "n1", 130.0, None))
 
     assert node(cluster).drain == Drain(since=100.0)
 
 
 def test_a_node_that_is_up_is_not_forgotten() -> None:
     with refused("node-is-up", match="stop its agent first"):
-        nodes.forget(a_cluster().state, "n1")
+        nodes.build_node_deletion(a_cluster().state, "n1")
 
 
 def test_a_node_with_tasks_is_not_forgotten_before_they_are_replaced() -> None:
@@ -125,7 +125,7 @@ def test_a_node_with_tasks_is_not_forgotten_before_they_are_replaced() -> None:
     cluster.reconcile()
 
     with refused("node-has-tasks", match="1 task is still assigned to n1"):
-        nodes.forget(cluster.state, "n1")
+        nodes.build_node_deletion(cluster.state, "n1")
 
 
 def test_a_forgotten_node_stays_forgotten_until_it_is_alive_again() -> None:
@@ -135,7 +135,7 @@ def test_a_forgotten_node_stays_forgotten_until_it_is_alive_again() -> None:
     cluster.set_liveness("n1", Liveness.DEAD)
     cluster.settle()
 
-    assert cluster.commit(nodes.forget(cluster.state, "n1"))
+    assert cluster.commit(nodes.build_node_deletion(cluster.state, "n1"))
     cluster.settle()
     assert set(cluster.state.nodes) == {"n2"}
     assert len(cluster.ready(APP)) == 2
@@ -152,25 +152,25 @@ def test_of_two_nodes_with_one_name_the_one_that_is_up_is_meant() -> None:
     cluster.reconcile()
 
     with refused("ambiguous-node", match="new or old"):
-        nodes.find(cluster.state, "twin")
+        nodes.find_stored_node(cluster.state, "twin")
 
     cluster.set_liveness("old", Liveness.DEAD)
     cluster.reconcile()
-    assert nodes.find(cluster.state, "twin").value.id == "new"
-    assert nodes.find(cluster.state, "old").value.id == "old"
+    assert nodes.find_stored_node(cluster.state, "twin").value.id == "new"
+    assert nodes.find_stored_node(cluster.state, "old").value.id == "old"
 
 
 def test_an_unknown_node_is_refused_with_those_there_are() -> None:
     with refused("unknown-node", match="'n9'; there is n1, n2"):
-        nodes.change(a_cluster().state, "n9", cordoned=True)
+        nodes.build_node_update(a_cluster().state, "n9", cordoned=True)
 
 
 @pytest.mark.parametrize(("key", "value"), [("", "x"), ("a b", "x"), ("-a", "x"), ("a", "b c"), ("a" * 254, "x")])
 def test_labels_that_could_not_be_written_in_a_constraint_are_refused(key: str, value: str) -> None:
     with refused("bad-label"):
-        nodes.change(a_cluster().state, "n1", labels={key: value})
+        nodes.build_node_update(a_cluster().state, "n1", labels={key: value})
 
 
 def test_labels_have_a_limit() -> None:
     with refused("too-many-labels", match="65 labels, and 64"):
-        nodes.change(a_cluster().state, "n1", labels={f"key{n}": "" for n in range(65)})
+        nodes.build_node_update(a_cluster().state, "n1", labels={f"key{n}": "" for n in range(65)})

@@ -7,7 +7,13 @@ from hypothesis import strategies as st
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness, ObservedState
 from swarmlet.model.voting import majority
-from swarmlet.workloads.controllers.nodes.deaths import FRESH_S, Opinion, agreed_gone, held_for_gone, voters_in_reach
+from swarmlet.workloads.controllers.nodes.failure_detection import (
+    FAILURE_REPORT_TTL_S,
+    FailureReport,
+    count_reachable_voters,
+    locally_failed_nodes,
+    quorum_failed_nodes,
+)
 from tests.workloads.controllers.controllers_builders import an_observed_node
 
 NOW = 100.0
@@ -18,9 +24,9 @@ def voters(*nodes: NodeId) -> frozenset[NodeId]:
     return frozenset(nodes)
 
 
-def said(**opinions: str) -> dict[NodeId, Opinion]:
+def said(**opinions: str) -> dict[NodeId, FailureReport]:
     """`said(a="x")`: voter a holds x for gone, and said so just now."""
-    return {NodeId(voter): Opinion(frozenset(map(NodeId, gone)), NOW) for voter, gone in opinions.items()}
+    return {NodeId(voter): FailureReport(frozenset(map(NodeId, gone)), NOW) for voter, gone in opinions.items()}
 
 
 def seen(**liveness: Liveness) -> ObservedState:
@@ -53,42 +59,42 @@ def seen(**liveness: Liveness) -> ObservedState:
     ],
 )
 def test_a_majority_of_voters_makes_a_node_gone(
-    voting: frozenset[NodeId], opinions: dict[NodeId, Opinion], gone: set[NodeId]
+    voting: frozenset[NodeId], opinions: dict[NodeId, FailureReport], gone: set[NodeId]
 ) -> None:
-    assert agreed_gone([voting], opinions, NOW) == gone
+    assert quorum_failed_nodes([voting], opinions, NOW) == gone
 
 
 def test_learners_have_no_say() -> None:
-    assert agreed_gone([voters(A, B, C)], said(a="x", d="x", e="x"), NOW) == set()
+    assert quorum_failed_nodes([voters(A, B, C)], said(a="x", d="x", e="x"), NOW) == set()
 
 
 def test_an_opinion_that_is_no_longer_repeated_stops_counting() -> None:
-    opinions = said(a="x") | {B: Opinion(frozenset({X}), NOW - FRESH_S - 0.1)}
+    opinions = said(a="x") | {B: FailureReport(frozenset({X}), NOW - FAILURE_REPORT_TTL_S - 0.1)}
 
-    assert agreed_gone([voters(A, B, C)], opinions, NOW) == set()
-    assert agreed_gone([voters(A, B, C)], opinions, NOW - 1) == {X}
+    assert quorum_failed_nodes([voters(A, B, C)], opinions, NOW) == set()
+    assert quorum_failed_nodes([voters(A, B, C)], opinions, NOW - 1) == {X}
 
 
 def test_while_voters_are_replaced_both_sets_must_agree() -> None:
     old, new = voters(A, B, C), voters(C, D, E)
 
-    assert agreed_gone([new, old], said(a="x", b="x"), NOW) == set()
-    assert agreed_gone([new, old], said(a="x", b="x", d="x", e="x"), NOW) == {X}
-    assert agreed_gone([old, voters()], said(a="x", b="x"), NOW) == {X}, "no second set, no second quorum"
+    assert quorum_failed_nodes([new, old], said(a="x", b="x"), NOW) == set()
+    assert quorum_failed_nodes([new, old], said(a="x", b="x", d="x", e="x"), NOW) == {X}
+    assert quorum_failed_nodes([old, voters()], said(a="x", b="x"), NOW) == {X}, "no second set, no second quorum"
 
 
 def test_without_any_voter_nobody_is_gone() -> None:
-    assert agreed_gone([voters()], said(a="x"), NOW) == set()
+    assert quorum_failed_nodes([voters()], said(a="x"), NOW) == set()
 
 
 NODES = st.frozensets(st.sampled_from([A, B, C, D, E, X]))
 
 
-@given(NODES, st.dictionaries(st.sampled_from([A, B, C, D, E, X]), st.builds(Opinion, NODES, st.just(NOW))))
+@given(NODES, st.dictionaries(st.sampled_from([A, B, C, D, E, X]), st.builds(FailureReport, NODES, st.just(NOW))))
 def test_whoever_is_gone_has_a_majority_against_it_and_everyone_with_a_majority_is_gone(
-    voting: frozenset[NodeId], opinions: dict[NodeId, Opinion]
+    voting: frozenset[NodeId], opinions: dict[NodeId, FailureReport]
 ) -> None:
-    gone = agreed_gone([voting], opinions, NOW)
+    gone = quorum_failed_nodes([voting], opinions, NOW)
 
     for node in (A, B, C, D, E, X):
         against = [voter for voter in voting if voter in opinions and node in opinions[voter].gone]
@@ -98,19 +104,19 @@ def test_whoever_is_gone_has_a_majority_against_it_and_everyone_with_a_majority_
 def test_suspects_and_those_that_left_are_not_held_for_gone_and_nobody_holds_itself() -> None:
     observed = seen(a=Liveness.DEAD, b=Liveness.DEAD, c=Liveness.SUSPECT, d=Liveness.LEFT, e=Liveness.ALIVE)
 
-    assert held_for_gone(A, observed, [A, B, C, D, E], 0.0, 30.0) == {B}
+    assert locally_failed_nodes(A, observed, [A, B, C, D, E], 0.0, 30.0) == {B}
 
 
 def test_a_node_never_heard_of_is_held_for_gone_after_listening_long_enough() -> None:
     observed = seen(a=Liveness.ALIVE)
 
-    assert held_for_gone(A, observed, [A, B], 29.0, 30.0) == set()
-    assert held_for_gone(A, observed, [A, B], 30.0, 30.0) == {B}
+    assert locally_failed_nodes(A, observed, [A, B], 29.0, 30.0) == set()
+    assert locally_failed_nodes(A, observed, [A, B], 30.0, 30.0) == {B}
 
 
 def test_a_node_counts_the_voters_in_its_reach_itself_included() -> None:
     observed = seen(b=Liveness.SUSPECT, c=Liveness.DEAD, d=Liveness.LEFT, e=Liveness.ALIVE)
 
-    assert voters_in_reach(A, voters(A, B, C, D, E), observed) == 2
-    assert voters_in_reach(X, voters(A, B, C), observed) == 0
+    assert count_reachable_voters(A, voters(A, B, C, D, E), observed) == 2
+    assert count_reachable_voters(X, voters(A, B, C), observed) == 0
     assert majority(len(voters(A, B, C))) == 2

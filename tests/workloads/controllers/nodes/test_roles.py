@@ -6,10 +6,10 @@ from msgspec.structs import replace
 from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Health, Liveness, Phase
-from swarmlet.model.transaction import Transaction, write
+from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.workloads.controllers import voters
 from swarmlet.workloads.controllers.nodes import roles
-from swarmlet.workloads.controllers.nodes.records import node_account
+from swarmlet.workloads.controllers.nodes.records import build_node_account
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, facts, refused
 
 A, B, C, W = map(NodeId, "abcw")
@@ -20,24 +20,26 @@ def a_cluster() -> FakeCluster:
     cluster, keys = FakeCluster.of(A, B, C, W), PublicKeys(signing="", wrapping="")
     for node in cluster.nodes:
         role = NodeRole.VOTER if node in VOTING else NodeRole.NODE
-        cluster.commit(write(NodeIdentity(node=node, name=node, role=role, keys=keys, labels={"tier": "edge"}), None))
+        cluster.commit(
+            build_write(NodeIdentity(node=node, name=node, role=role, keys=keys, labels={"tier": "edge"}), None)
+        )
     cluster.reconcile()
     return cluster
 
 
 def removal(cluster: FakeCluster, node: NodeId) -> Transaction:
-    return roles.remove(cluster.state, cluster.observed, [VOTING], node)
+    return roles.build_node_removal(cluster.state, cluster.observed, [VOTING], node)
 
 
 def set_role(cluster: FakeCluster, node: NodeId, role: NodeRole) -> None:
-    assert cluster.commit(roles.set_role(cluster.state, cluster.observed, node, role))
+    assert cluster.commit(roles.build_role_change(cluster.state, cluster.observed, node, role))
 
 
 def test_t2_5_a_worker_is_not_put_on_the_voter_list() -> None:
     cluster = a_cluster()
 
     with refused("not-a-voter", match="swarmlet node promote w"):
-        voters.choose(cluster.state, cluster.observed, VOTING, [A, B, W])
+        voters.pin_voters(cluster.state, cluster.observed, VOTING, [A, B, W])
 
 
 def test_t2_6_a_worker_gets_no_name_and_no_label_by_claiming_it() -> None:
@@ -47,7 +49,7 @@ def test_t2_6_a_worker_gets_no_name_and_no_label_by_claiming_it() -> None:
 
     def scheduled_as() -> tuple[str, dict[str, str]]:
         cluster.reconcile()
-        account = node_account(cluster.state.nodes[W].value, cluster.nodes[W], VOTING, cluster.now, 0)
+        account = build_node_account(cluster.state.nodes[W].value, cluster.nodes[W], VOTING, cluster.now, 0)
         return account.name, dict(account.labels)
 
     assert scheduled_as() == (W, {"tier": "edge"})
@@ -101,7 +103,7 @@ def test_two_removals_at_once_do_not_end_the_quorum() -> None:
 
 def test_former_voters_leave_the_list_and_the_last_voter_stays() -> None:
     cluster = a_cluster()
-    cluster.commit(voters.choose(cluster.state, cluster.observed, VOTING, [A, B, C]))
+    cluster.commit(voters.pin_voters(cluster.state, cluster.observed, VOTING, [A, B, C]))
 
     cluster.commit(removal(cluster, A))
     set_role(cluster, B, NodeRole.NODE)

@@ -5,35 +5,35 @@ from functools import partial
 
 import pytest
 
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Phase
 from swarmlet.model.service.placement import OS
 from swarmlet.workloads.controllers.placement import allocations
-from swarmlet.workloads.scheduler import Cluster, ClusterCapacity, NodeAccount, PlacementRequest
-from swarmlet.workloads.scheduler.nodes import Allocated
+from swarmlet.workloads.scheduler import ClusterCapacity, ClusterTopology, NodeAccount, PlacementRequest
+from swarmlet.workloads.scheduler.nodes import AllocatedDevices
 from swarmlet.workloads.scheduler.placement import RULES
-from swarmlet.workloads.scheduler.rules import Refusing, Rules
+from swarmlet.workloads.scheduler.rules import NodeFilter, SchedulerRules
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 
 POOL = ("10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4", "10.0.0.5")
 
 
-def address_left(request: PlacementRequest, cluster: Cluster) -> Iterable[Refusing]:
+def address_left(request: PlacementRequest, cluster: ClusterTopology) -> Iterable[NodeFilter]:
     """Of a pool that all nodes share: a filter says when it is used up."""
-    yield Refusing(lambda node: None if _free(cluster) else "there is no address left", per=OS)
+    yield NodeFilter(lambda node: None if _free(cluster) else "there is no address left", per=OS)
 
 
-def an_address(request: PlacementRequest, node: NodeAccount, cluster: Cluster) -> Allocated:
+def an_address(request: PlacementRequest, node: NodeAccount, cluster: ClusterTopology) -> AllocatedDevices:
     return {"address": (_free(cluster)[0],)}
 
 
-def _free(cluster: Cluster) -> list[str]:
-    return [each for each in POOL if not any(node.is_held("address", each) for node in cluster.nodes.values())]
+def _free(cluster: ClusterTopology) -> list[str]:
+    return [each for each in POOL if not any(node.is_device_in_use("address", each) for node in cluster.nodes.values())]
 
 
 def test_tasks_get_addresses_of_their_own_from_one_more_allocator(monkeypatch: pytest.MonkeyPatch) -> None:
     filters = (*RULES.filters, address_left)
-    rules = Rules(filters, RULES.scores, (*RULES.allocators, an_address))
+    rules = SchedulerRules(filters, RULES.scores, (*RULES.allocators, an_address))
     monkeypatch.setattr(allocations, "ClusterCapacity", partial(ClusterCapacity, rules=rules))
     cluster, given, unplaceable = FakeCluster.of("n1", "n2"), set[str](), set[str]()
 
@@ -56,4 +56,4 @@ def test_tasks_get_addresses_of_their_own_from_one_more_allocator(monkeypatch: p
 
 def _is_there(cluster: FakeCluster, task: Task) -> bool:
     status = cluster.status(task)
-    return task.desired is Desired.RUN or (status is not None and status.phase is not Phase.STOPPED)
+    return task.desired is DesiredTaskState.RUN or (status is not None and status.phase is not Phase.STOPPED)

@@ -9,14 +9,14 @@ from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.service.job import JobPolicy
 from swarmlet.model.service.placement import HOSTNAME, Constraint, Placement, Taint, TaintEffect
 from swarmlet.model.service.rollout import RolloutPolicy
-from swarmlet.model.spec import Mode, Mount, MountKind, ServiceSpec
+from swarmlet.model.spec import Mount, MountKind, ServiceMode, ServiceSpec
+from swarmlet.workloads.controllers.incremental import IncrementalReconciler
 from swarmlet.workloads.controllers.nodes import commands as nodes
-from swarmlet.workloads.controllers.outcome import Situation
-from swarmlet.workloads.controllers.passes import Passes
-from swarmlet.workloads.controllers.placement.allocations import explain_place
-from swarmlet.workloads.controllers.placement.rebalance import rebalance
+from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.placement.allocations import explain_task_placement
+from swarmlet.workloads.controllers.placement.rebalance import plan_rebalance
 from swarmlet.workloads.controllers.stacks import commands as stacks
-from swarmlet.workloads.controllers.stacks.dry_run import simulate
+from swarmlet.workloads.controllers.stacks.dry_run import simulate_deploy
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 
 VOLUME = Mount(kind=MountKind.VOLUME, source="web_data", target="/data")
@@ -30,7 +30,7 @@ def stateful(
     mount: Mount = VOLUME, version: str = "1", memory_mib: int = 0, pod: str = "", **fields: object
 ) -> ServiceSpec:
     template = a_template(version, memory_mib).model_copy(update={"mounts": (mount,), "pod": pod})
-    return a_service(template=template, rollout=RolloutPolicy().stop_first()).model_copy(update=fields)
+    return a_service(template=template, rollout=RolloutPolicy().with_stop_first_order()).model_copy(update=fields)
 
 
 def on(node: str) -> Placement:
@@ -62,7 +62,7 @@ def where(cluster: FakeCluster, service: ServiceId = APP) -> list[str]:
 
 
 def cordon(cluster: FakeCluster, cordoned: bool = True) -> None:
-    assert cluster.commit(nodes.change(cluster.state, "n2", cordoned=cordoned))
+    assert cluster.commit(nodes.build_node_update(cluster.state, "n2", cordoned=cordoned))
 
 
 def lose(cluster: FakeCluster, node: str = "n2") -> str:
@@ -82,7 +82,7 @@ def test_a_replica_waits_for_its_lost_node_however_long_and_whoever_leads(mount:
 
     assert "is on n2 (is down): bring it back, or give up the data with 'swarmlet node rm n2'" in lose(cluster)
     cluster.now += 7 * 86_400
-    cluster._passes = Passes()
+    cluster._passes = IncrementalReconciler()
     cluster.forget_statuses()
     (waiting,) = cluster.settle().problems[APP].unplaceable
     assert (where(cluster), waiting.reason) == ([], "data-is-there")
@@ -107,7 +107,7 @@ def test_removing_the_node_gives_up_its_data_and_the_old_copy_is_never_used_agai
     cluster = deployed(stateful())
     lose(cluster)
 
-    assert cluster.commit(nodes.forget(cluster.state, "n2"))
+    assert cluster.commit(nodes.build_node_deletion(cluster.state, "n2"))
     assert (problem(cluster), where(cluster)) == ("", ["n1"])
 
     cluster.set_liveness("n2", Liveness.ALIVE)
@@ -118,9 +118,9 @@ def test_removing_the_node_gives_up_its_data_and_the_old_copy_is_never_used_agai
 @every_kind_of_data
 def test_a_drain_leaves_the_task_running_and_says_how_to_stop_it(mount: Mount) -> None:
     cluster = deployed(stateful(mount), a_service("other"))
-    before, drain = cluster.running(), nodes.drain(cluster.state, "n2", cluster.now, None)
+    before, drain = cluster.running(), nodes.build_node_drain(cluster.state, "n2", cluster.now, None)
 
-    foreseen = simulate(cluster.state, cluster.observed, drain, (), cluster.now).problems[APP].message
+    foreseen = simulate_deploy(cluster.state, cluster.observed, drain, (), cluster.now).problems[APP].message
     assert cluster.commit(drain)
 
     assert problem(cluster) == foreseen
@@ -131,7 +131,7 @@ def test_a_drain_leaves_the_task_running_and_says_how_to_stop_it(mount: Mount) -
 @every_kind_of_data
 def test_the_deadline_of_a_drain_stops_the_task_until_the_node_is_uncordoned(mount: Mount) -> None:
     cluster = deployed(stateful(mount))
-    assert cluster.commit(nodes.drain(cluster.state, "n2", cluster.now, 60))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, "n2", cluster.now, 60))
     assert "until the drain's deadline" in problem(cluster)
 
     cluster.now += 60
@@ -144,14 +144,18 @@ def test_the_deadline_of_a_drain_stops_the_task_until_the_node_is_uncordoned(mou
 
 def test_a_no_execute_taint_stops_the_task_without_moving_it() -> None:
     cluster = deployed(stateful())
-    assert cluster.commit(nodes.change(cluster.state, "n2", taints=[Taint(key="x", effect=TaintEffect.NO_EXECUTE)]))
+    assert cluster.commit(
+        nodes.build_node_update(cluster.state, "n2", taints=[Taint(key="x", effect=TaintEffect.NO_EXECUTE)])
+    )
 
     assert "has the taint" in problem(cluster)
     assert where(cluster) == []
 
 
 @every_kind_of_data
-@pytest.mark.parametrize("rollout", [RolloutPolicy().stop_first(), RolloutPolicy()], ids=["stop-first", "start-first"])
+@pytest.mark.parametrize(
+    "rollout", [RolloutPolicy().with_stop_first_order(), RolloutPolicy()], ids=["stop-first", "start-first"]
+)
 def test_a_deploy_to_a_cordoned_node_keeps_the_old_task_running(mount: Mount, rollout: RolloutPolicy) -> None:
     cluster = deployed(stateful(mount, rollout=rollout))
     before = cluster.running()
@@ -209,7 +213,7 @@ def test_a_preempted_replica_waits_for_room_on_its_node(mount: Mount) -> None:
 def test_rebalancing_moves_no_data(mount: Mount) -> None:
     cluster = deployed(stateful(mount, replicas=3, rollout=RolloutPolicy()))
 
-    assert rebalance(Situation(cluster.state, cluster.observed, cluster.now)).moves == []
+    assert plan_rebalance(ReconcileInput(cluster.state, cluster.observed, cluster.now)).moves == []
 
 
 @every_kind_of_data
@@ -254,10 +258,10 @@ def test_the_location_outlives_all_tasks_and_the_stack(mount: Mount) -> None:
     assert cluster.tasks() == []
     assert (deploy(cluster, stateful(mount)), where(cluster)) == ("", ["n2"])
 
-    assert cluster.commit(stacks.restart(cluster.state, APP, "salt"))
+    assert cluster.commit(stacks.build_restart(cluster.state, APP, "salt"))
     assert (problem(cluster), where(cluster)) == ("", ["n2"])
 
-    assert cluster.commit(stacks.remove(cluster.state, StackName("web")))
+    assert cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
     cluster.settle()
     assert (deploy(cluster, stateful(mount, "2")), where(cluster)) == ("", ["n2"])
 
@@ -334,7 +338,7 @@ def test_a_job_runs_where_its_volume_is() -> None:
 def test_a_whole_pod_stays_with_the_data_of_one_member() -> None:
     sidecar = stateful(Mount(kind=MountKind.TMPFS, target="/tmp"), pod="p")
     cluster = deployed(sidecar, stateful(pod="p", name="other"))
-    assert cluster.commit(nodes.drain(cluster.state, "n2", cluster.now, None))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, "n2", cluster.now, None))
     cluster.settle()
     assert where(cluster) == where(cluster, OTHER) == ["n2"]
 
@@ -348,8 +352,8 @@ def test_a_whole_pod_stays_with_the_data_of_one_member() -> None:
 
 
 def test_a_global_service_has_its_own_data_on_every_node_and_is_drained_as_usual() -> None:
-    cluster = deployed(stateful(mode=Mode.GLOBAL))
-    assert cluster.commit(nodes.drain(cluster.state, "n2", cluster.now, None))
+    cluster = deployed(stateful(mode=ServiceMode.GLOBAL))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, "n2", cluster.now, None))
 
     assert (problem(cluster), sorted(where(cluster))) == ("", ["n1", "n3"])
     assert not cluster.state.data_locations
@@ -385,7 +389,9 @@ def test_explain_names_the_data_as_the_reason_for_every_other_node() -> None:
     cluster = deployed(stateful())
     lose(cluster)
 
-    verdicts = explain_place(Situation(cluster.state, cluster.observed, cluster.now), APP, stateful().template).nodes
+    verdicts = explain_task_placement(
+        ReconcileInput(cluster.state, cluster.observed, cluster.now), APP, stateful().template
+    ).nodes
 
     refusals = {each.name: next(rule.rule for rule in each.rules if rule.refused) for each in verdicts}
     assert refusals == {"n1": "data-is-there", "n2": "node-is-up", "n3": "data-is-there"}

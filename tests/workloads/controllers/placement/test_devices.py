@@ -13,13 +13,13 @@ from msgspec.structs import replace
 
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId, ServiceId
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Liveness, Phase
-from swarmlet.model.service.rollout import Order, RolloutPolicy, UpdatePolicy
+from swarmlet.model.service.rollout import RolloutPolicy, UpdateOrder, UpdatePolicy
 from swarmlet.model.spec import ALL_DEVICES, Resources, ServiceSpec
-from swarmlet.workloads.controllers import Situation
+from swarmlet.workloads.controllers import ReconcileInput
 from swarmlet.workloads.controllers.nodes import commands as nodes
-from swarmlet.workloads.controllers.placement.allocations import explain_place
+from swarmlet.workloads.controllers.placement.allocations import explain_task_placement
 from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_service, a_stack, a_template
 from tests.workloads.controllers.job_builders import WORK, JobCluster, a_job
@@ -28,8 +28,8 @@ from tests.workloads.controllers.leader_builders import InterruptedLeaders
 APP = ServiceId("web.app")
 GPUS = ("nvidia.com/gpu=0", "nvidia.com/gpu=1", "nvidia.com/gpu=2")
 NODES = ("n1", "n2", "n3")
-START_FIRST = RolloutPolicy(update=UpdatePolicy(order=Order.START_FIRST))
-STOP_FIRST = RolloutPolicy(update=UpdatePolicy(order=Order.STOP_FIRST))
+START_FIRST = RolloutPolicy(update=UpdatePolicy(order=UpdateOrder.START_FIRST))
+STOP_FIRST = RolloutPolicy(update=UpdatePolicy(order=UpdateOrder.STOP_FIRST))
 
 
 def offers(cluster: FakeCluster, name: str, *gpus: str) -> None:
@@ -93,7 +93,7 @@ def test_all_and_certain_ones_are_given_and_explained() -> None:
     assert have(cluster) == [(GPUS[2],)]
     assert outcome.problems[APP].per_node == {"n1": "its gpu 2 is taken", "n2": "has no gpu 2"}
     template = cluster.state.services[APP].value.spec.template
-    found = explain_place(Situation(cluster.state, cluster.observed, cluster.now), APP, template)
+    found = explain_task_placement(ReconcileInput(cluster.state, cluster.observed, cluster.now), APP, template)
     texts = {node.name: [rule.text for rule in node.rules if rule.refused] for node in found.nodes}
     assert texts == {"n1": ["its gpu 2 is taken"], "n2": ["has no gpu 2"]}
 
@@ -157,7 +157,7 @@ def holders(cluster: FakeCluster) -> list[Task]:
     for each in cluster.state.tasks.values():
         status = cluster.status(each.value)
         over = status is not None and status.phase in (Phase.STOPPED, Phase.EXITED)
-        lost = each.value.desired is Desired.STOP and (
+        lost = each.value.desired is DesiredTaskState.STOP and (
             status is None or cluster.nodes[each.value.node].liveness is not Liveness.ALIVE
         )
         if each.value.devices and not over and not lost:
@@ -197,11 +197,11 @@ class DeviceLife(InterruptedLeaders):
 
     @rule(name=st.sampled_from(NODES))
     def drain(self, name: str) -> None:
-        self.cluster.commit(nodes.drain(self.cluster.state, name, self.cluster.now, None))
+        self.cluster.commit(nodes.build_node_drain(self.cluster.state, name, self.cluster.now, None))
 
     @rule(name=st.sampled_from(NODES))
     def uncordon(self, name: str) -> None:
-        change = nodes.change(self.cluster.state, name, cordoned=False)
+        change = nodes.build_node_update(self.cluster.state, name, cordoned=False)
         assert not change.operations or self.cluster.commit(change)
 
     @rule(name=st.sampled_from(NODES), liveness=st.sampled_from([Liveness.ALIVE, Liveness.ALIVE, Liveness.DEAD]))
@@ -237,7 +237,7 @@ class DeviceLife(InterruptedLeaders):
         self.life_goes_on(31.0, 8)
         for each in self.cluster.state.tasks.values():
             count = each.value.template.reservations.devices.get("gpu", 0)
-            if each.value.desired is Desired.RUN and count != ALL_DEVICES:
+            if each.value.desired is DesiredTaskState.RUN and count != ALL_DEVICES:
                 assert len(each.value.devices["gpu"]) == count
 
 

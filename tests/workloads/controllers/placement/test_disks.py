@@ -13,7 +13,7 @@ FOLDER = Mount(kind=MountKind.BIND, source="/srv/data", target="/data")
 
 def with_files(version: str, mount: Mount) -> ServiceSpec:
     template = a_template(version).model_copy(update={"mounts": (mount,)})
-    return a_service(template=template, rollout=RolloutPolicy().stop_first())
+    return a_service(template=template, rollout=RolloutPolicy().with_stop_first_order())
 
 
 def test_new_tasks_go_elsewhere_and_what_runs_stays() -> None:
@@ -66,7 +66,7 @@ def test_a_task_stays_with_its_files_whatever_becomes_of_it(mount: Mount) -> Non
 
 def test_a_service_that_stops_first_goes_on_while_no_node_takes_its_next_task() -> None:
     cluster = FakeCluster.of("n1")
-    policy = RolloutPolicy().stop_first()
+    policy = RolloutPolicy().with_stop_first_order()
     cluster.deploy(a_stack(a_service(rollout=policy)))
     cluster.settle()
 

@@ -16,8 +16,8 @@ from swarmlet.model.service.placement import (
     TaintEffect,
     Toleration,
 )
-from swarmlet.model.spec import Mode, Mount, MountKind, Resources, ServiceSpec
-from swarmlet.workloads.controllers import Situation, reconcile
+from swarmlet.model.spec import Mount, MountKind, Resources, ServiceMode, ServiceSpec
+from swarmlet.workloads.controllers import ReconcileInput, reconcile
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
@@ -26,12 +26,12 @@ PLAIN = ServiceId("web.plain")
 SSD = Placement(constraints=(Constraint(attribute="node.labels.disk", value="ssd"),))
 
 
-def placed(placement: Placement, replicas: int = 1, mode: Mode = Mode.REPLICATED) -> ServiceSpec:
+def placed(placement: Placement, replicas: int = 1, mode: ServiceMode = ServiceMode.REPLICATED) -> ServiceSpec:
     return a_service(replicas=replicas, mode=mode).model_copy(update={"placement": placement})
 
 
 def label(cluster: FakeCluster, node: str, **labels: str | None) -> None:
-    assert cluster.commit(nodes.change(cluster.state, node, labels=labels))
+    assert cluster.commit(nodes.build_node_update(cluster.state, node, labels=labels))
 
 
 def with_facts(cluster: FakeCluster, node: str, **facts: object) -> None:
@@ -90,7 +90,7 @@ def test_what_stopping_tasks_still_hold_is_waited_for_and_nobody_is_blamed(three
     on_host = a_template(ports=[80]).model_copy(update={"options": options})
     three.deploy(a_stack(a_service(template=on_host, replicas=3), name="old"))
     three.settle()
-    three.commit(stacks.remove(three.state, StackName("old")))
+    three.commit(stacks.build_stack_removal(three.state, StackName("old")))
     three.reconcile()
 
     three.deploy(a_stack(a_service(template=on_host)))
@@ -125,7 +125,7 @@ def test_a_node_that_cant_get_the_image_is_left_for_one_that_has_it(three: FakeC
     assert where(three) == [other]
 
     three.publish(stuck, Phase.STOPPED, lacks_image=image)
-    three.commit(stacks.scale(three.state, APP, 2))
+    three.commit(stacks.build_scale(three.state, APP, 2))
     three.reconcile()
     assert stuck.node not in where(three), "the next one does not try it there at once"
 
@@ -163,7 +163,7 @@ def test_a_task_stays_where_no_other_node_will_do(three: FakeCluster) -> None:
 def test_a_global_service_runs_on_the_nodes_that_it_asks_for(three: FakeCluster) -> None:
     label(three, "n1", disk="ssd")
     label(three, "n2", disk="ssd")
-    three.deploy(a_stack(placed(SSD, mode=Mode.GLOBAL)))
+    three.deploy(a_stack(placed(SSD, mode=ServiceMode.GLOBAL)))
 
     assert three.settle().problems == {}
     assert where(three) == ["n1", "n2"]
@@ -186,21 +186,21 @@ def test_who_votes_decides_where_a_task_goes_and_moves_none(three: FakeCluster) 
     manager = Placement(constraints=(Constraint(attribute="node.role", value="manager"),))
     three.deploy(a_stack(placed(manager)))
 
-    outcome = reconcile(Situation(three.state, three.observed, three.now, voters=frozenset({NodeId("n3")})))
+    outcome = reconcile(ReconcileInput(three.state, three.observed, three.now, voters=frozenset({NodeId("n3")})))
     for transaction in outcome.transactions:
         assert three.commit(transaction)
 
     assert where(three) == ["n3"]
     three.settle()
     assert (
-        reconcile(Situation(three.state, three.observed, three.now, voters=frozenset({NodeId("n1")}))).transactions
+        reconcile(ReconcileInput(three.state, three.observed, three.now, voters=frozenset({NodeId("n1")}))).transactions
         == []
     )
 
 
 def test_a_tolerated_taint_repels_nobody(three: FakeCluster) -> None:
     for node, effect in (("n1", TaintEffect.NO_SCHEDULE), ("n2", TaintEffect.NO_EXECUTE)):
-        assert three.commit(nodes.change(three.state, node, taints=[Taint(key="gpu", effect=effect)]))
+        assert three.commit(nodes.build_node_update(three.state, node, taints=[Taint(key="gpu", effect=effect)]))
     three.deploy(a_stack(placed(Placement(), replicas=3), placed_as("tough", Placement(tolerations=(Toleration(),)))))
 
     three.settle()
@@ -210,7 +210,7 @@ def test_a_tolerated_taint_repels_nobody(three: FakeCluster) -> None:
 
 
 def placed_as(name: str, placement: Placement) -> ServiceSpec:
-    return a_service(name, mode=Mode.GLOBAL).model_copy(update={"placement": placement})
+    return a_service(name, mode=ServiceMode.GLOBAL).model_copy(update={"placement": placement})
 
 
 def test_devices_go_to_as_many_tasks_as_there_are(three: FakeCluster) -> None:

@@ -11,8 +11,8 @@ from swarmlet.model.ids import NodeId, ServiceId, StackName
 from swarmlet.model.objects import Drain, Task
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.service.placement import Placement, Taint, Toleration
-from swarmlet.model.service.rollout import Order, RolloutPolicy
-from swarmlet.model.spec import DependencyCondition, Mode, ServiceSpec, StackSpec
+from swarmlet.model.service.rollout import RolloutPolicy, UpdateOrder
+from swarmlet.model.spec import DependencyCondition, ServiceMode, ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Compare, Transaction, put
 from swarmlet.workloads.admission import Refused
@@ -41,7 +41,7 @@ def nodes_of(cluster: FakeCluster, service: ServiceId) -> dict[int, NodeId]:
 
 def refusal(*services: ServiceSpec) -> str:
     with pytest.raises(Refused) as caught:
-        stacks.deploy(ClusterState(), a_stack(*services), 0.0)
+        stacks.build_deploy(ClusterState(), a_stack(*services), 0.0)
     assert {each.rule for each in caught.value.refusals} == {"pod"}
     return str(caught.value)
 
@@ -166,7 +166,7 @@ def test_members_scale_together_and_keep_the_same_slots() -> None:
     (first,) = [task for task in cluster.running(SIDE) if task.slot == 1]
     cluster.publish(first, Phase.BACKOFF)
 
-    assert cluster.commit(stacks.scale(cluster.state, SIDE, 2))
+    assert cluster.commit(stacks.build_scale(cluster.state, SIDE, 2))
     cluster.reconcile()
 
     assert set(nodes_of(cluster, WEB)) == set(nodes_of(cluster, SIDE)) == {1, 2}
@@ -193,7 +193,7 @@ def test_a_member_on_the_wrong_node_goes_to_its_pod() -> None:
 def test_a_pod_tolerates_what_each_of_its_members_does_however_they_say_it() -> None:
     cluster = FakeCluster.of("n1")
     cluster.reconcile()
-    assert cluster.commit(nodes.change(cluster.state, "n1", taints=[Taint(key="gpu", value="a100")]))
+    assert cluster.commit(nodes.build_node_update(cluster.state, "n1", taints=[Taint(key="gpu", value="a100")]))
     any_gpu, this_one = Toleration(key="gpu"), Toleration(key="gpu", value="a100")
     members = [
         a_member(name, replicas=1).model_copy(update={"placement": Placement(tolerations=(toleration,))})
@@ -212,7 +212,7 @@ def test_services_that_cant_share_a_network_are_refused() -> None:
         "another"
     )
     assert "'a' has 2 replicas and 'b' has 3" in refusal(a_member("a"), a_member("b", replicas=3))
-    globally = a_member("b").model_copy(update={"mode": Mode.GLOBAL})
+    globally = a_member("b").model_copy(update={"mode": ServiceMode.GLOBAL})
     assert "'a' is replicated and 'b' is global" in refusal(a_member("a"), globally)
     blue_green = a_member("a").model_copy(update={"rollout": RolloutPolicy(blue_green=True)})
     assert "can't run beside itself" in refusal(blue_green)
@@ -225,8 +225,8 @@ def test_services_that_cant_share_a_network_are_refused() -> None:
 def test_members_of_a_pod_are_stored_stop_first() -> None:
     cluster = FakeCluster.of("n1")
     cluster.deploy(a_pod())
-    assert cluster.state.services[WEB].value.spec.rollout.update.order is Order.STOP_FIRST
-    assert stacks.deploy(cluster.state, a_pod(), 0.0).operations == ()
+    assert cluster.state.services[WEB].value.spec.rollout.update.order is UpdateOrder.STOP_FIRST
+    assert stacks.build_deploy(cluster.state, a_pod(), 0.0).operations == ()
     assert StackName("web") in cluster.state.stacks
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.service.job import RunState, TaskOutcome
-from swarmlet.model.spec import Mode, ServiceSpec, StackSpec
+from swarmlet.model.spec import ServiceMode, ServiceSpec, StackSpec
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template, put_keys
 from tests.workloads.controllers.job_builders import WORK, JobCluster, a_job
@@ -13,7 +13,9 @@ VIP = ServiceId("vip.app")
 OTHER = ServiceId("other.app")
 
 
-def sized(memory_mib: int, replicas: int = 1, priority: int = 0, mode: Mode = Mode.REPLICATED) -> ServiceSpec:
+def sized(
+    memory_mib: int, replicas: int = 1, priority: int = 0, mode: ServiceMode = ServiceMode.REPLICATED
+) -> ServiceSpec:
     service = a_service(replicas=replicas, template=a_template(memory_mib=memory_mib), mode=mode)
     return service.model_copy(update={"priority": priority})
 
@@ -94,7 +96,7 @@ def test_who_waits_is_looked_at_again_when_the_last_lesser_service_is_removed(fu
     full.reconcile()
     assert "wait until those that make room" in full.reconcile().problems[VIP].message
 
-    assert full.commit(stacks.remove(full.state, StackName("web")))
+    assert full.commit(stacks.build_stack_removal(full.state, StackName("web")))
 
     assert "wait until others that are stopping" in full.reconcile().problems[VIP].message
 
@@ -175,7 +177,7 @@ def test_the_more_important_service_is_placed_first_whatever_its_name() -> None:
 
 
 def test_a_global_service_displaces_on_every_node(full: FakeCluster) -> None:
-    full.deploy(a_stack(sized(300, priority=5, mode=Mode.GLOBAL), name="vip"))
+    full.deploy(a_stack(sized(300, priority=5, mode=ServiceMode.GLOBAL), name="vip"))
 
     full.settle()
 
@@ -205,7 +207,7 @@ def test_a_task_of_a_job_gives_way_and_its_run_goes_on_later_without_counting_a_
     assert (cluster.run().state, cluster.run().lost, cluster.run().failed) == (RunState.RUNNING, 1, 0)
     assert outcome.problems[WORK].message.startswith("no node can take 1 of 2 tasks of run 1")
 
-    cluster.commit(stacks.remove(cluster.state, StackName("vip")))
+    cluster.commit(stacks.build_stack_removal(cluster.state, StackName("vip")))
     cluster.endless = False
     assert cluster.until_over().state is RunState.SUCCEEDED
 
@@ -247,7 +249,7 @@ def test_tasks_of_a_removed_job_are_displaced_by_nobody() -> None:
     cluster.deploy(a_stack(sized(100), name="other"))
     cluster.settle()
 
-    cluster.commit(stacks.remove(cluster.state, StackName("web")))
+    cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
     cluster.deploy(a_stack(sized(600, priority=10), name="vip"))
     cluster.settle()
 

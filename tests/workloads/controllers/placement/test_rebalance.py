@@ -5,12 +5,12 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace
 
-from swarmlet.model.service.placement import Placement, Strategy
-from swarmlet.model.spec import Mode, Mount, MountKind, ServiceSpec
-from swarmlet.workloads.controllers import Situation, reconcile
-from swarmlet.workloads.controllers.outcome import ControllerSettings, Outcome
-from swarmlet.workloads.controllers.placement.allocations import explain_place
-from swarmlet.workloads.controllers.placement.rebalance import CALM_S, Rebalancing, rebalance
+from swarmlet.model.service.placement import Placement, PlacementStrategy
+from swarmlet.model.spec import Mount, MountKind, ServiceMode, ServiceSpec
+from swarmlet.workloads.controllers import ReconcileInput, reconcile
+from swarmlet.workloads.controllers.outcome import ControllerSettings, ReconcileResult
+from swarmlet.workloads.controllers.placement.allocations import explain_task_placement
+from swarmlet.workloads.controllers.placement.rebalance import QUIET_PERIOD_S, RebalancePlan, plan_rebalance
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 from tests.workloads.controllers.job_builders import JobCluster, a_job
 
@@ -26,16 +26,16 @@ def lopsided(service: ServiceSpec | None = None) -> FakeCluster:
     for name in ("n2", "n3"):
         cluster.add_node(name)
     cluster.settle()
-    cluster.now += CALM_S
+    cluster.now += QUIET_PERIOD_S
     return cluster
 
 
-def asked(cluster: FakeCluster, moves_max: int = 50) -> Rebalancing:
-    return rebalance(Situation(cluster.state, cluster.observed, cluster.now), moves_max)
+def asked(cluster: FakeCluster, moves_max: int = 50) -> RebalancePlan:
+    return plan_rebalance(ReconcileInput(cluster.state, cluster.observed, cluster.now), moves_max)
 
 
-def look(cluster: FakeCluster) -> Outcome:
-    return reconcile(Situation(cluster.state, cluster.observed, cluster.now, settings=GENTLE))
+def look(cluster: FakeCluster) -> ReconcileResult:
+    return reconcile(ReconcileInput(cluster.state, cluster.observed, cluster.now, settings=GENTLE))
 
 
 def counts(cluster: FakeCluster) -> list[int]:
@@ -82,8 +82,8 @@ DATA = a_template().model_copy(update={"mounts": (Mount(kind=MountKind.VOLUME, t
     "service",
     [
         a_service(replicas=6, template=DATA),
-        a_service(replicas=6).model_copy(update={"placement": Placement(strategy=Strategy.BINPACK)}),
-        a_service(mode=Mode.GLOBAL),
+        a_service(replicas=6).model_copy(update={"placement": Placement(strategy=PlacementStrategy.BINPACK)}),
+        a_service(mode=ServiceMode.GLOBAL),
     ],
     ids=["with its data", "bin-packed", "global"],
 )
@@ -103,8 +103,8 @@ def test_a_job_is_no_service_and_its_tasks_stay() -> None:
     task = cluster.alive_tasks()[0]
 
     assert asked(cluster).moves == []
-    situation = Situation(cluster.state, cluster.observed, cluster.now)
-    verdicts = explain_place(situation, task.service, task.template, task.id)
+    situation = ReconcileInput(cluster.state, cluster.observed, cluster.now)
+    verdicts = explain_task_placement(situation, task.service, task.template, task.id)
     assert [(node.node, node.accepted) for node in verdicts.nodes] == [("n2", True), ("n1", True)]
 
 
@@ -133,17 +133,17 @@ def test_by_itself_the_leader_moves_one_task_at_a_time_and_rests_between() -> No
 
     assert counts(cluster) == [2, 2, 2]
     assert len(moves) == 4, "and none after the cluster was even"
-    assert all(later - earlier >= CALM_S for earlier, later in pairwise(moves))
+    assert all(later - earlier >= QUIET_PERIOD_S for earlier, later in pairwise(moves))
 
 
 def test_the_leader_says_when_it_will_look_again() -> None:
     cluster = lopsided()
-    cluster.now -= CALM_S / 2
+    cluster.now -= QUIET_PERIOD_S / 2
 
     outcome = look(cluster)
 
     assert outcome.transactions == []
-    assert outcome.wake_at is not None and cluster.now < outcome.wake_at <= cluster.now + CALM_S
+    assert outcome.wake_at is not None and cluster.now < outcome.wake_at <= cluster.now + QUIET_PERIOD_S
 
 
 def test_it_is_off_unless_somebody_turned_it_on() -> None:
@@ -154,7 +154,7 @@ def test_nothing_is_moved_while_anything_is_amiss() -> None:
     cluster = lopsided()
     cluster.deploy(a_stack(a_service(template=a_template(memory_mib=1_000_000)), name="big"))
     cluster.settle()
-    cluster.now += CALM_S
+    cluster.now += QUIET_PERIOD_S
 
     assert look(cluster).problems
     assert look(cluster).transactions == []
@@ -169,7 +169,7 @@ def test_many_services_have_their_turn_one_after_the_other() -> None:
     cluster.settle()
     cluster.add_node("n2")
     cluster.settle()
-    cluster.now += CALM_S
+    cluster.now += QUIET_PERIOD_S
 
     looks = []
     for _ in range(10):

@@ -14,7 +14,9 @@ def test_a_service_that_stops_first_is_not_robbed_of_its_place_by_one_that_waits
     cluster = FakeCluster.of("n1")
 
     def deploy(version: str) -> None:
-        db = a_service("db", template=a_template(version, memory_mib=3_000), rollout=RolloutPolicy().stop_first())
+        db = a_service(
+            "db", template=a_template(version, memory_mib=3_000), rollout=RolloutPolicy().with_stop_first_order()
+        )
         cluster.deploy(a_stack(db, a_service("app", template=a_template("1", memory_mib=3_000))))
         cluster.settle()
 
@@ -34,7 +36,10 @@ def test_of_several_that_stop_first_each_gets_its_own_place_back() -> None:
     cluster, sizes = FakeCluster.of("n1", "n2"), {"db": 3_000, "app": 1_500, "cache": 2_000}
 
     def deploy(version: str, *names: str) -> dict[ServiceId, NodeId]:
-        policy, data = RolloutPolicy().stop_first(), Mount(kind=MountKind.BIND, source="/srv/db", target="/data")
+        policy, data = (
+            RolloutPolicy().with_stop_first_order(),
+            Mount(kind=MountKind.BIND, source="/srv/db", target="/data"),
+        )
         templates = {name: a_template(version, memory_mib=sizes[name]) for name in names}
         templates["db"] = templates["db"].model_copy(update={"mounts": (data,)})
         cluster.deploy(a_stack(*(a_service(name, template=each, rollout=policy) for name, each in templates.items())))

@@ -143,7 +143,7 @@ def test_a_deploy_keeps_the_number_and_a_new_revision_rolls_out_with_it() -> Non
     cluster = ScaledCluster.with_service(FAST)
     cluster.live(60, load_milli=300)
 
-    unchanged = stacks.deploy(cluster.state, a_scaled_stack(FAST), cluster.now)
+    unchanged = stacks.build_deploy(cluster.state, a_scaled_stack(FAST), cluster.now)
     cluster.deploy(a_scaled_stack(FAST, version="2"))
 
     assert unchanged.operations == ()
@@ -171,7 +171,7 @@ def test_one_that_was_scaled_by_hand_keeps_its_number_and_one_that_is_no_more_au
 def test_a_removed_service_leaves_nothing_behind() -> None:
     cluster = ScaledCluster.with_service(FAST)
 
-    assert cluster.commit(stacks.remove(cluster.state, StackName("web")))
+    assert cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
     cluster.settle()
 
     assert cluster.state.autoscaling == {}
@@ -181,7 +181,7 @@ def test_by_hand_it_is_not_scaled_and_what_to_do_is_said() -> None:
     cluster = ScaledCluster.with_service(by_cpu(replicas_min=2, replicas_max=4), replicas=2)
 
     with refused("autoscaled", match=r"between 2 and 4: change 'min' and 'max' at 'x-swarmlet"):
-        stacks.scale(cluster.state, APP, 3)
+        stacks.build_scale(cluster.state, APP, 3)
 
 
 def test_why_it_was_scaled_is_kept_for_the_last_times() -> None:
@@ -288,7 +288,7 @@ def test_going_back_to_an_old_revision_keeps_the_number() -> None:
     cluster.settle()
     cluster.live(60, load_milli=300)
 
-    assert cluster.commit(revision_history.rollback(cluster.state, APP, None, cluster.now))
+    assert cluster.commit(revision_history.roll_back_service(cluster.state, APP, None, cluster.now))
     cluster.settle()
 
     assert cluster.replicas == 6

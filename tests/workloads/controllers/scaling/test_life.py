@@ -12,7 +12,7 @@ from swarmlet.model.observed import Liveness
 from swarmlet.model.service.autoscale import ScalePolicy, ScalingRules
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.controllers.scaling.autoscale import CHANGES_KEPT_MAX
-from swarmlet.workloads.controllers.scaling.pacing import LEVELS_MAX, MOVES_MAX
+from swarmlet.workloads.controllers.scaling.stabilization import LEVELS_MAX, MOVES_MAX
 from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import APP
 from tests.workloads.controllers.scaling_builders import LOOK_S, ScaledCluster, a_scaled_stack, by_cpu

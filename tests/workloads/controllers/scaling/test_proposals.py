@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from swarmlet.model.observed import TaskUsage
 from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric
 from swarmlet.model.spec import Resources, TaskTemplate
-from swarmlet.workloads.controllers.scaling.proposals import ReplicaProposal, ScaledTask, proposals
+from swarmlet.workloads.controllers.scaling.proposals import ReplicaProposal, ScaledTask, propose_replicas
 
 TEMPLATE = TaskTemplate(image="web:1", reservations=Resources(cpus=0.1, memory_bytes=1000))
 OF_CPU = Autoscale(replicas_max=100, cpu_percent=50)
@@ -24,7 +24,7 @@ def waiting(value: float | None, problem: str = "") -> ScaledTask:
 
 
 def the_proposal(scaling: Autoscale, tasks: list[ScaledTask], current: int | None = None) -> ReplicaProposal:
-    (found,) = proposals(scaling, len(tasks) if current is None else current, TEMPLATE, tasks)
+    (found,) = propose_replicas(scaling, len(tasks) if current is None else current, TEMPLATE, tasks)
     return found
 
 
@@ -146,7 +146,7 @@ def test_the_same_is_proposed_as_by_kubernetes(case: str) -> None:
     measured: list[int | None] = [*levels, *[None] * (len(readiness) - len(levels))]
     tasks = [a_task(level, ready=ready, template=whole) for level, ready in zip(measured, readiness, strict=True)]
 
-    (found,) = proposals(Autoscale(replicas_max=100, cpu_percent=percent), current, whole, tasks)
+    (found,) = propose_replicas(Autoscale(replicas_max=100, cpu_percent=percent), current, whole, tasks)
 
     assert found.replicas == expected
 

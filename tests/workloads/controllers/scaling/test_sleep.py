@@ -3,12 +3,12 @@
 from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId
-from swarmlet.model.observed import NodeUses
+from swarmlet.model.observed import ServiceUseCounts
 from swarmlet.model.service.rollout import Canary, RolloutPolicy
 from swarmlet.model.spec import ServiceSpec
-from swarmlet.workloads.controllers.scaling.sleep import Uses, is_woken, woken
-from swarmlet.workloads.controllers.services.revision_history import rollback
-from swarmlet.workloads.controllers.stacks.commands import scale
+from swarmlet.workloads.controllers.scaling.scale_to_zero import IdleTracker, build_wake_up, is_wake_up_task
+from swarmlet.workloads.controllers.services.revision_history import roll_back_service
+from swarmlet.workloads.controllers.stacks.commands import build_scale
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 
 IDLE_S = 60.0
@@ -42,27 +42,27 @@ def test_a_service_sleeps_when_nobody_uses_it_and_gets_its_tasks_back() -> None:
     assert cluster.running() == []
     assert cluster.state.services[APP].value.spec.replicas == 2, "what people said"
 
-    transaction = woken(cluster.state, APP)
+    transaction = build_wake_up(cluster.state, APP)
     assert transaction is not None and cluster.commit(transaction)
     cluster.settle()
 
     assert len(cluster.ready()) == 2
-    assert woken(cluster.state, APP) is None
+    assert build_wake_up(cluster.state, APP) is None
 
 
 def test_a_task_that_was_woken_needs_no_trial_and_one_that_is_rolled_out_does() -> None:
     cluster = FakeCluster.of("one", "two")
     cluster.deploy(a_stack(a_sleeper()))
     cluster.reconcile()
-    assert cluster.running() and not any(is_woken(cluster.state, task) for task in cluster.running())
+    assert cluster.running() and not any(is_wake_up_task(cluster.state, task) for task in cluster.running())
     cluster.settle()
     unused(cluster)
 
-    transaction = woken(cluster.state, APP)
+    transaction = build_wake_up(cluster.state, APP)
     assert transaction is not None and cluster.commit(transaction)
     cluster.reconcile()
 
-    assert cluster.running() and all(is_woken(cluster.state, task) for task in cluster.running())
+    assert cluster.running() and all(is_wake_up_task(cluster.state, task) for task in cluster.running())
 
 
 def test_whoever_deploys_scales_or_rolls_it_back_wakes_it() -> None:
@@ -71,7 +71,7 @@ def test_whoever_deploys_scales_or_rolls_it_back_wakes_it() -> None:
     cluster.settle()
 
     assert unused(cluster).running() == []
-    assert cluster.commit(scale(cluster.state, APP, 3))
+    assert cluster.commit(build_scale(cluster.state, APP, 3))
     cluster.settle()
     assert len(cluster.ready()) == 3
 
@@ -81,7 +81,7 @@ def test_whoever_deploys_scales_or_rolls_it_back_wakes_it() -> None:
     assert len(cluster.ready()) == 2
 
     assert unused(cluster).running() == []
-    assert cluster.commit(rollback(cluster.state, APP, 1, cluster.now))
+    assert cluster.commit(roll_back_service(cluster.state, APP, 1, cluster.now))
     cluster.settle()
     assert len(cluster.ready()) == 2
     assert not cluster.state.asleep
@@ -90,10 +90,10 @@ def test_whoever_deploys_scales_or_rolls_it_back_wakes_it() -> None:
 def test_one_that_is_switched_off_stays_so() -> None:
     cluster = unused(a_cluster(a_sleeper()))
 
-    assert cluster.commit(scale(cluster.state, APP, 0))
+    assert cluster.commit(build_scale(cluster.state, APP, 0))
     cluster.settle()
 
-    assert woken(cluster.state, APP) is None
+    assert build_wake_up(cluster.state, APP) is None
     assert cluster.running() == []
 
 
@@ -110,19 +110,21 @@ def test_a_canary_that_waits_for_somebody_is_not_over_for_want_of_clients() -> N
 
 
 def test_the_leader_goes_by_when_it_saw_a_count_change_and_a_task_get_ready() -> None:
-    cluster, node, uses = a_cluster(a_sleeper()), NodeId("n"), Uses(0.0)
+    cluster, node, uses = a_cluster(a_sleeper()), NodeId("n"), IdleTracker(0.0)
 
     def unused_s(now: float, count: int) -> float:
-        observed = replace(cluster.observed, uses={node: NodeUses(counts={APP: count})})
+        observed = replace(cluster.observed, uses={node: ServiceUseCounts(counts={APP: count})})
         return uses.observe(cluster.state, observed, now)[APP]
 
     alone = replace(cluster.observed, nodes={})
-    assert Uses(5.0).observe(cluster.state, alone, 8.0) == {APP: 3.0}, "a new leader waits as long as the one before it"
+    assert IdleTracker(5.0).observe(cluster.state, alone, 8.0) == {APP: 3.0}, (
+        "a new leader waits as long as the one before it"
+    )
     assert [unused_s(10.0, 7), unused_s(20.0, 7), unused_s(30.0, 8), unused_s(35.0, 1)] == [0.0, 10.0, 0.0, 0.0]
     unused(cluster)
     assert unused_s(40.0, 1) == 5.0
 
-    transaction = woken(cluster.state, APP)
+    transaction = build_wake_up(cluster.state, APP)
     assert transaction is not None and cluster.commit(transaction)
     cluster.settle()
 

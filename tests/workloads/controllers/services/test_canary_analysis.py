@@ -8,7 +8,7 @@ from swarmlet.model.observed import CanaryCounts
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.service.rollout import Canary, CanaryAnalysis, FailureAction, RolloutPolicy, UpdatePolicy
 from swarmlet.workloads.controllers.services import revision_history
-from swarmlet.workloads.controllers.services.canary_analysis import running_analyses
+from swarmlet.workloads.controllers.services.canary_analysis import active_canary_analyses
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 
 HOLD_S = 30
@@ -25,7 +25,7 @@ def at_first_step(action: FailureAction = FailureAction.ROLLBACK, replicas: int 
 
 
 def report(cluster: FakeCluster, node: str, requests: int, errors: int = 0, slow: int = 0) -> None:
-    counts = CanaryCounts(window=running_analyses(cluster.state)[APP].window).plus(requests, errors, slow)
+    counts = CanaryCounts(window=active_canary_analyses(cluster.state)[APP].window).plus(requests, errors, slow)
     cluster.nodes[NodeId(node)] = replace(cluster.nodes[NodeId(node)], canaries={APP: counts})
     cluster.settle()
 
@@ -37,7 +37,7 @@ def hold(cluster: FakeCluster) -> str:
 
 
 def resume(cluster: FakeCluster) -> None:
-    assert cluster.commit(revision_history.resume(cluster.state, APP, cluster.now))
+    assert cluster.commit(revision_history.resume_rollout(cluster.state, APP, cluster.now))
     cluster.settle()
 
 
@@ -54,7 +54,7 @@ def test_a_canary_at_its_limits_passes_each_step_after_the_hold() -> None:
         hold(cluster)
 
     assert (updated(cluster), cluster.state.rollouts[APP].value.state) == (4, RolloutState.DONE)
-    assert running_analyses(cluster.state) == {}
+    assert active_canary_analyses(cluster.state) == {}
 
 
 @pytest.mark.parametrize("replicas", [1, 4])

@@ -6,7 +6,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.stateful import rule
 
 from swarmlet.model.ids import NodeId, ServiceId
-from swarmlet.model.objects import Desired
+from swarmlet.model.objects import DesiredTaskState
 from swarmlet.model.observed import Liveness
 from swarmlet.model.spec import MaxUnavailable, ServiceSpec, StackSpec
 from swarmlet.model.transaction import Compare, Transaction, put
@@ -35,7 +35,7 @@ def drained(pod: StackSpec, *names: str) -> FakeCluster:
     for name in names or ("n2",):
         cluster.add_node(name)
     cluster.reconcile()
-    assert cluster.commit(nodes.drain(cluster.state, "n1", cluster.now, None))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, "n1", cluster.now, None))
     return cluster
 
 
@@ -70,7 +70,7 @@ def test_what_does_not_serve_needs_no_budget_but_does_not_take_the_rest_of_its_p
     cluster.add_node("n2")
     cluster.reconcile()
 
-    assert cluster.commit(nodes.drain(cluster.state, "n1", cluster.now, None))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, "n1", cluster.now, None))
     for _ in range(60):
         cluster.reconcile()
         assert len(cluster.ready(APP)) >= 3
@@ -92,7 +92,7 @@ def test_pods_that_lack_different_members_do_not_wait_for_each_other(slots: tupl
     ]
     for task in told:
         stopped = cluster.state.tasks[task.id]
-        fate = stopped.value.model_copy(update={"desired": Desired.STOP, "stopped_at": cluster.now})
+        fate = stopped.value.model_copy(update={"desired": DesiredTaskState.STOP, "stopped_at": cluster.now})
         assert cluster.commit(Transaction((Compare(fate.key, stopped.revision),), (put(fate.key, fate),)))
 
     for _ in range(40):
@@ -144,7 +144,7 @@ class LifeOfPods(LifeWithDrains):
             served, serves = ({slot for id_, slot in slots if id_ == service} for slots in (before, after))
             wanted = {slot for slot in served if slot <= spec.replicas}
             broken = {each.slot for each in self.cluster.tasks(other)} - served
-            allowed = spec.max_unavailable.of(spec.replicas)
+            allowed = spec.max_unavailable.count_for(spec.replicas)
             assert len(serves) >= min(len(wanted), spec.replicas - allowed - len(broken))
 
 

@@ -8,12 +8,20 @@ from hypothesis import strategies as st
 from hypothesis.stateful import invariant, rule
 
 from swarmlet.model.ids import NodeId, ServiceId
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Health, Liveness, Phase
 from swarmlet.model.service.placement import Taint, TaintEffect
-from swarmlet.model.service.rollout import Order, RolloutPolicy, UpdatePolicy
-from swarmlet.model.spec import MaxUnavailable, Mode, Mount, MountKind, RestartCondition, RestartPolicy, ServiceSpec
-from swarmlet.workloads.controllers.changes.steps import pack
+from swarmlet.model.service.rollout import RolloutPolicy, UpdateOrder, UpdatePolicy
+from swarmlet.model.spec import (
+    MaxUnavailable,
+    Mount,
+    MountKind,
+    RestartCondition,
+    RestartPolicy,
+    ServiceMode,
+    ServiceSpec,
+)
+from swarmlet.workloads.controllers.changes.steps import pack_steps
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.services import eviction
 from swarmlet.workloads.controllers.stacks import commands as stacks
@@ -42,7 +50,7 @@ def a_cluster(*services: ServiceSpec, memory_mib: int = 4096) -> FakeCluster:
 
 
 def drain(cluster: FakeCluster, node: str = "n1", deadline_s: float | None = None) -> None:
-    assert cluster.commit(nodes.drain(cluster.state, node, cluster.now, deadline_s))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, node, cluster.now, deadline_s))
 
 
 def on(cluster: FakeCluster, node: NodeId, service: ServiceId = APP) -> list[Task]:
@@ -50,7 +58,7 @@ def on(cluster: FakeCluster, node: NodeId, service: ServiceId = APP) -> list[Tas
 
 
 def stopped(cluster: FakeCluster, service: ServiceId = APP) -> list[Task]:
-    return [task for task in cluster.tasks(service) if task.desired is Desired.STOP]
+    return [task for task in cluster.tasks(service) if task.desired is DesiredTaskState.STOP]
 
 
 def test_what_leaves_a_drained_node_serves_until_its_successor_does() -> None:
@@ -89,7 +97,7 @@ def test_an_uncordoned_node_keeps_what_still_serves_there() -> None:
     drain(cluster)
     cluster.reconcile()
 
-    assert cluster.commit(nodes.change(cluster.state, "n1", cordoned=False))
+    assert cluster.commit(nodes.build_node_update(cluster.state, "n1", cordoned=False))
     cluster.settle()
 
     assert {task.id for task in cluster.running()} == before
@@ -195,7 +203,7 @@ def test_of_two_leaders_with_different_views_only_one_takes_from_the_budget() ->
     cluster = a_cluster(a_service_with_a_volume(3))
     drain(cluster)
     old = cluster.decide().transactions
-    assert cluster.commit(nodes.change(cluster.state, "n1", cordoned=False))
+    assert cluster.commit(nodes.build_node_update(cluster.state, "n1", cordoned=False))
     drain(cluster, "n2")
     assert cluster.commit(cluster.decide().transactions[0])
 
@@ -205,7 +213,7 @@ def test_of_two_leaders_with_different_views_only_one_takes_from_the_budget() ->
 
 
 def test_a_global_services_task_stops_last_and_has_no_successor() -> None:
-    cluster = a_cluster(a_service(replicas=3), a_service("agent", mode=Mode.GLOBAL))
+    cluster = a_cluster(a_service(replicas=3), a_service("agent", mode=ServiceMode.GLOBAL))
     drain(cluster)
 
     cluster.reconcile()
@@ -216,16 +224,16 @@ def test_a_global_services_task_stops_last_and_has_no_successor() -> None:
     assert len(cluster.ready(AGENT)) == 2
     assert outcome.problems == {}
 
-    assert cluster.commit(nodes.change(cluster.state, "n1", cordoned=False))
+    assert cluster.commit(nodes.build_node_update(cluster.state, "n1", cordoned=False))
     cluster.settle()
     assert len(cluster.ready(AGENT)) == 3
 
 
 def test_a_global_service_is_updated_on_a_cordoned_node_too() -> None:
-    cluster = a_cluster(a_service("agent", mode=Mode.GLOBAL))
-    assert cluster.commit(nodes.change(cluster.state, "n1", cordoned=True))
+    cluster = a_cluster(a_service("agent", mode=ServiceMode.GLOBAL))
+    assert cluster.commit(nodes.build_node_update(cluster.state, "n1", cordoned=True))
 
-    cluster.deploy(a_stack(a_service("agent", mode=Mode.GLOBAL, template=a_template("2"))))
+    cluster.deploy(a_stack(a_service("agent", mode=ServiceMode.GLOBAL, template=a_template("2"))))
     cluster.settle()
 
     assert {task.template.image for task in cluster.ready(AGENT)} == {"web:2"}
@@ -233,13 +241,13 @@ def test_a_global_service_is_updated_on_a_cordoned_node_too() -> None:
 
 
 def test_a_no_execute_taint_makes_tasks_leave_and_a_no_schedule_one_does_not() -> None:
-    cluster = a_cluster(a_service(replicas=3), a_service("agent", mode=Mode.GLOBAL))
-    assert cluster.commit(nodes.change(cluster.state, "n1", taints=[Taint(key="old")]))
+    cluster = a_cluster(a_service(replicas=3), a_service("agent", mode=ServiceMode.GLOBAL))
+    assert cluster.commit(nodes.build_node_update(cluster.state, "n1", taints=[Taint(key="old")]))
     cluster.settle()
     assert len(on(cluster, N1)) == 1
 
     broken = Taint(key="broken", effect=TaintEffect.NO_EXECUTE)
-    assert cluster.commit(nodes.change(cluster.state, "n2", taints=[broken]))
+    assert cluster.commit(nodes.build_node_update(cluster.state, "n2", taints=[broken]))
     cluster.settle()
 
     assert on(cluster, N2) == on(cluster, N2, AGENT) == []
@@ -252,7 +260,7 @@ def test_a_marked_task_moves_to_the_node_that_was_named() -> None:
     cluster = a_cluster(a_service(replicas=3))
     (leaver,) = on(cluster, N1)
     step = eviction.request_eviction(cluster.state.tasks[leaver.id], "evens out the load", N2)
-    assert cluster.commit(pack([step], "rebalance")[0])
+    assert cluster.commit(pack_steps([step], "rebalance")[0])
 
     cluster.settle()
 
@@ -264,7 +272,7 @@ def test_a_mark_is_taken_off_where_the_named_node_has_no_room() -> None:
     cluster = a_cluster(a_service(replicas=3, template=a_template(memory_mib=600)), memory_mib=1000)
     (leaver,) = on(cluster, N1)
     step = eviction.request_eviction(cluster.state.tasks[leaver.id], "evens out the load", N2)
-    assert cluster.commit(pack([step], "rebalance")[0])
+    assert cluster.commit(pack_steps([step], "rebalance")[0])
 
     outcome = cluster.settle()
 
@@ -277,8 +285,10 @@ def test_a_mark_is_taken_off_in_the_pass_of_a_scale_down_too() -> None:
     cluster = a_cluster(a_service(replicas=4))
     cluster.set_liveness("n2", Liveness.SUSPECT)
     (leaver, *_) = on(cluster, N1)
-    assert cluster.commit(pack([eviction.request_eviction(cluster.state.tasks[leaver.id], "test", N2)], "mark")[0])
-    assert cluster.commit(stacks.scale(cluster.state, APP, 3))
+    assert cluster.commit(
+        pack_steps([eviction.request_eviction(cluster.state.tasks[leaver.id], "test", N2)], "mark")[0]
+    )
+    assert cluster.commit(stacks.build_scale(cluster.state, APP, 3))
 
     cluster.reconcile()
 
@@ -309,23 +319,25 @@ class LifeWithDrains(ClusterLife):
     @rule(name=st.sampled_from(NODES), deadline_s=st.sampled_from([None, 5.0, 600.0]))
     def drain(self, name: str, deadline_s: float | None) -> None:
         if name in self.cluster.state.nodes:
-            self.cluster.commit(nodes.drain(self.cluster.state, name, self.cluster.now, deadline_s))
+            self.cluster.commit(nodes.build_node_drain(self.cluster.state, name, self.cluster.now, deadline_s))
 
     @rule(name=st.sampled_from(NODES), cordoned=st.booleans())
     def cordon_or_uncordon(self, name: str, cordoned: bool) -> None:
         if name in self.cluster.state.nodes:
-            self.cluster.commit(nodes.change(self.cluster.state, name, cordoned=cordoned))
+            self.cluster.commit(nodes.build_node_update(self.cluster.state, name, cordoned=cordoned))
 
     @rule(name=st.sampled_from(NODES), effect=st.sampled_from(TaintEffect))
     def taint(self, name: str, effect: TaintEffect) -> None:
         if name in self.cluster.state.nodes:
-            self.cluster.commit(nodes.change(self.cluster.state, name, taints=[Taint(key="t", effect=effect)]))
+            self.cluster.commit(
+                nodes.build_node_update(self.cluster.state, name, taints=[Taint(key="t", effect=effect)])
+            )
 
     @rule(random=st.randoms(use_true_random=False), to=st.sampled_from(["", *NODES]))
     def mark(self, random: object, to: str) -> None:
         if running := self.cluster.running():
             chosen = self.cluster.state.tasks[random.choice(running).id]  # type: ignore[attr-defined]
-            self.cluster.commit(pack([eviction.request_eviction(chosen, "test", NodeId(to))], "mark")[0])
+            self.cluster.commit(pack_steps([eviction.request_eviction(chosen, "test", NodeId(to))], "mark")[0])
 
     @rule()
     def the_leader_reconciles(self) -> None:
@@ -355,14 +367,14 @@ class LifeWithDrains(ClusterLife):
             mode, revision = service.value.spec.mode, service.value.revision
             current = [each for each in self.cluster.running(service.value.id) if each.revision == revision]
             counts = Counter(slot_key(task, mode) for task in current)
-            assert all(count <= (1 if mode is Mode.GLOBAL else 2) for count in counts.values()), counts
+            assert all(count <= (1 if mode is ServiceMode.GLOBAL else 2) for count in counts.values()), counts
 
     def teardown(self) -> None:
         if hasattr(self, "cluster"):
             self.cluster.fill_disks()
             for name in self.cluster.state.nodes:
-                untaint = [nodes.UnwantedTaint("t")]
-                self.cluster.commit(nodes.change(self.cluster.state, name, cordoned=False, untaint=untaint))
+                untaint = [nodes.TaintSelector("t")]
+                self.cluster.commit(nodes.build_node_update(self.cluster.state, name, cordoned=False, untaint=untaint))
         super().teardown()
 
 
@@ -383,7 +395,7 @@ def test_what_has_ended_is_not_done_again_where_its_node_is_to_be_left(leave: st
         drain(cluster, task.node, deadline_s=10)
     else:
         taints = [Taint(key="maintenance", effect=TaintEffect.NO_EXECUTE)]
-        assert cluster.commit(nodes.change(cluster.state, task.node, taints=taints))
+        assert cluster.commit(nodes.build_node_update(cluster.state, task.node, taints=taints))
     cluster.settle()
     cluster.now += 20
     cluster.settle()
@@ -392,7 +404,7 @@ def test_what_has_ended_is_not_done_again_where_its_node_is_to_be_left(leave: st
 
 
 def test_a_task_that_leaves_in_its_turn_of_a_rollout_says_why_it_had_to_go() -> None:
-    policy = RolloutPolicy(update=UpdatePolicy(order=Order.STOP_FIRST, parallelism=3))
+    policy = RolloutPolicy(update=UpdatePolicy(order=UpdateOrder.STOP_FIRST, parallelism=3))
     everyone = MaxUnavailable(count=3)
     spec = a_service(replicas=3, rollout=policy).model_copy(update={"max_unavailable": everyone})
     cluster = a_cluster(spec)
@@ -407,7 +419,7 @@ def test_a_task_that_leaves_in_its_turn_of_a_rollout_says_why_it_had_to_go() -> 
 
 
 def test_a_task_of_which_nothing_is_known_takes_the_budget_once() -> None:
-    policy = RolloutPolicy(update=UpdatePolicy(order=Order.STOP_FIRST, parallelism=2))
+    policy = RolloutPolicy(update=UpdatePolicy(order=UpdateOrder.STOP_FIRST, parallelism=2))
     spec = a_service(replicas=3, rollout=policy).model_copy(update={"max_unavailable": MaxUnavailable(count=2)})
     cluster = a_cluster(spec)
     cluster.deploy(a_stack(spec.model_copy(update={"replicas": 4})))
@@ -422,7 +434,7 @@ def test_a_task_of_which_nothing_is_known_takes_the_budget_once() -> None:
 def test_what_leaves_within_the_budget_waits_for_the_pass_after_its_node_has_changed() -> None:
     cluster = a_cluster(a_service_with_a_volume(replicas=3, budget=MaxUnavailable(count=2)))
     (task,) = on(cluster, N1)
-    marked = pack([eviction.request_eviction(cluster.state.tasks[task.id], "test")], "mark")
+    marked = pack_steps([eviction.request_eviction(cluster.state.tasks[task.id], "test")], "mark")
     assert cluster.commit(marked[0])
     cluster.set_liveness("n1", Liveness.LEFT)
 

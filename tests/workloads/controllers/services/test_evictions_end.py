@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.service.placement import Constraint, Placement
-from swarmlet.model.service.rollout import Canary, FailureAction, Order, RolloutPolicy, UpdatePolicy
-from swarmlet.model.spec import MaxUnavailable, Mode, Mount, MountKind, ServiceSpec
+from swarmlet.model.service.rollout import Canary, FailureAction, RolloutPolicy, UpdateOrder, UpdatePolicy
+from swarmlet.model.spec import MaxUnavailable, Mount, MountKind, ServiceMode, ServiceSpec
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
@@ -25,7 +25,7 @@ ON_SSD = Placement(constraints=(Constraint(attribute="node.labels.disk", value="
 
 any_update = st.builds(
     UpdatePolicy,
-    order=st.sampled_from(Order),
+    order=st.sampled_from(UpdateOrder),
     parallelism=st.sampled_from([None, 0, 1, 2]),
     failure_action=st.sampled_from(FailureAction),
 )
@@ -84,11 +84,11 @@ def test_a_drain_ends_whatever_a_rollout_does(
     cluster.deploy(a_stack(a_spec("2", replicas, policy, budget, data=data)))
     run(cluster, steps)
     if paused:
-        asked(cluster, lambda state: revision_history.pause(state, APP, "by hand"))
+        asked(cluster, lambda state: revision_history.pause_rollout(state, APP, "by hand"))
 
     cluster.now -= behind_s
     for name in sorted(drained):
-        assert cluster.commit(nodes.drain(cluster.state, name, cluster.now, None))
+        assert cluster.commit(nodes.build_node_drain(cluster.state, name, cluster.now, None))
     for _ in range(STEPS_MAX):
         if not [task for task in cluster.running() if task.node in drained]:
             break
@@ -115,7 +115,7 @@ def test_a_drain_passes_a_paused_rollout_whose_failed_task_has_used_up_the_surge
     (failed,) = [task for task in cluster.running() if task.template.image == "web:2"]
     (beside,) = [task for task in cluster.running() if task.slot == failed.slot and task.id != failed.id]
 
-    assert cluster.commit(nodes.drain(cluster.state, beside.node, cluster.now, None))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, beside.node, cluster.now, None))
     run(cluster, 30)
 
     assert not [task for task in cluster.running() if task.node == beside.node]
@@ -130,7 +130,7 @@ def test_a_task_that_never_served_uses_up_no_budget_of_a_drain(phase: Phase, nev
     cluster.deploy(a_stack(a_spec("1", 2, RolloutPolicy(), MaxUnavailable(), data=True)))
     cluster.settle()
     others = cluster.running()
-    assert cluster.commit(stacks.scale(cluster.state, APP, 3))
+    assert cluster.commit(stacks.build_scale(cluster.state, APP, 3))
     cluster.reconcile()
     (refused,) = (task for task in cluster.running() if task not in others)
     for _ in range(15):
@@ -139,7 +139,7 @@ def test_a_task_that_never_served_uses_up_no_budget_of_a_drain(phase: Phase, nev
         cluster.publish(refused, phase, message="no such thing", restarts=5, never_served=never_served)
         cluster.now += 1
 
-    assert cluster.commit(nodes.drain(cluster.state, "n1", cluster.now, None))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, "n1", cluster.now, None))
     cluster.reconcile()
 
     assert (not [task for task in cluster.running() if task.node == N1]) is never_served
@@ -149,12 +149,12 @@ def test_a_task_that_never_served_uses_up_no_budget_of_a_drain(phase: Phase, nev
 @given(
     replicas=st.integers(1, 6),
     policy=any_policy,
-    mode=st.sampled_from(Mode),
+    mode=st.sampled_from(ServiceMode),
     pod=st.sampled_from(["", "shared"]),
     exclusive=st.booleans(),
 )
 def test_a_changed_constraint_moves_what_may_move(
-    replicas: int, policy: RolloutPolicy, mode: Mode, pod: str, exclusive: bool
+    replicas: int, policy: RolloutPolicy, mode: ServiceMode, pod: str, exclusive: bool
 ) -> None:
     cluster = FakeCluster.of(*NODES)
     for name in ("n3", "n4"):
@@ -164,7 +164,7 @@ def test_a_changed_constraint_moves_what_may_move(
         cluster.nodes[NodeId(name)] = replace(node, facts=facts)
     template = a_template().model_copy(update={"pod": pod, "exclusive": exclusive and not pod})
     if pod or exclusive:
-        policy = policy.stop_first().model_copy(update={"blue_green": False})
+        policy = policy.with_stop_first_order().model_copy(update={"blue_green": False})
     spec = a_service(replicas=1 if exclusive else replicas, template=template, mode=mode, rollout=policy)
     cluster.deploy(a_stack(spec))
     run(cluster, 60)
@@ -173,13 +173,13 @@ def test_a_changed_constraint_moves_what_may_move(
     run(cluster, 60)
 
     assert {task.node for task in cluster.running()} <= {"n3", "n4"}
-    assert len(cluster.ready()) == (2 if mode is Mode.GLOBAL else spec.replicas)
+    assert len(cluster.ready()) == (2 if mode is ServiceMode.GLOBAL else spec.replicas)
 
 
-@pytest.mark.parametrize("order", Order)
+@pytest.mark.parametrize("order", UpdateOrder)
 @pytest.mark.parametrize("pod", ["", "shared"])
 @pytest.mark.parametrize("version", ["1", "2"])
-def test_a_constraint_that_no_node_meets_stops_nothing_and_is_told(order: Order, pod: str, version: str) -> None:
+def test_a_constraint_that_no_node_meets_stops_nothing_and_is_told(order: UpdateOrder, pod: str, version: str) -> None:
     cluster = FakeCluster.of("n1", "n2")
     template = a_template().model_copy(update={"pod": pod})
     spec = a_service(replicas=2, template=template, rollout=RolloutPolicy(update=UpdatePolicy(order=order)))
@@ -195,17 +195,17 @@ def test_a_constraint_that_no_node_meets_stops_nothing_and_is_told(order: Order,
 
 
 @pytest.mark.parametrize("labelled", [None, "n3"])
-@pytest.mark.parametrize("order", Order)
+@pytest.mark.parametrize("order", UpdateOrder)
 @pytest.mark.parametrize("held", [{"canary": Canary(steps=(50,), hold_s=None)}, {"blue_green": True}])
 def test_what_stands_in_for_old_tasks_stays_where_the_new_revision_would_not(
-    held: dict[str, object], order: Order, labelled: str | None
+    held: dict[str, object], order: UpdateOrder, labelled: str | None
 ) -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
     policy = RolloutPolicy.model_validate({"update": UpdatePolicy(order=order), **held})
     cluster.deploy(a_stack(a_service(replicas=2, rollout=policy)))
     cluster.settle()
     if labelled is not None:
-        assert cluster.commit(nodes.change(cluster.state, labelled, labels={"disk": "ssd"}))
+        assert cluster.commit(nodes.build_node_update(cluster.state, labelled, labels={"disk": "ssd"}))
 
     new = a_service(replicas=2, template=a_template("2"), rollout=policy)
     cluster.deploy(a_stack(new.model_copy(update={"placement": ON_SSD})))
@@ -221,7 +221,7 @@ def test_data_stays_where_it_is_and_so_does_its_pod() -> None:
     cluster = FakeCluster.of("n1", "n2")
     keeper = a_template().model_copy(update={"mounts": (DATA,), "pod": "shared"})
     mate = a_template().model_copy(update={"pod": "shared"})
-    policy = RolloutPolicy().stop_first()
+    policy = RolloutPolicy().with_stop_first_order()
     cluster.deploy(
         a_stack(a_service(template=keeper, rollout=policy), a_service("mate", template=mate, rollout=policy))
     )
@@ -237,12 +237,12 @@ def test_data_stays_where_it_is_and_so_does_its_pod() -> None:
 
 def test_a_blue_green_service_is_drained_without_losing_a_ready_task() -> None:
     """Compose's own default for an `update_config` that is there is stop-first, which such a service does not obey."""
-    update = UpdatePolicy(order=Order.STOP_FIRST)
+    update = UpdatePolicy(order=UpdateOrder.STOP_FIRST)
     cluster = FakeCluster.of("n1", "n2", "n3")
     cluster.deploy(a_stack(a_service(replicas=3, rollout=RolloutPolicy(update=update, blue_green=True))))
     run(cluster, 20)
 
-    assert cluster.commit(nodes.drain(cluster.state, "n1", cluster.now, None))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, "n1", cluster.now, None))
     for _ in range(20):
         cluster.reconcile()
         assert len(cluster.ready()) >= 3

@@ -6,9 +6,9 @@ import pytest
 
 from swarmlet.model.exclusive import (
     DRIFT_MAX,
+    EXPIRY_GRACE_S,
     HELD_S,
     KILL_S,
-    LAPSE_GRACE_S,
     LEASE_S,
     MARGIN_S,
     RENEW_S,
@@ -17,13 +17,13 @@ from swarmlet.model.exclusive import (
     Leases,
 )
 from swarmlet.model.ids import NodeId
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Liveness, ObservedState, Phase
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
-from swarmlet.workloads.controllers import Situation, reconcile
+from swarmlet.workloads.controllers import ReconcileInput, reconcile
 from swarmlet.workloads.controllers.nodes import commands as nodes
-from swarmlet.workloads.controllers.services import lease_book
-from swarmlet.workloads.controllers.services.lease_book import LeaseBook
+from swarmlet.workloads.controllers.services import lease_table
+from swarmlet.workloads.controllers.services.lease_table import LeaseTable
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.workloads.controllers import lease_world
 from tests.workloads.controllers.controllers_builders import APP, START, FakeCluster, a_stack, refused
@@ -71,7 +71,7 @@ def test_a_leader_waits_longer_than_any_lease_lasts_however_their_clocks_drift()
 def test_a_node_has_the_time_to_stop_a_task_before_its_guard_kills_it() -> None:
     drain_s = 1.0
 
-    assert drain_s + LAPSE_GRACE_S < STOP_AHEAD_S
+    assert drain_s + EXPIRY_GRACE_S < STOP_AHEAD_S
     assert HELD_S - STOP_AHEAD_S > 2 * RENEW_S, "two renewals may be lost"
 
 
@@ -79,33 +79,33 @@ def test_a_node_has_the_time_to_stop_a_task_before_its_guard_kills_it() -> None:
 
 
 def test_a_task_on_record_gets_its_lease_and_no_other() -> None:
-    cluster, book = a_cluster(), LeaseBook()
+    cluster, book = a_cluster(), LeaseTable()
     task = the_task(cluster)
-    book.lead(1, 100.0)
+    book.begin_term(1, 100.0)
 
     assert book.grant(task.node, [task.id], cluster.state.tasks, 101.0) == [task.id]
     other = next(NodeId(name) for name in ("n1", "n2") if name != task.node)
     assert book.grant(other, [task.id], cluster.state.tasks, 101.0) == [], "it is another node's"
-    assert book.leases(cluster.state.tasks, 105.0, START).ends == {task.id: START - 4.0 + LEASE_S + MARGIN_S}
+    assert book.expiry_times(cluster.state.tasks, 105.0, START).ends == {task.id: START - 4.0 + LEASE_S + MARGIN_S}
 
 
 def test_a_new_leader_takes_all_leases_for_granted_when_it_began_to_lead() -> None:
-    cluster, book = a_cluster(), LeaseBook()
+    cluster, book = a_cluster(), LeaseTable()
     task = the_task(cluster)
-    book.lead(1, 100.0)
+    book.begin_term(1, 100.0)
     book.grant(task.node, [task.id], cluster.state.tasks, 101.0)
 
-    book.lead(2, 200.0)
+    book.begin_term(2, 200.0)
 
-    assert book.leases(cluster.state.tasks, 200.0, START).ends[task.id] == START + LEASE_S + MARGIN_S
+    assert book.expiry_times(cluster.state.tasks, 200.0, START).ends[task.id] == START + LEASE_S + MARGIN_S
 
 
 def test_a_task_that_was_told_to_stop_gets_leases_for_its_grace_period() -> None:
-    cluster, book = a_cluster(), LeaseBook()
+    cluster, book = a_cluster(), LeaseTable()
     task = the_task(cluster)
-    book.lead(1, 100.0)
+    book.begin_term(1, 100.0)
     book.grant(task.node, [task.id], cluster.state.tasks, 100.0)
-    assert cluster.commit(stacks.scale(cluster.state, APP, 0))
+    assert cluster.commit(stacks.build_scale(cluster.state, APP, 0))
     look(cluster, Leases({task.id: RUNS_ON}))
 
     assert book.grant(task.node, [task.id], cluster.state.tasks, 101.0) == [task.id]
@@ -113,21 +113,21 @@ def test_a_task_that_was_told_to_stop_gets_leases_for_its_grace_period() -> None
 
 
 def test_one_that_was_taken_for_gone_gets_no_lease_any_more() -> None:
-    cluster, book = a_cluster(), LeaseBook()
+    cluster, book = a_cluster(), LeaseTable()
     task = the_task(cluster)
-    book.lead(1, 100.0)
-    assert cluster.commit(stacks.scale(cluster.state, APP, 0))
+    book.begin_term(1, 100.0)
+    assert cluster.commit(stacks.build_scale(cluster.state, APP, 0))
     look(cluster, Leases({task.id: RUNS_ON}))
-    assert book.leases(cluster.state.tasks, 100.0 + LEASE_S + MARGIN_S, START).ends[task.id] <= START
+    assert book.expiry_times(cluster.state.tasks, 100.0 + LEASE_S + MARGIN_S, START).ends[task.id] <= START
 
     assert book.grant(task.node, [task.id], cluster.state.tasks, 112.0) == []
 
 
 def test_one_that_is_to_run_gets_its_lease_however_long_it_had_none() -> None:
-    cluster, book = a_cluster(), LeaseBook()
+    cluster, book = a_cluster(), LeaseTable()
     task = the_task(cluster)
-    book.lead(1, 100.0)
-    book.leases(cluster.state.tasks, 1_000.0, START)
+    book.begin_term(1, 100.0)
+    book.expiry_times(cluster.state.tasks, 1_000.0, START)
 
     assert book.grant(task.node, [task.id], cluster.state.tasks, 1_000.0) == [task.id]
 
@@ -141,7 +141,7 @@ def test_a_lost_nodes_task_is_replaced_when_its_lease_is_over_and_not_before() -
     cluster.set_liveness(lost.node, Liveness.DEAD)
 
     (said,) = look(cluster, Leases({lost.id: cluster.now + 11}))
-    assert [task.desired for task in cluster.tasks()] == [Desired.STOP]
+    assert [task.desired for task in cluster.tasks()] == [DesiredTaskState.STOP]
     assert said == f"waits until task {lost.id} on {lost.node} has stopped or its lease has run out"
     cluster.now += 10.9
     look(cluster, Leases({lost.id: cluster.now + 0.1}))
@@ -179,7 +179,9 @@ def test_the_leader_reconciles_again_when_the_lease_is_over() -> None:
     look(cluster, leases)
 
     observed = ObservedState(dict(cluster.nodes))
-    outcome = reconcile(Situation(cluster.state, observed, cluster.now, gone=frozenset({lost.node}), leases=leases))
+    outcome = reconcile(
+        ReconcileInput(cluster.state, observed, cluster.now, gone=frozenset({lost.node}), leases=leases)
+    )
 
     assert outcome.wake_at == cluster.now + 11
 
@@ -187,7 +189,7 @@ def test_the_leader_reconciles_again_when_the_lease_is_over() -> None:
 def test_one_that_stopped_is_replaced_at_once() -> None:
     cluster = a_cluster()
     before = the_task(cluster)
-    assert cluster.commit(nodes.drain(cluster.state, before.node, cluster.now, None))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, before.node, cluster.now, None))
     leases = Leases({before.id: RUNS_ON})
     look(cluster, leases)
     assert cluster.running() == []
@@ -203,7 +205,7 @@ def test_a_removed_service_that_is_deployed_again_waits_for_its_old_task() -> No
     before = the_task(cluster)
     leases = Leases({before.id: RUNS_ON})
     cluster.set_liveness(before.node, Liveness.DEAD)
-    assert cluster.commit(stacks.remove(cluster.state, cluster.state.services[APP].value.stack))
+    assert cluster.commit(stacks.build_stack_removal(cluster.state, cluster.state.services[APP].value.stack))
     look(cluster, leases)
     look(cluster, leases)
 
@@ -221,7 +223,7 @@ def test_a_node_that_was_forgotten_may_still_run_its_task() -> None:
     cluster.set_liveness(before.node, Liveness.DEAD)
     look(cluster, leases)
 
-    assert cluster.commit(nodes.forget(cluster.state, before.node))
+    assert cluster.commit(nodes.build_node_deletion(cluster.state, before.node))
     look(cluster, leases)
 
     assert cluster.running() == []
@@ -229,7 +231,7 @@ def test_a_node_that_was_forgotten_may_still_run_its_task() -> None:
 
 def test_an_exclusive_service_is_not_scaled_beyond_one() -> None:
     with refused("exclusive", match="0 or 1 tasks, not 2"):
-        stacks.scale(a_cluster().state, APP, 2)
+        stacks.build_scale(a_cluster().state, APP, 2)
 
 
 # The world
@@ -253,8 +255,8 @@ def test_two_tasks_of_an_exclusive_service_never_run_at_once() -> None:
 @pytest.mark.parametrize(
     ("where", "name", "value"),
     [
-        (lease_book, "MARGIN_S", -4.0),
-        (lease_book, "LEASE_S", 5.0),
+        (lease_table, "MARGIN_S", -4.0),
+        (lease_table, "LEASE_S", 5.0),
         (lease_world, "HELD_S", LEASE_S + 3),
         (lease_world, "KILL_S", 6.0),
     ],
@@ -269,17 +271,17 @@ def test_the_world_finds_leases_that_are_too_long_and_waits_that_are_too_short(
 
 
 def test_the_world_finds_a_leader_that_does_not_wait_for_what_others_granted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LeaseBook, "lead", lambda self, term, now: None)
+    monkeypatch.setattr(LeaseTable, "begin_term", lambda self, term, now: None)
 
     with pytest.raises(TwoAtOnce):
         go_on_until_two_run()
 
 
 def test_the_world_finds_a_leader_that_grants_what_it_took_for_gone(monkeypatch: pytest.MonkeyPatch) -> None:
-    def may_run(self: LeaseBook, node: NodeId, task: Task, *_: object) -> bool:
+    def may_run(self: LeaseTable, node: NodeId, task: Task, *_: object) -> bool:
         return task.node == node
 
-    monkeypatch.setattr(LeaseBook, "_may_run", may_run)
+    monkeypatch.setattr(LeaseTable, "_may_run", may_run)
 
     with pytest.raises(TwoAtOnce):
         go_on_until_two_run(first_seed=40)

@@ -3,11 +3,11 @@
 import pytest
 
 from swarmlet.model.ids import ServiceId, StackName
-from swarmlet.model.objects import Desired
+from swarmlet.model.objects import DesiredTaskState
 from swarmlet.model.observed import Health, Liveness, Phase
 from swarmlet.model.revisions import RolloutState
-from swarmlet.model.spec import DependencyCondition, Mode, StackSpec
-from swarmlet.model.transaction import write
+from swarmlet.model.spec import DependencyCondition, ServiceMode, StackSpec
+from swarmlet.model.transaction import build_write
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 
@@ -48,7 +48,7 @@ def test_an_old_task_stops_only_when_its_successor_is_ready() -> None:
     cluster.nodes_act()
     cluster.reconcile()
 
-    (stopped,) = [task for task in cluster.tasks() if task.desired is Desired.STOP]
+    (stopped,) = [task for task in cluster.tasks() if task.desired is DesiredTaskState.STOP]
     new = [task for task in cluster.running() if task.template.image == "web:2"]
     assert stopped.slot == min(task.slot for task in new)
     assert stopped.stop_reason == "replaced by a new revision"
@@ -127,7 +127,7 @@ def test_a_newer_revision_first_stops_the_unfinished_tasks_of_the_one_before() -
     deploy(cluster, "3", 3)
     cluster.reconcile()
 
-    stopped = [task for task in cluster.tasks() if task.desired is Desired.STOP]
+    stopped = [task for task in cluster.tasks() if task.desired is DesiredTaskState.STOP]
     assert [task.template.image for task in stopped] == ["web:2"]
     assert stopped[0].stop_reason.startswith("superseded by a newer revision")
     cluster.settle()
@@ -183,10 +183,10 @@ def test_a_lost_node_in_mid_rollout_is_made_up_for_with_the_new_revision() -> No
 
 def test_a_global_service_rolls_out_node_by_node() -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
-    cluster.deploy(a_stack(a_service(mode=Mode.GLOBAL)))
+    cluster.deploy(a_stack(a_service(mode=ServiceMode.GLOBAL)))
     cluster.settle()
 
-    cluster.deploy(a_stack(a_service(mode=Mode.GLOBAL, template=a_template("2"))))
+    cluster.deploy(a_stack(a_service(mode=ServiceMode.GLOBAL, template=a_template("2"))))
     cluster.reconcile()
     assert images(cluster) == ["web:1"] * 3 + ["web:2"]
 
@@ -277,7 +277,7 @@ def test_a_stack_that_was_removed_and_comes_back_starts_in_order_again() -> None
     cluster = FakeCluster.of("n1")
     cluster.deploy(dependent_stack(DependencyCondition.HEALTHY))
     cluster.settle()
-    assert cluster.commit(stacks.remove(cluster.state, StackName("web")))
+    assert cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
     cluster.reconcile()
 
     cluster.deploy(dependent_stack(DependencyCondition.HEALTHY))
@@ -295,7 +295,7 @@ def test_a_node_whose_engine_is_gone_for_a_while_fails_no_rollout() -> None:
     cluster.settle()
     new = cluster.running()[0]
     rollout = cluster.state.rollouts[APP].value.model_copy(update={"state": RolloutState.RUNNING})
-    assert cluster.commit(write(rollout, cluster.state.rollouts[APP]))
+    assert cluster.commit(build_write(rollout, cluster.state.rollouts[APP]))
     cluster.now += 60.0
 
     cluster.publish(new, Phase.PENDING, message="podman can't be reached", out_of_sight=True)

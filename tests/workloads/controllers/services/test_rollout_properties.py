@@ -17,10 +17,17 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis.stateful import initialize, rule
 
 from swarmlet.model.ids import NodeId, StackName
-from swarmlet.model.objects import Desired, Task
+from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.revisions import RevisionOutcome, Rollout, RolloutState
-from swarmlet.model.service.rollout import Canary, FailureAction, Order, RolloutPolicy, UpdatePolicy, surge
+from swarmlet.model.service.rollout import (
+    Canary,
+    FailureAction,
+    RolloutPolicy,
+    UpdateOrder,
+    UpdatePolicy,
+    compute_max_surge,
+)
 from swarmlet.model.spec import MaxUnavailable, ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
@@ -39,7 +46,7 @@ END_ROUNDS_MAX = 60
 
 updates = st.builds(
     UpdatePolicy,
-    order=st.sampled_from(Order),
+    order=st.sampled_from(UpdateOrder),
     parallelism=st.sampled_from([None, 0, 1, 2]),
     delay_s=st.sampled_from([0.0, 5.0]),
     monitor_s=st.sampled_from([0.0, 5.0]),
@@ -103,33 +110,33 @@ class RolloutLife(InterruptedLeaders):
 
     @rule(replicas=st.integers(0, 8))
     def scale(self, replicas: int) -> None:
-        asked(self.cluster, lambda state: stacks.scale(state, APP, replicas))
+        asked(self.cluster, lambda state: stacks.build_scale(state, APP, replicas))
 
     @rule(to=st.none() | st.integers(1, 5))
     def roll_back(self, to: int | None) -> None:
-        asked(self.cluster, lambda state: revision_history.rollback(state, APP, to, self.cluster.now))
+        asked(self.cluster, lambda state: revision_history.roll_back_service(state, APP, to, self.cluster.now))
 
     @rule()
     def pause(self) -> None:
-        asked(self.cluster, lambda state: revision_history.pause(state, APP, "by hand"))
+        asked(self.cluster, lambda state: revision_history.pause_rollout(state, APP, "by hand"))
 
     @rule()
     def resume(self) -> None:
-        asked(self.cluster, lambda state: revision_history.resume(state, APP, self.cluster.now))
+        asked(self.cluster, lambda state: revision_history.resume_rollout(state, APP, self.cluster.now))
 
     @rule()
     def abort(self) -> None:
-        asked(self.cluster, lambda state: revision_history.abort(state, APP, self.cluster.now))
+        asked(self.cluster, lambda state: revision_history.abort_rollout(state, APP, self.cluster.now))
 
     @rule(name=st.sampled_from(NODES))
     def drain(self, name: str) -> None:
         if NodeId(name) in self.cluster.state.nodes:
-            self.cluster.commit(nodes.drain(self.cluster.state, name, self.cluster.now, None))
+            self.cluster.commit(nodes.build_node_drain(self.cluster.state, name, self.cluster.now, None))
 
     @rule(name=st.sampled_from(NODES))
     def uncordon(self, name: str) -> None:
         if NodeId(name) in self.cluster.state.nodes:
-            change = nodes.change(self.cluster.state, name, cordoned=False)
+            change = nodes.build_node_update(self.cluster.state, name, cordoned=False)
             assert not change.operations or self.cluster.commit(change)
 
     # What breaks, and what mends
@@ -171,18 +178,18 @@ class RolloutLife(InterruptedLeaders):
         if rollout.revision == cluster.state.services[APP].value.revision and not rollout.rollback:
             self.keeps_its_share(rollout, new_slots(cluster.running(), cluster), with_new, had_new)
 
-        floor = wanted - spec.max_unavailable.of(wanted)
+        floor = wanted - spec.max_unavailable.count_for(wanted)
         assert serving_slots(cluster) >= min(before, floor), "by its own doing"
-        orders = {spec.rollout.update.order, spec.rollout.paced(rollout.rollback).order}
-        if orders == {Order.START_FIRST}:
+        orders = {spec.rollout.update.order, spec.rollout.effective_update_policy(rollout.rollback).order}
+        if orders == {UpdateOrder.START_FIRST}:
             assert serving_slots(cluster) >= min(before, wanted), "start-first costs nothing"
         made = {task.slot for task in cluster.running() if task.id not in running}
-        if orders == {Order.STOP_FIRST} and made:
+        if orders == {UpdateOrder.STOP_FIRST} and made:
             assert not made & stopping, "stop-first starts nothing beside another task"
             assert len({task.slot for task in cluster.running()} | stopping) <= wanted, "nor of more slots than wanted"
-        limit = wanted + surge(spec.rollout, wanted, is_rollback=rollout.rollback)
+        limit = wanted + compute_max_surge(spec.rollout, wanted, is_rollback=rollout.rollback)
         if any(node.value.drain for node in cluster.state.nodes.values()):
-            limit += spec.rollout.paced(rollout.rollback).at_once(wanted)
+            limit += spec.rollout.effective_update_policy(rollout.rollback).max_parallel_updates(wanted)
         going_back = any(transaction.reason.endswith("is taken back") for transaction in outcome.transactions)
         assert going_back or len(cluster.running()) <= limit
         assert len({task.slot for task in cluster.running()}) <= wanted or going_back
@@ -190,7 +197,7 @@ class RolloutLife(InterruptedLeaders):
 
     def stopping(self) -> set[int]:
         """The slots of tasks that were told to stop, and of which their nodes say that they are still there."""
-        told = [task for task in self.cluster.tasks() if task.desired is Desired.STOP]
+        told = [task for task in self.cluster.tasks() if task.desired is DesiredTaskState.STOP]
         alive = [task for task in told if self.cluster.nodes[task.node].liveness is Liveness.ALIVE]
         statuses = [(task.slot, self.cluster.status(task)) for task in alive]
         return {slot for slot, status in statuses if status is not None and status.phase is not Phase.STOPPED}
@@ -203,7 +210,7 @@ class RolloutLife(InterruptedLeaders):
     def keeps_its_share(self, rollout: Rollout, now: set[int], before: set[int], had: set[int]) -> None:
         """Nothing, not even a lost node, gives a new revision more than the rollout may have at the time."""
         cluster = self.cluster
-        if revision_history.before(cluster.state, cluster.state.services[APP].value) is None:
+        if revision_history.service_at_last_healthy(cluster.state, cluster.state.services[APP].value) is None:
             return
         if rollout.state is RolloutState.PAUSED:
             assert now <= before | had, "nothing new is begun while it is paused"
@@ -227,7 +234,7 @@ class RolloutLife(InterruptedLeaders):
             if rollout.state is RolloutState.DONE:
                 return
             if rollout.state is RolloutState.PAUSED or rollout.step_reached_at:
-                asked(self.cluster, lambda state: revision_history.resume(state, APP, self.cluster.now))
+                asked(self.cluster, lambda state: revision_history.resume_rollout(state, APP, self.cluster.now))
             self.cluster.now += DEADLINE_S
         state = rollout_of(self.cluster).state
         healthy = [
@@ -272,7 +279,9 @@ TestRolloutLife = RolloutLife.TestCase
 # Lives that were found
 
 
-def a_policy(order: Order = Order.START_FIRST, monitor_s: float = 0.0, *, blue_green: bool = False) -> RolloutPolicy:
+def a_policy(
+    order: UpdateOrder = UpdateOrder.START_FIRST, monitor_s: float = 0.0, *, blue_green: bool = False
+) -> RolloutPolicy:
     update = UpdatePolicy(order=order, monitor_s=monitor_s, failure_action=FailureAction.ROLLBACK)
     return RolloutPolicy(update=update, blue_green=blue_green, deadline_s=DEADLINE_S)
 
@@ -281,11 +290,11 @@ def test_going_back_before_a_new_task_serves_keeps_the_old_one() -> None:
     """The old task's revision is wanted again, and the new one of its slot, which does not serve yet, has to go."""
     life, one = RolloutLife(), MaxUnavailable(count=1)
     life.start(2, a_policy(blue_green=True), one)
-    life.deploy("2", 1, a_policy(Order.STOP_FIRST, blue_green=True), one)
+    life.deploy("2", 1, a_policy(UpdateOrder.STOP_FIRST, blue_green=True), one)
     life.decide()
     serving = {task.id for task in life.cluster.ready()}
 
-    life.deploy("1", 3, a_policy(Order.STOP_FIRST, monitor_s=5.0), one)
+    life.deploy("1", 3, a_policy(UpdateOrder.STOP_FIRST, monitor_s=5.0), one)
     life.decide()
 
     assert serving == {task.id for task in life.cluster.ready()} != set()
@@ -345,13 +354,13 @@ happenings = st.one_of(
     st.builds(deploys, st.sampled_from(VERSIONS), st.integers(1, 6), policies, budgets),
     st.builds(breaks, st.sampled_from(VERSIONS)),
     st.builds(turns, st.sampled_from(NODES), st.sampled_from([Liveness.ALIVE, Liveness.DEAD])),
-    st.just(asks("drain n1", lambda state, now: nodes.drain(state, "n1", now, None))),
-    st.just(asks("roll back", lambda state, now: revision_history.rollback(state, APP, None, now))),
-    st.just(asks("abort", lambda state, now: revision_history.abort(state, APP, now))),
-    st.just(asks("pause", lambda state, _: revision_history.pause(state, APP, "by hand"))),
-    st.just(asks("resume", lambda state, now: revision_history.resume(state, APP, now))),
-    st.just(asks("scale", lambda state, _: stacks.scale(state, APP, 4))),
-    st.just(asks("remove", lambda state, _: stacks.remove(state, StackName("web")))),
+    st.just(asks("drain n1", lambda state, now: nodes.build_node_drain(state, "n1", now, None))),
+    st.just(asks("roll back", lambda state, now: revision_history.roll_back_service(state, APP, None, now))),
+    st.just(asks("abort", lambda state, now: revision_history.abort_rollout(state, APP, now))),
+    st.just(asks("pause", lambda state, _: revision_history.pause_rollout(state, APP, "by hand"))),
+    st.just(asks("resume", lambda state, now: revision_history.resume_rollout(state, APP, now))),
+    st.just(asks("scale", lambda state, _: stacks.build_scale(state, APP, 4))),
+    st.just(asks("remove", lambda state, _: stacks.build_stack_removal(state, StackName("web")))),
 )
 lives = st.lists(st.builds(Step, happenings, seconds=st.sampled_from([0.0, 10.0, 150.0])), max_size=6)
 

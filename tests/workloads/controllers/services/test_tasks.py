@@ -3,9 +3,9 @@
 from collections import Counter
 
 from swarmlet.model.ids import NodeId, ServiceId, StackName
-from swarmlet.model.objects import Desired, NodeStatus
+from swarmlet.model.objects import DesiredTaskState, NodeStatus
 from swarmlet.model.observed import Liveness, Phase, UnplaceableTasks
-from swarmlet.model.spec import Mode, Resources
+from swarmlet.model.spec import Resources, ServiceMode
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.workloads.controllers.controllers_builders import (
@@ -20,7 +20,7 @@ from tests.workloads.controllers.controllers_builders import (
 )
 
 
-def a_cluster_with(replicas: int, *names: str, mode: Mode = Mode.REPLICATED) -> FakeCluster:
+def a_cluster_with(replicas: int, *names: str, mode: ServiceMode = ServiceMode.REPLICATED) -> FakeCluster:
     cluster = FakeCluster.of(*(names or ("n1", "n2", "n3")))
     cluster.deploy(a_stack(a_service(replicas=replicas, mode=mode)))
     cluster.settle()
@@ -88,7 +88,7 @@ def test_a_task_that_ended_for_good_keeps_its_slot() -> None:
 def test_scaling_up_fills_the_free_slots() -> None:
     cluster = a_cluster_with(2)
 
-    assert cluster.commit(stacks.scale(cluster.state, APP, 4))
+    assert cluster.commit(stacks.build_scale(cluster.state, APP, 4))
     cluster.settle()
 
     assert sorted(task.slot for task in cluster.ready()) == [1, 2, 3, 4]
@@ -99,10 +99,10 @@ def test_scaling_down_stops_tasks_that_are_not_ready_first() -> None:
     broken = cluster.running()[1]
     cluster.publish(broken, Phase.BACKOFF)
 
-    assert cluster.commit(stacks.scale(cluster.state, APP, 2))
+    assert cluster.commit(stacks.build_scale(cluster.state, APP, 2))
     cluster.reconcile()
 
-    stopped = [task for task in cluster.tasks() if task.desired is Desired.STOP]
+    stopped = [task for task in cluster.tasks() if task.desired is DesiredTaskState.STOP]
     assert [(task.id, task.stop_reason, task.stopped_at) for task in stopped] == [
         (broken.id, "scaled down", cluster.now)
     ]
@@ -111,11 +111,11 @@ def test_scaling_down_stops_tasks_that_are_not_ready_first() -> None:
 def test_scaling_down_thins_out_the_most_crowded_nodes() -> None:
     cluster = a_cluster_with(4, "n1")
     cluster.add_node("n2")
-    assert cluster.commit(stacks.scale(cluster.state, APP, 6))
+    assert cluster.commit(stacks.build_scale(cluster.state, APP, 6))
     cluster.settle()
     assert per_node(cluster) == {"n1": 4, "n2": 2}
 
-    assert cluster.commit(stacks.scale(cluster.state, APP, 4))
+    assert cluster.commit(stacks.build_scale(cluster.state, APP, 4))
     cluster.settle()
 
     assert per_node(cluster) == {"n1": 2, "n2": 2}
@@ -124,7 +124,7 @@ def test_scaling_down_thins_out_the_most_crowded_nodes() -> None:
 def test_scaling_to_nothing_stops_everything() -> None:
     cluster = a_cluster_with(5)
 
-    assert cluster.commit(stacks.scale(cluster.state, APP, 0))
+    assert cluster.commit(stacks.build_scale(cluster.state, APP, 0))
     cluster.settle()
 
     assert cluster.running() == []
@@ -140,7 +140,7 @@ def test_tasks_of_a_lost_node_are_replaced_in_one_transaction_with_its_death() -
     assert len(outcome.transactions) == 1
     assert cluster.state.nodes[NodeId("n2")].value.status is NodeStatus.DOWN
     stopped = [task for task in cluster.tasks() if task.id in lost]
-    assert {(task.desired, task.stop_reason) for task in stopped} == {(Desired.STOP, "node lost")}
+    assert {(task.desired, task.stop_reason) for task in stopped} == {(DesiredTaskState.STOP, "node lost")}
     assert per_node(cluster) == {"n1": 3, "n3": 3}
     assert sorted(task.slot for task in cluster.running()) == [1, 2, 3, 4, 5, 6]
 
@@ -150,7 +150,7 @@ def test_a_suspected_node_keeps_its_tasks_and_gets_no_new_ones() -> None:
     cluster.set_liveness("n2", Liveness.SUSPECT)
     assert cluster.decide().transactions == []
 
-    assert cluster.commit(stacks.scale(cluster.state, APP, 9))
+    assert cluster.commit(stacks.build_scale(cluster.state, APP, 9))
     cluster.settle()
 
     assert per_node(cluster) == {"n1": 4, "n2": 1, "n3": 4}
@@ -168,7 +168,7 @@ def test_a_node_that_left_has_a_minute_to_return() -> None:
     cluster.reconcile()
 
     assert "n2" not in per_node(cluster)
-    assert [task.stop_reason for task in cluster.tasks() if task.desired is Desired.STOP] == ["node left"]
+    assert [task.stop_reason for task in cluster.tasks() if task.desired is DesiredTaskState.STOP] == ["node left"]
 
 
 def test_tasks_told_to_stop_never_run_again_when_their_node_returns() -> None:
@@ -180,12 +180,12 @@ def test_tasks_told_to_stop_never_run_again_when_their_node_returns() -> None:
     cluster.set_liveness("n2", Liveness.ALIVE)
     cluster.settle()
 
-    assert all(task.desired is Desired.STOP for task in cluster.tasks() if task.id in lost)
+    assert all(task.desired is DesiredTaskState.STOP for task in cluster.tasks() if task.id in lost)
     assert len(cluster.ready()) == 3
 
 
 def test_a_global_service_has_one_task_on_every_node() -> None:
-    cluster = a_cluster_with(1, "n1", "n2", mode=Mode.GLOBAL)
+    cluster = a_cluster_with(1, "n1", "n2", mode=ServiceMode.GLOBAL)
     assert per_node(cluster) == {"n1": 1, "n2": 1}
     assert {task.slot for task in cluster.running()} == {0}
 
@@ -200,7 +200,7 @@ def test_a_global_service_has_one_task_on_every_node() -> None:
 
 
 def test_a_global_task_comes_back_under_a_new_id_when_its_node_does() -> None:
-    cluster = a_cluster_with(1, "n1", "n2", mode=Mode.GLOBAL)
+    cluster = a_cluster_with(1, "n1", "n2", mode=ServiceMode.GLOBAL)
     (before,) = [task.id for task in cluster.running() if task.node == "n1"]
     cluster.set_liveness("n1", Liveness.DEAD)
     cluster.settle()
@@ -215,7 +215,7 @@ def test_a_global_task_comes_back_under_a_new_id_when_its_node_does() -> None:
 def test_a_service_may_change_its_mode_both_ways() -> None:
     cluster = a_cluster_with(5)
 
-    cluster.deploy(a_stack(a_service(mode=Mode.GLOBAL)))
+    cluster.deploy(a_stack(a_service(mode=ServiceMode.GLOBAL)))
     cluster.settle()
     assert per_node(cluster) == {"n1": 1, "n2": 1, "n3": 1}
 
@@ -227,7 +227,7 @@ def test_a_service_may_change_its_mode_both_ways() -> None:
 
 def test_removal_stops_the_tasks_and_forgets_them_once_they_have_stopped() -> None:
     cluster = a_cluster_with(3)
-    assert cluster.commit(stacks.remove(cluster.state, StackName("web")))
+    assert cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
 
     cluster.reconcile()
     assert {task.stop_reason for task in cluster.tasks()} == {"service removed"}
@@ -239,7 +239,7 @@ def test_removal_stops_the_tasks_and_forgets_them_once_they_have_stopped() -> No
 def test_removal_does_not_wait_for_a_dead_node() -> None:
     cluster = a_cluster_with(3)
     cluster.set_liveness("n1", Liveness.DEAD)
-    assert cluster.commit(stacks.remove(cluster.state, StackName("web")))
+    assert cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
 
     outcome = cluster.reconcile()
 
@@ -250,7 +250,7 @@ def test_removal_does_not_wait_for_a_dead_node() -> None:
 
 def test_a_stopped_task_that_its_node_does_not_know_is_forgotten_after_a_while() -> None:
     cluster = a_cluster_with(1, "n1")
-    assert cluster.commit(stacks.remove(cluster.state, StackName("web")))
+    assert cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
     cluster.reconcile()
     cluster.forget_statuses()
 
@@ -264,7 +264,7 @@ def test_a_stopped_task_that_its_node_does_not_know_is_forgotten_after_a_while()
 
 def test_dead_tasks_of_a_living_service_are_kept_for_a_quarter_of_an_hour() -> None:
     cluster = a_cluster_with(2)
-    assert cluster.commit(stacks.scale(cluster.state, APP, 1))
+    assert cluster.commit(stacks.build_scale(cluster.state, APP, 1))
     stopped_at = cluster.now
     cluster.settle()
     assert len(cluster.tasks()) == 2
@@ -339,6 +339,6 @@ def test_two_tasks_in_one_slot_are_one_too_many() -> None:
 
     cluster.reconcile()
 
-    (stopped,) = [task for task in cluster.tasks() if task.desired is Desired.STOP]
+    (stopped,) = [task for task in cluster.tasks() if task.desired is DesiredTaskState.STOP]
     assert stopped.id == "twin"
     assert stopped.stop_reason.startswith("duplicate of task")

@@ -5,18 +5,18 @@ from collections.abc import Callable
 import pytest
 
 from swarmlet.model.ids import StackName
-from swarmlet.model.objects import Desired
+from swarmlet.model.objects import DesiredTaskState
 from swarmlet.model.observed import Health, Phase
 from swarmlet.model.revisions import RevisionOutcome, RolloutState
-from swarmlet.model.service.rollout import Canary, FailureAction, Order, RolloutPolicy, UpdatePolicy
-from swarmlet.model.spec import Mode, StackSpec
+from swarmlet.model.service.rollout import Canary, FailureAction, RolloutPolicy, UpdateOrder, UpdatePolicy
+from swarmlet.model.spec import ServiceMode, StackSpec
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.services.revision_history import HISTORY_MAX
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template, refused
 
-STOP_FIRST = RolloutPolicy(update=UpdatePolicy(order=Order.STOP_FIRST, parallelism=1))
+STOP_FIRST = RolloutPolicy(update=UpdatePolicy(order=UpdateOrder.STOP_FIRST, parallelism=1))
 
 
 def a_cluster(replicas: int, policy: RolloutPolicy, version: str = "1") -> FakeCluster:
@@ -76,13 +76,13 @@ def test_stop_first_starts_nothing_before_the_old_task_is_gone() -> None:
 def has_stopped(cluster: FakeCluster, task_id: str) -> bool:
     task = next(each for each in cluster.tasks() if each.id == task_id)
     status = cluster.status(task)
-    return task.desired is Desired.STOP and status is not None and status.phase is Phase.STOPPED
+    return task.desired is DesiredTaskState.STOP and status is not None and status.phase is Phase.STOPPED
 
 
 def test_stop_first_of_a_global_service_goes_node_by_node() -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
     for version in ("1", "2"):
-        service = a_service(mode=Mode.GLOBAL, template=a_template(version), rollout=STOP_FIRST)
+        service = a_service(mode=ServiceMode.GLOBAL, template=a_template(version), rollout=STOP_FIRST)
         cluster.deploy(a_stack(service))
         watch(cluster, lambda: None)
 
@@ -93,7 +93,7 @@ def test_stop_first_of_a_global_service_goes_node_by_node() -> None:
 def test_stop_first_stops_no_serving_task_while_another_slot_serves_nobody() -> None:
     cluster = a_cluster(3, STOP_FIRST)
     cluster.bad_images.add("web:2")
-    deploy(cluster, "2", 3, RolloutPolicy(update=UpdatePolicy(order=Order.STOP_FIRST, parallelism=1,
+    deploy(cluster, "2", 3, RolloutPolicy(update=UpdatePolicy(order=UpdateOrder.STOP_FIRST, parallelism=1,
                                                               failure_action=FailureAction.CONTINUE)))  # fmt: skip
 
     cluster.settle()
@@ -288,7 +288,7 @@ def test_with_the_action_pause_a_failed_rollout_waits_for_somebody() -> None:
     assert rollout_state(cluster) is RolloutState.PAUSED
     assert len(cluster.ready()) == 3
     cluster.bad_images.clear()
-    cluster.commit(revision_history.resume(cluster.state, APP, cluster.now))
+    cluster.commit(revision_history.resume_rollout(cluster.state, APP, cluster.now))
     cluster.settle()
     assert images(cluster) == ["web:2"] * 3
     assert rollout_state(cluster) is RolloutState.DONE
@@ -394,7 +394,7 @@ def test_a_canary_that_is_held_by_hand_goes_on_when_it_is_resumed() -> None:
     assert images(cluster).count("web:2") == 1
     assert outcome.problems[APP].message.endswith("waits at 10 % until it is resumed")
 
-    cluster.commit(revision_history.resume(cluster.state, APP, cluster.now))
+    cluster.commit(revision_history.resume_rollout(cluster.state, APP, cluster.now))
     cluster.settle()
 
     assert images(cluster) == ["web:2"] * 4
@@ -472,13 +472,13 @@ def test_a_paused_rollout_begins_nothing_new_and_goes_on_when_resumed() -> None:
     cluster = a_cluster(3, policy)
     deploy(cluster, "2", 3, policy)
     cluster.reconcile()
-    cluster.commit(revision_history.pause(cluster.state, APP, "by hand"))
+    cluster.commit(revision_history.pause_rollout(cluster.state, APP, "by hand"))
 
     outcome = cluster.settle()
     assert images(cluster) == ["web:1", "web:1", "web:2"]
     assert outcome.problems[APP].message.endswith("is paused: by hand")
 
-    cluster.commit(revision_history.resume(cluster.state, APP, cluster.now))
+    cluster.commit(revision_history.resume_rollout(cluster.state, APP, cluster.now))
     cluster.settle()
     assert images(cluster) == ["web:2"] * 3
 
@@ -488,14 +488,14 @@ def test_an_aborted_rollout_is_taken_back() -> None:
     cluster = a_cluster(3, policy)
     deploy(cluster, "2", 3, policy)
     cluster.reconcile()
-    cluster.commit(revision_history.abort(cluster.state, APP, cluster.now))
+    cluster.commit(revision_history.abort_rollout(cluster.state, APP, cluster.now))
 
     cluster.settle()
 
     assert images(cluster) == ["web:1"] * 3
     assert outcomes(cluster)[2] is RevisionOutcome.ABORTED
     with refused("no-rollout"):
-        revision_history.abort(cluster.state, APP, cluster.now)
+        revision_history.abort_rollout(cluster.state, APP, cluster.now)
 
 
 def test_a_rollback_goes_to_the_last_healthy_revision_or_to_a_number_and_keeps_the_replicas() -> None:
@@ -503,28 +503,28 @@ def test_a_rollback_goes_to_the_last_healthy_revision_or_to_a_number_and_keeps_t
     for version in ("2", "3"):
         deploy(cluster, version, 2, RolloutPolicy())
         cluster.settle()
-    cluster.commit(stacks.scale(cluster.state, APP, 5))
+    cluster.commit(stacks.build_scale(cluster.state, APP, 5))
     cluster.settle()
 
-    cluster.commit(revision_history.rollback(cluster.state, APP, None, cluster.now))
+    cluster.commit(revision_history.roll_back_service(cluster.state, APP, None, cluster.now))
     cluster.settle()
     assert images(cluster) == ["web:2"] * 5
-    cluster.commit(revision_history.rollback(cluster.state, APP, 1, cluster.now))
+    cluster.commit(revision_history.roll_back_service(cluster.state, APP, 1, cluster.now))
     cluster.settle()
     assert images(cluster) == ["web:1"] * 5
     assert "back to revision 1: asked for" in cluster.state.history[APP][5].value.reason
 
     with refused("unknown-revision", match="there is 1, 2, 3, 4, 5"):
-        revision_history.rollback(cluster.state, APP, 9, cluster.now)
+        revision_history.roll_back_service(cluster.state, APP, 9, cluster.now)
     with refused("is-revision-already"):
-        revision_history.rollback(cluster.state, APP, 1, cluster.now)
+        revision_history.roll_back_service(cluster.state, APP, 1, cluster.now)
 
 
 def test_there_is_nothing_to_go_back_to_after_one_deploy() -> None:
     cluster = a_cluster(1, RolloutPolicy())
 
     with refused("no-healthy-revision"):
-        revision_history.rollback(cluster.state, APP, None, cluster.now)
+        revision_history.roll_back_service(cluster.state, APP, None, cluster.now)
 
 
 def test_a_failed_deploy_that_also_changed_the_number_of_replicas_is_undone_with_it() -> None:
@@ -547,7 +547,7 @@ def test_going_back_to_an_exclusive_revision_leaves_one_task() -> None:
     deploy(cluster, "2", 3, RolloutPolicy())
     cluster.settle()
 
-    cluster.commit(revision_history.rollback(cluster.state, APP, None, cluster.now))
+    cluster.commit(revision_history.roll_back_service(cluster.state, APP, None, cluster.now))
     cluster.settle()
 
     assert images(cluster) == ["web:1"]
@@ -576,7 +576,7 @@ def test_a_member_of_a_pod_that_goes_back_keeps_the_pods_number(automatic: bool)
     if automatic:
         cluster.now += 30
     else:
-        cluster.commit(revision_history.rollback(cluster.state, APP, None, cluster.now))
+        cluster.commit(revision_history.roll_back_service(cluster.state, APP, None, cluster.now))
     cluster.settle()
 
     assert images(cluster) == ["web:1"] * 3
@@ -585,14 +585,14 @@ def test_a_member_of_a_pod_that_goes_back_keeps_the_pods_number(automatic: bool)
 
 def test_when_a_rollback_is_done_its_policy_is_out_of_force() -> None:
     """What was right for going back in haste says nothing of how tasks leave a drained node."""
-    in_haste = UpdatePolicy(order=Order.STOP_FIRST, parallelism=0)
+    in_haste = UpdatePolicy(order=UpdateOrder.STOP_FIRST, parallelism=0)
     cluster = a_cluster(3, RolloutPolicy(rollback=in_haste))
     deploy(cluster, "2", 3, RolloutPolicy(rollback=in_haste))
     cluster.settle()
-    cluster.commit(revision_history.rollback(cluster.state, APP, None, cluster.now))
+    cluster.commit(revision_history.roll_back_service(cluster.state, APP, None, cluster.now))
     cluster.settle()
 
-    cluster.commit(nodes.drain(cluster.state, "n1", cluster.now, None))
+    cluster.commit(nodes.build_node_drain(cluster.state, "n1", cluster.now, None))
     cluster.reconcile()
     assert len(cluster.ready()) == 3
     cluster.settle()
@@ -611,7 +611,7 @@ def test_a_revision_without_tasks_is_not_healthy_before_one_of_them_works() -> N
     assert rollout_state(cluster) is RolloutState.DONE
     assert outcomes(cluster) == {1: RevisionOutcome.HEALTHY, 2: RevisionOutcome.ROLLING}
 
-    cluster.commit(stacks.scale(cluster.state, APP, 1))
+    cluster.commit(stacks.build_scale(cluster.state, APP, 1))
     cluster.settle()
     assert outcomes(cluster) == {1: RevisionOutcome.HEALTHY, 2: RevisionOutcome.HEALTHY}
 
@@ -624,7 +624,7 @@ def test_later_tasks_of_a_revision_get_the_image_that_its_first_one_fetched() ->
     cluster.publish(first, Phase.RUNNING, Health.HEALTHY, image_digest="sha256:aa")
     cluster.reconcile()
 
-    cluster.commit(stacks.scale(cluster.state, APP, 2))
+    cluster.commit(stacks.build_scale(cluster.state, APP, 2))
     cluster.settle()
     second = next(task for task in cluster.running() if task.id != first.id)
     assert second.image_digest == "sha256:aa"
@@ -632,7 +632,7 @@ def test_later_tasks_of_a_revision_get_the_image_that_its_first_one_fetched() ->
     cluster.deploy(a_stack(a_service(template=a_template("2"), replicas=2)))
     cluster.settle()
     assert {task.image_digest for task in cluster.running()} == {""}, "each revision looks for itself"
-    cluster.commit(revision_history.rollback(cluster.state, APP, None, cluster.now))
+    cluster.commit(revision_history.roll_back_service(cluster.state, APP, None, cluster.now))
     cluster.settle()
     assert {task.image_digest for task in cluster.running()} == {"sha256:aa"}
 
@@ -652,7 +652,7 @@ def test_the_history_is_bounded_and_keeps_the_last_healthy_revision() -> None:
 def test_rollouts_and_history_go_with_their_service() -> None:
     cluster = a_cluster(1, RolloutPolicy())
 
-    cluster.commit(stacks.remove(cluster.state, StackName("web")))
+    cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
     cluster.settle()
 
     assert cluster.state.rollouts == {}

@@ -7,16 +7,23 @@ import pytest
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.revisions import RolloutState
-from swarmlet.model.service.rollout import Canary, FailureAction, Order, RolloutPolicy, UpdatePolicy
-from swarmlet.model.spec import DependencyCondition, MaxUnavailable, Mode, RestartCondition, RestartPolicy, StackSpec
-from swarmlet.workloads.controllers.changes.steps import pack
+from swarmlet.model.service.rollout import Canary, FailureAction, RolloutPolicy, UpdateOrder, UpdatePolicy
+from swarmlet.model.spec import (
+    DependencyCondition,
+    MaxUnavailable,
+    RestartCondition,
+    RestartPolicy,
+    ServiceMode,
+    StackSpec,
+)
+from swarmlet.workloads.controllers.changes.steps import pack_steps
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.services import eviction, revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 
 CANARY = RolloutPolicy(canary=Canary(steps=(25,), hold_s=None))
-STOP_FIRST = RolloutPolicy(update=UpdatePolicy(order=Order.STOP_FIRST, parallelism=1))
+STOP_FIRST = RolloutPolicy(update=UpdatePolicy(order=UpdateOrder.STOP_FIRST, parallelism=1))
 BLUE_GREEN = RolloutPolicy(blue_green=True, update=UpdatePolicy(failure_action=FailureAction.PAUSE))
 PAUSING = RolloutPolicy(update=UpdatePolicy(failure_action=FailureAction.PAUSE, parallelism=1))
 MIGRATION = ServiceId("web.migrate")
@@ -43,7 +50,7 @@ def lose(cluster: FakeCluster, node: str) -> None:
 
 
 def drain(cluster: FakeCluster, node: str) -> None:
-    assert cluster.commit(nodes.drain(cluster.state, node, cluster.now, None))
+    assert cluster.commit(nodes.build_node_drain(cluster.state, node, cluster.now, None))
 
 
 def node_of(cluster: FakeCluster, image: str) -> NodeId:
@@ -62,7 +69,7 @@ def test_a_canary_keeps_its_share_when_a_node_goes(goes: object, whose: str) -> 
     cluster.settle()
 
     assert serving(cluster) == {"web:1": 6, "web:2": 2}
-    cluster.commit(revision_history.resume(cluster.state, APP, cluster.now))
+    cluster.commit(revision_history.resume_rollout(cluster.state, APP, cluster.now))
     cluster.settle()
     assert serving(cluster) == {"web:2": 8}
 
@@ -74,7 +81,7 @@ def test_a_node_that_refuses_marked_tasks_of_two_revisions_is_no_lack_of_room() 
     cluster.set_liveness("n1", Liveness.SUSPECT)
     marked = [next(task for task in cluster.running() if task.template.image == each) for each in ("web:1", "web:2")]
     steps = [eviction.request_eviction(cluster.state.tasks[task.id], "test", NodeId("n1")) for task in marked]
-    assert cluster.commit(pack(steps, "mark")[0])
+    assert cluster.commit(pack_steps(steps, "mark")[0])
 
     outcome = cluster.reconcile()
 
@@ -160,12 +167,12 @@ def test_a_global_blue_green_service_gets_no_new_task_on_a_node_whose_drain_cann
     big, agent = a_service("db", template=a_template(memory_mib=8000)), ServiceId("web.agent")
     cluster = FakeCluster.of("n2")
     cluster.add_node("n1", memory_mib=16000)
-    cluster.deploy(a_stack(big, a_service("agent", mode=Mode.GLOBAL, rollout=BLUE_GREEN)))
+    cluster.deploy(a_stack(big, a_service("agent", mode=ServiceMode.GLOBAL, rollout=BLUE_GREEN)))
     cluster.settle()
     drain(cluster, "n1")
     cluster.settle()
 
-    new = a_service("agent", mode=Mode.GLOBAL, rollout=BLUE_GREEN, template=a_template("2"))
+    new = a_service("agent", mode=ServiceMode.GLOBAL, rollout=BLUE_GREEN, template=a_template("2"))
     cluster.deploy(a_stack(big, new))
     cluster.settle()
     assert [task.node for task in cluster.running(agent) if task.template.image == "web:2"] == ["n2"]
@@ -182,7 +189,7 @@ def test_stop_first_starts_nothing_beside_a_task_whose_slot_is_above_the_wanted_
         if lowest.slot > 2:
             break
         cluster.publish(lowest, Phase.BACKOFF)
-        cluster.commit(stacks.scale(cluster.state, APP, len(cluster.running()) - 1))
+        cluster.commit(stacks.build_scale(cluster.state, APP, len(cluster.running()) - 1))
         cluster.reconcile()
     left = len(cluster.running())
     assert any(task.slot > left for task in cluster.running())

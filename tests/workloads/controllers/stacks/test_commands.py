@@ -4,9 +4,9 @@ import pytest
 
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel
-from swarmlet.model.releases.versions import ADDED, LEVEL, Added, Instead
+from swarmlet.model.releases.versions import SUPPORTED_LEVEL, VERSIONED_FEATURES, DowngradeAction, VersionedFeature
 from swarmlet.model.service.container import FileMount
-from swarmlet.model.spec import DependencyCondition, ExposedPort, Mode, PublishedPort, StackSpec
+from swarmlet.model.spec import DependencyCondition, ExposedPort, PublishedPort, ServiceMode, StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.workloads.admission import AdmissionRefusal, Refused
@@ -33,13 +33,13 @@ def deployed(*specs: StackSpec) -> FakeCluster:
 
 def refusal(state: ClusterState, spec: StackSpec) -> AdmissionRefusal:
     with pytest.raises(Refused) as caught:
-        stacks.deploy(state, spec, START)
+        stacks.build_deploy(state, spec, START)
     (found,) = caught.value.refusals
     return found
 
 
 def test_the_first_deploy_writes_the_stack_and_its_services() -> None:
-    transaction = stacks.deploy(ClusterState(), a_stack(a_service("app"), a_service("db")), START)
+    transaction = stacks.build_deploy(ClusterState(), a_stack(a_service("app"), a_service("db")), START)
 
     assert put_keys(transaction) == ["services/web.app", "services/web.db", "stacks/web"]
     assert all(compare.revision == 0 for compare in transaction.compares)
@@ -48,13 +48,13 @@ def test_the_first_deploy_writes_the_stack_and_its_services() -> None:
 def test_a_deploy_with_nothing_changed_has_no_operations() -> None:
     cluster = deployed(a_stack(a_service()))
 
-    assert stacks.deploy(cluster.state, a_stack(a_service()), START + 1).operations == ()
+    assert stacks.build_deploy(cluster.state, a_stack(a_service()), START + 1).operations == ()
 
 
 def test_a_redeploy_writes_only_what_differs_and_deletes_what_is_gone() -> None:
     cluster = deployed(a_stack(a_service("app"), a_service("db"), a_service("old")))
 
-    transaction = stacks.deploy(cluster.state, a_stack(a_service("app", replicas=2), a_service("db")), START + 1)
+    transaction = stacks.build_deploy(cluster.state, a_stack(a_service("app", replicas=2), a_service("db")), START + 1)
 
     assert put_keys(transaction) == ["services/web.app", "stacks/web"]
     assert deleted_keys(transaction) == ["services/web.old"]
@@ -62,8 +62,8 @@ def test_a_redeploy_writes_only_what_differs_and_deletes_what_is_gone() -> None:
 
 def test_of_two_deploys_at_once_one_is_refused() -> None:
     cluster = deployed(a_stack(a_service()))
-    one = stacks.deploy(cluster.state, a_stack(a_service(replicas=2)), START)
-    other = stacks.deploy(cluster.state, a_stack(a_service(), a_service("db")), START)
+    one = stacks.build_deploy(cluster.state, a_stack(a_service(replicas=2)), START)
+    other = stacks.build_deploy(cluster.state, a_stack(a_service(), a_service("db")), START)
 
     assert cluster.commit(one)
     assert not cluster.commit(other)
@@ -125,33 +125,33 @@ def test_dependencies_must_exist_and_must_not_run_in_circles() -> None:
 def test_removal_deletes_the_stack_and_its_services_only() -> None:
     cluster = deployed(a_stack(a_service("app"), a_service("db")), a_stack(a_service(), name="shop"))
 
-    transaction = stacks.remove(cluster.state, StackName("web"))
+    transaction = stacks.build_stack_removal(cluster.state, StackName("web"))
 
     assert deleted_keys(transaction) == ["services/web.app", "services/web.db", "stacks/web"]
     with refused("unknown-stack", match="there is no stack 'blog'; there is shop, web"):
-        stacks.remove(cluster.state, StackName("blog"))
+        stacks.build_stack_removal(cluster.state, StackName("blog"))
 
 
 def test_scaling_changes_replicas_but_not_the_revision() -> None:
     cluster = deployed(a_stack(a_service()))
     before = cluster.state.services[APP].value
 
-    assert cluster.commit(stacks.scale(cluster.state, APP, 5))
+    assert cluster.commit(stacks.build_scale(cluster.state, APP, 5))
 
     after = cluster.state.services[APP].value
     assert (after.spec.replicas, after.revision) == (5, before.revision)
-    assert stacks.scale(cluster.state, APP, 5).operations == ()
+    assert stacks.build_scale(cluster.state, APP, 5).operations == ()
 
 
 def test_scaling_a_service_with_large_configs_writes_two_kilobytes_at_most() -> None:
     files = tuple(FileMount(target=f"/{name}", content_base64=name * (128 * 1024 * 4 // 3)) for name in "ab")
     cluster = FakeCluster.of("n1", "n2")
     spec = a_stack(a_service(template=a_template().model_copy(update={"files": files})))
-    cluster.commit(stacks.deploy(cluster.state, spec, START, salt="random"))
+    cluster.commit(stacks.build_deploy(cluster.state, spec, START, salt="random"))
     cluster.settle()
     before = cluster.logged_bytes
 
-    cluster.commit(stacks.scale(cluster.state, APP, 5))
+    cluster.commit(stacks.build_scale(cluster.state, APP, 5))
     cluster.settle()
 
     assert len(cluster.ready()) == 5
@@ -159,49 +159,55 @@ def test_scaling_a_service_with_large_configs_writes_two_kilobytes_at_most() -> 
 
 
 def test_scaling_what_can_not_be_scaled_is_refused() -> None:
-    cluster = deployed(a_stack(a_service("app"), a_service("agent", mode=Mode.GLOBAL)))
+    cluster = deployed(a_stack(a_service("app"), a_service("agent", mode=ServiceMode.GLOBAL)))
 
     with refused("unknown-service"):
-        stacks.scale(cluster.state, ServiceId("web.nothing"), 1)
+        stacks.build_scale(cluster.state, ServiceId("web.nothing"), 1)
     with refused("global-not-scalable"):
-        stacks.scale(cluster.state, ServiceId("web.agent"), 1)
+        stacks.build_scale(cluster.state, ServiceId("web.agent"), 1)
     with refused("replicas-out-of-range"):
-        stacks.scale(cluster.state, APP, 10_001)
+        stacks.build_scale(cluster.state, APP, 10_001)
 
 
 def test_a_revision_tells_nothing_of_its_secrets_and_the_same_file_is_still_the_same() -> None:
     spec = a_stack(a_service("app", depends_on={"init": DependencyCondition.COMPLETED}), a_service("init"))
     clusters = FakeCluster(), FakeCluster()
     for salt, cluster in zip(("1f", "2e"), clusters, strict=True):
-        assert cluster.commit(stacks.deploy(cluster.state, spec, START, salt=salt))
+        assert cluster.commit(stacks.build_deploy(cluster.state, spec, START, salt=salt))
 
     one, other = (cluster.state.services[APP].value for cluster in clusters)
 
     assert one.revision != other.revision != a_template().revision()
-    assert stacks.deploy(clusters[0].state, spec, START, salt="3d").operations == ()
+    assert stacks.build_deploy(clusters[0].state, spec, START, salt="3d").operations == ()
     assert set(one.spec.template.bound_to.values()).isdisjoint(other.spec.template.bound_to.values())
 
 
 def test_the_same_file_changes_nothing_while_older_nodes_keep_a_part_of_it_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(ADDED, "TaskTemplate.exposed_ports", Added(LEVEL + 1, "expose", instead=Instead.DEFAULT))
+    monkeypatch.setitem(
+        VERSIONED_FEATURES,
+        "TaskTemplate.exposed_ports",
+        VersionedFeature(SUPPORTED_LEVEL + 1, "expose", instead=DowngradeAction.DEFAULT),
+    )
     spec = a_stack(a_service(template=a_template().model_copy(update={"exposed_ports": (ExposedPort(target=80),)})))
     cluster = FakeCluster()
-    assert cluster.commit(stacks.deploy(cluster.state, spec, START, salt="1f"))
+    assert cluster.commit(stacks.build_deploy(cluster.state, spec, START, salt="1f"))
 
     assert not cluster.state.services[APP].value.spec.template.exposed_ports
-    assert stacks.deploy(cluster.state, spec, START, salt="2e").operations == ()
+    assert stacks.build_deploy(cluster.state, spec, START, salt="2e").operations == ()
 
 
 def test_a_field_above_the_feature_level_is_refused_until_the_level_rises(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(ADDED, "TaskTemplate.exposed_ports", Added(LEVEL + 1, "expose"))
+    monkeypatch.setitem(
+        VERSIONED_FEATURES, "TaskTemplate.exposed_ports", VersionedFeature(SUPPORTED_LEVEL + 1, "expose")
+    )
     spec = a_stack(a_service(template=a_template().model_copy(update={"exposed_ports": (ExposedPort(target=80),)})))
     cluster = FakeCluster()
     with pytest.raises(Refused, match="expose can't be used before all nodes are upgraded"):
-        stacks.deploy(cluster.state, spec, START)
+        stacks.build_deploy(cluster.state, spec, START)
 
-    cluster.commit(Transaction((), (put(FEATURE_LEVEL, FeatureLevel(level=LEVEL + 1)),)))
+    cluster.commit(Transaction((), (put(FEATURE_LEVEL, FeatureLevel(level=SUPPORTED_LEVEL + 1)),)))
 
-    assert cluster.commit(stacks.deploy(cluster.state, spec, START))
+    assert cluster.commit(stacks.build_deploy(cluster.state, spec, START))
     assert cluster.state.services[APP].value.spec.template.exposed_ports
 
 
@@ -209,7 +215,9 @@ def test_a_version_that_comes_back_is_the_revision_that_it_was() -> None:
     cluster = FakeCluster.of("n1")
     revisions = []
     for version, salt in ("1", "a"), ("2", "b"), ("1", "c"):
-        cluster.commit(stacks.deploy(cluster.state, a_stack(a_service(template=a_template(version))), START, salt=salt))
+        cluster.commit(
+            stacks.build_deploy(cluster.state, a_stack(a_service(template=a_template(version))), START, salt=salt)
+        )
         cluster.settle()
         revisions.append(cluster.state.services[APP].value.revision)
 
@@ -224,10 +232,10 @@ def test_a_restart_is_a_new_revision_also_of_who_restarts_with_it_and_a_deploy_k
     cluster = deployed(stack)
     before = {id_: each.value.revision for id_, each in cluster.state.services.items()}
 
-    cluster.commit(stacks.restart(cluster.state, APP, "1f"))
+    cluster.commit(stacks.build_restart(cluster.state, APP, "1f"))
 
     after = {id_: each.value.revision for id_, each in cluster.state.services.items()}
     assert {id_ for id_ in after if after[id_] != before[id_]} == {"web.app", "web.cache"}
-    assert stacks.deploy(cluster.state, stack, START + 2).operations == ()
-    cluster.commit(stacks.restart(cluster.state, APP, "2e"))
+    assert stacks.build_deploy(cluster.state, stack, START + 2).operations == ()
+    cluster.commit(stacks.build_restart(cluster.state, APP, "2e"))
     assert cluster.state.services[APP].value.revision != after[APP]

@@ -9,13 +9,13 @@ from swarmlet.model.service.container import FileMount
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
 from swarmlet.model.spec import HealthCheck, PublishedPort, ServiceSpec, TaskTemplate, TcpProbe
 from swarmlet.model.state import Versioned
-from swarmlet.workloads.controllers.stacks.differences import (
+from swarmlet.workloads.controllers.stacks.diff import (
     HIDDEN,
     TEXT_CHARS_MAX,
-    Action,
+    ChangeAction,
     ServiceChange,
-    declared,
-    service_changes,
+    declared_fields,
+    diff_services,
 )
 from tests.workloads.controllers.controllers_builders import APP
 
@@ -30,7 +30,7 @@ def the_change(before: Versioned[Service] | None, after: Versioned[Service] | No
     def mapping(each: Versioned[Service] | None) -> dict:  # type: ignore[type-arg]
         return {APP: each} if each else {}
 
-    (change,) = service_changes(mapping(before), mapping(after))
+    (change,) = diff_services(mapping(before), mapping(after))
     return change
 
 
@@ -43,15 +43,15 @@ def a_file(content: bytes, secret: bool) -> FileMount:
 
 
 def test_services_are_added_removed_and_left_alone() -> None:
-    assert the_change(None, a_service()).action is Action.ADD
-    assert the_change(a_service(), None).action is Action.REMOVE
-    assert the_change(a_service(), a_service()).action is Action.UNCHANGED
+    assert the_change(None, a_service()).action is ChangeAction.ADD
+    assert the_change(a_service(), None).action is ChangeAction.REMOVE
+    assert the_change(a_service(), a_service()).action is ChangeAction.UNCHANGED
 
 
 def test_a_change_of_number_replaces_no_task() -> None:
     change = the_change(a_service(1), a_service(3))
 
-    assert (change.action, change.replaces_tasks) == (Action.CHANGE, False)
+    assert (change.action, change.replaces_tasks) == (ChangeAction.CHANGE, False)
     assert [(each.key, each.before, each.after) for each in change.fields] == [("deploy.replicas", "1", "3")]
 
 
@@ -126,7 +126,7 @@ def test_an_ingress_is_told_by_its_places_and_without_its_users_passwords() -> N
     assert fields(answering(users={"ann": "$2y$one"}), answering(users={"ann": "$2y$two"})) == [
         (f"{place}.users.ann", HIDDEN, f"{HIDDEN}, another")
     ]
-    assert "$2y$" not in str(declared(answering(users={"ann": "$2y$one"}).value.spec))
+    assert "$2y$" not in str(declared_fields(answering(users={"ann": "$2y$one"}).value.spec))
 
 
 def test_a_long_value_is_cut() -> None:

@@ -4,14 +4,14 @@ import pytest
 from msgspec.structs import replace
 
 from swarmlet.model.ids import ServiceId, StackName
-from swarmlet.model.objects import Desired
+from swarmlet.model.objects import DesiredTaskState
 from swarmlet.model.observed import Liveness
 from swarmlet.model.service.placement import Constraint, Placement
-from swarmlet.model.service.rollout import Canary, Order, RolloutPolicy, UpdatePolicy
-from swarmlet.model.spec import DependencyCondition, Mode, RestartCondition, RestartPolicy, StackSpec
+from swarmlet.model.service.rollout import Canary, RolloutPolicy, UpdateOrder, UpdatePolicy
+from swarmlet.model.spec import DependencyCondition, RestartCondition, RestartPolicy, ServiceMode, StackSpec
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from swarmlet.workloads.controllers.stacks import dry_run
-from swarmlet.workloads.controllers.stacks.dry_run import PASSES_MAX, DryRun, simulate
+from swarmlet.workloads.controllers.stacks.dry_run import PASSES_MAX, DryRun, simulate_deploy
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 from tests.workloads.controllers.job_builders import a_job
 
@@ -19,10 +19,10 @@ from tests.workloads.controllers.job_builders import a_job
 def a_foresight(cluster: FakeCluster, spec: StackSpec) -> DryRun:
     state = cluster.state
     watched = {
-        *stacks.services_of(state, StackName(spec.name)),
+        *stacks.services_of_stack(state, StackName(spec.name)),
         *(ServiceId(f"{spec.name}.{n}") for n in spec.services),
     }
-    return simulate(state, cluster.observed, stacks.deploy(state, spec, cluster.now), watched, cluster.now)
+    return simulate_deploy(state, cluster.observed, stacks.build_deploy(state, spec, cluster.now), watched, cluster.now)
 
 
 def test_a_new_stack_is_foreseen_as_it_is_then_placed() -> None:
@@ -30,7 +30,7 @@ def test_a_new_stack_is_foreseen_as_it_is_then_placed() -> None:
     spec = a_stack(
         a_service("db", 2),
         a_service("app", 5, depends_on={"db": DependencyCondition.HEALTHY}),
-        a_service("each", mode=Mode.GLOBAL),
+        a_service("each", mode=ServiceMode.GLOBAL),
     )
 
     played = a_foresight(cluster, spec)
@@ -40,13 +40,13 @@ def test_a_new_stack_is_foreseen_as_it_is_then_placed() -> None:
     assert played.settled
     for name in spec.services:
         service = ServiceId(f"web.{name}")
-        foreseen = {(task.slot, task.node) for task in played.staying.values() if task.service == service}
+        foreseen = {(task.slot, task.node) for task in played.surviving_tasks.values() if task.service == service}
         assert foreseen == {(task.slot, task.node) for task in cluster.running(service)}
 
 
 def test_a_changed_constraint_is_foreseen_to_move_tasks_whose_template_stays() -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
-    spec = a_service(replicas=3, rollout=RolloutPolicy(update=UpdatePolicy(order=Order.STOP_FIRST)))
+    spec = a_service(replicas=3, rollout=RolloutPolicy(update=UpdatePolicy(order=UpdateOrder.STOP_FIRST)))
     cluster.deploy(a_stack(spec))
     cluster.settle()
     here = Placement(constraints=(Constraint(attribute="node.hostname", value="n1"),))
@@ -54,7 +54,7 @@ def test_a_changed_constraint_is_foreseen_to_move_tasks_whose_template_stays() -
     played = a_foresight(cluster, a_stack(spec.model_copy(update={"placement": here})))
 
     assert played.settled
-    assert [task.node for task in played.staying.values()] == ["n1"] * 2
+    assert [task.node for task in played.surviving_tasks.values()] == ["n1"] * 2
     assert {task.stop_reason for task in played.stopped.values()} == {
         f"{name}: node.hostname==n1 is not so: it is {name}" for name in ("n2", "n3")
     }
@@ -78,7 +78,9 @@ def test_a_state_that_is_watched_does_not_change_with_its_copy() -> None:
     cluster.settle()
     state = cluster.state
 
-    played = simulate(state, cluster.observed, stacks.remove(state, StackName("web")), [APP], cluster.now)
+    played = simulate_deploy(
+        state, cluster.observed, stacks.build_stack_removal(state, StackName("web")), [APP], cluster.now
+    )
 
     assert APP in state.services and APP not in played.after.services
     assert state == cluster.state
@@ -95,7 +97,7 @@ def test_a_rollout_is_foreseen_to_its_end() -> None:
     assert played.settled
     assert played.stopped.keys() == old
     assert {task.stop_reason for task in played.stopped.values()} == {"replaced by a new revision"}
-    assert len(played.staying) == 6
+    assert len(played.surviving_tasks) == 6
 
 
 def test_what_cant_be_placed_is_told_with_every_nodes_reason() -> None:
@@ -104,7 +106,7 @@ def test_what_cant_be_placed_is_told_with_every_nodes_reason() -> None:
     played = a_foresight(cluster, a_stack(a_service(replicas=3, template=a_template(memory_mib=800))))
 
     assert not played.settled
-    assert len(played.staying) == 2
+    assert len(played.surviving_tasks) == 2
     problem = played.problems[APP]
     assert "1 of 3 tasks" in problem.message
     assert problem.per_node == {name: "needs 800 MiB of memory, 224 MiB free" for name in ("n1", "n2")}
@@ -118,7 +120,7 @@ def test_an_update_without_room_is_foreseen_to_be_taken_back() -> None:
     played = a_foresight(cluster, a_stack(a_service(replicas=2, template=a_template("2", memory_mib=9_000))))
 
     problem = played.problems[APP]
-    assert not played.settled and not played.staying and not played.stopped
+    assert not played.settled and not played.surviving_tasks and not played.stopped
     assert "no room" in problem.message and "then it would be rolled back: back to revision 1" in problem.message
     assert problem.per_node.keys() == {"n1", "n2"}
     assert played.after.services[APP].value.spec.template.image == "web:2", "told is the deploy, not what undoes it"
@@ -149,7 +151,7 @@ def test_init_services_are_foreseen_to_end_well() -> None:
 
     played = a_foresight(FakeCluster.of("n1"), a_stack(init, app))
 
-    assert played.settled and len(played.staying) == 3
+    assert played.settled and len(played.surviving_tasks) == 3
 
 
 def test_nothing_is_foreseen_where_nothing_changes() -> None:
@@ -178,7 +180,7 @@ def test_nodes_that_do_not_live_get_nothing() -> None:
 
     played = a_foresight(cluster, a_stack(a_service(replicas=4)))
 
-    assert {task.node for task in played.staying.values()} == {"n1"}
+    assert {task.node for task in played.surviving_tasks.values()} == {"n1"}
 
 
 def test_a_scale_down_is_foreseen_with_the_tasks_that_go() -> None:
@@ -190,7 +192,7 @@ def test_a_scale_down_is_foreseen_with_the_tasks_that_go() -> None:
     cluster.deploy(a_stack(a_service(replicas=3)))
     cluster.settle()
 
-    assert played.stopped.keys() == {task.id for task in cluster.tasks() if task.desired is Desired.STOP}
+    assert played.stopped.keys() == {task.id for task in cluster.tasks() if task.desired is DesiredTaskState.STOP}
 
 
 def test_a_play_is_bounded() -> None:
@@ -226,5 +228,5 @@ def test_a_job_is_foreseen_to_its_end() -> None:
     played = a_foresight(cluster, a_job(completions=4, parallelism=2))
 
     assert played.settled and played.problems == {}
-    assert sorted(task.slot for task in played.staying.values()) == [1, 2, 3, 4]
-    assert a_foresight(cluster, a_job(schedule="@daily")).staying == {}
+    assert sorted(task.slot for task in played.surviving_tasks.values()) == [1, 2, 3, 4]
+    assert a_foresight(cluster, a_job(schedule="@daily")).surviving_tasks == {}

@@ -6,9 +6,9 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.controllers.voters import (
-    choose,
-    release,
-    warnings,
+    pin_voters,
+    unpin_voters,
+    voter_count_warnings,
 )
 from tests.workloads.controllers.controllers_builders import FakeCluster, refused
 
@@ -18,7 +18,7 @@ def a_cluster(*names: str) -> FakeCluster:
 
 
 def chosen(cluster: FakeCluster, *names: str, voters: tuple[str, ...] = ("n1", "n2", "n3")) -> Transaction:
-    return choose(cluster.state, cluster.observed, frozenset(map(NodeId, voters)), names)
+    return pin_voters(cluster.state, cluster.observed, frozenset(map(NodeId, voters)), names)
 
 
 def test_a_list_is_kept_in_the_store_until_it_is_released() -> None:
@@ -28,13 +28,13 @@ def test_a_list_is_kept_in_the_store_until_it_is_released() -> None:
     stored = cluster.state.voter_list
     assert stored is not None and stored.value.nodes == ("n1", "n3", "n4")
 
-    assert cluster.commit(release(cluster.state))
+    assert cluster.commit(unpin_voters(cluster.state))
     assert cluster.state.voter_list is None
 
 
 def test_what_is_so_already_is_not_written() -> None:
     cluster = a_cluster()
-    assert release(cluster.state).operations == ()
+    assert unpin_voters(cluster.state).operations == ()
 
     assert cluster.commit(chosen(cluster, "n1", "n2"))
     assert chosen(cluster, "n2", "n1", "n1").operations == ()
@@ -98,5 +98,5 @@ def test_no_voters_and_too_many_are_refused() -> None:
     ("count", "said"), [(1, "one voter alone"), (2, "no more failures than 1"), (4, "no more failures than 3")]
 )
 def test_few_and_even_numbers_are_warned_of(count: int, said: str) -> None:
-    assert said in warnings(count)[0]
-    assert warnings(count + 1 if count % 2 == 0 else 3) == []
+    assert said in voter_count_warnings(count)[0]
+    assert voter_count_warnings(count + 1 if count % 2 == 0 else 3) == []

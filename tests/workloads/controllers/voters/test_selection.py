@@ -7,14 +7,14 @@ from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
-from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, Remove
+from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, RemoveMember
 from swarmlet.workloads.controllers.voters import (
     ConsensusStatus,
     GossipView,
     VoterSettings,
-    next_change,
-    next_change_s,
-    voters_wanted,
+    next_membership_change,
+    next_membership_check_s,
+    target_voter_count,
 )
 from tests.tiers import scaled
 
@@ -61,7 +61,7 @@ def scene(
 
 def change(voters: str, learners: str = "", listed: str | None = None, **more: object) -> MembershipChange | None:
     consensus, members = scene(voters, learners, **more)  # type: ignore[arg-type]
-    return next_change(consensus, members, NOW, None if listed is None else ids(listed))
+    return next_membership_change(consensus, members, NOW, None if listed is None else ids(listed))
 
 
 # Roles
@@ -93,7 +93,7 @@ def test_a_dead_stranger_is_left_alone() -> None:
 
 
 def test_a_learner_that_left_for_good_is_removed() -> None:
-    assert change("abc", learners="de", left="d", gone_for_s=30) == Remove(NodeId("d"))
+    assert change("abc", learners="de", left="d", gone_for_s=30) == RemoveMember(NodeId("d"))
     assert change("abc", learners="de", left="d", gone_for_s=29) is None
     assert change("abc", learners="de", dead="d", gone_for_s=3600) is None
 
@@ -120,7 +120,7 @@ def test_a_learner_that_left_for_good_is_removed() -> None:
 def test_the_wanted_number_grows_with_the_living_and_shrinks_late(
     live: int, lasting: int, staying: int, voters: int, wanted: int
 ) -> None:
-    assert voters_wanted(live, lasting, staying, voters) == wanted
+    assert target_voter_count(live, lasting, staying, voters) == wanted
 
 
 def test_two_nodes_keep_one_voter() -> None:
@@ -190,9 +190,9 @@ def test_a_voter_that_has_just_died_or_is_only_suspected_may_return() -> None:
 def test_how_long_is_a_setting() -> None:
     consensus, members = scene("abc", learners="d", dead="c", gone_for_s=60)
 
-    assert next_change(consensus, members, NOW, settings=VoterSettings(dead_after_s=61)) is None
-    assert next_change_s(consensus, members, NOW, VoterSettings(dead_after_s=61)) == 1.0
-    assert next_change_s(consensus, members, NOW) is None
+    assert next_membership_change(consensus, members, NOW, settings=VoterSettings(dead_after_s=61)) is None
+    assert next_membership_check_s(consensus, members, NOW, VoterSettings(dead_after_s=61)) == 1.0
+    assert next_membership_check_s(consensus, members, NOW) is None
 
 
 def test_a_voter_that_left_is_replaced_and_removed_once_it_is_not_expected_back() -> None:
@@ -208,7 +208,7 @@ def test_nothing_is_tried_without_a_quorum() -> None:
 def test_one_change_at_a_time() -> None:
     consensus = ConsensusStatus(NodeId("a"), ids("a"), frozenset(), 0, {}, change_in_flight=True)
 
-    assert next_change(consensus, GossipView({NodeId("b"): Liveness.ALIVE}), NOW) is None
+    assert next_membership_change(consensus, GossipView({NodeId("b"): Liveness.ALIVE}), NOW) is None
 
 
 # Zones
@@ -294,7 +294,7 @@ def test_no_change_breaks_a_quorum_and_changes_come_to_an_end(
     live = {node for node, each in members.of.items() if each is Liveness.ALIVE}
 
     for _ in range(40):
-        found = next_change(consensus, members, NOW, listed)
+        found = next_membership_change(consensus, members, NOW, listed)
         if found is None:
             break
         before, consensus = consensus, carried_out(consensus, found)
@@ -312,7 +312,7 @@ def carried_out(consensus: ConsensusStatus, found: MembershipChange) -> Consensu
     match found:
         case AddLearners(nodes):
             return replace(consensus, learners=consensus.learners | nodes)
-        case Remove(node):
+        case RemoveMember(node):
             return replace(consensus, learners=consensus.learners - {node})
         case ChangeVoters(voters, removed):
             learners = (consensus.learners | consensus.voters) - voters - removed

@@ -13,8 +13,8 @@ from urllib.parse import urlencode
 
 from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX
 from swarmlet.node.runtime.interface import RuntimeUnavailable
-from swarmlet.node.runtime.podman.engine import CALL_TIMEOUT_S, Engine
-from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, refusal
+from swarmlet.node.runtime.podman.engine import CALL_TIMEOUT_S, PodmanEngine
+from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, error_from_response
 from swarmlet.node.runtime.podman.streams import API_PATH
 
 HEAD_BYTES_MAX = 64 << 10
@@ -24,7 +24,7 @@ FRAME_HEADER_BYTES = 8
 class EngineConnection:
     """A dedicated connection to Podman for one streaming request."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: PodmanEngine) -> None:
         self._engine, self._loop = engine, asyncio.get_running_loop()
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self._buffer = bytearray()
@@ -45,12 +45,15 @@ class EngineConnection:
         await self._hijack(f"/containers/{container}/attach", params)
 
     async def begin_upload(self, container: str, directory: str) -> None:
-        """Wait until Podman is ready to extract an archive. Then `write` it in HTTP chunks and await `answer`."""
+        """Wait until Podman is ready to extract an archive.
+
+        Then `write` it in HTTP chunks and await `read_response`.
+        """
         self._container = container
         params = {"path": directory, "noOverwriteDirNonDir": "true"}
         headers = {"Transfer-Encoding": "chunked", "Expect": "100-continue"}
         await self._send("PUT", f"/containers/{container}/archive", params, headers)
-        await self.answer()
+        await self.read_response()
 
     async def _send(
         self, method: str, path: str, params: Mapping[str, str], headers: Mapping[str, str], body: bytes = b""
@@ -66,8 +69,8 @@ class EngineConnection:
         except OSError as error:
             raise RuntimeUnavailable(RUNTIME_NAME, str(error) or "it takes no request") from None
 
-    async def answer(self, timeout_s: float | None = CALL_TIMEOUT_S) -> None:
-        """Read the head of the next response. Raises the same errors as `Engine`."""
+    async def read_response(self, timeout_s: float | None = CALL_TIMEOUT_S) -> None:
+        """Read the head of the next response. Raises the same errors as `PodmanEngine`."""
         try:
             async with asyncio.timeout(timeout_s):
                 while (end := self._buffer.find(b"\r\n\r\n")) < 0:
@@ -77,7 +80,7 @@ class EngineConnection:
                 headers = {name.lower(): value for name, _, value in (line.partition(": ") for line in lines)}
                 if (status := int(first.split()[1])) >= 400:
                     await self._fill(min(int(headers.get("content-length", 0)), HEAD_BYTES_MAX))
-                    raise refusal(status, bytes(self._buffer), self._container)
+                    raise error_from_response(status, bytes(self._buffer), self._container)
         except TimeoutError:
             raise RuntimeUnavailable(RUNTIME_NAME, f"no answer within {timeout_s} s to {self._path}") from None
 
@@ -85,7 +88,7 @@ class EngineConnection:
         content = b"" if body is None else json.dumps(body).encode()
         headers = {"Connection": "Upgrade", "Upgrade": "tcp", "Content-Length": str(len(content))}
         await self._send("POST", path, params, headers, content)
-        await self.answer()
+        await self.read_response()
 
     async def write(self, data: bytes) -> None:
         """Send data, ignoring a closed connection; the engine's response gives the reason."""
@@ -96,7 +99,7 @@ class EngineConnection:
         """Close the sending direction."""
         self._socket.shutdown(socket.SHUT_WR)
 
-    async def output(self, tty: bool) -> AsyncIterator[tuple[int, bytes]]:
+    async def read_output(self, tty: bool) -> AsyncIterator[tuple[int, bytes]]:
         """Yield the program's output as (file descriptor, data). The stream is framed only without a TTY."""
         while await self._fill(1 if tty else FRAME_HEADER_BYTES):
             if tty:

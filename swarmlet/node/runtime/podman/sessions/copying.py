@@ -12,21 +12,23 @@ import posixpath
 import tarfile
 from contextlib import closing
 
-from swarmlet._util.channel import Channel, alongside
-from swarmlet.errors import shown
-from swarmlet.node.exec.archive import END_MARKER, ArchiveReader, BadArchive, TarEntry
+from swarmlet._util.channel import Channel, run_with_background
+from swarmlet.errors import quote_for_message
+from swarmlet.node.exec.archive import END_MARKER, BadArchive, TarEntry, TarStreamReader
 from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX, FrameType, SessionFailed, SessionFrame
 from swarmlet.node.exec.requests import DownloadRequest, UploadRequest
 from swarmlet.node.runtime.interface import ContainerId, NoSuchContainer
-from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.sessions.connection import EngineConnection
 
 UPLOADED_TYPES = (tarfile.REGTYPE, tarfile.DIRTYPE, tarfile.SYMTYPE)
-STALLED_S = 30.0
+STALL_TIMEOUT_S = 30.0
 """Abort a copy that stalls this long, since the engine keeps the container mounted for it."""
 
 
-async def download(engine: Engine, container: ContainerId, request: DownloadRequest, channel: Channel) -> None:
+async def download_from_container(
+    engine: PodmanEngine, container: ContainerId, request: DownloadRequest, channel: Channel
+) -> None:
     """Stream a container's file or directory to the client as a tar archive."""
     path = posixpath.normpath(request.path)
     if path.lstrip("/").partition("/")[0] in ("", "dev", "proc", "sys"):
@@ -35,21 +37,23 @@ async def download(engine: Engine, container: ContainerId, request: DownloadRequ
         async with engine.streams.archive(container, path) as reader:
             await channel.accept()
             while True:
-                async with asyncio.timeout(STALLED_S):
+                async with asyncio.timeout(STALL_TIMEOUT_S):
                     if not (data := await reader.read(PAYLOAD_BYTES_MAX)):
                         return
                     await channel.send(FrameType.OUTPUT.frame(data))
     except NoSuchContainer:
-        raise SessionFailed(f"the task has no file or directory {shown(path)}") from None
+        raise SessionFailed(f"the task has no file or directory {quote_for_message(path)}") from None
 
 
-async def upload(engine: Engine, container: ContainerId, request: UploadRequest, channel: Channel) -> None:
+async def upload_to_container(
+    engine: PodmanEngine, container: ContainerId, request: UploadRequest, channel: Channel
+) -> None:
     """Validate the client's tar archive and extract it into a running container."""
     path = posixpath.normpath(request.path)
     is_inside = not request.contents_only and (request.path.endswith("/") or await engine.is_directory(container, path))
     directory, name = (path, "") if is_inside else posixpath.split(path)
     if not await engine.is_directory(container, directory):
-        raise SessionFailed(f"the task has no directory {shown(directory)}: make it first")
+        raise SessionFailed(f"the task has no directory {quote_for_message(directory)}: make it first")
     if request.contents_only and await engine.is_directory(container, path):
         directory, name = path, "."
     with closing(EngineConnection(engine)) as connection:
@@ -59,16 +63,18 @@ async def upload(engine: Engine, container: ContainerId, request: UploadRequest,
         if run is None or run != await _running_since(engine, container):
             raise SessionFailed("the task has just ended, and nothing was copied: try again when it runs")
         await channel.accept()
-        reader = ArchiveReader(request.size_bytes_max)
-        await alongside(connection.answer(timeout_s=None), _send_checked(channel, reader, name, connection))
+        reader = TarStreamReader(request.size_bytes_max)
+        await run_with_background(
+            connection.read_response(timeout_s=None), _send_checked(channel, reader, name, connection)
+        )
         reader.finish()
 
 
-async def _send_checked(channel: Channel, reader: ArchiveReader, name: str, connection: EngineConnection) -> None:
+async def _send_checked(channel: Channel, reader: TarStreamReader, name: str, connection: EngineConnection) -> None:
     """Forward the archive with rewritten headers. `name` renames its root, unless empty."""
     padding = b""
     while True:
-        async with asyncio.timeout(STALLED_S):
+        async with asyncio.timeout(STALL_TIMEOUT_S):
             kind, data = SessionFrame.parse(await channel.receive())
             if kind is not FrameType.INPUT:
                 reader.finish()
@@ -81,7 +87,9 @@ async def _send_checked(channel: Channel, reader: ArchiveReader, name: str, conn
                 elif part.type not in UPLOADED_TYPES or (
                     name == "." and not part.path and part.type != tarfile.DIRTYPE
                 ):
-                    raise BadArchive(f"{shown('/'.join((reader.root, *part.path)))} has a type that is not copied")
+                    raise BadArchive(
+                        f"{quote_for_message('/'.join((reader.root, *part.path)))} has a type that is not copied"
+                    )
                 elif part.path or name != ".":  # an existing directory keeps its owner and mode
                     parts += padding, part.header(name or reader.root)
                     padding = part.padding
@@ -101,7 +109,7 @@ def _preamble() -> bytes:
     return info.tobuf(tarfile.PAX_FORMAT)[: -tarfile.BLOCKSIZE]
 
 
-async def _running_since(engine: Engine, container: ContainerId) -> float | None:
+async def _running_since(engine: PodmanEngine, container: ContainerId) -> float | None:
     state = (await engine.inspect_container(container)).state
     return state.started_at if state.status == "running" else None
 

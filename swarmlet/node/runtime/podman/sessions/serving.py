@@ -7,43 +7,45 @@ from contextlib import aclosing
 from pathlib import Path
 
 from swarmlet._util.channel import Channel
+from swarmlet.node.exec.authorized import AuthorizedSessionRequest
 from swarmlet.node.exec.frames import SessionFailed
-from swarmlet.node.exec.orders import SessionOrder
-from swarmlet.node.exec.requests import IMAGE_WITHIN_S
+from swarmlet.node.exec.requests import DEBUG_PULL_TIMEOUT_S
 from swarmlet.node.runtime.interface import ContainerId, Runtime
-from swarmlet.node.runtime.podman.docker_names import network_of
-from swarmlet.node.runtime.podman.engine import Engine
-from swarmlet.node.runtime.podman.execs import Execs
-from swarmlet.node.runtime.podman.ledger import Observation
-from swarmlet.node.runtime.podman.observer import Observer
-from swarmlet.node.runtime.podman.sessions.copying import download, upload
-from swarmlet.node.runtime.podman.sessions.leftovers import SessionLeftovers
-from swarmlet.node.runtime.podman.sessions.programs import SessionPrograms
+from swarmlet.node.runtime.podman.docker_dns import container_network_namespace
+from swarmlet.node.runtime.podman.engine import PodmanEngine
+from swarmlet.node.runtime.podman.execs import ExecRunner
+from swarmlet.node.runtime.podman.observer import ContainerObserver
+from swarmlet.node.runtime.podman.sessions.cleanup import SessionCleaner
+from swarmlet.node.runtime.podman.sessions.copying import download_from_container, upload_to_container
+from swarmlet.node.runtime.podman.sessions.interactive import InteractiveSessions
+from swarmlet.node.runtime.podman.state_cache import ContainerObservation
 
 
 class PodmanSessions:
     """Handler for exec, attach, debug and copy sessions with Podman containers."""
 
-    def __init__(self, runtime: Runtime, engine: Engine, observer: Observer, execs: Execs, folder: Path) -> None:
+    def __init__(
+        self, runtime: Runtime, engine: PodmanEngine, observer: ContainerObserver, execs: ExecRunner, folder: Path
+    ) -> None:
         self._runtime, self._engine, self._observer = runtime, engine, observer
-        self.leftovers = SessionLeftovers(engine, execs, folder)
-        self._programs = SessionPrograms(engine, self.leftovers)
+        self.cleaner = SessionCleaner(engine, execs, folder)
+        self._programs = InteractiveSessions(engine, self.cleaner)
         self._thread = ThreadPoolExecutor(1, "port-forward")
         """A dedicated thread, because it enters containers' network namespaces."""
 
-    async def serve(self, container: ContainerId, order: SessionOrder, channel: Channel) -> int:
+    async def serve(self, container: ContainerId, order: AuthorizedSessionRequest, channel: Channel) -> int:
         """Run a session and return its exit code. Raises `SessionFailed`, `ContainerRuntimeError`, `TimeoutError`."""
         if order.download:
-            await download(self._engine, container, order.download, channel)
+            await download_from_container(self._engine, container, order.download, channel)
             return 0
         if order.debug:
             template = order.debug.template
-            async with asyncio.timeout(IMAGE_WITHIN_S):
+            async with asyncio.timeout(DEBUG_PULL_TIMEOUT_S):
                 if template.signed_by:
                     await self._runtime.ensure_signed_image(template.image, template.signed_by)
                 else:
                     await self._runtime.ensure_image(template.image)
-        if (seen := self._observer.ledger.last(container)) is None or not seen.running:
+        if (seen := self._observer.ledger.last_observation(container)) is None or not seen.running:
             raise SessionFailed(f"task {order.task} does not run now: see 'swarmlet diagnose {order.task}'")
         if order.execute:
             return await self._programs.execute(container, order.execute, channel)
@@ -53,21 +55,21 @@ class PodmanSessions:
         if order.debug:
             return await self._programs.debug(container, order.debug, channel)
         assert order.upload, "a port is forwarded without the engine"
-        await upload(self._engine, container, order.upload, channel)
+        await upload_to_container(self._engine, container, order.upload, channel)
         return 0
 
-    async def socket_inside(self, container: ContainerId, family: socket.AddressFamily) -> socket.socket:
+    async def open_socket_in_container(self, container: ContainerId, family: socket.AddressFamily) -> socket.socket:
         """Create a TCP socket in a container's network namespace. Needs root; raises `OSError`."""
-        if (seen := self._observer.ledger.last(container)) is None:
+        if (seen := self._observer.ledger.last_observation(container)) is None:
             raise FileNotFoundError
         return await asyncio.get_running_loop().run_in_executor(self._thread, _socket_inside, seen, family)
 
     async def close(self) -> None:
         """Release the worker thread and finish pending cleanups."""
         self._thread.shutdown(wait=False, cancel_futures=True)
-        await self.leftovers.close()
+        await self.cleaner.close()
 
 
-def _socket_inside(seen: Observation, family: socket.AddressFamily) -> socket.socket:
-    with network_of(seen):
+def _socket_inside(seen: ContainerObservation, family: socket.AddressFamily) -> socket.socket:
+    with container_network_namespace(seen):
         return socket.socket(family)

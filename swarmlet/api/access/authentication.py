@@ -1,0 +1,183 @@
+"""Authentication of API requests.
+
+The first of these credentials that a request has is used; an invalid one is rejected without trying the next.
+
+1. A bearer token: the one in `api.token_file` (an admin), one issued by the cluster, or an OIDC ID token.
+2. A client certificate that the cluster issued and still lists. A CA signature alone is not enough, so a node's
+certificate grants no access.
+3. The Unix socket, for root and the agent's own user: an admin on a voter, a viewer on a worker.
+
+Loopback is not trusted: every local user and every host-network container can reach it. Only token digests are
+compared, so response times reveal nothing about a token.
+"""
+
+import hashlib
+import hmac
+import os
+import time
+from collections.abc import Awaitable, Callable, Mapping
+
+from aiohttp import web
+
+from swarmlet.api.access.callers import ApiCaller, check_browser_headers
+from swarmlet.api.access.limits import ConnectionLimiter, RateLimiter
+from swarmlet.api.access.tls import ApiTls
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.authorization import catch_up_with_leader
+from swarmlet.model.access import (
+    CREDENTIALS,
+    AccessGrant,
+    AccessRole,
+    Credential,
+    CredentialKind,
+    Permission,
+    Principal,
+)
+from swarmlet.model.token_formats import API_TOKEN_PREFIX
+
+FAILURE_RATE_FRACTION = 0.1
+"""The allowed rate of authentication failures per address, as a fraction of the request rate limit."""
+REPORTS_PER_S = 1.0
+"""The rate limit for audit records about one address's TLS handshakes."""
+ROOT_USER = 0
+ADMIN, VIEWER = (AccessGrant(role=AccessRole.ADMIN),), (AccessGrant(role=AccessRole.VIEWER),)
+TOKEN_FILE_PRINCIPAL = Principal("token-file", ADMIN)
+AUTHENTICATION_HINT = (
+    "send 'Authorization: Bearer …' (the CLI reads SWARMLET_TOKEN) with a token of 'swarmlet auth token', run "
+    "'swarmlet auth login' if the cluster has OIDC, or use the command as root on a voter's host, by its Unix socket"
+)
+NEEDS_TLS = "this API takes no plain HTTP from the network: write https://…, and revoke a token that was sent this way"
+
+TokenAuthenticator = Callable[[str], Awaitable[Principal | None]]
+"""An authenticator for another kind of token. It returns None for other kinds, or raises `Unauthenticated`."""
+
+
+class Unauthenticated(web.HTTPUnauthorized):
+    """An HTTP 401 response with a bearer challenge."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text=text, headers={"WWW-Authenticate": "Bearer"})
+
+
+def credential_digest(credential: bytes) -> str:
+    """Return the SHA-256 hex digest of a token or certificate."""
+    return hashlib.sha256(credential).hexdigest()
+
+
+class Authenticator:
+    """Authenticates and rate-limits API requests and TLS handshakes."""
+
+    def __init__(self, peer: AgentContext, token: str | None, tls: ApiTls, requests_per_s: float) -> None:
+        """Create the authenticator. `token` is the content of `api.token_file`."""
+        self.token_authenticators: list[TokenAuthenticator] = []
+        self._peer, self.tls, self.connections = peer, tls, ConnectionLimiter()
+        self._requests, self._failures = (
+            RateLimiter(requests_per_s),
+            RateLimiter(requests_per_s * FAILURE_RATE_FRACTION),
+        )
+        self._handshakes, self._reports = (
+            RateLimiter(requests_per_s * FAILURE_RATE_FRACTION),
+            RateLimiter(REPORTS_PER_S),
+        )
+        self._file_digest = credential_digest(token.encode()) if token else ""
+
+    async def authenticate(self, caller: ApiCaller, headers: Mapping[str, str]) -> Principal:
+        """Return the principal that made a request.
+
+        Raises `Unauthenticated`, `HTTPForbidden` or `HTTPTooManyRequests`.
+        """
+        try:
+            return await self._identify(caller, headers)
+        except Unauthenticated:
+            if self._failures.take(caller.worker or caller.source, time.monotonic()):
+                raise
+        raise web.HTTPTooManyRequests(
+            text=f"too many requests from {caller.source} had no valid credential: {AUTHENTICATION_HINT}"
+        )
+
+    def count(self, caller: ApiCaller, principal: Principal) -> None:
+        """Count a request against its principal's limits. Raises `HTTPTooManyRequests`."""
+        is_limited = (
+            caller.user is None
+            and principal is not TOKEN_FILE_PRINCIPAL
+            and not principal.has_permission(Permission.ADMINISTER)
+        )
+        is_first = self.connections.is_unauthenticated(caller.descriptor)
+        self.connections.assign_principal(caller.descriptor, principal.name, is_limited=is_limited)
+        if is_first:
+            self._handshakes.refund(caller.source)
+        if is_limited and not self._requests.take(principal.name, time.monotonic()):
+            raise web.HTTPTooManyRequests(text=f"{principal.name} asks more often than api.requests_per_s allows")
+
+    def allows_handshake(self, source: str) -> bool:
+        """Return True if the address is within its TLS handshake rate limit."""
+        has_room = self._handshakes.is_within_limit(source, time.monotonic())
+        if not has_room:
+            self._audit_handshake(source, "too many handshakes without a credential")
+        return has_room
+
+    def count_handshake(self, source: str, error: OSError | None = None) -> None:
+        """Count a TLS handshake against its address. It is refunded when the client authenticates."""
+        self._handshakes.take(source, time.monotonic())
+        if error is not None:
+            of_openssl = getattr(error, "verify_message", None) or getattr(error, "reason", None)
+            self._audit_handshake(source, of_openssl or "the client did not finish it")
+
+    def _audit_handshake(self, source: str, reason: str) -> None:
+        if self._reports.take(source, time.monotonic()):
+            self._peer.audit.record("", "TLS", "handshake", "denied", source, reason=reason)
+
+    async def _identify(self, caller: ApiCaller, headers: Mapping[str, str]) -> Principal:
+        if caller.is_remote_plaintext and not self.tls.allows_plain_http:
+            raise web.HTTPForbidden(text=NEEDS_TLS)
+        if caller.user is not None and caller.user not in (ROOT_USER, os.geteuid()):
+            raise web.HTTPForbidden(
+                text=f"this socket is for root and for the agent's own user, not for user {caller.user}"
+            )
+        check_browser_headers(caller, headers)
+        if (authorization := headers.get("Authorization")) is not None:
+            principal = await self._authenticate_token(caller, authorization)
+        elif caller.certificate is not None:
+            principal = await self._authenticate_issued(
+                caller, CredentialKind.CERTIFICATE, credential_digest(caller.certificate)
+            )
+        elif caller.user is not None:
+            principal = Principal(f"unix:{caller.user}", VIEWER if self._peer.is_worker() else ADMIN)
+        else:
+            raise Unauthenticated(f"this request needs a credential: {AUTHENTICATION_HINT}")
+        if principal.expires_at is not None and principal.expires_at <= time.time():
+            raise Unauthenticated(f"{principal.name} has expired: get a new credential")
+        return principal
+
+    async def _authenticate_token(self, caller: ApiCaller, authorization: str) -> Principal:
+        scheme, _, token = authorization.partition(" ")
+        if scheme.lower() == "bearer" and token.isascii():
+            digest = credential_digest(token.encode())
+            if hmac.compare_digest(digest, self._file_digest):
+                return TOKEN_FILE_PRINCIPAL
+            if token.startswith(API_TOKEN_PREFIX):
+                return await self._authenticate_issued(caller, CredentialKind.TOKEN, digest)
+            for bearer in self.token_authenticators:
+                if (principal := await bearer(token)) is not None:
+                    return principal
+        raise Unauthenticated(f"{self._peer.name} does not know this token: {AUTHENTICATION_HINT}")
+
+    async def _authenticate_issued(self, caller: ApiCaller, kind: CredentialKind, digest: str) -> Principal:
+        await self._peer.consensus.catch_up_after_restart()  # after a restart, the log's tail may hold a revocation
+        credential = self._find(digest)
+        if credential is None and self._failures.is_within_limit(caller.worker or caller.source, time.monotonic()):
+            await catch_up_with_leader(self._peer)
+            credential = self._find(digest)
+        if credential is None or credential.kind is not kind:
+            remedy = f"an admin makes one by 'swarmlet auth {kind}'"
+            raise Unauthenticated(f"this {kind} is expired, unknown or revoked: {remedy}")
+        return credential.principal
+
+    def _find(self, digest: str) -> Credential | None:
+        """Look up a credential by digest, ignoring one with unknown fields: a newer release may have restricted it."""
+        state = self._peer.consensus.replica.state
+        stored = next(iter(state.tables[CREDENTIALS].by["digest"].get(digest, {}).values()), None)
+        return None if stored is None or (state.unreadable and stored.key in state.unreadable) else stored.value
+
+
+AUTHENTICATOR = web.AppKey("gate", Authenticator)

@@ -1,0 +1,174 @@
+"""The API's interface to the agent that serves it, and the cluster snapshot from which responses are built."""
+
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable, Mapping
+from functools import cached_property
+
+from msgspec import Struct
+
+from swarmlet.api.schema.cluster import RaftRole
+from swarmlet.cluster.audit.gathering import AuditAggregator
+from swarmlet.cluster.audit.log import AuditLog
+from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.identity.ca_controller import CaController
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.log_positions import ReplicationProgressRpc
+from swarmlet.machines.doctor.cluster.survey import ClusterProber
+from swarmlet.model.evidence import EvidenceQuery, NodeEvidence
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.objects import Node, NodeStatus, Service, Task
+from swarmlet.model.observed import Liveness, ObservedState, ServiceProblem, TaskStatus
+from swarmlet.model.state import ClusterState
+from swarmlet.network.certificates.imports import CertificateImporter
+from swarmlet.network.ingress.route_metrics import RouteMetrics
+from swarmlet.network.links.selection import LinkReport
+from swarmlet.network.protocol.port_stats import PortStats
+from swarmlet.node.runtime.interface import LogLine
+from swarmlet.workloads.admission import DYNAMIC_PORT_RANGE, HTTP_PORTS, AdmissionContext
+from swarmlet.workloads.controllers import ReconcileInput
+from swarmlet.workloads.controllers.nodes.eligibility import Eligibility
+from swarmlet.workloads.controllers.nodes.feature_level import outdated_node_names
+from swarmlet.workloads.controllers.nodes.records import build_node_account
+from swarmlet.workloads.controllers.view.pods import services_pinned_by_data
+
+LogStreamer = Callable[[Task, int | None, bool], AsyncGenerator[LogLine, None]]
+"""Streams a task's log lines from whichever node runs it. Takes (task, tail, follow)."""
+
+
+class ClusterSnapshot(Struct, frozen=True, dict=True):
+    """A snapshot of the cluster as seen by this node: desired state, observed state and Raft roles."""
+
+    state: ClusterState
+    observed: ObservedState
+    roles: Mapping[NodeId, RaftRole]
+    leader: NodeId | None
+    now: float
+    http_ports: tuple[int, ...] = HTTP_PORTS
+    """The ports on which nodes serve ingress traffic."""
+
+    def is_member(self, node: NodeId) -> bool:
+        """Return True if the node is in the cluster state, or is reachable and has a role."""
+        is_reachable = self.observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT)
+        return node in self.state.nodes or (is_reachable and self.state.role_of(node) is not None)
+
+    @property
+    def voters(self) -> frozenset[NodeId]:
+        """The ids of the Raft voters, including the leader."""
+        return frozenset(node for node, role in self.roles.items() if role in (RaftRole.LEADER, RaftRole.VOTER))
+
+    @property
+    def situation(self) -> ReconcileInput:
+        """This snapshot in the form that the leader's controllers take as input."""
+        return ReconcileInput(self.state, self.observed, self.now, voters=self.voters)
+
+    def node_name(self, node: NodeId) -> str:
+        """Return a node's name, or its id if the name is unknown."""
+        if node in self.state.identities:
+            return self.state.identities[node].value.name
+        if (observed := self.observed.nodes.get(node)) is not None:
+            return observed.name
+        stored = self.state.nodes.get(node)
+        return stored.value.name if stored else node
+
+    def task_status(self, task: Task) -> TaskStatus | None:
+        """Return a task's observed status, if its node has reported one."""
+        return self.observed.status(task.node, task.id)
+
+    def service_problem(self, service: ServiceId) -> ServiceProblem:
+        """Return a service's problem as reported by the current leader. The message is empty if there is none."""
+        node = self.observed.nodes.get(self.leader) if self.leader else None
+        problem = node.problems.get(service) if node else None
+        return problem or ServiceProblem(service=service, message="")
+
+    def is_ready(self, task: Task) -> bool:
+        """Return True if the task is ready and its node is alive."""
+        status = self.task_status(task)
+        return status is not None and status.ready and self.observed.liveness(task.node) is Liveness.ALIVE
+
+    @cached_property
+    def eligibility(self) -> Eligibility:
+        """The placement eligibility of the nodes that are up."""
+        voters, now, level = self.voters, self.now, self.state.level
+        seen = self.observed.nodes
+        return Eligibility(
+            {node.id: build_node_account(node, seen.get(node.id), voters, now, level) for node in self.nodes_up()},
+            services_pinned_by_data(self.state),
+        )
+
+    def nodes_up(self) -> list[Node]:
+        """Return the nodes whose committed status is up."""
+        return [node.value for node in self.state.nodes.values() if node.value.status is NodeStatus.UP]
+
+    def eligible_nodes(self, service: Service, has_task: Container[NodeId] = ()) -> list[NodeId]:
+        """Return the nodes that should run a task of a global service or job. `has_task` lists those that do."""
+        takes, spec = self.eligibility.allows_service, service.spec
+        return [node.id for node in self.nodes_up() if takes(node, spec, has_task=node.id in has_task)]
+
+
+class AgentContext(Struct, frozen=True):
+    """The agent's subsystems and callbacks that API handlers use."""
+
+    cluster: str
+    name: str
+    consensus: Consensus
+    membership: Memberlist
+    log_positions: ReplicationProgressRpc
+    surveyor: ClusterProber
+    authority: CaController
+    logs: LogStreamer
+    evidence: Callable[[NodeId, EvidenceQuery], Awaitable[NodeEvidence]]
+    """Fetches a node's diagnostic data about its tasks and their crashes. Raises the node's error."""
+    retry: Callable[[Task], Awaitable[None]]
+    """Makes a task's node retry it now instead of after the backoff. Raises the node's error."""
+    traffic: Callable[[NodeId], Awaitable[list[PortStats]]]
+    """Fetches the ports that a node's data plane proxies. Raises the node's error."""
+    vault: Vault
+    certificate_imports: CertificateImporter
+    """Imports user-supplied certificates."""
+    problems: Callable[[], list[str]]
+    """Returns this agent's current problems, one line each."""
+    audit: AuditLog
+    audit_calls: AuditAggregator
+
+    served: Callable[[], Iterable[RouteMetrics]] = tuple
+    """Returns this node's ingress request metrics."""
+    links: Callable[[], Mapping[NodeId, LinkReport]] = dict
+    """Returns the state of the links from this node to the others."""
+    free_ports: range = DYNAMIC_PORT_RANGE
+    """The range from which published ports are assigned automatically."""
+    http_ports: tuple[int, ...] = HTTP_PORTS
+    """The ports on which nodes serve ingress traffic."""
+    is_worker: Callable[[], bool] = bool
+    """Returns True if this node may not write desired state itself."""
+
+    def admission_context(self) -> AdmissionContext:
+        """Return the node-dependent inputs for admission checks."""
+        observed = self.membership.observed()
+        absent = outdated_node_names(self.consensus.replica.state, observed)
+        return AdmissionContext.of(observed, self.free_ports, self.http_ports, absent)
+
+    @property
+    def node_id(self) -> NodeId:
+        """This node's id."""
+        return self.consensus.node_id
+
+    def take_snapshot(self) -> ClusterSnapshot:
+        """Return a snapshot of the cluster as this node sees it now."""
+        return ClusterSnapshot(
+            state=self.consensus.replica.state,
+            observed=self.membership.observed(),
+            roles=self.raft_roles(),
+            leader=self.consensus.leader_id,
+            now=time.time(),
+            http_ports=self.http_ports,
+        )
+
+    def raft_roles(self) -> dict[NodeId, RaftRole]:
+        """Return the Raft role of each member."""
+        membership = self.consensus.raft.membership
+        voters = membership.voters | membership.outgoing
+        roles = dict.fromkeys(membership.learners, RaftRole.LEARNER) | dict.fromkeys(voters, RaftRole.VOTER)
+        if (leader := self.consensus.leader_id) is not None:
+            roles[leader] = RaftRole.LEADER
+        return roles

@@ -1,0 +1,220 @@
+"""Logic shared by both clients: node addresses, credentials and failover.
+
+An address is HOST:PORT, http(s)://HOST:PORT or unix:///PATH.
+
+A request that certainly was not applied is retried at the next address. If the outcome is uncertain, only idempotent
+requests are retried. The others raise `OutcomeUnknown` with the command that shows their outcome (`shown_by`).
+"""
+
+import copy
+import os
+import re
+import socket
+import ssl
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from http import HTTPStatus
+from pathlib import Path
+from typing import NamedTuple, Self
+
+from pydantic import ValidationError
+
+from swarmlet.api.client.calls import ApiRequest
+from swarmlet.api.client.contexts import LOCAL, SavedContext, get_bearer_token, read_contexts, select_context
+from swarmlet.api.client.errors import ADDRESS_VARIABLE, ApiError, BrokenOff, NoPeer, OutcomeUnknown
+from swarmlet.api.client.tls import ClientTls, PinMismatch, TlsFiles, describe_tls_error
+from swarmlet.api.schema import Problem
+from swarmlet.errors import ActionFailed, SwarmletError
+from swarmlet.model.ids import API_PORT, PEER_PORT
+
+SYSTEM_SOCKET = "/var/lib/swarmlet/api.sock"
+USER_SOCKETS = ".local/share/swarmlet/*/api.sock"
+"""The default socket locations of non-root agents, one per node, relative to the home directory."""
+PORT_MAX = 65_535
+ADDRESS = re.compile(r"(?:https?://)?(\[[^\x00-\x20\x7f\[\]]+\]|[^\x00-\x20\x7f/:\[\]?#@]+)(?::([0-9]{1,5}))?/?")
+TOKEN_VARIABLE = "SWARMLET_TOKEN"
+ERROR_EXCERPT_CHARS_MAX = 200
+"""Characters shown of an error body that is not a problem document; it may be a whole web page."""
+FAILOVER_STATUSES = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.MISDIRECTED_REQUEST)
+
+
+class ApiAddress(NamedTuple):
+    """The parsed address of a node's API."""
+
+    text: str
+    """The address as the user wrote it."""
+    host: str = "localhost"
+    port: int = 80
+    socket_path: str | None = None
+
+    @classmethod
+    def parse(cls, text: str) -> "ApiAddress":
+        """Parse an address. Raises `NoPeer` if it is malformed."""
+        if text.startswith("unix:"):
+            path = text.removeprefix("unix:").removeprefix("//")
+            if path and "\0" not in path:
+                return cls(text, socket_path=path)
+        elif match := ADDRESS.fullmatch(text):
+            host, port = match[1], int(match[2] or API_PORT)
+            with suppress(UnicodeError):
+                host.encode("idna")
+                if 0 < port <= PORT_MAX:
+                    return cls(text, host.strip("[]"), port)
+        raise NoPeer([f"{text}: write HOST:PORT, https://HOST:PORT or unix:///PATH"])
+
+
+class BaseApiClient:
+    """The addresses and credential of an API client.
+
+    It holds no connection, so threads and tasks can share a client and it needs no closing.
+    """
+
+    def __init__(
+        self, addresses: str | Sequence[str], token: str | None = None, *, tls: TlsFiles | None = None
+    ) -> None:
+        """Create a client. Raises `NoPeer` for a malformed address and `ActionFailed` for a malformed token."""
+        self.addresses = tuple(map(ApiAddress.parse, [addresses] if isinstance(addresses, str) else addresses))
+        if token is not None and (not (token.isascii() and token.isprintable()) or " " in token):
+            remedy = "set it to the one word that 'swarmlet auth token' has printed"
+            raise ActionFailed("BadToken", f"{TOKEN_VARIABLE} holds what can be no token: {remedy}")
+        self._token: Callable[[], str | None] = lambda: token
+        self._tls = ClientTls(TlsFiles.from_environment() if tls is None else tls, token)
+        self._ruled_out: tuple[str, ...] = ()
+        """Locations already searched for an agent in vain, for error messages."""
+        self._is_linearizable = False
+
+    @classmethod
+    def from_environment(cls, context: str | None = None) -> Self:
+        """Create a client as the CLI does: from a context, environment variables or the local agent."""
+        if (name := select_context(context)) == LOCAL:
+            return cls(local_agent_addresses(), None, tls=TlsFiles())
+        if name is not None:
+            return cls.from_context(name, read_contexts().get_context(name))
+        given = tuple(part.strip() for part in os.environ.get(ADDRESS_VARIABLE, "").split(",") if part.strip())
+        addresses = given or local_agent_addresses()
+        client = cls(addresses, os.environ.get(TOKEN_VARIABLE))
+        if not given and not addresses[0].startswith("unix:"):
+            client._ruled_out = (_no_socket(),)
+        return client
+
+    @classmethod
+    def from_context(cls, name: str, context: SavedContext) -> Self:
+        """Create a client from a saved context."""
+        files = TlsFiles(context.ca_file, context.cert_file, context.key_file)
+        client = cls(context.addresses, context.token, tls=files)
+        client._token = lambda: get_bearer_token(name, context)  # a command may outlive an ID token
+        return client
+
+    @property
+    def latest(self) -> Self:
+        """A copy of the client with linearizable reads, which see all acknowledged writes and need a leader."""
+        client = copy.copy(self)
+        client._is_linearizable = True
+        return client
+
+    def _prepare_request(self, request: ApiRequest) -> ApiRequest:
+        """Add the credential and read consistency to a request. Blocks while a login is refreshed."""
+        headers = {"Accept": "application/json", **request.headers}
+        if token := self._token():
+            headers["Authorization"] = f"Bearer {token}"
+        if self._is_linearizable and request.method == "GET":
+            request = request._replace(query={"consistency": "linearizable", **request.query})
+        return request._replace(headers=headers)
+
+    def _uses_tls(self, address: ApiAddress) -> bool:
+        return address.socket_path is None and self._tls.should_use_tls(address.text, address.host)
+
+
+class FailoverAttempts:
+    """Failover state of one request. Each method returns to try the next node, or raises to give up."""
+
+    def __init__(self, request: ApiRequest, ruled_out: Sequence[str]) -> None:
+        self._shown_by = request.shown_by
+        self._failures = list(ruled_out)
+        self._unavailable: ApiError | None = None
+        self._was_distrusted = False
+        self._advice = ""
+
+    def record_no_response(self, address: ApiAddress, error: BaseException, was_connected: bool) -> None:
+        """Record that a node did not respond. Raises `OutcomeUnknown` if a retry is unsafe."""
+        advice = _port_advice(address)
+        if was_connected and self._shown_by is not None:
+            raise OutcomeUnknown(
+                address.text, _describe_error(error) + (advice and f" ({advice})"), self._shown_by
+            ) from error
+        self._failures.append(f"{address.text}: {_describe_error(error)}")
+        self._advice = self._advice or advice
+        self._was_distrusted |= isinstance(error, (ssl.SSLCertVerificationError, PinMismatch))
+
+    def record_error_response(self, address: str, status: int, reason: str, body: bytes) -> None:
+        """Record an error response, and raise unless another node may succeed."""
+        problem = _problem(address, status, reason, body.decode(errors="replace"))
+        if status not in FAILOVER_STATUSES:
+            raise ApiError(problem)
+        if self._shown_by is not None and status == HTTPStatus.SERVICE_UNAVAILABLE and not problem.nothing_done:
+            raise OutcomeUnknown(address, problem.detail, self._shown_by)
+        # Another node may know the leader, or be a voter.
+        self._unavailable = ApiError(problem)
+
+    def final_error(self) -> SwarmletError:
+        """Return the error to raise after every address has failed."""
+        return self._unavailable or NoPeer(self._failures, was_distrusted=self._was_distrusted, advice=self._advice)
+
+
+def interrupted_response_error(request: ApiRequest, address: str, error: Exception) -> SwarmletError:
+    """Return the error for a response that was interrupted."""
+    if request.shown_by is not None:
+        return OutcomeUnknown(address, "its answer broke off", request.shown_by)
+    return BrokenOff(address, _describe_error(error))
+
+
+def enable_tcp_keepalive(connection: socket.socket) -> None:
+    """Enable TCP keep-alive to detect a dead host within 30 seconds, even on an idle stream."""
+    if connection.family is not socket.AF_UNIX:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, value in ((socket.TCP_KEEPIDLE, 15), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3)):
+            connection.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def local_agent_addresses() -> tuple[str, ...]:
+    """Return the local agent's address: its Unix socket if accessible, else its TCP port.
+
+    Never both: the port would demand a token and hide the socket's more useful error. Raises `ActionFailed` if the user
+    has several agents.
+    """
+    if os.access(SYSTEM_SOCKET, os.W_OK):
+        return (f"unix://{SYSTEM_SOCKET}",)
+    own = sorted(map(str, Path(os.environ.get("HOME", "/")).glob(USER_SOCKETS)))
+    if len(own) > 1:
+        message = f"{len(own)} agents of yours have run on this host: say which one is meant, as in "
+        raise ActionFailed("SeveralAgents", f"{message}{ADDRESS_VARIABLE}=unix://{own[0]}")
+    return (f"unix://{own[0]}",) if own else (f"127.0.0.1:{API_PORT}",)
+
+
+def _port_advice(address: ApiAddress) -> str:
+    """Return a hint if the address uses the default peer port instead of the API port."""
+    if address.port != PEER_PORT:
+        return ""
+    meant = f"{address.text.rpartition(':')[0]}:{API_PORT}"
+    return f"{PEER_PORT} is the peers' port by default, not the API's: write {meant}, or the port of its api.listen"
+
+
+def _no_socket() -> str:
+    if os.geteuid() == 0:
+        return f"unix://{SYSTEM_SOCKET}: there is no such socket"
+    return f"unix://{SYSTEM_SOCKET} and ~/{USER_SOCKETS}: there is no socket that this user may use"
+
+
+def _problem(address: str, status: int, reason: str, text: str) -> Problem:
+    """Parse a problem document, or synthesize one from any other error body."""
+    try:
+        return Problem.model_validate_json(text)
+    except ValidationError:
+        excerpt = " ".join(text.split())[:ERROR_EXCERPT_CHARS_MAX] or reason
+        origin = f"status {status} from {address}, not in a peer's words"
+        detail = f"{excerpt} ({origin}: if it is none, set {ADDRESS_VARIABLE} to a peer's address)"
+        return Problem(title=reason, status=status, detail=detail)
+
+
+def _describe_error(error: BaseException) -> str:
+    return describe_tls_error(error) if isinstance(error, ssl.SSLError) else str(error) or type(error).__name__

@@ -1,0 +1,122 @@
+"""Routes for task crash reports, which are gathered from the nodes, and for snapshots of running tasks.
+
+Permission to read a stack's logs includes its crash reports. Commands and probe output may contain configured values,
+so they require the inspect permission.
+"""
+
+import asyncio
+import glob
+from collections.abc import Iterable
+
+from aiohttp import web
+
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.authorization import Permission, PermissionScope, check_permission, principal_of, requires_permission
+from swarmlet.api.problems import NotFound
+from swarmlet.api.queries import Flag, Query, ReadQuery, WholeNumber
+from swarmlet.api.requests import PEER, ApiRoutes, json_response, parse_query, read_cluster_snapshot
+from swarmlet.api.resources.tasks import task_from_path
+from swarmlet.api.schema.crashes import CrashReportsView, TaskSnapshotView
+from swarmlet.errors import SwarmletError
+from swarmlet.model.access import Principal
+from swarmlet.model.evidence import EvidenceQuery, TaskEvidence, TaskSnapshot, strip_terminal_escapes
+from swarmlet.model.ids import NodeId, TaskId
+from swarmlet.model.observed import Liveness
+from swarmlet.workloads.controllers.stacks.diff import HIDDEN
+
+DEFAULT_LIMIT, LIMIT_MAX = 50, 500
+CONCURRENT_NODES_MAX = 16
+
+routes = ApiRoutes()
+
+
+class CrashesQuery(Query):
+    """The query parameters that filter crash reports."""
+
+    stack: str | None = None
+    service: str | None = None
+    task: str | None = None
+    all: Flag = False
+    limit: WholeNumber = DEFAULT_LIMIT
+
+
+@routes.get("/v1/deaths", query=(ReadQuery, CrashesQuery), returns=CrashReportsView)
+@requires_permission(Permission.READ, PermissionScope.FILTERED, by_voter=True)
+async def list_deaths(request: web.Request) -> web.Response:
+    """List the crash reports of a `stack`, `service` or `task`, even a removed one. `all=1` includes normal exits."""
+    snapshot, principal, options = (
+        await read_cluster_snapshot(request),
+        principal_of(request),
+        parse_query(request, CrashesQuery),
+    )
+    evidence_query, limit = _build_evidence_query(options, principal), min(options.limit, LIMIT_MAX)
+    view, concurrency, older = (
+        CrashReportsView(items=[], missing=[]),
+        asyncio.Semaphore(CONCURRENT_NODES_MAX),
+        list[int](),
+    )
+
+    async def ask(node: NodeId) -> None:
+        name = snapshot.node_name(node)
+        if snapshot.observed.liveness(node) in (Liveness.DEAD, Liveness.LEFT):
+            view.missing.append(f"the records of {name}, which is down")
+            return
+        try:
+            async with concurrency:
+                evidence = await request.app[PEER].evidence(node, evidence_query)
+        except SwarmletError as error:
+            view.missing.append(f"the records of {name}: {strip_terminal_escapes(str(error))}")
+            return
+        if evidence.left_out:
+            view.missing.append(f"the records of {evidence.left_out} more tasks on {name}: name a service or a task")
+        for task in (entry for entry in evidence.tasks if principal.can_read(entry.service)):
+            view.items += [_view(task, death, name, principal) for death in task.deaths]
+        view.items.sort(key=lambda entry: -entry.record.at)
+        older.append(len(view.items[limit:]))
+        del view.items[limit:]
+
+    await asyncio.gather(*map(ask, _nodes(snapshot, evidence_query)))
+    if sum(older):
+        view.missing.append(f"{sum(older)} older records, beyond the limit of {limit}")
+    return json_response(CrashReportsView(items=view.items, missing=sorted(view.missing)), snapshot.state.revision)
+
+
+@routes.get("/v1/tasks/{task}/snapshot", query=ReadQuery, returns=TaskSnapshotView)
+@requires_permission(Permission.READ, PermissionScope.STACK, by_voter=True)
+async def get_snapshot(request: web.Request) -> web.Response:
+    """Return the data that a crash report would contain if the task crashed now."""
+    snapshot = await read_cluster_snapshot(request)
+    task = task_from_path(request, snapshot.state)
+    name = snapshot.node_name(task.node)
+    evidence = await request.app[PEER].evidence(task.node, EvidenceQuery(tasks=(task.id,), deaths_max=0))
+    if not evidence.tasks or (now := evidence.tasks[0].now) is None:
+        raise NotFound(f"{name} knows nothing of task {task.id} yet: ask again in a moment")
+    return json_response(_view(evidence.tasks[0], now, name, principal_of(request)), snapshot.state.revision)
+
+
+def _build_evidence_query(options: CrashesQuery, principal: Principal) -> EvidenceQuery:
+    task, service, stack = options.task, options.service, options.stack
+    if named := service or stack:
+        check_permission(principal, Permission.READ, named.partition(".")[0])
+        services = [glob.escape(named) + ("" if service else ".*")]
+    else:
+        services = [f"{pattern}.*" for grant in principal.grants for pattern in grant.stacks or ("*",)]
+    return EvidenceQuery(
+        tasks=(TaskId(task),) if task else (),
+        services=() if task else tuple(services),
+        with_present=False,
+        only_failures=not options.all,
+    )
+
+
+def _nodes(snapshot: ClusterSnapshot, wanted: EvidenceQuery) -> Iterable[NodeId]:
+    """Return the nodes to query: the task's node, or all nodes if the task is no longer known."""
+    nodes = [snapshot.state.tasks[task].value.node for task in wanted.tasks if task in snapshot.state.tasks]
+    return nodes or list(snapshot.state.nodes)
+
+
+def _view(task: TaskEvidence, record: TaskSnapshot, node: str, principal: Principal) -> TaskSnapshotView:
+    if not principal.has_permission(Permission.INSPECT, task.service.partition(".")[0]):
+        probes = tuple(probe.model_copy(update={"output": probe.output and HIDDEN}) for probe in record.probes)
+        record = record.model_copy(update={"command": (HIDDEN,), "probes": probes})
+    return TaskSnapshotView.from_sources(task, node=node, record=record)

@@ -1,0 +1,76 @@
+"""Validation of peers' gossip records. A record with an impossible value is treated as absent.
+
+A signature proves who wrote a record, not that it is true. Addresses and ports end up in other hosts' firewall rules
+and numbers in the leader's calculations, and a malicious node must not break either. The models can't check this
+themselves, since a released field is never narrowed.
+"""
+
+import math
+import re
+from collections.abc import Iterable
+from ipaddress import ip_network
+
+from swarmlet.model import observed as records
+from swarmlet.model.frozen import Frozen
+from swarmlet.model.ids import is_ip_address
+
+PORT_MAX = 65_535
+AMOUNT_MAX = 1 << 62
+CPUS_MAX = DEVICES_MAX = 1 << 32
+WALL_TIME_MAX = 1e11
+"""A Unix timestamp in the year 5138."""
+DIGEST = re.compile(r"([a-z0-9]+:[0-9a-f]+)?")
+
+
+def find_invalid_field(record: Frozen) -> str:
+    """Return the name of the record's first field with an impossible value, or "" if there is none."""
+    return next((name for name, is_plausible in _checks(record).items() if not is_plausible), "")
+
+
+def _checks(record: Frozen) -> dict[str, bool]:
+    match record:
+        case records.TaskStatus(address=address, endpoints=endpoints):
+            return {
+                "address": not address or is_ip_address(address),
+                "endpoints": all(_within((endpoint.port, endpoint.target_port), PORT_MAX) for endpoint in endpoints),
+                "changed_at": _within([record.changed_at], WALL_TIME_MAX),
+                "image_digest": bool(DIGEST.fullmatch(record.image_digest)),
+                "last_death": record.last_death is None or _is_plausible_crash(record.last_death),
+                "restarts": _within([record.restarts]),
+            }
+        case records.NodeFacts(link=link):
+            return {
+                "cpus": _within([record.cpus], CPUS_MAX),
+                "memory_bytes": _within([record.memory_bytes]),
+                "devices": _within(record.devices.values(), DEVICES_MAX),
+                "vips": all(map(is_ip_address, record.vips)),
+                "link": link is None or all(map(_is_network, link.unencrypted_networks)),
+            }
+        case records.HostPorts(agent=agent, others=others):
+            return {"agent": _within(agent, PORT_MAX), "others": _within(others, PORT_MAX)}
+        case records.CanaryCounts(requests=requests, errors=errors, slow=slow):
+            return {"requests": _within((requests, errors, slow))}
+        case records.NodeUsage(tasks=tasks, metrics=metrics):
+            return {
+                "tasks": all(map(_within, tasks.values())),
+                "metrics": all(math.isfinite(value) for series in metrics.values() for value in series.values()),
+            }
+    return {}
+
+
+def _is_plausible_crash(death: records.LastCrash) -> bool:
+    is_named = re.fullmatch(r"[a-z_]{1,32}", death.by) is not None
+    return is_named and _within((death.at, death.ran_s), WALL_TIME_MAX) and _within([death.memory_peak_bytes or 0])
+
+
+def _within(values: Iterable[float], highest: float = AMOUNT_MAX) -> bool:
+    """Return whether all values are between 0 and `highest`. NaN is not."""
+    return all(0 <= value <= highest for value in values)
+
+
+def _is_network(text: str) -> bool:
+    try:
+        ip_network(text)
+    except ValueError:
+        return False
+    return True

@@ -1,0 +1,126 @@
+"""Cluster bootstrap: writes the initial state for `swarmlet init` and `bootstrap = true`.
+
+The state contains the first node's identity, a data key, the root CA and the first join tokens. The Raft log is written
+last, in one transaction, so after an earlier crash the directory still counts as empty and bootstrap starts again.
+"""
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+from swarmlet._util.atomic_file import write_atomically
+from swarmlet.cluster.pki.authority import parse_node_certificate
+from swarmlet.cluster.pki.join_tokens import JoinTokenOptions, create_join_token
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.roots import build_new_root_ca, load_signing_ca
+from swarmlet.cluster.pki.trust_file import TrustBundle, load_trust_bundle, save_trust_bundle
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.raft.core.durable import HardState, Membership, RestoredState, Snapshot
+from swarmlet.cluster.raft.state_machine import ClusterStateReplica
+from swarmlet.cluster.raft.storage import NO_LINEAGE, DataDirectory, new_lineage
+from swarmlet.cluster.raft.storage.log_database import LogDatabase
+from swarmlet.cluster.store import Store
+from swarmlet.errors import ActionFailed, SwarmletError
+from swarmlet.model.authority import CertificateInUse
+from swarmlet.model.chunked_bytes import combine_chunks
+from swarmlet.model.identity import NodeIdentity, NodeRole
+from swarmlet.model.releases.features import FeatureLevel
+from swarmlet.model.releases.versions import SUPPORTED_LEVEL
+from swarmlet.model.transaction import Transaction, build_write, put
+
+FIRST_TERM = 1
+FIRST_TOKEN = JoinTokenOptions(NodeRole.VOTER, ttl_s=24 * 3_600, uses=2)
+"""Enough to complete a cluster of three voters."""
+JOIN_TOKEN_FILE = "join-token"  # nosec B105 # a file name
+
+
+class AlreadyMember(SwarmletError):
+    """The data directory already belongs to a cluster member."""
+
+    def __init__(self, data_dir: Path) -> None:
+        super().__init__(
+            f"this host belongs to a cluster already ({data_dir}): "
+            "`swarmlet cluster join-token create` prints the line that joins another host"
+        )
+
+
+class ClusterBootstrapper:
+    """Writes a new cluster's CA and tokens to an offline store, either empty or restored from a backup."""
+
+    def __init__(self, store: Store, index: int) -> None:
+        self._store, self._replica = store, ClusterStateReplica(store)
+        self.index = index
+        """Log index of the last change."""
+
+    def create_ca(self, directory: DataDirectory, name: str, now: float) -> None:
+        """Create the first voter's identity, the data key, the root CA and the node's trust file."""
+        key, state = NodeKey.load_or_create(directory.path), self._replica.state
+        vault = Vault(key)
+        identity = NodeIdentity(
+            node=directory.node_id, name=name, role=NodeRole.VOTER, keys=key.public, relay_key=key.public_relay
+        )
+        first = FeatureLevel(level=SUPPORTED_LEVEL), identity
+        self._apply(Transaction((), tuple(put(stored.key, stored) for stored in first)))
+        while change := vault.plan_missing_data_key(state) or vault.plan_key_maintenance(state):
+            self._apply(change)
+        self._apply(build_new_root_ca(state, vault, now))
+        certificate = load_signing_ca(state, vault).sign_node(identity, now)
+        parsed = parse_node_certificate(certificate)
+        self._apply(build_write(CertificateInUse(node=parsed.node, root=parsed.root, ends_at=parsed.ends_at), None))
+        save_trust_bundle(directory.path, TrustBundle(certificate=certificate).updated_from_state(state))
+
+    def create_token(self, terms: JoinTokenOptions, now: float) -> str:
+        """Store a new join token and return its text."""
+        text, stored = create_join_token(self._replica.state, terms, now)
+        self._apply(build_write(stored, None))
+        return text
+
+    def _apply(self, change: Transaction) -> None:
+        self.index += 1
+        result = self._store.apply(self.index, change)
+        assert result.succeeded, "nobody else writes"
+        self._replica.take(self._store.last_changes)
+
+
+def bootstrap_cluster(
+    data_dir: Path, cluster: str, name: str, tokens: Sequence[JoinTokenOptions], token_file: Path | None = None
+) -> list[str]:
+    """Create a cluster with this node as its only voter, and return one join token for each item of `tokens`.
+
+    Args:
+        token_file: Where to save the tokens too, with mode 0600.
+
+    Raises:
+        AlreadyMember: If the data directory is not blank.
+    """
+    with DataDirectory.open(data_dir, cluster, name) as directory, _blank_log(directory) as log:
+        store, now = Store(), time.time()
+        bootstrapper = ClusterBootstrapper(store, 0)
+        bootstrapper.create_ca(directory, name, now)
+        token_texts = [bootstrapper.create_token(terms, now) for terms in tokens]
+        if token_file is not None:
+            _save_tokens(token_file, token_texts)
+        alone = Membership(voters=frozenset({directory.node_id}))
+        snapshot = Snapshot(bootstrapper.index, FIRST_TERM, alone, combine_chunks(store.view().snapshot_chunks()))
+        log.initialize(RestoredState(HardState(FIRST_TERM, None), snapshot, ()), new_lineage())
+    return token_texts
+
+
+@contextmanager
+def _blank_log(directory: DataDirectory) -> Iterator[LogDatabase]:
+    """Open the log of a node that has never been a member. A member that has lost its log must not found a cluster."""
+    if directory.has_run or len(load_trust_bundle(directory.path).identities) > 1:
+        raise AlreadyMember(directory.path)
+    with closing(LogDatabase.open(directory.raft_log)) as log:
+        log.load()
+        if not log.is_empty() or log.lineage != NO_LINEAGE:
+            raise AlreadyMember(directory.path)
+        yield log
+
+
+def _save_tokens(file: Path, tokens: Sequence[str]) -> None:
+    try:
+        write_atomically(file, "".join(f"{token}\n" for token in tokens).encode())
+    except OSError as error:
+        raise ActionFailed("NotSaved", f"{file} can't be written: {error.strerror}") from error

@@ -1,0 +1,213 @@
+"""The CA controller on voters: it admits nodes, renews certificates and handles admin requests.
+
+The leader also replaces an exposed root and retires old ones (`cluster.pki.lifecycle`). Time is taken from the majority
+of voters, so one wrong clock can neither expire a token nor misdate a certificate.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+
+import structlog
+
+from swarmlet._util.waiting import sleep_until_next_interval
+from swarmlet.cluster.identity.trust_store import TrustStore
+from swarmlet.cluster.pki import joining
+from swarmlet.cluster.pki.authority import (
+    CERTIFICATE_LIFETIME_S,
+    CROSS_SIGNED_MAX,
+    parse_node_certificate,
+    verify_node_certificate,
+)
+from swarmlet.cluster.pki.join_tokens import JoinTokenOptions, create_join_token, find_join_token
+from swarmlet.cluster.pki.lifecycle import is_renewal_due, plan_ca_maintenance
+from swarmlet.cluster.pki.roots import (
+    CaOperationRefused,
+    build_new_root_ca,
+    list_root_cas,
+    load_signing_ca,
+    signing_root,
+)
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.voter_clocks import VoterClocks
+from swarmlet.errors import SwarmletError
+from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES, CertificateInUse, JoinToken
+from swarmlet.model.frozen import Frozen, decode
+from swarmlet.model.identity import PublicKeys
+from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import Liveness, ObservedState
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, build_write
+
+RENEW = "identity.renew"
+POLL_INTERVAL_S = 1.0
+ATTEMPTS_MAX = 20
+RETIREMENT_DELAY_MAX_S = 30.0
+"""How long live nodes can delay a root's retirement. A compromised node would otherwise delay it forever."""
+
+log = structlog.get_logger()
+
+
+class RenewalRequest(Frozen):
+    """A node's request to renew its certificate or record the current one.
+
+    The response is a new certificate, or empty if the current one is still good and has been recorded.
+    """
+
+    keys: PublicKeys
+    certificate: str
+
+
+class CaController:
+    """The controller for the cluster CA, node admission and join tokens."""
+
+    def __init__(self, consensus: Consensus, vault: Vault, trust: TrustStore, clocks: VoterClocks) -> None:
+        self._consensus, self._vault, self._trust, self._clocks = consensus, vault, trust, clocks
+        self._write_lock = asyncio.Lock()
+        self._failure = ""
+
+    @property
+    def _state(self) -> ClusterState:
+        return self._consensus.replica.state
+
+    async def run(self, observed: Callable[[], ObservedState]) -> None:
+        """Perform CA maintenance whenever this node is the leader, until cancelled."""
+        idle_at = time.monotonic()
+        while True:
+            await sleep_until_next_interval(POLL_INTERVAL_S)
+            try:
+                has_work = self._consensus.is_leader and plan_ca_maintenance(
+                    self._state, self._vault, (), self._clocks.now()
+                )
+                if not has_work or await self._step(
+                    observed(), is_patient=time.monotonic() < idle_at + RETIREMENT_DELAY_MAX_S
+                ):
+                    idle_at = time.monotonic()
+                self._failure = ""
+            except (SwarmletError, TimeoutError) as error:
+                self._failure = f"the certificate authority is not looked after: {error}"
+                log.info("authority_interrupted", problem=str(error))
+
+    def problems(self) -> list[str]:
+        """Return the last CA maintenance error, if any, for status output."""
+        return [self._failure] if self._failure else []
+
+    async def _step(self, observed: ObservedState, *, is_patient: bool) -> bool:
+        live = {node for node in observed.nodes if observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT)}
+        awaited = {node for node in live if is_patient and self._trust.current.role_of(node)}
+        return await self._submit_with_retry(lambda state, now: plan_ca_maintenance(state, self._vault, awaited, now))
+
+    # Admin requests. Each raises `CaOperationRefused` or the errors of `Consensus.submit`. Dry runs store nothing.
+
+    async def create_token(self, terms: JoinTokenOptions, *, dry_run: bool = False) -> tuple[str, JoinToken]:
+        """Create and store a join token, and return its text and stored object."""
+        await self._catch_up()
+        text, stored = create_join_token(self._state, terms, await self._now())
+        await self._submit_with_retry(
+            lambda _state, _now: build_write(stored, None, f"make join token {stored.id}"), dry_run=dry_run
+        )
+        return text, stored
+
+    async def revoke_token(self, id_: str) -> bool:
+        """Revoke a join token, and return whether it exists."""
+
+        def revoked(state: ClusterState, _now: float) -> Transaction | None:
+            token = state.tables[JOIN_TOKENS].objects.get(id_)
+            return token.build_update(f"revoke join token {id_}", is_revoked=True) if token else None
+
+        return await self._submit_with_retry(revoked)
+
+    async def rotate_root(self, overlap_s: float, *, dry_run: bool = False) -> None:
+        """Create a new root CA, keeping older roots trusted for `overlap_s`."""
+        await self._catch_up()
+        if len(list_root_cas(self._state)) >= (CROSS_SIGNED_MAX if overlap_s else CROSS_SIGNED_MAX + 1):
+            raise CaOperationRefused(
+                "too many roots overlap: wait until one has retired (`swarmlet cluster ca status`)"
+            )
+        await self._submit_with_retry(
+            lambda state, now: build_new_root_ca(state, self._vault, now, overlap_s), dry_run=dry_run
+        )
+
+    # Node requests
+
+    async def admit_node(self, request: joining.JoinRequest) -> str:
+        """Admit a joining node and return its certificate chain. Raises `JoinRefused` for a final refusal."""
+
+        def admitted(state: ClusterState, now: float) -> Transaction | None:
+            return (
+                None
+                if self._is_member(request, now)
+                else joining.build_join_transaction(state, self._vault, request, now)
+            )
+
+        if not self._is_member(request, self._clocks.now()):
+            if find_join_token(self._state, request.secret) is None:
+                # Validate outside the lock, so that unauthenticated clients cannot block other writes.
+                await self._catch_up()
+                admitted(self._state, self._clocks.now())
+            await self._submit_with_retry(admitted)
+        identity = self._trust.current.identities[request.node]
+        return load_signing_ca(self._state, self._vault).sign_node(identity, self._clocks.now())
+
+    async def on_renewal(self, sender: NodeId, body: bytes) -> bytes:
+        """Handle a `RenewalRequest` by issuing a new certificate or recording the current one."""
+        try:
+            request = decode(RenewalRequest, body)
+        except ValueError as error:
+            raise CaOperationRefused("the request for a certificate is malformed") from error
+        now, identity = self._clocks.now(), self._trust.current.identities.get(sender)
+        if identity is None or identity.is_removed or identity.keys != request.keys:
+            raise CaOperationRefused(f"the cluster knows no node {sender} with these keys")
+        root = signing_root(self._state)
+        if not request.certificate or is_renewal_due(
+            parse_node_certificate(request.certificate), self._trust.current, root.id, now
+        ):
+            return load_signing_ca(self._state, self._vault).sign_node(identity, now).encode()
+        certificate = verify_node_certificate(request.certificate, [root.certificate])
+        if certificate.node != sender:
+            raise CaOperationRefused("that is the certificate of another node")
+        in_use = CertificateInUse(node=sender, root=certificate.root, ends_at=certificate.ends_at)
+        before = self._state.tables[NODE_CERTIFICATES].objects.get(sender)
+        if before is not None and certificate.ends_at < before.value.ends_at <= now + CERTIFICATE_LIFETIME_S:
+            # The recorded expiry never decreases, or a node could flood the log by alternating two certificates.
+            return load_signing_ca(self._state, self._vault).sign_node(identity, now).encode()
+        if before is None or before.value != in_use:
+            await self._consensus.submit(build_write(in_use, before, f"node {identity.name} uses a new certificate"))
+        return b""
+
+    def _is_member(self, request: joining.JoinRequest, now: float) -> bool:
+        is_current = self._state.revision >= self._trust.bundle.revision
+        member = joining.find_rejoining_member(request, self._trust.current)
+        return is_current and member is not None and joining.has_valid_certificate(self._state, request.node, now)
+
+    # Writing
+
+    async def _submit_with_retry(
+        self, plan: Callable[[ClusterState, float], Transaction | None], *, dry_run: bool = False
+    ) -> bool:
+        """Plan and submit a transaction, retrying on conflict. Return whether there was anything to write."""
+        await self._catch_up()
+        now = await self._now()
+        async with self._write_lock:
+            for _ in range(ATTEMPTS_MAX):
+                if (change := plan(self._state, now)) is None:
+                    return False
+                if dry_run:
+                    return True
+                result = await self._consensus.submit(change)
+                self._trust.update_from_state(self._state)
+                if result.succeeded:
+                    return True
+        raise CaOperationRefused("other changes came between again and again: try again")
+
+    async def _catch_up(self) -> None:
+        await self._consensus.read_barrier()
+        self._trust.update_from_state(self._state)
+
+    async def _now(self) -> float:
+        try:
+            await self._clocks.compare()
+        except TimeoutError as error:
+            raise CaOperationRefused(f"{error}: try again") from error
+        return self._clocks.now()

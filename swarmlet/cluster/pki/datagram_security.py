@@ -1,0 +1,76 @@
+"""Limits, result types and replay protection for encrypted gossip datagrams (`gossip.pair_seal`)."""
+
+from enum import StrEnum
+
+from msgspec import Struct
+
+from swarmlet.model.ids import Address, NodeId
+
+NONCE_SIZE_BYTES = 12
+TAG_SIZE_BYTES = 16
+COUNTER_MAX = (1 << 32) - 1
+SESSION_S = 86_400.0
+"""Session lifetime. In milliseconds it fits easily in four bytes."""
+DATAGRAM_AGE_MAX_S = 10.0
+"""Maximum datagram age, which limits the replay of a recorded datagram that never arrived."""
+RESEND_PAYLOADS_MAX = 4
+"""Maximum payloads kept for resending to one address: a probe and the updates right after it."""
+RESEND_WINDOW_S = 1.0
+"""Payloads older than this are not resent, because the sender has stopped waiting for a response."""
+WINDOW_SIZE = 1024
+"""Maximum reordering distance, in datagrams."""
+WINDOW_MASK = (1 << WINDOW_SIZE) - 1
+
+
+class DropReason(StrEnum):
+    """The reason why an incoming gossip datagram was dropped."""
+
+    MALFORMED = "malformed"
+    """Too short, of an unknown kind, or with a body that is invalid for its kind."""
+    FOREIGN_VERSION = "foreign_version"
+    FOREIGN = "foreign"
+    """Authentication failed: it is from another cluster or corrupt."""
+    REPLAYED = "replayed"
+    UNPROVEN = "unproven"
+    """The sender has not yet passed a liveness challenge; one was sent."""
+    REMOVED = "removed"
+    THROTTLED = "throttled"
+
+
+class ReplayWindow:
+    """A sliding anti-replay window for one session, as in IPsec (RFC 4303, section 3.4.3).
+
+    A counter above the highest is accepted, one within `WINDOW_SIZE` below it is accepted once, and older ones are
+    rejected. The window starts full, so datagrams sent before it was created are rejected.
+    """
+
+    __slots__ = ("_highest", "_seen")
+
+    def __init__(self, highest: int) -> None:
+        self._highest = highest
+        self._seen = WINDOW_MASK
+        """Bit i is set if `highest - i` was accepted."""
+
+    def accept_if_new(self, counter: int) -> bool:
+        """Return whether a counter is new, and mark it as seen."""
+        ahead = counter - self._highest
+        if ahead > 0:
+            self._seen = ((self._seen << ahead) | 1) & WINDOW_MASK if ahead < WINDOW_SIZE else 1
+            self._highest = counter
+            return True
+        if -ahead >= WINDOW_SIZE or (self._seen >> -ahead) & 1:
+            return False
+        self._seen |= 1 << -ahead
+        return True
+
+
+class DatagramDecryptResult(Struct, frozen=True):
+    """The result of decrypting a datagram: a payload or a drop reason, plus encrypted replies to send."""
+
+    payload: bytes | None = None
+    refusal: DropReason | None = None
+    answers: tuple[bytes, ...] = ()
+    reply_address: Address | None = None
+    """Destination of the replies, if it is not the datagram's source."""
+    sender: NodeId | None = None
+    """The node that sent the payload."""

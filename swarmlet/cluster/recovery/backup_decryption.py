@@ -1,0 +1,124 @@
+"""Offline decryption of a backup's secrets, for verification and restore.
+
+The key file is either a recipient's age key or the `node.key` of a former voter.
+"""
+
+from collections import Counter
+from pathlib import Path
+from typing import NamedTuple
+
+from cryptography.exceptions import InvalidTag
+
+from swarmlet.cluster.pki.age import IDENTITY_PREFIX, unwrap_with_age_identity
+from swarmlet.cluster.pki.envelope import BadEnvelope
+from swarmlet.cluster.pki.node_key import NODE_KEY_FILE, NodeKey
+from swarmlet.cluster.pki.vault import SecretLost, Vault, get_backup_recipients, iter_encrypted_fields
+from swarmlet.cluster.recovery.backup_file import BackupHeader, BadBackup, read_backup
+from swarmlet.cluster.store import Store, UnreadableSnapshot
+from swarmlet.errors import ActionFailed
+from swarmlet.model.chunked_bytes import combine_chunks
+from swarmlet.model.kinds import KINDS
+from swarmlet.model.secrets import DATA_KEYS, SECRETS, STATE_KEYS, SecretValue, StateKey
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, build_write
+
+
+class BackupSummary(NamedTuple):
+    """A summary of a verified backup's contents."""
+
+    head: BackupHeader
+    stacks: int
+    values: int
+    """Number of secret and config values."""
+    private_keys: int
+    recipients: tuple[str, ...]
+
+
+def verify_backup(file: Path, key_file: Path | None) -> BackupSummary:
+    """Verify a backup and summarize it. With a key file, also test decryption of all encrypted data.
+
+    Raises `BadBackup` or an error from reading the key.
+    """
+    head, store = load_backup(file)
+    state = build_state_from_store(store)
+    encrypted_fields = list(iter_encrypted_fields(state))
+    if key_file is not None:
+        vault = load_vault_from_key_file(state, key_file)
+        encrypted_fields = [
+            entry
+            for entry in encrypted_fields
+            if not (_is_replaced(state, entry.stored.value) and vault.is_lost(state, entry.sealed))
+        ]
+        for entry in encrypted_fields:
+            try:
+                vault.open(state, entry.sealed)
+                if isinstance(entry.stored.value, SecretValue):
+                    vault.load_envelope(state, entry.stored.value).decrypt()
+            except (SecretLost, BadEnvelope, InvalidTag):
+                raise BadBackup(f"{key_file} does not open {entry.stored.key}") from None
+    are_values = Counter(isinstance(entry.stored.value, SecretValue) for entry in encrypted_fields)
+    return BackupSummary(head, len(state.stacks), are_values[True], are_values[False], get_backup_recipients(state))
+
+
+def _is_replaced(state: ClusterState, value: object) -> bool:
+    """Return whether a value may be undecryptable without invalidating the backup.
+
+    Values lost in a restore without secrets stay in their service's history.
+    """
+    if isinstance(value, StateKey):
+        return True
+    return isinstance(value, SecretValue) and state.tables[SECRETS].objects[value.secret].value.current != value.id
+
+
+def reencrypt_state_keys(state: ClusterState, head: BackupHeader, own: NodeKey) -> Transaction:
+    """Build a transaction that encrypts a backup's plaintext state keys for the restoring node."""
+    vault, change = Vault(own), Transaction((), (), reason="take over the state keys of a backup")
+    for id_, stored in state.tables[STATE_KEYS].objects.items():
+        if id_ in head.state_keys:
+            data_key, secret = vault.encrypt_with_new_data_key(bytes.fromhex(head.state_keys[id_]))
+            change = change.merge(build_write(data_key, None)).merge(stored.build_update(secret=secret))
+    return change
+
+
+def load_backup(file: Path) -> tuple[BackupHeader, Store]:
+    """Read a backup into a store, and return it with the header. Raises `BadBackup`."""
+    head, pieces = read_backup(file)
+    try:
+        store = Store.restore(combine_chunks(pieces))
+    except UnreadableSnapshot as error:
+        raise BadBackup(str(error)) from error
+    if store.revision != head.revision:
+        raise BadBackup(f"its head says revision {head.revision}, its state is of {store.revision}")
+    return head, store
+
+
+def build_state_from_store(store: Store) -> ClusterState:
+    """Build a typed cluster state from a store."""
+    entries = (entry for prefix in KINDS for entry in store.scan(prefix))
+    return ClusterState.from_entries(
+        ((entry.key, entry.value, entry.modified_revision) for entry in entries), store.revision
+    )
+
+
+def load_vault_from_key_file(state: ClusterState, key_file: Path) -> Vault:
+    """Create a vault from an age key file or a node key file.
+
+    Raises `BadBackup` if the key decrypts nothing, or an error from reading the key.
+    """
+    text = key_file.read_text(errors="replace")
+    if IDENTITY_PREFIX in text:
+        vault = Vault()
+        for id_, stored in state.tables[DATA_KEYS].objects.items():
+            if (key := unwrap_with_age_identity(text, stored.value.for_people)) is not None:
+                vault.learn(id_, key)
+    elif text.lstrip().startswith("age1"):
+        raise ActionFailed("PublicKey", f"{key_file} has a public key: give the file with the line {IDENTITY_PREFIX}…")
+    elif key_file.name == NODE_KEY_FILE:
+        vault = Vault(NodeKey.load_or_create(key_file.parent))
+    else:
+        raise ActionFailed("UnknownKey", f"{key_file} is neither an age key nor a file named {NODE_KEY_FILE}")
+    if {vault.is_lost(state, entry.sealed) for entry in iter_encrypted_fields(state)} == {True}:
+        recipients = ", ".join(get_backup_recipients(state)) or "none"
+        remedy = f"give a voter's {NODE_KEY_FILE} or a recipient's age key"
+        raise BadBackup(f"{key_file} opens nothing of what is sealed in it (its recipients: {recipients}); {remedy}")
+    return vault

@@ -1,0 +1,115 @@
+"""Change detection between reconcile passes, so that the cost of a pass is proportional to what changed.
+
+- Objects and records are immutable and only ever replaced, so changes are detected by object identity. Writers need not
+  report changes, and none is missed.
+- Committed state is compared only when its revision has advanced, and a node's record only when it was replaced.
+- Each consumer has its own `ChangeTracker`.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, TypeVar
+
+from msgspec import Struct, field
+
+from swarmlet.model.certificates import ACCOUNTS, CERTIFICATES, ORDERS
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.kinds import KINDS
+from swarmlet.model.objects import NODES, PORTS, SERVICES, STACKS
+from swarmlet.model.observed import ObservedNode, ObservedState
+from swarmlet.model.secrets import DATA_KEYS, RECIPIENTS, SECRET_VALUES, SECRETS
+from swarmlet.model.state import ClusterState, Versioned
+
+Key = TypeVar("Key")
+Value = TypeVar("Value")
+Objects = Mapping[str, Mapping[Any, Versioned[Any]]]
+"""Keyed by prefix, then by name."""
+
+IGNORED_PREFIXES = (STACKS, PORTS, DATA_KEYS, RECIPIENTS, SECRETS, SECRET_VALUES, CERTIFICATES, ORDERS, ACCOUNTS)
+"""Kinds that no reconcile pass depends on. The effects of stacks and port claims show up in the services."""
+
+
+class StateChanges(Struct, frozen=True):
+    """The services and nodes that changed since the previous reconcile pass."""
+
+    services: frozenset[ServiceId]
+    """Services that were added, removed or changed, including their owned objects and task statuses."""
+    nodes: frozenset[NodeId]
+    """Nodes with changes other than to their tasks, images and volumes."""
+    updated_nodes: frozenset[NodeId]
+    """Nodes whose observed state changed in any way."""
+    cluster: bool
+    """Whether committed state changed that belongs to no service or node."""
+
+
+class ChangeTracker(Struct):
+    """A tracker that compares cluster state with what it saw last."""
+
+    _state: ClusterState | None = None
+    _revision: int = 0
+    _committed: Objects = field(default_factory=dict)
+    _unreadable: Mapping[str, object] = field(default_factory=dict)
+    _observed: Mapping[NodeId, ObservedNode] = field(default_factory=dict)
+
+    def take(self, state: ClusterState, observed: ObservedState) -> StateChanges:
+        """Return the changes since the last call. The first call reports everything."""
+        services, nodes, cluster = set[ServiceId](), set[NodeId](), False
+        if state is not self._state or state.revision != self._revision:
+            cluster = self._compare_committed(state, services, nodes)
+        updated_nodes = frozenset(diff_keys(self._observed, observed.nodes))
+        for id_ in updated_nodes:
+            previous, current = self._observed.get(id_), observed.nodes.get(id_)
+            if previous is None or current is None or _reconcile_inputs(previous) != _reconcile_inputs(current):
+                nodes.add(id_)
+            statuses = _changed_values(previous.tasks if previous else {}, current.tasks if current else {})
+            services |= {status.service for status in statuses}
+            services |= diff_keys(previous.canaries if previous else {}, current.canaries if current else {})
+        self._observed = observed.nodes
+        return StateChanges(frozenset(services), frozenset(nodes), updated_nodes, cluster)
+
+    def _compare_committed(self, state: ClusterState, services: set[ServiceId], nodes: set[NodeId]) -> bool:
+        """Add changed services and nodes to the sets, and return whether any other object changed."""
+        before, unreadable = self._committed, self._unreadable
+        self._state, self._revision = state, state.revision
+        self._committed = {prefix: dict(table.objects) for prefix, table in state.tables.items()}
+        self._unreadable = dict(state.unreadable)
+        has_other_changes = unreadable != self._unreadable
+        for prefix, objects in self._committed.items():
+            if prefix in IGNORED_PREFIXES:
+                continue
+            changed_names = diff_keys(before.get(prefix, {}), objects)
+            if prefix == SERVICES:
+                services |= changed_names
+            elif prefix == NODES:
+                nodes |= changed_names
+            elif changed_names and (owner := _SERVICE_FIELD_BY_PREFIX.get(prefix)) is not None:
+                owned = _changed_values(before.get(prefix, {}), objects)
+                services |= {getattr(entry.value, owner) for entry in owned}
+            else:
+                has_other_changes |= bool(changed_names)
+        return has_other_changes
+
+
+_SERVICE_FIELD_BY_PREFIX = {
+    kind.prefix: owner.field for kind in KINDS.values() for owner in kind.owners if owner.prefix == SERVICES
+}
+"""For each kind owned by a service, the field that holds the service ID."""
+
+
+def diff_keys(before: Mapping[Key, object], after: Mapping[Key, object]) -> set[Key]:
+    """Return the keys that were added, removed or replaced, comparing values by identity."""
+    keys = {key for key, value in after.items() if before.get(key) is not value}
+    added_count = sum(key not in before for key in keys)
+    if len(before) + added_count > len(after):
+        keys |= before.keys() - after.keys()
+    return keys
+
+
+def _changed_values(before: Mapping[Key, Value], after: Mapping[Key, Value]) -> Iterator[Value]:
+    """Yield added and removed values, and both versions of replaced values."""
+    return (mapping[key] for key in diff_keys(before, after) for mapping in (before, after) if key in mapping)
+
+
+def _reconcile_inputs(node: ObservedNode) -> tuple[object, ...]:
+    """Return the fields of a node that affect reconciliation, except its tasks, images and volumes."""
+    facts = node.facts.model_copy(update={"images": (), "volumes": ()}) if node.facts else None
+    return node.name, node.address, node.liveness, node.ports, node.level, facts, node.node_problems.disk_failed

@@ -1,0 +1,66 @@
+"""Links the revisions of dependent services, so that updating one service restarts or reruns another.
+
+- An init service runs once before each new revision of a service that waits for its completion. Its template therefore
+  includes the revisions of its dependents. It is always updated stop-first.
+- A service with `restart: true` includes the revision of its dependency in the same way.
+- Links use the revision of the declared template, without that template's own links, so they form no chains or cycles.
+"""
+
+from collections.abc import Iterable, Mapping
+from graphlib import CycleError, TopologicalSorter
+
+from swarmlet.model.ids import RevisionHash
+from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdateOrder, UpdatePolicy
+from swarmlet.model.spec import DependencyCondition, ServiceSpec, StackSpec, TaskTemplate
+
+
+def link_service_revisions(spec: StackSpec) -> StackSpec:
+    """Return the stack with revision links and implied rollout policies added.
+
+    The stack's dependencies and pods must already be validated.
+    """
+    declared_revisions = {name: declared_revision(service.template) for name, service in spec.services.items()}
+    links: dict[str, dict[str, RevisionHash]] = {name: {} for name in spec.services}
+    awaited: set[str] = set()
+    for name, service in spec.services.items():
+        for dependency in init_dependencies(service):
+            links[dependency][name] = declared_revisions[name]
+            awaited.add(dependency)
+        for dependency in service.restarts_with:
+            links[name][dependency] = declared_revisions[dependency]
+    services = {name: _with_links(service, links[name], name in awaited) for name, service in spec.services.items()}
+    return spec.model_copy(update={"services": services})
+
+
+def _with_links(service: ServiceSpec, bonds: Mapping[str, RevisionHash], is_init: bool) -> ServiceSpec:
+    rollout, template = service.rollout, service.template
+    if is_init:
+        policy = UpdatePolicy(order=UpdateOrder.STOP_FIRST, failure_action=FailureAction.CONTINUE, parallelism=0)
+        rollout = RolloutPolicy(update=policy)
+    if template.pod:
+        rollout = rollout.with_stop_first_order()  # two instances of a member would share one network namespace
+    if bonds:
+        template = template.model_copy(update={"bound_to": dict(bonds)})
+    return service.model_copy(update={"rollout": rollout, "template": template})
+
+
+def declared_revision(template: TaskTemplate) -> RevisionHash:
+    """Return the revision hash of the declared template, ignoring links to other services."""
+    return template.model_copy(update={"bound_to": {}}).revision()
+
+
+def init_dependencies(service: ServiceSpec) -> list[str]:
+    """Return the names of the services that must complete before this service starts."""
+    return [name for name, condition in service.depends_on.items() if condition is DependencyCondition.COMPLETED]
+
+
+def find_dependency_cycle(depends_on: Mapping[str, Iterable[str]]) -> tuple[str, ...]:
+    """Return a dependency cycle, or an empty tuple. The cycle starts and ends with its first-listed service."""
+    try:
+        TopologicalSorter(depends_on).prepare()
+    except CycleError as error:
+        # graphlib names each node before the one that depends on it, and the first again at the end.
+        cycle: list[str] = error.args[1][:0:-1]
+        at = cycle.index(next(name for name in depends_on if name in cycle))
+        return (*cycle[at:], *cycle[: at + 1])
+    return ()

@@ -1,0 +1,88 @@
+"""The cluster's internal ingress CA for hosts without another certificate, and TLS-ALPN-01 challenge certificates.
+
+- The CA is created once, and its key is stored encrypted. It is separate from the nodes' CA, whose rotation would
+  otherwise invalidate the root that browsers were told to trust.
+- Each agent signs its own host certificates, in memory.
+"""
+
+import datetime
+import hashlib
+from collections.abc import Sequence
+
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from swarmlet.cluster.pki.authority import VALID_FROM, VALID_UNTIL
+from swarmlet.cluster.pki.host_certificates import (
+    ServerKey,
+    build_subject_alt_names,
+    generate_server_key,
+    key_pem,
+    parse_private_key,
+)
+
+DAY = datetime.timedelta(days=1)
+CERTIFICATE_LIFETIME = 397 * DAY
+"""Browsers reject much longer lifetimes, though some exempt private CAs."""
+COMMON_NAME_MAX = 64
+ACME_IDENTIFIER = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.31")
+DIGEST_IN_DER = b"\x04\x20"
+"""The DER header of a 32-byte octet string."""
+
+
+def create_ingress_ca(cluster: str) -> tuple[str, bytes]:
+    """Create a self-signed ingress CA and return its certificate and private key as PEM."""
+    key, name = generate_server_key(), _name(f"swarmlet cluster {cluster}")
+    certificate = (
+        _builder(name, name, key, VALID_FROM, VALID_UNTIL)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), True)
+        .add_extension(x509.KeyUsage(False, False, False, False, False, True, True, False, False), True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
+        .sign(key, SHA256())
+    )
+    return certificate.public_bytes(Encoding.PEM).decode(), key_pem(key)
+
+
+class IngressCa:
+    """The cluster's internal CA that signs server certificates for ingress hosts."""
+
+    def __init__(self, certificate_pem: str, private_key_pem: bytes) -> None:
+        self._name = x509.load_pem_x509_certificate(certificate_pem.encode()).subject
+        self._key = parse_private_key(private_key_pem)
+
+    def issue_certificate(self, hosts: Sequence[str], now: float) -> bytes:
+        """Issue a server certificate and return it with its key as PEM. It is backdated a day for clock skew."""
+        key, begins = generate_server_key(), datetime.datetime.fromtimestamp(now, datetime.UTC) - DAY
+        certificate = (
+            _builder(_name(hosts[0]), self._name, key, begins, begins + CERTIFICATE_LIFETIME)
+            .add_extension(build_subject_alt_names(hosts), False)
+            .add_extension(x509.BasicConstraints(ca=False, path_length=None), True)
+            .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), False)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), False)
+            .sign(self._key, SHA256())
+        )
+        return certificate.public_bytes(Encoding.PEM) + key_pem(key)
+
+
+def create_alpn_challenge_certificate(host: str, answer: str) -> bytes:
+    """Create a TLS-ALPN-01 challenge certificate (RFC 8737, 3) and return it with its key as PEM."""
+    key, name = generate_server_key(), _name(host)
+    proof = x509.UnrecognizedExtension(ACME_IDENTIFIER, DIGEST_IN_DER + hashlib.sha256(answer.encode()).digest())
+    builder = _builder(name, name, key, VALID_FROM, VALID_UNTIL)
+    certificate = (
+        builder.add_extension(build_subject_alt_names([host]), False).add_extension(proof, True).sign(key, SHA256())
+    )
+    return certificate.public_bytes(Encoding.PEM) + key_pem(key)
+
+
+def _builder(
+    subject: x509.Name, issuer: x509.Name, key: ServerKey, begins: datetime.datetime, ends: datetime.datetime
+) -> x509.CertificateBuilder:
+    builder = x509.CertificateBuilder().subject_name(subject).issuer_name(issuer).public_key(key.public_key())
+    return builder.serial_number(x509.random_serial_number()).not_valid_before(begins).not_valid_after(ends)
+
+
+def _name(text: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:COMMON_NAME_MAX])])

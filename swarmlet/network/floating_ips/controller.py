@@ -1,0 +1,150 @@
+"""A node's control loop for one floating IP: it requests the lease while the node is healthy, and binds the IP.
+
+- A healthy holder keeps the IP. No node preempts it, since each move breaks connections.
+- A holder that becomes unhealthy or stops unbinds the IP, then releases the lease.
+- Safety does not depend on this loop's timing, because the kernel enforces lease expiry (`fence`).
+"""
+
+import asyncio
+import secrets
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import structlog
+
+from swarmlet._util.waiting import wait_for_event
+from swarmlet.errors import SwarmletError
+from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import ObservedState, VipStatus
+from swarmlet.model.state import ClusterState
+from swarmlet.network.floating_ips.binding import CannotHoldFloatingIp, FloatingIpBinding
+from swarmlet.network.floating_ips.lease import LEASE_S, RENEW_S, LeaseClient
+from swarmlet.network.floating_ips.rpc import FloatingIpLeaseRpc
+from swarmlet.node.runtime.lease_files import boot_clock_s
+
+RETRY_S = 1.0
+"""How long an unhealthy node pauses, which lets a healthy node take the IP."""
+TAKEOVER_S = 2 * RENEW_S
+"""How long a stopping holder lingers after its release. It may be the leader, and a new leader would wait a full lease.
+"""
+STOP_WITHIN_S = 2.0
+ANNOUNCE_FIRST, ANNOUNCE_EVERY = 5, 20
+"""Counted in grants. Announcements are repeated because they get lost and routers forget them (metallb/metallb#259)."""
+PROBLEM_CHARS_MAX = 200
+DRAINED = "the node is drained"
+
+log = structlog.get_logger()
+
+
+def floating_ip_ineligibility_reason(address: str, node: NodeId, state: ClusterState, observed: ObservedState) -> str:
+    """Return why the cluster state forbids this node to hold the floating IP, or an empty string."""
+    if node not in state.nodes:
+        return "the node has not joined a cluster yet"
+    for other in observed.nodes.values():
+        if other.address.host == address and other.id in state.nodes:
+            return f"it is the address of {other.name}: choose a free one"
+    return DRAINED if state.nodes[node].value.drain else ""
+
+
+class FloatingIpController:
+    """Controller that acquires, renews and releases one floating IP on this node."""
+
+    def __init__(
+        self,
+        address: str,
+        binding: FloatingIpBinding,
+        calls: FloatingIpLeaseRpc,
+        why_unhealthy: Callable[[str], str],
+        publish: Callable[[str, VipStatus], None],
+    ) -> None:
+        """`why_unhealthy` and `publish` are called with the floating IP."""
+        self._address, self._binding, self._calls = address, binding, calls
+        self._why_unhealthy, self._publish = why_unhealthy, publish
+        self._lessee = LeaseClient(address, secrets.token_hex(8))
+        self._thread = ThreadPoolExecutor(1, "vip")
+        """A dedicated thread, so that a renewal never queues behind slow disk I/O."""
+        self._needs_unbind = True
+        self._grants = 0
+        """The number of grants since this node acquired the IP."""
+        self._status: VipStatus | None = None
+        self._stop, self._stopped = asyncio.Event(), asyncio.Event()
+
+    async def run(self) -> None:
+        """Compete for the lease and renew it until `stop` is called."""
+        try:
+            while not self._stop.is_set():
+                try:
+                    await self._request_lease()
+                    pause_s = self._lessee.next_request_at - boot_clock_s()
+                except (SwarmletError, OSError) as error:
+                    await self._release(str(error))
+                    pause_s = RETRY_S
+                await wait_for_event(self._stop, pause_s)
+            has_held = self._lessee.holds_lease(boot_clock_s())
+            await self._release("the agent stops")
+            if has_held:
+                await asyncio.sleep(TAKEOVER_S)
+        finally:
+            self._thread.shutdown(wait=False)
+            self._stopped.set()
+
+    async def stop(self) -> None:
+        """Release the floating IP so that another node can take it."""
+        self._stop.set()
+        await wait_for_event(self._stopped, STOP_WITHIN_S)
+
+    def problems(self) -> list[str]:
+        """Return why this node cannot hold the floating IP. Being drained is not a problem."""
+        if self._status is None or self._status.problem in ("", DRAINED):
+            return []
+        return [f"this node can't hold the floating address {self._address}: {self._status.problem}"]
+
+    async def _request_lease(self) -> None:
+        if not self._lessee.holds_lease(boot_clock_s()):
+            await self._unbind()
+        if problem := self._why_unhealthy(self._address):
+            raise CannotHoldFloatingIp(problem)
+        await self._in_thread(self._binding.check)
+        request = self._lessee.next_request(boot_clock_s())
+        if request.wants_grant:
+            self._needs_unbind = True
+            await self._in_thread(lambda: self._binding.start_timer(LEASE_S))
+        wait_s = await self._calls.request_lease(request)
+        if wait_s is not None and self._lessee.handle_response(request, wait_s, boot_clock_s()):
+            await self._in_thread(self._bind)
+        is_held = self._lessee.holds_lease(boot_clock_s())
+        self._publish_status(
+            VipStatus(is_held=is_held, problem="no leader answers" if wait_s is None and not is_held else "")
+        )
+
+    def _bind(self) -> None:
+        self._binding.bind()
+        self._grants += 1
+        is_due = self._grants <= ANNOUNCE_FIRST or self._grants % ANNOUNCE_EVERY == 0
+        if is_due and self._lessee.holds_lease(boot_clock_s()):
+            try:
+                self._binding.announce()
+            except OSError as error:  # a full queue is no reason to move the address
+                log.warning("vip_not_announced", address=self._address, problem=str(error))
+
+    async def _unbind(self) -> None:
+        if self._needs_unbind:
+            await self._in_thread(self._binding.unbind)
+            self._needs_unbind, self._grants = False, 0
+
+    async def _release(self, reason: str) -> None:
+        self._publish_status(VipStatus(problem=reason[:PROBLEM_CHARS_MAX]))
+        with suppress(SwarmletError, OSError):  # the lease then expires by itself
+            await self._unbind()
+            if self._lessee.holds_lease(boot_clock_s()):
+                await self._calls.request_lease(self._lessee.release())
+
+    async def _in_thread(self, step: Callable[[], None]) -> None:
+        await asyncio.get_running_loop().run_in_executor(self._thread, step)
+
+    def _publish_status(self, status: VipStatus) -> None:
+        if status != self._status:
+            self._status = status
+            log.info("vip_changed", address=self._address, is_held=status.is_held, problem=status.problem)
+            self._publish(self._address, status)

@@ -1,0 +1,73 @@
+"""RPCs for floating IP leases: any node sends requests, and the leader responds by the rules of `lease`.
+
+Every agent responds while it is the leader, even if it has no floating IPs configured.
+"""
+
+import asyncio
+import time
+from contextlib import suppress
+
+from msgspec import DecodeError, msgpack
+from msgspec.structs import replace
+
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.core.events import RejectionReason
+from swarmlet.cluster.raft.leader_calls import RaftRequestRejected, interruptible
+from swarmlet.cluster.raft.voter_clocks import CLOCK
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.errors import SwarmletError
+from swarmlet.model.ids import NodeId
+from swarmlet.network.floating_ips.lease import LeaseGrantor, LeaseRequest
+
+LEASE_RPC = "vip.lease"
+CALL_TIMEOUT_S = 1.0
+CONNECT_EVERY_S = 2.0
+
+
+async def keep_voters_connected(consensus: Consensus, network: PeerNetwork) -> None:
+    """Keep connections to all other voters open with a cheap periodic RPC, until cancelled.
+
+    Followers that must first connect during an election often split the vote, and a floating IP's lease is too short
+    for a second round.
+    """
+    while True:
+        for voter in consensus.raft.membership.voters - {consensus.node_id} if consensus.votes else ():
+            with suppress(SwarmletError):
+                await network.call(voter, CLOCK, b"", CALL_TIMEOUT_S)
+        await asyncio.sleep(CONNECT_EVERY_S)
+
+
+class FloatingIpLeaseRpc:
+    """Client and leader-side handler of the floating IP lease RPC."""
+
+    def __init__(self, consensus: Consensus, network: PeerNetwork) -> None:
+        self._consensus = consensus
+        self._lessor = LeaseGrantor(0, time.monotonic())
+        network.on_call(LEASE_RPC, self._handle_request)
+
+    async def request_lease(self, request: LeaseRequest) -> float | None:
+        """Send a lease request. Return the seconds to wait (0 means granted), or None if no leader responds in time."""
+        own, body, leader = self._consensus.node_id, msgpack.encode(request), self._consensus.leader_calls
+        try:
+            response = await leader.call(
+                LEASE_RPC, body, lambda: interruptible(self._handle_request(own, body)), CALL_TIMEOUT_S
+            )
+            return msgpack.decode(response, type=float)
+        except (SwarmletError, DecodeError):
+            return None
+
+    async def _handle_request(self, sender: NodeId, body: bytes) -> bytes:
+        request, term = msgpack.decode(body, type=LeaseRequest), self._consensus.raft.term
+        request = replace(request, session=f"{sender} {request.session}")  # a node cannot affect another's lease
+        self._require_leadership(term)
+        arrived_at = time.monotonic()
+        if self._lessor.term != term:
+            self._lessor = LeaseGrantor(term, arrived_at)
+        if request.wants_grant:
+            await self._consensus.read_barrier(CALL_TIMEOUT_S)
+            self._require_leadership(term)  # another leader may have answered the barrier
+        return msgpack.encode(self._lessor.handle_request(request, arrived_at))
+
+    def _require_leadership(self, term: int) -> None:
+        if not self._consensus.is_leader or self._consensus.raft.term != term:
+            raise RaftRequestRejected(RejectionReason.NOT_LEADER, self._consensus.leader_id)

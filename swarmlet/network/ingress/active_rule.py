@@ -1,0 +1,87 @@
+"""The runtime state of an ingress rule, which takes a matching request through its policies to a backend."""
+
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING
+
+from swarmlet.network.ingress import cookies
+from swarmlet.network.ingress.basic_auth import BasicAuth
+from swarmlet.network.ingress.forwarding import ClientInfo, ForwardingInfo
+from swarmlet.network.ingress.heads import RequestHead, ResponseHead
+from swarmlet.network.ingress.policies import HeaderEdits, RequestPolicies, order_backends_for_client
+from swarmlet.network.ingress.pools import UpstreamPool
+from swarmlet.network.ingress.route_metrics import RouteCounters
+from swarmlet.network.ingress.rules import Rule
+from swarmlet.network.ingress.targets import strip_path_prefix
+from swarmlet.network.protocol.table import NO_ROUTE, Route
+from swarmlet.network.proxy.balancer import EndpointLoad
+
+if TYPE_CHECKING:
+    from swarmlet.network.ingress.exchange import HttpExchange
+
+
+class ActiveRule:
+    """An active ingress rule with its policies, backend pools and metrics."""
+
+    def __init__(self, rule: Rule, pools: Sequence[UpstreamPool]) -> None:
+        """Activate a rule. `pools` has one pool per backend, and is empty only for a redirect."""
+        self.rule, self._pools = rule, pools
+        self.name = rule.host + rule.path
+        """The display name: host and path."""
+        self._policies = RequestPolicies(rule)
+        self.basic_auth = BasicAuth(dict(rule.users), self.name) if rule.users else None
+        self._request_edits, self._response_edits = (
+            HeaderEdits(rule.request_headers),
+            HeaderEdits(rule.response_headers),
+        )
+        self._prefix = rule.path.rstrip("/").encode() if rule.strips_path else b""
+        self.metrics = RouteCounters()
+
+    @property
+    def route(self) -> Route:
+        """The route to the rule's first backend."""
+        return self._pools[0].route if self._pools else NO_ROUTE
+
+    def exceeds_body_limit(self, body_bytes: int) -> bool:
+        """Return whether a request body of this size exceeds the rule's limit."""
+        return 0 < self.rule.body_bytes_max < body_bytes
+
+    def enforce_policies(self, request: RequestHead, client: ClientInfo, now: float) -> None:
+        """Apply the rule's policies to a request. Raises `LocalReply` to stop it."""
+        self._policies.enforce(client, request, now)
+
+    def edit_request(self, request: RequestHead, forwarded: ForwardingInfo) -> None:
+        """Add forwarding headers, strip the path prefix and apply header edits, in place."""
+        request.fields += forwarded.fields
+        if self._prefix:
+            request.path = strip_path_prefix(request.path, self._prefix)
+            request.fields.append((b"X-Forwarded-Prefix", self._prefix))
+        if self._request_edits:
+            request.fields = self._request_edits.apply(request.fields)
+            request.authority = self._request_edits.host or request.authority
+
+    def dispatch(self, exchange: "HttpExchange", tried: Collection[EndpointLoad]) -> None:
+        """Send a request to the task in its sticky session cookie, or else to the client's backend."""
+        if self.rule.is_sticky and (wanted := cookies.parse_sticky_tokens(exchange.request.get(b"cookie"))):
+            for pool in self._pools:
+                if (load := pool.find_sticky_endpoint(wanted)) is not None and load not in tried:
+                    pool.dispatch(exchange, tried, load)
+                    return
+        self._pool_for(exchange.asker.address).dispatch(exchange, tried)
+
+    def _pool_for(self, client: str) -> UpstreamPool:
+        """Select a client's backend pool. Backends without tasks yield their share to the others."""
+        if len(self._pools) == 1:
+            return self._pools[0]
+        ordered = order_backends_for_client(self._pools, [backend.share for backend in self.rule.backends], client)
+        return next((pool for pool in ordered if pool.route.endpoints), ordered[0])
+
+    def edit_response(self, exchange: "HttpExchange", head: ResponseHead, load: EndpointLoad) -> None:
+        """Apply response header edits and set the sticky session cookie, in place."""
+        if self._response_edits:
+            head.fields = self._response_edits.apply(head.fields)
+        task = load.endpoint.task
+        if self.rule.is_sticky and cookies.sticky_token(task) not in cookies.parse_sticky_tokens(
+            exchange.request.get(b"cookie")
+        ):
+            cookie = cookies.format_set_cookie(task, self.rule.path, is_secure=exchange.asker.is_secure)
+            head.fields.append((b"Set-Cookie", cookie))

@@ -1,0 +1,63 @@
+"""Request metrics per ingress route. No I/O.
+
+Latency is measured until the response starts, since its total duration depends on the client or on an event stream.
+"""
+
+from bisect import bisect_left
+from collections.abc import Iterable
+from typing import NamedTuple
+
+LATENCY_BUCKETS_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+"""Prometheus's default histogram buckets."""
+
+
+class RouteMetrics(NamedTuple):
+    """A snapshot of one route's metrics, as sent to another process."""
+
+    host: str
+    path: str
+    service: str
+    by_status: tuple[int, ...]
+    """Request counts by status class: 1xx, 2xx and so on."""
+    by_time: tuple[int, ...]
+    """Non-cumulative request counts for each bucket of `LATENCY_BUCKETS_S`, followed by the overflow bucket."""
+    seconds: float
+
+
+class RouteCounters:
+    """The status counters and latency histogram of one route."""
+
+    __slots__ = ("by_status", "by_time", "seconds")
+
+    def __init__(self) -> None:
+        self.by_status, self.by_time, self.seconds = [0] * 5, [0] * (len(LATENCY_BUCKETS_S) + 1), 0.0
+
+    def count(self, status: int, took_s: float) -> None:
+        """Record the status and latency of one request."""
+        self.by_status[min(status // 100, 5) - 1] += 1  # some services return 999
+        self.by_time[bisect_left(LATENCY_BUCKETS_S, took_s)] += 1
+        self.seconds += took_s
+
+    @property
+    def snapshot(self) -> tuple[tuple[int, ...], tuple[int, ...], float]:
+        """The counts by status class, the latency histogram and the total latency in seconds."""
+        return tuple(self.by_status), tuple(self.by_time), self.seconds
+
+
+def merge_route_metrics(processes: Iterable[Iterable[RouteMetrics]]) -> list[RouteMetrics]:
+    """Sum the route metrics of all data plane processes on a node."""
+    totals: dict[tuple[str, str, str], RouteMetrics] = {}
+    for metrics in (metrics for process in processes for metrics in process):
+        previous = totals.get(metrics[:3])
+        if previous is not None:
+            metrics = previous._replace(  # noqa: PLW2901 - it is the same route
+                by_status=_sums(previous.by_status, metrics.by_status),
+                by_time=_sums(previous.by_time, metrics.by_time),
+                seconds=previous.seconds + metrics.seconds,
+            )
+        totals[metrics[:3]] = metrics
+    return list(totals.values())
+
+
+def _sums(left: tuple[int, ...], right: tuple[int, ...]) -> tuple[int, ...]:
+    return tuple(map(int.__add__, left, right))

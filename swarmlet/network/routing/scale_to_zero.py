@@ -1,0 +1,85 @@
+"""This node's part in scale to zero: it reports service activity to the leader and wakes sleeping services."""
+
+import asyncio
+from collections.abc import Callable
+
+import structlog
+
+from swarmlet._util.task_scope import TaskScope
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.leader_calls import interruptible
+from swarmlet.errors import SwarmletError
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.observed import ServiceUseCounts
+from swarmlet.workloads.controllers.scaling.scale_to_zero import build_wake_up
+
+WAKE_RPC = "service.wake"
+WAKE_TIMEOUT_S = 5.0
+REPORT_INTERVAL_S, REPORTS_PER_IDLE_TIMEOUT = 10.0, 4
+"""Activity is reported at this interval, and at least `REPORTS_PER_IDLE_TIMEOUT` times per idle timeout."""
+
+log = structlog.get_logger()
+
+
+class ServiceWaker:
+    """Reporter of this node's traffic to scale-to-zero services, which also wakes them on demand."""
+
+    def __init__(self, consensus: Consensus, publish: Callable[[ServiceUseCounts], None]) -> None:
+        self._consensus, self._publish = consensus, publish
+        self._counts: dict[ServiceId, int] = {}
+        self._publish_timer: asyncio.TimerHandle | None = None
+        self._published_at = 0.0
+        self._waking: set[ServiceId] = set()
+        self._scope = TaskScope("sleeping services")
+
+    async def close(self) -> None:
+        """Cancel the pending activity report and wake requests."""
+        if self._publish_timer is not None:
+            self._publish_timer.cancel()
+        await self._scope.close()
+
+    def record_use(self, service: ServiceId) -> None:
+        """Record that a client on this node used the service, and wake it if it sleeps. Called once a second."""
+        state = self._consensus.replica.state
+        if service not in state.services:
+            return
+        self._counts[service] = self._counts.get(service, 0) + 1
+        loop = asyncio.get_running_loop()
+        every_s = min(REPORT_INTERVAL_S, state.services[service].value.spec.idle_s / REPORTS_PER_IDLE_TIMEOUT)
+        publish_at = max(loop.time(), self._published_at + every_s)
+        if self._publish_timer is None or publish_at < self._publish_timer.when():
+            if self._publish_timer is not None:
+                self._publish_timer.cancel()
+            self._publish_timer = loop.call_at(publish_at, self._publish_counts)
+        if service in state.asleep and service not in self._waking:
+            self._waking.add(service)
+            self._scope.spawn(self._wake(service)).add_done_callback(lambda _: self._waking.discard(service))
+
+    async def handle_wake_request(self, _sender: NodeId, body: bytes) -> bytes:
+        """Handle a request to wake a service.
+
+        Workers cannot write state, so they send the service id. This grants nothing that a client of the service lacks.
+        """
+        transaction = build_wake_up(self._consensus.replica.state, ServiceId(body.decode(errors="replace")))
+        if transaction is not None:
+            await self._consensus.submit(transaction)
+        return b""
+
+    def _publish_counts(self) -> None:
+        services = self._consensus.replica.state.services
+        self._counts = {id_: count for id_, count in self._counts.items() if id_ in services}
+        self._publish_timer, self._published_at = None, asyncio.get_running_loop().time()
+        self._publish(ServiceUseCounts(counts=dict(self._counts)))
+
+    async def _wake(self, service: ServiceId) -> None:
+        """Ask the leader to wake a service. After a failure, the waiting client triggers a retry within a second."""
+        consensus, own, body = self._consensus, self._consensus.node_id, service.encode()
+        try:
+            if consensus.may_lead(own):
+                await self.handle_wake_request(own, body)
+            else:
+                await consensus.leader_calls.call(
+                    WAKE_RPC, body, lambda: interruptible(self.handle_wake_request(own, body)), WAKE_TIMEOUT_S
+                )
+        except SwarmletError as error:
+            log.warning("service_not_woken", service=service, problem=str(error))

@@ -1,0 +1,85 @@
+"""The TCP socket that receives connections for all service IPs and ports, redirected by the rules in `kernel`.
+
+The client must be the node itself or a task that shares a network with the service. Others are refused.
+"""
+
+import socket
+from collections.abc import Callable
+from ipaddress import ip_address
+
+from swarmlet._util.task_scope import TaskScope
+from swarmlet.cluster.transport.accepting import Acceptor
+from swarmlet.cluster.transport.sockets import reject_connection
+from swarmlet.model.ids import Address
+from swarmlet.network.dns.server import DiscoveryState, DnsServer
+from swarmlet.network.protocol.directory import ServiceEntry
+from swarmlet.network.proxy.sockets import original_destination
+
+WAITING_MAX = 1_000
+NAMES_PORT = 53
+
+ForwardConnection = Callable[[Address, socket.socket], None]
+
+
+class ServiceIpTcpListener:
+    """The listener for TCP connections to service IPs."""
+
+    def __init__(self, known: DiscoveryState, names: DnsServer, name_server: str, take: ForwardConnection) -> None:
+        """Create the listener. `take` forwards an accepted client to the service at an address."""
+        self._discovery, self._dns_server, self._name_server, self._forward = known, names, name_server, take
+        self._scope = TaskScope("virtual addresses")
+        self._acceptor: Acceptor | None = None
+
+    def listen(self, listener: socket.socket) -> None:
+        """Start accepting redirected connections on a socket."""
+        self._acceptor = Acceptor(listener, self._on_accepted)
+
+    def stop_accepting(self) -> None:
+        """Stop accepting connections."""
+        if self._acceptor is not None:
+            self._acceptor.close()
+
+    async def close(self) -> None:
+        """Stop accepting, and close the DNS connections and waiting clients."""
+        self.stop_accepting()
+        await self._scope.close()
+
+    def _on_accepted(self, accepted: socket.socket, source: tuple[str, int]) -> None:
+        destination, is_own = original_destination(accepted), ip_address(accepted.getsockname()[0]).is_loopback
+        if destination is None:
+            reject_connection(accepted)  # not redirected, or already disconnected
+            return
+        client = self._discovery.directory.client(source[0])
+        if client is not None or is_own:
+            self._admit(destination, accepted, source[0], client)
+        elif len(self._scope) < WAITING_MAX:
+            self._scope.spawn(self._wait_for_new_task(destination, accepted, source[0]))
+        else:
+            reject_connection(accepted)
+
+    async def _wait_for_new_task(self, destination: Address, accepted: socket.socket, source: str) -> None:
+        """Wait for the agent to report a newly started task, then handle its connection."""
+        try:
+            client = await self._discovery.client(source)
+        except BaseException:
+            accepted.close()
+            raise
+        if client is None:
+            reject_connection(accepted)
+        else:
+            self._admit(destination, accepted, source, client)
+
+    def _admit(self, destination: Address, accepted: socket.socket, source: str, client: ServiceEntry | None) -> None:
+        """Pass a connection to the proxy or DNS server, or refuse it. `client` is None for the node."""
+        destination = self._discovery.translate_static_ip(destination, client)
+        service = self._discovery.service_at(destination.host)
+        if service is not None and self._discovery.may_call(service, destination.port, source, client):
+            self._forward(destination, accepted)
+        elif client is not None and destination == (self._name_server, NAMES_PORT):
+            self._scope.spawn(self._dns_server.serve_tcp(accepted, client, source))
+        else:
+            if service is None:
+                self._discovery.notes.record_refusal(source, destination.host, destination.port, "no_service")
+            else:
+                self._discovery.notes.record_refusal(source, service.id, destination.port, "not_allowed")
+            reject_connection(accepted)

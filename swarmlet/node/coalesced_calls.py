@@ -1,0 +1,185 @@
+"""Coalesce concurrent container listings and image pulls into single runtime calls.
+
+A listing serves only callers that asked before it began, since it could be stale for later ones. So at most one listing
+runs and one waits. Each has a timeout, and its error goes to all waiters.
+
+The runtime decides whether to pull. A pull continues when its waiters are cancelled, since it is bounded and the image
+is probably still needed. A recently ensured image is not checked again; if it vanishes meanwhile, creating the
+container fails and the next attempt pulls it. With pull policy "always", each revision pulls separately and keeps its
+result.
+"""
+
+import asyncio
+import math
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import structlog
+from msgspec import Struct
+
+from swarmlet.model.ids import RevisionHash, TaskId
+from swarmlet.model.image_cache import pin_image_digest
+from swarmlet.model.service.container import PullPolicy
+from swarmlet.model.spec import HealthCheck
+from swarmlet.node.runtime.interface import Container, ContainerState, ImageNotInRegistry, Runtime
+
+FRESH_S = 5.0
+"""How long an image is assumed to be present: about as long as one deployment's tasks take to arrive."""
+CACHE_ENTRIES_MAX = 1_000
+"""Maximum number of cached results; the oldest is evicted first."""
+
+log = structlog.get_logger()
+
+_PullKey = tuple[str, PullPolicy, RevisionHash | None, str]
+"""Key of a pull: image, policy, revision (if results must not be shared) and required signing key."""
+
+
+class ContainerSnapshot(Struct, frozen=True):
+    """A node's containers by task, and the time at which the listing began."""
+
+    asked_at: float
+    containers: Mapping[TaskId, Container]
+
+
+class SharedContainerLister:
+    """Container lister that shares one runtime call among concurrent callers."""
+
+    def __init__(self, runtime: Runtime, clock: Callable[[], float], timeout_s: float) -> None:
+        self._runtime = runtime
+        self._clock = clock
+        self._timeout_s = timeout_s
+        self._running: asyncio.Task[ContainerSnapshot] | None = None
+        self._waiting: asyncio.Task[ContainerSnapshot] | None = None
+
+    async def list_containers(self) -> ContainerSnapshot:
+        """Return a listing that began after this call. Raises runtime errors and `TimeoutError`."""
+        if self._waiting is None:
+            self._waiting = asyncio.get_running_loop().create_task(self._list_after(self._running))
+            self._waiting.add_done_callback(_retrieve)
+        return await asyncio.shield(self._waiting)
+
+    async def close(self) -> None:
+        """Cancel the listings in progress."""
+        unfinished = [task for task in (self._running, self._waiting) if task is not None]
+        for task in unfinished:
+            task.cancel()
+        await asyncio.gather(*unfinished, return_exceptions=True)
+
+    async def _list_after(self, running: asyncio.Task[ContainerSnapshot] | None) -> ContainerSnapshot:
+        if running is not None:
+            await asyncio.wait([running])
+        self._running, self._waiting = self._waiting, None
+        asked_at = self._clock()
+        async with asyncio.timeout(self._timeout_s):
+            containers = await self._runtime.list()
+        # Sort running containers last, so that they win if a task ever has two.
+        containers.sort(key=lambda container: container.state is ContainerState.RUNNING)
+        return ContainerSnapshot(asked_at, {container.task: container for container in containers})
+
+
+class LocalImage(NamedTuple):
+    """An image that is present on this node."""
+
+    name: str
+    """The name to give the engine."""
+    digest: str
+    """The registry digest, if the image was pulled."""
+
+
+class SharedImagePuller:
+    """Image puller that shares one runtime call among concurrent callers."""
+
+    def __init__(self, runtime: Runtime, clock: Callable[[], float], timeout_s: float) -> None:
+        self._runtime = runtime
+        self._clock = clock
+        self._timeout_s = timeout_s
+        self._fetches: dict[_PullKey, asyncio.Task[str]] = {}
+        self._ensured_at: dict[_PullKey, tuple[float, str]] = {}
+        """When each image was last ensured, and its digest if it was pulled."""
+        self._checks: dict[tuple[str, RevisionHash], asyncio.Task[HealthCheck | None]] = {}
+
+    async def ensure_present(
+        self,
+        image: str,
+        policy: PullPolicy = PullPolicy.MISSING,
+        digest: str = "",
+        revision: RevisionHash | None = None,
+        signed_by: str = "",
+    ) -> LocalImage:
+        """Ensure that an image is present, following the pull policy. Raises runtime errors and `TimeoutError`.
+
+        `digest` pins the image. If the registry has deleted that digest, the tag is used instead. After a temporary
+        failure there is no fallback, since this node may have an older image under the tag. A signed image has its
+        digest in its name and is never substituted.
+        """
+        pinned_name = pin_image_digest(image, digest)
+        if pinned_name != image:
+            try:
+                return LocalImage(pinned_name, await self._ensure((pinned_name, policy, None, signed_by)))
+            except ImageNotInRegistry as gone:
+                log.warning("pinned_image_gone", image=pinned_name, reason=gone.message)
+        revision_key = revision if policy is PullPolicy.ALWAYS else None
+        return LocalImage(image, await self._ensure((image, policy, revision_key, signed_by)))
+
+    async def _ensure(self, wanted: _PullKey) -> str:
+        had_at, digest = self._ensured_at.get(wanted, (-math.inf, ""))
+        if self._clock() - had_at < FRESH_S:
+            return digest
+        fetch = self._fetches.get(wanted)
+        if fetch is None:
+            fetch = asyncio.get_running_loop().create_task(self._fetch(wanted))
+            self._fetches[wanted] = fetch
+            fetch.add_done_callback(lambda done: self._on_fetch_done(wanted, done))
+        return await asyncio.shield(fetch)
+
+    async def health_check(self, image: str, revision: RevisionHash, timeout_s: float) -> HealthCheck | None:
+        """Return an image's HEALTHCHECK, sharing the call among replicas.
+
+        Raises the same errors as `ensure_present`.
+        """
+        key = image, revision
+        if key not in self._checks:
+            lookup = self._checks[key] = asyncio.get_running_loop().create_task(
+                self._fetch_health_check(image, timeout_s)
+            )
+            lookup.add_done_callback(lambda _done: _retrieve(self._checks.pop(key)))
+        return await asyncio.shield(self._checks[key])
+
+    async def _fetch_health_check(self, image: str, timeout_s: float) -> HealthCheck | None:
+        async with asyncio.timeout(timeout_s):
+            return await self._runtime.image_check(image)
+
+    def invalidate(self, image: str) -> None:
+        """Forget that an image is present, after creating a container from it has failed."""
+        self._ensured_at = {wanted: had for wanted, had in self._ensured_at.items() if wanted[0] != image}
+
+    async def close(self) -> None:
+        """Cancel the pulls and lookups in progress."""
+        unfinished = [*self._fetches.values(), *self._checks.values()]
+        for task in unfinished:
+            task.cancel()
+        await asyncio.gather(*unfinished, return_exceptions=True)
+
+    async def _fetch(self, wanted: _PullKey) -> str:
+        image, policy, _, signed_by = wanted
+        async with asyncio.timeout(self._timeout_s):
+            if signed_by:
+                await self._runtime.ensure_signed_image(image, signed_by)
+                digest = image.partition("@")[2]
+            else:
+                digest = await self._runtime.ensure_image(image, policy)
+        self._ensured_at.pop(wanted, None)
+        self._ensured_at[wanted] = self._clock(), digest
+        while len(self._ensured_at) > CACHE_ENTRIES_MAX:
+            del self._ensured_at[next(iter(self._ensured_at))]
+        return digest
+
+    def _on_fetch_done(self, wanted: _PullKey, fetch: asyncio.Task[str]) -> None:
+        self._fetches.pop(wanted, None)
+        _retrieve(fetch)
+
+
+def _retrieve(task: "asyncio.Task[Any]") -> None:
+    """Mark a task's exception as retrieved, in case all its waiters were cancelled."""
+    if not task.cancelled():
+        task.exception()

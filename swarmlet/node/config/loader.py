@@ -1,0 +1,229 @@
+"""Load a TOML file into a pydantic model, reporting the first error on one line with its location.
+
+`--set KEY=VALUE` overrides single keys. The value is parsed as TOML if possible (`true`, `3`, `["a", "b"]`) and as a
+string otherwise (`127.0.0.1:9000`), so shell quoting is enough. Relative paths are resolved against the file's
+directory.
+
+Unknown keys are reported first, because a misspelt key is the usual cause of a missing one.
+"""
+
+import ast
+import difflib
+import inspect
+import re
+import tomllib
+from collections.abc import Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar, get_args
+
+from msgspec import Struct
+from pydantic import BaseModel, ValidationError
+from pydantic.fields import FieldInfo
+
+from swarmlet.errors import SwarmletError
+from swarmlet.model.token_formats import JOIN_TOKEN_PREFIX
+from swarmlet.node.config.values import format_toml_value
+
+if TYPE_CHECKING:
+    from pydantic_core import ErrorDetails
+
+ModelT = TypeVar("ModelT", bound=BaseModel)
+SIZE_BYTES_MAX = 1024 * 1024
+"""Size limit that rejects a wrong file (a disk image, a log) without reading all of it."""
+VALUE_SHOWN_MAX = 60
+"""Maximum characters of a value in an error message, to keep the error on one line."""
+SECRET_VALUE = JOIN_TOKEN_PREFIX
+"""Marks values to redact: errors never show a join token, even under a misspelt key."""
+ON_COMMAND_LINE = Path("--set")
+"""Placeholder file name for errors in command-line overrides."""
+MESSAGES = {
+    "string_type": 'must be text in "quotes"',
+    "int_type": "must be a whole number",
+    "float_type": "must be a number",
+    "bool_type": "must be true or false",
+    "tuple_type": 'must be a list, as in ["one", "two"]',
+}
+
+
+class ConfigError(SwarmletError):
+    """A configuration error with its location and a suggested fix."""
+
+    is_usage_error = True
+
+    def __init__(self, file: Path, key: str, value: str, message: str, line: int | None = None) -> None:
+        """`key` is a dotted path, empty for the whole file. `value` is in TOML syntax, empty if absent."""
+        place = str(file) if line is None else f"{file}:{line}"
+        shown = value if len(value) <= VALUE_SHOWN_MAX else value[: VALUE_SHOWN_MAX - 1] + "…"
+        subject = f"{key} = {shown}" if shown else key
+        super().__init__(": ".join(" ".join(part.split()) for part in (place, subject, message) if part))
+        self.file = file
+        self.key = key
+        self.value = value
+        self.message = message
+        self.line = line
+
+
+class ConfigFile(Struct, frozen=True):
+    """A configuration file's path and text, plus command-line overrides."""
+
+    file: Path
+    text: str
+    settings: tuple[str, ...] = ()
+    """`KEY=VALUE` overrides from the command line."""
+
+    @classmethod
+    def read(cls, file: Path, settings: Sequence[str] = ()) -> "ConfigFile":
+        """Read a configuration file. Raises `ConfigError`."""
+        try:
+            with file.open("rb") as opened:
+                content = opened.read(SIZE_BYTES_MAX + 1)
+        except OSError as error:
+            raise ConfigError(file, "", "", f"can't be read: {error.strerror or error}") from error
+        if len(content) > SIZE_BYTES_MAX:
+            raise ConfigError(file, "", "", f"is longer than {SIZE_BYTES_MAX} bytes: this is no configuration")
+        try:
+            return cls(file, content.decode(), tuple(settings))
+        except UnicodeDecodeError as error:
+            line = content.count(b"\n", 0, error.start) + 1
+            raise ConfigError(file, "", "", "is not UTF-8 text", line) from error
+
+    def error(self, key: str, value: str, message: str) -> ConfigError:
+        """Build an error for a dotted key, with its location. List items are written `key[0]`."""
+        value = "" if SECRET_VALUE in value or key == "join_token" else value
+        plain_key = re.sub(r"\[\d+\]", "", key)
+        wanted = key_parts(plain_key)
+        for setting in self.settings:
+            parts = key_parts(setting.partition("=")[0])
+            if parts == wanted[: len(parts)]:
+                return ConfigError(ON_COMMAND_LINE, key, value, message)
+        return ConfigError(self.file, key, value, message, self.line_of(plain_key))
+
+    def line_of(self, key: str) -> int | None:
+        """Return the number of the line that sets a dotted key, if a simple scan finds it."""
+        wanted, table = key_parts(key), list[str]()
+        for number, line in enumerate(self.text.splitlines(), start=1):
+            if header := re.match(r"\s*\[\s*([^\[\]]+?)\s*\]", line):
+                table = key_parts(header[1])
+                if table == wanted:
+                    return number
+            elif setting := re.match(r"\s*([\w.\"' -]+?)\s*=", line):
+                path = table + key_parts(setting[1])
+                if path == wanted or (len(path) < len(wanted) and wanted[: len(path)] == path):
+                    return number
+        return None
+
+
+def read_model(model: type[ModelT], source: ConfigFile) -> ModelT:
+    """Parse and validate a configuration file as `model`. Raises `ConfigError`."""
+    try:
+        document = tomllib.loads(source.text)
+    except tomllib.TOMLDecodeError as error:
+        raise _syntax_error(source, str(error)) from error
+    apply_overrides(document, source.settings)
+    try:
+        return model.model_validate(document, context={"directory": source.file.absolute().parent})
+    except ValidationError as error:
+        details = error.errors(include_url=False)
+        first = next((detail for detail in details if detail["type"] == "extra_forbidden"), details[0])
+        raise _config_error(model, source, first) from error
+
+
+def apply_overrides(document: dict[str, Any], settings: Sequence[str]) -> None:
+    """Apply `KEY=VALUE` overrides to a TOML document in place. Raises `ConfigError` if one is malformed."""
+    for setting in settings:
+        key, equals, text = setting.partition("=")
+        parts = key_parts(key)
+        if not equals or not all(parts):
+            raise ConfigError(ON_COMMAND_LINE, setting, "", "must be KEY=VALUE, as in api.listen=127.0.0.1:9000")
+        *sections, name = parts
+        table = document
+        for section in sections:
+            if not isinstance(table.get(section), dict):
+                table[section] = {}
+            table = table[section]
+        table[name] = _parse_override_value(text)
+
+
+def key_parts(key: str) -> list[str]:
+    """Split a dotted key into its parts, stripping spaces and quotes."""
+    return [part.strip().strip("\"'") for part in key.split(".")]
+
+
+def _parse_override_value(text: str) -> Any:
+    try:
+        document = tomllib.loads(f"value = {text}")
+    except tomllib.TOMLDecodeError:
+        return text
+    return document["value"] if len(document) == 1 else text
+
+
+def _syntax_error(source: ConfigFile, problem: str) -> ConfigError:
+    """Convert a tomllib message, which ends in '(at line 3, column 8)' or '(at end of document)'."""
+    position = re.fullmatch(r"(.*) \(at line (\d+), column (\d+)\)", problem, re.DOTALL)
+    if position is None:
+        return ConfigError(source.file, "", "", f"is not valid TOML: {problem}", source.text.count("\n") + 1)
+    return ConfigError(source.file, "", "", f"column {position[3]} is not valid TOML: {position[1]}", int(position[2]))
+
+
+def _config_error(model: type[BaseModel], source: ConfigFile, details: "ErrorDetails") -> ConfigError:
+    location = details["loc"]
+    key = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in location).removeprefix(".")
+    if details["type"] == "missing" and len(location) > 1:
+        return source.error(key, "", "is missing")
+    if details["type"] == "missing":
+        field = model.model_fields[key]
+        purpose = field_descriptions(model)[key].split(". ")[0].rstrip(".")
+        example = f", as in {key} = {format_toml_value(field.examples[0])}" if field.examples else ""
+        return ConfigError(source.file, key, "", f"is missing: {purpose}{example}")
+    return source.error(key, format_toml_value(details["input"]), _describe_validation_error(model, details))
+
+
+def _describe_validation_error(model: type[BaseModel], details: "ErrorDetails") -> str:
+    kind = details["type"]
+    if kind == "extra_forbidden":
+        return _suggest_key(model, [str(part) for part in details["loc"]])
+    if kind == "value_error":
+        return str(details["ctx"]["error"])
+    if kind in ("model_type", "dict_type"):
+        return f"must be a table: write [{details['loc'][-1]}] with its keys below"
+    return MESSAGES.get(kind) or details["msg"].replace("Input should be", "must be")
+
+
+def _suggest_key(model: type[BaseModel], location: Sequence[str]) -> str:
+    """Return an error message for an unknown key that suggests the closest known key."""
+    *sections, name = location
+    current: type[BaseModel] | None = model
+    for section in sections:
+        current = section_model(current.model_fields[section]) if current and not section.isdigit() else current
+    known_keys = list(current.model_fields) if current else []
+    if close := difflib.get_close_matches(name, known_keys, n=1):
+        return f"is an unknown key; did you mean {close[0]}?"
+    for section, field in model.model_fields.items():
+        inner = section_model(field)
+        if inner is not None and name in inner.model_fields:
+            return f"is an unknown key here; {name} belongs in [{section}]"
+    if sections and name in model.model_fields:
+        return f"is an unknown key here; {name} belongs at the top, before the first [section]"
+    return f"is an unknown key; known here: {', '.join(known_keys)}"
+
+
+def field_descriptions(model: type[BaseModel]) -> dict[str, str]:
+    """Return each field's docstring by field name.
+
+    Pydantic could do this, but would parse the source on every start.
+    """
+    (declared,) = ast.parse(inspect.getsource(model)).body
+    assert isinstance(declared, ast.ClassDef)
+    descriptions: dict[str, str] = {}
+    for field, below in pairwise(declared.body):
+        match field, below:
+            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+                descriptions[name] = " ".join(text.split())
+    return descriptions
+
+
+def section_model(field: FieldInfo) -> type[BaseModel] | None:
+    """Return the nested model type of a field, including optional and list fields, or None."""
+    kinds = (field.annotation, *get_args(field.annotation))
+    return next((kind for kind in kinds if isinstance(kind, type) and issubclass(kind, BaseModel)), None)

@@ -1,0 +1,106 @@
+"""Monitor the container engine by pinging it every few seconds.
+
+Without pings an outage would go unnoticed for a while: containers keep running, a hung engine keeps its socket open,
+and engine calls have long timeouts.
+
+The monitor also periodically restores the engine's firewall rules, which containers need for outbound traffic.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+import structlog
+
+from swarmlet.node.runtime.interface import ContainerRuntimeError, FirewallRulesLost, Runtime, log_and_suppress_errors
+
+INTERVAL_S = 3.0
+PING_TIMEOUT_S = 5.0
+"""Ping timeout. Even a busy engine responds to a ping within milliseconds."""
+NETWORK_INTERVAL_S = 15.0
+
+log = structlog.get_logger()
+
+
+class EngineMonitor:
+    """Health monitor for the container engine and its firewall rules."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        has_tasks: Callable[[], bool],
+        is_back: Callable[[], None],
+        wall: Callable[[], float] = time.time,
+    ) -> None:
+        """`is_back` is called when the engine recovers."""
+        self._runtime, self._has_tasks, self._on_recovered, self._wall = runtime, has_tasks, is_back, wall
+        self._down_since: float | None = None
+        self._engine_problem = ""
+        """Description of the current outage, stable while it lasts. Empty while the engine responds."""
+        self._network_problem = ""
+        self.firewall_check_requested = asyncio.Event()
+        """Set this event to check the engine's firewall rules immediately."""
+        self.networks_mended = 0
+        """Number of times the engine's firewall rules had to be restored."""
+
+    def problems(self) -> tuple[str, ...]:
+        """Return descriptions of current engine and network problems."""
+        return tuple(filter(None, (self._engine_problem, self._network_problem)))
+
+    async def run_ping_loop(self) -> None:
+        """Ping the engine periodically until cancelled."""
+        while True:
+            await self.ping_engine()
+            await asyncio.sleep(INTERVAL_S)
+
+    async def run_firewall_repair_loop(self) -> None:
+        """Check the engine's firewall rules periodically and on request, until cancelled."""
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(NETWORK_INTERVAL_S):
+                    await self.firewall_check_requested.wait()
+            self.firewall_check_requested.clear()
+            if self._has_tasks() and not self._engine_problem:
+                await self.repair_firewall_rules()
+
+    async def repair_firewall_rules(self) -> None:
+        """Restore the engine's firewall rules if they are missing, and record any failure."""
+        with log_and_suppress_errors("network_not_looked_after"):
+            try:
+                was_cut = await self._runtime.mend_network()
+            except FirewallRulesLost as cut:
+                self._network_problem = str(cut)
+                return
+            self._network_problem = ""
+            if was_cut:
+                self.networks_mended += 1
+                hint = "somebody had removed them: do firewall changes without a flush"
+                log.warning("network_rules_put_back", hint=hint)
+
+    async def ping_engine(self) -> None:
+        """Ping the engine once and record the result."""
+        try:
+            async with asyncio.timeout(PING_TIMEOUT_S):
+                await self._runtime.ping()
+        except TimeoutError:
+            self._record_failure("does not answer")
+        except ContainerRuntimeError as error:
+            self._record_failure("can't be reached")
+            log.debug("engine_not_reached", reason=str(error))
+        else:
+            if self._engine_problem:
+                self._down_since, self._engine_problem = None, ""
+                log.info("engine_back", engine=self._runtime.name)
+                self._on_recovered()
+
+    def _record_failure(self, reason: str) -> None:
+        is_first_failure = self._down_since is None
+        self._down_since = self._wall() if self._down_since is None else self._down_since
+        since = time.strftime("%H:%M:%S UTC", time.gmtime(self._down_since))
+        self._engine_problem = (
+            f"{self._runtime.name} {reason}, since {since}: what runs here goes on, but nothing can be started, "
+            "stopped, or checked by a command"
+        )
+        if is_first_failure:
+            log.warning("engine_away", problem=self._engine_problem)

@@ -1,0 +1,28 @@
+"""Authorized session requests that a voter forwards to the node running the task."""
+
+from swarmlet.model.frozen import Frozen
+from swarmlet.model.ids import TaskId
+from swarmlet.model.spec import TaskTemplate
+from swarmlet.node.exec.requests import AttachRequest, DownloadRequest, ExecRequest, ForwardRequest, UploadRequest
+
+SESSION_RPC = "node.session"
+
+
+class AuthorizedDebugRequest(Frozen):
+    """An authorized request to start a debug container."""
+
+    terminal: AttachRequest
+    template: TaskTemplate
+    """The debug container's template, as admitted by the stack's policy."""
+
+
+class AuthorizedSessionRequest(Frozen):
+    """An authorized session request for one task. Exactly one request field is set."""
+
+    task: TaskId
+    execute: ExecRequest | None = None
+    attach: AttachRequest | None = None
+    debug: AuthorizedDebugRequest | None = None
+    download: DownloadRequest | None = None
+    upload: UploadRequest | None = None
+    forward: ForwardRequest | None = None

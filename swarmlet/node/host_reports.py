@@ -1,0 +1,116 @@
+"""Publish changes to this host's cached images, volumes and occupied ports to its peers.
+
+Images and volumes only break scheduling ties, and an idle agent must stay below 1 % of a CPU. They are therefore polled
+rarely, and soon after the node's tasks change.
+
+The scheduler uses the ports that programs outside the cluster occupy. Published ports, ports of host-network tasks and
+ephemeral ports are excluded. A port must be seen twice in a row, so that one just released is not reported.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable
+
+from swarmlet.model.ids import NodeId
+from swarmlet.model.image_cache import image_key, sort_and_limit_keys, volume_key
+from swarmlet.model.observed import HostPorts
+from swarmlet.model.state import ClusterState
+from swarmlet.node.runtime.interface import Runtime, log_and_suppress_errors
+from swarmlet.node.runtime.listeners import listening_sockets
+
+CACHE_INTERVAL_S = 10.0
+CACHE_IDLE_INTERVAL_S = 300.0
+
+CacheKeys = tuple[tuple[str, ...], tuple[str, ...]]
+"""Image keys and volume keys."""
+
+EPHEMERAL_PORT_MIN = 32_768
+PORTS_INTERVAL_S = 5.0
+PORTS_MAX = 256
+"""Limit on reported ports per host, because every peer stores them."""
+
+
+class ImageCacheLoop:
+    """Background loop that publishes which images and volumes this node has."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        changes: Callable[[], int],
+        publish: Callable[[CacheKeys], None],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """Create the loop. `changes` returns the number of task status changes on this node so far."""
+        self._runtime, self._changes, self._publish, self._clock = runtime, changes, publish, clock
+        self._published: CacheKeys = ((), ())
+        self._last_change_count: int | None = None
+        self._refreshed_at = 0.0
+
+    async def run(self) -> None:
+        """Refresh periodically until cancelled."""
+        while True:
+            await self.refresh()
+            await asyncio.sleep(CACHE_INTERVAL_S)
+
+    async def refresh(self) -> None:
+        """Publish changed images and volumes. Skip the query if it ran recently and no task has changed."""
+        changes, now = self._changes(), self._clock()
+        if changes == self._last_change_count and now < self._refreshed_at + CACHE_IDLE_INTERVAL_S:
+            return
+        with log_and_suppress_errors("stock_not_known"):
+            cache = await self._runtime.image_cache()
+            self._last_change_count, self._refreshed_at = changes, now
+            keys = (
+                sort_and_limit_keys(map(image_key, cache.images)),
+                sort_and_limit_keys(map(volume_key, cache.volumes)),
+            )
+            if keys != self._published:
+                self._published = keys
+                self._publish(keys)
+
+
+class HostPortsLoop:
+    """Background loop that publishes the host ports occupied by the agent and by unrelated programs."""
+
+    def __init__(
+        self, agent: Iterable[int], known: Callable[[], set[int]], publish: Callable[[HostPorts], None]
+    ) -> None:
+        """`agent` lists the agent's own ports. `known` returns the ports currently allocated to services."""
+        self._agent, self._allocated_ports, self._publish = tuple(sorted(set(agent))), known, publish
+
+    async def run(self) -> None:
+        """Poll listening ports and publish changes until cancelled."""
+        published: HostPorts | None = None
+        before: set[int] = set()
+        while True:
+            with log_and_suppress_errors("host_ports_not_known"):
+                allocated = self._allocated_ports()
+                listening = await asyncio.to_thread(listening_ports)
+                foreign = listening - allocated - self._allocated_ports() - set(self._agent)
+                ports = HostPorts(agent=self._agent, others=tuple(sorted(foreign & before)[:PORTS_MAX]))
+                if ports != published:
+                    self._publish(ports)
+                    published = ports
+                before = foreign
+            await asyncio.sleep(PORTS_INTERVAL_S)
+
+
+def allocated_tcp_ports(state: ClusterState, node: NodeId, http_ports: Iterable[int] = ()) -> set[int]:
+    """Return the TCP ports of a node that are allocated to services.
+
+    Host-network tasks may also use the TCP port that matches each of their UDP ports. `http_ports` are the node's
+    ingress ports, which count only while some service has an ingress.
+    """
+    ingress_ports = http_ports if any(service.value.spec.served_routes for service in state.services.values()) else ()
+    published = (port for service in state.services.values() for port in service.value.spec.template.published_ports)
+    on_host = (port for task in state.tasks_on(node) for port in task.template.host_ports)
+    return {
+        *(port.published for port in published if port.published and port.protocol == "tcp"),
+        *on_host,
+        *ingress_ports,
+    }
+
+
+def listening_ports() -> set[int]:
+    """Return this host's listening ports below the ephemeral range."""
+    return {port for port, _ in listening_sockets() if port < EPHEMERAL_PORT_MIN}

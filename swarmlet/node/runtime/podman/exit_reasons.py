@@ -1,0 +1,154 @@
+"""Determine why a container exited when its exit code does not tell.
+
+- OOM kills are counted in the container's cgroup, which the engine removes right after the exit. The count is read as
+  soon as the main process exits, since Podman 4.3 does not report it.
+- cgroup files are read in a worker thread: opening one can block for 100 ms while the kernel adds or removes cgroups.
+- If the program cannot be executed, runc has already started and the engine reports an ordinary exit with code 1. The
+  reason is the only line in the log. Such an exit gets the code that a shell would give it.
+- A reason applies to one run and is cleared on restart.
+"""
+
+import asyncio
+import platform
+import re
+import time
+from contextlib import aclosing, suppress
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from swarmlet.model.evidence import TaskGauges
+from swarmlet.node.runtime.cgroups import CgroupReader
+from swarmlet.node.runtime.gauges import describe_oom_kill, read_container_gauges, read_exit_gauges
+from swarmlet.node.runtime.interface import (
+    ContainerId,
+    ContainerRuntimeError,
+    ContainerState,
+    ExitedProcess,
+    RunDiagnostics,
+)
+from swarmlet.node.runtime.podman.engine import PodmanEngine
+from swarmlet.node.runtime.podman.state_cache import ContainerObservation
+from swarmlet.node.runtime.podman.streams import log_lines
+
+EXEC_FAILURE_WINDOW_S = 3.0
+"""A longer run did execute its program, so its last log line is not from the OCI runtime."""
+LOG_READ_TIMEOUT_S = 5.0
+RUNC_FAILED = 1
+CANT_BE_EXECUTED, NOT_FOUND = 126, 127
+
+_EXEC_FAILED = re.compile(r"exec:? [\"'`]?(?P<program>[^\"'`:]+)[\"'`]?: (?P<why>.+)", re.IGNORECASE)
+_REASONS = (
+    ("exec format error", CANT_BE_EXECUTED, f"is made for another processor than this node's {platform.machine()}"),
+    ("argument list too long", CANT_BE_EXECUTED, "is given more arguments and environment than the kernel takes"),
+    ("permission denied", CANT_BE_EXECUTED, "may not be executed"),
+    ("no such file or directory", NOT_FOUND, "does not exist in its image, or names an interpreter that does not"),
+    ("not found", NOT_FOUND, "does not exist in its image"),
+)
+
+
+def parse_exec_failure(message: str) -> tuple[int, str] | None:
+    """Translate an OCI runtime's exec error into a shell exit code and a readable reason, or None."""
+    failure = _EXEC_FAILED.search(message)
+    if failure is None:
+        return None
+    for sign, exit_code, words in _REASONS:
+        if sign in failure["why"].lower():
+            return exit_code, f"{failure['program'].strip()} {words} ({sign})"
+    return None
+
+
+class _LiveRun(Struct, frozen=True):
+    started_at: float | None
+    pid: int
+    seen_at: float
+    """Monotonic time."""
+    groups: dict[str, Path]
+
+
+class ExitReasonTracker:
+    """Tracker that collects exit reasons and final resource metrics of containers."""
+
+    def __init__(self, engine: PodmanEngine, cgroups: CgroupReader) -> None:
+        self._engine, self._cgroups = engine, cgroups
+        self._live: dict[ContainerId, _LiveRun] = {}
+        self._final: dict[ContainerId, tuple[float | None, asyncio.Future[TaskGauges], ExitedProcess]] = {}
+        """Per exited container: its start time, final cgroup metrics and main process."""
+        self._kill_reasons: dict[ContainerId, str] = {}
+        """Exit reasons recorded before the engine has reported the exit."""
+
+    async def on_container_started(self, observation: ContainerObservation) -> None:
+        """Locate the cgroups of a container that has just started."""
+        self._kill_reasons.pop(observation.id, None)
+        seen_at = time.monotonic()
+        if folders := await asyncio.to_thread(self._cgroups.find_directories, observation.pid, observation.id):
+            self._live[observation.id] = _LiveRun(observation.started_at, observation.pid, seen_at, folders)
+
+    def on_process_exited(self, container_id: ContainerId) -> None:
+        """Start reading a container's final cgroup metrics. Call this as soon as its main process exits."""
+        if container_id not in self._live:
+            return
+        loop, run = asyncio.get_running_loop(), self._live.pop(container_id)
+        ended = ExitedProcess(run.pid, run.seen_at, time.monotonic())
+        self._final[container_id] = run.started_at, loop.run_in_executor(None, read_exit_gauges, run.groups), ended
+
+    async def read_diagnostics(self, observation: ContainerObservation | None) -> RunDiagnostics:
+        """Return diagnostic data for a container's current or last run."""
+        if observation is None:
+            return RunDiagnostics()
+        finished_at = None if observation.exit_code is None else observation.finished_at
+        vitals = RunDiagnostics(
+            observation.started_at,
+            finished_at,
+            observation.command,
+            observation.environment,
+            paths=dict(observation.paths),
+        )
+        if observation.running and observation.id in self._live:
+            gauges = await asyncio.to_thread(read_container_gauges, self._live[observation.id].groups, observation.pid)
+            return replace(vitals, gauges=gauges, pid=observation.pid)
+        if observation.id in self._final and self._final[observation.id][0] == observation.started_at:
+            _, final, ended = self._final[observation.id]
+            return replace(vitals, gauges=await asyncio.shield(final), ended=ended)
+        return vitals
+
+    def record_kill_reason(self, container_id: ContainerId, reason: str) -> None:
+        """Record the reason for which a container is about to be killed."""
+        self._kill_reasons[container_id] = reason
+
+    def forget(self, container_id: ContainerId) -> None:
+        """Drop all data on a removed container."""
+        self._live.pop(container_id, None)
+        self._final.pop(container_id, None)
+        self._kill_reasons.pop(container_id, None)
+
+    async def add_exit_reason(
+        self, observation: ContainerObservation, before: ContainerObservation | None
+    ) -> ContainerObservation:
+        """Return the observation with its exit reason filled in, if one is known."""
+        if observation.state is not ContainerState.EXITED or observation.exit_code == 0:
+            return observation
+        if before is not None and before.exit_reason and before.started_at == observation.started_at:
+            return replace(observation, exit_code=before.exit_code, exit_reason=before.exit_reason)
+        blamed = self._kill_reasons.pop(observation.id, "")
+        if reason := describe_oom_kill((await self.read_diagnostics(observation)).gauges) or blamed:
+            return replace(observation, exit_reason=reason)
+        lasted_s = (observation.finished_at or 0.0) - (observation.started_at or 0.0)
+        if observation.exit_code != RUNC_FAILED or lasted_s > EXEC_FAILURE_WINDOW_S:
+            return observation
+        failure = parse_exec_failure(await self._last_log_line(observation.id))
+        return replace(observation, exit_code=failure[0], exit_reason=failure[1]) if failure else observation
+
+    async def _last_log_line(self, container_id: ContainerId) -> str:
+        """Return the container's last log line, or "" if there is none."""
+        last = ""
+        with suppress(ContainerRuntimeError, TimeoutError):
+            async with (
+                asyncio.timeout(LOG_READ_TIMEOUT_S),
+                self._engine.streams.logs(container_id, tail=1) as reader,
+                aclosing(log_lines(reader)) as lines,
+            ):
+                async for line in lines:
+                    last = line.text
+        return last

@@ -1,0 +1,136 @@
+"""Kill what a session started when the session is cut off, including by an agent crash.
+
+The engine cannot kill an exec'd command and leaves it running when its client disconnects. Each session therefore has a
+marker file while any of its processes may run. Sessions that left a file behind are cleaned up immediately, when the
+engine recovers, or by the next agent. As with ssh, a command that exits by itself may leave background processes.
+"""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Coroutine, Iterable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import structlog
+from msgspec import Struct
+
+from swarmlet.node.runtime.interface import ContainerRuntimeError, NoSuchContainer
+from swarmlet.node.runtime.podman.engine import PodmanEngine
+from swarmlet.node.runtime.podman.execs import ExecRunner
+from swarmlet.node.runtime.processes import is_container_process, iter_processes, kill_tagged_processes
+
+RETRY_DELAY_S, ATTEMPTS_MAX = 5.0, 720
+CLOSE_TIMEOUT_S = 5.0
+T = TypeVar("T")
+
+log = structlog.get_logger()
+
+
+class SessionRecord(Struct):
+    """The data needed to find and kill a session's processes."""
+
+    mark: str
+    """A random tag in the environment of the session's processes."""
+    container: str
+    """The task's container id or, without `exec_id`, the debug container's name."""
+    exec_id: str = ""
+    has_exited: bool = False
+    step: asyncio.Task[Any] | None = None
+
+    @property
+    def file_name(self) -> str:
+        """The marker file's name. It holds all the data, so that the empty file usually fits on a full disk."""
+        return f"{self.mark}.{self.container}.{self.exec_id}"
+
+    async def run_shielded(self, step: Coroutine[Any, Any, T]) -> T:
+        """Run a step shielded from cancellation.
+
+        Cleanup waits for the step, or it would miss a process that the engine is still starting.
+        """
+        self.step = running = asyncio.create_task(step)
+        return await asyncio.shield(running)
+
+
+class SessionCleaner:
+    """Cleanup of the processes and debug containers that sessions leave behind."""
+
+    def __init__(self, engine: PodmanEngine, execs: ExecRunner, folder: Path) -> None:
+        self._engine, self._execs, self._folder = engine, execs, folder
+        self._cleanups: set[asyncio.Task[None]] = set()
+
+    async def clean_up_previous_sessions(self) -> None:
+        """Start cleaning up the previous agent's sessions. Call this before any new session."""
+        for file in await asyncio.to_thread(lambda: list(self._folder.glob("*.*.*"))):
+            mark, container, exec_id = file.name.split(".", 2)
+            self._start_cleanup(SessionRecord(mark, container, exec_id))
+
+    @asynccontextmanager
+    async def track_session(self, trace: SessionRecord) -> AsyncIterator[None]:
+        """Record a session on disk, and clean it up when the block exits."""
+        try:
+            await trace.run_shielded(asyncio.to_thread(self._write_marker, trace))
+            yield
+        finally:
+            self._start_cleanup(trace)
+            if trace.step is not None:
+                await asyncio.wait([trace.step])  # the step may use a connection that the caller is about to close
+
+    async def close(self) -> None:
+        """Wait briefly for pending cleanups, then cancel them."""
+        if self._cleanups:
+            await asyncio.wait(self._cleanups, timeout=CLOSE_TIMEOUT_S)
+        for cleanup in self._cleanups:
+            cleanup.cancel()
+        await asyncio.gather(*self._cleanups, return_exceptions=True)
+
+    def _write_marker(self, trace: SessionRecord) -> None:
+        try:
+            self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            (self._folder / trace.file_name).touch(mode=0o600)
+        except OSError as error:  # do not fail: a shell is needed most when the disk is full
+            log.warning("session_not_noted", problem=str(error))
+
+    def _start_cleanup(self, trace: SessionRecord) -> None:
+        ending = asyncio.create_task(self._clean_up(trace))
+        self._cleanups.add(ending)
+        ending.add_done_callback(self._cleanups.discard)
+
+    async def _clean_up(self, trace: SessionRecord) -> None:
+        if trace.step is not None:
+            await asyncio.gather(trace.step, return_exceptions=True)
+        for _ in range(ATTEMPTS_MAX):
+            try:
+                await (self._end_command(trace) if trace.exec_id else self._remove_container(trace))
+                await asyncio.to_thread((self._folder / trace.file_name).unlink, missing_ok=True)
+            except (ContainerRuntimeError, OSError) as error:
+                log.warning("session_not_cleaned_up", container=trace.container, problem=str(error))
+                await asyncio.sleep(RETRY_DELAY_S)
+            else:
+                return
+
+    async def _end_command(self, trace: SessionRecord) -> None:
+        if not trace.has_exited:
+            leaders = []  # a command may have cleared its environment
+            try:
+                if (session := await self._engine.inspect_exec(trace.exec_id)) is not None and session.pid:
+                    leaders.append(session.pid)
+            finally:
+                await asyncio.to_thread(_end_processes, trace.mark, trace.container, leaders)
+        self._execs.schedule_cleanup(trace.exec_id)
+
+    async def _remove_container(self, trace: SessionRecord) -> None:
+        """Remove a debug container. It shares the task's PID namespace, so its processes are killed explicitly."""
+        with suppress(NoSuchContainer):
+            container = (await self._engine.inspect_container(trace.container)).id
+            await asyncio.to_thread(
+                _end_processes, trace.mark, container, (process.pid for process in iter_processes())
+            )
+            await self._engine.remove_container(container)
+
+
+def _end_processes(mark: str, container: str, leaders: Iterable[int]) -> None:
+    """Kill a session's processes. A rootless container may have no cgroup, so only the tag identifies them."""
+    is_inside = partial(is_container_process, container)
+    kill_tagged_processes(mark, lambda pid: os.geteuid() != 0 or is_inside(pid), filter(is_inside, leaders))

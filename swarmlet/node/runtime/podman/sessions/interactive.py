@@ -1,0 +1,219 @@
+"""Connect a client to a program's standard streams: an exec'd command, a main process or a debug container.
+
+Each method accepts the channel once the session is set up, and returns the program's exit code.
+"""
+
+import asyncio
+import re
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import closing, suppress
+from functools import partial
+from typing import Any
+
+import structlog
+
+from swarmlet._util.channel import Channel, run_with_background
+from swarmlet.model.ids import NodeId, ServiceId, TaskId
+from swarmlet.model.spec import TaskTemplate
+from swarmlet.node.exec.authorized import AuthorizedDebugRequest
+from swarmlet.node.exec.frames import TERMINAL_SIZE, FrameType, SessionFailed, SessionFrame
+from swarmlet.node.exec.requests import AttachRequest, ExecRequest
+from swarmlet.node.runtime.interface import (
+    CLUSTER_LABEL,
+    NODE_LABEL,
+    ContainerEvent,
+    ContainerId,
+    ContainerSpec,
+    EventKind,
+    NoSuchContainer,
+)
+from swarmlet.node.runtime.podman import short_names
+from swarmlet.node.runtime.podman.annotations import check_annotations, declared_annotations_label
+from swarmlet.node.runtime.podman.container_spec import container_payload
+from swarmlet.node.runtime.podman.defaults import EngineHost, apply_container_defaults
+from swarmlet.node.runtime.podman.engine import PodmanEngine
+from swarmlet.node.runtime.podman.errors import EngineRefused
+from swarmlet.node.runtime.podman.responses import ContainerInspection
+from swarmlet.node.runtime.podman.sessions.cleanup import SessionCleaner, SessionRecord
+from swarmlet.node.runtime.podman.sessions.connection import EngineConnection
+from swarmlet.node.runtime.processes import EXEC_TAG_VARIABLE
+
+DEBUG_LABEL = "io.swarmlet.debug"
+ATTACH_STALLED_S = 5.0
+"""A slow attached reader blocks the task, so one that stalls this long is dropped."""
+NEVER_DETACH = ",".join(["ctrl-^", *"swarmlet-never-detaches"])
+"""Detach keys cannot be disabled, and the engine holds back the first one (Ctrl-P by default)."""
+BROKEN_STREAM_PATTERN = re.compile(rb"Error: (?:read|write) unixpacket .*\n")
+"""The engine appends this if a program never started or exited with input unread."""
+START_FAILURE_PATTERN = re.compile(rb"Error: .*: OCI ")
+INPUT_DELAY_S = 0.1
+"""Delay input this long, or until the first output.
+
+Otherwise the engine loses the output of half of all short programs.
+"""
+TRUNCATED_OUTPUT_WARNING = b"swarmlet: the program ended early, and Podman may have dropped the end of its output\n"
+EXIT_EVENT_TIMEOUT_S = 30.0
+END_OF_TRANSMISSION = b"\x04"
+
+Resize = Callable[[int, int], Awaitable[None]]
+"""Sets a terminal's rows and columns."""
+
+log = structlog.get_logger()
+
+
+class InteractiveSessions:
+    """Runner of interactive exec, attach and debug sessions."""
+
+    def __init__(self, engine: PodmanEngine, leftovers: SessionCleaner) -> None:
+        self._engine, self._leftovers = engine, leftovers
+
+    async def execute(self, container: ContainerId, request: ExecRequest, channel: Channel) -> int:
+        """Run a command in a container, connected to the client, and return its exit code."""
+        mark = secrets.token_hex(8)
+        config = {
+            "AttachStdin": request.stdin,
+            "AttachStdout": True,
+            "AttachStderr": True,
+            "Tty": request.tty,
+            "DetachKeys": NEVER_DETACH,
+            "Cmd": request.command,
+            "Env": [f"{name}={value}" for name, value in {**request.environment, EXEC_TAG_VARIABLE: mark}.items()],
+            "User": request.user,
+            "WorkingDir": request.working_dir or "",
+        }
+        exec_id = await self._engine.create_exec(container, config)
+        trace = SessionRecord(mark, container, exec_id)
+        with closing(EngineConnection(self._engine)) as connection:
+            async with self._leftovers.track_session(trace):
+                await trace.run_shielded(connection.start_exec(exec_id, request.tty, request.rows, request.columns))
+                if request.stdin:  # the engine responds only once the program has started
+                    await self._engine.inspect_exec(exec_id)
+                await self._relay_streams(connection, partial(self._engine.resize_exec, exec_id), request, channel)
+                ended = await self._engine.inspect_exec(exec_id)
+                if ended is None or ended.running:
+                    raise SessionFailed("the command was cut off: its task has ended, or the engine was restarted")
+                trace.has_exited = True
+                return ended.exit_code
+
+    async def attach(
+        self, container: ContainerId, request: AttachRequest, channel: Channel, events: AsyncIterator[ContainerEvent]
+    ) -> int:
+        """Attach the client to a container's main process and return its exit code.
+
+        The code comes from `events`, because the task may restart before it could be inspected.
+        """
+        await anext(events)
+        resize = partial(self._engine.resize_container, container)
+        with closing(EngineConnection(self._engine)) as connection:
+            await connection.attach(container, request.stdin)
+            if request.tty and request.stdin:
+                await _try_resize(resize, request.rows, request.columns)
+            exited = asyncio.create_task(_exit_code(container, events))
+            try:
+                await self._relay_streams(connection, resize, request, channel, ATTACH_STALLED_S)
+                async with asyncio.timeout(EXIT_EVENT_TIMEOUT_S):
+                    return await exited
+            finally:
+                exited.cancel()
+                await asyncio.wait([exited])
+
+    async def debug(self, container: ContainerId, request: AuthorizedDebugRequest, channel: Channel) -> int:
+        """Run a debug container in the target's namespaces and return its exit code. Its image must be present."""
+        mark, terminal = secrets.token_hex(8), request.terminal
+        trace = SessionRecord(mark, f"swarmlet-debug-{mark}")
+        template = apply_container_defaults(request.template, (await EngineHost.detect(self._engine)).limits)
+        target = await self._engine.inspect_container(container)
+        payload = _debug_payload(trace.container, template, target)
+        resize = partial(self._engine.resize_container, trace.container)
+        payload["env"][EXEC_TAG_VARIABLE] = mark
+        payload["image"] = await short_names.resolve_image_name(self._engine, template.image)
+        with closing(EngineConnection(self._engine)) as connection:
+            async with self._leftovers.track_session(trace):
+                await trace.run_shielded(self._engine.create_container(payload))
+                check_annotations(await self._engine.inspect_container(trace.container))
+                await trace.run_shielded(self._engine.init_container(trace.container))
+                await connection.attach(trace.container, terminal.stdin)
+                if terminal.tty:
+                    await _try_resize(resize, terminal.rows, terminal.columns)
+                await trace.run_shielded(self._engine.start_container(trace.container))
+                await self._relay_streams(connection, resize, terminal, channel)
+                return await self._wait(trace.container)
+
+    async def _wait(self, container: str) -> int:
+        try:
+            return await self._engine.streams.wait(container)
+        except NoSuchContainer:
+            raise SessionFailed("the task has ended, and its container was removed") from None
+
+    async def _relay_streams(
+        self,
+        connection: EngineConnection,
+        resize: Resize,
+        wanted: AttachRequest,
+        channel: Channel,
+        stalled_s: float | None = None,
+    ) -> None:
+        """Relay input and output until the output ends."""
+        has_output = asyncio.Event()
+
+        async def take_input() -> None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(INPUT_DELAY_S):
+                    await has_output.wait()
+            await self._forward_input(connection, resize, wanted, channel)
+
+        async def send_output() -> None:
+            warning = TRUNCATED_OUTPUT_WARNING
+            async for descriptor, data in connection.read_output(wanted.tty):
+                has_output.set()
+                warning = b"" if START_FAILURE_PATTERN.match(data) else warning
+                told = warning if descriptor != 1 and BROKEN_STREAM_PATTERN.fullmatch(data) else data
+                async with asyncio.timeout(stalled_s):
+                    await channel.send((FrameType.OUTPUT if descriptor == 1 else FrameType.ERROR_OUTPUT).frame(told))
+
+        await channel.accept()
+        await run_with_background(send_output(), take_input())
+
+    async def _forward_input(
+        self, connection: EngineConnection, resize: Resize, wanted: AttachRequest, channel: Channel
+    ) -> None:
+        while True:
+            match SessionFrame.parse(await channel.receive()):
+                case FrameType.INPUT, data if wanted.stdin:
+                    await connection.write(data)
+                case FrameType.EOF, _ if wanted.stdin and wanted.tty:
+                    await connection.write(END_OF_TRANSMISSION)
+                case FrameType.EOF, _ if wanted.stdin:
+                    connection.write_eof()
+                case FrameType.RESIZE, size if wanted.tty:
+                    await _try_resize(resize, *TERMINAL_SIZE.unpack(size))
+
+
+async def _try_resize(resize: Resize, rows: int, columns: int) -> None:
+    try:
+        await resize(rows, columns)
+    except (EngineRefused, NoSuchContainer) as refused:  # the program has just exited; still deliver its output
+        log.info("terminal_not_resized", reason=str(refused))
+
+
+async def _exit_code(container: ContainerId, events: AsyncIterator[ContainerEvent]) -> int:
+    """Wait for a container's exit code. Return -1 if it was not observed."""
+    async for event in events:
+        if event.container_id == container and event.kind is EventKind.EXITED:
+            return -1 if event.exit_code is None else event.exit_code
+    return -1
+
+
+def _debug_payload(name: str, template: TaskTemplate, target: ContainerInspection) -> dict[str, Any]:
+    payload = container_payload(ContainerSpec(TaskId(""), ServiceId(""), name, template), "", NodeId(""), "")
+    shared = {"nsmode": "container", "value": target.id}
+    payload = {key: value for key, value in payload.items() if key not in ("Networks", "idmappings")}
+    return payload | {
+        # Blank these, or the image's labels could make it pass for a task's container.
+        "labels": {CLUSTER_LABEL: "", NODE_LABEL: "", DEBUG_LABEL: target.id, **declared_annotations_label(template)},
+        "netns": shared,
+        "pidns": shared,
+        **({"userns": shared} if template.options.security.own_users else {}),
+        **({"pod": target.pod} if target.pod else {}),
+    }

@@ -1,0 +1,199 @@
+"""Track the last observed state of each container and derive events from changes. No I/O.
+
+The engine's events are only hints to inspect: they arrive up to 250 ms late, when the container may already be running
+again. Events are therefore derived by comparing two observations. Each transition is reported once, in order, and a
+late hint changes nothing.
+
+A container first seen after its exit produces no event; a resync lists it.
+"""
+
+import signal
+
+from msgspec import Struct
+
+from swarmlet.model.ids import TaskId
+from swarmlet.node.runtime.cgroups import OUT_OF_MEMORY
+from swarmlet.node.runtime.interface import (
+    LOOPBACK,
+    NAME_SERVER_LABEL,
+    TASK_LABEL,
+    ContainerEvent,
+    ContainerId,
+    ContainerState,
+    EventKind,
+)
+from swarmlet.node.runtime.podman.responses import ContainerInspection, ContainerRunState
+
+EXIT_CODES = range(256)
+"""Valid exit codes. The engine reports -1 for an exit that it did not see."""
+SHUTDOWN_EXIT_CODES = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
+"""Exit codes of containers stopped by an orderly host shutdown."""
+FILE_TICK_S = 0.02
+"""Exit times are file timestamps, which lag the clock used for start times by up to one kernel tick."""
+
+
+class ContainerObservation(Struct, frozen=True):
+    """A container's state at one inspection."""
+
+    id: ContainerId
+    task: TaskId
+    state: ContainerState
+    exit_code: int | None = None
+    started_at: float | None = None
+    pid: int = 0
+    address: str = ""
+    stop_signal: int = signal.SIGTERM
+    finished_at: float | None = None
+    """Time of the last exit that the engine recorded, possibly from an earlier run."""
+    pod: str = ""
+    """The engine's id of its pod."""
+    exit_reason: str = ""
+    """See `Container`."""
+    name_server: str = ""
+    """The node's DNS server, if the container uses it."""
+    abandoned: bool = False
+    """The engine will report it as running forever, because the monitor that reports its exit is gone too."""
+    command: tuple[str, ...] = ()
+    environment: tuple[str, ...] = ()
+    log_path: str = ""
+    paths: tuple[tuple[str, str], ...] = ()
+    """As in `RunDiagnostics`."""
+
+    @property
+    def running(self) -> bool:
+        """Whether the container is running."""
+        return self.state is ContainerState.RUNNING
+
+
+def parse_container_state(status: str, is_there: bool = False) -> ContainerState:
+    """Map a Podman status to a `ContainerState`.
+
+    A transitional status counts as the state it comes from. For an unknown status, whether the process exists decides.
+    """
+    if status in ("created", "configured", "initialized"):
+        return ContainerState.CREATED
+    if status in ("running", "paused", "stopping"):
+        return ContainerState.RUNNING
+    is_exited = status in ("stopped", "exited", "removing", "dead", "unknown")
+    return ContainerState.EXITED if is_exited or not is_there else ContainerState.RUNNING
+
+
+def observation_from_inspection(
+    inspected: ContainerInspection, before: ContainerObservation | None = None, booted_at: float = 0.0
+) -> ContainerObservation:
+    """Convert an inspection to an `ContainerObservation`, given the previous one and the host's boot time."""
+    run = inspected.state
+    state = parse_container_state(run.status, is_there=run.pid > 0)
+    if state is ContainerState.CREATED and run.started_at is not None:
+        state = ContainerState.EXITED  # after a reboot Podman 4 resets every container to "created"
+    addresses = [network.address for network in inspected.networks.values() if network.address]
+    if not addresses and inspected.network_mode == "host":
+        addresses = [LOOPBACK]  # host network
+    return ContainerObservation(
+        id=ContainerId(inspected.id),
+        task=TaskId(inspected.labels.get(TASK_LABEL, "")),
+        state=state,
+        exit_code=run.exit_code
+        if state is ContainerState.EXITED and _has_meaningful_exit_code(run, before, booted_at)
+        else None,
+        started_at=run.started_at,
+        finished_at=run.finished_at,
+        pid=run.pid,
+        address=addresses[0] if addresses else "",
+        stop_signal=inspected.stop_signal,
+        pod=inspected.pod,
+        command=inspected.command,
+        environment=tuple(inspected.environment),
+        log_path=inspected.log_path,
+        paths=(("/", inspected.static_dir), *((mount.destination, mount.source) for mount in inspected.mounts)),
+        name_server=inspected.labels.get(NAME_SERVER_LABEL, ""),
+        exit_reason=OUT_OF_MEMORY if run.oom_killed else "",
+    )
+
+
+def _has_meaningful_exit_code(run: ContainerRunState, before: ContainerObservation | None, booted_at: float) -> bool:
+    """Return whether the exit code reflects the program's outcome rather than a host shutdown."""
+    with_its_host = run.exit_code in SHUTDOWN_EXIT_CODES and not run.oom_killed and (run.finished_at or 0.0) < booted_at
+    return _exit_belongs_to_run(run, before) and not with_its_host
+
+
+def _exit_belongs_to_run(run: ContainerRunState, before: ContainerObservation | None) -> bool:
+    """Return whether the exit code belongs to this run.
+
+    For a container that died with its host, the engine keeps an older code or 0. An exit that is new since the last
+    observation belongs to this run whatever its timestamp: clocks can be set back, and for a very short run the engine
+    may record the start after the exit. Without an earlier observation, the exit must be later than the start.
+    """
+    if run.finished_at is None or run.started_at is None or run.exit_code not in EXIT_CODES:
+        return False
+    if before is not None and (not before.running or before.started_at == run.started_at):
+        is_news = before.finished_at != run.finished_at
+    else:
+        is_news = False
+    return is_news or run.finished_at > run.started_at - FILE_TICK_S
+
+
+class ContainerStateCache:
+    """The last observation of each container, from which start and exit events are derived."""
+
+    def __init__(self) -> None:
+        self._last: dict[ContainerId, ContainerObservation] = {}
+
+    def last_observation(self, container_id: ContainerId) -> ContainerObservation | None:
+        """Return the last observation of a container, if any."""
+        return self._last.get(container_id)
+
+    def observe(self, observation: ContainerObservation) -> list[ContainerEvent]:
+        """Store an observation and return the events since the previous one."""
+        before = self._last.get(observation.id)
+        self._last[observation.id] = observation
+        same_run = before is not None and before.started_at == observation.started_at
+        was_running = before is not None and before.running
+        events = []
+        if was_running and not same_run:
+            events.append(ContainerEvent(observation.id, observation.task, EventKind.EXITED, None))
+        if observation.running and not (same_run and was_running):
+            events.append(ContainerEvent(observation.id, observation.task, EventKind.STARTED))
+        if observation.state is ContainerState.EXITED and before is not None and not (same_run and not was_running):
+            if not same_run:
+                events.append(ContainerEvent(observation.id, observation.task, EventKind.STARTED))
+            events.append(
+                ContainerEvent(
+                    observation.id, observation.task, EventKind.EXITED, observation.exit_code, observation.exit_reason
+                )
+            )
+        return events
+
+    def record_removal(self, container_id: ContainerId) -> list[ContainerEvent]:
+        """Forget a removed container, and return an exit event if it was running."""
+        before = self._last.pop(container_id, None)
+        if before is None or not before.running:
+            return []
+        return [ContainerEvent(container_id, before.task, EventKind.EXITED, None)]
+
+    def observations(self) -> list[ContainerObservation]:
+        """Return the last observation of every container."""
+        return list(self._last.values())
+
+    def container_ids(self) -> frozenset[ContainerId]:
+        """Return the ids of all tracked containers."""
+        return frozenset(self._last)
+
+    def matches_listing(self, container_id: ContainerId, state: ContainerState, started_at_s: int) -> bool:
+        """Return whether a container list entry (in whole seconds) matches the last observation."""
+        before = self._last.get(container_id)
+        if before is None or before.state is not state:
+            return False
+        return state is ContainerState.CREATED or int(before.started_at or 0) == started_at_s
+
+    def is_new_event(self, container_id: ContainerId, action: str, at: float) -> bool:
+        """Return whether an engine event reports a change that has not been observed yet."""
+        before = self._last.get(container_id)
+        if action == "remove":
+            return before is not None  # an untracked container's exit has already been reported
+        if before is None or before.started_at is None:
+            return True
+        if action == "died":
+            return before.running and at >= before.started_at
+        # Its start event is written a few milliseconds after a container's recorded start.
+        return not before.running or at - before.started_at > 1.0

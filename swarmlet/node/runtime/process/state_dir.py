@@ -1,0 +1,153 @@
+"""On-disk state of a process "container" in `STATE/containers/ID`, from which a restarted agent adopts it.
+
+The agent writes `spec` (JSON) at creation. The supervisor writes `run` and `exit` (one line each), `log` and `log.1`.
+`work` is the working directory for the image `scratch`.
+"""
+
+import json
+import os
+import shutil
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from msgspec import Struct, ValidationError, convert
+
+from swarmlet.model.ids import NodeId
+from swarmlet.model.releases.tolerant_decoding import validate_tolerantly
+from swarmlet.model.spec import TaskTemplate
+from swarmlet.node.runtime.interface import ContainerId, ContainerSpec
+from swarmlet.node.runtime.process.supervisor import process_start_ticks
+
+
+class ProcessIdentity(Struct, frozen=True):
+    """A pid and its start time, which together identify a process until the next reboot."""
+
+    pid: int
+    start_ticks: int
+
+    @property
+    def alive(self) -> bool:
+        """Whether this exact process still exists."""
+        try:
+            return process_start_ticks(self.pid) == self.start_ticks
+        except (OSError, ValueError, IndexError):
+            return False
+
+
+class ProcessRun(Struct, frozen=True):
+    """One run of a task's process, as recorded by its supervisor."""
+
+    number: int
+    supervisor: ProcessIdentity
+    process: ProcessIdentity
+    started_at: float
+    ports: Mapping[int, int]
+    """Target port -> port on the loopback address."""
+
+
+class ContainerStateDir(Struct, frozen=True):
+    """The state directory of one container of the process runtime."""
+
+    path: Path
+
+    @property
+    def id(self) -> ContainerId:
+        """The container id, which is the directory's name."""
+        return ContainerId(self.path.name)
+
+    def create(self, spec: ContainerSpec, cluster: str, node: NodeId) -> None:
+        """Create the directory and write the container's spec."""
+        self.path.mkdir(parents=True)
+        for directory in (self.path, self.path.parent):
+            directory.chmod(0o711)  # tasks of other users must traverse it to reach their working directory
+        written = {
+            "cluster": cluster,
+            "node": node,
+            "task": spec.task,
+            "service": spec.service,
+            "name": spec.name,
+            "labels": dict(spec.labels),
+            "environment": dict(spec.environment),
+            "devices": spec.devices,
+            "files_dir": spec.files_dir,
+            "template": spec.template.model_dump(mode="json", exclude_defaults=True),
+        }
+        new = self.path / "spec.new"
+        new.write_text(json.dumps(written))
+        new.replace(self.path / "spec")
+
+    def read_spec(self, cluster: str, node: NodeId) -> ContainerSpec | None:
+        """Return the stored spec, or None if it is incomplete or belongs to another cluster or node."""
+        try:
+            read = json.loads((self.path / "spec").read_text())
+            if (read["cluster"], read["node"]) != (cluster, node):
+                return None
+            template = validate_tolerantly(TaskTemplate, read["template"]).value  # a newer agent may have written it
+            return None if template is None else convert({**read, "template": template}, ContainerSpec)
+        except (OSError, ValueError, KeyError, ValidationError):
+            return None
+
+    def read_run(self) -> ProcessRun | None:
+        """Return the last run, or None if the container never ran."""
+        try:
+            number, supervisor, supervisor_ticks, pid, ticks, started_at, ports = self._words("run")
+            return ProcessRun(
+                int(number),
+                ProcessIdentity(int(supervisor), int(supervisor_ticks)),
+                ProcessIdentity(int(pid), int(ticks)),
+                float(started_at),
+                parse_ports(ports),
+            )
+        except (OSError, ValueError):
+            return None
+
+    def read_exit_code(self, run: ProcessRun) -> int | None:
+        """Return a run's exit code, or None if none was recorded."""
+        try:
+            number, exit_code, _ = self._words("exit")
+            return int(exit_code) if int(number) == run.number else None
+        except (OSError, ValueError):
+            return None
+
+    def ensure_working_dir(self, account: tuple[int, int] | None) -> Path:
+        """Return the scratch working directory, creating it for `account` if needed."""
+        work = self.path / "work"
+        if not work.exists():
+            work.mkdir()
+            if account is not None:
+                os.chown(work, *account)
+        return work
+
+    def remove(self) -> None:
+        """Delete the directory, renaming it first so that it disappears atomically."""
+        gone = self.path.with_name(f".{self.path.name}")
+        try:
+            self.path.replace(gone)
+        except FileNotFoundError:
+            return
+        shutil.rmtree(gone, ignore_errors=True)
+
+    def _words(self, file: str) -> list[str]:
+        return (self.path / file).read_text().split()
+
+
+def list_container_dirs(containers: Path) -> Iterator[ContainerStateDir]:
+    """Yield all container directories, deleting the remains of interrupted removals."""
+    if not containers.is_dir():
+        return
+    for entry in os.scandir(containers):
+        if entry.name.startswith("."):
+            shutil.rmtree(entry.path, ignore_errors=True)
+        elif entry.is_dir():
+            yield ContainerStateDir(containers / entry.name)
+
+
+def format_ports(ports: Mapping[int, int]) -> str:
+    """Format a port mapping as `target=local,…`, or `-` if it is empty."""
+    return ",".join(f"{target}={local}" for target, local in ports.items()) or "-"
+
+
+def parse_ports(text: str) -> dict[int, int]:
+    """Parse the output of `format_ports`."""
+    pairs = [pair.partition("=") for pair in text.split(",") if pair != "-"]
+    return {int(target): int(local) for target, _, local in pairs}

@@ -1,0 +1,400 @@
+"""The observed state of one task and its container, and how each event updates it. No I/O.
+
+Decisions belong in `machine`, with one exception: an exit goes to the restart policy immediately, because the restart
+delay counts from then.
+
+1. Nothing is assumed that the engine has not reported. An uncertain outcome sets `needs_inspection`, which only a
+listing clears. A listing that may predate newer information is ignored. 2. A successful listing shows that the engine
+has recovered, so failed calls are retried at once. 3. An exit event shortly after a start may belong to the previous
+run, so it only sets `needs_inspection`. Any other exit is trusted immediately, so that a killed container restarts
+quickly.
+"""
+
+from enum import StrEnum
+
+from msgspec import Struct
+
+from swarmlet.model.evidence import TerminationCause
+from swarmlet.model.ids import TaskId
+from swarmlet.model.objects import DesiredTaskState, Task
+from swarmlet.model.observed import Endpoint
+from swarmlet.model.spec import CommandProbe, HealthCheck
+from swarmlet.node.runtime.interface import (
+    LEASE_EXPIRED_EXIT_CODE,
+    LOOPBACK,
+    Container,
+    ContainerEvent,
+    ContainerFailed,
+    ContainerId,
+    ContainerState,
+    EventKind,
+    HostResourcesExhausted,
+    ImageUnavailable,
+    NoSuchContainer,
+    target_ports,
+)
+from swarmlet.node.settings import NodeSettings
+from swarmlet.node.tasks import events
+from swarmlet.node.tasks.health import ProbeVerdict
+from swarmlet.node.tasks.lease import TaskLease
+from swarmlet.node.tasks.restarts import UNRUNNABLE_EXIT_CODES, RestartTracker, describe_exit
+from swarmlet.node.tasks.retries import OperationRetries
+from swarmlet.node.tasks.run import CurrentRun
+
+
+class TaskGoal(StrEnum):
+    """The desired state of a task on this node."""
+
+    RUN = "run"
+    STOP = "stop"
+    GONE = "gone"
+    """The task does not exist in the cluster state."""
+
+
+class RunOutcome(Struct, frozen=True):
+    """How a run, or an attempt to start one, ended."""
+
+    at: float
+    why: str
+    by: TerminationCause | None
+    """None if the agent did not cause it."""
+    exit_code: int | None = None
+
+    @property
+    def has_run(self) -> bool:
+        """Whether the container actually started."""
+        return self.by is not TerminationCause.NOT_STARTED
+
+
+class TaskImage(Struct):
+    """The observed state of a task's image."""
+
+    is_present: bool = False
+    digest: str = ""
+    """The digest that was pulled for this task."""
+    id: str = ""
+    """The id of the image that the container was created from, according to the engine's listing."""
+    check: HealthCheck | None = None
+    """The health check built into the container's image."""
+
+
+class LocalTaskState:
+    """The desired and observed state of one task and its container."""
+
+    def __init__(self, task_id: TaskId, settings: NodeSettings, absent: bool) -> None:
+        self.task_id = task_id
+        self.task: Task | None = None
+        """The last version seen, kept after deletion. None if the container is an orphan."""
+        self.wanted = TaskGoal.GONE
+
+        self.container: ContainerId | None = None
+        self.state: ContainerState | None = None
+        """None if no container is known."""
+        self.endpoints: tuple[Endpoint, ...] = ()
+        self.address = ""
+        self.exit_code: int | None = None
+        self.last_end: RunOutcome | None = None
+        self.image = TaskImage()
+        self.needs_inspection = not absent
+        """`container` and `state` must be verified by a listing before they are acted on."""
+
+        self.busy: events.OperationEffect | None = None
+        """The operation in flight."""
+        self.retries = OperationRetries(settings)
+        self.start_uncertain = False
+        """A start was requested and its outcome is not yet known."""
+        self._starts_refused = 0
+        """Consecutive refused starts of this container."""
+        self._has_never_run = False
+        """The container has never run, so it is safe to recreate."""
+        self.stop_returned = False
+        """A stop call succeeded but the exit has not been observed yet."""
+        self.lease = TaskLease()
+        self.blocked_by: TaskId | None = None
+        """The task whose container must exit before this one may start."""
+
+        self.restarts = RestartTracker(settings, task_id)
+        self.run = CurrentRun(settings)
+
+        self._settings = settings
+        self._settled_at = float("-inf")
+        self._exit_during_operation = False
+
+    @property
+    def wants_to_run(self) -> bool:
+        """Whether the task's desired state is running."""
+        return self.wanted is TaskGoal.RUN
+
+    @property
+    def needs_recreation(self) -> bool:
+        """Whether the engine has refused to start this container so often that it should be recreated."""
+        return self._has_never_run and self._starts_refused >= self._settings.made_anew_after
+
+    @property
+    def held_ports(self) -> frozenset[int]:
+        """The host ports that the container holds or may hold."""
+        if self.task is not None:
+            may_run = self.needs_inspection or self.start_uncertain or self.state is ContainerState.RUNNING
+            return frozenset(self.task.template.host_ports) if may_run else frozenset()
+        return frozenset(endpoint.port for endpoint in self.endpoints if endpoint.host == LOOPBACK)
+
+    def apply_event(self, event: events.Event, now: float) -> None:
+        """Update the state from one event."""
+        match event:
+            case events.TaskAssigned() | events.LeaseExtended() | events.HostPortBlocked() | events.RetryRequested():
+                self._apply_control_event(event, now)
+            case events.ContainerListed():
+                if self.busy is None and event.asked_at > self._settled_at:
+                    self.retries.engine_responded()
+                    self._apply_listing(event.container, now)
+            case events.ContainerInspected():
+                self._on_inspected(event, now)
+            case ContainerEvent(kind=EventKind.EXITED):
+                self._exit_seen(event, now)
+            case ContainerEvent():
+                self._start_seen(event, now)
+            case events.ProbeFinished():
+                self._on_probe_finished(event, now)
+            case events.OperationFailed():
+                self._on_operation_failed(event, now)
+            case events.TimerFired():
+                pass
+            case _:
+                self._on_operation_succeeded(event, now)
+
+    def _apply_control_event(
+        self,
+        event: events.TaskAssigned | events.LeaseExtended | events.HostPortBlocked | events.RetryRequested,
+        now: float,
+    ) -> None:
+        """Apply an event that does not come from the engine."""
+        match event:
+            case events.TaskAssigned():
+                self._on_assigned(event)
+            case events.LeaseExtended():
+                self.lease.extend(event.until, now)
+            case events.HostPortBlocked():
+                self.blocked_by = event.by
+            case events.RetryRequested():
+                self.retries.retry_now()
+                self.restarts.retry(now)
+
+    def _on_assigned(self, event: events.TaskAssigned) -> None:
+        before = self.wanted
+        if event.task is None:
+            self.wanted = TaskGoal.GONE
+        else:
+            assert event.task.id == self.task_id
+            self.run.is_proven |= self.task is None and event.is_proven
+            self.task = event.task
+            self.wanted = TaskGoal.RUN if event.task.desired is DesiredTaskState.RUN else TaskGoal.STOP
+        if self.wanted is not before:
+            self.retries.due_at = None  # the backoff applied to the previous goal
+            self.retries.reason = self.retries.reason if self.needs_inspection else ""
+
+    def _on_probe_finished(self, event: events.ProbeFinished, now: float) -> None:
+        tracker = self.run.readiness if event.readiness else self.run.health
+        if event.run != self.run.number or tracker is None:
+            return
+        tracker.record_probe_result(event.verdict, event.message, now)
+        check = tracker.check
+        needs_address = check is not None and not isinstance(check.probe, CommandProbe)
+        if needs_address and event.verdict is ProbeVerdict.FAILED and not self.endpoints:
+            self.needs_inspection = True
+
+    def _on_operation_succeeded(
+        self, event: events.ImageReady | events.ContainerCreated | events.OperationSucceeded, now: float
+    ) -> None:
+        operation, self.busy = self.busy, None
+        assert operation is not None, f"{event} answers nothing"
+        self.retries.call_succeeded()
+        self._settled_at = now
+        match event, operation:
+            case events.ImageReady(), _:
+                self.image.is_present = True
+                self.image.digest = event.digest
+                self.retries.image_succeeded()
+            case events.ContainerCreated(), _:
+                self.container = event.container
+                self.state = ContainerState.CREATED
+                self.image.check = event.image_check
+                self.image.id = ""
+                self._starts_refused = 0
+                self.retries.resources_succeeded()
+                self._has_never_run = True
+            case _, events.StartContainer():
+                self._begin_run(now)
+            case _, events.StopContainer():
+                # The exit event has usually arrived by now; otherwise inspect to get the exit code.
+                self.stop_returned = True
+                self.needs_inspection = self.needs_inspection or self.state is ContainerState.RUNNING
+            case _, events.RemoveContainer():
+                self.container = None
+                self.state = None
+
+    def _on_operation_failed(self, event: events.OperationFailed, now: float) -> None:
+        operation, self.busy = self.busy, None
+        assert operation is not None, f"{event} answers nothing"
+        self._settled_at = now
+        self.retries.reason = event.message
+        hinted, self._exit_during_operation = self._exit_during_operation, False
+        is_start = isinstance(operation, events.EnsureImage | events.CreateContainer | events.StartContainer)
+        if is_start and issubclass(event.kind, ImageUnavailable | HostResourcesExhausted | ContainerFailed):
+            self.last_end = RunOutcome(now, event.message, TerminationCause.NOT_STARTED)
+        if issubclass(event.kind, ImageUnavailable):
+            self.image.is_present = False
+            self.retries.image_failed(now)
+        elif issubclass(event.kind, HostResourcesExhausted) and isinstance(
+            operation, events.CreateContainer | events.StartContainer
+        ):
+            self.start_uncertain = False
+            self.retries.resources_failed(now)
+        elif issubclass(event.kind, ContainerFailed) and isinstance(
+            operation, events.CreateContainer | events.StartContainer
+        ):
+            self._start_refused(operation, event.message, now)
+        elif issubclass(event.kind, NoSuchContainer) and isinstance(operation, events.StartContainer):
+            self.retries.reason = ""
+            self._forget_container()  # it never ran, so recreate it without delay
+        else:
+            self.retries.call_failed(now)
+            self.needs_inspection = self.needs_inspection or hinted or not isinstance(operation, events.EnsureImage)
+
+    def _start_refused(
+        self, operation: events.CreateContainer | events.StartContainer, message: str, now: float
+    ) -> None:
+        self.start_uncertain = False
+        self.retries.reason = ""
+        if isinstance(operation, events.CreateContainer):
+            self.needs_inspection = True  # an earlier call that timed out may have created a container with this name
+        else:
+            self.state = ContainerState.EXITED
+            self._starts_refused += 1
+        self._record_run_end(failed=True, why=message, now=now, refused=True)
+
+    def _on_inspected(self, event: events.ContainerInspected, now: float) -> None:
+        assert isinstance(self.busy, events.Inspect), f"{event} answers nothing"
+        self.busy = None
+        self.retries.reason = ""
+        if self._exit_during_operation:  # an event arrived during the listing, which may therefore be stale
+            self._exit_during_operation = False
+        else:
+            self._apply_listing(event.container, now)
+
+    def _apply_listing(self, container: Container | None, now: float) -> None:
+        self.needs_inspection = False
+        if container is None:
+            self._on_container_missing(now)
+            return
+        self.container = container.id
+        self.image.check = container.image_check
+        self.image.id = container.image_id
+        match container.state:
+            case ContainerState.CREATED:
+                self.state, self._has_never_run = ContainerState.CREATED, True
+                self.start_uncertain = False
+            case ContainerState.RUNNING:
+                self._on_listed_running(container, now)
+            case ContainerState.EXITED if self.state is not ContainerState.EXITED or self.start_uncertain:
+                self._on_exited(container.exit_code, container.exit_reason, now)
+            case ContainerState.EXITED if self.exit_code is None:
+                self.exit_code = container.exit_code
+
+    def _on_listed_running(self, container: Container, now: float) -> None:
+        if self.state is not ContainerState.RUNNING:
+            self._begin_run(now)
+            self.needs_inspection = False
+        elif self.stop_returned:  # the engine is inconsistent: stop the container again, with backoff
+            self.stop_returned = False
+            self.retries.reason = "the engine said it was stopped, yet it runs"
+            self.retries.call_failed(now)
+        self.endpoints, self.address = container.endpoints, container.address
+
+    def _start_seen(self, event: ContainerEvent, now: float) -> None:
+        if event.container_id == self.container and self.busy is None and self.state is not ContainerState.RUNNING:
+            self._settled_at = now
+            self.needs_inspection = True
+
+    def _exit_seen(self, event: ContainerEvent, now: float) -> None:
+        if isinstance(self.busy, events.Inspect):
+            self._exit_during_operation = True  # even if the container's id is not known yet
+        if event.container_id != self.container:
+            return
+        self._settled_at = now
+        if isinstance(self.busy, events.StartContainer | events.Inspect):
+            self._exit_during_operation = True
+        elif self.state is ContainerState.RUNNING:
+            stopping = isinstance(self.busy, events.StopContainer)
+            if stopping or now - self.run.started_at >= self._settings.exit_doubt_s:
+                self._on_exited(event.exit_code, event.exit_reason, now)
+            else:
+                self.needs_inspection = True
+        elif self.state is ContainerState.EXITED and self.exit_code is None:
+            self.exit_code = event.exit_code
+
+    def _begin_run(self, now: float) -> None:
+        """Record that a run has started or was adopted."""
+        adopted = not self.start_uncertain
+        self.state = ContainerState.RUNNING
+        self.start_uncertain = False
+        self.stop_returned = False
+        self._starts_refused = 0
+        self.retries.resources_succeeded()
+        self._has_never_run = False
+        self.restarts.cancel_pending_restart()
+        self.lease.begin_run()
+        self.endpoints, self.address = (), ""
+        self.needs_inspection, self._exit_during_operation = self._exit_during_operation, False
+        template = self.task.template if self.task is not None else None
+        self.run.begin(template, self.image.check, now, adopted)
+        if template is not None and (self._settings.has_names or target_ports(template) or template.exposed_ports):
+            self.needs_inspection = True  # addresses change with each start
+
+    def _on_exited(self, exit_code: int | None, reason: str, now: float) -> None:
+        self.state, self._has_never_run = ContainerState.EXITED, False
+        self.exit_code = exit_code
+        self.start_uncertain = False
+        if exit_code == LEASE_EXPIRED_EXIT_CODE and self.lease.may_have_expired(now):
+            self.lease.is_stopping_task = self.task is not None and self.task.template.exclusive
+        why = (
+            self.run.health.message
+            if self.run.is_stopping_unhealthy and self.run.health is not None
+            else describe_exit(exit_code, reason)
+        )
+        self.last_end = RunOutcome(now, why, self._stop_cause(), exit_code)
+        cant_be_run = exit_code in UNRUNNABLE_EXIT_CODES
+        self._record_run_end(
+            failed=self.run.is_stopping_unhealthy or exit_code != 0, why=why, now=now, unrunnable=cant_be_run
+        )
+
+    def _stop_cause(self) -> TerminationCause | None:
+        if self.lease.is_stopping_task:
+            return TerminationCause.LEASE
+        if self.run.is_stopping_unhealthy:
+            return TerminationCause.HEALTH_CHECK
+        return None if self.wants_to_run else TerminationCause.STOP
+
+    def _on_container_missing(self, now: float) -> None:
+        had_run = self.state is ContainerState.RUNNING or self.start_uncertain
+        self._forget_container()
+        if had_run:
+            self.last_end = RunOutcome(now, "its container is gone", self._stop_cause())
+            self._record_run_end(failed=True, why=self.last_end.why, now=now)
+
+    def _forget_container(self) -> None:
+        self.state = None
+        self.container = None
+        self.image.is_present = False
+        self.start_uncertain = False
+
+    def _record_run_end(
+        self, failed: bool, why: str, now: float, *, unrunnable: bool = False, refused: bool = False
+    ) -> None:
+        healthy_for_s = self.run.end(now)
+        lapsed, self.lease.is_stopping_task = self.lease.is_stopping_task, False
+        self.stop_returned = False
+        self.endpoints, self.address = (), ""
+        # Losing a lease is not a failure. The task resumes when it has one again, whatever its restart policy.
+        if self.wants_to_run and self.task is not None and not lapsed:
+            policy = self.task.template.restart
+            self.restarts.record_exit(policy, failed, healthy_for_s, why, now, unrunnable=unrunnable, refused=refused)

@@ -1,0 +1,44 @@
+"""Handle `networks` and `allow_from` on a node that cannot enforce network policy. No I/O.
+
+This applies to nodes without root or without service IPs. To avoid exposing tasks silently, such a node:
+
+- creates no containers for a service whose networks are all internal (existing ones keep running);
+- reports every service whose tasks are more reachable than its Compose file specifies.
+"""
+
+from swarmlet.model.ids import NodeId
+from swarmlet.model.objects import DesiredTaskState, Service
+from swarmlet.model.service.container import NetworkMode
+from swarmlet.model.state import ClusterState
+from swarmlet.node.runtime.interface import ContainerFailed
+
+NAMED_MAX = 5
+CAUSE = "this node has no firewall rules for tasks, since it runs without root or without proxy.virtual_addresses"
+
+
+def reject_isolated_service(service: Service) -> None:
+    """Raise `ContainerFailed` if the service needs network isolation, which this node cannot enforce."""
+    if service.spec.isolated and _is_bridged(service):
+        raise ContainerFailed(f"its networks are internal, and {CAUSE}: keep it off this node by a constraint")
+
+
+def unenforced_policy_problems(state: ClusterState, node: NodeId) -> list[str]:
+    """Return a problem message naming the local services whose network policy is not enforced, if any."""
+    ids = {
+        task.service for task in state.tasks_on(node) if task.desired is DesiredTaskState.RUN
+    } & state.services.keys()
+    local_services = [*filter(_is_bridged, (state.services[id_].value for id_ in sorted(ids)))]
+    memberships = {frozenset(service.networks) for service in local_services}
+    exposed = [
+        service.id
+        for service in local_services
+        if service.spec.isolated
+        or service.spec.allow_from is not None
+        or any(other.isdisjoint(service.networks) for other in memberships)
+    ]
+    names = ", ".join(exposed[:NAMED_MAX]) + (" and others" if len(exposed) > NAMED_MAX else "")
+    return [f"'networks' and 'allow_from' don't keep other tasks from {names}: {CAUSE}"] if exposed else []
+
+
+def _is_bridged(service: Service) -> bool:
+    return service.spec.template.options.network is NetworkMode.BRIDGE

@@ -1,0 +1,365 @@
+"""The top level of a Compose file (`TopLevelFields`) and its volume, network, config and secret declarations.
+
+Volumes are local to a node and are named `STACK_KEY` unless they set `name` or are external. The client reads the
+contents of configs and secrets and sends them with the deploy, because tasks run on other hosts. The cluster stores
+them encrypted as `STACK:NAME`. External ones already exist under their own names.
+
+`KEYS` indexes all keys by path pattern (`services.*.ports[].target`), where `*` is a user-chosen name and `[]` a list
+item. Merging uses these patterns, and tests compare them with the Compose schema and the Compose reference in the docs.
+"""
+
+import base64
+import binascii
+import re
+from collections.abc import Callable, Iterator
+from collections.abc import Mapping as MappingOf
+from dataclasses import replace
+from typing import Any
+
+from swarmlet.errors import quote_for_message
+from swarmlet.model.secrets import EXTERNAL_NAME_PATTERN, OWNER_SEPARATOR, VALUE_BYTES_MAX, SecretKind, secret_id
+from swarmlet.model.spec import default_network_name
+from swarmlet.workloads.compose.ipam import Ipam
+from swarmlet.workloads.compose.keys import (
+    EMPTY,
+    Fields,
+    Key,
+    KeyOptions,
+    ignored_key,
+    key,
+    nested_key,
+    read_named_entries,
+    required_key,
+    unparsed_key,
+    unsupported_key,
+)
+from swarmlet.workloads.compose.normalization import resolve_relative_path
+from swarmlet.workloads.compose.parse_context import (
+    DEFAULT_NETWORK,
+    VOLUME_NAME_PATTERN,
+    DeclaredFile,
+    DeclaredVolume,
+    ParseContext,
+    compose_error_at,
+)
+from swarmlet.workloads.compose.scalars import (
+    any_string,
+    boolean,
+    expect_mapping,
+    name_value_pairs,
+    one_of,
+    pattern_reader,
+    string,
+    string_or_list,
+)
+from swarmlet.workloads.compose.service.mounts import rebase_mount_source, resolve_host_path
+from swarmlet.workloads.compose.service.service import ServiceFields
+from swarmlet.workloads.compose.yaml_nodes import Mapping, MappingEntry, Node, is_null
+
+FILE_BYTES_MAX = VALUE_BYTES_MAX
+_DRIVER_OPTIONS = ("type", "device", "o")
+_BIND_OPTIONS = frozenset({"bind", "rbind"})
+"""Mount options (`o`) that make `device` a path. As in Compose, a relative path starts at the Compose file."""
+
+
+class ExternalNameFields(Fields):
+    """The legacy long form of `external`, which is `external: {name: NAME}`."""
+
+    name = key(string, "")
+
+
+def _read_external(node: Node, reading: ParseContext) -> str | None:
+    """Parse `external`: None if not external, otherwise the name from the legacy form or ""."""
+    if isinstance(node, Mapping):
+        return ExternalNameFields(node, reading).name
+    return "" if boolean(node, reading) else None
+
+
+class ExternalResourceFields(Fields):
+    """Base class for top-level declarations that can be marked `external`."""
+
+    def check(self) -> None:
+        """Reject creation options on an external resource, which already exists."""
+        is_external = self.value_of(self.keys["external"]) is not None
+        for entry in expect_mapping(self.node).entries if is_external else ():
+            is_empty = is_null(entry.value) or (isinstance(entry.value, Mapping) and not entry.value.entries)
+            if entry.key not in ("external", "name") and not entry.key.startswith("x-") and not is_empty:
+                message = "says how to make what is external and made already, remove this or 'external'"
+                self.reading.report_error(entry, message)
+
+
+def _driver_options(node: Node, reading: ParseContext) -> dict[str, str]:
+    """Parse the options of the local volume driver, which are passed to mount(8)."""
+    options: dict[str, str] = {}
+    device = node
+    for pair in name_value_pairs(node):
+        if pair.name not in _DRIVER_OPTIONS:
+            raise compose_error_at(
+                pair.node, f"{quote_for_message(pair.name)} is no option of the local driver, write type, device or o"
+            )
+        if pair.value:
+            options[pair.name] = pair.value
+            device = pair.node if pair.name == "device" else device
+    if options and "device" not in options:
+        raise compose_error_at(
+            node, "has no 'device', write what is mounted there, like ':/export/data' of an NFS server"
+        )
+    if not _BIND_OPTIONS.isdisjoint(options.get("o", "").split(",")):
+        options["device"] = resolve_host_path(device, options["device"], reading)
+    return dict(sorted(options.items()))
+
+
+class VolumeFields(ExternalResourceFields):
+    """The keys of a top-level volume declaration."""
+
+    name = key(pattern_reader(VOLUME_NAME_PATTERN, "is no name for a volume, write letters, digits and _ . -"), "")
+    external = key(_read_external, None, below=ExternalNameFields)
+    driver = key(one_of("local"), "local")
+    driver_opts = key(_driver_options, EMPTY, moved=rebase_mount_source, suffix=".*")
+    labels = ignored_key("have no effect: a volume is made on its node when a task first needs it, without labels")
+
+
+def read_volumes(node: Node, reading: ParseContext) -> MappingOf[str, DeclaredVolume]:
+    """Parse the top-level `volumes` section into declared volumes by key."""
+
+    def volume(entry: MappingEntry) -> DeclaredVolume:
+        own = f"{reading.stack}_{entry.key}"
+        if not re.fullmatch(VOLUME_NAME_PATTERN, entry.key):
+            message = "no name for a volume, write letters, digits and _ . - (a letter or digit first)"
+            raise compose_error_at(entry, message)
+        if is_null(entry.value):
+            return DeclaredVolume(own)
+        fields = VolumeFields(entry.value, reading)
+        if fields.external is None:
+            return DeclaredVolume(fields.name or own, fields.driver_opts)
+        return DeclaredVolume(fields.name or fields.external or entry.key)
+
+    volumes = read_named_entries(node, volume, reading)
+    # Include invalid declarations, so that the services using them do not get follow-up errors.
+    return {
+        entry.key: volumes.get(entry.key, DeclaredVolume(f"{reading.stack}_{entry.key}"))
+        for entry in expect_mapping(node).entries
+    }
+
+
+class NetworkFields(ExternalResourceFields):
+    """The keys of a top-level network declaration."""
+
+    name = key(string, "")
+    driver = ignored_key("has no effect, networks reach over all nodes")
+    driver_opts = ignored_key("have no effect, networks reach over all nodes")
+    ipam = nested_key(Ipam, nullable=True)
+    external = key(_read_external, None, below=ExternalNameFields)
+    internal = key(boolean, False)
+    enable_ipv4 = ignored_key("has no effect, each node's own network decides", reader=boolean)
+    enable_ipv6 = ignored_key("has no effect, each node's own network decides", reader=boolean)
+    attachable = ignored_key("has no effect, only stacks run tasks", reader=boolean)
+    labels = ignored_key("have no effect, no network is made")
+
+
+def read_networks(node: Node, reading: ParseContext) -> MappingOf[str, str]:
+    """Parse the top-level `networks` section into full network names by key.
+
+    An external network need not be created: all stacks that use its name share it.
+    """
+
+    def full_name(entry: MappingEntry) -> str:
+        own = f"{reading.stack}_{entry.key}"
+        if is_null(entry.value):
+            return own
+        fields = NetworkFields(entry.value, reading)
+        name = fields.name or (own if fields.external is None else fields.external or entry.key)
+        reading.subnets[name] = fields.ipam.subnets
+        if fields.internal:
+            reading.internal_networks.add(name)
+        return name
+
+    full_names = read_named_entries(node, full_name, reading)
+    # Include invalid declarations, so that the services using them do not get follow-up errors.
+    networks = {entry.key: full_names.get(entry.key, entry.key) for entry in expect_mapping(node).entries}
+    return {DEFAULT_NETWORK: default_network_name(reading.stack), **networks}
+
+
+def _base64(text: str) -> str:
+    return base64.b64encode(text.encode(errors="surrogateescape")).decode()
+
+
+def _read_file_content(node: Node, reading: ParseContext) -> str | None:
+    path = string(node)
+    content = reading.given.contents.get(path) if reading.placeholder_content is None else reading.placeholder_content
+    if content is None:
+        _refuse_missing(node, f"the file {path} is missing, create it before you deploy", reading)
+        return None
+    try:
+        base64.b64decode(content, validate=True)
+    except binascii.Error as error:
+        raise compose_error_at(
+            node, f"the content sent for {path} is not base64, send it with `swarmlet deploy`"
+        ) from error
+    return content
+
+
+def _read_variable_content(node: Node, reading: ParseContext) -> str | None:
+    name = string(node)
+    if reading.placeholder_content is not None:
+        return reading.placeholder_content
+    value = reading.given.variables.get(name)
+    if value is None:
+        _refuse_missing(node, f"the variable {quote_for_message(name)} is not set, set it before you deploy", reading)
+        return None
+    return _base64(value)
+
+
+def _refuse_missing(node: Node, message: str, reading: ParseContext) -> None:
+    if reading.deploying:
+        raise compose_error_at(node, message)
+    reading.warn(node, message)
+
+
+class ConfigOrSecretFields(ExternalResourceFields):
+    """The keys that top-level config and secret declarations share."""
+
+    kind = SecretKind.SECRET
+    choices = "'file: PATH' or 'environment: NAME'"
+    name = key(string, "")
+    file = key(_read_file_content, None, moved=resolve_relative_path)
+    environment = key(_read_variable_content, None)
+    external = key(_read_external, None, below=ExternalNameFields)
+    labels = ignored_key("have no effect, it is known by its stack and its name")
+    template_driver = unsupported_key("remove it and write the content as it is to be")
+
+    def to_declared_file(self, key_name: str, stack_scoped_name: str) -> DeclaredFile | None:
+        """Build the declared config or secret, or return None if its content is invalid or unavailable.
+
+        Args:
+            key_name: Its key in the Compose file.
+            stack_scoped_name: Its name in the cluster unless it is external.
+
+        Raises:
+            ComposeError: If the external name or the content is invalid.
+        """
+        if self.external is not None:
+            name = self.name or self.external or key_name
+            if not re.fullmatch(EXTERNAL_NAME_PATTERN, name):
+                raise compose_error_at(
+                    self.node, f"{quote_for_message(name)} is no name of a {self.kind}, write letters, digits and _ . -"
+                )
+            return DeclaredFile(name)
+        if (node := self.node_for_key("name")) is not None:
+            self.reading.warn(node, f"has no effect without 'external', the {self.kind} belongs to its stack")
+        content = self.read_content()
+        if content is not None and (self.has_key("file") or self.has_key("environment")):
+            self.reading.encryptable_contents[secret_id(self.kind, stack_scoped_name)] = content
+        return None if content is None else DeclaredFile(stack_scoped_name, content)
+
+    def read_content(self) -> str | None:
+        """Return the content in base64, or None if it is invalid or not available yet.
+
+        Raises:
+            ComposeError: If there is not exactly one content source, or the content is too large.
+        """
+        sources = [name for name in ("file", "environment", "content") if name in self.keys and self.has_key(name)]
+        if len(sources) != 1:
+            problem = "must have one content" if not sources else f"has more than one content ({', '.join(sources)})"
+            raise self.missing_key_error(f"{problem}, write {self.choices}")
+        content: str | None = self.value_of(self.keys[sources[0]])
+        size = len(base64.b64decode(content or ""))
+        if size > FILE_BYTES_MAX:
+            message = f"has {size:,} bytes, at most {FILE_BYTES_MAX:,} are taken, write it into a volume"
+            raise compose_error_at(self.node, message)
+        return content
+
+
+class ConfigFields(ConfigOrSecretFields):
+    """The keys of a top-level config declaration."""
+
+    choices = "'file: PATH' or 'environment: NAME' or 'content: …'"
+    kind = SecretKind.CONFIG
+    written = key(lambda node: _base64(any_string(node)), None, name="content", means_empty=True)
+
+
+class SecretFields(ConfigOrSecretFields):
+    """The keys of a top-level secret declaration."""
+
+    driver = unsupported_key("remove it and write `file` or `environment`")
+    driver_opts = unsupported_key("remove it and write `file` or `environment`")
+
+
+def config_or_secret_reader(
+    kind: type[ConfigOrSecretFields],
+) -> Callable[[Node, ParseContext], MappingOf[str, DeclaredFile | None]]:
+    """Return a reader for the top-level `configs` or `secrets` section.
+
+    The reader maps invalid declarations to None, so that the services using them do not get follow-up errors.
+    """
+
+    def reader(node: Node, reading: ParseContext) -> MappingOf[str, DeclaredFile | None]:
+        def content(entry: MappingEntry) -> DeclaredFile | None:
+            if not re.fullmatch(VOLUME_NAME_PATTERN, entry.key):
+                message = "cannot be its name, write letters, digits and _ . - (a letter or digit first)"
+                raise compose_error_at(entry, message)
+            own = reading.stack + OWNER_SEPARATOR + entry.key
+            size = reading.given.sealed.get(secret_id(kind.kind, own))
+            stand_in = None if size is None else _base64("\0" * size)
+            return kind(entry.value, replace(reading, placeholder_content=stand_in)).to_declared_file(entry.key, own)
+
+        files = read_named_entries(node, content, reading)
+        return {entry.key: files.get(entry.key) for entry in expect_mapping(node).entries}
+
+    return reader
+
+
+class IncludeFields(Fields):
+    """An item of `include`. Includes are resolved before the other keys are parsed (see `files.assembly`)."""
+
+    path = required_key(string_or_list, "other.yaml", moved=resolve_relative_path)
+    env_file = key(string_or_list, None, moved=resolve_relative_path)
+    project_directory = key(string, "", moved=resolve_relative_path)
+
+
+class TopLevelFields(Fields):
+    """The top-level keys of a Compose file."""
+
+    version = ignored_key("obsolete, remove it: the format has no versions any more")
+    name = key(string, "")
+    include = unparsed_key(below=IncludeFields, suffix="[]", moved=resolve_relative_path)
+    services = unparsed_key(below=ServiceFields, suffix=".*")
+    volumes = key(read_volumes, None, nullable=True, below=VolumeFields, suffix=".*")
+    configs = key(config_or_secret_reader(ConfigFields), EMPTY, nullable=True, below=ConfigFields, suffix=".*")
+    secrets = key(config_or_secret_reader(SecretFields), EMPTY, nullable=True, below=SecretFields, suffix=".*")
+    networks = key(read_networks, None, nullable=True, below=NetworkFields, suffix=".*")
+    models = unsupported_key(
+        "run the model as a service of its own", ".*.name .*.model .*.context_size .*.runtime_flags"
+    )
+
+
+def _walk_keys(fields: type[Fields], parent: str) -> Iterator[tuple[str, Key[Any]]]:
+    for name, declared in fields.keys.items():
+        path = f"{parent}.{name}" if parent else name
+        yield path, declared
+        if "below" in declared.options:
+            yield from _walk_keys(declared.options["below"], path + declared.options.get("suffix", ""))
+
+
+KEYS = dict(_walk_keys(TopLevelFields, ""))
+_DEFAULT_OPTIONS = KeyOptions()
+
+
+def merge_options_for(pattern: str) -> KeyOptions:
+    """Return the merge options of the key at a path pattern."""
+    return KEYS[pattern].options if pattern in KEYS else _DEFAULT_OPTIONS
+
+
+def key_has_effect(pattern: str) -> bool:
+    """Return whether a path pattern is outside every ignored or unsupported key."""
+    ineffective_paths = (path for path, declared in KEYS.items() if declared.why)
+    return not any(pattern == path or pattern.startswith((f"{path}.", f"{path}[")) for path in ineffective_paths)
+
+
+def child_key_pattern(pattern: str, key: str) -> str:
+    """Return the path pattern of a child node. For a list item, `key` is `[]`."""
+    if key == "[]":
+        return f"{pattern}[]"
+    if merge_options_for(pattern).get("suffix") == ".*":
+        return f"{pattern}.*"
+    return f"{pattern}.{key}" if pattern else key

@@ -1,0 +1,94 @@
+"""Repair stored timestamps that lie in the future because a former leader's clock was ahead.
+
+- Schedules, back-offs, deadlines and canary holds count from stored timestamps, so a clock two years ahead would stall
+  them for two years. The next pass resets such timestamps to now and decides nothing else.
+- Small skew is harmless: only timestamps more than `AHEAD_MAX_S` ahead are reset.
+- The leader can only trust its own clock. If that is behind, the timestamps become too early, like all it writes.
+- A job schedule is not reset by a leader whose clock may be behind, because runs would repeat. The job waits and
+  reports why.
+"""
+
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+from operator import attrgetter
+from typing import Any
+
+from swarmlet.model.ids import ServiceId
+from swarmlet.model.objects import Node
+from swarmlet.model.service.job import Job
+from swarmlet.model.state import ClusterState, Versioned
+from swarmlet.model.transaction import Transaction
+from swarmlet.workloads.controllers.changes.steps import pack_steps
+from swarmlet.workloads.controllers.view.cluster import ClusterView, TaskRecord
+
+AHEAD_MAX_S = 60.0
+BEHIND_MAX_S = 86_400.0
+"""The largest plausible lag of a leader's clock."""
+
+
+def is_in_future(timestamp: float, now: float) -> bool:
+    """Return whether a timestamp is further in the future than clock skew can explain."""
+    return timestamp > now + AHEAD_MAX_S
+
+
+def task_changed_at(view: ClusterView, record: TaskRecord) -> float:
+    """Return when the task's status last changed; its creation time if its node's clock is ahead."""
+    reported_at = record.status.changed_at if record.status else 0.0
+    return record.task.created_at if is_in_future(reported_at, view.now) else max(reported_at, record.task.created_at)
+
+
+def schedule_stall_message(job: Job, now: float) -> str | None:
+    """Return a message if the job's schedule is stalled because this leader's clock is behind its predecessor's."""
+    if not is_in_future(job.decided_until, now):
+        return None
+    until = f"{datetime.fromtimestamp(job.decided_until, UTC):%Y-%m-%d %H:%M:%S} UTC"
+    return f"no run begins before the leader's clock shows {until}: it is behind that of the leader before"
+
+
+def has_future_timestamps(state: ClusterState, services: Iterable[ServiceId], now: float) -> bool:
+    """Return whether any of the services has a future timestamp that `reset_future_timestamps` would reset."""
+    only = ClusterState()
+    for prefix, table in state.tables.items():
+        for id_ in services if "service" in table.by else ():
+            for each in table.by["service"].get(id_, {}).values():
+                only.tables[prefix].put(each.value.key.removeprefix(prefix), each)
+    return bool(reset_future_timestamps(only, now))
+
+
+def reset_future_timestamps(state: ClusterState, now: float) -> list[Transaction]:
+    """Return transactions that reset future timestamps to now; empty if there are none."""
+    latest, steps = now, list[Transaction]()
+    for stored, fields in _timestamp_fields(state, now):
+        moments = attrgetter(fields[0], *fields)  # with a single field, attrgetter would not return a tuple
+        for each in [each for each in stored if is_in_future(max(moments(each.value)), now)]:
+            if each.value.key not in state.unreadable:
+                latest = max(latest, *moments(each.value))
+                changes: dict[str, object] = {name: min(getattr(each.value, name), now) for name in fields}
+                if isinstance(each.value, Node):
+                    changes["downs"] = tuple(min(at, now) for at in each.value.downs)
+                steps.append(each.build_update(**changes))
+    for scaling in state.autoscaling.values():
+        if is_in_future(scaling.value.seen_at, now):  # it holds many timestamps, so restart its windows instead
+            latest = max(latest, scaling.value.seen_at)
+            steps.append(scaling.build_delete())
+    ahead_s = latest - now
+    lead = f"{ahead_s / 86_400:.1f} days" if ahead_s >= 86_400 else f"{ahead_s / 60:.0f} minutes"
+    return pack_steps(steps, f"moments up to {lead} ahead taken back to now: some leader's clock was wrong")
+
+
+def _timestamp_fields(state: ClusterState, now: float) -> Iterator[tuple[Iterable[Versioned[Any]], tuple[str, ...]]]:
+    """Yield, per kind, the stored objects and their timestamp fields that controllers count from."""
+    yield state.tasks.values(), ("created_at", "stopped_at")
+    yield state.nodes.values(), ("status_since",)
+    yield (each for each in state.jobs.values() if _saw_clock_jump(each.value, now)), ("decided_until", "missed_last")
+    yield state.job_runs.values(), ("created_at",)
+    yield state.one_off_runs.values(), ("created_at",)
+    yield state.rollouts.values(), ("begun_at", "judged_from", "step_reached_at")
+
+
+def _saw_clock_jump(job: Job, now: float) -> bool:
+    """Return whether the job's schedule was advanced by a fast clock, as opposed to being read by a slow one.
+
+    A forward clock jump skips scheduled times, which are recorded as missed.
+    """
+    return job.missed_last > now or job.decided_until > now + BEHIND_MAX_S

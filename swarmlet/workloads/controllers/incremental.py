@@ -1,0 +1,252 @@
+"""Incremental reconciliation: each pass revisits only the services affected by changes since the last one.
+
+The result for a service depends on its own objects, its tasks and their statuses, its dependencies and the nodes. It is
+cached until one of these changes or the service's timer (alarm) fires.
+
+- A service is revisited after any write, successful or not. Exclusive services are always revisited, because their
+  leases change without an event.
+- A service without capacity is revisited when a task is placed or stopped, any service's desired state changes, a
+  node's failed image pulls change, another service is due by a write or timer, and every `CAPACITY_RETRY_S`.
+- A pass that places or stops a task also covers all services that wait for capacity, by priority.
+- Services that share a pod are reconciled together.
+- Node changes, cluster settings and preemption need a full pass. One also runs every `FULL_PASS_INTERVAL_S`.
+
+An incremental pass gives the same result as a full one; simulation tests compare them after every step. Only the expiry
+of a node's penalty (see `CAPACITY_RETRY_S`) may be noticed later.
+"""
+
+from collections.abc import Iterable, Mapping
+
+from msgspec import Struct, field
+
+from swarmlet.model.change_tracking import ChangeTracker, StateChanges
+from swarmlet.model.ids import ServiceId, service_id
+from swarmlet.model.observed import ObservedNode, ServiceProblem
+from swarmlet.model.spec import ServiceMode
+from swarmlet.model.state import ClusterState
+from swarmlet.workloads.controllers.changes.clock_skew import has_future_timestamps
+from swarmlet.workloads.controllers.isolation import NeedsFullPass, ServiceFault
+from swarmlet.workloads.controllers.nodes.records import failed_image_pulls
+from swarmlet.workloads.controllers.outcome import (
+    ReconcileInput,
+    ReconcileResult,
+    ServiceDecisions,
+    quarantine_unreadable,
+)
+from swarmlet.workloads.controllers.placement.allocations import Allocations, holds_no_resources
+from swarmlet.workloads.controllers.reconcile import build_reconcile_result, decide_services, run_full_pass
+from swarmlet.workloads.controllers.view.cluster import ClusterView, TaskReadiness
+from swarmlet.workloads.controllers.view.pods import (
+    group_pod_tasks,
+    services_by_pod,
+    services_pinned_by_data,
+    with_pod_partners,
+)
+
+FULL_PASS_INTERVAL_S = 60.0
+CAPACITY_RETRY_S = 5.0
+"""Retry interval for unplaced tasks: penalties for failed pulls and flapping expire without an event."""
+
+
+class _ServiceRelations(Struct, frozen=True):
+    """Relations between services, derived from their specs."""
+
+    dependents: dict[ServiceId, set[ServiceId]]
+    """The services that depend on each service."""
+    in_pods: frozenset[ServiceId]
+    exclusive: frozenset[ServiceId]
+    held: frozenset[ServiceId]
+    """Services pinned by their data."""
+
+    @classmethod
+    def of(cls, state: ClusterState) -> "_ServiceRelations":
+        dependents: dict[ServiceId, set[ServiceId]] = {}
+        for id_, each in state.services.items():
+            for name in each.value.spec.depends_on:
+                dependents.setdefault(service_id(each.value.stack, name), set()).add(id_)
+        return cls(
+            dependents,
+            frozenset(each.id for sharing in services_by_pod(state).values() for each in sharing),
+            frozenset(id_ for id_, each in state.services.items() if each.value.spec.template.exclusive),
+            services_pinned_by_data(state),
+        )
+
+
+class _PassCache(Struct):
+    """The state cached from one pass to the next."""
+
+    situation: ReconcileInput
+    view: ClusterView
+    allocations: Allocations
+    bonds: _ServiceRelations
+    revision: int
+    """The store revision that the cache reflects."""
+    next_full_pass_at: float
+    capacity_retry_at: float
+    """When the services that wait for capacity are retried."""
+    collected_at: int = 0
+    """The last store revision at which there was no garbage to collect."""
+    revisit: frozenset[ServiceId] = frozenset()
+    """Services that the last pass wrote to or failed to reconcile."""
+    problems: Mapping[ServiceId, ServiceProblem] = field(default_factory=dict)
+    awaiting_capacity: frozenset[ServiceId] = frozenset()
+
+    @property
+    def in_pods(self) -> frozenset[ServiceId]:
+        """Services that share a pod, or have tasks that do."""
+        return self.bonds.in_pods | self.view.in_pods
+
+    def with_their_pods(self, services: frozenset[ServiceId]) -> frozenset[ServiceId]:
+        return services if services.isdisjoint(self.in_pods) else services | self.in_pods
+
+    def record(self, outcome: ReconcileResult, decided: ServiceDecisions) -> None:
+        self.revisit, self.problems = frozenset(outcome.service_transactions), outcome.problems
+        self.collected_at = self.collected_at if outcome.others else self.revision
+        self.awaiting_capacity = (self.awaiting_capacity - decided.asked) | decided.requesting_capacity
+
+
+class IncrementalReconciler:
+    """An incremental reconciler that caches results between the passes of one leader term."""
+
+    def __init__(self) -> None:
+        self._dirty = ChangeTracker()
+        self._cache: _PassCache | None = None
+
+    def run_pass(self, situation: ReconcileInput) -> ReconcileResult:
+        """Run an incremental pass if possible, otherwise a full one. Raises `ServiceFault`."""
+        return self.try_incremental_pass(situation) or self.run_full_pass(situation)
+
+    def run_full_pass(self, situation: ReconcileInput) -> ReconcileResult:
+        """Run a full pass after `try_incremental_pass` returned None.
+
+        Given a copy of the state, this may run in a thread.
+        """
+        allocations = Allocations()
+        outcome, view, decided = run_full_pass(situation, allocations)
+        if view is None or decided is None or outcome.node_transactions:
+            return outcome  # node updates affect all services, so cache nothing yet
+        now, state = situation.now, situation.state
+        allocations.build_ledger(view)  # warm the cache, so the next placement need not build the whole ledger
+        kept = _PassCache(
+            situation,
+            view,
+            allocations,
+            _ServiceRelations.of(state),
+            state.revision,
+            now + FULL_PASS_INTERVAL_S,
+            now + CAPACITY_RETRY_S,
+        )
+        kept.record(outcome, decided)
+        self._cache = kept
+        return outcome
+
+    def try_incremental_pass(self, situation: ReconcileInput) -> ReconcileResult | None:
+        """Reconcile only the services affected by changes. Return None if a full pass is needed."""
+        situation = quarantine_unreadable(situation)
+        dirty = self._dirty.take(situation.state, situation.observed)
+        kept, self._cache = self._cache, None
+        due = (
+            _services_due(kept, situation, dirty)
+            if kept is not None and _is_cache_valid(kept, situation, dirty)
+            else None
+        )
+        if kept is None or due is None:
+            return None
+        try:
+            decided = decide_services(kept.view, kept.allocations, due, competing=kept.awaiting_capacity | kept.in_pods)
+            collects = kept.collected_at != situation.state.revision
+            outcome = build_reconcile_result(situation, kept.view, decided, kept.problems, collects=collects)
+        except NeedsFullPass:
+            return None
+        except ServiceFault:
+            kept.revisit |= due
+            self._cache = kept
+            raise
+        kept.record(outcome, decided)
+        self._cache = kept
+        return outcome
+
+
+def _is_cache_valid(kept: _PassCache, now: ReconcileInput, dirty: StateChanges) -> bool:
+    """Return whether nothing has changed that affects all services."""
+    before = kept.situation
+    if dirty.cluster or dirty.nodes:
+        return False
+    if (now.gone, now.hosts_without_agent, now.voters) != (before.gone, before.hosts_without_agent, before.voters):
+        return False
+    if now.clock_jumped_at != before.clock_jumped_at:
+        return False
+    if now.settings != before.settings or (now.listening_since is None) != (before.listening_since is None):
+        return False
+    return before.now <= now.now < min(kept.next_full_pass_at, kept.view.wake_times.get(None, kept.next_full_pass_at))
+
+
+def _services_due(kept: _PassCache, situation: ReconcileInput, dirty: StateChanges) -> frozenset[ServiceId] | None:
+    """Update the cached view and return the services to reconcile, or None for all."""
+    view, state, now = kept.view, situation.state, situation.now
+    may_fit_now = False
+    if state.revision != kept.revision:
+        bonds = _ServiceRelations.of(state)
+        if bonds.held != kept.bonds.held or has_future_timestamps(state, dirty.services, now):
+            return None
+        may_fit_now = bool(dirty.services)
+        kept.bonds, kept.revision = bonds, state.revision
+    kept.situation = situation
+    heard_of = {id_: situation.observed.nodes[id_] for id_ in dirty.updated_nodes}
+    aside = with_pod_partners(state, situation.aside)
+    may_fit_now |= aside != view.aside
+    changed = dirty.services | kept.bonds.exclusive | (aside ^ view.aside)
+    if any(_cache_changed(view, node) for node in heard_of.values()):
+        changed |= view.lacking_images
+        may_fit_now = True
+    may_fit_now |= bool(kept.awaiting_capacity) and any(
+        _misses_other_images(view, node, now) for node in heard_of.values()
+    )
+    changed = kept.with_their_pods(changed)
+    room = _capacity_fingerprint(view, changed) if kept.awaiting_capacity else None
+
+    view.state, view.now, view.aside = state, now, aside
+    view.update_observed_nodes(heard_of)
+    view.refresh_tasks(changed, situation.observed, situation.leases)
+    if not changed.isdisjoint(kept.in_pods):
+        view.pods = group_pod_tasks(state, view.tasks, aside)
+
+    again = kept.revisit | {id_ for id_, at in view.wake_times.items() if id_ is not None and at <= now}
+    due = changed | again
+    due |= {id_ for service in dirty.services for id_ in kept.bonds.dependents.get(service, ())}
+    if (unfinished := frozenset(view.nodes_still_draining())) != view.unfinished_drains:
+        view.unfinished_drains = unfinished
+        due |= {id_ for id_, each in state.services.items() if each.value.spec.mode is ServiceMode.GLOBAL}
+    if kept.awaiting_capacity and (
+        now >= kept.capacity_retry_at or may_fit_now or again or _capacity_fingerprint(view, changed) != room
+    ):
+        kept.capacity_retry_at = now + CAPACITY_RETRY_S
+        due |= kept.awaiting_capacity
+    return kept.with_their_pods(due)
+
+
+def _cache_changed(view: ClusterView, node: ObservedNode) -> bool:
+    """Return whether the node's cached images or volumes have changed."""
+    known = view.nodes.get(node.id)
+    return known is not None and known.observed is not None and known.observed.facts is not node.facts
+
+
+def _misses_other_images(view: ClusterView, node: ObservedNode, now: float) -> bool:
+    known = view.nodes.get(node.id)
+    before = known.observed if known else None
+    return before is not None and failed_image_pulls(before, view.now) != failed_image_pulls(node, now)
+
+
+def _capacity_fingerprint(view: ClusterView, services: Iterable[ServiceId]) -> list[tuple[object, ...]]:
+    """Return a fingerprint of how the services' tasks affect node capacity and spreading."""
+    return [
+        (
+            each.id,
+            each.runs,
+            bool(each.eviction_reason),
+            each.readiness is TaskReadiness.ENDED,
+            holds_no_resources(view, each),
+        )
+        for id_ in sorted(services)
+        for each in (*view.tasks_of(id_), *view.run_tasks_of(id_))
+    ]

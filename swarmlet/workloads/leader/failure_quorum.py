@@ -1,0 +1,170 @@
+"""Exchange voters' failure reports with the leader, and probe the hosts of unreachable agents.
+
+- A voter sends its report over the peer stream when it changes or the leader does, and every `REPEAT_S` while it is not
+  empty. The leader thus never has to poll and does not depend on UDP.
+- Only voters' reports are kept, also by non-leaders: one may arrive before this peer knows that it leads.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping
+
+import structlog
+
+from swarmlet._util.waiting import ChangeSignal, sleep_until_next_interval, subscribe_to_signals, wait_for_event
+from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.transport import PeerNetwork, accepts_connections
+from swarmlet.cluster.transport.id_lists import InvalidIdList, decode_ids, encode_ids
+from swarmlet.model.ids import NodeId
+from swarmlet.model.objects import NodeStatus
+from swarmlet.model.observed import Liveness
+from swarmlet.model.voting import majority
+from swarmlet.workloads.controllers.nodes import failure_detection
+from swarmlet.workloads.controllers.nodes.failure_detection import (
+    SILENT,
+    TCP_PROBE_EVERY_S,
+    TCP_PROBE_WITHIN_S,
+    HostPresence,
+    TcpProbeResult,
+)
+from swarmlet.workloads.controllers.outcome import DEFAULT_SETTINGS
+
+FAILURE_REPORT_METHOD = "membership.gone"
+REPEAT_S = 1.0
+
+log = structlog.get_logger()
+
+
+class FailureQuorum:
+    """The service that collects voters' failure reports to confirm node failures by majority."""
+
+    def __init__(self, consensus: Consensus, membership: Memberlist, network: PeerNetwork) -> None:
+        self.changed = ChangeSignal()
+        """Set when a voter's report changes."""
+        self.malformed = 0
+        self._consensus, self._membership, self._network = consensus, membership, network
+        self._reports: dict[NodeId, failure_detection.FailureReport] = {}
+        self._listening_since = time.monotonic()
+        network.on_notify(FAILURE_REPORT_METHOD, self._on_report)
+
+    async def run(self) -> None:
+        """Keep sending this voter's failure report to the leader."""
+        last_sent: tuple[NodeId | None, frozenset[NodeId]] = (None, frozenset())
+        with subscribe_to_signals(self._membership.liveness_changed, self._consensus.role_changed) as woken:
+            while True:
+                woken.clear()
+                if not self._consensus.votes:
+                    last_sent = None, frozenset()
+                    await sleep_until_next_interval(REPEAT_S)
+                    continue
+                leader, own = self._consensus.leader_id, self._local_report()
+                if leader is not None and leader != self._consensus.node_id and (own or (leader, own) != last_sent):
+                    self._network.notify(leader, FAILURE_REPORT_METHOD, encode_ids(sorted(own)))
+                last_sent = leader, own
+                await wait_for_event(woken, REPEAT_S)
+
+    def confirmed_failures(self) -> frozenset[NodeId]:
+        """Return the nodes that a majority of voters reports as failed. Meaningful on the leader."""
+        own, now = self._consensus.node_id, time.monotonic()
+        membership = self._consensus.raft.membership
+        self._reports = {voter: each for voter, each in self._reports.items() if membership.is_voter(voter)}
+        opinions = self._reports | {own: failure_detection.FailureReport(self._local_report(), now)}
+        # A leader has a majority right now, whatever the failure detectors report.
+        return failure_detection.quorum_failed_nodes((membership.voters, membership.outgoing), opinions, now) - {own}
+
+    def confirmed_liveness(self, liveness: Mapping[NodeId, Liveness]) -> dict[NodeId, Liveness]:
+        """Return the liveness map with DEAD downgraded to SUSPECT unless a majority of voters confirms it."""
+        confirmed = self.confirmed_failures()
+        return {
+            node: Liveness.SUSPECT if live is Liveness.DEAD and node not in confirmed else live
+            for node, live in liveness.items()
+        }
+
+    def problems(self) -> list[str]:
+        """Return warnings about a lost quorum and, on the leader, unconfirmed node failures."""
+        voters, observed = self._consensus.raft.membership.voters, self._membership.observed()
+        messages = []
+        reached = failure_detection.count_reachable_voters(self._consensus.node_id, voters, observed)
+        if reached < majority(len(voters)) and voters:
+            messages.append(
+                f"alone: {reached} of {len(voters)} voters in reach, {majority(len(voters))} are needed: "
+                "what runs here goes on and is served, nothing is changed or moved"
+            )
+        if self._consensus.is_leader:
+            messages += [
+                f"{name} seems dead from here, but no majority of the voters says so: its tasks are not replaced"
+                for name in self._unconfirmed_names()
+            ]
+        return messages
+
+    def _unconfirmed_names(self) -> list[str]:
+        """Return the names of UP nodes that this peer considers failed without a majority."""
+        doubted, nodes = self._local_report() - self.confirmed_failures(), self._consensus.replica.state.nodes
+        up = (nodes[id_].value for id_ in doubted if id_ in nodes and nodes[id_].value.status is NodeStatus.UP)
+        return sorted(node.name for node in up)
+
+    def _local_report(self) -> frozenset[NodeId]:
+        return failure_detection.locally_failed_nodes(
+            self._consensus.node_id,
+            self._membership.observed(),
+            self._consensus.replica.state.nodes,
+            time.monotonic() - self._listening_since,
+            DEFAULT_SETTINGS.unseen_after_s,
+        )
+
+    def _on_report(self, sender: NodeId, body: bytes) -> None:
+        if not self._consensus.raft.membership.is_voter(sender):
+            return
+        try:
+            gone = frozenset(NodeId(each) for each in decode_ids(body))
+        except InvalidIdList:
+            self.malformed += 1
+            log.warning("opinion_malformed", peer=sender)
+            return
+        before = self._reports.get(sender)
+        self._reports[sender] = failure_detection.FailureReport(gone, time.monotonic())
+        if before is None or before.gone != gone:
+            log.info("voter_holds_for_gone", voter=sender, gone=sorted(gone))
+            self.changed.set()
+
+
+class HostProbes:
+    """TCP probes of unreachable agents, which tell a failed host from a stopped agent (`HostPresence`)."""
+
+    def __init__(self, membership: Memberlist, agent_grace_s: float, may_lead: Callable[[], bool]) -> None:
+        self.changed = ChangeSignal()
+        """Set when a host's probe result is first known or changes."""
+        self._membership, self._may_lead = membership, may_lead
+        self.presence = HostPresence(agent_grace_s)
+
+    async def run(self) -> None:
+        """Keep probing the hosts of unreachable agents while this node is eligible to lead."""
+        with subscribe_to_signals(self._membership.liveness_changed) as woken:
+            while True:
+                woken.clear()
+                liveness = {id_: member.liveness for id_, member in self._membership.members().items()}
+                due = self.presence.observe(liveness if self._may_lead() else {}, time.monotonic())
+                if due:
+                    await asyncio.gather(*map(self._probe_host, due))
+                elif self.presence.needs_polling or any(each in SILENT for each in liveness.values()):
+                    await wait_for_event(woken, TCP_PROBE_EVERY_S)
+                else:
+                    await woken.wait()
+
+    async def _probe_host(self, node: NodeId) -> None:
+        address = self._membership.address(node)
+        result = TcpProbeResult.UNANSWERED
+        if address is not None:
+            try:
+                if await accepts_connections(address, TCP_PROBE_WITHIN_S):
+                    result = TcpProbeResult.TAKEN
+            except ConnectionRefusedError:
+                result = TcpProbeResult.REFUSED
+            except OSError as error:
+                log.warning("cannot_knock", node=node, problem=error.strerror)
+                await asyncio.sleep(TCP_PROBE_WITHIN_S)
+                return
+        if self.presence.record_probe(node, result, time.monotonic()):
+            log.info("silent_host_knocked_at", node=node, knock=result.name.lower())
+            self.changed.set()
