@@ -1,4 +1,4 @@
-"""Real nodes without agents: network, gossip, log on disk, consensus, voters looked after, states compared."""
+"""In-process nodes without agents: network, gossip, Raft storage, consensus, voter management and divergence checks."""
 
 import asyncio
 import random
@@ -35,7 +35,7 @@ from swarmlet.workloads.leader.failure_quorum import FailureQuorum, HostProbes
 from swarmlet.workloads.leader.leadership import LeaderLoop
 
 Disk = tuple[Path, int]
-"""A directory and the size that a log in it may have."""
+"""A directory and the maximum size of a Raft log in it."""
 CA = LabCa()
 IDENTITIES = [CA.identity(NodeId(name * 16), name) for name in "abcdefg"]
 """All nodes that a test may start. They are registered when the cluster is founded."""
@@ -70,7 +70,7 @@ def _first_state(founder: NodeId) -> RestoredState:
 
 
 class Node:
-    """One node; `run` is its life from start to stop. Its directory stays."""
+    """A node that runs between `start` and `stop`. Its directory survives a stop."""
 
     def __init__(
         self,
@@ -110,7 +110,7 @@ class Node:
         self._stack = AsyncExitStack()
 
     async def start(self, join: tuple[Address, ...], runs_when: Callable[["Node"], object] | None = None) -> None:
-        """Peers reach it at once; it runs when the condition is met."""
+        """Accept peer connections immediately, and start the node's loops once `runs_when` is true."""
         stack = self._stack
         stack.push_async_callback(asyncio.to_thread, self.storage.close)
         await stack.enter_async_context(self.network)
@@ -134,7 +134,7 @@ class Node:
         await self._stack.aclose()
 
     def corrupt(self, key: str, value: bytes) -> None:
-        """As if a fault had written something else than was agreed, and the hash had followed."""
+        """Simulate a bug that stores a value other than the committed one, and updates the state hash to match."""
         store = self.consensus.store
         store._put_row(key, value, 1, 1)
         if key not in store._sorted_keys:
@@ -151,7 +151,7 @@ async def _ended(running: "asyncio.Future[Any]") -> None:
 
 
 class Nodes:
-    """A cluster. Nodes are called a, b, c …; the first one forms it, all become voters as far as there is need."""
+    """A cluster of nodes named a, b, c and so on. The first bootstraps it; the others become voters as needed."""
 
     def __init__(
         self, directory: Path, snapshot_every: int, voter_settings: VoterSettings, disks: dict[str, Disk]
@@ -195,11 +195,11 @@ class Nodes:
         return leader
 
     async def all_applied(self) -> None:
-        """Everybody has what the one that is furthest has, and nobody more: the leader writes by itself, too."""
+        """Wait until all nodes have the same applied index. There is no fixed target: the leader also writes."""
         await until(lambda: len({node.consensus.applied_index for node in self}) == 1)
 
     def settled(self, voters: int, members: int) -> bool:
-        """All know of the same members, and no change is under way, which the former voters too must agree to."""
+        """Return whether all nodes see the same membership, of the expected size and not in joint consensus."""
         known = {node.consensus.raft.membership for node in self}
         (first, *others) = known
         return not others and not first.is_joint and len(first.voters) >= voters and len(first.members) == members
@@ -216,7 +216,7 @@ async def nodes(
     voter_settings: VoterSettings = DEFAULT_SETTINGS,
     disks: dict[str, Disk] | None = None,
 ) -> AsyncIterator[Nodes]:
-    """`disks` are those of nodes whose disk is another than the others'."""
+    """Start a cluster. `disks` overrides the directory and log size limit of individual nodes."""
     made = Nodes(directory, snapshot_every, voter_settings, disks or {})
     try:
         for name in "abcde"[:count]:

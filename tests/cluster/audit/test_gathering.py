@@ -1,4 +1,4 @@
-"""What a node that gathers records believes of the others."""
+"""Aggregating audit records from nodes that may be compromised."""
 
 from pathlib import Path
 
@@ -34,11 +34,11 @@ async def gathered_with(answer: bytes, directory: Path) -> MergedAuditRecords:
         return await AuditAggregator(audit, voter).gather(NAMES, AuditQuery())
 
 
-def test_t5_6_only_voters_may_ask_for_records() -> None:
+def test_t5_6_only_voters_may_query_audit_records() -> None:
     assert RPC_PERMISSIONS[FIND] is PeerTrustLevel.VOTER
 
 
-async def test_t5_6_a_node_cannot_answer_in_another_s_name(tmp_path: Path) -> None:
+async def test_t5_6_a_node_cannot_attribute_records_to_another_node(tmp_path: Path) -> None:
     gathered = await gathered_with(a_page(1.0), tmp_path)
 
     assert [(each.node, each.who) for each in gathered.records] == [("stolen", "ada"), ("voter", "eve")]
@@ -47,7 +47,7 @@ async def test_t5_6_a_node_cannot_answer_in_another_s_name(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     "answer", [b"\xc1", a_page(float("nan")), b"\x81\xa1x" + b"\x91" * 100_000], ids=["garbage", "no time", "nested"]
 )
-async def test_t5_6_a_malformed_answer_hides_no_other_node_s_records(tmp_path: Path, answer: bytes) -> None:
+async def test_t5_6_a_malformed_response_does_not_hide_other_nodes_records(tmp_path: Path, answer: bytes) -> None:
     gathered = await gathered_with(answer, tmp_path)
 
     assert [each.who for each in gathered.records] == ["eve"]

@@ -1,4 +1,4 @@
-"""One node's audit log: what it keeps, for how long, and on which disks."""
+"""A node's audit log: persistence, retention, disk failures and shipping to a sink."""
 
 import asyncio
 import errno
@@ -50,7 +50,7 @@ async def flood(audit: AuditLog, who: str, target: str, outcome: AuditOutcome) -
         await audit.flush()
 
 
-async def test_records_outlast_a_restart_in_files_that_others_cannot_read(tmp_path: Path) -> None:
+async def test_records_survive_a_restart_in_owner_only_files(tmp_path: Path) -> None:
     async with a_log(tmp_path) as audit:
         audit.record("ann", "PUT", "a", "done")
         audit.record("", "PUT", "b", "denied")
@@ -65,7 +65,7 @@ async def test_records_outlast_a_restart_in_files_that_others_cannot_read(tmp_pa
     assert {stat.S_IMODE(each.stat().st_mode) for each in audit.directory.iterdir()} == {0o600}
 
 
-async def test_a_line_that_a_crash_cut_off_costs_no_other_record(tmp_path: Path) -> None:
+async def test_a_line_truncated_by_a_crash_does_not_affect_other_records(tmp_path: Path) -> None:
     async with a_log(tmp_path) as audit:
         audit.record("ann", "PUT", "a", "done")
     (file,) = audit.directory.iterdir()
@@ -94,7 +94,7 @@ async def test_a_cursor_gets_each_record_once_while_others_are_written(tmp_path:
     "who, target, outcome",
     [("", "x", "denied"), ("eve", "x", "refused"), ("eve", "x", "read"), ("eve", "/v1/kv/x", "done")],
 )
-async def test_t5_1_a_flood_pushes_out_no_change_and_fills_no_disk(
+async def test_t5_1_a_flood_neither_evicts_change_records_nor_fills_the_disk(
     tmp_path: Path, who: str, target: str, outcome: AuditOutcome
 ) -> None:
     async with a_log(tmp_path) as audit:
@@ -108,7 +108,7 @@ async def test_t5_1_a_flood_pushes_out_no_change_and_fills_no_disk(
         assert (await audit.find(AuditQuery(after=cursor))).has_gap
 
 
-async def test_t5_2_a_callers_text_forges_no_line_and_steers_no_terminal(tmp_path: Path) -> None:
+async def test_t5_2_caller_text_cannot_inject_log_lines_or_terminal_escapes(tmp_path: Path) -> None:
     async with a_log(tmp_path) as audit:
         audit.record("eve", "PUT", '\n{"who":"ann"}\x1b[2J\udcff' + "x" * 9_000, "denied")
 
@@ -116,7 +116,7 @@ async def test_t5_2_a_callers_text_forges_no_line_and_steers_no_terminal(tmp_pat
     assert target.isprintable() and len(target) == TEXT_LENGTH_MAX
 
 
-async def test_t5_5_on_a_full_disk_records_wait_and_losses_are_told(
+async def test_t5_5_a_full_disk_buffers_records_and_reports_losses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_space(_descriptor: int) -> None:

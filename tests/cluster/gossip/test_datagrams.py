@@ -1,4 +1,4 @@
-"""Sealed datagrams over UDP on loopback."""
+"""Encrypted datagrams over UDP on loopback."""
 
 import asyncio
 import socket
@@ -59,7 +59,7 @@ async def test_a_payload_arrives_with_its_senders_address(host: str) -> None:
         assert alice.endpoint.counters.handshakes == 1
 
 
-async def test_what_no_member_made_is_counted_and_dropped() -> None:
+async def test_datagrams_from_non_members_are_counted_and_dropped() -> None:
     async with a_witness() as alice, a_witness() as bob, a_witness(ca=FOREIGN_CA) as stranger:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as raw:
             raw.sendto(b"", bob.endpoint.address)
@@ -78,7 +78,7 @@ async def test_what_no_member_made_is_counted_and_dropped() -> None:
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
-async def test_a_closed_port_is_reported_each_time_and_the_socket_goes_on(host: str) -> None:
+async def test_a_closed_port_is_reported_each_time_and_the_socket_stays_usable(host: str) -> None:
     async with a_witness(listen=Address(host, 0)) as alice, a_witness(listen=Address(host, 0)) as bob:
         gone = Address(host, a_free_port())
 
@@ -104,7 +104,7 @@ async def test_a_burst_larger_than_one_batch_is_read_to_its_end() -> None:
         await until(lambda: len(bob.received) == 300)
 
 
-async def test_what_somebody_recorded_and_sends_again_is_counted_and_dropped() -> None:
+async def test_replayed_datagrams_are_counted_and_dropped() -> None:
     async with a_witness() as alice, a_witness() as bob:
         await acquaint(alice, bob)
         now = asyncio.get_running_loop().time()
@@ -123,7 +123,7 @@ async def test_an_oversized_payload_is_not_sent() -> None:
         assert alice.endpoint.counters.dropped_send_oversized == 1
 
 
-async def test_a_taken_port_and_a_closed_endpoint_are_told() -> None:
+async def test_binding_a_used_port_and_sending_after_close_both_fail() -> None:
     async with a_witness() as alice:
         with pytest.raises(CannotListen, match="already in use"):
             await Witness(listen=alice.endpoint.address).endpoint.__aenter__()

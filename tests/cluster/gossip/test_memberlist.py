@@ -1,4 +1,4 @@
-"""What the driver of gossip does beside carrying out the core's effects."""
+"""Behaviour that the gossip driver adds on top of executing the core's effects."""
 
 import asyncio
 from pathlib import Path
@@ -23,7 +23,7 @@ def phase_of(node: Node, task: TaskId) -> Phase | None:
     return status.phase if status else None
 
 
-async def test_a_large_cluster_hears_of_a_tasks_first_steps_only_where_they_last(
+async def test_a_large_cluster_publishes_startup_phases_only_for_slow_tasks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(memberlist, "SMALL_CLUSTER_NODES_MAX", 0)
@@ -43,7 +43,7 @@ async def test_a_large_cluster_hears_of_a_tasks_first_steps_only_where_they_last
         assert phase_of(node, QUICK) is Phase.STARTING, "that it serves no more is told at once"
 
 
-async def test_a_join_address_that_is_busy_is_not_asked_again_meanwhile(tmp_path: Path) -> None:
+async def test_only_one_exchange_per_join_address_is_in_flight(tmp_path: Path) -> None:
     addresses = {NodeId("b" * 16): a_free_address()}
     joiner, busy = (Node(name, tmp_path, addresses, snapshot_every=1_000) for name in "ab")
     asked: list[NodeId] = []

@@ -1,4 +1,4 @@
-"""What a node says of itself, with values that would harm others. See docs/internals/gossip-security.md."""
+"""Validation of gossiped records whose values could harm other nodes. See docs/internals/gossip-security.md."""
 
 import asyncio
 from contextlib import suppress
@@ -40,12 +40,12 @@ RULES = " }; flush ruleset"
         (records.NodeUsage(), "metrics", {"t": {"queue": nan}}),
     ],
 )
-def test_t3_12_a_value_that_no_agent_writes_is_found(record: Frozen, field: str, value: object) -> None:
+def test_t3_12_an_implausible_field_value_is_detected(record: Frozen, field: str, value: object) -> None:
     assert find_invalid_field(record) == ""
     assert find_invalid_field(record.model_copy(update={field: value})) == field
 
 
-def test_t3_12_a_record_full_of_faults_is_given_up_at_once() -> None:
+def test_t3_12_decoding_stops_early_on_a_record_with_many_errors() -> None:
     crafted = msgpack.packb({"agent": [None] * 60_000})
 
     assert decode_tolerantly(records.HostPorts, crafted, faults_max=FAULTS_MAX) == DecodeResult(
@@ -53,7 +53,7 @@ def test_t3_12_a_record_full_of_faults_is_given_up_at_once() -> None:
     )
 
 
-async def test_t3_12_a_record_with_such_a_value_counts_as_absent(tmp_path: Path) -> None:
+async def test_t3_12_a_record_with_an_implausible_value_counts_as_absent(tmp_path: Path) -> None:
     async with nodes(tmp_path, count=1) as made:
         node = await made.led()
         node.membership.publish_task(STATUS.task, STATUS)
@@ -66,7 +66,7 @@ async def test_t3_12_a_record_with_such_a_value_counts_as_absent(tmp_path: Path)
 
 
 @pytest.mark.parametrize("zone", ["a..b", "..", ".", "eth0.7", "-", "a" * 15])
-def test_t3_12_no_address_of_a_silent_node_ends_the_voter_that_probes_it(zone: str) -> None:
+def test_t3_12_a_crafted_address_cannot_crash_the_probing_voter(zone: str) -> None:
     if is_ip_address(host := f"::1%{zone}"):
         with suppress(OSError), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(accepts_connections(Address(host, 1), 0.1))

@@ -1,4 +1,4 @@
-"""What a new leader knows from before it led: nothing that it waits for begins anew."""
+"""Every node tracks peer downtime, so that a new leader does not restart grace periods."""
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Node, NodeStatus
@@ -14,7 +14,7 @@ def agreed(status: NodeStatus, since: float) -> dict[NodeId, Versioned[Node]]:
     return {B: Versioned(Node(id=B, name="b", status=status, status_since=since), 1)}
 
 
-def test_a_node_is_gone_since_this_peer_heard_of_it_whoever_led_then() -> None:
+def test_downtime_starts_when_the_failure_was_first_observed_locally() -> None:
     sightings = NodeDowntimeTracker(A)
     sightings.observe({A: Liveness.ALIVE, B: Liveness.DEAD}, 50.0)
 
@@ -23,7 +23,7 @@ def test_a_node_is_gone_since_this_peer_heard_of_it_whoever_led_then() -> None:
     assert sightings.gone_since({}, 60.0, WALL + 10) == {B: 50.0}
 
 
-def test_who_returned_in_between_died_anew() -> None:
+def test_downtime_restarts_after_a_node_recovers() -> None:
     sightings = NodeDowntimeTracker(A)
     for at, liveness in ((50.0, Liveness.DEAD), (55.0, Liveness.ALIVE), (57.0, Liveness.LEFT), (58.0, Liveness.DEAD)):
         sightings.observe({B: liveness}, at)
@@ -31,7 +31,7 @@ def test_who_returned_in_between_died_anew() -> None:
     assert sightings.gone_since({}, 60.0, WALL) == {B: 57.0}
 
 
-def test_a_peer_that_has_just_started_takes_over_since_when_the_cluster_has_agreed_on_it() -> None:
+def test_a_restarted_node_uses_the_committed_failure_time() -> None:
     sightings = NodeDowntimeTracker(A)
     sightings.observe({B: Liveness.DEAD}, 5.0)
 
@@ -39,14 +39,14 @@ def test_a_peer_that_has_just_started_takes_over_since_when_the_cluster_has_agre
     assert sightings.gone_since(agreed(NodeStatus.UP, WALL - 100), 6.0, WALL + 1) == {B: 5.0}
 
 
-def test_a_wall_clock_that_is_behind_makes_nobody_live_longer() -> None:
+def test_a_lagging_wall_clock_does_not_shorten_downtime() -> None:
     sightings = NodeDowntimeTracker(A)
     sightings.observe({B: Liveness.DEAD}, 5.0)
 
     assert sightings.gone_since(agreed(NodeStatus.DOWN, WALL + 100), 6.0, WALL + 1) == {B: 5.0}
 
 
-def test_a_peer_listens_since_it_first_knew_of_another() -> None:
+def test_listening_starts_when_the_first_peer_is_known() -> None:
     sightings = NodeDowntimeTracker(A)
     sightings.observe({A: Liveness.ALIVE}, 5.0)
     assert sightings.listening_since is None

@@ -1,4 +1,4 @@
-"""Two agents with one node id: the later one finds the other and gives way."""
+"""Two agents with the same node id: the newer agent detects the older one and exits."""
 
 import asyncio
 
@@ -32,12 +32,12 @@ def a_twin(network: PeerNetwork) -> DuplicateNodeGuard:
 
 
 @pytest.mark.parametrize(("ours", "theirs"), [(5.0, 3600.0), (10.0, 10.0 + UPTIME_TIE_S / 2), (10.0, 10.0)])
-def test_of_two_twins_exactly_one_gives_way(ours: float, theirs: float) -> None:
+def test_exactly_one_of_two_duplicate_nodes_exits(ours: float, theirs: float) -> None:
     assert should_exit_as_duplicate(ours, HIGH, theirs, LOW)
     assert not should_exit_as_duplicate(theirs, LOW, ours, HIGH)
 
 
-async def test_a_copy_finds_the_original_where_the_node_ran_last() -> None:
+async def test_a_cloned_node_finds_the_original_at_its_last_address() -> None:
     async with a_network(NODE) as first, a_network(NODE) as second:
         original = a_twin(first)
         original._started_at -= 3600
@@ -49,10 +49,10 @@ async def test_a_copy_finds_the_original_where_the_node_ran_last() -> None:
         with pytest.raises(DuplicateNodeFound, match=r"/copy is a copy of its data directory"):
             await copy.check(first.address)
         assert remembered == [first.address], "a supervisor's next start asks there before anything else"
-        await original.check(second.address)  # the older one stays
+        await original.check(second.address)  # the older agent keeps running
 
 
-async def test_another_node_at_the_last_address_is_no_twin_and_nobody_is_none_either() -> None:
+async def test_another_node_or_no_node_at_the_last_address_is_not_a_duplicate() -> None:
     async with a_network(OTHER) as there, a_network(NODE) as here:
         a_twin(there)
         moved = a_twin(here)
@@ -63,7 +63,7 @@ async def test_another_node_at_the_last_address_is_no_twin_and_nobody_is_none_ei
 
 
 @pytest.mark.parametrize("answer", [b"\x05", b"\x93abc", b"\xc1", b""])
-async def test_what_is_no_answer_is_no_twin(answer: bytes) -> None:
+async def test_a_malformed_identity_response_is_not_a_duplicate(answer: bytes) -> None:
     async with a_network(NODE) as there, a_network(NODE) as here:
 
         async def other(_sender: NodeId, _body: bytes) -> bytes:
@@ -73,7 +73,7 @@ async def test_what_is_no_answer_is_no_twin(answer: bytes) -> None:
         assert not await a_twin(here).check(there.address)
 
 
-async def test_t2_4_another_node_that_claims_to_be_an_older_twin_ends_nobody() -> None:
+async def test_t2_4_a_node_claiming_to_be_an_older_duplicate_is_ignored() -> None:
     async with a_network(OTHER) as liar, a_network(NODE) as here:
 
         async def claim(_sender: NodeId, _body: bytes) -> bytes:
@@ -83,7 +83,9 @@ async def test_t2_4_another_node_that_claims_to_be_an_older_twin_ends_nobody() -
         assert not await a_twin(here).check(liar.address)
 
 
-async def test_a_twin_is_asked_while_it_answers_and_anew_when_it_is_seen_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_duplicate_is_polled_while_it_responds_and_again_when_it_reappears(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(duplicate_nodes, "RECHECK_INTERVAL_S", 0.01)
     asked = asyncio.Semaphore(0)
     seen, where = ChangeSignal(), a_free_address()
@@ -98,10 +100,10 @@ async def test_a_twin_is_asked_while_it_answers_and_anew_when_it_is_seen_again(m
                 a_twin(there)
                 await asyncio.sleep(0)
                 seen.set()
-                for _ in range(3):  # the younger one is the one to end: it is asked until it does
+                for _ in range(3):  # the newer agent must exit, and is polled until it does
                     await asked.acquire()
 
-            while not asked.locked():  # nobody answers any more: no further question
+            while not asked.locked():  # polling stops once there is no response
                 await asked.acquire()
                 await asyncio.sleep(0.1)
 

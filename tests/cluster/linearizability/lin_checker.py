@@ -1,14 +1,14 @@
-"""Decides whether a history could have come from one copy of the data that handles one operation at a time.
+"""A linearizability checker: could a single copy of the data, handling one operation at a time, produce a history?
 
-The search is Wing and Gong's, "Testing and Verifying Concurrent Objects" (1993): take any operation that no other one
-surely came before, see whether the model allows its outcome, go on from there, and come back where it leads nowhere.
-Refinements:
-- Lowe, "Testing for linearizability" (2017): a configuration (which operations are done, and the state after them)
-  that was met before is not searched again.
-- Horn and Kroening, "Faster linearizability checking via P-compositionality" (2015): keys are independent of each
-  other, so each key's operations are a history of their own; and the linked list that makes stepping back cheap.
-- An operation whose outcome nobody learned may have happened at any time after it was called, or never. Those that
-  left no trace (nobody saw their value) are left out at first; what is linearizable without them is so with them.
+The search is from Wing and Gong, "Testing and Verifying Concurrent Objects" (1993): pick an operation that no remaining
+operation precedes, check its outcome against the model, continue from there, and backtrack at dead ends. Refinements:
+
+- Lowe, "Testing for linearizability" (2017): a configuration (the set of placed operations and the resulting state) is
+  searched only once.
+- Horn and Kroening, "Faster linearizability checking via P-compositionality" (2015): keys are independent, so each
+  key's history is checked separately. A linked list makes backtracking cheap.
+- An operation with an unknown outcome may have taken effect at any time after its call, or never. If no client observed
+  its value, it is omitted at first: a history that is linearizable without it is also linearizable with it.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
@@ -18,7 +18,7 @@ from typing import TypeVar
 from msgspec import Struct
 
 CONFIGURATIONS_MAX = 500_000
-"""For one key. A search that grows beyond it is given up, loudly: it says nothing about the history."""
+"""Search limit per key. Exceeding it raises `Undecided`, which implies nothing about the history."""
 
 State = TypeVar("State", bound=Hashable)
 
@@ -33,7 +33,7 @@ UNKNOWN = Unknown.UNKNOWN
 
 
 class Operation(Struct, frozen=True):
-    """What a client asked, and what it was told. Times are of one clock for all clients."""
+    """A client's request and its outcome. All clients use the same clock."""
 
     client: str
     key: str
@@ -41,7 +41,7 @@ class Operation(Struct, frozen=True):
     outcome: object
     called_at: float
     returned_at: float
-    """Of no meaning where the outcome is unknown."""
+    """Meaningless if the outcome is unknown."""
 
     def __str__(self) -> str:
         end = "   ...  " if self.outcome is UNKNOWN else f"{self.returned_at:8.4f}"
@@ -49,8 +49,10 @@ class Operation(Struct, frozen=True):
 
 
 Step = Callable[[State, object, object], State | None]
-"""(state, action, outcome) -> the state after it, or None where the model can't give that outcome in that state.
-For `UNKNOWN` it returns the state after whatever the action does."""
+"""Maps (state, action, outcome) to the next state, or None if the model cannot produce that outcome.
+
+For `UNKNOWN` it returns the state after applying the action.
+"""
 
 
 class NotLinearizable(Struct, frozen=True):
@@ -58,7 +60,7 @@ class NotLinearizable(Struct, frozen=True):
     longest: tuple[Operation, ...]
     """The longest order found; nothing can follow it."""
     left: tuple[Operation, ...]
-    """What had returned and could not be placed."""
+    """The operations that could not be placed."""
 
     def __str__(self) -> str:
         lines = [f"no order of the operations on {self.key!r} explains their outcomes; the longest that was found:"]
@@ -68,7 +70,7 @@ class NotLinearizable(Struct, frozen=True):
 
 
 class Undecided(Exception):
-    """The search met too many configurations."""
+    """The search exceeded its configuration limit."""
 
 
 class _Event:
@@ -101,7 +103,7 @@ def check(
     left_no_trace: Callable[[Operation, Sequence[Operation]], bool] = lambda _operation, _others: False,
     configurations_max: int = CONFIGURATIONS_MAX,
 ) -> NotLinearizable | None:
-    """None when it is linearizable; else the first key for which it is not. Raises `Undecided`."""
+    """Return a counterexample for the first key that is not linearizable, or None. May raise `Undecided`."""
     by_key: dict[str, list[Operation]] = {}
     for operation in history:
         by_key.setdefault(operation.key, []).append(operation)
@@ -131,7 +133,7 @@ def _search(
     while to_place:
         assert event is not None, "the return of what is left to place ends every scan"
         if event.returns is None and event.bit == 0:
-            # A return: its operation has to be placed before it, and can't be. Step back.
+            # Reached the return of an operation that could not be placed before it, so backtrack.
             if len(path) > len(longest):
                 longest = tuple(found.operation for found, _ in path if found.operation is not None)
             if not path:
@@ -160,7 +162,7 @@ def _search(
 
 
 def _linked(operations: Sequence[Operation]) -> _Event:
-    """Calls and returns in the order of their times; at equal times calls come first: those overlap."""
+    """Link calls and returns in time order. Calls sort first at equal times, so such operations overlap."""
     timed: list[tuple[float, int, int, _Event]] = []
     for position, operation in enumerate(operations):
         call = _Event(operation, 1 << position)
@@ -177,7 +179,7 @@ def _linked(operations: Sequence[Operation]) -> _Event:
 
 
 def _take_out(call: _Event) -> int:
-    """Of the list, with its return; how many operations less there are to place."""
+    """Unlink a call and its return. Return the decrease in the number of operations left to place."""
     call.unlink()
     if call.returns is None:
         return 0

@@ -1,7 +1,7 @@
-"""Clients of a real cluster over HTTP: each asks, repeats with the same request id until told, and writes it down.
+"""HTTP clients of a real cluster that retry each operation with the same request id and record its outcome.
 
-A client has one operation under way. What it gives up may still happen. It asks any agent, through that agent's own
-socket, so that also an agent whose links are cut is asked.
+A client has one operation in flight. An abandoned operation may still take effect. Requests go to a random agent
+through its Unix socket, so partitioned agents receive requests too.
 """
 
 import http.client
@@ -18,7 +18,7 @@ PAUSE_S = 0.05
 
 
 class HttpClient(threading.Thread):
-    """Its history may be read once it has ended. It ends early, with an error, at an answer that no store may give."""
+    """A client thread. Read `history` after it has ended. An invalid response ends it early with an error."""
 
     def __init__(
         self,
@@ -29,7 +29,7 @@ class HttpClient(threading.Thread):
         stop: threading.Event,
         pause_max_s: float = 0.02,
     ) -> None:
-        """`pause_max_s`: between two operations."""
+        """`pause_max_s` is the longest pause between two operations."""
         super().__init__(name=name, daemon=True)
         self.history: list[Operation] = []
         self.answered_at = 0.0
@@ -77,7 +77,7 @@ class HttpClient(threading.Thread):
             self.answered_at = operation.returned_at
 
     def _outcome(self, method: str, key: str, body: Value, headers: dict[str, str], deadline: float) -> object:
-        """Of one operation, whichever agent tells it."""
+        """Retry an operation on random agents until its outcome is known or the deadline passes."""
         while time.monotonic() < deadline and not self._end.is_set():
             agent = self._rng.choice(self._agents)
             told = self._ask(agent, method, key, body, headers)
@@ -102,7 +102,7 @@ class HttpClient(threading.Thread):
     def _ask(
         self, agent: Agent, method: str, key: str, body: Value, headers: dict[str, str]
     ) -> tuple[int, str, int] | None:
-        """Status, text and revision; None where no answer came."""
+        """Send a request and return its status, body and revision, or None if there was no response."""
         connection = self._connections.setdefault(agent.name, unix_connection(agent.socket, ANSWER_WITHIN_S))
         path = f"/v1/kv/{key}" + ("?consistency=linearizable" if method == "GET" else "")
         try:

@@ -1,6 +1,7 @@
-"""The model of one key: a register that is read, written, deleted, and swapped where it has an expected value.
+"""The model of one key: a register with read, write, delete and compare-and-swap.
 
-Clients compare revisions; every write has a value of its own, so comparing values is the same. No value is revision 0.
+Clients compare revisions. Every write has a unique value, so comparing values is equivalent. An absent key has revision
+0.
 """
 
 from collections.abc import Iterable, Sequence
@@ -10,28 +11,28 @@ from msgspec import Struct
 from tests.cluster.linearizability.lin_checker import CONFIGURATIONS_MAX, UNKNOWN, NotLinearizable, Operation, check
 
 Value = str | None
-"""None: there is none."""
+"""None means that the key is absent."""
 
 
 class Read(Struct, frozen=True):
-    """Its outcome is the value."""
+    """A read, whose outcome is the value."""
 
 
 class Write(Struct, frozen=True):
-    """None deletes. Its outcome, where known, is True."""
+    """A write, or a delete if the value is None. Its outcome, if known, is True."""
 
     value: Value
 
 
 class Swap(Struct, frozen=True):
-    """Write if the present value is the expected one. Its outcome is whether it did."""
+    """A compare-and-swap, whose outcome is whether it succeeded."""
 
     expected: Value
     value: Value
 
 
 def step(state: tuple[Value], action: object, outcome: object) -> tuple[Value] | None:
-    """The state is in a tuple, since None says that the outcome is impossible."""
+    """Apply an action to the register. The state is wrapped in a tuple because None means an impossible outcome."""
     match action:
         case Read():
             return state if outcome == state[0] else None
@@ -48,13 +49,13 @@ def step(state: tuple[Value], action: object, outcome: object) -> tuple[Value] |
 def check_register(
     history: Iterable[Operation], configurations_max: int = CONFIGURATIONS_MAX
 ) -> NotLinearizable | None:
-    """Reads that nobody got an answer to say nothing, and are left out."""
+    """Check a history against the register model, ignoring reads without a response."""
     told = [operation for operation in history if not (operation.action == Read() and operation.outcome is UNKNOWN)]
     return check(told, (None,), step, _left_no_trace, configurations_max)
 
 
 def _left_no_trace(operation: Operation, others: Sequence[Operation]) -> bool:
-    """Nobody read its value nor swapped it away. That it removed another's value may show all the same."""
+    """Return whether no other operation read or expected this value. The overwrite may still be visible."""
     value = getattr(operation.action, "value", None)
     if value is None:
         return False

@@ -1,4 +1,4 @@
-"""The checker itself: histories that are known to be linearizable, and known not to be."""
+"""The linearizability checker, on histories with known verdicts."""
 
 from itertools import permutations
 from random import Random
@@ -80,11 +80,11 @@ def test_an_unknown_swap_may_explain_a_value_that_nobody_has_seen():
     assert check_register(history((Write("a"), True, 0, 1), failed)) is not None
 
 
-def test_operations_that_touch_at_one_instant_overlap():
+def test_operations_that_share_an_instant_count_as_concurrent():
     assert check_register(history((Write("a"), True, 0, 1), (Read(), None, 1, 2))) is None
 
 
-def test_keys_are_histories_of_their_own():
+def test_keys_are_checked_independently():
     good = history((Write("a"), True, 0, 1), key="x") + history((Read(), None, 2, 3), key="y")
     bad = history((Write("a"), True, 0, 1), key="x") + history((Read(), "a", 2, 3), key="y")
 
@@ -93,7 +93,7 @@ def test_keys_are_histories_of_their_own():
     assert found is not None and found.key == "y"
 
 
-def test_a_failure_shows_the_longest_order_and_what_is_left():
+def test_a_failure_reports_the_longest_order_and_the_remaining_operations():
     found = check_register(history((Write("a"), True, 0, 1), (Read(), "b", 2, 3)))
 
     assert found is not None
@@ -102,7 +102,7 @@ def test_a_failure_shows_the_longest_order_and_what_is_left():
     assert "Write(value='a')" in str(found) and "Read() -> b" in str(found)
 
 
-def test_a_search_that_grows_too_large_says_so():
+def test_a_search_that_grows_too_large_raises_undecided():
     overlapping = [(Write(str(number)), True, 0.0, 100.0) for number in range(12)]
 
     with pytest.raises(Undecided):
@@ -110,7 +110,7 @@ def test_a_search_that_grows_too_large_says_so():
 
 
 def by_definition(operations: list[Operation]) -> bool:
-    """Every order, one after the other: too slow for more than a few operations, but plainly right."""
+    """Check linearizability by brute force over all orders: slow, but obviously correct."""
     for count_unknown in range(len(operations) + 1):
         for order in permutations(operations, count_unknown):
             if all(operation in order for operation in operations if operation.outcome is not UNKNOWN) and explains(
@@ -130,7 +130,7 @@ def explains(order: tuple[Operation, ...]) -> bool:
     return state is not None
 
 
-def test_it_agrees_with_the_definition_on_small_random_histories():
+def test_the_checker_matches_brute_force_on_small_random_histories():
     rng = Random(1)
     verdicts = {True: 0, False: 0}
     for _ in range(600):

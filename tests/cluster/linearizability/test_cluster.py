@@ -1,8 +1,8 @@
-"""A real cluster of three agents, from which clients must not be able to tell that it is not one correct store.
+"""Linearizability of the key-value store on a real three-agent cluster under faults.
 
-Agents are killed, stopped and continued, and (where root can make network namespaces) cut off, one after the other,
-the leader more often than others. Meanwhile clients want the same few keys; what they were told has to be linearizable.
-SWARMLET_LIN_SECONDS=600 makes the hostile time longer; the seed is in the failure.
+Agents are killed, paused and (if network namespaces are available) partitioned, one at a time and the leader most
+often. Meanwhile clients contend for a few keys. SWARMLET_LIN_SECONDS=600 extends the fault phase; a failure prints the
+seed.
 """
 
 import os
@@ -55,7 +55,7 @@ def cut_off(agent: Agent, rng: Random, _made: Cluster) -> None:
 
 
 def be_hostile(made: Cluster, rng: Random) -> list[str]:
-    """One thing after the other, each to one agent; which ones, in order."""
+    """Inject faults into one agent at a time, and return their descriptions in order."""
     happenings: list[Callable[[Agent, Random, Cluster], None]] = [kill, stop_and_continue]
     if isinstance(made.hosts[0], NamespaceHost):
         happenings.append(cut_off)
@@ -70,7 +70,7 @@ def be_hostile(made: Cluster, rng: Random) -> list[str]:
     return done
 
 
-def test_what_clients_are_told_is_linearizable_whatever_happens_to_the_agents(agents: Cluster) -> None:
+def test_client_histories_are_linearizable_under_agent_faults(agents: Cluster) -> None:
     end = threading.Event()
     clients = [HttpClient(f"c{number}", agents.agents, KEYS, SEED + number, end) for number in range(CLIENTS)]
     for client in clients:

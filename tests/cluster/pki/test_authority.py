@@ -1,4 +1,4 @@
-"""Which certificates pass as a node's: in a real TLS handshake, and by the check that a joining host makes."""
+"""Validation of node certificates, in a real TLS handshake and by a joining host."""
 
 import ssl
 import time
@@ -35,7 +35,7 @@ def showing(certificate: str) -> NodeCredentials:
 
 
 def shake(client: ssl.SSLContext, server: NodeCredentials | None = None) -> AuthenticatedPeer:
-    """What the server makes of the client."""
+    """Perform a handshake in memory and return the client's identity as seen by the server."""
     up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = client.wrap_bio(down, up), (server or showing(GOOD)).server_context.wrap_bio(up, down, server_side=True)
     for end in ends * 2:
@@ -48,19 +48,19 @@ def test_a_certificate_proves_id_role_and_key() -> None:
     assert shake(showing(GOOD).client_context) == AuthenticatedPeer(NODE.node, ALPN_RPC, "voter", KEY.public.signing)
 
 
-def test_t1_1_no_certificate() -> None:
+def test_t1_1_a_client_without_a_certificate_is_rejected() -> None:
     with pytest.raises(ssl.SSLError, match="PEER_DID_NOT_RETURN_A_CERTIFICATE"):
         shake(create_join_tls_context())
 
 
 @pytest.mark.parametrize(("signed_days_ago", "told"), [(31, "has expired"), (-365, "not yet valid")])
-def test_t1_2_a_certificate_outside_its_time(signed_days_ago: int, told: str) -> None:
+def test_t1_2_an_expired_or_not_yet_valid_certificate_is_rejected(signed_days_ago: int, told: str) -> None:
     with pytest.raises(ssl.SSLCertVerificationError, match=told):
         shake(showing(CA.sign_node(NODE, NOW - signed_days_ago * DAY_S)).client_context)
 
 
 @pytest.mark.parametrize("forger", ["another cluster", "the root's name", "a node"])
-def test_t1_3_a_foreign_certificate(forger: str) -> None:
+def test_t1_3_a_certificate_from_another_issuer_is_rejected(forger: str) -> None:
     forged = {
         "another cluster": ClusterCa.generate(),
         "the root's name": ClusterCa(CA.certificate, key_pem(KEY.signing)),
@@ -73,7 +73,7 @@ def test_t1_3_a_foreign_certificate(forger: str) -> None:
         verify_node_certificate(forged, [CA.certificate])
 
 
-def test_t1_4_certificates_of_the_api_are_no_nodes() -> None:
+def test_t1_4_api_certificates_are_rejected_as_node_certificates() -> None:
     client = CA.sign_client(KEY.signing.public_key(), f"swarmlet:node:{NODE.node}", NOW, DAY_S)
     server = CA.sign_server(KEY.signing.public_key(), ["node1"], NOW)
 
@@ -97,7 +97,9 @@ def test_a_node_that_knows_only_an_older_root_accepts_the_newest() -> None:
 @pytest.mark.parametrize(("days", "due", "alarm"), [
     (9, False, ""), (11, True, ""), (21, True, "not renewed"), (31, True, "ca recover"), (-365, True, "set the clock"),
 ])  # fmt: skip
-def test_renewal_is_due_at_a_third_and_the_alarm_at_two(days: int, due: bool, alarm: str) -> None:
+def test_renewal_is_due_after_a_third_of_the_lifetime_and_warns_after_two_thirds(
+    days: int, due: bool, alarm: str
+) -> None:
     shown, now = parse_node_certificate(GOOD), NOW + days * DAY_S
 
     assert is_renewal_due(shown, TrustedNodes({NODE.node: NODE}), CA.id, now) is due
@@ -105,14 +107,14 @@ def test_renewal_is_due_at_a_third_and_the_alarm_at_two(days: int, due: bool, al
 
 
 @pytest.mark.parametrize(("days", "told"), [(365, "365 days ahead of node1"), (-365, "365 days behind node1")])
-def test_a_clock_that_is_a_year_off_is_told_as_that(days: int, told: str) -> None:
+def test_a_clock_skew_of_a_year_is_reported_as_clock_skew(days: int, told: str) -> None:
     greeting = JoinGreeting(cluster="c", certificate=GOOD, roots=(), now=NOW, nonce="")
 
     with pytest.raises(JoinRefused, match=told):
         verify_join_greeting(greeting, KEY.public.signing, [CA.certificate], NOW + days * DAY_S)
 
 
-def test_t1_6_a_man_in_the_middle_passes_on_a_voters_greeting() -> None:
+def test_t1_6_a_join_greeting_relayed_by_a_man_in_the_middle_is_rejected() -> None:
     greeting = JoinGreeting(cluster="c", certificate=GOOD, roots=(), now=NOW, nonce="")
 
     with pytest.raises(JoinRefused, match="certificate of another node"):

@@ -1,4 +1,4 @@
-"""What a traffic process can do with its key, and a former voter with the key of the root."""
+"""Attacks by a data plane with its relay key, and by a former voter with the root CA key."""
 
 import socket
 import time
@@ -44,7 +44,7 @@ def bundle_of(node: NodeId, **of_other: object) -> TrustBundle:
 AFTER_DEMOTION = bundle_of(HERE, role=NodeRole.NODE, knows_roots=(root_digest(OLDER.certificate),))
 
 
-async def test_t9_13_a_traffic_process_relays_and_neither_makes_nor_answers_calls() -> None:
+async def test_t9_13_the_data_plane_may_relay_but_neither_make_nor_serve_rpcs() -> None:
     own, other = (NodeCredentials(KEYS[each], bundle_of(each)) for each in (HERE, OTHER))
     own.gate = bundle_of(HERE).trusted_nodes.build_authorizer(())
     assert key_pem(KEYS[OTHER].signing) not in other.relay_pem[0]
@@ -60,7 +60,7 @@ async def test_t9_13_a_traffic_process_relays_and_neither_makes_nor_answers_call
             await here.call(taken.address, "any", b"", WITHIN_S)
 
 
-def test_t9_13_its_certificate_counts_neither_in_a_join_nor_in_gossip() -> None:
+def test_t9_13_a_relay_certificate_is_rejected_as_a_node_certificate() -> None:
     with pytest.raises(UntrustedCertificate, match="not a node's"):
         verify_node_certificate(split_node_chain(bundle_of(OTHER).certificate)[1], [OLDER.certificate])
 
@@ -74,7 +74,7 @@ def test_t2_9_a_former_voter_uses_its_relay_key_for_its_own_relays_only() -> Non
 
 
 @pytest.mark.parametrize("claimed", [OTHER, INVENTED])
-async def test_t2_9_a_node_without_a_leader_does_not_ask_a_former_voter_whom_to_trust(claimed: NodeId) -> None:
+async def test_t2_9_the_join_client_does_not_trust_a_former_voter(claimed: NodeId) -> None:
     forged = NodeCredentials(KEYS[claimed], bundle := bundle_of(claimed))
 
     async def greet(accepted: socket.socket, _source: str) -> None:
@@ -91,7 +91,7 @@ async def test_t2_9_a_node_without_a_leader_does_not_ask_a_former_voter_whom_to_
             await JoinClient([forger.address], AFTER_DEMOTION).cluster_name()
 
 
-def test_t2_9_a_former_voter_invents_no_node_in_gossip(tmp_path: Path) -> None:
+def test_t2_9_a_former_voter_cannot_introduce_a_fake_node_into_gossip(tmp_path: Path) -> None:
     trust = TrustStore(tmp_path)
     signers = GossipSigners(HERE, KEYS[HERE], trust, time.time)
 

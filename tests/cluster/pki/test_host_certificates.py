@@ -1,4 +1,4 @@
-"""What people import and authorities give is put in order, or refused with what is wrong."""
+"""Imported and CA-issued certificates are normalized, or rejected with a reason."""
 
 import datetime
 
@@ -28,7 +28,7 @@ ROOT, ROOT_KEY = create_ingress_ca("test")
 SIGNED = IngressCa(ROOT, ROOT_KEY).issue_certificate(["shop.example.org", "*.shop.example.org"], NOW)
 
 
-def test_a_certificate_is_read_whatever_the_order_and_without_its_root() -> None:
+def test_a_chain_is_parsed_in_any_order_and_its_root_is_dropped() -> None:
     chain = parse_certificate_chain(ROOT.encode() + SIGNED, parse_private_key(SIGNED))
 
     assert chain.names == ("shop.example.org", "*.shop.example.org")
@@ -37,7 +37,7 @@ def test_a_certificate_is_read_whatever_the_order_and_without_its_root() -> None
     assert len(x509.load_pem_x509_certificates(chain.pem.encode())) == 1
 
 
-def test_what_is_of_no_use_is_refused_in_words_that_help() -> None:
+def test_unusable_certificates_and_keys_are_rejected_with_helpful_messages() -> None:
     other, locked = (
         generate_server_key(),
         generate_server_key().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"x")),
@@ -55,14 +55,14 @@ def test_what_is_of_no_use_is_refused_in_words_that_help() -> None:
             parse_private_key(text)
 
 
-def test_a_request_names_all_hosts() -> None:
+def test_a_signing_request_lists_all_hosts() -> None:
     request = x509.load_der_x509_csr(create_signing_request(["a.example.org", "b.example.org"], generate_server_key()))
 
     named = request.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert named.get_values_for_type(x509.DNSName) == ["a.example.org", "b.example.org"]
 
 
-def test_a_renewal_is_asked_about_as_the_standard_has_it() -> None:
+def test_the_acme_renewal_id_matches_the_rfc_9773_example() -> None:
     # RFC 9773, appendix A.
     pem = """-----BEGIN CERTIFICATE-----
 MIIBQzCB66ADAgECAgUAh2VDITAKBggqhkjOPQQDAjAVMRMwEQYDVQQDEwpFeGFt

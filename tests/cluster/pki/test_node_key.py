@@ -1,4 +1,4 @@
-"""A node's keys: kept across starts, and good for one node and one purpose only."""
+"""Node keys: persistence across restarts, and binding to a single node and purpose."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ from swarmlet.cluster.pki.node_key import (
 )
 
 
-def test_a_node_keeps_its_key_and_refuses_one_that_is_open_or_damaged(tmp_path: Path) -> None:
+def test_the_node_key_persists_and_a_corrupt_or_group_readable_file_is_rejected(tmp_path: Path) -> None:
     assert NodeKey.load_or_create(tmp_path).public == NodeKey.load_or_create(tmp_path).public
     path = tmp_path / NODE_KEY_FILE
     path.write_bytes(path.read_bytes()[:48])
@@ -25,7 +25,7 @@ def test_a_node_keeps_its_key_and_refuses_one_that_is_open_or_damaged(tmp_path: 
         NodeKey.load_or_create(tmp_path)
 
 
-def test_a_signature_holds_for_its_node_purpose_and_message() -> None:
+def test_a_signature_is_bound_to_its_node_purpose_and_message() -> None:
     key = NodeKey.generate()
     signature = key.sign("record", b"up")
     assert is_signed_by(key.public, "record", b"up", signature)
@@ -35,7 +35,7 @@ def test_a_signature_holds_for_its_node_purpose_and_message() -> None:
     assert not is_signed_by(NodeKey.generate().public, "record", b"up", signature)
 
 
-def test_what_is_wrapped_opens_for_its_node_and_purpose() -> None:
+def test_a_wrapped_key_unwraps_only_for_its_node_and_purpose() -> None:
     key = NodeKey.generate()
     wrapped = wrap_for_node(key.public, "data key", b"secret")
     assert key.unwrap("data key", wrapped) == b"secret"

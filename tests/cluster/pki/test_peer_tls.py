@@ -15,7 +15,7 @@ FOREIGN_CA = LabCa()
 
 
 class Handshake:
-    """Two TLS ends whose bytes are carried by hand."""
+    """A TLS client and server connected through memory buffers."""
 
     def __init__(self, client_context: ssl.SSLContext, server_context: ssl.SSLContext) -> None:
         to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -47,7 +47,7 @@ def test_two_members_learn_each_others_node_ids() -> None:
     assert handshake.client.version() == "TLSv1.3"
 
 
-def test_a_client_with_a_foreign_certificate_and_a_server_with_one_are_refused() -> None:
+def test_client_and_server_certificates_from_another_ca_are_rejected() -> None:
     member, foreigner = CA.credentials(ALICE), FOREIGN_CA.credentials(BOB)
 
     with pytest.raises(ssl.SSLCertVerificationError):
@@ -77,7 +77,7 @@ def test_tls_below_1_3_is_refused() -> None:
         Handshake(old, CA.credentials(ALICE).server_context).run()
 
 
-def test_renewed_credentials_hold_for_the_next_connection() -> None:
+def test_renewed_credentials_apply_to_the_next_connection() -> None:
     successor = LabCa()
     alice, bob = CA.credentials(ALICE), successor.credentials(BOB)
     certificate = successor.authority.sign_node(CA.identity(ALICE), time.time())

@@ -9,7 +9,7 @@ from tests.tiers import scaled
 
 @given(st.lists(st.integers(0, 3 * WINDOW_SIZE), max_size=300))
 @settings(max_examples=scaled(50))
-def test_a_window_admits_each_counter_once_and_all_that_are_near(counters: list[int]) -> None:
+def test_the_replay_window_accepts_each_recent_counter_exactly_once(counters: list[int]) -> None:
     window, taken, highest = ReplayWindow(100), set(range(101)), 100
 
     for counter in counters:

@@ -1,4 +1,4 @@
-"""Secrets stay readable while the voters change, and an old key opens nothing that is written after it."""
+"""Secrets stay readable while the voters change, and an old key cannot decrypt secrets written after rotation."""
 
 from base64 import b64decode
 
@@ -63,7 +63,7 @@ class World:
         self.state.put(value.key, encode(value), self.state.revision + 1)
 
     def tend(self) -> int:
-        """Until all is as it should be; in how many steps."""
+        """Run key maintenance to completion and return the number of steps."""
         for steps in range(100):
             transaction = self.vault.plan_key_maintenance(self.state)
             if transaction is None:
@@ -79,12 +79,12 @@ class World:
         return found
 
     def read(self, name: str) -> list[str]:
-        """Open all secrets with nothing but this node's key and the state."""
+        """Decrypt all secrets using only this node's key and the cluster state."""
         vault = Vault(KEYS[name])
         return [vault.open(self.state, each.private_key).decode() for each in self.certificates()]
 
 
-def test_replacing_a_voter_keeps_secrets_readable_at_each_of_its_steps_and_the_old_key_opens_none_in_the_end() -> None:
+def test_secrets_stay_readable_while_a_voter_is_replaced_and_its_key_is_retired() -> None:
     world = World()
     for number in range(REENCRYPT_BATCH_SIZE + 1):
         world.keep(number)
@@ -104,7 +104,7 @@ def test_replacing_a_voter_keeps_secrets_readable_at_each_of_its_steps_and_the_o
     assert len(world.state.tables[DATA_KEYS].objects) == 1
 
 
-def test_whoever_knows_an_old_data_key_reads_nothing_that_was_sealed_after_the_rotation() -> None:
+def test_an_old_data_key_cannot_decrypt_secrets_after_rotation() -> None:
     world = World()
     world.keep(1)
     thief = Vault(KEYS["a"])
@@ -119,7 +119,7 @@ def test_whoever_knows_an_old_data_key_reads_nothing_that_was_sealed_after_the_r
         thief.open(world.state, world.only().private_key)
 
 
-def test_what_was_sealed_with_keys_that_nobody_has_is_lost_and_new_secrets_are_not() -> None:
+def test_losing_the_data_key_loses_old_secrets_but_not_new_ones() -> None:
     world = World()
     world.keep(1)
     world.enrol("b", NodeRole.VOTER)
@@ -135,7 +135,7 @@ def test_what_was_sealed_with_keys_that_nobody_has_is_lost_and_new_secrets_are_n
     assert Vault(KEYS["a"]).open(world.state, world.certificates()[0].private_key) == b"h1.example.org"
 
 
-def test_two_data_keys_made_at_once_become_one() -> None:
+def test_two_concurrently_created_data_keys_are_consolidated() -> None:
     world = World()
     other, before = Vault(KEYS["a"]), world.state.copy()
     for stored in world.state.tables[DATA_KEYS].objects.values():
@@ -152,7 +152,7 @@ def test_two_data_keys_made_at_once_become_one() -> None:
     assert world.read("a") == ["h1.example.org"]
 
 
-def test_a_sealed_text_shows_nothing_and_is_another_each_time() -> None:
+def test_ciphertext_hides_the_plaintext_and_is_randomized() -> None:
     world = World()
 
     one, two = (world.vault.encrypt(world.state, b"secret") for _ in range(2))
@@ -178,7 +178,7 @@ class Nodes(World):
         return not vault.is_lost(self.state, self.only().private_key)
 
 
-def test_t6_1_a_worker_neither_opens_nor_makes_a_data_key() -> None:
+def test_t6_1_a_worker_can_neither_unwrap_nor_create_a_data_key() -> None:
     world = Nodes()
 
     assert [name for name in "abw" if world.opens(world.vault_of(name))] == ["a", "b"]
@@ -187,7 +187,7 @@ def test_t6_1_a_worker_neither_opens_nor_makes_a_data_key() -> None:
 
 
 @pytest.mark.parametrize(("role", "is_removed"), [(NodeRole.VOTER, True), (NodeRole.NODE, False)])
-def test_t6_2_a_former_voter_does_not_open_what_is_sealed_anew(role: NodeRole, is_removed: bool) -> None:
+def test_t6_2_a_former_voter_cannot_decrypt_reencrypted_secrets(role: NodeRole, is_removed: bool) -> None:
     world = Nodes()
     former = world.vault_of("b")
     assert world.opens(former)
@@ -199,7 +199,7 @@ def test_t6_2_a_former_voter_does_not_open_what_is_sealed_anew(role: NodeRole, i
     assert not world.opens(former) and world.opens(world.vault_of("a"))
 
 
-def test_a_new_voter_that_leads_waits_for_the_data_key_and_any_holder_gives_it() -> None:
+def test_a_new_leader_waits_until_a_key_holder_shares_the_data_key() -> None:
     world = Nodes()
     world.enrol("c", NodeRole.VOTER)
     new = world.vault_of("c")
@@ -210,7 +210,7 @@ def test_a_new_voter_that_leads_waits_for_the_data_key_and_any_holder_gives_it()
     assert world.opens(new) and not new.is_awaiting_data_key(world.state)
 
 
-def test_a_founder_seals_before_there_is_a_log() -> None:
+def test_the_founding_node_can_encrypt_before_the_log_exists() -> None:
     own, state = NodeKey.generate(), ClusterState()
 
     key, sealed = Vault(own).encrypt_with_new_data_key(b"secret")

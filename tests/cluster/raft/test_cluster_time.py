@@ -1,4 +1,4 @@
-"""Whose clock counts, when voters' clocks differ."""
+"""Choosing the cluster time when the voters' clocks disagree."""
 
 import pytest
 from hypothesis import given
@@ -36,12 +36,12 @@ def a_time(*others_ahead_s: float, wall: float = NOON, monotonic: float = 100.0)
     ],
     ids=["alone", "small differences", "one is wrong", "this one is wrong", "half", "most", "nobody can say"],
 )
-def test_what_most_clocks_show_counts(others_ahead_s: tuple[float, ...], correction_s: float) -> None:
+def test_cluster_time_follows_the_majority_of_clocks(others_ahead_s: tuple[float, ...], correction_s: float) -> None:
     assert a_time(*others_ahead_s).from_local_time(NOON) == NOON + correction_s
 
 
 @pytest.mark.parametrize("leap_s", [2 * YEAR, HOUR, -HOUR])
-def test_of_two_clocks_the_one_that_has_leapt_is_wrong(leap_s: float) -> None:
+def test_of_two_clocks_the_one_that_jumped_is_considered_wrong(leap_s: float) -> None:
     found = a_time(0.1)
     assert not found.is_comparison_due(NOON + 5, 105.0)
     assert found.is_comparison_due(NOON + 5 + leap_s, 105.0)
@@ -49,12 +49,12 @@ def test_of_two_clocks_the_one_that_has_leapt_is_wrong(leap_s: float) -> None:
     found.compare([0.1 - leap_s], 2, NOON + 5 + leap_s, 105.0)
 
     assert found.from_local_time(NOON + 5 + leap_s) == pytest.approx(NOON + 5, abs=1)
-    found.compare([0.1], 2, NOON + 9, 109.0)  # it is right again
+    found.compare([0.1], 2, NOON + 9, 109.0)  # the clock was corrected
     assert found.correction_s == 0.0
 
 
 @pytest.mark.parametrize("leap_s", [2 * YEAR, -HOUR])
-def test_it_is_told_when_the_time_that_counts_has_leapt_and_only_then(leap_s: float) -> None:
+def test_a_clock_jump_is_recorded_only_if_cluster_time_jumped(leap_s: float) -> None:
     with_another, alone, outvoted = a_time(0.0, 0.0), a_time(0.0, 0.0), a_time(0.0, 0.0)
 
     with_another.compare([0.0, -leap_s], 3, NOON + 5 + leap_s, 105.0)
@@ -66,7 +66,7 @@ def test_it_is_told_when_the_time_that_counts_has_leapt_and_only_then(leap_s: fl
     assert alone.clock_jumped_at == 0.0
 
 
-def test_one_that_goes_by_other_clocks_soon_learns_that_they_were_set_right() -> None:
+def test_clocks_are_compared_more_often_while_a_correction_applies() -> None:
     outvoted = a_time(HOUR, HOUR)
     later = NOON + CORRECTED_COMPARE_INTERVAL_S, 100.0 + CORRECTED_COMPARE_INTERVAL_S
 
@@ -77,7 +77,7 @@ def test_one_that_goes_by_other_clocks_soon_learns_that_they_were_set_right() ->
     assert not outvoted.is_comparison_due(NOON + 30, 130.0)
 
 
-def test_a_clock_that_is_set_right_is_followed() -> None:
+def test_cluster_time_follows_a_corrected_clock() -> None:
     alone, behind = a_time(), a_time(HOUR)
 
     alone.compare([], 1, NOON + HOUR, 101.0)
@@ -86,7 +86,7 @@ def test_a_clock_that_is_set_right_is_followed() -> None:
     assert alone.from_local_time(NOON + HOUR) == behind.from_local_time(NOON + HOUR) == NOON + HOUR
 
 
-def test_clocks_are_compared_now_and_then_and_in_each_term() -> None:
+def test_clocks_are_compared_periodically_and_in_each_term() -> None:
     found = ClusterTime(NOON, 0.0)
     assert found.is_comparison_due(NOON, 0.0)
     found.compare([], 1, NOON, 0.0)
@@ -96,8 +96,8 @@ def test_clocks_are_compared_now_and_then_and_in_each_term() -> None:
     assert found.is_comparison_due(NOON + 1, 1.0)
 
 
-def test_before_most_voters_have_said_the_time_nobody_goes_by_an_own_clock_that_has_leapt() -> None:
-    """It leads right after the others were started: they are too busy to answer at once."""
+def test_a_local_clock_jump_is_not_trusted_until_a_majority_responds() -> None:
+    """The node becomes leader just after the others started, while they are too busy to respond."""
     found = ClusterTime(NOON, 100.0)
     assert not found.compare([], 3, NOON + HOUR + 5, 105.0)
     assert found.is_comparison_due(NOON + HOUR + 6, 106.0)
@@ -107,14 +107,14 @@ def test_before_most_voters_have_said_the_time_nobody_goes_by_an_own_clock_that_
     assert found.from_local_time(NOON + HOUR + 6) == NOON + 6
 
 
-def test_each_term_waits_anew_for_the_voters() -> None:
+def test_each_term_waits_again_for_a_majority_of_clocks() -> None:
     found = ClusterTime(NOON, 0.0)
     assert not found.compare([], 3, NOON, 0.0)
     found.begin_term()
     assert not found.compare([], 3, NOON + HOUR, HOUR)
 
 
-def test_where_voters_never_say_the_time_it_goes_on_as_before() -> None:
+def test_the_previous_correction_is_kept_if_no_majority_responds() -> None:
     found = a_time(-HOUR, -HOUR)
     assert not found.compare([], 3, NOON + 70, 170.0)
     assert found.compare([], 3, NOON + 70 + MAJORITY_TIMEOUT_S, 170.0 + MAJORITY_TIMEOUT_S)
@@ -129,7 +129,7 @@ def test_where_voters_never_say_the_time_it_goes_on_as_before() -> None:
 def test_a_minority_of_wrong_clocks_changes_nothing(
     right: list[float], wrong: list[float], data: st.DataObject
 ) -> None:
-    """Whoever leads, and whatever is wrong with the others."""
+    """This holds for any leader and any offsets of the wrong clocks."""
     clocks = [*right, *wrong[: len(right) - 1]]
     leads = data.draw(st.integers(0, len(clocks) - 1))
     others_ahead_s = [each - clocks[leads] for number, each in enumerate(clocks) if number != leads]
@@ -139,7 +139,7 @@ def test_a_minority_of_wrong_clocks_changes_nothing(
     assert abs(found.from_local_time(NOON + clocks[leads]) - NOON) <= 2 * TOLERANCE_S
 
 
-def test_whoever_is_confirmed_by_most_waits_for_nobody_else() -> None:
+def test_a_majority_within_tolerance_confirms_the_local_clock() -> None:
     assert majority_confirms_clock([], 1)
     assert not majority_confirms_clock([], 3)
     assert majority_confirms_clock([1.0], 3)

@@ -1,4 +1,4 @@
-"""What the driver of the core owes to writes, whenever messages come."""
+"""The Raft driver's guarantees for writes, regardless of message timing."""
 
 import asyncio
 from pathlib import Path
@@ -11,7 +11,7 @@ from swarmlet.cluster.raft.leader_calls import NoLeader
 from tests.cluster.drivers_builders import nodes, puts, retry_until
 
 
-async def test_what_is_written_before_a_node_runs_holds_up_no_write_when_it_leads(tmp_path: Path) -> None:
+async def test_entries_persisted_before_a_node_runs_do_not_block_its_writes_as_leader(tmp_path: Path) -> None:
     async with nodes(tmp_path) as made:
         leader = await made.led()
         name = made.name_of(made.follower())
@@ -27,7 +27,7 @@ async def test_what_is_written_before_a_node_runs_holds_up_no_write_when_it_lead
         await late.consensus.submit(puts("kv/now", 1))
 
 
-async def test_a_write_waits_to_be_applied_only_for_what_the_leader_has_left_of_its_time(
+async def test_waiting_for_local_apply_uses_only_the_remaining_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     granted_s: list[float] = []

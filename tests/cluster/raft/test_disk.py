@@ -1,4 +1,4 @@
-"""A node whose disk fails hands over, says so, serves what it has, and comes back by itself; on real nodes."""
+"""A real node whose disk fails steps down, reports the problem, serves its state and recovers automatically."""
 
 import asyncio
 import contextlib
@@ -20,7 +20,7 @@ DISK_BYTES = 2 * 1024 * 1024
 
 
 class FullFileSystem:
-    """A file system of its own, filled by somebody else's file."""
+    """A dedicated file system that an unrelated file fills up."""
 
     def __init__(self, path: Path) -> None:
         self.disk: Disk = (path, SIZE_BYTES_MAX)
@@ -74,7 +74,7 @@ async def fill_until_it_fails(small: FullFileSystem | FullLog, node: Node, made:
     await until(lambda: not node.consensus.is_participating)
 
 
-async def test_a_leader_whose_disk_is_full_hands_over_and_comes_back_when_there_is_room(
+async def test_a_leader_with_a_full_disk_steps_down_and_rejoins_when_space_is_freed(
     tmp_path: Path, small: FullFileSystem | FullLog
 ) -> None:
     async with nodes(tmp_path, disks={"a": small.disk}) as made:
@@ -115,7 +115,7 @@ async def test_a_write_through_a_node_whose_disk_is_full_is_committed_by_the_oth
         assert full.consensus.store.get("kv/through/0000") is not None
 
 
-async def test_a_write_through_a_node_whose_disk_is_full_has_a_deadline_though_the_leader_never_answers(
+async def test_a_write_via_a_node_with_a_full_disk_times_out_if_the_leader_hangs(
     tmp_path: Path, small: FullFileSystem | FullLog
 ) -> None:
     async with nodes(tmp_path, disks={"c": small.disk}) as made:
@@ -132,7 +132,7 @@ async def test_a_write_through_a_node_whose_disk_is_full_has_a_deadline_though_t
 
 
 @pytest.mark.parametrize("small", [FullFileSystem], indirect=True)
-async def test_a_node_that_starts_on_a_full_disk_learns_what_was_agreed_meanwhile(
+async def test_a_node_started_on_a_full_disk_catches_up_with_committed_state(
     tmp_path: Path, small: FullFileSystem
 ) -> None:
     async with nodes(tmp_path, disks={"c": small.disk}) as made:
@@ -149,7 +149,7 @@ async def test_a_node_that_starts_on_a_full_disk_learns_what_was_agreed_meanwhil
 
 
 @pytest.mark.parametrize("small", [FullFileSystem], indirect=True)
-async def test_the_only_voter_knows_what_is_agreed_when_it_starts_on_a_full_disk(
+async def test_a_single_voter_started_on_a_full_disk_serves_committed_state(
     tmp_path: Path, small: FullFileSystem
 ) -> None:
     async with nodes(tmp_path, count=1, disks={"a": small.disk}) as made:
@@ -159,7 +159,8 @@ async def test_the_only_voter_knows_what_is_agreed_when_it_starts_on_a_full_disk
         await small.fill(node, made)
 
         again = await made.start("a")
-        await until(lambda: again.consensus._is_suspended)  # some turns after it has stopped taking part
+        # this happens a few loop iterations after it stops participating
+        await until(lambda: again.consensus._is_suspended)
         await again.consensus.read_barrier()
         assert again.consensus.store.get("kv/before/0000") is not None
 
@@ -175,7 +176,7 @@ async def test_a_cluster_whose_disks_were_all_full_comes_back(tmp_path: Path) ->
         for number in range(40):
             if not full.consensus.is_participating:
                 break
-            with contextlib.suppress(Exception):  # also of a disk that is only slow, and has room still
+            with contextlib.suppress(Exception):  # a slow disk that is not yet full can also fail the write
                 await full.consensus.submit(puts(f"kv/last{number}/", 1, 60_000), timeout_s=0.5)
         await until(lambda: not full.consensus.is_participating)
 

@@ -1,4 +1,4 @@
-"""A write is applied once, whoever is asked how often, and refused with its reason where there is no room."""
+"""A write is applied exactly once across retries and leader changes, and rejected with a reason if the store is full."""
 
 from pathlib import Path
 
@@ -16,7 +16,7 @@ from tests.cluster.drivers_builders import Node, Nodes, nodes, puts, retry_until
 
 
 async def ask(made: Nodes, node: Node, transaction: Transaction) -> TransactionResult:
-    """As another node does: straight to whoever leads. Only one that has just lost its office is not the last asked."""
+    """Submit a transaction directly to the leader, as a peer does. Retry only if it has just lost leadership."""
     while True:
         leader = await made.led()
         try:
@@ -27,7 +27,7 @@ async def ask(made: Nodes, node: Node, transaction: Transaction) -> TransactionR
 
 
 async def hand_over(made: Nodes) -> Node:
-    """The new leader."""
+    """Transfer leadership and return the new leader."""
     old = await made.led()
     await retry_until(old.consensus.transfer_leadership, lambda: made.leader not in (None, old))
     return await made.led()
@@ -54,7 +54,7 @@ async def test_a_retry_through_another_leader_is_applied_once(tmp_path: Path) ->
         assert found is not None and (found.value, found.modified_revision) == (b"1", first.revision)
 
 
-async def test_a_retry_is_known_to_a_leader_that_has_the_first_attempt_from_a_snapshot(tmp_path: Path) -> None:
+async def test_a_retry_is_deduplicated_after_restoring_from_a_snapshot(tmp_path: Path) -> None:
     async with nodes(tmp_path, snapshot_every=100) as made:
         first = await ask(made, made.follower(), a_write(1))
         leader = await made.led()
@@ -86,7 +86,7 @@ async def test_many_writes_during_changes_of_leader_are_each_applied_once(tmp_pa
         assert [change.value for change in kv] == [bytes([number]) for number in range(60)]
 
 
-async def test_a_full_store_refuses_through_any_node_and_can_be_emptied(tmp_path: Path) -> None:
+async def test_a_full_store_rejects_writes_on_any_node_but_allows_deletes(tmp_path: Path) -> None:
     async with nodes(tmp_path) as made:
         leader, other = await made.led(), made.follower()
         await leader.consensus.submit(puts("kv/", 10, 10_000))
@@ -102,7 +102,7 @@ async def test_a_full_store_refuses_through_any_node_and_can_be_emptied(tmp_path
         assert (await other.consensus.submit(puts("more/", 1, 10_000))).succeeded
 
 
-async def test_a_kind_that_only_the_leader_writes_is_taken_from_no_other_peer(tmp_path: Path) -> None:
+async def test_leader_only_keys_cannot_be_written_by_other_peers(tmp_path: Path) -> None:
     address = ServiceIp(address="10.211.0.5", service=ServiceId("web.app"))
     body = encode_transaction(Transaction((), (put(address.key, address),)))
     async with nodes(tmp_path) as made:

@@ -1,4 +1,4 @@
-"""Asking whoever leads: given up when another one leads or when its time is over, and then tried again or told."""
+"""Calls to the current leader: retried when the leader changes, and failed with a reason on timeout."""
 
 import asyncio
 import socket
@@ -21,7 +21,7 @@ NOBODY = NodeId("nobody")
 
 @dataclass
 class Asked:
-    """A peer that asks, and what it was told of the leader."""
+    """A calling peer and its view of the current leader."""
 
     calls: LeaderClient
     leader: list[NodeId | None]
@@ -68,7 +68,7 @@ async def test_a_call_begun_before_there_is_a_leader_waits_for_one(asked: Asked)
     assert await call == b"done"
 
 
-async def test_a_call_is_given_up_and_made_again_when_the_leader_changes(asked: Asked) -> None:
+async def test_a_call_is_retried_when_the_leader_changes(asked: Asked) -> None:
     call = asked.ask()
     await asked.begun_calls(1)
 
@@ -80,7 +80,7 @@ async def test_a_call_is_given_up_and_made_again_when_the_leader_changes(asked: 
     assert asked.begun[0].done()
 
 
-async def test_a_call_that_was_not_taken_is_made_again(asked: Asked) -> None:
+async def test_a_call_rejected_as_overloaded_is_retried(asked: Asked) -> None:
     call = asked.ask()
     await asked.begun_calls(1)
 
@@ -91,7 +91,7 @@ async def test_a_call_that_was_not_taken_is_made_again(asked: Asked) -> None:
     assert await call == b"taken"
 
 
-async def test_a_leader_that_never_answers_is_not_waited_for_beyond_the_time(asked: Asked) -> None:
+async def test_a_call_to_an_unresponsive_leader_times_out(asked: Asked) -> None:
     call = asked.ask(timeout_s=0.02)
     await asked.begun_calls(1)
 
@@ -100,7 +100,7 @@ async def test_a_leader_that_never_answers_is_not_waited_for_beyond_the_time(ask
             await call
 
 
-async def test_an_unknown_address_of_the_leader_is_told_when_the_time_is_over(asked: Asked) -> None:
+async def test_an_unknown_leader_address_is_reported_on_timeout(asked: Asked) -> None:
     asked.leader[0] = NOBODY
 
     with pytest.raises(NoLeader, match="address is not known"):
@@ -124,7 +124,7 @@ async def test_a_leader_that_is_still_being_dialled_is_given_up_for_the_next() -
                 assert await call == b"done"
 
 
-async def test_a_call_without_an_answer_knows_whether_any_leader_was_asked(asked: Asked) -> None:
+async def test_a_timeout_reports_whether_any_leader_received_the_call(asked: Asked) -> None:
     with pytest.raises(NoLeader) as unanswered:
         await asked.ask(timeout_s=0.02)
     asked.leader[0] = None
@@ -134,7 +134,7 @@ async def test_a_call_without_an_answer_knows_whether_any_leader_was_asked(asked
     assert (unanswered.value.asked, unasked.value.asked) == (True, False)
 
 
-async def test_a_local_answer_of_several_steps_is_given_up_with_the_lead(asked: Asked) -> None:
+async def test_a_local_call_is_cancelled_and_retried_when_the_leader_changes(asked: Asked) -> None:
     given_up = asyncio.Event()
 
     async def steps() -> bytes:
@@ -155,7 +155,7 @@ async def test_a_local_answer_of_several_steps_is_given_up_with_the_lead(asked: 
         await given_up.wait()
 
 
-async def test_what_goes_wrong_in_a_local_answer_of_several_steps_is_told(asked: Asked) -> None:
+async def test_errors_of_a_local_call_are_propagated(asked: Asked) -> None:
     async def fails() -> bytes:
         raise ValueError("not a request")
 
@@ -167,7 +167,7 @@ async def _told(answer: bytes) -> bytes:
     return answer
 
 
-async def test_a_busy_leader_refuses_a_first_attempt_for_certain_and_no_later_one(asked: Asked) -> None:
+async def test_too_many_writes_is_final_only_on_the_first_attempt(asked: Asked) -> None:
     first = asked.ask()
     await asked.begun_calls(1)
     asked.begun[0].set_exception(TooManyWrites())
@@ -176,7 +176,7 @@ async def test_a_busy_leader_refuses_a_first_attempt_for_certain_and_no_later_on
 
     second = asked.ask(timeout_s=2.0)
     await asked.begun_calls(2)
-    asked.lead(OWN)  # a leader has it in its log, perhaps
+    asked.lead(OWN)  # the previous leader may already have appended it
     await asked.begun_calls(3)
     asked.begun[2].set_exception(TooManyWrites())
     await asked.begun_calls(4)

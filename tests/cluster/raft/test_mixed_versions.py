@@ -1,4 +1,4 @@
-"""Nodes of different releases side by side: what reaches the log, and what never reaches a disk."""
+"""Mixed-version clusters: feature levels, unknown fields, and formats that must not be persisted."""
 
 from contextlib import closing
 from pathlib import Path
@@ -25,12 +25,12 @@ from tests.model.newer_builders import newer
 NODE = Node(id=NodeId("x"), name="x", status=NodeStatus.UP, status_since=1.0)
 
 
-async def test_all_members_agree_on_the_level_that_the_last_of_them_understands(tmp_path: Path) -> None:
+async def test_the_feature_level_rises_to_the_level_that_all_members_support(tmp_path: Path) -> None:
     async with nodes(tmp_path) as made:
         await until(lambda: {node.consensus.replica.state.level for node in made} == {SUPPORTED_LEVEL})
 
 
-async def test_a_write_gives_back_what_its_writer_did_not_understand_and_status_tells(tmp_path: Path) -> None:
+async def test_a_write_preserves_unknown_fields_and_status_reports_them(tmp_path: Path) -> None:
     async with nodes(tmp_path, count=1) as made:
         consensus = (await made.led()).consensus
         await consensus.submit(Transaction((), (Put(NODE.key, newer(NODE, maintenance="soon")),)))
@@ -53,7 +53,7 @@ async def test_nobody_but_the_leader_raises_the_level(tmp_path: Path) -> None:
 
         with pytest.raises(RemoteError, match="not taken"):
             await other.network.call(leader.id, SUBMIT, encode_transaction(raising), 5.0)
-        with pytest.raises(NoLeader):  # its words are those of the last attempt, which the deadline may cut off
+        with pytest.raises(NoLeader):  # no match on the message: the deadline may cut the last attempt short
             await other.consensus.submit(raising, timeout_s=0.5)
 
         assert leader.consensus.replica.state.level <= SUPPORTED_LEVEL
@@ -64,7 +64,7 @@ def test_entries_of_known_formats_are_taken(data: bytes) -> None:
     assert describe_unreadable_format(AppendEntries(1, 1, 1, 1, (Entry(2, 1, EntryKind.NORMAL, data),))) is None
 
 
-def test_what_a_newer_release_formats_is_found_before_it_is_persisted() -> None:
+def test_newer_entry_and_snapshot_formats_are_detected_before_persisting() -> None:
     transaction = bytes([0x95, TRANSACTION_FORMAT + 1]) + b"..."
     snapshot = Store().snapshot()
     later = snapshot[:1] + bytes([SNAPSHOT_FORMAT + 1]) + snapshot[2:]
@@ -79,7 +79,7 @@ def test_what_a_newer_release_formats_is_found_before_it_is_persisted() -> None:
     assert describe_unreadable_format(chunk(snapshot)) is describe_unreadable_format(chunk(later, offset=5)) is None
 
 
-def test_what_a_newer_release_formats_never_reaches_the_core_and_status_tells(tmp_path: Path) -> None:
+def test_entries_in_a_newer_format_are_dropped_and_reported_in_status(tmp_path: Path) -> None:
     def entries(format_: int) -> AppendEntries:
         return AppendEntries(1, 1, 1, 1, (Entry(2, 1, EntryKind.NORMAL, bytes([0x95, format_]) + b"..."),))
 

@@ -1,4 +1,4 @@
-"""Writes that wait for the disk are bounded, and only those still waited for are proposed."""
+"""The batch of pending writes is bounded, and cancelled writes are not proposed."""
 
 import pytest
 
@@ -14,7 +14,7 @@ def gathered(requests: PendingRaftRequests, data: bytes) -> Propose:
     return proposal
 
 
-async def test_what_was_given_up_meanwhile_is_not_proposed() -> None:
+async def test_a_cancelled_proposal_is_left_out_of_the_batch() -> None:
     requests = PendingRaftRequests(lambda: None)
     waited_for = gathered(requests, b"a")
     request, given_up = requests.add_proposal(None)
@@ -25,7 +25,7 @@ async def test_what_was_given_up_meanwhile_is_not_proposed() -> None:
     assert requests.take_batch() == []
 
 
-async def test_over_the_limit_of_bytes_or_number_a_write_is_refused_and_room_comes_back() -> None:
+async def test_a_full_batch_rejects_writes_until_it_is_taken() -> None:
     requests = PendingRaftRequests(lambda: None)
     gathered(requests, bytes(BATCH_BYTES_MAX))
     with pytest.raises(TooManyWrites):

@@ -1,4 +1,4 @@
-"""Request ids and wake-ups: the small parts that the drivers stand on."""
+"""Client sessions (request ids) and change signals, which the drivers build on."""
 
 import asyncio
 
@@ -8,7 +8,7 @@ from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_for_
 from swarmlet.cluster.raft.leader_calls import SESSIONS_MAX, ClientSessionPool, TooManyWrites
 
 
-def test_a_session_counts_up_and_is_used_again() -> None:
+def test_a_released_session_is_reused_with_the_next_sequence_number() -> None:
     sessions = ClientSessionPool("node-1")
 
     first = sessions.take()
@@ -19,7 +19,7 @@ def test_a_session_counts_up_and_is_used_again() -> None:
     assert (second.client, second.sequence) == ("node-1-1", 2)
 
 
-def test_requests_under_way_at_once_have_different_clients() -> None:
+def test_concurrent_requests_use_different_client_ids() -> None:
     sessions = ClientSessionPool("node-1")
 
     assert sessions.take().client != sessions.take().client
@@ -45,7 +45,7 @@ async def test_any_of_several_signals_wakes_a_listener() -> None:
         assert woken.is_set()
 
 
-async def test_a_listener_that_went_away_is_not_kept() -> None:
+async def test_an_unsubscribed_listener_is_not_woken() -> None:
     signal = ChangeSignal()
     with subscribe_to_signals(signal) as woken:
         pass
@@ -55,5 +55,5 @@ async def test_a_listener_that_went_away_is_not_kept() -> None:
     assert not woken.is_set()
 
 
-async def test_waiting_ends_with_its_time() -> None:
+async def test_wait_for_event_returns_false_on_timeout() -> None:
     assert not await wait_for_event(asyncio.Event(), 0.01)

@@ -1,4 +1,4 @@
-"""A replica whose state went wrong is found by the others' hashes, says so, and heals itself; on real nodes."""
+"""A diverged replica is detected by comparing state hashes, reported and repaired, on real nodes."""
 
 from contextlib import closing
 from pathlib import Path
@@ -20,7 +20,7 @@ async def write_past_an_agreed_index(made: Nodes) -> None:
     await made.all_applied()
 
 
-async def test_a_follower_that_went_wrong_is_found_reported_and_healed_on_its_disk_too(
+async def test_a_diverged_follower_is_detected_and_repaired_in_memory_and_on_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with nodes(tmp_path) as made:
@@ -28,7 +28,7 @@ async def test_a_follower_that_went_wrong_is_found_reported_and_healed_on_its_di
         fetch = wrong.guard._transfer.fetch
 
         async def once_all_have_found_it(peer: NodeId, from_index: int) -> tuple[Store, int]:
-            """The others look once a second, and a healed node takes its wrong hashes back at once."""
+            """Delay the repair: peers check once a second, and a repaired node withdraws its hashes immediately."""
             await until(lambda: all(node.guard.counters["divergences"] for node in made))
             return await fetch(peer, from_index)
 
@@ -49,7 +49,7 @@ async def test_a_follower_that_went_wrong_is_found_reported_and_healed_on_its_di
         assert Store.restore(snapshot.data).get("kv/ghost") is None
 
 
-async def test_a_leader_that_went_wrong_steps_down_and_is_healed(tmp_path: Path) -> None:
+async def test_a_diverged_leader_steps_down_and_is_repaired(tmp_path: Path) -> None:
     async with nodes(tmp_path) as made:
         wrong = await made.led()
         wrong.corrupt("kv/ghost", b"never written")
@@ -98,7 +98,7 @@ async def test_a_state_that_was_altered_on_the_disk_is_found_after_the_start(tmp
 
 
 def alter_snapshot(path: Path) -> None:
-    """Another state under the same index, written whole and with good checksums."""
+    """Replace the snapshot with a different state at the same index, with valid checksums."""
     with closing(RaftStorage.open(path)) as storage:
         restored = storage.load()
         snapshot = restored.snapshot
@@ -124,7 +124,7 @@ async def test_two_voters_that_disagree_are_reported_and_left_alone(tmp_path: Pa
         assert all(node.guard.counters["heals"] == 0 for node in made)
 
 
-async def test_nodes_that_agree_find_nothing(tmp_path: Path) -> None:
+async def test_identical_replicas_report_no_divergence(tmp_path: Path) -> None:
     async with nodes(tmp_path) as made:
         await write_past_an_agreed_index(made)
         await until(lambda: all(len(node.membership.state_hashes) == 3 for node in made))

@@ -36,7 +36,7 @@ def a_machine(applied: int) -> StateMachine:
     return machine
 
 
-def test_a_later_state_of_another_peer_is_taken_over_and_what_has_not_changed_stays_the_very_same() -> None:
+def test_catch_up_adopts_a_newer_state_and_reuses_unchanged_objects() -> None:
     behind, ahead = a_machine(applied=3), a_machine(applied=6)
     kept = behind.replica.state.nodes[NodeId("a")]
 
@@ -47,7 +47,7 @@ def test_a_later_state_of_another_peer_is_taken_over_and_what_has_not_changed_st
     assert behind.replica.state.revision == ahead.replica.state.revision
 
 
-def test_the_log_may_tell_the_same_once_more() -> None:
+def test_snapshots_and_entries_already_covered_by_catch_up_are_skipped() -> None:
     behind, ahead = a_machine(applied=1), a_machine(applied=5)
     behind.catch_up(ahead.store, ahead.applied_index)
 
@@ -58,7 +58,7 @@ def test_the_log_may_tell_the_same_once_more() -> None:
     assert behind.store.state_hash() == a_machine(applied=6).store.state_hash()
 
 
-def test_an_older_state_is_left_and_so_is_any_while_this_one_is_wrong() -> None:
+def test_catch_up_ignores_older_states_and_is_disabled_while_diverged() -> None:
     machine, store = a_machine(applied=3), Store()
 
     machine.catch_up(store, 3)
@@ -68,7 +68,7 @@ def test_an_older_state_is_left_and_so_is_any_while_this_one_is_wrong() -> None:
     assert machine.store is not store
 
 
-async def test_users_own_objects_raise_the_revision_and_wake_nobody() -> None:
+async def test_user_keys_advance_the_revision_without_waking_listeners() -> None:
     replica, node = ClusterStateReplica(Store()), named("a", "one")
 
     with subscribe_to_signals(replica.changed) as woken:

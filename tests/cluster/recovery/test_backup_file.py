@@ -1,4 +1,4 @@
-"""The file of a backup: whatever is not exactly what was written is refused, and never left half written."""
+"""The backup file format: any modification is detected, and no partial file is left behind."""
 
 import json
 import zlib
@@ -39,7 +39,7 @@ def read(tmp_path: Path) -> Callable[[bytes], Read]:
     return read
 
 
-def test_what_was_saved_is_read_again_and_is_for_its_owner_only(tmp_path: Path) -> None:
+def test_a_backup_round_trips_and_is_readable_only_by_its_owner(tmp_path: Path) -> None:
     file = tmp_path / "b"
 
     assert save_backup(file, parts()) == HEAD
@@ -49,7 +49,7 @@ def test_what_was_saved_is_read_again_and_is_for_its_owner_only(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("size", [1, 7, 1000])
-def test_it_is_saved_from_any_parts(tmp_path: Path, size: int) -> None:
+def test_a_backup_can_be_saved_from_chunks_of_any_size(tmp_path: Path, size: int) -> None:
     content = b"".join(parts())
 
     save_backup(tmp_path / "b", (content[start : start + size] for start in range(0, len(content), size)))
@@ -66,26 +66,26 @@ def test_every_flipped_bit_is_found(read: Callable[[bytes], Read]) -> None:
             read(bytes(flipped))
 
 
-def test_every_end_that_is_missing_is_found(read: Callable[[bytes], Read]) -> None:
+def test_every_truncation_is_detected(read: Callable[[bytes], Read]) -> None:
     content = b"".join(parts((b"one", b"two")))
     for length in range(len(content)):
         with pytest.raises(BadBackup):
             read(content[:length])
 
 
-def test_what_follows_the_end_is_refused(read: Callable[[bytes], Read]) -> None:
+def test_trailing_bytes_are_rejected(read: Callable[[bytes], Read]) -> None:
     with pytest.raises(BadBackup, match="something follows"):
         read(b"".join(parts()) + b"x")
 
 
-def test_pieces_left_out_are_found_although_every_frame_is_whole(read: Callable[[bytes], Read]) -> None:
+def test_a_missing_frame_is_detected(read: Callable[[bytes], Read]) -> None:
     whole = parts()
 
     with pytest.raises(BadBackup):
         read(b"".join([whole[0], *whole[2:]]))
 
 
-def test_another_file_is_no_backup(read: Callable[[bytes], Read]) -> None:
+def test_a_file_that_is_not_a_backup_is_rejected(read: Callable[[bytes], Read]) -> None:
     for content in (b"", b"SWLT", Random(1).randbytes(1000)):
         with pytest.raises(BadBackup, match="it is no backup"):
             read(content)
@@ -101,7 +101,7 @@ def test_a_backup_of_another_format_is_refused_with_what_to_do(
         read(MAGIC + a_frame(1, head))
 
 
-def test_a_backup_that_breaks_off_leaves_what_was_there(tmp_path: Path) -> None:
+def test_an_interrupted_backup_preserves_the_existing_file(tmp_path: Path) -> None:
     file = tmp_path / "b"
     save_backup(file, parts())
     before = file.read_bytes()
@@ -127,6 +127,6 @@ def a_frame(kind: int, content: bytes) -> bytes:
         pytest.param(parts()[0] + a_frame(3, b"[]"), id="odd end"),
     ],
 )
-def test_t9_12_a_bomb_with_right_checksums_is_refused(read: Callable[[bytes], Read], content: bytes) -> None:
+def test_t9_12_oversized_or_deeply_nested_frames_are_rejected(read: Callable[[bytes], Read], content: bytes) -> None:
     with pytest.raises(BadBackup, match=r"is damaged|head can't be read"):
         read(content)

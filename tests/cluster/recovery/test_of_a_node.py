@@ -1,4 +1,4 @@
-"""What restoring and recovering leave on a stopped node's disk."""
+"""The on-disk results of restore and recovery on a stopped node."""
 
 import sqlite3
 from collections.abc import Sequence
@@ -52,7 +52,7 @@ def log_of(config: Config) -> Path:
 
 
 def a_voter(config: Config, *more: Put) -> tuple[Entry, ...]:
-    """A log of five entries, and `more`, as a voter among three has it."""
+    """Write the log of one of three voters: five entries followed by `more`."""
     membership = encode_membership(Membership(frozenset({A, B, C})))
     own = CA.identity(node_id(config), config.name)
     puts = [put(own.key, own), *(Put(f"kv/{number}", b"x") for number in range(3)), *more]
@@ -77,7 +77,7 @@ def node_id(config: Config) -> NodeId:
         return data.node_id
 
 
-# A survivor
+# Recovery from a surviving node
 
 
 def told_by_a_survivor(config: Config, yes: bool) -> list[str]:
@@ -114,7 +114,7 @@ def test_a_survivor_keeps_its_log_and_is_the_only_voter_of_a_new_epoch(config: C
     assert lineage.recovery != "r"
 
 
-def test_a_survivor_takes_back_the_list_of_voters_that_may_name_the_lost(config: Config) -> None:
+def test_recovery_clears_the_configured_voter_list(config: Config) -> None:
     a_voter(config, put(VOTER_LIST, VoterList(nodes=(A, B, C))))
 
     assert "the list of voters that people chose is taken back" in told_by_a_survivor(config, yes=True)[-1]
@@ -127,7 +127,7 @@ def test_a_survivor_takes_back_the_list_of_voters_that_may_name_the_lost(config:
     assert len([*store.scan("kv/")]) == 3
 
 
-def test_a_survivor_whose_disk_lost_entries_is_told_so_and_goes_on_without_them(config: Config) -> None:
+def test_recovery_warns_about_lost_entries_and_continues_without_them(config: Config) -> None:
     a_voter(config)
     with sqlite3.connect(log_of(config)) as connection:
         connection.execute("DELETE FROM log WHERE position = 5")
@@ -137,7 +137,7 @@ def test_a_survivor_whose_disk_lost_entries_is_told_so_and_goes_on_without_them(
     assert on_disk(config)[0].lost_tail is None
 
 
-def test_a_node_that_has_nothing_is_no_survivor(config: Config) -> None:
+def test_recovery_is_rejected_on_a_node_without_state(config: Config) -> None:
     with pytest.raises(RecoveryRefused, match="holds no cluster's state"):
         recover_from_survivor(config, lambda _: True)
 
@@ -146,7 +146,7 @@ def test_a_node_that_has_nothing_is_no_survivor(config: Config) -> None:
 
 
 @pytest.mark.parametrize("damage", ["database", "mark"])
-def test_who_gives_up_its_log_keeps_its_vote_and_what_it_owes(config: Config, damage: str) -> None:
+def test_discarding_a_damaged_log_keeps_the_vote_and_records_the_lost_tail(config: Config, damage: str) -> None:
     a_voter(config)
     spoilt = log_of(config) if damage == "database" else progress_file_path(log_of(config))
     spoilt.write_bytes(b"spoilt" * 1000)
@@ -158,7 +158,7 @@ def test_who_gives_up_its_log_keeps_its_vote_and_what_it_owes(config: Config, da
     assert on_disk(config) == (RestoredState(HardState(4, B), None, (), LostLogTail(5, 4)), LINEAGE)
 
 
-def test_a_mark_that_can_not_even_be_opened_leaves_what_the_log_says(config: Config) -> None:
+def test_progress_is_read_from_the_log_if_the_progress_file_cannot_be_opened(config: Config) -> None:
     a_voter(config)
     progress_file_path(log_of(config)).unlink()
     progress_file_path(log_of(config)).mkdir()
@@ -168,7 +168,7 @@ def test_a_mark_that_can_not_even_be_opened_leaves_what_the_log_says(config: Con
     assert found is not None and (found.last_index, found.hard_state) == (5, HardState(4, B))
 
 
-def test_who_no_longer_knows_what_it_promised_cant_keep_its_id(config: Config) -> None:
+def test_discard_is_rejected_if_both_log_and_progress_file_are_corrupt(config: Config) -> None:
     a_voter(config)
     for file in (log_of(config), progress_file_path(log_of(config))):
         file.write_bytes(b"spoilt" * 1000)
@@ -180,13 +180,11 @@ def test_who_no_longer_knows_what_it_promised_cant_keep_its_id(config: Config) -
 
 
 @pytest.mark.parametrize("moved", [0, 1, 2])
-def test_a_crash_while_a_log_is_set_aside_is_made_good_at_the_next_start(
-    config: Config, moved: int, tmp_path: Path
-) -> None:
+def test_interrupted_log_archiving_is_completed_on_the_next_start(config: Config, moved: int, tmp_path: Path) -> None:
     a_voter(config)
     log = log_of(config)
     names = [log.name, progress_file_path(log).name]
-    archive_raft_log(log, "once", LogProgress(lineage=LINEAGE))  # to have a note as it is written
+    archive_raft_log(log, "once", LogProgress(lineage=LINEAGE))  # creates the archive directory as the real code does
     for file in (log, progress_file_path(log)):
         file.unlink()
     (kept,) = (log.parent / "aside").iterdir()
@@ -229,7 +227,7 @@ def test_a_backup_becomes_the_state_of_a_new_log_without_the_old_nodes_and_tasks
     assert lineage.epoch == 1 and lineage.log_id
 
 
-def test_a_backup_is_not_restored_over_a_state(config: Config, tmp_path: Path) -> None:
+def test_a_backup_is_not_restored_over_existing_state(config: Config, tmp_path: Path) -> None:
     entries = a_voter(config)
 
     with pytest.raises(RecoveryRefused, match="holds a cluster's state already"):

@@ -1,7 +1,7 @@
-"""Backups taken from any server while everything else happens, and restored into new clusters.
+"""Backups taken from random servers during a simulation, and restored into new clusters.
 
-A backup is the store of a server that has everything acknowledged before the backup began. It is consistent: a state
-that the cluster's one log really had. A cluster restored from it begins with that state.
+A backup contains every write acknowledged before it began, and equals the state at some index of the committed log. A
+cluster restored from it starts with that state.
 """
 
 from random import Random
@@ -23,7 +23,7 @@ class Backup(Struct, frozen=True):
     data: bytes
     index: int
     acknowledged_before: int
-    """The last revision that a client was told of before the backup began."""
+    """The last revision acknowledged to a client before the backup began."""
 
 
 class Backups:
@@ -55,7 +55,7 @@ class Backups:
 
 
 def first_state(backup: Backup, node: NodeId) -> RestoredState:
-    """Of the only voter of a new cluster that begins with a backup."""
+    """Return the initial Raft state of the only voter of a cluster restored from a backup."""
     membership = Membership(voters=frozenset({node}))
     return RestoredState(HardState(1, None), Snapshot(backup.index, 1, membership, backup.data), ())
 

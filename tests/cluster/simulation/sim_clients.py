@@ -1,7 +1,7 @@
-"""Clients that want the same few keys at once, and write down what they asked and what they were told.
+"""Simulated clients that contend for a few keys and record their requests and outcomes.
 
-A client has one operation under way. A write goes, with the same request id, to one server after the other until it
-is answered or given up; what was given up may still happen. Clients reach all servers over lossy links.
+A client has one operation in flight. It retries a write on different servers with the same request id until it gets a
+response or gives up; an abandoned write may still take effect. Clients reach all servers over lossy links.
 """
 
 from collections.abc import Callable
@@ -45,7 +45,7 @@ class Client:
         self._cluster.timeline.after(self._rng.uniform(0, self._think_max_s), self._begin)
 
     def stop(self) -> None:
-        """Begins nothing more; an operation that is under way is given up."""
+        """Stop the client and abandon the operation in flight."""
         if not self._stopped:
             self._stopped = True
             if self._body or self._action == Read():

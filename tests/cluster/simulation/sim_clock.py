@@ -1,4 +1,4 @@
-"""Virtual time: things happen in the order of their times, and at equal times in the order of their making."""
+"""Virtual time: callbacks run in time order, with ties in scheduling order."""
 
 import heapq
 from collections.abc import Callable

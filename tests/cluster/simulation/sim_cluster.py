@@ -1,4 +1,4 @@
-"""A cluster of simulated servers, what can be done to it, and how a run is told when it has failed."""
+"""A cluster of simulated Raft servers, with operations on it and a trace for failure reports."""
 
 import shutil
 import tempfile
@@ -34,9 +34,9 @@ SMALL = RaftSettings(
     apply_entries_max=16,
     promotion_lag_max=10,
 )
-"""Limits so small that every run meets them."""
+"""Limits small enough that every run reaches them."""
 DISKS = Path("/dev/shm")
-"""In memory where there is such a thing: a simulated disk syncs when the simulation says so."""
+"""A tmpfs, if available: the simulation controls when a disk syncs, so real durability is not needed."""
 
 
 class SimCluster:
@@ -48,9 +48,10 @@ class SimCluster:
         first: RestoredState | None = None,
         gathering: float = 0.0,
     ) -> None:
-        """`first` is what the first server begins with, in place of a new cluster's first state.
+        """Create `size` servers.
 
-        So large a part of the servers take the events of a short while as one step.
+        `first` replaces the bootstrap state of the first server. `gathering` is the fraction of servers that batch the
+        events of a short interval into one step.
         """
         self.rng = Random(seed)
         self.timeline = Timeline()
@@ -80,7 +81,7 @@ class SimCluster:
         server.start()
         return server
 
-    # Looking
+    # Inspection
 
     def leaders(self) -> list[SimServer]:
         return [server for server in self.servers.values() if server.is_leader]
@@ -98,7 +99,7 @@ class SimCluster:
         if not isinstance(what, Tick):
             self._trace.append((self.timeline.now, node, what))
 
-    # Doing
+    # Actions
 
     def run(self, duration_s: float) -> None:
         self.timeline.run_until(self.timeline.now + duration_s)
@@ -126,7 +127,7 @@ class SimCluster:
         return leader
 
     def form(self, voters: int) -> SimServer:
-        """Grow from the first server to so many voters; all others stay outside."""
+        """Grow the cluster from the first server to `voters` voters. Other servers do not join."""
         leader = self.elect()
         for node in list(self.servers)[1:voters]:
             self.change_until(
@@ -138,7 +139,7 @@ class SimCluster:
         return leader
 
     def change_until(self, change: MembershipChange, done: Callable[[], bool]) -> None:
-        """Ask for it until it is in the log: it may be refused while another one, or the term's start, is open."""
+        """Retry a change until it is in the log. A pending change or a new term may reject it."""
 
         def attempt() -> bool:
             if not done() and (leader := self.leader()) is not None:
@@ -148,7 +149,7 @@ class SimCluster:
         self.run_until(attempt, 15.0, f"{change} in the log")
 
     def commit_everywhere(self, within_s: float = 15.0) -> None:
-        """Have a new command applied by every member that can."""
+        """Propose a command and run until every undamaged member has applied it."""
         leader = self.elect()
         self.propose(leader)
         wanted = running(leader).last_index
@@ -168,7 +169,7 @@ class SimCluster:
         return [server for server in members if not server.damaged]
 
     def calm(self) -> None:
-        """Faults end: all links, disks and servers are well."""
+        """End all network, disk and server faults."""
         self.network.calm()
         for server in self.servers.values():
             server.disk.stalled_until = 0.0
@@ -179,7 +180,7 @@ class SimCluster:
                 server.start()
 
     def check_end(self) -> None:
-        """Once faults have ended: progress, and the same state for all."""
+        """End all faults, then check that the cluster makes progress and all members converge."""
         self.calm()
         self.commit_everywhere()
         leader = self.elect()

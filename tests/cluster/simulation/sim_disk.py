@@ -1,7 +1,7 @@
-"""A server's disk: the real storage code, over files that a crash leaves as a power cut may.
+"""A simulated disk: the real storage code on files that a crash leaves as a power failure would.
 
-Writes wait to be synced and are then carried out by `LogDatabase`, as in one turn of `RaftStorage`'s thread. A crash
-loses what waits, or finds the thread in the middle of it. What is read back is compared with what must be there.
+Writes are queued until a sync, when `LogDatabase` executes them as one batch of `RaftStorage`'s thread would. A crash
+drops the queued writes or tears the current batch. On restart, the loaded data is compared with a model.
 """
 
 import sqlite3
@@ -18,11 +18,11 @@ from tests.cluster.simulation.sim_torn import Files, cut_while_writing, flipped
 from tests.cluster.simulation.sim_violation import check
 
 WAL_PAGES_MAX = 24
-"""So few that every run moves pages from the write-ahead log to the database, again and again."""
+"""Small enough that every run checkpoints the write-ahead log many times."""
 
 
 class DiskUnusable(Exception):
-    """A bit has rotted, and the storage refuses to go on."""
+    """The storage refuses to continue because of bit rot."""
 
 
 class Disk:
@@ -44,16 +44,16 @@ class Disk:
         self._rotten = False
 
     def write(self, persist: Persist, now: float, rng: Random) -> float:
-        """Returns when it will be synced."""
+        """Queue a write and return the time at which it will be synced."""
         self._waiting.append(persist)
         begins_at = max(now, self._free_at, self.stalled_until)
         self._free_at = begins_at + rng.uniform(0.0005, self.latency_max_s)
         return self._free_at
 
     def sync(self, sequence: int, rng: Random) -> int | None:
-        """Sync up to `sequence`, or whatever has gathered (group commit); the last sequence that is safe now.
+        """Sync up to `sequence`, or all queued writes (group commit), and return the last durable sequence.
 
-        Raises `DiskUnusable` where a bit has rotted.
+        Raises `DiskUnusable` after bit rot.
         """
         if not self._waiting or self._waiting[0].sequence > sequence:
             return None
@@ -76,7 +76,7 @@ class Disk:
     # Crashes
 
     def crash(self, rng: Random) -> None:
-        """Raises `DiskUnusable` where a bit has rotted."""
+        """Simulate a power failure. Raises `DiskUnusable` after bit rot."""
         assert self._database is not None
         group = self._waiting[: rng.randint(0, len(self._waiting))]
         files = Files.read(self._path)
@@ -96,7 +96,7 @@ class Disk:
         self._free_at = self.stalled_until = 0.0
 
     def rot(self, rng: Random) -> None:
-        """A bit that was safely on the disk is wrong. Only for a server that is down."""
+        """Flip a bit of durable data. The server must be down."""
         assert self._database is None
         files = Files.read(self._path)
         used = [at for at, byte in enumerate(files.database) if byte]
@@ -104,7 +104,7 @@ class Disk:
         self._rotten = True
 
     def start(self) -> RestoredState:
-        """What is on it. Raises `DiskUnusable` where a bit has rotted, and only there."""
+        """Return the stored state. Raises `DiskUnusable` only after bit rot."""
         if self._database is None:
             try:
                 self._database = self._open()
@@ -127,7 +127,7 @@ class Disk:
         return database
 
     def _compare(self, restored: RestoredState) -> None:
-        """What was synced is there; what was being written is there as a whole or not at all."""
+        """Check that synced writes are present, and that a torn transaction is fully present or absent."""
         candidates = [self._may_be[-1]] if self._must_be else [*reversed(self._may_be), self.durable]
         found = next((image for image in candidates if image.restored() == restored), None)
         if found is None and self._rotten:

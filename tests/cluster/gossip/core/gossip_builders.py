@@ -49,7 +49,7 @@ def hear(core: Gossip, sender: str, messages: Iterable[Message], now: float = ST
 
 
 def wait(core: Gossip, since: float, for_s: float) -> list[Effect]:
-    """A tick whenever the core asks for it."""
+    """Advance time by `for_s`, ticking the core at each deadline that it requests."""
     effects: list[Effect] = []
     now = since
     while now < since + for_s:

@@ -1,4 +1,4 @@
-"""Bytes from outside: what we write is read back; whatever else comes is counted and dropped, never raised."""
+"""The gossip codec: messages round-trip, and invalid input is counted and dropped without raising."""
 
 import tracemalloc
 import zlib
@@ -108,14 +108,14 @@ def counted(core: Gossip) -> int:
     return counters.malformed + counters.foreign_cluster + counters.foreign_version + counters.own_echoes
 
 
-def test_every_message_is_read_back() -> None:
+def test_every_message_type_round_trips() -> None:
     packet = decode_packet(datagram("b", ONE_OF_EACH), CLUSTER)
 
     assert packet.sender == node("b")
     assert list(packet.messages) == ONE_OF_EACH
 
 
-def test_every_exchange_is_read_back() -> None:
+def test_exchange_state_round_trips() -> None:
     assert decode_exchange(encode_exchange(STATE, CLUSTER), CLUSTER) == STATE
 
 
@@ -130,7 +130,7 @@ BULK = replace(
 BULK_BYTES = encode_exchange(BULK, CLUSTER, compress=True)
 
 
-def test_a_compressed_exchange_is_read_back_and_much_smaller() -> None:
+def test_a_compressed_exchange_round_trips_and_is_much_smaller() -> None:
     plain, compressed = encode_exchange(BULK, CLUSTER), encode_exchange(BULK, CLUSTER, compress=True)
 
     assert decode_exchange(compressed, CLUSTER) == decode_exchange(plain, CLUSTER) == BULK
@@ -138,7 +138,7 @@ def test_a_compressed_exchange_is_read_back_and_much_smaller() -> None:
     assert encode_exchange(STATE, CLUSTER, compress=True) == encode_exchange(STATE, CLUSTER), "too small to be worth it"
 
 
-def test_a_body_that_expands_beyond_an_exchange_is_refused_before_it_takes_the_memory() -> None:
+def test_a_decompression_bomb_is_rejected_with_bounded_memory() -> None:
     bomb = COMPRESSED + zlib.compress(bytes(10 * EXCHANGE_SIZE_BYTES_MAX), 9)
     assert len(bomb) < EXCHANGE_SIZE_BYTES_MAX
 
@@ -152,7 +152,7 @@ def test_a_body_that_expands_beyond_an_exchange_is_refused_before_it_takes_the_m
 
 
 @pytest.mark.parametrize("harm", ["cut off", "followed", "not zlib", "of nothing"])
-def test_a_compressed_body_that_is_harmed_is_refused(harm: str) -> None:
+def test_a_corrupt_compressed_body_is_rejected(harm: str) -> None:
     good = encode_exchange(BULK, CLUSTER, compress=True)
     bad = {"cut off": good[:-3], "followed": good + b"x", "not zlib": COMPRESSED + b"x" * 50, "of nothing": COMPRESSED}
 
@@ -161,12 +161,12 @@ def test_a_compressed_body_that_is_harmed_is_refused(harm: str) -> None:
 
 
 @given(st.binary(max_size=200), st.booleans())
-def test_whatever_is_in_a_compressed_body_is_checked(content: bytes, compressed: bool) -> None:
+def test_arbitrary_compressed_bodies_raise_only_gossip_errors(content: bytes, compressed: bool) -> None:
     with suppress(GossipError):
         decode_exchange(COMPRESSED + (zlib.compress(content) if compressed else content), CLUSTER)
 
 
-def test_a_kind_that_a_newer_agent_added_is_passed_over() -> None:
+def test_unknown_message_types_are_skipped() -> None:
     prefix = packet_prefix(CLUSTER, node("b"))
     payload = encode_packet(prefix, [msgpack.packb(msgpack.packb([99, "news"])), encode_message(Ack(1))])
 

@@ -1,4 +1,4 @@
-"""Scuttlebutt: digests say what is known, deltas carry what is lacking, the newest first within a budget."""
+"""Scuttlebutt: digests list known versions, and deltas carry missing ones, newest first within a size budget."""
 
 from random import Random
 
@@ -49,12 +49,12 @@ def versions(delta: NodeDelta | None) -> list[int]:
     return [entry.version for entry in delta.entries] if delta else []
 
 
-def test_a_gap_is_what_lies_between_the_known_spans() -> None:
+def test_known_versions_reports_gaps_between_spans() -> None:
     assert known((1, 10), (14, 20)).spans() == [(1, 10), (14, 20)]
     assert known((1, 20)).not_in(known((1, 10), (14, 18))) == [(11, 13), (19, 20)]
 
 
-def test_a_span_that_closes_the_gap_makes_it_one() -> None:
+def test_filling_a_gap_merges_the_spans() -> None:
     assert known((1, 10), (14, 20), (11, 13)).spans() == [(1, 20)]
     assert known((5, 9), (1, 4)).spans() == [(1, 9)]
 
@@ -65,7 +65,7 @@ def test_of_several_gaps_only_the_newest_span_is_remembered() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(1, 30), st.integers(0, 8)), max_size=20))
-def test_nothing_is_ever_taken_for_known_that_was_not_added(added: list[tuple[int, int]]) -> None:
+def test_known_versions_never_includes_a_version_that_was_not_added(added: list[tuple[int, int]]) -> None:
     versions, really = KnownVersions(), set[int]()
     for first, length in added:
         versions.add(first, first + length)
@@ -78,7 +78,7 @@ def test_nothing_is_ever_taken_for_known_that_was_not_added(added: list[tuple[in
     assert not really or versions.top == max(really)
 
 
-def test_a_delta_has_the_versions_that_the_digest_lacks_and_no_others() -> None:
+def test_a_delta_contains_exactly_the_versions_missing_from_the_digest() -> None:
     owner, writes = an_owner_with(6)
     peer = a_peer(writes[0], writes[1], writes[4])
 
@@ -87,7 +87,7 @@ def test_a_delta_has_the_versions_that_the_digest_lacks_and_no_others() -> None:
     assert versions(delta) == [6, 4, 3]
 
 
-def test_a_peer_that_holds_all_gets_no_delta() -> None:
+def test_an_up_to_date_peer_gets_no_delta() -> None:
     owner, writes = an_owner_with(6)
 
     assert owner.own.delta_for(a_peer(*writes).digest(OWNER)) is None
@@ -107,7 +107,7 @@ def test_the_newest_writes_go_first_within_the_budget() -> None:
     assert cut.spans == ((cut.entries[-1].version, 100),)
 
 
-def test_with_little_room_everyone_gets_a_turn() -> None:
+def test_a_small_delta_budget_is_shared_evenly_between_nodes() -> None:
     deltas = [
         NodeDelta(node(letter), 1, ((1, 50),), tuple(RecordEntry(f"k{v}", v, b"v" * 20) for v in range(50, 0, -1)))
         for letter in "bcd"
@@ -121,7 +121,7 @@ def test_with_little_room_everyone_gets_a_turn() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_small_deltas_bring_everything_in_time(seed: int) -> None:
+def test_repeated_small_deltas_converge(seed: int) -> None:
     rng = Random(seed)
     owner, writes = an_owner_with(300, keys=120)
     peer = a_peer(*rng.sample(writes, 60))
@@ -137,7 +137,7 @@ def test_small_deltas_bring_everything_in_time(seed: int) -> None:
     assert peer.digest(OWNER).fingerprint == owner.own.digest().fingerprint
 
 
-def test_a_third_party_passes_on_what_it_has() -> None:
+def test_a_peer_relays_another_nodes_records() -> None:
     owner, writes = an_owner_with(10)
     middle, peer = a_peer(*writes[:8]), a_peer(*writes[:3])
 
@@ -149,7 +149,7 @@ def test_a_third_party_passes_on_what_it_has() -> None:
     assert versions(owner.own.delta_for(peer.digest(OWNER))) == [10, 9]
 
 
-def test_a_deletion_is_not_forgotten_while_something_older_is_missing() -> None:
+def test_a_tombstone_is_kept_while_older_versions_are_missing() -> None:
     owner, writes = an_owner_with(2)
     deletion = owner.delete_own("k1", 0.0)
     assert deletion is not None
@@ -164,7 +164,7 @@ def test_a_deletion_is_not_forgotten_while_something_older_is_missing() -> None:
     assert writes[1].version < deletion.version
 
 
-def test_a_copy_that_differs_without_lacking_anything_is_fetched_anew() -> None:
+def test_a_diverged_copy_with_no_missing_versions_is_fetched_again() -> None:
     owner, writes = an_owner_with(3)
     core = a_core()
     hear(core, "o", [alive("o")])
@@ -202,7 +202,7 @@ def test_an_exchange_carries_deltas_both_ways() -> None:
     assert len(core.records.values(OWNER)) == 4
 
 
-def test_the_asker_sends_what_the_answer_says_is_lacking() -> None:
+def test_the_exchange_initiator_pushes_records_that_the_responder_is_missing() -> None:
     core = a_core()
     hear(core, "b", [alive("b")])
     core.step(SetRecord("mine", b"v"), START)

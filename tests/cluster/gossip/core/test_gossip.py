@@ -1,4 +1,4 @@
-"""SWIM's rules as one node lives them: probes, suspicion, refutation, leaving, conflicts, joining."""
+"""The SWIM protocol on a single node: probes, suspicion, refutation, leaving, conflicts and joining."""
 
 from itertools import pairwise
 
@@ -48,7 +48,7 @@ def dead(letter: str, accuser: str, incarnation: int = 0) -> LivenessVerdict:
     return LivenessVerdict(node(letter), Liveness.DEAD, 1, incarnation, node(accuser))
 
 
-def test_a_ping_is_answered_to_where_it_came_from() -> None:
+def test_a_ping_is_acked_to_its_source_address() -> None:
     core = a_core_with("b")
 
     effects = hear(core, "b", [Ping(7, node("a"))])
@@ -73,7 +73,7 @@ def test_a_silent_peer_is_probed_by_others_then_suspected_then_dead() -> None:
     assert livenesses(effects, "b") == [Liveness.SUSPECT, Liveness.DEAD]
 
 
-def test_a_peer_reached_by_another_is_not_suspected() -> None:
+def test_a_successful_indirect_probe_prevents_suspicion() -> None:
     core = a_core_with("b", "c")
     effects = wait(core, START, 0.8)
     (ping, *_) = sent(effects, Ping)
@@ -98,7 +98,7 @@ def test_a_probe_for_another_node_is_answered_with_ack_or_nack() -> None:
     assert sent(hear(core, "c", [Ack(ping.sequence)], START + 0.26), Ack, to="b") == [Ack(9)]
 
 
-def test_an_ack_from_somebody_else_proves_nothing() -> None:
+def test_an_ack_from_the_wrong_node_is_ignored() -> None:
     core = a_core_with("b", "c")
     effects = hear(core, "b", [PingRequest(9, node("c"), address("c"))])
     (ping,) = sent(effects, Ping, to="c")
@@ -106,7 +106,7 @@ def test_an_ack_from_somebody_else_proves_nothing() -> None:
     assert sent(hear(core, "b", [Ack(ping.sequence)]), Ack) == []
 
 
-def test_a_suspicion_is_believed_passed_on_and_probed_at_once() -> None:
+def test_a_received_suspicion_is_adopted_forwarded_and_probed_immediately() -> None:
     core = a_core_with("b", "c")
     wait(core, START, 0.01)
 
@@ -126,7 +126,7 @@ def test_a_refutation_needs_a_higher_incarnation() -> None:
     assert livenesses(hear(core, "c", [suspect("b", "c", incarnation=0)]), "b") == []
 
 
-def test_this_node_refutes_at_once() -> None:
+def test_a_node_refutes_its_own_suspicion_immediately() -> None:
     core = a_core_with("b", "c")
     wait(core, START, 0.1)
 
@@ -146,7 +146,7 @@ def test_an_answer_to_a_peer_that_suspects_us_carries_the_refutation() -> None:
     assert Member(node("a"), "a", address("a"), 1, 1) in sent(answers, Member)
 
 
-def test_a_death_is_believed_unless_the_peer_was_heard_a_moment_ago() -> None:
+def test_a_dead_verdict_is_downgraded_to_suspect_after_recent_contact() -> None:
     core = a_core_with("b", "c", "d")
     hear(core, "b", [], START + 1.0)
 
@@ -156,7 +156,7 @@ def test_a_death_is_believed_unless_the_peer_was_heard_a_moment_ago() -> None:
     assert livenesses(effects, "c") == [Liveness.DEAD]
 
 
-def test_a_dead_node_that_restarts_is_alive_again_and_exchanged_with() -> None:
+def test_a_restarted_dead_node_becomes_alive_and_triggers_an_exchange() -> None:
     core = a_core_with("b", "c")
     hear(core, "c", [dead("b", "c")], START + 5.0)
 
@@ -166,7 +166,7 @@ def test_a_dead_node_that_restarts_is_alive_again_and_exchanged_with() -> None:
     assert address("b") in [e.address for e in effects if isinstance(e, Exchange)]
 
 
-def test_a_leaving_node_tells_several_peers_and_is_silent_after() -> None:
+def test_a_leaving_node_notifies_several_peers_and_then_stays_silent() -> None:
     core = a_core_with("b", "c", "d")
 
     effects = core.step(Leave(), START)
@@ -177,7 +177,7 @@ def test_a_leaving_node_tells_several_peers_and_is_silent_after() -> None:
     assert wait(core, START, 5.0) == []
 
 
-def test_who_left_is_not_called_dead() -> None:
+def test_a_node_that_left_is_not_declared_dead() -> None:
     core = a_core_with("b", "c")
     hear(core, "b", [LivenessVerdict(node("b"), Liveness.LEFT, 1, 0, node("b"))])
 
@@ -187,7 +187,7 @@ def test_who_left_is_not_called_dead() -> None:
     assert core.members()[node("b")].liveness is Liveness.LEFT
 
 
-def test_a_node_that_is_missed_is_probed_out_of_turn_and_not_accused_for_that() -> None:
+def test_an_unresponsive_peer_is_probed_immediately_but_not_suspected() -> None:
     core = a_core_with("b", "c")
 
     (ping,) = sent(core.step(PeerUnresponsive(node("b")), START), Ping, to="b")
@@ -198,7 +198,7 @@ def test_a_node_that_is_missed_is_probed_out_of_turn_and_not_accused_for_that() 
     assert livenesses(wait(core, START + 0.01, 0.3), "b") == []
 
 
-def test_a_refused_port_goes_to_the_others_without_waiting() -> None:
+def test_port_unreachable_triggers_indirect_probes_immediately() -> None:
     core = a_core_with("b", "c")
 
     effects = core.step(PortUnreachable(address("b")), START)
@@ -207,7 +207,7 @@ def test_a_refused_port_goes_to_the_others_without_waiting() -> None:
     assert Liveness.DEAD in livenesses(wait(core, START, 1.2), "b")
 
 
-def test_a_refused_port_of_a_peer_that_others_reach_is_forgiven() -> None:
+def test_port_unreachable_is_ignored_if_an_indirect_probe_succeeds() -> None:
     core = a_core_with("b", "c")
     effects = core.step(PortUnreachable(address("b")), START)
     (request,) = sent(effects, PingRequest, to="c")
@@ -218,7 +218,7 @@ def test_a_refused_port_of_a_peer_that_others_reach_is_forgiven() -> None:
 
 
 def until_stream_probe(core: Gossip) -> tuple[ProbeStream, float]:
-    """Nobody answers: until the core asks for a probe over a stream."""
+    """Tick without acking pings until the core requests a stream probe. Return the probe and the time."""
     now = START
     while True:
         for effect in core.step(GossipTick(), now):
@@ -228,7 +228,7 @@ def until_stream_probe(core: Gossip) -> tuple[ProbeStream, float]:
         assert now < START + 5.0
 
 
-def test_a_stream_is_tried_before_a_peer_is_accused() -> None:
+def test_a_stream_probe_is_tried_before_suspecting_a_peer() -> None:
     core = a_core_with("b", "c")
 
     probe, now = until_stream_probe(core)
@@ -250,7 +250,7 @@ def test_a_peer_that_answers_over_a_stream_is_not_suspected() -> None:
     assert core.counters.stream_rescues == 1
 
 
-def test_a_peer_that_is_silent_over_a_stream_too_is_suspected_at_the_end_of_its_probe() -> None:
+def test_a_peer_is_suspected_when_the_stream_probe_also_times_out() -> None:
     core = a_core_with("b", "c")
     probe, now = until_stream_probe(core)
 
@@ -260,7 +260,7 @@ def test_a_peer_that_is_silent_over_a_stream_too_is_suspected_at_the_end_of_its_
     assert livenesses(effects, probe.node_id.removeprefix("id-")) == [Liveness.SUSPECT]
 
 
-def test_a_stream_that_is_refused_is_as_good_as_a_refused_port() -> None:
+def test_a_refused_stream_probe_counts_as_port_unreachable() -> None:
     core = a_core_with("b", "c")
     probe, now = until_stream_probe(core)
 
@@ -270,7 +270,7 @@ def test_a_stream_that_is_refused_is_as_good_as_a_refused_port() -> None:
     assert Liveness.DEAD in livenesses(effects, probe.node_id.removeprefix("id-"))
 
 
-def test_a_peer_that_stands_still_on_a_living_host_is_suspected_only_when_that_lasts() -> None:
+def test_a_stalled_peer_on_a_live_host_is_suspected_only_after_the_grace_period() -> None:
     core = a_core_with("b", "c")
     probe, now = until_stream_probe(core)
     began_at, effects = now, [probe]
@@ -287,7 +287,7 @@ def test_a_peer_that_stands_still_on_a_living_host_is_suspected_only_when_that_l
     assert patience_s - 0.5 <= now - began_at <= patience_s + 3.0
 
 
-def test_a_peer_that_stood_still_and_answers_again_is_given_the_whole_patience_anew() -> None:
+def test_an_ack_from_a_stalled_peer_resets_its_grace_period() -> None:
     core = a_core_with("b", "c")
     probe, now = until_stream_probe(core)
     core.step(StreamProbed(probe.probe, StreamOutcome.ACCEPTED), now)
@@ -298,7 +298,7 @@ def test_a_peer_that_stood_still_and_answers_again_is_given_the_whole_patience_a
     assert livenesses(wait(core, now + 0.01, 0.2), probe.node_id.removeprefix("id-")) == []
 
 
-def test_a_late_or_invented_outcome_changes_nothing() -> None:
+def test_an_outcome_for_an_unknown_stream_probe_is_ignored() -> None:
     core = a_core_with("b", "c")
 
     effects = core.step(StreamProbed(12345, StreamOutcome.REFUSED), START)
@@ -306,7 +306,7 @@ def test_a_late_or_invented_outcome_changes_nothing() -> None:
     assert livenesses(effects, "b") == []
 
 
-def test_an_agent_that_stood_still_gives_suspects_their_time_back() -> None:
+def test_a_local_stall_extends_suspicion_deadlines() -> None:
     core = a_core_with("b", "c")
     hear(core, "c", [suspect("b", "c")])
 
@@ -347,7 +347,7 @@ def test_a_copy_of_this_node_elsewhere_is_reported() -> None:
     assert core.members()[node("a")].generation == 6
 
 
-def test_twins_answer_each_other_seldom() -> None:
+def test_a_duplicate_node_is_refuted_at_a_limited_rate() -> None:
     core = a_core_with("b")
     generations = []
 
@@ -361,7 +361,7 @@ def test_twins_answer_each_other_seldom() -> None:
     assert len(set(generations)) == 1, "one answer in two seconds"
 
 
-def test_a_twin_is_told_of_as_long_as_it_is_heard() -> None:
+def test_a_duplicate_node_is_reported_periodically_while_it_is_active() -> None:
     core = a_core_with("b")
     seen = []
 
@@ -373,7 +373,7 @@ def test_a_twin_is_told_of_as_long_as_it_is_heard() -> None:
     assert seen == [[address("z")], [], [address("z")], [address("z")]]
 
 
-def test_an_earlier_life_of_this_node_is_outbid_and_no_conflict() -> None:
+def test_an_earlier_generation_of_this_node_is_superseded_without_a_conflict() -> None:
     core = a_core_with("b")
 
     effects = hear(core, "b", [Member(node("a"), "a", address("a"), 5, 0)])
@@ -382,7 +382,7 @@ def test_an_earlier_life_of_this_node_is_outbid_and_no_conflict() -> None:
     assert core.members()[node("a")].generation == 6
 
 
-def test_a_second_agent_at_this_nodes_own_address_is_found_by_its_persistence() -> None:
+def test_repeated_claims_from_the_nodes_own_address_are_reported_as_a_conflict() -> None:
     core = a_core_with("b")
 
     effects = []
@@ -393,7 +393,7 @@ def test_a_second_agent_at_this_nodes_own_address_is_found_by_its_persistence() 
     assert [e.kind for e in effects if isinstance(e, Conflict)] == [ConflictKind.NODE_ID]
 
 
-def test_a_node_that_flies_between_two_addresses_is_two() -> None:
+def test_a_node_flapping_between_two_addresses_is_reported_as_a_conflict() -> None:
     core = a_core_with("b", "c")
     effects = []
 
@@ -405,7 +405,7 @@ def test_a_node_that_flies_between_two_addresses_is_two() -> None:
     assert str(address("y")) in str(conflicts[0])
 
 
-def test_a_node_that_moves_once_is_one() -> None:
+def test_a_single_address_change_is_not_a_conflict() -> None:
     core = a_core_with("b", "c")
 
     effects = hear(core, "c", [Member(node("b"), "b", address("y"), 2, 0)], START + 1.0)
@@ -413,7 +413,7 @@ def test_a_node_that_moves_once_is_one() -> None:
     assert not [effect for effect in effects if isinstance(effect, Conflict)]
 
 
-def test_records_that_come_before_their_node_are_reported_with_it() -> None:
+def test_records_of_an_unknown_node_are_reported_once_the_node_is_known() -> None:
     core = a_core_with("b")
     early = hear(core, "b", [Record(node("c"), 1, 1, "k", b"v")])
 
@@ -424,7 +424,7 @@ def test_records_that_come_before_their_node_are_reported_with_it() -> None:
     assert kinds.index("LivenessChanged") < kinds.index("RecordChanged")
 
 
-def test_own_news_goes_out_in_the_same_step() -> None:
+def test_a_local_record_is_broadcast_in_the_same_step() -> None:
     core = a_core_with("b", "c")
     wait(core, START, 1.0)
 
@@ -434,7 +434,7 @@ def test_own_news_goes_out_in_the_same_step() -> None:
     assert {record.key for record in sent(effects, Record, to="c")} == {"task/t"}
 
 
-def test_a_burst_of_news_shares_datagrams() -> None:
+def test_a_burst_of_records_is_batched_into_datagrams() -> None:
     core = a_core_with("b", "c")
     wait(core, START, 1.0)
 
@@ -445,7 +445,7 @@ def test_a_burst_of_news_shares_datagrams() -> None:
     assert len([e for e in effects if isinstance(e, SendDatagram)]) < 60
 
 
-def test_joining_is_retried_with_growing_pauses_until_a_peer_is_known() -> None:
+def test_joining_is_retried_with_backoff_until_a_peer_is_known() -> None:
     core = a_core()
     asked: list[float] = []
     now = START
@@ -467,14 +467,14 @@ def test_joining_is_retried_with_growing_pauses_until_a_peer_is_known() -> None:
     assert not [e for e in quiet if isinstance(e, Exchange)]
 
 
-def test_a_core_alone_asks_to_be_woken_seldom() -> None:
+def test_a_node_without_peers_schedules_few_ticks() -> None:
     core = a_core()
     core.step(GossipTick(), START)
 
     assert core.next_deadline(START) >= START + 5.0
 
 
-def test_a_flood_of_members_is_held_and_their_news_is_bounded() -> None:
+def test_a_flood_of_members_is_stored_and_the_broadcast_queue_stays_bounded() -> None:
     core = a_core(settings=GossipSettings(queue_max=16))
     for number in range(300):
         letters = [Member(node(f"{number}-{i}"), f"n{number}-{i}", address("b"), 1, 0) for i in range(10)]

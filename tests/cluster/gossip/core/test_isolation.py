@@ -1,4 +1,4 @@
-"""A node that hears nobody blames nobody, for a while."""
+"""A node that has lost contact with all peers delays declaring them dead."""
 
 from gossip_sim.network import GossipNetwork
 from swarmlet.cluster.gossip.core.events import StreamOutcome, StreamProbed
@@ -12,7 +12,7 @@ MAX_S = GossipSettings().isolation_max_s
 ISOLATED_AFTER_S = SILENT_INTERVALS * GossipSettings().probe_interval_s
 
 
-def test_silence_is_isolation_after_a_while_and_not_for_ever() -> None:
+def test_isolation_starts_after_silence_and_has_a_maximum_duration() -> None:
     isolation = IsolationDetector(GossipSettings(), now=0.0)
 
     assert isolation.isolated_until(PEERS_MIN, now=0.9 * ISOLATED_AFTER_S) <= 0.9 * ISOLATED_AFTER_S
@@ -20,20 +20,20 @@ def test_silence_is_isolation_after_a_while_and_not_for_ever() -> None:
     assert isolation.isolated_until(PEERS_MIN, now=MAX_S + 1.0) <= MAX_S + 1.0
 
 
-def test_where_probes_are_rare_silence_is_longer() -> None:
+def test_the_isolation_threshold_scales_with_the_probe_interval() -> None:
     isolation = IsolationDetector(GossipSettings(probe_interval_s=3.0), now=0.0)
 
     assert isolation.isolated_until(PEERS_MIN, now=5.0) <= 5.0
     assert isolation.record_contact(now=5.0) == 0.0
 
 
-def test_with_two_peers_silence_is_what_is_left_of_the_dead() -> None:
+def test_isolation_is_not_assumed_with_too_few_peers() -> None:
     isolation = IsolationDetector(GossipSettings(), now=0.0)
 
     assert isolation.isolated_until(PEERS_MIN - 1, now=5.0) <= 5.0
 
 
-def test_a_node_that_hears_nobody_declares_nobody_dead_until_it_believes_its_eyes() -> None:
+def test_an_isolated_node_declares_no_peer_dead_until_isolation_times_out() -> None:
     core = a_core_with("b", "c", "d", "e")
 
     early = wait(core, START, MAX_S - 0.5)
@@ -43,7 +43,7 @@ def test_a_node_that_hears_nobody_declares_nobody_dead_until_it_believes_its_eye
     assert all(livenesses(late, letter) == [Liveness.DEAD] for letter in "bcde")
 
 
-def test_one_peer_that_talks_is_enough_to_find_the_others_dead() -> None:
+def test_contact_with_one_peer_allows_declaring_others_dead() -> None:
     core = a_core_with("b", "c", "d", "e")
     effects, now = [], START
 
@@ -55,7 +55,7 @@ def test_one_peer_that_talks_is_enough_to_find_the_others_dead() -> None:
     assert livenesses(effects, "b") == [Liveness.SUSPECT, Liveness.DEAD]
 
 
-def test_an_answer_over_a_stream_is_hearing_too() -> None:
+def test_a_stream_probe_response_counts_as_contact() -> None:
     core = a_core_with("b", "c", "d", "e")
     effects, now = [], START
 
@@ -67,7 +67,7 @@ def test_an_answer_over_a_stream_is_hearing_too() -> None:
     assert Liveness.DEAD in livenesses(effects, "b")
 
 
-def test_who_hears_again_gives_suspects_the_time_back() -> None:
+def test_leaving_isolation_extends_suspicion_deadlines() -> None:
     core = a_core_with("b", "c", "d", "e")
     wait(core, START, 10.0)
 
@@ -77,7 +77,7 @@ def test_who_hears_again_gives_suspects_the_time_back() -> None:
     assert all(Liveness.DEAD not in livenesses(effects, letter) for letter in "bcd")
 
 
-def test_a_node_whose_messages_are_held_up_blames_nobody() -> None:
+def test_a_node_with_delayed_messages_gets_no_healthy_peer_declared_dead() -> None:
     network = GossipNetwork(seed=1)
     names = network.form(10)
 

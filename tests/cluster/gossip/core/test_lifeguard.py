@@ -1,4 +1,4 @@
-"""The small rooms: suspicion, awareness, round trips, probe order, dissemination."""
+"""Gossip components: suspicion timeouts, local health, round-trip estimates, probe order and the broadcast queue."""
 
 from itertools import pairwise
 from random import Random
@@ -15,7 +15,7 @@ from swarmlet.model.ids import NodeId
 A, B, C, D, E = (NodeId(letter) for letter in "abcde")
 
 
-def test_a_suspicion_in_three_nodes_lasts_two_seconds_or_one_if_the_other_peer_confirms() -> None:
+def test_a_confirmation_halves_the_suspicion_timeout_in_a_three_node_cluster() -> None:
     suspicion = Suspicion.begin(GossipSettings(), A, nodes=3, now=10.0)
     assert suspicion.deadline == 12.0
 
@@ -60,7 +60,7 @@ def test_a_refused_port_shortens_a_suspicion_without_confirmation() -> None:
     assert suspicion.deadline == 0.75
 
 
-def test_awareness_stays_between_zero_and_its_maximum() -> None:
+def test_the_local_health_score_stays_between_zero_and_its_maximum() -> None:
     awareness = LocalHealthScore(8)
     awareness.apply(-3)
     assert awareness.multiplier == 1
@@ -82,7 +82,7 @@ def test_the_timeout_follows_the_round_trip_within_its_limits() -> None:
     assert 0.12 < round_trip.timeout_s(0.1, 0.2) <= 0.2
 
 
-def test_everyone_is_probed_once_a_round_in_changing_order() -> None:
+def test_each_peer_is_probed_once_per_round_in_shuffled_order() -> None:
     order = ProbeOrder(Random(1))
     nodes = [NodeId(str(number)) for number in range(20)]
 
@@ -92,7 +92,7 @@ def test_everyone_is_probed_once_a_round_in_changing_order() -> None:
     assert rounds[0] != rounds[1] != rounds[2]
 
 
-def test_who_is_no_longer_probeable_is_passed_over() -> None:
+def test_the_probe_order_skips_ineligible_nodes() -> None:
     order = ProbeOrder(Random(1))
 
     assert order.next([A, B], lambda node_id: True) in (A, B)
@@ -100,7 +100,7 @@ def test_who_is_no_longer_probeable_is_passed_over() -> None:
     assert order.next([], lambda node_id: True) is None
 
 
-def test_news_is_sent_a_limited_number_of_times() -> None:
+def test_a_broadcast_is_sent_a_limited_number_of_times() -> None:
     news = BroadcastQueue(10)
     news.put("x", b"item")
 
@@ -110,7 +110,7 @@ def test_news_is_sent_a_limited_number_of_times() -> None:
     assert len(news) == 0
 
 
-def test_the_least_sent_goes_first_and_of_those_the_newest() -> None:
+def test_broadcasts_are_ordered_by_fewest_transmissions_then_newest() -> None:
     news = BroadcastQueue(10)
     news.put("old", b"o" * 40)
     news.take(40, limit=9)
@@ -121,7 +121,7 @@ def test_the_least_sent_goes_first_and_of_those_the_newest() -> None:
     assert news.take(120, limit=9) == [b"w" * 40, b"n" * 40, b"o" * 40]
 
 
-def test_newer_news_replaces_the_older_of_its_subject() -> None:
+def test_a_broadcast_replaces_an_older_one_with_the_same_key() -> None:
     news = BroadcastQueue(10)
     news.put("x", b"before")
     news.take(100, limit=2)
@@ -130,7 +130,7 @@ def test_newer_news_replaces_the_older_of_its_subject() -> None:
     assert [news.take(100, limit=2) for _ in range(3)] == [[b"after"], [b"after"], []]
 
 
-def test_what_does_not_fit_waits_and_smaller_news_goes_ahead() -> None:
+def test_a_broadcast_that_does_not_fit_does_not_block_smaller_ones() -> None:
     news = BroadcastQueue(10)
     news.put("small", b"s" * 20)
     news.put("large", b"l" * 500)
@@ -139,7 +139,7 @@ def test_what_does_not_fit_waits_and_smaller_news_goes_ahead() -> None:
     assert news.take(600, limit=9) == [b"l" * 500, b"s" * 20]
 
 
-def test_a_full_queue_lets_go_of_what_was_sent_most() -> None:
+def test_a_full_queue_evicts_the_most_transmitted_broadcast() -> None:
     news = BroadcastQueue(2)
     news.put("sent", b"1" * 20)
     news.take(20, limit=9)

@@ -1,4 +1,4 @@
-"""Work that late answers cause must not make more answers late; and what is different in a large cluster."""
+"""Gossip under overload and in large clusters: late responses must not cause work that delays more responses."""
 
 from collections.abc import Callable
 from typing import TypeVar
@@ -27,7 +27,7 @@ from tests.cluster.gossip.core.gossip_builders import START, a_core, a_core_with
 
 SETTINGS = GossipSettings()
 QUIET = GossipSettings(probe_interval_s=1e6, exchange_min_s=1e6, exchange_max_s=1e6)
-"""It does nothing unless it is told something."""
+"""Settings under which the core sends nothing on its own initiative."""
 MANY = [chr(code) for code in range(ord("b"), ord("b") + 99)]
 T = TypeVar("T")
 
@@ -37,7 +37,7 @@ def of_kind(effects: list[Effect], kind: type[T]) -> list[T]:
 
 
 def a_quiet_core(peers: list[str], seed: int = 1) -> tuple[Gossip, float]:
-    """With nothing left to tell, and what time it is then."""
+    """Return a core with an empty broadcast queue, and the current time."""
     core = a_core(seed, settings=QUIET)
     for peer in peers:
         hear(core, peer, [alive(peer)])
@@ -65,9 +65,7 @@ def time_to_ask_others_s(core: Gossip, now: float) -> float:
 
 
 @pytest.mark.parametrize(("peers", "stretches"), [(MANY, True), (["b", "c"], False)], ids=["large", "small"])
-def test_a_late_answer_stretches_the_next_wait_in_a_large_cluster_and_a_lost_one_does_not(
-    peers: list[str], stretches: bool
-) -> None:
+def test_only_a_late_ack_in_a_large_cluster_extends_the_probe_timeout(peers: list[str], stretches: bool) -> None:
     waits_s = {}
     for answered in ("first", "second"):
         core, now = a_quiet_core(peers)
@@ -81,7 +79,7 @@ def test_a_late_answer_stretches_the_next_wait_in_a_large_cluster_and_a_lost_one
     assert (waits_s["first"] > 2 * waits_s["second"]) == stretches
 
 
-def test_a_peer_whose_host_is_there_is_asked_over_a_stream_before_it_is_accused_however_long_probes_take() -> None:
+def test_a_peer_on_a_live_host_is_always_pinged_over_a_stream_before_suspicion() -> None:
     core = a_core(settings=replace(QUIET, stall_patience_s=0.01))
     hear(core, "b", [alive("b")])
     core.step(PeerUnresponsive(node("b")), START)
@@ -93,7 +91,7 @@ def test_a_peer_whose_host_is_there_is_asked_over_a_stream_before_it_is_accused_
     assert core.counters.suspicions == 0
 
 
-def test_only_a_peer_that_has_missed_a_whole_probe_is_asked_over_a_stream_and_from_then_on_at_once() -> None:
+def test_stream_probes_ping_the_agent_only_after_it_has_missed_a_full_probe() -> None:
     core, now = a_quiet_core(["b"])
     core.step(PeerUnresponsive(node("b")), now)
 
@@ -119,7 +117,7 @@ def test_a_refutation_does_not_wait_behind_records() -> None:
 
 
 def rounds_of_news(late_s: float) -> int:
-    """In five seconds in which there is always some."""
+    """Count gossip rounds in five seconds with a non-empty queue, when every tick is `late_s` late."""
     core, began_at = a_quiet_core(["b", "c", "d"])
     now, datagrams = began_at, 0
     for number in range(200):
@@ -130,12 +128,12 @@ def rounds_of_news(late_s: float) -> int:
     return datagrams // SETTINGS.gossip_fanout
 
 
-def test_a_node_that_is_always_woken_late_tells_news_less_often() -> None:
+def test_a_node_with_late_ticks_gossips_less_often() -> None:
     assert rounds_of_news(late_s=0.002) >= 45
     assert rounds_of_news(late_s=0.04) <= 12
 
 
-def test_in_a_large_cluster_a_record_gets_one_round_of_its_own_and_then_rides_on_probes() -> None:
+def test_a_large_cluster_gossips_a_record_once_and_then_piggybacks_it_on_probes() -> None:
     core, now = a_quiet_core(MANY)
 
     effects = core.step(SetRecord("task/t", b"running"), now) + wait(core, now, 2.0)
@@ -144,7 +142,7 @@ def test_in_a_large_cluster_a_record_gets_one_round_of_its_own_and_then_rides_on
     assert sent(hear(core, "b", [Ping(1, core.node_id)], now + 2.0), Record)
 
 
-def test_a_flood_of_records_is_left_to_exchanges_in_a_large_cluster_and_not_in_a_small_one() -> None:
+def test_only_a_large_cluster_drops_record_broadcasts_under_a_flood() -> None:
     for peers, is_left in ((MANY, True), (["b", "c"], False)):
         core, now = a_quiet_core(peers)
 
@@ -154,7 +152,7 @@ def test_a_flood_of_records_is_left_to_exchanges_in_a_large_cluster_and_not_in_a
         assert (core.counters.news_dropped > 0) == is_left
 
 
-def test_in_a_large_cluster_differences_are_settled_with_a_few_partners() -> None:
+def test_a_large_cluster_reconciles_digests_with_a_few_partners() -> None:
     core, now = a_quiet_core(MANY)
     exchanges: list[Exchange] = []
 
@@ -168,7 +166,7 @@ def test_in_a_large_cluster_differences_are_settled_with_a_few_partners() -> Non
     assert len({exchange.address for exchange in exchanges}) == PARTNERS
 
 
-def test_few_of_a_large_cluster_turn_to_a_node_that_is_back_or_refuses_them() -> None:
+def test_few_nodes_of_a_large_cluster_contact_a_recovered_or_unreachable_node() -> None:
     exchanges = probes = 0
     for seed in range(40):
         core, now = a_quiet_core(MANY, seed)

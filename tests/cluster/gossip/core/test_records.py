@@ -1,4 +1,4 @@
-"""Records: what the owner writes, what peers hold of it, and when two copies are the same."""
+"""Gossip records: writes by the owner, copies on peers, and convergence."""
 
 from random import Random
 
@@ -29,13 +29,13 @@ def written(owner: RecordStore, key: str, value: bytes | None) -> Record:
 
 
 def delta(holder: RecordStore, peer: RecordStore) -> NodeDelta:
-    """What the holder would send to the peer of the owner's records."""
+    """Return the delta of the owner's records that `holder` would send to `peer`."""
     found = holder.get_copy(OWNER).delta_for(peer.digest(OWNER))
     assert found is not None
     return found
 
 
-def test_a_write_that_changes_nothing_is_no_write() -> None:
+def test_a_no_op_write_does_not_advance_the_version() -> None:
     owner = an_owner()
     written(owner, "k", b"v")
 
@@ -58,7 +58,7 @@ def test_copies_agree_in_whatever_order_writes_arrive() -> None:
     assert peer.digest(OWNER).fingerprint == owner.own.digest().fingerprint
 
 
-def test_an_overtaken_write_is_not_missed() -> None:
+def test_a_superseded_write_does_not_leave_the_copy_behind() -> None:
     owner, peer = an_owner(), a_peer()
     written(owner, "k", b"lost")
     peer.apply_write(written(owner, "k", b"came"), True, 0.0)
@@ -70,7 +70,7 @@ def test_an_overtaken_write_is_not_missed() -> None:
     assert not peer.get_copy(OWNER).is_behind(owner.own.digest())
 
 
-def test_a_lost_write_shows_although_a_later_one_arrived() -> None:
+def test_a_lost_write_is_detected_even_if_a_later_one_arrived() -> None:
     owner, peer = an_owner(), a_peer()
     written(owner, "lost", b"1")
     peer.apply_write(written(owner, "came", b"2"), True, 0.0)
@@ -80,7 +80,7 @@ def test_a_lost_write_shows_although_a_later_one_arrived() -> None:
     assert peer.get_copy(OWNER).is_behind(owner.own.digest())
 
 
-def test_a_deletion_is_not_undone_by_the_write_it_follows() -> None:
+def test_a_delayed_older_write_does_not_undo_a_deletion() -> None:
     owner, peer = an_owner(), a_peer()
     put, deleted = written(owner, "k", b"v"), written(owner, "k", None)
 
@@ -89,7 +89,7 @@ def test_a_deletion_is_not_undone_by_the_write_it_follows() -> None:
     assert peer.values(OWNER) == {}
 
 
-def test_a_deletion_that_is_no_longer_remembered_is_not_undone_by_a_third_party() -> None:
+def test_a_stale_peer_cannot_resurrect_a_record_after_its_tombstone_is_purged() -> None:
     owner, peer, stale = an_owner(), a_peer(), a_peer()
     put = written(owner, "k", b"v")
     stale.apply_write(put, True, 0.0)
@@ -103,7 +103,7 @@ def test_a_deletion_that_is_no_longer_remembered_is_not_undone_by_a_third_party(
     assert stale.digest(OWNER).fingerprint == peer.digest(OWNER).fingerprint
 
 
-def test_the_owner_corrects_whatever_a_peer_believes() -> None:
+def test_a_delta_from_the_owner_corrects_a_stale_copy() -> None:
     owner, peer = an_owner(), a_peer()
     peer.apply_write(written(owner, "gone", b"1"), True, 0.0)
     written(owner, "gone", None)
@@ -128,21 +128,21 @@ def test_a_higher_generation_replaces_everything_and_a_lower_one_nothing() -> No
     assert dict(peer.values(OWNER)) == {"new": b"2"}
 
 
-def test_a_key_that_outlives_a_generation_changes_once() -> None:
+def test_a_key_rewritten_in_a_new_generation_is_reported_as_one_change() -> None:
     peer, first, second = a_peer(), an_owner(1), an_owner(2)
     peer.apply_write(written(first, "k", b"1"), True, 0.0)
 
     assert peer.apply_write(written(second, "k", b"2"), True, 0.0) == [("k", b"2")]
 
 
-def test_nobody_else_writes_our_records() -> None:
+def test_remote_writes_to_local_records_are_ignored() -> None:
     owner = an_owner()
 
     assert owner.apply_write(Record(OWNER, 9, 9, "k", b"v"), True, 0.0) is None
     assert owner.own.values == {}
 
 
-def test_only_what_is_lacking_is_sent() -> None:
+def test_a_delta_contains_only_missing_records() -> None:
     owner, peer = an_owner(), a_peer()
     peer.apply_write(written(owner, "known", b"1"), True, 0.0)
     written(owner, "lacking", b"2")
@@ -180,7 +180,7 @@ def test_a_node_reports_its_own_records_too() -> None:
     assert dict(core.records.values(core.node_id)) == {"k": b"v"}
 
 
-def test_a_thousand_deletions_leave_a_bounded_memory_and_still_agree() -> None:
+def test_many_deletions_keep_memory_bounded_and_copies_consistent() -> None:
     owner, peer = an_owner(), a_peer()
     for number in range(3000):
         for value in (b"v", None):

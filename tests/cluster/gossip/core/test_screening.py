@@ -1,4 +1,4 @@
-"""A worker lies to real cores with real keys. Threat numbers: docs/internals/gossip-security.md."""
+"""A malicious worker attacks real gossip cores with real keys. Threat numbers: docs/internals/gossip-security.md."""
 
 from collections import deque
 from random import Random
@@ -23,7 +23,7 @@ VICTIM = node("c")
 
 
 class SignedCluster:
-    """Voters a and b, and workers; each has a record `key`. All arrives at once, but nothing for or from `cut`."""
+    """Voters a and b plus workers, each with a record `key`. Delivery is instant, except for nodes in `cut`."""
 
     def __init__(self, workers: str = "cdw") -> None:
         self.nodes, self.now, self.cut = certified_nodes("ab", workers), START, ""
@@ -67,7 +67,7 @@ class SignedCluster:
                 self.feed(name, events.GossipTick())
 
     def lie(self, said: messages.Message | MemberClaim | NodeDelta, to: str = "abcd") -> None:
-        """Worker w says this, in a datagram or an exchange."""
+        """Send a message from the malicious worker w, in a datagram or an exchange."""
         event: events.Event
         if isinstance(said, MemberClaim | NodeDelta):
             state = messages.ExchangeState(node("w"), False)
@@ -98,7 +98,7 @@ def cluster() -> SignedCluster:
     return found
 
 
-def test_a_worker_passes_on_what_others_have_signed(cluster: SignedCluster) -> None:
+def test_a_worker_relays_messages_signed_by_other_nodes(cluster: SignedCluster) -> None:
     cluster.cut = "abc"
     cluster.start("d", generation=2)
 
@@ -131,7 +131,7 @@ def test_all_workers_find_a_lost_node_dead(cut: str) -> None:
     assert {each.liveness for core in cluster.cores.values() for each in core.members().values()} == {Liveness.ALIVE}
 
 
-def test_a_node_that_starts_with_too_low_a_generation_outbids_its_earlier_life(cluster: SignedCluster) -> None:
+def test_a_node_restarted_with_a_lower_generation_supersedes_its_earlier_one(cluster: SignedCluster) -> None:
     for generation in (5, 2):
         cluster.start("c", generation)
         cluster.feed("c", events.SetRecord("key", bytes([generation])))
@@ -141,7 +141,7 @@ def test_a_node_that_starts_with_too_low_a_generation_outbids_its_earlier_life(c
     assert cluster.values() == {bytes([2])}
 
 
-def test_t3_5_a_removed_node_is_forgotten_though_others_still_speak_of_it(cluster: SignedCluster) -> None:
+def test_t3_5_a_removed_node_is_forgotten_even_if_peers_still_gossip_about_it(cluster: SignedCluster) -> None:
     cluster.nodes["a"].learns_of_removal(cluster.nodes["c"])
 
     cluster.feed("a", events.TrustChanged())
@@ -153,7 +153,7 @@ def test_t3_5_a_removed_node_is_forgotten_though_others_still_speak_of_it(cluste
 
 
 @pytest.mark.parametrize("proven", ["w", None])
-def test_t3_2_a_message_in_a_voters_name_is_refused(cluster: SignedCluster, proven: str | None) -> None:
+def test_t3_2_a_message_impersonating_a_voter_is_rejected(cluster: SignedCluster, proven: str | None) -> None:
     sender, record = node(proven) if proven else None, Record(VICTIM, 1, 2, "key", b"false")
     state = messages.ExchangeState(node("b"), False, deltas=(NodeDelta(VICTIM, 1, (), (record.entry,)),))
 
@@ -171,7 +171,7 @@ def test_t3_2_a_message_in_a_voters_name_is_refused(cluster: SignedCluster, prov
      {"generation": HUGE}, {"node_id": node("x")}],
     ids=str,
 )  # fmt: skip
-def test_t3_7_a_worker_cannot_write_anothers_record(cluster: SignedCluster, change: dict[str, object]) -> None:
+def test_t3_7_a_worker_cannot_forge_another_nodes_record(cluster: SignedCluster, change: dict[str, object]) -> None:
     (genuine,) = cluster.cores["w"].records.get_copy(VICTIM).entries()
     changed, before = replace(genuine.to_record(VICTIM, 1), **change), cluster.views()
 
@@ -197,7 +197,7 @@ def test_t3_7_a_worker_cannot_write_anothers_record(cluster: SignedCluster, chan
         MemberClaim(replace(alive("c", HUGE), liveness=Liveness.DEAD), 0),
     ],
 )
-def test_t3_8_huge_numbers_freeze_and_erase_nothing(cluster: SignedCluster, said: NodeDelta) -> None:
+def test_t3_8_huge_version_numbers_neither_freeze_nor_erase_records(cluster: SignedCluster, said: NodeDelta) -> None:
     before = cluster.views()
 
     cluster.lie(said)
@@ -208,7 +208,7 @@ def test_t3_8_huge_numbers_freeze_and_erase_nothing(cluster: SignedCluster, said
     assert cluster.values() == {b"later"}
 
 
-def test_t3_8_a_write_that_a_worker_keeps_back_comes_from_its_owner(cluster: SignedCluster) -> None:
+def test_t3_8_a_write_withheld_by_a_worker_is_fetched_from_its_owner(cluster: SignedCluster) -> None:
     records = cluster.cores["c"].records
     records.set_own("key", b"hidden", cluster.now)
     last = records.set_own("other", b"shown", cluster.now)
@@ -242,7 +242,7 @@ def test_t3_9_a_worker_announces_only_itself(cluster: SignedCluster, said: Membe
 
 
 @pytest.mark.parametrize("liveness", [Liveness.SUSPECT, Liveness.DEAD, Liveness.LEFT])
-def test_t3_10_nobody_doubts_a_healthy_node_on_a_workers_word(cluster: SignedCluster, liveness: Liveness) -> None:
+def test_t3_10_a_worker_cannot_get_a_healthy_node_suspected(cluster: SignedCluster, liveness: Liveness) -> None:
     for _ in range(20):
         accused = replace(cluster.victim_at("a"), liveness=liveness)
         for accuser in "bcw":
@@ -257,7 +257,7 @@ def test_t3_10_nobody_doubts_a_healthy_node_on_a_workers_word(cluster: SignedClu
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_t3_10_nothing_that_a_worker_says_of_itself_spoils_what_others_send(cluster: SignedCluster, seed: int) -> None:
+def test_t3_10_a_workers_claims_about_itself_cannot_corrupt_relayed_messages(cluster: SignedCluster, seed: int) -> None:
     rng, liar, cluster.cut = Random(seed), node("w"), "w"
 
     for turn in range(200):
@@ -271,7 +271,7 @@ def test_t3_10_nothing_that_a_worker_says_of_itself_spoils_what_others_send(clus
     assert [cluster.cores[name].counters.malformed for name in "bcd"] == [0, 0, 0]
 
 
-def test_t3_10_a_voter_that_has_just_started_takes_no_death_from_a_worker(cluster: SignedCluster) -> None:
+def test_t3_10_a_restarted_voter_ignores_dead_verdicts_from_a_worker(cluster: SignedCluster) -> None:
     cluster.start("a", generation=2)
 
     cluster.lie(MemberClaim(replace(cluster.victim_at("w"), liveness=Liveness.DEAD), 0), to="a")

@@ -1,4 +1,4 @@
-"""Upgrades node by node: who can speak with whom, and how the others are refused."""
+"""Gossip protocol version negotiation during rolling upgrades, and rejection of incompatible peers."""
 
 from random import Random
 
@@ -51,7 +51,7 @@ def test_a_node_without_a_common_version_is_refused_counted_and_reported_once() 
     )
 
 
-def test_a_datagram_in_an_unknown_version_names_its_sender() -> None:
+def test_a_datagram_with_an_unknown_version_reports_its_sender() -> None:
     core = a_core_speaking(1, 1)
 
     effects = core.step(DatagramReceived(address("b"), msgpack.packb([7, CLUSTER, "id-b", "whatever"])), START)
@@ -61,7 +61,7 @@ def test_a_datagram_in_an_unknown_version_names_its_sender() -> None:
     assert (refused.node_id, refused.address, refused.theirs) == (node("b"), address("b"), VersionRange(7, 7))
 
 
-def test_an_exchange_in_an_unknown_version_is_answered_with_nothing() -> None:
+def test_an_exchange_with_an_unknown_version_gets_an_empty_reply() -> None:
     core = a_core_speaking(1, 1)
 
     effects = core.step(ExchangeRequested(encode_exchange(ExchangeState(node("b"), True), CLUSTER, 2)), START)
@@ -70,7 +70,7 @@ def test_an_exchange_in_an_unknown_version_is_answered_with_nothing() -> None:
     assert [refused.address for refused in refusals(effects)] == [None]
 
 
-def test_other_clusters_are_not_reported_whatever_they_speak() -> None:
+def test_version_mismatches_of_other_clusters_are_not_reported() -> None:
     core = a_core_speaking(1, 1)
 
     effects = core.step(DatagramReceived(address("b"), msgpack.packb([7, "other", "id-b"])), START)
@@ -79,7 +79,7 @@ def test_other_clusters_are_not_reported_whatever_they_speak() -> None:
     assert core.counters.foreign_cluster == 1
 
 
-def test_the_dead_of_an_exchange_need_a_common_version_too() -> None:
+def test_dead_members_without_a_common_version_are_ignored() -> None:
     core = a_core_speaking(1, 1)
     claim = MemberClaim(Member(node("c"), "c", address("c"), 1, 0, VersionRange(2, 2), Liveness.DEAD), 1.0)
 
@@ -88,14 +88,14 @@ def test_the_dead_of_an_exchange_need_a_common_version_too() -> None:
     assert node("c") not in core.members()
 
 
-def test_who_knows_nobody_speaks_its_lowest_version() -> None:
+def test_a_node_falls_back_to_its_lowest_protocol_version_for_an_old_peer() -> None:
     core = a_core_speaking(1, 3)
     core.step(DatagramReceived(address("b"), datagram("b", [announced("b", 1, 1)])), START)
 
     assert spoken(wait(core, START, 2.0)) == {1}
 
 
-def test_all_speak_the_highest_version_that_everyone_reads() -> None:
+def test_a_node_uses_the_highest_protocol_version_that_all_members_support() -> None:
     core = a_core_speaking(1, 3)
     core.step(DatagramReceived(address("b"), datagram("b", [announced("b", 1, 4)])), START)
     assert spoken(wait(core, START, 2.0)) == {3}

@@ -1,4 +1,4 @@
-"""Nodes with real keys and certificates, each with its own idea of whom the cluster trusts."""
+"""Nodes with real keys and certificates, each with its own view of the trusted nodes."""
 
 from dataclasses import dataclass
 
@@ -35,7 +35,7 @@ class CertifiedNode:
 
 
 def certified_nodes(voters: str, workers: str = "", signed_at: float = TODAY) -> dict[str, CertifiedNode]:
-    """One for each letter, which is its name; its id is `id-LETTER`."""
+    """Return one node per letter, with that letter as its name and `id-LETTER` as its id."""
     authority, keys = ClusterCa.generate(), {name: NodeKey.generate() for name in voters + workers}
     identities = [
         NodeIdentity(

@@ -1,4 +1,4 @@
-"""The seal between two nodes. The numbers are those of the threats in docs/internals/gossip-security.md."""
+"""Pairwise encryption of gossip datagrams. Threat numbers: docs/internals/gossip-security.md."""
 
 from collections import deque
 from random import Random
@@ -22,7 +22,7 @@ def at(name: str) -> Address:
 
 
 class Wire:
-    """Carries datagrams between sealers at once, and records them."""
+    """An in-memory network that delivers datagrams between ciphers instantly and records them."""
 
     def __init__(self, nodes: dict[str, CertifiedNode]) -> None:
         self.nodes, self.now = nodes, 100.0
@@ -42,7 +42,7 @@ class Wire:
         return self.sealers[receiver].open(datagram, at(source), self.now)
 
     def say(self, sender: str, receiver: str, lost: int = -1, after_s: float = 1.0) -> list[str | None]:
-        """The proven sender of each payload that arrives. `lost`: which datagram of the conversation is."""
+        """Send a payload and return the authenticated sender of each delivery. `lost` indexes a datagram to drop."""
         self.now += after_s
         self.recorded, self.refusals, senders = [], [], list[str | None]()
         flying = deque((sender, receiver, each) for each in self.sealed(sender, receiver))
@@ -58,7 +58,7 @@ class Wire:
 
 @pytest.fixture
 def wire() -> Wire:
-    """Nodes a and b have just met; w is a worker."""
+    """Return a network in which voters a and b have just completed a handshake; w is a worker."""
     found = Wire(certified_nodes("ab", "w"))
     assert found.say("a", "b") == ["id-a"]
     return found
@@ -83,13 +83,13 @@ def test_a_restart_loses_nothing(wire: Wire, restarted: str) -> None:
 
 
 @pytest.mark.parametrize("lost", range(4))
-def test_the_next_payload_makes_up_for_any_lost_datagram_of_a_handshake(wire: Wire, lost: int) -> None:
+def test_the_next_payload_recovers_from_any_lost_handshake_datagram(wire: Wire, lost: int) -> None:
     wire.say("w", "a", lost)
 
     assert wire.say("w", "a") == ["id-w"]
 
 
-def test_both_ends_may_begin_at_once(wire: Wire) -> None:
+def test_simultaneous_handshakes_succeed(wire: Wire) -> None:
     flying = [(one, other, each) for one, other in ("aw", "wa") for each in wire.sealed(one, other)]
     while flying:
         flying = [(to, by, answer) for by, to, each in flying for answer in wire.bring(by, to, each).answers]
@@ -110,7 +110,7 @@ def test_keys_are_renewed_each_day(wire: Wire) -> None:
 
 
 @pytest.mark.parametrize("way", ["aw", "wa"])
-def test_a_certificate_stands_in_while_the_log_is_behind(wire: Wire, way: str) -> None:
+def test_a_certificate_authenticates_a_node_that_is_not_yet_in_the_local_log(wire: Wire, way: str) -> None:
     wire.nodes["w"].has_not_heard_of(wire.nodes["a"])
 
     assert wire.say(way[0], way[1]) == [f"id-{way[0]}"]
@@ -119,7 +119,7 @@ def test_a_certificate_stands_in_while_the_log_is_behind(wire: Wire, way: str) -
 
 @pytest.mark.parametrize("name", ["b", "x"], ids=["a member's id", "an id of its own"])
 @pytest.mark.parametrize("way", ["xa", "ax"])
-def test_t3_1_a_node_of_another_authority_neither_speaks_nor_reads(wire: Wire, name: str, way: str) -> None:
+def test_t3_1_a_node_of_another_ca_can_neither_send_nor_receive(wire: Wire, name: str, way: str) -> None:
     stranger = certified_nodes(name)[name]
     stranger.current = wire.nodes["a"].current
     wire.start("x", stranger.signers)
@@ -128,7 +128,7 @@ def test_t3_1_a_node_of_another_authority_neither_speaks_nor_reads(wire: Wire, n
     assert DropReason.FOREIGN in wire.refusals
 
 
-def test_t3_1_an_expired_certificate_introduces_nobody() -> None:
+def test_t3_1_an_expired_certificate_is_rejected() -> None:
     wire = Wire(certified_nodes("a", "w", signed_at=TODAY - CERTIFICATE_LIFETIME_S - 1))
     wire.nodes["a"].has_not_heard_of(wire.nodes["w"])
 
@@ -136,7 +136,7 @@ def test_t3_1_an_expired_certificate_introduces_nobody() -> None:
     assert DropReason.FOREIGN in wire.refusals
 
 
-def test_t3_1_no_changed_byte_and_no_noise_passes(wire: Wire) -> None:
+def test_t3_1_modified_truncated_and_random_datagrams_are_rejected(wire: Wire) -> None:
     rng, (data,) = Random(1), wire.sealed("a", "b")
     changed = [data[:n] + bytes([data[n] ^ 1]) + data[n + 1 :] for n in range(len(data))]
     cut = [whole[:n] for _, _, whole in wire.recorded for n in range(60)]
@@ -148,7 +148,7 @@ def test_t3_1_no_changed_byte_and_no_noise_passes(wire: Wire) -> None:
 
 @pytest.mark.parametrize("shown", "aw", ids=["the victim's certificate", "its own certificate"])
 @pytest.mark.parametrize("is_known", [True, False])
-def test_t3_2_a_worker_cannot_shake_hands_as_another_node(wire: Wire, shown: str, is_known: bool) -> None:
+def test_t3_2_a_worker_cannot_impersonate_another_node_in_a_handshake(wire: Wire, shown: str, is_known: bool) -> None:
     if not is_known:
         wire.nodes["b"].has_not_heard_of(wire.nodes["a"])
     wire.start("w", GossipSigners(wire.nodes["a"].identity.node, wire.nodes["w"].key, wire.nodes[shown], lambda: TODAY))
@@ -157,7 +157,7 @@ def test_t3_2_a_worker_cannot_shake_hands_as_another_node(wire: Wire, shown: str
     assert DropReason.FOREIGN in wire.refusals
 
 
-def test_t3_2_a_recorded_introduction_is_useless_with_a_fresh_cookie(wire: Wire) -> None:
+def test_t3_2_a_replayed_handshake_finish_with_a_fresh_cookie_is_rejected(wire: Wire) -> None:
     finish, end = wire.recorded[2][2], PREFIX_BYTES + 2 * FIELD_BYTES
     (offer,) = wire.bring("w", "b", build_hello(bytes(FIELD_BYTES))).answers
 
@@ -167,26 +167,26 @@ def test_t3_2_a_recorded_introduction_is_useless_with_a_fresh_cookie(wire: Wire)
 
 
 @pytest.mark.parametrize("after_s", [0, 3, 60])
-def test_t3_3_a_recorded_conversation_does_not_work_again(wire: Wire, after_s: float) -> None:
+def test_t3_3_replayed_datagrams_are_rejected(wire: Wire, after_s: float) -> None:
     wire.now += after_s
 
     assert [wire.bring(*each).refusal for each in wire.recorded[1:]] == [DropReason.REPLAYED] * 3
 
 
-def test_t3_3_nor_after_a_restart(wire: Wire) -> None:
+def test_t3_3_replayed_datagrams_are_rejected_after_a_restart(wire: Wire) -> None:
     wire.start("b", wire.nodes["b"].signers)
 
     assert [wire.bring(*each).refusal for each in wire.recorded[2:]] == [DropReason.REPLAYED, DropReason.UNPROVEN]
 
 
-def test_t3_3_a_datagram_that_was_held_back_is_refused(wire: Wire) -> None:
+def test_t3_3_a_delayed_datagram_is_rejected(wire: Wire) -> None:
     (held,) = wire.sealed("a", "b")
     wire.now += datagram_security.DATAGRAM_AGE_MAX_S + 1
 
     assert wire.bring("a", "b", held).refusal is DropReason.UNPROVEN
 
 
-def test_t3_3_a_datagram_is_worthless_at_its_sender_and_at_a_third_node(wire: Wire) -> None:
+def test_t3_3_a_reflected_or_redirected_datagram_is_rejected(wire: Wire) -> None:
     wire.say("a", "w")
     (data,) = wire.sealed("a", "b")
 
@@ -199,14 +199,14 @@ def test_t3_3_a_reflected_handshake_fails(wire: Wire) -> None:
     assert wire.refusals == [DropReason.FOREIGN]
 
 
-def test_t3_4_a_forged_reset_ends_nothing(wire: Wire) -> None:
+def test_t3_4_a_forged_reset_does_not_end_the_session(wire: Wire) -> None:
     wire.bring("b", "a", PacketType.RESET.prefix + pairwise_cipher.HEADER.unpack_from(wire.recorded[-1][2])[1])
 
     assert wire.say("a", "b") == ["id-a"]
     assert len(wire.recorded) == 1
 
 
-def test_t3_5_a_removed_node_neither_speaks_nor_reads_nor_comes_back(wire: Wire) -> None:
+def test_t3_5_a_removed_node_cannot_send_receive_or_reconnect(wire: Wire) -> None:
     wire.nodes["a"].learns_of_removal(wire.nodes["b"])
 
     assert wire.say("b", "a") == []
@@ -217,7 +217,7 @@ def test_t3_5_a_removed_node_neither_speaks_nor_reads_nor_comes_back(wire: Wire)
     assert DropReason.FOREIGN in wire.refusals
 
 
-def test_t3_5_a_node_that_only_a_retired_root_vouched_for_is_cut_off(wire: Wire) -> None:
+def test_t3_5_a_node_certified_only_by_a_retired_root_is_rejected(wire: Wire) -> None:
     wire.nodes["a"].has_not_heard_of(wire.nodes["w"])
     assert wire.say("w", "a")
 
@@ -226,7 +226,7 @@ def test_t3_5_a_node_that_only_a_retired_root_vouched_for_is_cut_off(wire: Wire)
     assert wire.say("w", "a") + wire.say("a", "w") == []
 
 
-def test_t3_6_a_stranger_gets_no_more_bytes_than_it_sends(wire: Wire) -> None:
+def test_t3_6_responses_to_unauthenticated_senders_are_not_amplified(wire: Wire) -> None:
     for datagram in (kind.prefix + bytes(size) for kind in PacketType for size in range(1400)):
         assert sum(map(len, wire.bring("x", "a", datagram).answers)) <= len(datagram)
 
@@ -234,7 +234,7 @@ def test_t3_6_a_stranger_gets_no_more_bytes_than_it_sends(wire: Wire) -> None:
 @pytest.mark.parametrize(
     ("hosts", "checked"), [(1, pairwise_cipher.FAILURES_OF_A_HOST_MAX), (300, pairwise_cipher.FAILURES_MAX)]
 )
-def test_t3_6_a_flood_of_handshakes_is_cut_short_and_keeps_no_peer_out(wire: Wire, hosts: int, checked: int) -> None:
+def test_t3_6_a_handshake_flood_is_throttled_without_blocking_peers(wire: Wire, hosts: int, checked: int) -> None:
     wire.now += 5
     refusals = []
     for source in (f"x{n % hosts}" for n in range(300)):

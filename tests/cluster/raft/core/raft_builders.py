@@ -1,4 +1,4 @@
-"""Servers for tests, in the state that a test begins with, and what they do, by kind."""
+"""Builders for Raft servers in a given state, and helpers that filter their effects by type."""
 
 from random import Random
 from typing import TypeVar
@@ -48,7 +48,7 @@ def command(index: int, term: int, data: bytes | None = None) -> Entry:
 
 
 class Driven:
-    """A server with its disk and its clock in the test's hand. Writes are synced at once unless `disk_waits`."""
+    """A Raft server whose disk and clock the test controls. Writes sync immediately unless `disk_waits` is set."""
 
     def __init__(
         self,
@@ -80,13 +80,13 @@ class Driven:
         return self.step(MessageReceived(sender, message))
 
     def sync(self) -> list[Effect]:
-        """The disk finishes all that it was given."""
+        """Complete all pending disk writes."""
         last = self.unsynced[-1].sequence
         self.unsynced.clear()
         return self.step(PersistDone(last))
 
     def tick(self, duration_s: float) -> list[Effect]:
-        """Let time pass as a shell does, tick by tick."""
+        """Advance time in small ticks, as the driver does."""
         effects: list[Effect] = []
         end = self.now + duration_s
         while self.now < end - 1e-9:
@@ -103,7 +103,7 @@ class Driven:
         raise AssertionError(f"still {self.raft.role}")
 
     def elect(self, *voters: NodeId) -> list[Effect]:
-        """Become leader with the votes of these."""
+        """Become leader with the votes of `voters`."""
         effects = self.tick_until_role(Role.PRE_CANDIDATE if voters else Role.LEADER)
         for voter in voters:
             effects += self.receive(voter, PreVoteResponse(self.raft.term + 1, granted=True))
@@ -116,7 +116,7 @@ class Driven:
         return effects
 
     def forget_leader(self) -> None:
-        """Let so much time pass that this server sticks to nobody, without a tick at which it would stand itself."""
+        """Let leader stickiness expire, without a tick that would start an election."""
         for _ in range(2):
             self.now += self.settings.election_timeout_min_s / 2
             self.step_all()
@@ -152,7 +152,7 @@ def a_follower(*terms: int, voters: str = "abc", node: NodeId = A, **options: ob
 
 
 def a_free_voter(*terms: int, node: NodeId = A) -> Driven:
-    """A follower that has heard of no leader for long enough to vote for another."""
+    """Return a follower whose leader stickiness has expired, so that it may grant votes."""
     driven = a_follower(*terms, node=node)
     driven.forget_leader()
     return driven

@@ -39,19 +39,19 @@ MESSAGES = st.one_of(
 
 
 @given(MESSAGES)
-def test_a_message_comes_back_as_it_was(message):
+def test_messages_round_trip(message):
     assert decode_message(encode_message(message)) == message
 
 
 @given(st.binary(max_size=60))
-def test_foreign_bytes_are_refused_and_nothing_else_is_raised(data):
+def test_random_bytes_raise_only_invalid_raft_message(data):
     with suppress(InvalidRaftMessage):
         decode_message(data)
 
 
 @given(MESSAGES, st.data())
 @settings(max_examples=scaled(300))
-def test_a_mutated_message_is_refused_or_is_a_message(message, data):
+def test_a_mutated_message_is_rejected_or_decodes_to_a_valid_message(message, data):
     mutated = bytearray(encode_message(message))
     for _ in range(data.draw(st.integers(1, 3))):
         mutated[data.draw(st.integers(0, len(mutated) - 1))] = data.draw(st.integers(0, 255))
@@ -67,13 +67,13 @@ PLAIN = st.recursive(ATOMS, lambda inner: st.lists(inner, max_size=6) | st.dicti
 
 @given(st.integers(0, max(MESSAGE_TYPE_NUMBERS.values()) + 1), st.lists(PLAIN, max_size=9))
 @settings(max_examples=scaled(300))
-def test_fields_of_any_kind_are_refused_or_are_a_message(number, values):
+def test_arbitrary_fields_decode_or_raise_invalid_raft_message(number, values):
     with suppress(InvalidRaftMessage):
         decode_message(msgpack.packb([VERSION, number, *values]))
 
 
 @pytest.mark.parametrize("payload", [b"\xdd\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff", b"\x91" * 5000])
-def test_what_claims_to_be_huge_or_is_nested_without_end_is_refused(payload):
+def test_huge_length_prefixes_and_deep_nesting_are_rejected(payload):
     with pytest.raises(InvalidRaftMessage):
         decode_message(payload)
 

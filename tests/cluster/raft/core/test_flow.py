@@ -1,4 +1,4 @@
-"""How much is under way to a follower, and how the leader finds where two logs agree."""
+"""Flow control towards followers, and how the leader finds the point where two logs match."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -36,7 +36,7 @@ def test_the_window_is_bounded_in_bytes_too():
 
 
 def told_silent(*rounds: str) -> list[str]:
-    """`rounds`: who answers in each. Gives of whom the leader tells after each."""
+    """Return the followers reported as unresponsive after each round. `rounds` lists the responders of each."""
     leader, told = a_replicating_leader(RaftSettings()), list[str]()
     leader.step(Tick())
     for number, answering in enumerate(rounds, start=1):
@@ -49,15 +49,15 @@ def told_silent(*rounds: str) -> list[str]:
     return told
 
 
-def test_a_follower_that_falls_silent_is_told_once_for_each_silence():
+def test_an_unresponsive_follower_is_reported_once_per_outage():
     assert told_silent("bcd", "bd", "bd", "b", "bcd", "bd") == ["", "c", "", "d", "", "c"]
 
 
-def test_several_that_fall_silent_at_once_are_not_told():
+def test_followers_that_go_silent_simultaneously_are_not_reported():
     assert told_silent("bcd", "b", "b") == ["", "", ""]
 
 
-def test_a_follower_that_does_not_answer_holds_up_nobody_else():
+def test_an_unresponsive_follower_does_not_block_commits():
     leader = a_replicating_leader(RaftSettings(inflight_appends_max=1))
 
     for number in range(5):
@@ -68,7 +68,7 @@ def test_a_follower_that_does_not_answer_holds_up_nobody_else():
     assert leader.raft.replication_progress()[C].match_index == 3
 
 
-def test_the_answers_of_learners_do_not_keep_a_leader_in_office():
+def test_learner_responses_do_not_count_towards_check_quorum():
     leader = a_replicating_leader(RaftSettings())
 
     for _ in range(8):
@@ -96,7 +96,7 @@ def test_a_pre_vote_for_an_old_term_or_a_stale_log_is_refused():
 
 
 def exchange(leader: Driven, follower: Driven, effects: list) -> int:
-    """Carry what the two say to each other until they are silent; how often the follower rejected."""
+    """Deliver messages between both servers until they are idle, and return the number of rejected appends."""
     rejections = 0
     to_follower = sent(effects, AppendEntries, B)
     while to_follower:
@@ -116,7 +116,7 @@ LOGS = st.lists(st.integers(1, 5), max_size=30).map(sorted)
 
 
 @given(st.lists(st.just(1), max_size=4), LOGS, LOGS)
-def test_logs_are_made_equal_with_no_more_rejections_than_there_are_terms(common, leaders_own, followers_own):
+def test_logs_converge_with_at_most_one_rejection_per_term(common, leaders_own, followers_own):
     leader = Driven(A, a_log(*common, *leaders_own), term=6)
     follower = Driven(B, a_log(*common, *followers_own), term=6)
 

@@ -1,4 +1,4 @@
-"""Joint consensus (§6, thesis §4.3): several voters change at once. A test a rule, then whole changes."""
+"""Joint consensus (§6, thesis §4.3): changing several voters at once. One test per rule, then complete changes."""
 
 import pytest
 
@@ -63,7 +63,7 @@ def a_settled_leader(before: str = "abc", learners: str = "def", settings: RaftS
 
 
 def changing(leader: Driven, after: str, removed: str = "") -> int:
-    """The index of the joint membership's entry."""
+    """Propose a voter change and return the index of its joint membership entry."""
     change = ChangeVoters(voters(after), voters(removed))
     return the(leader.step(ProposeMembership(1, change)), ProposalAccepted).index
 
@@ -77,7 +77,7 @@ def acknowledge(leader: Driven, index: int, *peers: NodeId) -> None:
         leader.receive(peer, AppendAccepted(leader.raft.term, index))
 
 
-# What a change makes of a membership
+# Computing the new membership
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def acknowledge(leader: Driven, index: int, *peers: NodeId) -> None:
         (ChangeVoters(voters("a")), joint("a", "abc", "bcdef")),
     ],
 )
-def test_who_votes_no_more_stays_as_a_learner_unless_removed(change, after):
+def test_a_demoted_voter_becomes_a_learner_unless_removed(change, after):
     assert apply_membership_change(a_membership("abc", "def"), change) == after
 
 
@@ -100,13 +100,13 @@ def test_a_change_that_leaves_the_voters_alone_needs_no_joint_membership():
     ) == a_membership("abc", "ef")
 
 
-def test_a_joint_membership_survives_its_encoding():
+def test_a_joint_membership_round_trips():
     membership = joint("ade", "abc", "bcf")
 
     assert decode_membership(encode_membership(membership)) == membership
 
 
-# What is refused
+# Rejected changes
 
 
 def test_new_voters_have_to_be_learners_that_have_caught_up():
@@ -146,10 +146,10 @@ def test_no_other_change_begins_before_the_joint_membership_is_left():
     assert changing(leader, "abd") == index + 2
 
 
-# How it goes
+# The steps of a change
 
 
-def test_a_joint_membership_holds_from_its_append_and_needs_both_majorities():
+def test_a_joint_membership_applies_on_append_and_needs_both_majorities():
     leader = a_settled_leader()
 
     index = changing(leader, "ade")
@@ -161,7 +161,7 @@ def test_a_joint_membership_holds_from_its_append_and_needs_both_majorities():
     assert leader.raft.commit_index == index
 
 
-def test_once_it_is_committed_the_leader_leaves_it_by_an_entry_of_its_own():
+def test_the_leader_appends_the_final_membership_once_the_joint_one_commits():
     leader = a_settled_leader()
     index = changing(leader, "ade")
 
@@ -174,7 +174,7 @@ def test_once_it_is_committed_the_leader_leaves_it_by_an_entry_of_its_own():
     assert sent(effects, AppendEntries, D)[0].entries == (entry,)
 
 
-def test_after_it_the_new_voters_alone_decide():
+def test_only_the_new_voters_count_after_joint_consensus():
     leader = a_settled_leader()
     index = changing(leader, "ade")
     acknowledge(leader, index, B, D)
@@ -212,7 +212,7 @@ def test_a_read_during_the_change_needs_both_majorities():
     assert the(leader.receive(E, HeartbeatResponse(2, round_number)), ReadReady).request == 5
 
 
-def test_a_leader_without_the_answers_of_the_new_voters_steps_down():
+def test_a_leader_steps_down_without_responses_from_the_new_voters():
     leader = a_settled_leader()
     changing(leader, "ade")
 
@@ -223,7 +223,7 @@ def test_a_leader_without_the_answers_of_the_new_voters_steps_down():
     assert leader.raft.role is Role.FOLLOWER
 
 
-def test_a_leader_that_loses_its_vote_leads_until_the_change_is_complete_and_then_hands_over():
+def test_a_demoted_leader_completes_the_change_and_then_transfers_leadership():
     leader = a_settled_leader()
     index = changing(leader, "def")
     acknowledge(leader, index, B, D, E)
@@ -237,7 +237,7 @@ def test_a_leader_that_loses_its_vote_leads_until_the_change_is_complete_and_the
     assert sent(effects, TimeoutNow, E) == [TimeoutNow(2)]
 
 
-def test_a_removed_voter_votes_until_the_joint_membership_is_left_and_is_then_a_member_no_more():
+def test_a_removed_voter_keeps_voting_until_joint_consensus_ends():
     leader = a_settled_leader()
     index = changing(leader, "ade", removed="bc")
     assert leader.raft.membership.members == voters("abcdef")
@@ -249,7 +249,7 @@ def test_a_removed_voter_votes_until_the_joint_membership_is_left_and_is_then_a_
     assert set(leader.raft.replication_progress()) == {D, E, F}
 
 
-# Over changes of the leader
+# Across leader changes
 
 
 def membership_entry(index: int, term: int, membership: Membership) -> Entry:
@@ -264,7 +264,7 @@ def a_new_leader_in_a_joint_membership() -> Driven:
     return server
 
 
-def test_a_new_leader_leaves_a_joint_membership_that_it_finds_once_its_term_has_begun():
+def test_a_new_leader_completes_an_inherited_joint_change_after_its_first_commit():
     leader = a_new_leader_in_a_joint_membership()
     assert leader.raft.membership.is_joint
 
@@ -276,7 +276,7 @@ def test_a_new_leader_leaves_a_joint_membership_that_it_finds_once_its_term_has_
     assert leader.raft.membership == a_membership("ade", "bc")
 
 
-def test_a_joint_membership_that_is_cut_off_never_held():
+def test_a_truncated_joint_membership_is_rolled_back():
     follower = a_follower()
     follower.receive(B, AppendEntries(1, 1, 1, 0, (membership_entry(2, 1, joint("ade", "abc")),)))
     assert follower.raft.membership.is_joint
@@ -286,7 +286,7 @@ def test_a_joint_membership_that_is_cut_off_never_held():
     assert follower.raft.membership == a_membership("abc")
 
 
-def test_a_handover_in_the_middle_leaves_the_rest_to_the_successor():
+def test_a_leadership_transfer_leaves_the_joint_change_to_the_successor():
     leader = a_settled_leader()
     index = changing(leader, "ade")
     leader.step(TransferLeadership(D))
@@ -298,7 +298,7 @@ def test_a_handover_in_the_middle_leaves_the_rest_to_the_successor():
     assert sent(effects, TimeoutNow, D)
 
 
-def test_a_handover_that_fails_in_the_middle_is_followed_by_the_end_of_the_change():
+def test_the_joint_change_completes_after_a_failed_leadership_transfer():
     leader = a_settled_leader()
     index = changing(leader, "ade")
     leader.step(TransferLeadership(D))
@@ -313,7 +313,7 @@ def test_a_handover_that_fails_in_the_middle_is_followed_by_the_end_of_the_chang
     assert leader.raft.membership == a_membership("ade", "bcf")
 
 
-def test_leadership_is_not_handed_to_who_is_about_to_lose_its_vote():
+def test_leadership_is_not_transferred_to_an_outgoing_voter():
     leader = a_settled_leader()
     index = changing(leader, "ade")
     acknowledge(leader, index, B)
@@ -324,7 +324,7 @@ def test_leadership_is_not_handed_to_who_is_about_to_lose_its_vote():
     assert sent(leader.receive(E, AppendAccepted(2, index)), TimeoutNow, E)
 
 
-def test_one_change_after_another_goes_on_as_before():
+def test_another_membership_change_is_accepted_after_a_joint_change():
     leader = a_settled_leader(learners="de")
     index = changing(leader, "ade", removed="bc")
     acknowledge(leader, index, B, D, E)

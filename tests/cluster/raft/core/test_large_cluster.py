@@ -1,4 +1,4 @@
-"""What is different with many learners (decision 153)."""
+"""Raft behaviour with many learners."""
 
 from collections import Counter
 
@@ -22,7 +22,7 @@ def beats(effects: list[Effect]) -> list[tuple[NodeId, Heartbeat]]:
 
 
 def lead(leader: Driven, rounds: int, silent: str = "") -> list[list[Effect]]:
-    """What each round brings. All answer but one."""
+    """Run heartbeat rounds and return the effects of each. All nodes respond except `silent`."""
     found = []
     for _ in range(rounds):
         found.append(leader.tick(leader.settings.heartbeat_interval_s + 1e-6))
@@ -32,7 +32,7 @@ def lead(leader: Driven, rounds: int, silent: str = "") -> list[list[Effect]]:
     return found
 
 
-def test_many_learners_are_added_by_one_entry_and_voters_among_them_stay_so() -> None:
+def test_one_entry_adds_many_learners_without_demoting_voters() -> None:
     before = Membership(frozenset({A}))
 
     assert apply_membership_change(before, AddLearners(frozenset({A, B, C}))) == Membership(
@@ -41,7 +41,7 @@ def test_many_learners_are_added_by_one_entry_and_voters_among_them_stay_so() ->
 
 
 @pytest.mark.parametrize(("learners", "heard"), [(LEARNERS, 4), ("de", 12)], ids=["many", "few"])
-def test_many_learners_take_turns_at_heartbeats_and_voters_get_every_one(learners: str, heard: int) -> None:
+def test_heartbeats_are_staggered_for_many_learners_but_not_for_voters(learners: str, heard: int) -> None:
     leader = a_leader(learners=learners)
 
     counts = Counter(to for effects in lead(leader, 12) for to, _ in beats(effects))
@@ -49,7 +49,7 @@ def test_many_learners_take_turns_at_heartbeats_and_voters_get_every_one(learner
     assert counts == {B: 12, C: 12} | dict.fromkeys(learners, heard)
 
 
-def test_a_learner_gets_its_turn_before_one_of_an_earlier_release_would_miss_its_leader() -> None:
+def test_staggered_learner_heartbeats_fit_within_the_election_timeout() -> None:
     settings = a_leader().settings
 
     assert (
@@ -57,7 +57,7 @@ def test_a_learner_gets_its_turn_before_one_of_an_earlier_release_would_miss_its
     ) * settings.heartbeat_interval_s <= settings.election_timeout_min_s
 
 
-def test_a_silent_learner_is_told_once_and_one_that_waits_for_its_turn_is_not() -> None:
+def test_a_silent_learner_is_reported_once_and_skipped_learners_are_not() -> None:
     leader = a_leader(learners=LEARNERS)
     lead(leader, 6)
 
@@ -66,7 +66,7 @@ def test_a_silent_learner_is_told_once_and_one_that_waits_for_its_turn_is_not() 
     assert told == [FollowerUnresponsive(ONE)]
 
 
-def test_a_read_asks_voters_only() -> None:
+def test_a_read_sends_heartbeats_only_to_voters() -> None:
     leader = a_leader(learners="de")
     leader.receive(B, AppendAccepted(leader.raft.term, leader.raft.last_index))
 
@@ -74,7 +74,7 @@ def test_a_read_asks_voters_only() -> None:
 
 
 @pytest.mark.parametrize(("learners", "is_patient"), [(LEARNERS, True), ("de", False)], ids=["many", "few"])
-def test_leader_and_voters_of_a_large_cluster_bear_a_longer_silence(learners: str, is_patient: bool) -> None:
+def test_a_large_cluster_has_longer_election_timeouts(learners: str, is_patient: bool) -> None:
     leader, follower = a_leader(learners=learners), Driven(B, a_log(voters="abc", learners=learners))
     follower.receive(A, Heartbeat(1, 1, 1))
 
@@ -87,7 +87,7 @@ def test_leader_and_voters_of_a_large_cluster_bear_a_longer_silence(learners: st
     assert leader.raft.role is not Role.LEADER and follower.raft.role is Role.PRE_CANDIDATE
 
 
-def test_a_learner_sleeps_between_heartbeats_and_forgets_a_silent_leader_late() -> None:
+def test_a_learner_ticks_rarely_and_times_out_its_leader_late() -> None:
     learner = Driven(NodeId("d"), a_log(voters="abc", learners="d"))
 
     assert sent(learner.receive(A, Heartbeat(1, 1, 1)), HeartbeatResponse)
@@ -98,7 +98,7 @@ def test_a_learner_sleeps_between_heartbeats_and_forgets_a_silent_leader_late() 
     assert learner.raft.leader_id is None
 
 
-def test_the_election_timeouts_of_any_cluster_grow_no_further_than_the_settings_allow() -> None:
+def test_election_timeout_scaling_is_capped_by_the_settings() -> None:
     learners = "".join(chr(code) for code in range(0x100, 0x100 + 1_000))
 
     assert a_leader(learners=learners).raft.election_timeout_scale == RaftSettings().election_scale_max

@@ -1,4 +1,4 @@
-"""Evidence that the leader's process is gone: its followers campaign soon, and a wrong guess does no harm."""
+"""Followers campaign early on evidence that the leader has crashed, and a false suspicion is harmless."""
 
 from swarmlet.cluster.raft.core.events import LeaderUnreachable, Role, SendMessage
 from swarmlet.cluster.raft.core.messages import Heartbeat, PreVoteRequest, PreVoteResponse, VoteRequest, VoteResponse
@@ -13,7 +13,7 @@ def a_follower_of_b() -> Driven:
     return follower
 
 
-def test_who_knows_that_its_leader_is_gone_asks_for_votes_within_a_heartbeat_or_two():
+def test_a_follower_campaigns_quickly_when_its_leader_is_unreachable():
     follower = a_follower_of_b()
 
     follower.step(LeaderUnreachable(B))
@@ -23,7 +23,7 @@ def test_who_knows_that_its_leader_is_gone_asks_for_votes_within_a_heartbeat_or_
     assert sent(effects, PreVoteRequest, C) == [PreVoteRequest(2, 2, 1)]
 
 
-def test_who_knows_that_its_leader_is_gone_helps_others_at_once():
+def test_a_follower_grants_votes_immediately_when_its_leader_is_unreachable():
     follower = a_follower_of_b()
     asked = PreVoteRequest(2, 2, 1)
     assert sent(follower.receive(C, asked), PreVoteResponse) == [PreVoteResponse(1, granted=False)]
@@ -35,7 +35,7 @@ def test_who_knows_that_its_leader_is_gone_helps_others_at_once():
     assert sent(vote, VoteResponse) == [VoteResponse(2, granted=True)]
 
 
-def test_where_leases_are_used_the_loyalty_to_a_leader_ends_before_its_end_is_believed():
+def test_with_lease_reads_stickiness_must_expire_even_if_the_leader_is_unreachable():
     follower = a_follower(1, settings=RaftSettings(lease_reads=True))
     follower.receive(B, Heartbeat(1, 1, 2))
 
@@ -49,7 +49,7 @@ def test_where_leases_are_used_the_loyalty_to_a_leader_ends_before_its_end_is_be
     assert follower.raft.role is Role.PRE_CANDIDATE
 
 
-def test_a_leader_that_is_heard_again_is_stuck_to_again():
+def test_a_heartbeat_from_a_suspected_leader_restores_stickiness():
     follower = a_follower_of_b()
 
     follower.step(LeaderUnreachable(B))
@@ -61,7 +61,7 @@ def test_a_leader_that_is_heard_again_is_stuck_to_again():
     assert sent(refused, PreVoteResponse) == [PreVoteResponse(1, granted=False)]
 
 
-def test_a_wrong_guess_changes_no_term_and_ends_with_the_leaders_next_word():
+def test_a_false_suspicion_keeps_the_term_and_ends_with_the_next_heartbeat():
     follower = a_follower_of_b()
     follower.step(LeaderUnreachable(B))
     follower.tick_until_role(Role.PRE_CANDIDATE)
@@ -72,7 +72,7 @@ def test_a_wrong_guess_changes_no_term_and_ends_with_the_leaders_next_word():
     assert (follower.raft.role, follower.raft.term, follower.raft.leader_id) == (Role.FOLLOWER, 1, B)
 
 
-def test_the_end_of_one_that_does_not_lead_means_nothing():
+def test_an_unreachable_report_about_a_non_leader_is_ignored():
     follower = a_follower_of_b()
 
     follower.step(LeaderUnreachable(C))
@@ -82,7 +82,7 @@ def test_the_end_of_one_that_does_not_lead_means_nothing():
     assert (follower.raft.role, follower.raft.leader_id) == (Role.FOLLOWER, B)
 
 
-def test_two_whose_pre_votes_cross_elect_one_of_them_without_another_wait() -> None:
+def test_simultaneous_pre_votes_elect_a_leader_without_another_timeout() -> None:
     """As when both have seen the leader's process go, and have to connect to each other first."""
     servers = {node: Driven(node, a_log(1)) for node in (B, C)}
     under_way = [
@@ -100,7 +100,7 @@ def test_two_whose_pre_votes_cross_elect_one_of_them_without_another_wait() -> N
     assert (servers[B].raft.role, servers[C].raft.leader_id) == (Role.LEADER, B)
 
 
-def test_nobody_gives_way_to_a_rival_that_it_would_not_vote_for() -> None:
+def test_a_pre_candidate_does_not_yield_to_a_rival_with_a_stale_log() -> None:
     server = Driven(C, a_log(1, 1))
     server.tick_until_role(Role.PRE_CANDIDATE)
     server.receive(B, PreVoteRequest(2, 2, 1))

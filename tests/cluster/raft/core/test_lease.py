@@ -1,4 +1,4 @@
-"""Reads by lease (thesis §6.4.1): when a leader may answer without asking, and each case in which it may not."""
+"""Lease reads (thesis §6.4.1): when a leader may serve reads without a heartbeat round, and when it may not."""
 
 import pytest
 from msgspec.structs import replace
@@ -27,11 +27,11 @@ from swarmlet.model.voting import AddLearners, ChangeVoters
 from tests.cluster.raft.core.raft_builders import B, C, Driven, a_follower, a_leader, of_kind, sent, the
 
 LEASES = RaftSettings(lease_reads=True, lease_margin=0.2)
-"""A lease of 0.4 s, in heartbeats of 0.1 s and election timeouts from 0.5 s on."""
+"""A 0.4 s lease, with heartbeats every 0.1 s and a minimum election timeout of 0.5 s."""
 
 
 def a_leader_with_a_lease(learners: str = "", settings: RaftSettings = LEASES) -> Driven:
-    """Its term's first entry, index 3, is committed, and a round that began this moment is confirmed."""
+    """Return a leader whose first entry (index 3) is committed and whose lease was just renewed."""
     leader = a_leader(1, learners=learners, settings=settings)
     leader.receive(B, AppendAccepted(2, 3))
     confirm_round(leader)
@@ -39,12 +39,12 @@ def a_leader_with_a_lease(learners: str = "", settings: RaftSettings = LEASES) -
 
 
 def confirm_round(leader: Driven) -> None:
-    """The next round of heartbeats, answered by b at once."""
+    """Run the next heartbeat round, which b acknowledges immediately."""
     leader.receive(B, HeartbeatResponse(2, next_round(leader)))
 
 
 def next_round(leader: Driven) -> int:
-    """Let time pass until a round of heartbeats has begun, this very moment."""
+    """Advance time until a heartbeat round starts, and return its number."""
     for _ in range(10):
         if heartbeats := sent(leader.tick(0.05), Heartbeat, B):
             return heartbeats[0].round
@@ -61,7 +61,7 @@ def is_answered_at_once(leader: Driven) -> bool:
     return bool(of_kind(effects, ReadReady))
 
 
-def test_a_read_under_a_lease_asks_nobody_and_sees_what_is_committed():
+def test_a_lease_read_returns_the_commit_index_without_heartbeats():
     leader = a_leader_with_a_lease()
 
     effects = read(leader)
@@ -70,11 +70,11 @@ def test_a_read_under_a_lease_asks_nobody_and_sees_what_is_committed():
     assert not sent(effects, Heartbeat)
 
 
-def test_without_the_setting_every_read_asks():
+def test_every_read_needs_heartbeats_when_leases_are_disabled():
     assert not is_answered_at_once(a_leader_with_a_lease(settings=RaftSettings()))
 
 
-def test_a_lease_ends_before_its_followers_loyalty_does():
+def test_a_lease_expires_before_the_followers_leader_stickiness():
     leader, follower = a_leader_with_a_lease(), a_follower(1, settings=LEASES)
     follower.receive(B, Heartbeat(2, 1, 0))
 
@@ -99,7 +99,7 @@ def test_the_margin_shortens_the_lease(margin):
     assert not is_answered_at_once(leader)
 
 
-def test_a_lease_counts_from_the_beginning_of_the_round_and_not_from_its_answer():
+def test_a_lease_starts_when_the_heartbeat_is_sent_not_when_it_is_acked():
     leader = a_leader_with_a_lease()
     round_number = next_round(leader)
 
@@ -111,8 +111,8 @@ def test_a_lease_counts_from_the_beginning_of_the_round_and_not_from_its_answer(
     assert not is_answered_at_once(leader)
 
 
-def test_a_leader_that_was_stopped_does_not_believe_its_lease():
-    """Its own clock is cut to a part of the time that it was stopped for; the lease is not."""
+def test_a_paused_leader_does_not_use_its_expired_lease():
+    """Raft's timers count only part of a pause, but the lease counts all of it."""
     leader = a_leader_with_a_lease()
 
     leader.now += 3_600.0
@@ -122,7 +122,7 @@ def test_a_leader_that_was_stopped_does_not_believe_its_lease():
     assert the(leader.receive(C, StaleTerm(9)), RequestRefused).request == 5
 
 
-def test_answers_that_waited_while_the_leader_was_stopped_give_no_lease():
+def test_responses_queued_during_a_leader_pause_do_not_renew_the_lease():
     leader = a_leader_with_a_lease()
     round_number = next_round(leader)
 
@@ -148,8 +148,8 @@ def test_a_new_leader_has_no_lease_before_a_quorum_has_answered_it():
     assert not is_answered_at_once(leader)
 
 
-def test_a_handover_ends_the_lease_at_once_and_for_the_term():
-    """The successor's requests for votes may still be under way long after the handover was given up."""
+def test_a_leadership_transfer_revokes_the_lease_for_the_rest_of_the_term():
+    """The successor's vote requests may still be in flight long after the transfer was abandoned."""
     leader = a_leader_with_a_lease()
 
     told = leader.step(TransferLeadership(B))
@@ -162,7 +162,7 @@ def test_a_handover_ends_the_lease_at_once_and_for_the_term():
     assert not is_answered_at_once(leader)
 
 
-def test_a_handover_that_never_began_leaves_the_lease_alone():
+def test_a_leadership_transfer_to_self_keeps_the_lease():
     leader = a_leader_with_a_lease()
 
     leader.step(TransferLeadership(leader.raft.node_id))
@@ -200,7 +200,7 @@ def test_a_learners_answer_renews_no_lease():
     assert not is_answered_at_once(leader)
 
 
-def test_reads_that_wait_for_a_round_are_answered_by_a_lease_that_begins_meanwhile():
+def test_pending_reads_are_served_by_a_newly_acquired_lease():
     leader = a_leader_with_a_lease()
     leader.tick(0.45)
     earlier = sent(leader.step(ReadRequest(1)), Heartbeat, B)[-1].round

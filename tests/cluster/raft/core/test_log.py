@@ -28,7 +28,7 @@ def test_a_tail_before_the_snapshots_end_is_kept_and_its_first_entry_becomes_the
     assert [entry.index for entry in log.slice(4, 6)] == [4, 5, 6]
 
 
-def test_a_log_whose_end_was_lost_before_the_snapshots_end_begins_after_it():
+def test_a_log_that_ends_before_its_snapshot_restarts_after_the_snapshot():
     log = a_raft_log(1, 1, snapshot=a_snapshot(9, 3), first=3)
 
     assert (log.base_index, log.base_term, log.last_index) == (9, 3, 9)
@@ -61,7 +61,7 @@ def test_compaction_of_less_than_the_tail_drops_nothing():
 
 
 @given(st.lists(st.integers(1, 5)).map(sorted), st.integers(0, 12), st.integers(0, 6))
-def test_the_last_position_with_a_term_at_most_is_found_without_looking_at_all(terms, index, term):
+def test_last_index_with_term_at_most_matches_a_linear_scan(terms, index, term):
     log = a_raft_log(*terms)
 
     every = [0, *terms]

@@ -1,4 +1,4 @@
-"""A server whose disk lost what it had acknowledged has no say in elections until it has caught up."""
+"""A server whose disk lost acknowledged entries takes no part in elections until it has caught up."""
 
 from swarmlet.cluster.raft.core.durable import LostLogTail
 from swarmlet.cluster.raft.core.events import DiskFailed, Persist, Role
@@ -17,13 +17,13 @@ from tests.cluster.raft.core.raft_builders import A, B, C, Driven, a_follower, a
 
 
 def a_server_that_lost(last_index: int, term: int) -> Driven:
-    """Its log ends at index 3, and it hears no leader."""
+    """Return a server without a leader whose log ends at index 3."""
     server = a_follower(1, 1, term=term, lost_tail=LostLogTail(last_index, term))
     server.forget_leader()
     return server
 
 
-def test_it_does_not_vote_for_a_log_that_may_lack_what_it_had_acknowledged():
+def test_a_server_with_a_lost_tail_grants_no_votes():
     server = a_server_that_lost(5, 1)
 
     assert sent(server.receive(C, PreVoteRequest(2, 9, 1)), PreVoteResponse) == [PreVoteResponse(1, granted=False)]
@@ -31,7 +31,7 @@ def test_it_does_not_vote_for_a_log_that_may_lack_what_it_had_acknowledged():
     assert sent(server.receive(C, asked), VoteResponse) == [VoteResponse(2, granted=False)]
 
 
-def test_it_does_not_campaign_not_even_when_it_is_told_to():
+def test_a_server_with_a_lost_tail_does_not_campaign_even_on_timeout_now():
     server = a_server_that_lost(5, 1)
 
     server.tick(5.0)
@@ -40,7 +40,7 @@ def test_it_does_not_campaign_not_even_when_it_is_told_to():
     assert server.raft.role is Role.FOLLOWER
 
 
-def test_a_lone_voter_does_not_lead_as_if_nothing_had_happened():
+def test_a_single_voter_with_a_lost_tail_does_not_become_leader():
     server = Driven(A, a_log(1, voters="a"), lost_tail=LostLogTail(5, 1))
 
     server.tick(5.0)
@@ -48,7 +48,7 @@ def test_a_lone_voter_does_not_lead_as_if_nothing_had_happened():
     assert server.raft.role is Role.FOLLOWER
 
 
-def test_it_acknowledges_what_it_has_and_votes_again_once_it_has_caught_up():
+def test_a_server_with_a_lost_tail_acks_entries_and_votes_again_once_caught_up():
     server = a_server_that_lost(5, 1)
 
     taken = server.receive(B, AppendEntries(1, 3, 1, 4, (command(4, 1), command(5, 1))))
@@ -61,7 +61,7 @@ def test_it_acknowledges_what_it_has_and_votes_again_once_it_has_caught_up():
     assert sent(server.receive(C, PreVoteRequest(2, 9, 1)), PreVoteResponse) == [PreVoteResponse(2, granted=True)]
 
 
-def test_what_is_not_on_its_disk_yet_does_not_count():
+def test_unsynced_entries_do_not_clear_the_lost_tail():
     server = a_server_that_lost(5, 1)
     server.disk_waits = True
 
@@ -72,7 +72,7 @@ def test_what_is_not_on_its_disk_yet_does_not_count():
     assert server.raft.lost_tail is None
 
 
-def test_an_entry_that_a_later_term_committed_ends_it_though_its_old_log_was_longer():
+def test_a_commit_in_a_later_term_clears_a_longer_lost_tail():
     server = a_server_that_lost(50, 1)
 
     server.receive(B, AppendEntries(2, 3, 1, 4, (command(4, 2),)))
@@ -80,7 +80,7 @@ def test_an_entry_that_a_later_term_committed_ends_it_though_its_old_log_was_lon
     assert server.raft.lost_tail is None
 
 
-def test_an_entry_of_a_term_in_which_it_may_have_acknowledged_more_does_not():
+def test_a_commit_in_the_same_term_does_not_clear_a_longer_lost_tail():
     server = a_server_that_lost(50, 2)
 
     server.receive(B, AppendEntries(2, 3, 1, 4, (command(4, 2),)))
@@ -88,7 +88,7 @@ def test_an_entry_of_a_term_in_which_it_may_have_acknowledged_more_does_not():
     assert server.raft.lost_tail == LostLogTail(50, 2)
 
 
-def test_once_it_has_caught_up_its_vote_in_this_term_is_its_leaders():
+def test_after_catching_up_a_server_records_a_vote_for_the_current_leader():
     server = a_server_that_lost(4, 1)
 
     effects = server.receive(B, AppendEntries(1, 3, 1, 4, (command(4, 1),))) + server.tick(0.05)

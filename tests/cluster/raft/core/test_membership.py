@@ -50,7 +50,7 @@ def test_a_change_moves_one_node(change, voters, learners):
     assert apply_membership_change(a_membership("abc"), change) == a_membership(voters, learners)
 
 
-def test_a_membership_holds_from_the_moment_it_is_appended():
+def test_a_membership_takes_effect_when_it_is_appended():
     leader = a_settled_leader()
 
     accepted = the(leader.step(ProposeMembership(7, AddLearners(frozenset({D})))), ProposalAccepted)
@@ -60,7 +60,7 @@ def test_a_membership_holds_from_the_moment_it_is_appended():
     assert leader.raft.commit_index == 2
 
 
-def test_a_membership_that_is_cut_off_never_held():
+def test_a_truncated_membership_entry_is_rolled_back():
     follower = a_follower()
     appended = Entry(2, 1, EntryKind.MEMBERSHIP, encode_membership(a_membership("abc", "d")))
     follower.receive(B, AppendEntries(1, 1, 1, 0, (appended,)))
@@ -75,7 +75,7 @@ def test_a_leader_changes_nothing_before_the_first_commit_of_its_term():
     assert refusal(a_leader(), AddLearners(frozenset({D}))) is RejectionReason.TERM_TOO_YOUNG
 
 
-def test_one_change_at_a_time():
+def test_only_one_membership_change_may_be_in_progress():
     leader = a_settled_leader()
     leader.step(ProposeMembership(1, AddLearners(frozenset({D}))))
 
@@ -85,7 +85,7 @@ def test_one_change_at_a_time():
     assert the(leader.step(ProposeMembership(2, RemoveMember(C))), ProposalAccepted).index == 4
 
 
-def test_what_changes_nothing_is_refused():
+def test_no_op_and_invalid_membership_changes_are_rejected():
     leader = a_settled_leader(learners="d")
 
     assert refusal(leader, AddLearners(frozenset({D}))) is RejectionReason.NO_CHANGE
@@ -93,7 +93,7 @@ def test_what_changes_nothing_is_refused():
     assert refusal(leader, with_voter(leader, NodeId("x"))) is RejectionReason.NOT_A_MEMBER
 
 
-def test_the_last_voter_stays():
+def test_the_last_voter_cannot_be_removed():
     leader = a_settled_leader(voters="a", learners="b")
 
     assert refusal(leader, RemoveMember(A)) is RejectionReason.LAST_VOTER
@@ -109,7 +109,7 @@ def test_a_learner_is_promoted_once_it_has_caught_up():
     assert of_kind(leader.step(ProposeMembership(1, with_voter(leader, D))), ProposalAccepted)
 
 
-def test_learners_are_not_counted():
+def test_learners_do_not_count_towards_commit():
     leader = a_leader(voters="abc", learners="d")
 
     leader.receive(D, AppendAccepted(2, 2))
@@ -119,7 +119,7 @@ def test_learners_are_not_counted():
     assert leader.raft.commit_index == 2
 
 
-def test_a_learner_never_stands():
+def test_a_learner_never_campaigns():
     learner = a_follower(voters="bcd", node=A)
     learner.receive(B, Heartbeat(1, 1, 0))
 
@@ -141,7 +141,7 @@ def test_a_leader_that_is_removed_leads_until_that_is_committed_without_counting
     assert sent(effects, TimeoutNow)
 
 
-def test_a_server_whose_removal_may_not_be_committed_still_stands_when_needed():
+def test_a_server_whose_removal_is_uncommitted_still_campaigns():
     """Server b alone votes in the new membership but lacks its entry, so only a can be elected (thesis §4.2.2)."""
     leader = a_settled_leader(voters="ab")
     leader.step(ProposeMembership(1, RemoveMember(A)))
@@ -157,7 +157,7 @@ def test_a_server_whose_removal_may_not_be_committed_still_stands_when_needed():
     assert (leader.raft.commit_index, leader.raft.role) == (4, Role.FOLLOWER)
 
 
-def test_a_removed_member_is_told_so_and_then_forgotten():
+def test_a_removed_member_is_notified_and_then_forgotten():
     leader = a_settled_leader()
     effects = leader.step(ProposeMembership(1, RemoveMember(C)))
     assert sent(effects, AppendEntries, C)

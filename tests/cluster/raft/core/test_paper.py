@@ -1,4 +1,4 @@
-"""The rules of the Raft paper (extended version) up to §5.4, a test each, named by section."""
+"""The rules of the Raft paper (extended version) up to §5.4, one test per rule, named by section."""
 
 import pytest
 
@@ -31,7 +31,7 @@ from tests.cluster.raft.core.raft_builders import (
 # §5.1 Terms
 
 
-def test_5_1_who_hears_of_a_later_term_enters_it_as_a_follower():
+def test_5_1_a_server_that_sees_a_higher_term_becomes_a_follower():
     leader = a_leader()
 
     leader.receive(B, StaleTerm(7))
@@ -59,7 +59,7 @@ def test_5_1_a_request_for_a_vote_of_an_earlier_term_is_refused():
 # §5.2 Elections
 
 
-def test_5_2_a_follower_that_hears_no_leader_stands_and_votes_for_itself():
+def test_5_2_a_follower_without_a_leader_campaigns_and_votes_for_itself():
     follower = a_follower(1)
 
     follower.tick_until_role(Role.PRE_CANDIDATE)
@@ -69,7 +69,7 @@ def test_5_2_a_follower_that_hears_no_leader_stands_and_votes_for_itself():
     assert {request.term for request in sent(effects, VoteRequest)} == {2}
 
 
-def test_5_2_a_follower_that_hears_its_leader_stays_one():
+def test_5_2_a_follower_that_receives_heartbeats_does_not_campaign():
     follower = a_follower(1)
 
     for round_number in range(30):
@@ -87,7 +87,7 @@ def test_5_2_a_candidate_with_a_majority_leads():
     assert (candidate.raft.role, candidate.raft.leader_id) == (Role.LEADER, A)
 
 
-def test_5_2_a_vote_goes_to_the_first_who_asks_and_to_nobody_else_in_the_term():
+def test_5_2_a_server_votes_for_only_the_first_candidate_of_a_term():
     follower = a_free_voter(1)
 
     first = follower.receive(B, VoteRequest(2, 2, 1, by_transfer=False))
@@ -106,7 +106,7 @@ def test_5_2_a_vote_is_remembered_across_a_restart():
     assert sent(effects, VoteResponse) == [VoteResponse(2, granted=False)]
 
 
-def test_5_2_a_candidate_follows_whoever_has_won_its_term():
+def test_5_2_a_candidate_follows_the_winner_of_its_term():
     candidate = a_follower(1)
     candidate.tick_until_role(Role.PRE_CANDIDATE)
     candidate.receive(C, PreVoteResponse(2, granted=True))
@@ -116,7 +116,7 @@ def test_5_2_a_candidate_follows_whoever_has_won_its_term():
     assert (candidate.raft.role, candidate.raft.leader_id) == (Role.FOLLOWER, B)
 
 
-def test_5_2_timeouts_differ_so_that_votes_are_seldom_split():
+def test_5_2_election_timeouts_are_randomized():
     waits = []
     for seed in range(20):
         follower = a_follower(1, seed=seed)
@@ -168,7 +168,7 @@ def test_5_3_a_follower_refuses_entries_after_a_hole():
     assert not of_kind(effects, Persist)
 
 
-def test_5_3_a_conflicting_tail_is_cut_off():
+def test_5_3_a_conflicting_tail_is_truncated():
     follower = a_follower(1, 2, 2, 2)
 
     effects = follower.receive(B, AppendEntries(3, 2, 1, 0, (command(3, 3),)))
@@ -178,7 +178,7 @@ def test_5_3_a_conflicting_tail_is_cut_off():
     assert follower.raft.last_index == 3
 
 
-def test_5_3_a_repeated_append_cuts_nothing_off():
+def test_5_3_a_repeated_append_does_not_truncate_the_log():
     follower = a_follower(1, 1, 1)
 
     effects = follower.receive(B, AppendEntries(1, 1, 1, 0, (command(2, 1),)))
@@ -218,7 +218,7 @@ def test_5_4_1_a_vote_goes_only_to_a_log_that_is_as_up_to_date(last_index, last_
     assert sent(effects, VoteResponse) == [VoteResponse(5, granted)]
 
 
-def test_5_4_2_entries_of_earlier_terms_are_committed_only_through_one_of_the_own_term():
+def test_5_4_2_earlier_entries_commit_only_with_an_entry_of_the_current_term():
     leader = a_leader(1, 1)
 
     leader.receive(B, AppendAccepted(2, 3))

@@ -24,7 +24,7 @@ def test_a_membership_without_voters_commits_everything_and_wins():
     assert vote_result(of(set()), {}) is VoteResult.WON
 
 
-def test_who_does_not_vote_here_is_not_counted():
+def test_non_voters_do_not_count_towards_a_quorum():
     assert committed_index(of({1, 2, 3}), {1: 4, 8: 9, 9: 9}) == 0
     assert vote_result(of({1, 2, 3}), {1: True, 8: True, 9: True}) is VoteResult.PENDING
 
@@ -40,7 +40,7 @@ def test_a_joint_membership_needs_both_majorities():
 
 
 @given(VOTERS, VOTERS, VOTES)
-def test_a_vote_is_decided_when_those_who_are_missing_cannot_change_it(voters, outgoing, votes):
+def test_a_vote_is_decided_once_the_missing_votes_cannot_change_it(voters, outgoing, votes):
     def won(missing_vote: bool) -> bool:
         halves = (half for half in (voters, outgoing) if half)
         return all(sum(votes.get(voter, missing_vote) for voter in half) > len(half) / 2 for half in halves)

@@ -52,7 +52,7 @@ def indices(appends: list[AppendEntries]) -> list[list[int]]:
     return [[entry.index for entry in append.entries] for append in appends]
 
 
-def test_appends_follow_each_other_without_waiting_for_answers():
+def test_appends_are_pipelined():
     leader = a_replicating_leader()
 
     sent_to_b = [sent(leader.step(Propose(n, b"x")), AppendEntries, B) for n in range(3)]
@@ -60,7 +60,7 @@ def test_appends_follow_each_other_without_waiting_for_answers():
     assert [indices(appends) for appends in sent_to_b] == [[[4]], [[5]], [[6]]]
 
 
-def test_beyond_the_window_entries_gather_into_larger_appends():
+def test_entries_are_batched_while_the_inflight_window_is_full():
     leader = a_replicating_leader(RaftSettings(inflight_appends_max=2))
     for n in range(6):
         leader.step(Propose(n, b"x"))
@@ -123,7 +123,7 @@ def test_late_rejections_of_the_same_loss_change_nothing():
     assert not sent(effects, AppendEntries, B)
 
 
-def test_a_follower_that_lost_the_end_of_its_log_is_believed():
+def test_the_match_index_is_lowered_for_a_follower_that_lost_its_log_tail():
     leader = a_replicating_leader()
 
     leader.step(Propose(1, b"x"))
@@ -136,7 +136,7 @@ def test_a_follower_that_lost_the_end_of_its_log_is_believed():
     assert leader.raft.replication_progress()[B].match_index == 2
 
 
-def test_too_much_uncommitted_is_refused_until_it_is_committed():
+def test_proposals_are_rejected_while_uncommitted_bytes_exceed_the_limit():
     leader = a_replicating_leader(RaftSettings(uncommitted_bytes_max=1_000))
 
     assert the(leader.step(Propose(1, bytes(900))), ProposalAccepted)
@@ -152,7 +152,7 @@ def test_a_command_larger_than_an_entry_may_be_is_refused():
     assert the(leader.step(Propose(1, bytes(11))), RequestRefused).reason is RejectionReason.TOO_LARGE
 
 
-def test_few_entries_are_applied_in_one_step_and_the_next_goes_on_at_once():
+def test_entries_are_applied_in_bounded_batches_without_delay():
     follower = a_follower(*[1] * 7, settings=RaftSettings(apply_entries_max=4))
 
     first = follower.receive(B, Heartbeat(1, 1, 8))
@@ -184,7 +184,7 @@ def test_compaction_writes_the_snapshot_and_drops_what_lies_before_the_tail():
     assert persist.compact_to == 2
 
 
-def test_a_snapshot_that_says_nothing_new_is_ignored():
+def test_a_repeated_compaction_is_ignored():
     leader = a_compacted_leader()
 
     assert leader.step(CompactLog(3, b"again")) == []
@@ -241,7 +241,7 @@ def test_a_follower_installs_a_snapshot_when_its_last_chunk_is_there_and_on_disk
     assert follower.raft.membership == a_membership("abc")
 
 
-def test_chunks_out_of_turn_are_answered_with_what_is_wanted():
+def test_out_of_order_chunks_are_answered_with_the_expected_offset():
     follower = Driven(A)
     follower.receive(B, chunk(0, b"sta", done=False))
 
@@ -253,7 +253,7 @@ def test_chunks_out_of_turn_are_answered_with_what_is_wanted():
     )
 
 
-def test_a_snapshot_of_what_the_log_has_already_only_commits_it():
+def test_a_snapshot_covered_by_the_log_only_advances_the_commit_index():
     follower = a_follower(2, 2)
 
     effects = follower.receive(B, chunk(0, b"state", done=True, last_index=3))
@@ -276,7 +276,7 @@ def test_entries_may_follow_a_snapshot_that_is_not_on_disk_yet():
     assert the(synced, ApplyEntries).entries == (command(10, 3),)
 
 
-def test_a_restart_goes_on_after_the_snapshot():
+def test_a_restarted_server_applies_entries_after_its_snapshot():
     log = (*a_log(1, 1), command(4, 1))
     restarted = Driven(A, log[1:], snapshot=Snapshot(3, 1, a_membership("abc"), b"state"))
 
@@ -286,7 +286,7 @@ def test_a_restart_goes_on_after_the_snapshot():
     assert restarted.raft.membership == a_membership("abc")
 
 
-def test_what_a_lost_end_left_before_the_snapshots_end_is_deleted():
+def test_a_log_that_ends_before_its_snapshot_is_compacted_on_start():
     restarted = Driven(A, a_log(1, 1)[1:], snapshot=Snapshot(9, 1, a_membership("abc"), b"state"))
 
     effects = restarted.step(Tick())

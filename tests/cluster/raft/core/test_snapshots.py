@@ -1,4 +1,4 @@
-"""Snapshots in chunks, when something comes between two of them; and what compaction leaves for the slow."""
+"""Interrupted snapshot transfers, and the log tail that compaction keeps for slow followers."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -33,7 +33,7 @@ CHUNKS = RaftSettings(compaction_tail_entries=0, snapshot_chunk_bytes=4, snapsho
 
 
 def a_sending_leader() -> Driven:
-    """Entries up to 3 are in its snapshot of ten bytes alone; its learner d needs them and has been sent the first."""
+    """Return a leader that compacted entries up to 3 into ten bytes and sent learner d the first chunk."""
     leader = a_leader(1, learners="d", settings=CHUNKS)
     for follower in (B, C):
         leader.receive(follower, AppendAccepted(2, 3))
@@ -59,7 +59,7 @@ def test_a_lost_chunk_is_sent_again_from_where_it_was_lost():
     assert [(part.offset, part.data) for part in again] == [(4, b"4567")]
 
 
-def test_a_follower_that_restarted_in_the_middle_gets_it_from_the_beginning():
+def test_a_snapshot_transfer_starts_over_when_the_follower_restarts():
     leader = a_sending_leader()
     leader.receive(D, SnapshotChunkAccepted(2, 3, 4))
     restarted = Driven(D, settings=CHUNKS)
@@ -71,14 +71,14 @@ def test_a_follower_that_restarted_in_the_middle_gets_it_from_the_beginning():
     assert (first.offset, first.data) == (0, b"0123")
 
 
-def test_an_answer_that_comes_twice_sends_nothing_twice():
+def test_a_duplicate_chunk_ack_sends_no_chunk():
     leader = a_sending_leader()
     leader.receive(D, SnapshotChunkAccepted(2, 3, 4))
 
     assert not sent(leader.receive(D, SnapshotChunkAccepted(2, 3, 4)), InstallSnapshot)
 
 
-def test_a_snapshot_of_a_new_leader_is_not_put_together_with_parts_of_the_old_ones():
+def test_snapshot_chunks_from_different_leaders_are_not_mixed():
     """Two servers' snapshots of one index need not be the same bytes."""
     follower = Driven(D, settings=CHUNKS)
     follower.receive(B, chunk(0, b"old "))
@@ -93,7 +93,7 @@ def test_a_snapshot_of_a_new_leader_is_not_put_together_with_parts_of_the_old_on
     assert the(installed, ApplySnapshot).snapshot.data == b"new part"
 
 
-def test_a_new_leader_sends_its_own_snapshot_to_who_needs_one():
+def test_a_new_leader_sends_its_own_snapshot_to_a_lagging_follower():
     follower = a_follower(1, settings=RaftSettings(compaction_tail_entries=0))
     follower.receive(B, AppendEntries(1, 2, 1, 2, ()))
     follower.step(CompactLog(2, b"my own state"))
@@ -119,7 +119,7 @@ def test_a_snapshot_under_way_is_finished_though_a_newer_one_was_taken():
     assert (newer.last_index, newer.offset, newer.data) == (4, 0, b"newe")
 
 
-def test_a_snapshot_beyond_the_limit_is_not_collected():
+def test_a_snapshot_over_the_size_limit_is_not_accepted():
     follower = Driven(D, settings=RaftSettings(snapshot_bytes_max=6))
     follower.receive(B, chunk(0, b"0123"))
 
@@ -152,7 +152,7 @@ ANSWERS = st.one_of(
 
 
 @given(st.lists(ANSWERS, max_size=30), st.booleans())
-def test_t2_2_no_answers_of_a_learner_break_its_leader_or_commit_anything(answers, has_snapshot):
+def test_t2_2_arbitrary_learner_responses_neither_break_the_leader_nor_commit(answers, has_snapshot):
     leader = a_sending_leader() if has_snapshot else a_leader(1, learners="d")
     leader.step(Propose(1, b"x"))
     committed = leader.raft.commit_index

@@ -1,4 +1,4 @@
-"""Disks (figure 2), reads, calm elections, transfer: the paper and Ongaro's thesis, a test each, named by section."""
+"""Persistence (figure 2), reads, pre-vote and leadership transfer, from the Raft paper and Ongaro's thesis."""
 
 from swarmlet.cluster.raft.core.durable import Entry, EntryKind, bootstrap_state
 from swarmlet.cluster.raft.core.events import (
@@ -84,7 +84,7 @@ def test_thesis_10_2_1_a_leader_sends_before_its_own_disk_is_done_but_does_not_c
     leader.disk_waits = True
 
     effects = leader.step(Propose(1, b"x"))
-    assert sent(effects, AppendEntries) == []  # the term's first entry is still being asked about
+    assert sent(effects, AppendEntries) == []  # followers are still being probed with the term's first entry
     for peer in (B, C):
         effects = leader.receive(peer, AppendAccepted(2, 3))
         assert sent(effects, AppendEntries, peer)[0].entries[0].data == b"x"
@@ -96,7 +96,7 @@ def test_thesis_10_2_1_a_leader_sends_before_its_own_disk_is_done_but_does_not_c
     assert the(effects, ApplyEntries).entries[-1].index == 4
 
 
-def test_what_is_committed_is_applied_only_from_the_own_disk():
+def test_committed_entries_are_applied_only_after_the_local_sync():
     follower = a_follower(1)
     follower.disk_waits = True
 
@@ -107,7 +107,7 @@ def test_what_is_committed_is_applied_only_from_the_own_disk():
     assert [entry.index for entry in the(after, ApplyEntries).entries] == [3]
 
 
-def test_an_end_of_a_write_says_nothing_of_entries_that_were_cut_off_meanwhile():
+def test_a_completed_write_does_not_cover_entries_truncated_meanwhile():
     follower = a_follower(1)
     follower.disk_waits = True
     follower.receive(B, AppendEntries(1, 2, 1, 0, (command(3, 1),)))
@@ -124,7 +124,7 @@ def test_an_end_of_a_write_says_nothing_of_entries_that_were_cut_off_meanwhile()
 # §8 Clients, thesis §6.4 Reads
 
 
-def test_8_a_new_leader_opens_its_term_with_an_entry_that_says_nothing():
+def test_8_a_new_leader_appends_a_noop_entry():
     candidate = a_follower(1)
 
     effects = candidate.elect(B)
@@ -133,7 +133,7 @@ def test_8_a_new_leader_opens_its_term_with_an_entry_that_says_nothing():
     assert written == [Entry(3, 2, EntryKind.NOOP, b"")]
 
 
-def test_8_a_follower_names_the_leader_to_who_asks_it():
+def test_8_a_follower_redirects_requests_to_the_leader():
     follower = a_follower(1)
     follower.receive(B, Heartbeat(1, 1, 0))
 
@@ -185,7 +185,7 @@ def test_thesis_6_4_reads_are_refused_when_leadership_is_lost():
     assert the(effects, RequestRefused).request == 5
 
 
-# Thesis §9.6, §4.2.3, §6.2: calm elections
+# Thesis §9.6, §4.2.3, §6.2: pre-vote, leader stickiness and check quorum
 
 
 def test_thesis_9_6_a_pre_vote_changes_nobodys_term():
@@ -199,7 +199,7 @@ def test_thesis_9_6_a_pre_vote_changes_nobodys_term():
     assert not of_kind(effects, Persist)
 
 
-def test_thesis_9_6_a_pre_candidate_forgets_its_leader_and_so_helps_others():
+def test_thesis_9_6_a_pre_candidate_forgets_its_leader_and_grants_pre_votes():
     pre_candidate = a_follower(1)
     pre_candidate.receive(B, Heartbeat(1, 1, 0))
     pre_candidate.tick_until_role(Role.PRE_CANDIDATE)
@@ -210,7 +210,7 @@ def test_thesis_9_6_a_pre_candidate_forgets_its_leader_and_so_helps_others():
     assert sent(effects, PreVoteResponse) == [PreVoteResponse(2, granted=True)]
 
 
-def test_thesis_4_2_3_who_hears_its_leader_helps_nobody_to_depose_it():
+def test_thesis_4_2_3_a_follower_with_a_live_leader_grants_no_votes():
     follower = a_follower(1)
     follower.receive(B, Heartbeat(1, 1, 0))
 
@@ -221,8 +221,8 @@ def test_thesis_4_2_3_who_hears_its_leader_helps_nobody_to_depose_it():
     assert not sent(vote, VoteResponse) and follower.raft.term == 1
 
 
-def test_thesis_4_2_3_a_later_term_that_a_follower_hears_of_does_not_end_its_loyalty():
-    """An answer to an earlier question of its own may tell it of the term; the leader's lease goes on all the same."""
+def test_thesis_4_2_3_seeing_a_higher_term_does_not_end_leader_stickiness():
+    """A late response may carry a higher term while the leader's lease is still valid."""
     follower = a_follower(1)
     follower.receive(B, Heartbeat(1, 1, 0))
 
@@ -236,7 +236,7 @@ def test_thesis_4_2_3_a_later_term_that_a_follower_hears_of_does_not_end_its_loy
     assert sent(granted, VoteResponse) == [VoteResponse(5, granted=True)]
 
 
-def test_thesis_4_2_3_who_has_just_started_may_have_heard_a_leader_before_it_stopped():
+def test_thesis_4_2_3_a_restarted_server_initially_votes_only_for_transfers():
     restarted = a_follower(1)
 
     pre_vote = restarted.receive(C, PreVoteRequest(2, 9, 1))
@@ -248,7 +248,7 @@ def test_thesis_4_2_3_who_has_just_started_may_have_heard_a_leader_before_it_sto
     assert sent(by_transfer, VoteResponse) == [VoteResponse(2, granted=True)]
 
 
-def test_thesis_6_2_a_leader_without_the_answers_of_a_quorum_steps_down_when_its_followers_give_up():
+def test_thesis_6_2_a_leader_without_a_quorum_steps_down_after_the_election_timeout():
     leader = a_leader(1)
 
     leader.tick(0.45)
@@ -268,7 +268,7 @@ def test_thesis_6_2_a_leader_that_a_quorum_answers_stays():
     assert leader.raft.role is Role.LEADER
 
 
-def test_a_follower_that_has_slept_listens_before_it_stands():
+def test_a_follower_does_not_campaign_immediately_after_a_pause():
     follower = a_follower(1)
     follower.receive(B, Heartbeat(1, 1, 0))
 
@@ -298,7 +298,7 @@ def test_a_leader_whose_disk_has_stalled_hands_over():
 # Thesis §3.10 Leadership transfer
 
 
-def test_thesis_3_10_the_successor_is_told_once_it_has_the_whole_log():
+def test_thesis_3_10_timeout_now_is_sent_once_the_successor_has_caught_up():
     leader = a_leader(1)
     leader.receive(C, AppendAccepted(2, 3))
 
@@ -311,7 +311,7 @@ def test_thesis_3_10_the_successor_is_told_once_it_has_the_whole_log():
     assert sent(told, TimeoutNow, B) == [TimeoutNow(2)]
 
 
-def test_thesis_3_10_who_is_told_stands_at_once_and_is_not_held_off_by_stickiness():
+def test_thesis_3_10_the_successor_campaigns_immediately_and_bypasses_stickiness():
     successor, follower = a_follower(1), a_follower(1, node=C)
     successor.receive(B, Heartbeat(1, 1, 0))
     follower.receive(B, Heartbeat(1, 1, 0))
@@ -334,7 +334,7 @@ def test_thesis_3_10_a_transfer_that_fails_is_given_up_after_an_election_timeout
     assert the(leader.step(Propose(1, b"x")), ProposalAccepted).index == 4
 
 
-def test_a_node_without_a_membership_never_stands_but_follows_and_votes():
+def test_a_node_without_a_membership_never_campaigns_but_follows_and_votes():
     node = Driven(D, ())
 
     assert not node.tick(10.0)
@@ -345,14 +345,14 @@ def test_a_node_without_a_membership_never_stands_but_follows_and_votes():
     assert sent(taken, AppendAccepted) == [AppendAccepted(1, 2)]
 
 
-def test_a_follower_that_hears_its_leader_need_not_be_told_the_time_and_one_that_does_not_must_be() -> None:
+def test_a_follower_ticks_less_often_than_heartbeats_and_still_times_out() -> None:
     follower = a_follower(1)
     half_awake_s = follower.settings.election_timeout_min_s / 4
 
     follower.receive(B, Heartbeat(1, 1, 2))
     assert follower.raft.next_tick_in_s == half_awake_s > follower.settings.heartbeat_interval_s
 
-    while follower.raft.role is Role.FOLLOWER:  # told in time, it misses its leader at the very moment that it chose
+    while follower.raft.role is Role.FOLLOWER:  # when ticked on schedule, it times out exactly at its deadline
         within_s = follower.raft.next_tick_in_s
         assert 0.0 < within_s <= half_awake_s
         follower.now += within_s + 1e-6

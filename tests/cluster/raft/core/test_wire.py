@@ -1,4 +1,4 @@
-"""Two versions of the messages in one cluster."""
+"""Raft wire format negotiation in a mixed-version cluster."""
 
 import pytest
 
@@ -36,7 +36,7 @@ def tell(sender: VersionedMessageCodec, receiver: VersionedMessageCodec) -> Mess
     return receiver.decode(ME, sender.encode(PEER, HELLO))
 
 
-def test_a_peer_that_was_not_heard_yet_is_spoken_to_in_the_oldest_version():
+def test_an_unknown_peer_is_sent_the_oldest_wire_version():
     old, new = a_server_of(1), a_server_of(1, 2)
 
     assert tell(new, old) == HELLO
@@ -44,7 +44,7 @@ def test_a_peer_that_was_not_heard_yet_is_spoken_to_in_the_oldest_version():
     assert new.negotiated_version(ME) == 1
 
 
-def test_two_new_servers_find_their_newest_version():
+def test_two_servers_negotiate_their_newest_common_version():
     one, other = a_server_of(1, 2), a_server_of(1, 2)
 
     tell(one, other)
@@ -53,7 +53,7 @@ def test_two_new_servers_find_their_newest_version():
     assert one.decode(PEER, other.encode(ME, HELLO)) == HELLO
 
 
-def test_a_peer_that_went_back_to_the_old_version_is_understood_again():
+def test_the_version_is_renegotiated_after_a_peer_downgrades():
     one, other = a_server_of(1, 2), a_server_of(1, 2)
     one.decode(PEER, other.encode(ME, HELLO))
     assert one.negotiated_version(PEER) == 2
@@ -66,7 +66,7 @@ def test_a_peer_that_went_back_to_the_old_version_is_understood_again():
     assert older.decode(ME, one.encode(PEER, HELLO)) == HELLO
 
 
-def test_what_a_peer_understands_is_learned_from_a_message_that_nobody_here_can_read():
+def test_a_peers_versions_are_learned_even_from_an_undecodable_message():
     old, new = a_server_of(1, 2), a_server_of(3, 4)
 
     with pytest.raises(UnsupportedMessageVersion):
@@ -76,6 +76,6 @@ def test_what_a_peer_understands_is_learned_from_a_message_that_nobody_here_can_
 
 
 @pytest.mark.parametrize("data", [b"", b"\x01", b"\x01\x01", b"\x01\x01junk"])
-def test_foreign_bytes_are_refused(data: bytes):
+def test_malformed_bytes_are_rejected(data: bytes):
     with pytest.raises(InvalidRaftMessage):
         VersionedMessageCodec().decode(ME, data)

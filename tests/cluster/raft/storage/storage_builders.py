@@ -1,4 +1,4 @@
-"""Log entries and writes for tests, short to write, and a storage that is driven without waiting by the clock."""
+"""Builders for log entries and writes, and helpers that drive the storage without sleeping."""
 
 import shutil
 import sqlite3
@@ -43,7 +43,7 @@ def a_persist(
 
 
 def write_and_wait(storage: RaftStorage, *writes: Persist) -> list[tuple[int, BaseException | None]]:
-    """Hand over all writes at once; what was reported of them, in the order of the reports."""
+    """Submit all writes at once and return their results in completion order."""
     reported: list[tuple[int, BaseException | None]] = []
     all_done = threading.Event()
 
@@ -70,7 +70,7 @@ def loaded(path: Path) -> RestoredState:
 
 
 def as_after_a_crash(path: Path, copy: Path) -> Path:
-    """The files as they are on the disk now, without the storage being closed."""
+    """Copy the files of an open storage, as a crash would leave them."""
     copy.mkdir(exist_ok=True)
     for file in (path, path.with_name(path.name + "-wal"), progress_file_path(path)):
         if file.exists():

@@ -1,5 +1,7 @@
-"""Whatever a disk does to one of the files: all is as it was written, or an end was cut and is known to be, or an error
-of ours says what is wrong. Never other data, never less without a word, never an error of somebody else's.
+"""Random corruption of the Raft storage files.
+
+Loading must return the data as written, return a truncated log with a recorded lost tail, or raise a `SwarmletError`.
+It must never return wrong data, lose data silently or raise another exception.
 """
 
 import shutil
@@ -22,7 +24,7 @@ VOTE = HardState(WRITES, NodeId("a"))
 
 @pytest.fixture(scope="module", params=["in the write-ahead log", "in the database"])
 def original(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A log with a snapshot in pieces, on the disk as after a crash, or as after an orderly end."""
+    """Create a log with a chunked snapshot, as left by a crash or by a clean shutdown."""
     path = tmp_path_factory.mktemp("original") / "raft.db"
     with closing(RaftStorage.open(path)) as storage:
         for number in range(1, WRITES + 1):
@@ -57,7 +59,7 @@ def spoil(file: Path, rng: Random) -> str:
 
 
 def fault_of(found: RestoredState) -> str | None:
-    """What of it is neither as it was written nor known to be lost."""
+    """Describe any data that is neither intact nor recorded as lost, or return None."""
     whole = entries(1, 4 * WRITES)
     if found.hard_state != VOTE:
         return f"the vote is {found.hard_state}"
@@ -76,7 +78,7 @@ def fault_of(found: RestoredState) -> str | None:
     return None
 
 
-def test_a_spoilt_file_is_noticed_or_harmless(original: Path, tmp_path: Path) -> None:
+def test_file_corruption_is_detected_or_harmless(original: Path, tmp_path: Path) -> None:
     seen = {"right": 0, "cut": 0, "refused": 0}
     for seed in range(EXAMPLES):
         rng = Random(seed)

@@ -1,4 +1,4 @@
-"""What a disk may do to the log: the end may be cut, the middle must be as it was written."""
+"""Raft log corruption: a damaged tail is truncated, and damage in the middle is an error."""
 
 from contextlib import closing
 from pathlib import Path
@@ -31,7 +31,7 @@ def path(tmp_path: Path) -> Path:
     return path
 
 
-def test_a_damaged_end_is_cut_and_the_log_goes_on_from_there(path: Path) -> None:
+def test_a_corrupt_tail_is_truncated_and_the_log_stays_writable(path: Path) -> None:
     damage(path, FLIPPED, 8)
     damage(path, FLIPPED, 9)
 
@@ -41,13 +41,13 @@ def test_a_damaged_end_is_cut_and_the_log_goes_on_from_there(path: Path) -> None
     assert loaded(path).entries == entries(4, 8)
 
 
-def test_a_checksum_that_does_not_fit_counts_as_damage(path: Path) -> None:
+def test_a_checksum_mismatch_counts_as_corruption(path: Path) -> None:
     damage(path, "UPDATE log SET checksum = checksum + 1 WHERE position = 9")
 
     assert loaded(path).entries == entries(4, 8)
 
 
-def test_damage_before_a_good_record_is_an_error_that_names_it_and_what_to_do(path: Path) -> None:
+def test_mid_log_corruption_raises_an_error_with_the_entry_and_a_remedy(path: Path) -> None:
     damage(path, FLIPPED, 6)
 
     with pytest.raises(DamagedLog) as refused:
@@ -58,7 +58,7 @@ def test_damage_before_a_good_record_is_an_error_that_names_it_and_what_to_do(pa
     assert "\n" not in str(refused.value)
 
 
-def test_nothing_is_cut_from_a_log_that_is_refused(path: Path) -> None:
+def test_a_rejected_log_is_not_truncated(path: Path) -> None:
     damage(path, FLIPPED, 6)
     damage(path, FLIPPED, 9)
 
@@ -88,7 +88,7 @@ def test_a_log_that_does_not_reach_back_to_its_snapshot_is_damaged(path: Path) -
         loaded(path)
 
 
-def test_records_in_each_others_place_are_damage(path: Path) -> None:
+def test_swapped_records_count_as_corruption(path: Path) -> None:
     damage(path, "UPDATE log SET position = 100 WHERE position = 5")
     damage(path, "UPDATE log SET position = 5 WHERE position = 6")
     damage(path, "UPDATE log SET position = 6 WHERE position = 100")
@@ -99,7 +99,7 @@ def test_records_in_each_others_place_are_damage(path: Path) -> None:
 
 
 @pytest.mark.parametrize("statement", [FLIPPED, "DELETE FROM log WHERE position = ?"])
-def test_damage_in_what_the_snapshot_holds_too_costs_only_the_entries_up_to_it(path: Path, statement: str) -> None:
+def test_corruption_covered_by_the_snapshot_drops_only_entries_up_to_it(path: Path, statement: str) -> None:
     written(path, a_persist(1, snapshot=a_snapshot(8)))
     assert loaded(path).entries == entries(4, 9)
 
@@ -147,7 +147,7 @@ def test_a_damaged_vote_or_snapshot_is_an_error(path: Path, table: str, record: 
         loaded(path)
 
 
-def test_a_database_that_is_none_is_an_error(tmp_path: Path) -> None:
+def test_a_file_that_is_not_a_database_is_an_error(tmp_path: Path) -> None:
     path = tmp_path / "other.db"
     path.write_bytes(b"not a database at all" * 1000)
 
@@ -163,7 +163,7 @@ def test_a_database_of_another_version_is_refused(path: Path, other: int) -> Non
         loaded(path)
 
 
-def test_whatever_is_left_of_a_torn_write_ahead_log_is_a_whole_prefix(tmp_path: Path) -> None:
+def test_a_torn_wal_recovers_to_a_prefix_of_complete_writes(tmp_path: Path) -> None:
     original = tmp_path / "raft.db"
     with closing(RaftStorage.open(original)) as storage:
         for sequence in range(1, 7):
@@ -187,7 +187,7 @@ def test_whatever_is_left_of_a_torn_write_ahead_log_is_a_whole_prefix(tmp_path: 
             assert restored.lost_tail == LostLogTail(18, 6) and whole < 6
 
 
-def test_a_transaction_that_was_torn_before_it_was_reported_is_no_loss(tmp_path: Path) -> None:
+def test_a_torn_unacknowledged_transaction_is_not_a_lost_tail(tmp_path: Path) -> None:
     original = tmp_path / "raft.db"
     with closing(RaftStorage.open(original)) as storage:
         write_and_wait(storage, a_persist(1, entries(1, 3)))
@@ -204,7 +204,7 @@ def test_a_transaction_that_was_torn_before_it_was_reported_is_no_loss(tmp_path:
     assert restored.lost_tail is None
 
 
-def test_what_was_lost_is_remembered_until_the_server_says_that_it_has_caught_up(path: Path) -> None:
+def test_a_lost_tail_persists_until_it_is_explicitly_cleared(path: Path) -> None:
     damage(path, FLIPPED, 9)
     assert loaded(path).lost_tail == LostLogTail(9, 2)
 
@@ -219,14 +219,14 @@ def test_what_was_lost_is_remembered_until_the_server_says_that_it_has_caught_up
 
 
 @pytest.mark.parametrize("table", ["hard_state", "snapshot", "progress"])
-def test_a_record_that_is_gone_is_damage_too(path: Path, table: str) -> None:
+def test_a_missing_metadata_record_counts_as_corruption(path: Path, table: str) -> None:
     damage(path, f"DELETE FROM {table}")
 
     with pytest.raises(DamagedLog):
         loaded(path)
 
 
-def test_entries_that_are_gone_from_the_end_without_a_trace_are_missed(path: Path) -> None:
+def test_entries_missing_from_the_end_are_reported_as_a_lost_tail(path: Path) -> None:
     damage(path, "DELETE FROM log WHERE position > 6")
 
     restored = loaded(path)
@@ -236,7 +236,7 @@ def test_entries_that_are_gone_from_the_end_without_a_trace_are_missed(path: Pat
 
 
 @pytest.mark.parametrize("content", [b"", b"\0" * 1024, b"nonsense" * 128])
-def test_a_mark_that_is_spoilt_costs_nothing_while_the_log_is_whole(path: Path, content: bytes) -> None:
+def test_a_corrupt_progress_file_is_harmless_if_the_log_is_intact(path: Path, content: bytes) -> None:
     progress_file_path(path).write_bytes(content)
 
     restored = loaded(path)

@@ -120,7 +120,7 @@ def test_a_damaged_identity_is_never_replaced(path: Path, content: str) -> None:
     assert (path / "identity.json").read_text() == content
 
 
-def test_an_identity_of_a_later_format_is_not_guessed_at(path: Path) -> None:
+def test_an_identity_file_of_a_newer_format_is_rejected(path: Path) -> None:
     opened(path).close()
     file = path / "identity.json"
     file.write_text(json.dumps({**json.loads(file.read_text()), "format": DATA_DIRECTORY_FORMAT + 1}))
@@ -185,7 +185,7 @@ def test_an_address_is_remembered_as_a_hint(path: Path) -> None:
         assert directory.last_address() is None
 
 
-def test_each_start_has_a_generation_of_its_own_that_only_grows(path: Path) -> None:
+def test_the_generation_increases_with_each_start(path: Path) -> None:
     with opened(path) as directory:
         assert directory.next_generation() == 1
 
@@ -216,7 +216,7 @@ def full_disk(_descriptor: int) -> None:
 
 
 @pytest.mark.parametrize("content", ["", "{}", '{"generation": "7"}'])
-def test_a_generation_that_can_not_be_read_does_not_begin_anew(path: Path, content: str) -> None:
+def test_an_unreadable_generation_file_is_an_error_not_a_reset(path: Path, content: str) -> None:
     with opened(path) as directory:
         (path / "generation.json").write_text(content)
 

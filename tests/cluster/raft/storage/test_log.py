@@ -94,7 +94,7 @@ def stage_and_wait(storage: RaftStorage, last_index: int, position: int, *pieces
     assert done.get(timeout=DEADLINE_S) is None
 
 
-def test_a_snapshot_that_was_staged_counts_once_it_is_written(path: Path) -> None:
+def test_a_staged_snapshot_takes_effect_only_when_it_is_persisted(path: Path) -> None:
     pieces = [bytes([number]) * 300_000 for number in range(3)]
     snapshot = replace(a_snapshot(9), data=ChunkedBytes(pieces))
     with closing(RaftStorage.open(path)) as storage:
@@ -109,7 +109,7 @@ def test_a_snapshot_that_was_staged_counts_once_it_is_written(path: Path) -> Non
 
 
 @pytest.mark.parametrize("staged", [(0, 1), (1, 2), (0, 1, 2, 3)], ids=["too few", "without the first", "too many"])
-def test_a_snapshot_that_was_staged_in_part_or_otherwise_is_written_whole(path: Path, staged: tuple[int, ...]) -> None:
+def test_a_snapshot_with_mismatched_staged_chunks_is_written_in_full(path: Path, staged: tuple[int, ...]) -> None:
     pieces = [bytes([number]) * 300_000 for number in range(3)]
     snapshot = replace(a_snapshot(9), data=ChunkedBytes(pieces))
     with closing(RaftStorage.open(path)) as storage:
@@ -121,7 +121,7 @@ def test_a_snapshot_that_was_staged_in_part_or_otherwise_is_written_whole(path: 
     assert loaded(path).snapshot == snapshot
 
 
-def test_what_earlier_snapshots_left_is_dropped_in_time(path: Path) -> None:
+def test_chunks_of_old_snapshots_are_garbage_collected(path: Path) -> None:
     with closing(RaftStorage.open(path)) as storage:
         for index in range(5, 50, 5):
             write_and_wait(storage, a_persist(index, snapshot=a_snapshot(index, b"x" * 600_000)))
@@ -162,7 +162,7 @@ def test_writes_are_reported_in_order_and_close_waits_for_all_of_them(path: Path
 
 
 class SlowDisk(LogDatabase):
-    """Holds its first transaction until it is told to go on, and counts how many there were."""
+    """A database that blocks its first transaction until `go_on` is set, and counts transactions."""
 
     def __init__(self, path: Path) -> None:
         opened = LogDatabase.open(path)
@@ -182,7 +182,7 @@ def hold_first_write(disk: SlowDisk, storage: RaftStorage, report: list[tuple[in
     assert disk.entered.wait(DEADLINE_S)
 
 
-def test_what_queues_up_during_a_sync_goes_into_one_transaction(path: Path) -> None:
+def test_writes_queued_during_a_sync_share_one_transaction(path: Path) -> None:
     disk, reported = SlowDisk(path), list[tuple[int, BaseException | None]]()
     storage = RaftStorage(path, disk)
     hold_first_write(disk, storage, reported)
@@ -217,7 +217,7 @@ def big(sequence: int) -> Persist:
     return a_persist(sequence, [an_entry(sequence, data=b"x" * 100_000)])
 
 
-def test_a_full_disk_is_reported_and_fails_all_later_writes_until_it_is_opened_anew(path: Path) -> None:
+def test_a_full_disk_fails_all_later_writes_until_the_storage_is_reopened(path: Path) -> None:
     with closing(RaftStorage.open(path, size_bytes_max=400_000)) as storage:
         for sequence in range(1, 10):
             ((_, error),) = write_and_wait(storage, big(sequence))
@@ -233,7 +233,7 @@ def test_a_full_disk_is_reported_and_fails_all_later_writes_until_it_is_opened_a
     written(path, a_persist(1, [an_entry(sequence)]))
 
 
-def test_a_write_that_breaks_the_log_is_reported_like_any_failure_and_leaves_nothing(path: Path) -> None:
+def test_an_inconsistent_write_fails_and_preserves_earlier_entries(path: Path) -> None:
     with closing(RaftStorage.open(path)) as storage:
         reported = write_and_wait(storage, a_persist(1, entries(1, 2)))
         reported += write_and_wait(storage, a_persist(2, entries(3, 4)), a_persist(3, entries(4, 5)))
@@ -261,7 +261,7 @@ def test_a_second_process_is_refused(path: Path) -> None:
             RaftStorage.open(path)
 
 
-def test_a_long_log_is_compacted_in_parts_and_is_whole_between_them(path: Path, tmp_path: Path) -> None:
+def test_a_long_log_is_compacted_incrementally_and_stays_consistent(path: Path, tmp_path: Path) -> None:
     database = LogDatabase.open(path)
     database.write([a_persist(1, entries(1, 1_200))])
 
