@@ -1,4 +1,4 @@
-"""One chain for every change, whoever wants it: all that speaks against one is told, and a policy is asked by all."""
+"""The admission chain: every change passes through all policies, and all violations are reported."""
 
 from collections.abc import Callable, Iterator
 
@@ -72,7 +72,7 @@ def test_every_change_passes_the_policies(
         wanted(cluster.state)
 
 
-def test_all_that_speaks_against_a_change_is_told() -> None:
+def test_all_violations_of_a_change_are_reported() -> None:
     cluster = two_versions(a_stack(a_service(template=a_template(ports=[80])), name="shop"))
     exclusive = a_template().model_copy(update={"exclusive": True})
     waiting = a_service("c", depends_on={"d": DependencyCondition.STARTED})
@@ -86,8 +86,8 @@ def in_pod(name: str, version: str, replicas: int = 1) -> ServiceSpec:
     return a_service(name, replicas, a_template(version).model_copy(update={"pod": "shared"}))
 
 
-def test_what_was_judged_beside_others_is_not_written_once_these_have_changed() -> None:
-    """A member of a pod goes back, while somebody takes its companion out of the pod's number of tasks."""
+def test_change_does_not_commit_after_a_related_service_has_changed() -> None:
+    """One pod member is rolled back while another member is changed concurrently."""
     cluster = two_versions(*(a_stack(in_pod("app", version), in_pod("side", "1")) for version in "12"))
     back = revision_history.roll_back_service(cluster.state, APP, None, cluster.now)
 
@@ -96,7 +96,7 @@ def test_what_was_judged_beside_others_is_not_written_once_these_have_changed() 
     assert not cluster.commit(back)
 
 
-def test_autoscaling_that_is_refused_is_told_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejected_autoscaling_is_recorded_once(monkeypatch: pytest.MonkeyPatch) -> None:
     def at_most_one(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
         if review.who is Initiator.CLUSTER and any(each.replicas > 1 for each in review.change.services.values()):
             yield AdmissionRefusal("quota", "services/web.app", "one task is all that this stack may have")
@@ -117,7 +117,7 @@ def test_autoscaling_that_is_refused_is_told_once(monkeypatch: pytest.MonkeyPatc
     assert cluster.replicas > 1
 
 
-def test_a_rollback_by_the_leader_that_is_refused_pauses_the_rollout(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejected_automatic_rollback_pauses_the_rollout(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = two_versions(a_stack(a_service()))
     cluster.bad_images.add("web:2")
     cluster.deploy(a_stack(a_service(template=a_template("2"))))
@@ -132,7 +132,7 @@ def test_a_rollback_by_the_leader_that_is_refused_pauses_the_rollout(monkeypatch
     assert rollout.reason.startswith("it can't go back to revision 1, nothing is changed today, cluster")
 
 
-def test_a_refusal_is_one_line_with_its_place() -> None:
+def test_refusal_is_formatted_as_one_line_with_its_source_location() -> None:
     refusal = AdmissionRefusal("port-taken", "services/web.app", "no\nport", file="compose.yaml", line=3, column=5)
 
     assert str(refusal) == r"compose.yaml:3:5: no\nport"

@@ -1,4 +1,4 @@
-"""One service answers at a host and path, and while any does, the ports for HTTP are nobody's to publish."""
+"""Ingress admission: each host and path belongs to one service, and ingress reserves the HTTP ports."""
 
 from typing import Any
 
@@ -36,7 +36,7 @@ def a_cluster(*specs: StackSpec) -> FakeCluster:
     return cluster
 
 
-def test_a_host_and_path_is_one_services() -> None:
+def test_host_and_path_belong_to_one_service() -> None:
     cluster = a_cluster(answering("a.example.org"))
 
     with refused("place-taken", match=r"'shop.app' can't answer at a.example.org/: 'web.app' does so already; write"):
@@ -51,7 +51,7 @@ def test_a_host_and_path_is_one_services() -> None:
         assert stacks.build_deploy(cluster.state, other, 0.0).operations
 
 
-def test_until_a_rollout_is_done_nobody_gets_the_host_that_it_may_have_to_go_back_to() -> None:
+def test_previous_host_stays_reserved_for_rollback_until_the_rollout_ends() -> None:
     cluster = a_cluster(answering("a.example.org"))
     cluster.bad_images.add("web:2")
     cluster.deploy(answering("b.example.org", version="2"))
@@ -66,7 +66,7 @@ def test_until_a_rollout_is_done_nobody_gets_the_host_that_it_may_have_to_go_bac
     assert [route.host for route in cluster.state.services["web.app"].value.spec.ingress] == ["a.example.org"]  # type: ignore[index]
 
 
-def test_two_that_want_one_host_at_once_do_not_both_get_it() -> None:
+def test_only_one_of_two_concurrent_claims_for_a_host_commits() -> None:
     cluster = a_cluster(answering("x.example.org"), answering("y.example.org", name="shop"))
     state = cluster.state
     first = stacks.build_deploy(state, answering("a.example.org"), 0.0)
@@ -76,7 +76,7 @@ def test_two_that_want_one_host_at_once_do_not_both_get_it() -> None:
 
 
 @pytest.mark.parametrize("port", [80, 443])
-def test_the_ports_for_http_are_published_or_answered_at(port: int) -> None:
+def test_http_ports_are_either_published_or_used_for_ingress(port: int) -> None:
     with refused(
         "port-taken", match=rf"'web.app' can't have an ingress, .* need port {port}: it is published by 'proxy.app'"
     ):
@@ -89,7 +89,7 @@ def test_the_ports_for_http_are_published_or_answered_at(port: int) -> None:
         stacks.build_deploy(a_cluster().state, answering("a.example.org", ports=(port,)), 0.0)
 
 
-def test_a_program_on_its_nodes_own_network_can_not_listen_where_the_node_answers() -> None:
+def test_host_network_service_cannot_listen_on_an_ingress_port() -> None:
     options = ContainerOptions(network=NetworkMode.HOST)
     template = a_template().model_copy(update={"ingress_ports": (80,), "options": options})
     route = HttpRoute(host="a.example.org", port=80, policy=HttpPolicy())
@@ -99,7 +99,7 @@ def test_a_program_on_its_nodes_own_network_can_not_listen_where_the_node_answer
         stacks.build_deploy(a_cluster().state, a_stack(spec), 0.0)
 
 
-def test_other_ports_for_http_are_configured() -> None:
+def test_ingress_http_ports_are_configurable() -> None:
     nodes = AdmissionContext(http_ports=(8080,))
 
     assert stacks.build_deploy(a_cluster(publishing(80)).state, answering("a.example.org"), 0.0, nodes).operations
@@ -107,7 +107,7 @@ def test_other_ports_for_http_are_configured() -> None:
         stacks.build_deploy(a_cluster(publishing(8080)).state, answering("a.example.org"), 0.0, nodes)
 
 
-def test_what_was_deployed_before_nodes_answered_holds_no_port() -> None:
+def test_legacy_route_without_a_policy_reserves_no_port() -> None:
     cluster = a_cluster(publishing(80), answering("a.example.org", policy=None))
 
     assert stacks.build_deploy(cluster.state, publishing(443, name="other"), 0.0).operations

@@ -1,4 +1,4 @@
-"""Ports: whatever comes in whatever order, one service has each, and who had it first keeps it."""
+"""Port admission: in any order of changes, each port belongs to one service and the first owner keeps it."""
 
 from collections.abc import Callable
 
@@ -55,14 +55,14 @@ def a_cluster(*specs: StackSpec) -> FakeCluster:
     return cluster
 
 
-def test_a_rollback_does_not_take_a_port_that_is_anothers_by_now() -> None:
+def test_rollback_does_not_take_a_port_now_owned_by_another_service() -> None:
     cluster = a_cluster(publishing(80), publishing(81, version="2"), publishing(80, name="shop"))
 
     with refused("port-taken", match=r"'web.app' can't have port 80: it is published by 'shop.app' already"):
         revision_history.roll_back_service(cluster.state, APP, None, cluster.now)
 
 
-def test_until_a_rollout_is_done_nobody_gets_the_port_that_it_may_have_to_go_back_to() -> None:
+def test_previous_port_stays_reserved_for_rollback_until_the_rollout_ends() -> None:
     cluster = a_cluster(publishing(80))
     cluster.bad_images.add("web:2")
     cluster.deploy(publishing(81, version="2"))
@@ -77,8 +77,8 @@ def test_until_a_rollout_is_done_nobody_gets_the_port_that_it_may_have_to_go_bac
     assert cluster.state.services[APP].value.spec.template.ports[0].published == 80, "it went back by itself"
 
 
-def test_a_rollback_by_itself_that_is_refused_pauses_the_rollout_and_says_why() -> None:
-    """The stack's own file gave the port to another of its services."""
+def test_rejected_automatic_rollback_pauses_the_rollout_with_a_reason() -> None:
+    """The same deploy gave the port to another service of the stack."""
     cluster = a_cluster(publishing(80))
     cluster.bad_images.add("web:2")
     app = a_service(template=a_template("2", ports=[81]), rollout=GOES_BACK)
@@ -93,7 +93,7 @@ def test_a_rollback_by_itself_that_is_refused_pauses_the_rollout_and_says_why() 
     assert "can't have port 80: it is published by 'web.db' already" in rollout.reason
 
 
-def test_what_a_service_holds_is_not_judged_again() -> None:
+def test_ports_a_service_already_holds_are_not_checked_again() -> None:
     """Two services with one port, stored without admission: both can still be changed."""
     cluster = a_cluster(publishing(80), publishing(81, name="shop"))
     state = cluster.state
@@ -103,7 +103,7 @@ def test_what_a_service_holds_is_not_judged_again() -> None:
         assert admit_change(state, DesiredChange({id_: state.services[APP].value.spec}))
 
 
-def test_ports_of_a_nodes_own_network_are_nobodys_to_publish_and_the_other_way_round() -> None:
+def test_host_network_ports_and_published_ports_conflict_both_ways() -> None:
     on_hosts = a_stack(a_service(template=on_host(80)), name="shop")
 
     with refused("port-taken", match=r"tasks of 'shop.app' listen there themselves"):
@@ -113,7 +113,7 @@ def test_ports_of_a_nodes_own_network_are_nobodys_to_publish_and_the_other_way_r
     a_cluster(on_hosts, a_stack(a_service(template=on_host(80))))
 
 
-def test_a_udp_port_is_another_one_than_the_tcp_port_of_its_number() -> None:
+def test_udp_and_tcp_ports_with_the_same_number_do_not_conflict() -> None:
     def publishing_udp(port: int, stack: str) -> StackSpec:
         published = PublishedPort(target=port, published=port, protocol="udp")
         template = a_template().model_copy(update={"ports": (published,)})
@@ -137,7 +137,7 @@ def test_the_agents_own_ports_are_refused_with_the_nodes_that_use_them() -> None
         stacks.build_deploy(ClusterState(), publishing(8420), 0.0, nodes)
 
 
-def test_what_other_programs_have_on_every_node_is_refused_and_on_some_it_is_not() -> None:
+def test_port_used_by_other_programs_is_rejected_only_if_busy_on_every_node() -> None:
     observed = {NodeId(name): replace(an_observed_node(name), ports=HostPorts(others=(22,))) for name in ("n1", "n2")}
     everywhere = AdmissionContext.of(ObservedState(observed), DYNAMIC_PORT_RANGE)
     some = AdmissionContext.of(ObservedState(observed | {NodeId("n3"): an_observed_node("n3")}), DYNAMIC_PORT_RANGE)
@@ -147,7 +147,7 @@ def test_what_other_programs_have_on_every_node_is_refused_and_on_some_it_is_not
     assert stacks.build_deploy(ClusterState(), publishing(22), 0.0, some).operations
 
 
-def test_of_two_stacks_that_take_ports_at_once_one_is_made_anew() -> None:
+def test_only_one_of_two_concurrent_claims_for_a_port_commits() -> None:
     cluster = a_cluster()
     one, other = (stacks.build_deploy(cluster.state, publishing(80, name=name), 0.0) for name in ("web", "shop"))
 
@@ -155,7 +155,7 @@ def test_of_two_stacks_that_take_ports_at_once_one_is_made_anew() -> None:
     assert not cluster.commit(other)
 
 
-# Ports without a number
+# Dynamic ports
 
 
 def a_number(cluster: FakeCluster, service: ServiceId = APP) -> int | None:
@@ -167,7 +167,7 @@ def unnumbered(name: str = "web", version: str = "1", choice: tuple[int, int] | 
     return a_stack(a_service(template=a_template(version).model_copy(update={"ports": (port,)})), name=name)
 
 
-def test_a_port_without_a_number_gets_a_free_one_and_keeps_it() -> None:
+def test_dynamic_port_is_allocated_and_stays_stable() -> None:
     cluster = a_cluster(unnumbered(), unnumbered("shop"))
     number = a_number(cluster)
 
@@ -178,7 +178,7 @@ def test_a_port_without_a_number_gets_a_free_one_and_keeps_it() -> None:
     assert a_number(cluster) == number
 
 
-def test_a_free_port_is_nobodys_now_or_on_record() -> None:
+def test_dynamic_port_avoids_current_previous_and_agent_ports() -> None:
     cluster = a_cluster(publishing(9000, name="old"), publishing(9001, name="old", version="2"))
     nodes = AdmissionContext(agent_ports={9002: ["n1"]})
 
@@ -189,7 +189,7 @@ def test_a_free_port_is_nobodys_now_or_on_record() -> None:
         stacks.build_deploy(cluster.state, unnumbered("shop", choice=(9000, 9003)), 0.0, nodes)
 
 
-def test_numbers_that_the_same_file_names_are_not_picked_for_others() -> None:
+def test_dynamic_port_avoids_ports_declared_in_the_same_file() -> None:
     free, first = PublishedPort(target=80, published=None, choice=(9000, 9001)), a_number(a_cluster(unnumbered()))
     template = a_template().model_copy(update={"ports": (free, PublishedPort(target=443, published=9000))})
     later = PublishedPort(target=443, published=first)
@@ -211,7 +211,7 @@ def test_a_removed_services_port_is_free_at_once() -> None:
     assert cluster.commit(stacks.build_deploy(cluster.state, publishing(80, name="shop"), cluster.now))
 
 
-# Any order
+# Random sequences of changes
 
 
 class PortLife(RuleBasedStateMachine):

@@ -1,4 +1,4 @@
-"""Services of one stack: judged with those that stay as they are, and only by what a change brings."""
+"""Pod admission: a change is checked against the unchanged services, and only for problems that it introduces."""
 
 import pytest
 
@@ -15,7 +15,7 @@ def in_pod(name: str, port: int, target: int = 80) -> ServiceSpec:
     return a_service(name, template=template.model_copy(update={"pod": "shared", "ports": ports}))
 
 
-def test_a_change_that_does_not_fit_into_its_pod_any_more_is_refused() -> None:
+def test_change_that_conflicts_with_its_pod_is_rejected() -> None:
     cluster = FakeCluster()
     cluster.deploy(a_stack(in_pod("app", 8080), in_pod("side", 8081, target=81)))
 
@@ -23,7 +23,7 @@ def test_a_change_that_does_not_fit_into_its_pod_any_more_is_refused() -> None:
         admit_change(cluster.state, DesiredChange({ServiceId("web.side"): in_pod("side", 8081)}))
 
 
-def test_an_old_fault_of_a_pod_keeps_nobody_from_changing_it() -> None:
+def test_existing_pod_conflict_does_not_block_unrelated_changes() -> None:
     cluster = FakeCluster()
     cluster.deploy(a_stack(in_pod("app", 8080), in_pod("side", 8081, target=81)))
     state = cluster.state

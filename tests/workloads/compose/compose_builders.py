@@ -33,7 +33,7 @@ def a_given(
 
 
 class Needs(NamedTuple):
-    """What the parser asks for, in order, whether or not it is there."""
+    """The inputs that the parser looks up, in order, whether or not they exist."""
 
     variables: frozenset[str] = frozenset()
     files: tuple[str, ...] = ()
@@ -59,12 +59,12 @@ def needs(text: str, variables: Mapping[str, str] | None = None, files: Mapping[
 def parse(
     text: str, variables: Mapping[str, str] | None = None, files: Mapping[str, str] | None = None, **given: Any
 ) -> ParsedStack:
-    """`given`: what else `a_given` takes."""
+    """Parse `text` as the stack `shop`. Extra keyword arguments go to `a_given`."""
     return parse_stack("shop", a_given(text, variables, files, **given))
 
 
 def merged(first: str, *others: str) -> ServiceSpec:
-    """The service `web` of several files, each of which has these keys of it."""
+    """Merge one file per argument, each with keys of the service `web`, and return that service."""
     sources = tuple(ComposeSource(f"override{at}.yaml", _with_keys(keys)) for at, keys in enumerate(others, 1))
     return parse(a_file(first), overrides=sources).spec.services["web"]
 
@@ -76,7 +76,7 @@ def _with_keys(keys: str) -> str:
 def a_service(
     keys: str = "", variables: Mapping[str, str] | None = None, files: Mapping[str, str] | None = None, rest: str = ""
 ) -> ServiceSpec:
-    """The service `web` of a file in which it has an image and these keys. Must parse without a warning."""
+    """Parse a service `web` with an image and the given keys, asserting that there are no warnings."""
     parsed = parse(a_file(keys, rest), variables, files)
     assert parsed.warnings == ()
     return parsed.spec.services["web"]
@@ -89,7 +89,7 @@ def a_template(
 
 
 def a_file(keys: str = "", rest: str = "") -> str:
-    """Keys of `web` begin in line 4, column 5."""
+    """Return a Compose file in which the given keys of `web` start at line 4, column 5."""
     return "services:\n  web:\n    image: nginx\n" + indent(dedent(keys), "    ") + "\n" + dedent(rest)
 
 

@@ -1,4 +1,4 @@
-"""All keys of a Compose file as rows of one table, with what may stand below a key without support."""
+"""A flat table of all Compose keys, including the children of unsupported keys."""
 
 from dataclasses import dataclass
 
@@ -12,7 +12,7 @@ class Row:
     support: KeySupport
     why: str = ""
     is_part: bool = False
-    """Shares the fate of the key above it."""
+    """Whether the key inherits its parent's support level."""
 
     @property
     def key(self) -> str:

@@ -1,4 +1,4 @@
-"""Broken files: each gives one line with the place, the key's path, what is wrong and what to write instead."""
+"""Invalid files: each error is one line with the source location, key path, problem and fix."""
 
 import re
 
@@ -10,7 +10,7 @@ from tests.workloads.compose.compose_builders import a_file, a_given, parse, the
 REMEDY = re.compile(r"\b(write|remove|set|close|check|split|mount|build|create|rename)\b")
 
 BROKEN_SERVICES = [
-    # (keys of the service, part of the message); » stands before the place that is reported
+    # (keys of the service, part of the message); » marks the expected error location
     ("»prots: []", "services.web.prots: unknown key, write 'ports' instead"),
     ("»colour: blue", "services.web.colour: unknown key, remove it"),
     ("»mem_limt: 5m", "unknown key, write 'mem_limit' instead"),
@@ -152,7 +152,7 @@ BROKEN_SERVICES = [
 ]
 
 BROKEN_FILES = [
-    # the same for whole files
+    # The same, for whole files.
     ("»", "the file is empty, write 'services:'"),
     ("»- web\n", "must be a mapping, not a list"),
     ("»name: shop\n", "has no 'services', write 'services:'"),
@@ -205,7 +205,7 @@ BROKEN_FILES = [
 
 
 def check(file: str, part: str) -> None:
-    """The file without its » is refused, in one line, at the place where the » stood."""
+    """Assert that the file, with its » removed, is rejected with a one-line error at the position of the »."""
     before, mark, after = file.partition("»")
     assert mark
     error = the_error(before + after, files={"there.env": ""})
@@ -218,16 +218,16 @@ def check(file: str, part: str) -> None:
 
 
 @pytest.mark.parametrize(("keys", "part"), BROKEN_SERVICES)
-def test_a_broken_service_is_refused_at_its_place(keys: str, part: str) -> None:
+def test_invalid_service_is_reported_at_its_source_location(keys: str, part: str) -> None:
     check(a_file(keys), part)
 
 
 @pytest.mark.parametrize(("file", "part"), BROKEN_FILES)
-def test_a_broken_file_is_refused_at_its_place(file: str, part: str) -> None:
+def test_invalid_file_is_reported_at_its_source_location(file: str, part: str) -> None:
     check(file, part)
 
 
-def test_a_cycle_is_named_in_the_order_of_waiting() -> None:
+def test_dependency_cycle_is_listed_in_dependency_order() -> None:
     error = the_error(
         """\
         services:
@@ -247,7 +247,7 @@ def test_a_port_that_another_service_publishes_is_refused() -> None:
     assert (error.place.line, error.message) == (3, "port 80 is already published by services.a, write another number")
 
 
-def test_of_several_faults_the_first_in_the_file_is_reported() -> None:
+def test_first_error_in_the_file_is_reported() -> None:
     error = the_error(
         """\
         services:
@@ -264,7 +264,7 @@ def test_of_several_faults_the_first_in_the_file_is_reported() -> None:
     assert error.key_path == "services.web.user"
 
 
-def test_a_faulty_declaration_is_not_blamed_on_its_users() -> None:
+def test_invalid_declaration_is_not_reported_at_its_references() -> None:
     error = the_error("services:\n  web: {image: x, volumes: ['data:/data']}\nvolumes:\n  data: {drivre: local}\n")
 
     assert error.key_path == "volumes.data.drivre"
@@ -275,28 +275,28 @@ def test_a_bad_name_for_the_stack_is_refused() -> None:
         parse_stack("My Shop", a_given("services: {web: {image: x}}"))
 
 
-def test_long_texts_of_users_are_shortened_in_messages() -> None:
+def test_long_user_input_is_truncated_in_messages() -> None:
     assert len(str(the_error(a_file(f"read_only: {'x' * 5000}")))) < 200
 
 
-def test_a_message_is_one_line_whatever_users_write() -> None:
+def test_control_characters_are_escaped_in_messages() -> None:
     assert str(the_error(a_file('"a\\nb\\e[31m": x'))).startswith(
         "compose.yaml:4:5: services.web.a\\nb\\x1b[31m: unknown"
     )
     assert "the file a\\nb is missing" in str(the_error(a_file('env_file: "a\\nb"')))
 
 
-def test_a_fault_of_an_env_file_names_that_file() -> None:
+def test_env_file_error_names_that_file() -> None:
     error = the_error(a_file("env_file: web.env"), files={"web.env": "A=1\nB='2\n"})
 
     assert str(error).startswith("web.env:2:1: B: the quote ' is never closed")
 
 
-def test_faults_of_the_compose_file_come_before_those_of_env_files() -> None:
+def test_compose_file_errors_come_before_env_file_errors() -> None:
     error = the_error(a_file("env_file: a.env\nuser: 7"), files={"a.env": "1"})
 
     assert error.key_path == "services.web.user"
 
 
-def test_the_same_file_without_the_fault_is_accepted() -> None:
+def test_corrected_file_is_accepted() -> None:
     assert parse(a_file("user: '1000'")).spec.services["web"].template.user == "1000"

@@ -1,4 +1,4 @@
-"""What a newer agent reads of older ones, and writes for them: revisions and bytes stay as they were."""
+"""Backward compatibility: revisions and encoded templates stay the same as in older agents."""
 
 from swarmlet.model.frozen import decode, encode
 from swarmlet.model.service.container import ContainerOptions
@@ -29,30 +29,30 @@ volumes: {data: }
 PLAIN = b"\x81\xa5image\xa7busybox"
 
 
-def test_a_file_of_before_has_the_revisions_of_before() -> None:
+def test_revisions_are_stable_across_releases() -> None:
     services = parse(STACK).spec.services
 
-    # As agents computed them that knew neither options nor files: an upgrade must not replace a task.
+    # Computed by agents that predate options and files: an upgrade must not replace tasks.
     assert services["web"].template.revision() == "25404feed950"
     assert services["unchecked"].template.revision() == "3d48f70da9fe"
 
 
-def test_an_images_own_health_check_comes_with_a_new_revision() -> None:
-    """Tasks that went on without it are not judged by it after an upgrade, but replaced at the next deploy."""
+def test_image_health_check_is_enabled_only_by_a_new_revision() -> None:
+    """After an upgrade, running tasks stay unchecked until the next deploy replaces them."""
     plain = parse(STACK).spec.services["plain"].template
 
     assert plain.image_health_check.enabled
     assert not decode(TaskTemplate, PLAIN).image_health_check.enabled
 
 
-def test_what_was_stored_before_is_read_and_written_as_before() -> None:
+def test_old_stored_template_round_trips_unchanged() -> None:
     template = decode(TaskTemplate, PLAIN)
 
     assert template == TaskTemplate(image="busybox")
     assert encode(template) == PLAIN
 
 
-def test_the_order_of_mappings_is_no_difference() -> None:
+def test_mapping_order_does_not_affect_the_revision() -> None:
     one = TaskTemplate(
         image="x", options=ContainerOptions(sysctls={"net.a": "1", "net.b": "2"}, annotations={"a": "1"})
     )
@@ -80,7 +80,7 @@ volumes: {data: {name: shop_data}}
 """
 
 
-def test_what_docker_compose_config_prints_can_be_deployed() -> None:
+def test_docker_compose_config_output_is_accepted() -> None:
     template = parse(RESOLVED).spec.services["web"].template
 
     assert template.environment == {"PRICE": "5$"}

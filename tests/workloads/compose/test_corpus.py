@@ -1,4 +1,4 @@
-"""`scripts/compose-corpus`: a folder of people's files in, what is refused and why out."""
+"""`scripts/compose-corpus`: parses a directory of third-party files and reports the reasons for rejections."""
 
 from pathlib import Path
 
@@ -17,7 +17,7 @@ services:
 """
 
 
-def test_files_are_judged_by_their_format_and_refusals_grouped(
+def test_corpus_reports_acceptance_rate_and_groups_errors(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = {
@@ -41,7 +41,7 @@ def test_files_are_judged_by_their_format_and_refusals_grouped(
 
 
 @pytest.mark.parametrize("command", ["false", "no-such-program compose"])
-def test_a_reader_that_takes_nothing_excuses_no_refusal(
+def test_broken_reference_parser_is_an_error(
     command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "compose.yaml").write_text("services: {web: {image: x, prots: []}}")

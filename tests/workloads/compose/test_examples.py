@@ -23,6 +23,6 @@ def test_hello_declares_six_web_tasks_and_a_counter() -> None:
     assert web.template.stop_grace_period_s == 2
 
 
-def test_hello_needs_nothing_of_the_machine_it_is_deployed_from() -> None:
-    """Its dollar signs are the containers'."""
+def test_hello_example_needs_no_local_variables_or_files() -> None:
+    """Its dollar signs are escaped for the containers to expand."""
     assert needs(HELLO.read_text()) == Needs()

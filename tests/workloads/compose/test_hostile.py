@@ -1,4 +1,4 @@
-"""Files meant to hurt: whatever comes in, the answer is a stack or one `ComposeError`, and soon."""
+"""Malicious files: any input quickly yields either a stack or a single `ComposeError`."""
 
 import pytest
 from hypothesis import given
@@ -37,7 +37,7 @@ TREES = st.recursive(
 
 
 def as_flow(node: object) -> str:
-    """Flow YAML; words are plain scalars where that is safe, so that some are seen as numbers, booleans and nulls."""
+    """Render flow YAML, leaving safe scalars unquoted so that some parse as numbers, booleans and nulls."""
     if isinstance(node, dict):
         return "{" + ", ".join(f"{as_flow(key)}: {as_flow(value)}" for key, value in node.items()) + "}"
     if isinstance(node, list):
@@ -47,7 +47,7 @@ def as_flow(node: object) -> str:
 
 
 @given(st.dictionaries(WORDS, TREES, max_size=4))
-def test_any_service_is_read_or_refused_with_its_place(service: dict[str, object]) -> None:
+def test_any_service_is_parsed_or_rejected_with_a_location(service: dict[str, object]) -> None:
     text = f"services:\n  db: {{image: x}}\n  web: {as_flow({'image': 'x'} | service)}\nvolumes: {{data: }}\n"
 
     needs(text)
@@ -61,7 +61,7 @@ def test_any_service_is_read_or_refused_with_its_place(service: dict[str, object
 
 
 @given(st.dictionaries(WORDS, TREES, max_size=4), st.dictionaries(WORDS, TREES, max_size=4))
-def test_any_two_services_are_merged_or_refused_with_their_place(
+def test_any_two_services_are_merged_or_rejected_with_a_location(
     one: dict[str, object], two: dict[str, object]
 ) -> None:
     first = f"services:\n  db: {{image: x}}\n  web: {as_flow({'image': 'x'} | one)}\n"
@@ -84,13 +84,13 @@ def test_any_text_is_read_or_refused(text: str) -> None:
         parse(text)
 
 
-def test_thousands_of_faults_are_cut_short() -> None:
+def test_thousands_of_errors_are_truncated() -> None:
     keys = "\n".join(f"servicekey{n}: x" for n in range(20_000))
 
     assert the_error(a_file(keys)).key_path == "services.web.servicekey0"
 
 
-def test_faults_are_cut_short_for_inputs_too() -> None:
+def test_input_discovery_works_despite_thousands_of_errors() -> None:
     text = "services:\n" + "".join(f"  s{n}: {{image: '$1', env_file: a.env, user: $B}}\n" for n in range(1000))
 
     assert needs(text).variables == {"B"}
@@ -115,7 +115,7 @@ def test_env_files_of_many_services_share_one_limit() -> None:
     assert "env files give more than" in the_error(text, files={"a.env": file}).message
 
 
-def test_a_very_long_cycle_is_named_in_short() -> None:
+def test_long_dependency_cycle_is_abbreviated() -> None:
     text = "services:\n" + "".join(f"  s{n}: {{image: x, depends_on: [s{(n + 1) % 2000}]}}\n" for n in range(2000))
 
     error = the_error(text)
@@ -124,7 +124,7 @@ def test_a_very_long_cycle_is_named_in_short() -> None:
     assert "(s0 → s1 → s2 → s3 → s4 → s5 → s6 → … → s0)" in error.message
 
 
-def test_ranges_of_all_ports_are_refused_before_they_are_made() -> None:
+def test_huge_port_ranges_are_rejected_before_expansion() -> None:
     items = ", ".join("'1-65535:1-65535'" for _ in range(5_000))
 
     assert "more than 1,000 published ports" in the_error(a_file(f"ports: [{items}]")).message

@@ -1,4 +1,4 @@
-"""Text of a Compose file that reaches a host's rules, paths or engine: docs/guides/hardening.md."""
+"""Injection through Compose values that reach firewall rules, paths or the engine (docs/guides/hardening.md)."""
 
 import json
 
@@ -25,7 +25,7 @@ configs: {greeting: {content: hello}}
         ("x-swarmlet: {allow_to_nodes: [TEXT]}", "9100"),
     ],
 )
-def test_t9_11_commands_for_nftables_are_no_address_and_no_port(keys: str, harmless: str) -> None:
+def test_t9_11_nftables_injection_in_addresses_and_ports_is_rejected(keys: str, harmless: str) -> None:
     parse(a_file(keys.replace("TEXT", json.dumps(harmless)), REST))
 
     for tail in (" }; flush ruleset", "\nflush ruleset", "%x; flush ruleset"):
@@ -33,7 +33,7 @@ def test_t9_11_commands_for_nftables_are_no_address_and_no_port(keys: str, harml
 
 
 @pytest.mark.parametrize("image", ["--privileged", "../../containers/x/kill?", "nginx; reboot", "nginx\r\nHost: x"])
-def test_t9_11_options_and_paths_are_no_image(image: str) -> None:
+def test_t9_11_option_and_path_injection_in_image_names_is_rejected(image: str) -> None:
     assert "services.web.image" in str(the_error(f"services: {{web: {{image: {json.dumps(image)}}}}}"))
 
 
@@ -47,14 +47,14 @@ def test_t9_11_options_and_paths_are_no_image(image: str) -> None:
         "configs: [{source: greeting, mode: 0400}]",
     ],
 )
-def test_users_of_its_own_are_refused_beside_what_they_would_break(other: str) -> None:
+def test_userns_mode_auto_is_rejected_with_incompatible_options(other: str) -> None:
     assert "userns_mode: can't be had together" in str(the_error(a_file(f"userns_mode: auto\n{other}", REST)))
 
 
-def test_t9_11_an_address_has_one_spelling_and_no_text_in_its_zone() -> None:
+def test_t9_11_addresses_are_normalized_and_ipv6_zone_injection_is_rejected() -> None:
     assert parse(a_file("dns: ['::ffff:10.211.0.5']")).spec == parse(a_file("dns: [10.211.0.5]")).spec
     assert "is no IP address" in str(the_error(a_file('dns: ["::1%x\\nflush ruleset"]')))
 
 
-def test_t6_10_a_target_is_not_too_deep_for_its_node_to_remove() -> None:
+def test_t6_10_deeply_nested_config_target_is_rejected() -> None:
     assert "folders deep" in str(the_error(a_file(f"configs: [{{source: greeting, target: {'/a' * 1500}}}]", REST)))

@@ -1,4 +1,4 @@
-"""Subnets of networks, fixed addresses in them, and the ports of nodes that a service asks for."""
+"""Parsing subnets, static IP addresses and `allow_to_nodes`."""
 
 import pytest
 
@@ -32,11 +32,11 @@ def test_fixed_addresses_are_kept_by_network() -> None:
         ("172.20.0.0/24", "172.20/24", "is no subnet"),
     ],
 )
-def test_an_address_that_does_not_fit_is_refused(right: str, wrong: str, said: str) -> None:
+def test_invalid_static_address_is_rejected(right: str, wrong: str, said: str) -> None:
     assert said in str(the_error(FILE.replace(right, wrong)))
 
 
-def test_a_service_without_a_way_out_cannot_ask_for_ports_of_nodes() -> None:
+def test_isolated_service_cannot_use_allow_to_nodes() -> None:
     asks = "services: {web: {image: web, x-swarmlet: {allow_to_nodes: [8420]}}}\n"
 
     assert parse(asks).spec.services["web"].allow_to_nodes == (8420,)

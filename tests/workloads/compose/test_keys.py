@@ -1,4 +1,4 @@
-"""The table of keys: complete against the specification's schema, obeyed by the parser, and all on the page."""
+"""The table of Compose keys matches the specification's schema, the parser and the reference page."""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -71,7 +71,7 @@ BESIDE: Mapping[str, Mapping[str, Any]] = {
     "services.*.x-swarmlet.autoscale.scale_up.policies[]": {"tasks": 1},
     "services.*.x-swarmlet.autoscale.scale_down.policies[]": {"tasks": 1},
 }
-"""What must stand beside a key for its mapping to be right, by the mapping's pattern."""
+"""Sibling keys that make a mapping valid, by the mapping's path pattern."""
 DECLARED: Mapping[str, Any] = {
     "configs": {"conf": {"content": "x"}},
     "secrets": {"key": {"environment": "SET"}},
@@ -91,11 +91,11 @@ RIGHT: Mapping[str, Any] = {
     "window": "1s",
     "build": ".",
 }
-"""Values that are right for keys without effect whose values are checked; any other takes a word."""
+"""Valid values for ignored keys that are still validated. All other ignored keys accept any string."""
 
 
 def schema_paths(node: Mapping[str, Any], path: str = "") -> Iterator[str]:
-    """Every key that the schema names, in the table's notation."""
+    """Yield every key of the schema in the table's notation."""
     if "$ref" in node:
         yield from schema_paths(SCHEMA["definitions"][node["$ref"].rpartition("/")[2]], path)
     for choice in node.get("oneOf", ()):
@@ -122,10 +122,10 @@ def test_the_schema_is_walked_to_its_leaves() -> None:
 
 
 AHEAD_OF_THE_SCHEMA = "services.*.pre_start"
-"""Docker Compose has it already."""
+"""Supported by Docker Compose but not yet in the schema."""
 
 
-def test_no_key_is_made_up() -> None:
+def test_every_table_key_exists_in_the_schema() -> None:
     known = set(schema_paths(SCHEMA))
 
     made_up = [row.path for row in ROWS if row.path not in known and ".x-swarmlet" not in row.path]
@@ -138,7 +138,7 @@ def test_no_key_has_two_rows() -> None:
 
 
 def a_file_with(row: Row, value: Any) -> tuple[str, str]:
-    """A file in which nothing but this key is out of order, and the key's path there. JSON is YAML."""
+    """Return a file that is valid except possibly for this key, and the key's path. JSON is valid YAML."""
     root: dict[str, Any] = {"services": {"web": {"image": "x"}, "db": {"image": "x"}}}
     if row.path.startswith("services."):
         root |= DECLARED
@@ -156,7 +156,7 @@ def a_file_with(row: Row, value: Any) -> tuple[str, str]:
 
 
 def lists(node: Any) -> Any:
-    """Mappings whose only key is 0 stand for lists of one."""
+    """Convert mappings whose only key is "0" to single-item lists."""
     if not isinstance(node, dict):
         return node
     return [lists(node["0"])] if list(node) == ["0"] else {key: lists(value) for key, value in node.items()}
@@ -164,7 +164,7 @@ def lists(node: Any) -> Any:
 
 @pytest.mark.parametrize("row", [row for row in ROWS if row.support is KeySupport.SUPPORTED], ids=lambda row: row.path)
 def test_every_supported_key_is_read(row: Row) -> None:
-    # A list in a list in a list is right nowhere, so whoever reads the key refuses it.
+    # A triply nested list is valid nowhere, so the parser rejects it if it reads the key at all.
     text, path = a_file_with(row, [[[]]])
     if ".bind." in row.path:
         text = text.replace('"tmpfs"', '"bind", "source": "/x"')
@@ -187,7 +187,7 @@ WARNED = [row for row in ROWS if row.support is KeySupport.WARNED and not row.is
 
 
 @pytest.mark.parametrize("row", REFUSED, ids=lambda row: row.path)
-def test_every_refused_key_says_what_to_write(row: Row) -> None:
+def test_every_unsupported_key_has_an_error_with_a_fix(row: Row) -> None:
     text, path = a_file_with(row, "x")
     if ".volume." in row.path:
         text = text.replace('"tmpfs"', '"volume"')
@@ -200,7 +200,7 @@ def test_every_refused_key_says_what_to_write(row: Row) -> None:
 
 
 @pytest.mark.parametrize("row", WARNED, ids=lambda row: row.path)
-def test_every_key_without_effect_is_accepted_and_named(row: Row) -> None:
+def test_every_ignored_key_is_accepted_with_a_warning(row: Row) -> None:
     text, path = a_file_with(row, RIGHT.get(row.key, "x"))
     for kind in ("bind", "volume"):
         if f".{kind}." in row.path:
@@ -215,7 +215,7 @@ PARTS = sorted({(row.parent, row.support) for row in ROWS if row.is_part and row
 
 
 @pytest.mark.parametrize("parent", [parent for parent, _ in PARTS])
-def test_a_misspelt_key_below_one_without_effect_is_found(parent: str) -> None:
+def test_misspelled_key_under_an_ignored_key_is_rejected(parent: str) -> None:
     text, path = a_file_with(Row(f"{parent}.no-such-key", KeySupport.WARNED), "x")
 
     error = the_error(text, {"SET": "x"})
@@ -232,8 +232,8 @@ HEADINGS = {
 
 
 @pytest.mark.parametrize("support", KeySupport)
-def test_the_page_has_a_row_for_each_key_and_no_other(support: KeySupport) -> None:
-    """What a supported key does is the page's to say; of another it says what the parser does."""
+def test_reference_page_lists_exactly_the_known_keys(support: KeySupport) -> None:
+    """For warned and rejected keys, the page must also repeat the parser's explanation."""
     section = PAGE.read_text().partition(f"{HEADINGS[support]}\n")[2].partition("\n## ")[0]
     rows = [
         line.removeprefix("| ").removesuffix(" |").split(" | ", 1) for line in section.splitlines() if "| `" in line
@@ -268,11 +268,11 @@ def parts_named(parts: tuple[str, ...]) -> str:
         f"| a memory limit | at least {MEMORY_LIMIT_BYTES_MIN // 1024**2} MiB |",
     ],
 )
-def test_the_page_tells_the_limits(limit: str) -> None:
+def test_reference_page_documents_the_limits(limit: str) -> None:
     assert limit in PAGE.read_text()
 
 
-def test_what_is_said_of_many_places_is_said_once_with_their_number() -> None:
+def test_repeated_warning_is_reported_once_with_a_count() -> None:
     text = "services:\n" + "".join(f"  s{n}: {{image: x, runtime: r{n}}}\n" for n in range(5))
 
     (warning,) = parse(text).warnings

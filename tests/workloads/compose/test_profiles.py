@@ -1,4 +1,4 @@
-"""Services that are left out: by their profiles, or because nobody has their image. And paths of the deployer's."""
+"""Services excluded by profiles or unbuilt images, and mount paths relative to the deploying machine."""
 
 import pytest
 
@@ -23,11 +23,11 @@ services:
         (("other",), ["web"]),
     ],
 )
-def test_a_service_with_profiles_is_there_only_with_one_of_them(profiles: tuple[str, ...], services: list[str]) -> None:
+def test_service_with_profiles_requires_an_active_profile(profiles: tuple[str, ...], services: list[str]) -> None:
     assert list(parse(STACK, profiles=frozenset(profiles)).spec.services) == services
 
 
-def test_a_file_of_which_nothing_is_left_is_refused_since_it_would_end_all_that_runs() -> None:
+def test_file_with_all_services_excluded_is_rejected() -> None:
     optional = STACK.replace("  web: {image: x}\n", "")
     unbuilt = "services:\n  web: {build: .}\n"
 
@@ -36,18 +36,18 @@ def test_a_file_of_which_nothing_is_left_is_refused_since_it_would_end_all_that_
     assert parse(optional, profiles=frozenset({"test"})).spec.services.keys() == {"probe"}
 
 
-def test_a_service_that_is_left_out_is_still_checked() -> None:
+def test_excluded_service_is_still_validated() -> None:
     assert the_error(STACK.replace("[debug]", "[debug], user: 7")).key_path == "services.shell.user"
 
 
-def test_a_service_that_is_left_out_takes_no_port() -> None:
+def test_excluded_service_reserves_no_port() -> None:
     text = "services:\n  a: {image: x, ports: ['80:80']}\n  b: {image: x, ports: ['80:80'], profiles: [b]}\n"
 
     assert list(parse(text).spec.services) == ["a"]
     assert "port 80 is already published by services.a" in the_error(text, profiles=frozenset("b")).message
 
 
-def test_nothing_may_depend_on_what_is_left_out_unless_it_may_do_without() -> None:
+def test_dependency_on_an_excluded_service_must_be_optional() -> None:
     text = STACK.replace("web: {image: x}", "web: {image: x, depends_on: [shell]}")
     without = text.replace("[shell]", "{shell: {condition: service_started, required: false}}")
 
@@ -62,14 +62,14 @@ def test_nothing_may_depend_on_what_is_left_out_unless_it_may_do_without() -> No
 BUILT = "services:\n  web: {build: ./web}\n  db: {image: x}\n  job: {build: {context: .}, image: mine:1}\n"
 
 
-def test_images_that_nobody_has_are_named_and_the_deploy_refused() -> None:
+def test_unbuilt_images_are_listed_and_the_deploy_is_rejected() -> None:
     error = the_error(BUILT)
 
     assert (error.place.line, error.key_path) == (2, "services.web.build")
     assert "these have to be on every node: web as shop-web; build them" in error.message
 
 
-def test_images_may_be_expected() -> None:
+def test_expect_policy_accepts_unbuilt_images() -> None:
     parsed = parse(BUILT, unbuilt=UnbuiltImagePolicy.EXPECT)
 
     assert {name: service.template.image for name, service in parsed.spec.services.items()} == {
@@ -94,7 +94,7 @@ def test_services_without_image_may_be_skipped() -> None:
         ("a/b", None),
     ],
 )
-def test_relative_mounts_are_taken_from_where_the_stack_is_deployed(source: str, path: str | None) -> None:
+def test_relative_mounts_are_resolved_against_the_deploy_directory(source: str, path: str | None) -> None:
     text = a_file(f"volumes: ['{source}:/data']")
 
     (mount,) = parse(text, {"HOME": "/home/me"}, folder="/srv/shop").spec.services["web"].template.mounts
@@ -105,7 +105,7 @@ def test_relative_mounts_are_taken_from_where_the_stack_is_deployed(source: str,
     assert f"is relative and taken from {home} on whichever node a task runs" in warning
 
 
-def test_a_mount_whose_variable_is_not_set_is_refused_lest_its_data_go_with_the_task() -> None:
+def test_mount_with_an_unset_source_variable_is_rejected() -> None:
     error = the_error(a_file("volumes: ['${MEDIA}:/media']"))
 
     assert "has no source (a variable that is not set?)" in error.message

@@ -1,4 +1,4 @@
-"""Labels for Traefik and Caddy, as public Compose files have them, are answered by nodes where that says the same."""
+"""Traefik and Caddy labels from public Compose files become ingress routes where an exact equivalent exists."""
 
 from textwrap import indent
 
@@ -13,7 +13,7 @@ SECURE = PlainHttpMode.REDIRECT
 
 
 def labelled(labels: str, beside: str = "", rest: str = "") -> tuple[ServiceSpec, list[str]]:
-    """`labels`: a line each, `NAME=value`. What becomes of the service, and what is warned of."""
+    """Parse a service with `labels`, one `NAME=value` per line, and return its spec and the warnings."""
     lines = "\n".join(f"- {line.strip()}" for line in labels.strip().splitlines())
     parsed = parse(a_file(f"labels:\n{indent(lines, '  ')}\n{beside}", rest))
     return parsed.services["web"], [warning.message for warning in parsed.warnings]
@@ -31,7 +31,7 @@ def the_policy(labels: str) -> HttpPolicy:
     return route.policy
 
 
-def test_a_host_with_a_certificate_and_a_port_is_what_most_files_say() -> None:
+def test_traefik_host_tls_and_port_labels_become_a_route() -> None:
     spec, warnings = labelled("""
         traefik.enable=true
         traefik.docker.network=proxy
@@ -46,7 +46,7 @@ def test_a_host_with_a_certificate_and_a_port_is_what_most_files_say() -> None:
     assert spec.template.ingress_ports == (3000,)
 
 
-def test_a_second_router_that_sends_http_to_https_is_part_of_the_first() -> None:
+def test_https_redirect_router_is_merged_into_the_tls_router() -> None:
     spec, warnings = labelled("""
         traefik.http.routers.app-http.rule=Host(`app.example.org`)
         traefik.http.routers.app-http.entrypoints=http
@@ -71,8 +71,8 @@ def test_a_second_router_that_sends_http_to_https_is_part_of_the_first() -> None
         ("tls=true", PlainHttpMode.REDIRECT),
     ],
 )
-def test_plain_http_goes_to_https_where_a_router_has_a_certificate(also: str, plain: PlainHttpMode) -> None:
-    """Where it has none, Traefik itself may send it there."""
+def test_tls_router_redirects_plain_http_to_https(also: str, plain: PlainHttpMode) -> None:
+    """Without TLS on the router the mode stays automatic, because Traefik itself may redirect."""
     more = f"traefik.http.routers.a.{also}" if also else ""
 
     spec, _ = labelled(f"traefik.http.routers.a.rule=Host(`a.example.org`)\n{more or 'x=y'}")
@@ -95,7 +95,7 @@ def test_plain_http_goes_to_https_where_a_router_has_a_certificate(also: str, pl
         ("HostRegexp(`{sub:[a-z0-9-]+}.a.org`) || HostRegexp(`^.+\\.b\\.org$$`)", ["*.a.org/", "*.b.org/"]),
     ],
 )
-def test_rules_speak_of_hosts_and_paths(rule: str, found: list[str]) -> None:
+def test_host_and_path_rules_become_routes(rule: str, found: list[str]) -> None:
     spec, warnings = labelled(f"traefik.http.routers.a.rule={rule}", "expose: [80]")
 
     assert ([route.host + route.path for route in spec.ingress], warnings) == (found, [])
@@ -118,7 +118,7 @@ def test_rules_speak_of_hosts_and_paths(rule: str, found: list[str]) -> None:
         ),
     ],
 )
-def test_other_rules_are_answered_by_nobody_and_named(rule: str, says: str) -> None:
+def test_unsupported_rule_creates_no_route_and_warns(rule: str, says: str) -> None:
     spec, (warning,) = labelled(f"traefik.http.routers.a.rule={rule}")
 
     assert spec.ingress == ()
@@ -155,7 +155,7 @@ def with_middleware(*options: str, rule: str = "Host(`a.example.org`) && PathPre
         ),
     ],
 )
-def test_the_usual_middlewares_are_conditions(options: list[str], policy: HttpPolicy) -> None:
+def test_common_middlewares_become_route_policies(options: list[str], policy: HttpPolicy) -> None:
     assert the_policy(with_middleware(*options)) == policy
 
 
@@ -168,9 +168,7 @@ def test_the_usual_middlewares_are_conditions(options: list[str], policy: HttpPo
         (r"^https?://a.org/(.*)", "https://www.a.org/$${1}", {"a.org": "https://www.a.org"}),
     ],
 )
-def test_a_host_gives_way_to_the_same_one_with_www_or_without(
-    regex: str, replacement: str, sent: dict[str, str]
-) -> None:
+def test_www_redirectregex_becomes_a_redirect_route(regex: str, replacement: str, sent: dict[str, str]) -> None:
     spec, warnings = labelled(
         with_middleware(
             f"redirectregex.regex={regex}",
@@ -199,14 +197,14 @@ def test_a_host_gives_way_to_the_same_one_with_www_or_without(
         "headers.customresponseheaders.Upgrade=x",
     ],
 )
-def test_what_may_keep_strangers_out_and_can_not_be_had_keeps_everybody_out(option: str) -> None:
+def test_unsupported_middleware_that_may_restrict_access_fails_closed(option: str) -> None:
     spec, (warning,) = labelled(with_middleware(option))
 
     assert spec.ingress == ()
     assert warning.startswith("nobody answers by these labels, since Traefik's router 'a' can't be had: ")
 
 
-def test_what_only_makes_answers_nicer_is_left_out_and_named() -> None:
+def test_cosmetic_middleware_is_ignored_with_a_warning() -> None:
     spec, warnings = labelled("""
         traefik.http.routers.a.rule=Host(`a.example.org`)
         traefik.http.routers.a.middlewares=small,open,root
@@ -223,7 +221,7 @@ def test_what_only_makes_answers_nicer_is_left_out_and_named() -> None:
     ]
 
 
-def test_two_middlewares_that_keep_people_out_are_not_made_one_that_lets_in_more() -> None:
+def test_two_allowlists_are_not_merged_into_a_broader_one() -> None:
     spec, (warning,) = labelled("""
         traefik.http.routers.a.rule=Host(`a.example.org`)
         traefik.http.routers.a.middlewares=one,other
@@ -235,7 +233,7 @@ def test_two_middlewares_that_keep_people_out_are_not_made_one_that_lets_in_more
     assert "write one that says what both do" in warning
 
 
-def test_a_middleware_of_another_file_may_keep_strangers_out_unless_it_is_called_a_redirect() -> None:
+def test_external_middleware_fails_closed_unless_named_as_a_redirect() -> None:
     def answered(name: str) -> tuple[int, list[str]]:
         spec, warnings = labelled(f"""
             traefik.http.routers.a.rule=Host(`a.example.org`)
@@ -252,8 +250,8 @@ def test_a_middleware_of_another_file_may_keep_strangers_out_unless_it_is_called
     )
 
 
-def test_no_other_router_lets_in_whom_one_keeps_out_that_can_not_be_had() -> None:
-    """HTTP is sent to HTTPS where Traefik is started, which nobody sees here; and `/` has `/admin` in it."""
+def test_other_router_cannot_bypass_an_unsupported_guarded_router() -> None:
+    """Traefik's static configuration may redirect HTTP to HTTPS unseen, and `/` includes `/admin`."""
     for other in ("Host(`a.example.org`)", "Host(`a.example.org`) && PathPrefix(`/admin`)"):
         spec, (warning,) = labelled(f"""
             traefik.http.routers.plain.rule=Host(`a.example.org`)
@@ -267,7 +265,7 @@ def test_no_other_router_lets_in_whom_one_keeps_out_that_can_not_be_had() -> Non
         assert "since Traefik's router 'guarded' can't be had" in warning
 
 
-def test_what_is_not_for_everybody_is_passed_over() -> None:
+def test_router_on_a_possibly_private_entrypoint_is_skipped() -> None:
     spec, (warning,) = labelled("""
         traefik.http.routers.a.rule=Host(`a.example.org`)
         traefik.http.routers.a.entrypoints=websecure
@@ -280,7 +278,7 @@ def test_what_is_not_for_everybody_is_passed_over() -> None:
     assert warning == "Traefik's router 'b' has no effect: its entry point 'internal-https' may not be for everybody"
 
 
-def test_a_middleware_may_be_declared_by_another_service_and_be_several() -> None:
+def test_middleware_chain_can_be_declared_on_another_service() -> None:
     others = """
         traefik:
           image: busybox
@@ -305,7 +303,7 @@ def test_a_middleware_may_be_declared_by_another_service_and_be_several() -> Non
     )
 
 
-def test_each_router_asks_the_service_that_it_names() -> None:
+def test_each_router_targets_the_traefik_service_it_names() -> None:
     spec, warnings = labelled("""
         traefik.http.routers.ui.rule=Host(`a.example.org`)
         traefik.http.routers.ui.service=ui@docker
@@ -324,7 +322,7 @@ def test_each_router_asks_the_service_that_it_names() -> None:
 
 
 @pytest.mark.parametrize(("scheme", "answers"), [("http", 1), ("h2c", 1), ("https", 0)])
-def test_services_are_asked_without_tls(scheme: str, answers: int) -> None:
+def test_https_backends_are_not_supported(scheme: str, answers: int) -> None:
     spec, warnings = labelled(f"""
         traefik.http.routers.a.rule=Host(`a.example.org`)
         traefik.http.services.a.loadbalancer.server.port=50051
@@ -334,7 +332,7 @@ def test_services_are_asked_without_tls(scheme: str, answers: int) -> None:
     assert (len(spec.ingress), len(warnings)) == (answers, 1 - answers)
 
 
-def test_a_port_that_only_the_image_knows_is_taken_for_80_and_not_waited_for() -> None:
+def test_unknown_backend_port_defaults_to_80_and_is_not_awaited() -> None:
     spec, (warning,) = labelled("traefik.http.routers.a.rule=Host(`a.example.org`)")
 
     assert (places(spec), spec.template.ingress_ports) == ([("a.example.org", "/", 80)], ())
@@ -350,14 +348,14 @@ def test_a_port_that_only_the_image_knows_is_taken_for_80_and_not_waited_for() -
         ("traefik.http.routers.a.entrypoints=web", "it has no rule"),
     ],
 )
-def test_labels_without_a_rule_are_named(labels: str, says: str) -> None:
+def test_labels_without_a_rule_warn(labels: str, says: str) -> None:
     spec, (warning,) = labelled(labels)
 
     assert spec.ingress == ()
     assert says in warning
 
 
-def test_labels_of_a_swarm_stack_count_too() -> None:
+def test_swarm_deploy_labels_are_translated_too() -> None:
     parsed = parse(
         a_file("""
             deploy:
@@ -370,7 +368,7 @@ def test_labels_of_a_swarm_stack_count_too() -> None:
     assert (places(parsed.services["web"]), parsed.warnings) == ([("a.example.org", "/", 80)], ())
 
 
-def test_what_is_switched_off_or_said_otherwise_is_not_translated() -> None:
+def test_labels_are_ignored_when_disabled_or_ingress_is_explicit() -> None:
     rule = "traefik.http.routers.a.rule=Host(`a.example.org`)"
 
     spec, warnings = labelled(f"{rule}\ntraefik.enable=false")
@@ -383,7 +381,7 @@ PROXY = "ports: ['80:80', '443:443']"
 
 
 @pytest.mark.parametrize("proxy", ["image: x\n    " + PROXY, "image: docker.io/library/traefik:v3.3"])
-def test_labels_are_left_to_a_proxy_that_is_there(proxy: str) -> None:
+def test_labels_are_left_to_a_proxy_in_the_same_stack(proxy: str) -> None:
     parsed = parse(f"""
 services:
   edge:
@@ -398,14 +396,14 @@ services:
     assert "are left to edge, which has the ports for HTTP: without it, every node answers" in warning.message
 
 
-def test_so_they_are_to_one_of_another_stack() -> None:
+def test_labels_are_left_to_a_proxy_in_another_stack() -> None:
     text = a_file("labels: ['caddy=a.example.org', 'caddy.reverse_proxy={{upstreams 80}}']")
 
     assert parse(text).services["web"].ingress
     assert "are left to edge.caddy" in parse(text, proxy="edge.caddy").warnings[0].message
 
 
-def test_two_services_at_one_place_are_one_too_many() -> None:
+def test_second_service_with_the_same_route_gets_a_warning_and_no_route() -> None:
     labels = "['traefik.http.routers.a.rule=PathPrefix(`/`)', 'traefik.http.services.a.loadbalancer.server.port=80']"
 
     parsed = parse(f"services: {{a: {{image: x, labels: {labels}}}, b: {{image: x, labels: {labels}}}}}")
@@ -417,7 +415,7 @@ def test_two_services_at_one_place_are_one_too_many() -> None:
 # Caddy
 
 
-def test_a_caddy_site_is_a_host_with_its_port() -> None:
+def test_caddy_site_becomes_a_route() -> None:
     spec, warnings = labelled("""
         caddy=a.example.org, www.a.example.org
         caddy.reverse_proxy={{upstreams 8080}}
@@ -429,7 +427,7 @@ def test_a_caddy_site_is_a_host_with_its_port() -> None:
     assert spec.ingress[0].policy == HttpPolicy(plain=SECURE)
 
 
-def test_numbered_sites_and_paths_of_caddy() -> None:
+def test_caddy_numbered_sites_and_paths_become_routes() -> None:
     spec, warnings = labelled(
         """
         caddy_0=a.example.org
@@ -462,7 +460,7 @@ def test_numbered_sites_and_paths_of_caddy() -> None:
     assert old == HttpPolicy(redirect="https://a.example.org", plain=SECURE)
 
 
-def test_conditions_of_caddy() -> None:
+def test_caddy_auth_and_header_directives_become_route_policies() -> None:
     spec, warnings = labelled(f"""
         caddy=a.example.org
         caddy.reverse_proxy={{{{upstreams 80}}}}
@@ -492,7 +490,7 @@ def test_conditions_of_caddy() -> None:
         "caddy=a.example.org:8443",
     ],
 )
-def test_other_directives_of_caddy_are_answered_by_nobody_and_named(line: str) -> None:
+def test_unsupported_caddy_directive_creates_no_route_and_warns(line: str) -> None:
     labels = {"caddy": "a.example.org", "caddy.reverse_proxy": "{{upstreams 80}}"}
     name, _, value = line.partition("=")
 

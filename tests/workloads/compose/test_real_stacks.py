@@ -1,4 +1,4 @@
-"""Stacks that people run are accepted as they are; what has no effect here is named with its key and its line."""
+"""Real-world stacks are accepted unchanged, and warnings give the key and line of each ignored setting."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ FOLDER = "/srv/stack"
 VARIABLES = {"HOME": "/home/me", "PLEX_MEDIA_PATH": "/srv/media"}
 
 
-def test_all_of_them_are_here() -> None:
+def test_all_sample_stacks_are_found() -> None:
     assert len(STACKS) == 19
 
 
@@ -26,7 +26,7 @@ def test_a_real_stack_is_accepted(path: Path) -> None:
     assert checked.errors == ()
     lines = text.splitlines()
     for warning in checked.warnings:
-        # The line that it names has the key, or is the item of the list that it names.
+        # The reported line contains the key, or is an item of the reported list.
         key = warning.key_path.rpartition(".")[2].partition("[")[0]
         line = lines[warning.place.line - 1]
         assert key in line or line.strip().startswith("-"), str(warning)
@@ -34,7 +34,7 @@ def test_a_real_stack_is_accepted(path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", STACKS, ids=lambda path: path.stem)
-def test_a_real_stack_is_deployed_once_its_images_and_files_are_there(path: Path) -> None:
+def test_real_stack_parses_once_its_images_and_files_are_provided(path: Path) -> None:
     sent = {"db/password.txt": "aHVzaA=="}
     given = a_given(path.read_text(), VARIABLES, folder=FOLDER, unbuilt=UnbuiltImagePolicy.EXPECT, contents=sent)
 

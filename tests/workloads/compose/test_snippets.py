@@ -1,4 +1,4 @@
-"""The Compose files in the pages for users are taken as they stand there."""
+"""The Compose snippets in the user documentation parse unchanged."""
 
 import re
 from pathlib import Path
@@ -14,17 +14,17 @@ SNIPPETS = [
     pytest.param(text, id=f"{page.stem}-{number}")
     for page in sorted(DOCS.rglob("*.md"))
     for number, text in enumerate(FENCED.findall(page.read_text()), 1)
-    if text.startswith("services:")  # others show a part of one
+    if text.startswith("services:")  # other snippets are fragments
 ]
 
 
 @pytest.mark.parametrize("text", SNIPPETS)
-def test_a_snippet_is_a_stack(text: str) -> None:
+def test_documentation_snippet_is_a_valid_stack(text: str) -> None:
     checked = check_stack("shop", a_given(text, {"SHOP_KEY": "x"}))
 
     assert [str(error) for error in checked.errors] == []
     assert [str(warning) for warning in checked.warnings if "no effect" in str(warning)] == []
 
 
-def test_the_page_of_workloads_has_its_snippets() -> None:
+def test_workloads_guide_snippets_are_found() -> None:
     assert len(FENCED.findall((DOCS / "guides/workloads.md").read_text())) >= 8

@@ -1,4 +1,4 @@
-"""Configs and secrets: contents that are sent along, and files in containers."""
+"""Configs and secrets: the contents that the client sends, and the files mounted in containers."""
 
 import base64
 
@@ -51,13 +51,13 @@ def test_files_have_their_targets_owners_and_permissions() -> None:
     }
 
 
-def test_contents_come_from_files_from_variables_and_from_the_file_itself() -> None:
+def test_contents_come_from_files_variables_and_inline_text() -> None:
     files = the_files()
 
     assert [file.content for file in files.values()] == [b"a: 1\n", b"user=me\n", b"\0\xff", b"hush-hush"]
 
 
-def test_a_changed_content_is_another_revision() -> None:
+def test_changed_content_changes_the_revision() -> None:
     def revision(content: bytes) -> str:
         sent = {**SENT, "key.bin": base64.b64encode(content).decode()}
         return parse(STACK, VARIABLES, contents=sent).spec.services["web"].template.revision()
@@ -65,20 +65,20 @@ def test_a_changed_content_is_another_revision() -> None:
     assert revision(b"one") == revision(b"one") != revision(b"two")
 
 
-def test_a_secret_is_in_no_text_about_the_template() -> None:
+def test_secret_does_not_appear_in_template_repr() -> None:
     template = parse(STACK, VARIABLES, contents=SENT).spec.services["web"].template
 
     assert base64.b64encode(b"hush-hush").decode() not in repr(template)
     assert base64.b64encode(b"hush-hush").decode() not in str(template)
 
 
-def test_a_template_with_files_is_stored_and_read_again() -> None:
+def test_template_with_files_round_trips() -> None:
     template = parse(STACK, VARIABLES, contents=SENT).spec.services["web"].template
 
     assert decode(TaskTemplate, encode(template)) == template
 
 
-def test_damaged_objects_are_refused_without_showing_what_is_in_them() -> None:
+def test_validation_error_does_not_leak_file_content() -> None:
     with pytest.raises(ValueError) as caught:
         FileMount.model_validate({"target": "/a", "content_base64": ["hush-hush"]})
 
@@ -110,17 +110,17 @@ def test_sizes_are_limited() -> None:
         ("token: {environment", "token: {content: x, environment", "unknown key, "),
     ],
 )
-def test_what_is_wrong_with_a_file_is_refused(old: str, new: str, part: str) -> None:
+def test_invalid_config_or_secret_is_rejected(old: str, new: str, part: str) -> None:
     assert part in the_error(STACK.replace(old, new), VARIABLES, contents=SENT).message
 
 
-def test_what_is_sent_must_be_base64() -> None:
+def test_file_content_must_be_base64() -> None:
     error = the_error(STACK, VARIABLES, contents={**SENT, "key.bin": "not base64!"})
 
     assert "the content sent for key.bin is not base64" in error.message
 
 
-def test_a_check_only_warns_of_contents_that_are_not_here_yet() -> None:
+def test_check_only_warns_about_missing_contents() -> None:
     checked = check_stack("shop", a_given(STACK, {"WHO": "me"}))
 
     assert checked.errors == ()

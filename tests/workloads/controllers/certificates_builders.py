@@ -1,4 +1,4 @@
-"""Hosts with certificates and orders, as they are on record."""
+"""Builders for stored ingress hosts, certificates and ACME orders."""
 
 from typing import Any
 
@@ -25,7 +25,7 @@ def a_service(*hosts: str) -> Service:
 
 
 def a_certificate(*names: str, **others: Any) -> Certificate:
-    """By ACME, where nothing else is said; it has two months left."""
+    """Return a certificate, by default issued through ACME and valid for two more months."""
     known = {
         "source": CertificateSource.ACME,
         "name": names[0],
@@ -46,7 +46,7 @@ def an_order(*names: str, **others: Any) -> CertificateOrder:
 
 
 def a_state(*what: str | Stored) -> ClusterState:
-    """One service answers at all hosts."""
+    """Return a state with the given objects and one service that serves all the given hosts."""
     state = ClusterState()
     hosts = [each for each in what if isinstance(each, str)]
     for number, each in enumerate((a_service(*hosts), *(each for each in what if isinstance(each, Stored))), 1):

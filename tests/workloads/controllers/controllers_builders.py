@@ -1,7 +1,7 @@
-"""Small builders for controller tests: objects, observations, and a cluster whose nodes obey.
+"""Builders for controller tests: objects, observed state and a fake cluster.
 
-`FakeCluster` keeps the agreed state in a real `Store` and plays the nodes' part: they take up what they are
-told and publish statuses, one step at a time, when a test says so.
+`FakeCluster` keeps the committed state in a real `Store` and simulates the nodes: they act on their assigned tasks and
+publish statuses, one step at a time, under the test's control.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -118,7 +118,7 @@ APP = ServiceId("web.app")
 
 @contextmanager
 def refused(*rules: str, match: str | None = None) -> Iterator[None]:
-    """What is done inside is refused for these reasons and no others."""
+    """Assert that the block is rejected by exactly these rules."""
     with pytest.raises(Refused, match=match) as caught:
         yield
     assert [each.rule for each in caught.value.refusals] == [*rules]
@@ -129,35 +129,35 @@ class FakeCluster:
     store: Store = field(default_factory=Store)
     nodes: dict[NodeId, ObservedNode] = field(default_factory=dict)
     strangers: set[NodeId] = field(default_factory=set)
-    """Observed nodes that have no identity. All others are voters, unless the store holds another identity."""
+    """Observed nodes without an identity. All others are voters unless the store says otherwise."""
     usage: dict[NodeId, NodeUsage] = field(default_factory=dict)
     now: float = START
     bad_images: set[str] = field(default_factory=set)
-    """Tasks of these never become ready."""
+    """Images whose tasks never become ready."""
     restarts_of_bad: int = 1
-    """What their nodes say of how often they were started again."""
+    """The restart count reported for tasks of `bad_images`."""
     doubted: set[NodeId] = field(default_factory=set)
-    """Nodes that no majority of the voters holds for gone, whatever this leader sees."""
+    """Nodes whose failure no majority of voters confirms, whatever this leader observes."""
     gone: set[NodeId] = field(default_factory=set)
-    """Nodes that a majority does, besides those that this leader sees dead."""
+    """Nodes whose failure a majority confirms, in addition to those this leader sees as dead."""
     hosts_there: set[NodeId] = field(default_factory=set)
-    """Of those that are gone: nodes that have lost their agent alone."""
+    """Failed nodes whose host is still up and only the agent is down."""
     leapt_at: float = 0.0
     unused_s: dict[ServiceId, float] = field(default_factory=dict)
-    """For how long nobody has used services that may sleep."""
+    """Idle time of each scale-to-zero service."""
     settings: ControllerSettings = DEFAULT_SETTINGS
     level: int = SUPPORTED_LEVEL
-    """The feature level that was agreed on before; one in the store comes after it."""
+    """The initial feature level. A level in the store overrides it."""
     is_privileged: bool = True
-    """False: as a new cluster, under `baseline`."""
+    """If false, the `baseline` policy applies, as in a new cluster."""
     refused: list[Transaction] = field(default_factory=list)
     logged_bytes: int = 0
-    """Of all transactions, as they are in the log."""
+    """The total encoded size of all transactions."""
     _index: int = 0
     _known: tuple[Store, int, ClusterState] | None = None
     _passes: IncrementalReconciler = field(default_factory=IncrementalReconciler)
     partial_passes: int = 0
-    """How many calls of `decide` needed no whole pass."""
+    """How many calls of `decide` needed only an incremental pass."""
 
     @classmethod
     def of(cls, *names: str, memory_mib: int = 4096) -> Self:
@@ -170,7 +170,7 @@ class FakeCluster:
 
     @property
     def state(self) -> ClusterState:
-        """A copy. Objects are the same from one to the next unless they were written, as on a real peer."""
+        """A copy of the state. Unchanged objects keep their identity between calls, as on a real node."""
         if self._known is None or self._known[0] is not self.store or self._known[1] != self.level:
             agreed = [(FEATURE_LEVEL, encode(FeatureLevel(level=self.level)), 0)]
             if self.is_privileged:
@@ -210,10 +210,10 @@ class FakeCluster:
     def status(self, task: Task) -> TaskStatus | None:
         return self.observed.status(task.node, task.id)
 
-    # The leader's part
+    # Simulated leader
 
     def leap(self, by_s: float) -> None:
-        """All clocks are set anew, and the leader has noticed."""
+        """Simulate a jump of all clocks that the leader has detected."""
         self.now = self.leapt_at = self.now + by_s
 
     def decide(self, listening_since: float | None = None, leases: Leases = NO_LEASES) -> ReconcileResult:
@@ -241,7 +241,7 @@ class FakeCluster:
         return whole
 
     def _compare(self, attempts: Iterable[ReconcileInput], whole: ReconcileResult) -> None:
-        """Passes that look only at what changed say the same, also after one that failed."""
+        """Assert that an incremental pass matches the full pass, even after a failed attempt."""
         part = None
         for situation in attempts:
             with suppress(ServiceFault):
@@ -280,7 +280,7 @@ class FakeCluster:
         assert self.commit(stacks_controller.build_deploy(self.state, spec, self.now))
 
     def settle(self, rounds_max: int = 200) -> ReconcileResult:
-        """Leader and nodes take turns until neither has anything to do."""
+        """Alternate leader and node steps until neither has anything to do."""
         for _ in range(rounds_max):
             outcome = self.reconcile()
             if not self.nodes_act() and not outcome.transactions:
@@ -288,7 +288,7 @@ class FakeCluster:
             self.now += 1
         raise AssertionError(f"not settled after {rounds_max} rounds")
 
-    # The nodes' part
+    # Simulated nodes
 
     def add_node(self, name: str, memory_mib: int = 4096) -> None:
         self.nodes[NodeId(name)] = an_observed_node(name, memory_mib=memory_mib)
@@ -297,7 +297,7 @@ class FakeCluster:
         self.nodes[NodeId(name)] = replace(self.nodes[NodeId(name)], liveness=liveness)
 
     def fill_disks(self, *names: str) -> None:
-        """No new task can be started there. Those of all other nodes take writes."""
+        """Mark the disks of these nodes as full, so that no task starts there, and all others as healthy."""
         for id_, node in self.nodes.items():
             self.nodes[id_] = replace(node, node_problems=NodeProblems(disk_failed=id_ in names))
 
@@ -320,11 +320,11 @@ class FakeCluster:
         self.nodes[task.node] = replace(node, tasks={**node.tasks, task.id: status})
 
     def forget_statuses(self) -> None:
-        """As a leader sees it whose peers' records have not arrived yet."""
+        """Drop all task statuses, as for a leader that has not received them yet."""
         self.nodes = {id_: replace(node, tasks={}) for id_, node in self.nodes.items()}
 
     def nodes_act(self, only: Iterable[TaskId] | None = None) -> bool:
-        """Every living node takes each of its tasks one step further. True if any status changed."""
+        """Advance each task on every live node by one step. Return whether any status changed."""
         before = dict(self.nodes)
         state = self.state
         chosen = set(state.tasks if only is None else only)

@@ -1,4 +1,4 @@
-"""A cluster whose nodes carry out jobs: each task starts, runs, and ends as the test says."""
+"""A fake cluster that runs jobs: each task starts, runs and exits as the test specifies."""
 
 from collections import defaultdict
 from dataclasses import dataclass, field
@@ -26,21 +26,21 @@ def a_job(
 @dataclass
 class JobCluster(FakeCluster):
     failures: dict[int, int] = field(default_factory=dict)
-    """By slot: so many tasks more will fail."""
+    """The number of upcoming task failures per slot."""
     endless: bool = False
     """Tasks run until they are stopped."""
     exits: dict[int, set[TaskId]] = field(default_factory=lambda: defaultdict(set))
-    """By exit status, what tasks really ended with."""
+    """The tasks that actually exited, by exit status."""
 
     def run(self) -> JobRun:
-        """The latest."""
+        """Return the latest run."""
         return self.state.job_runs_of(WORK)[-1].value
 
     def runs(self) -> list[JobRun]:
         return [each.value for each in self.state.job_runs_of(WORK)]
 
     def alive_tasks(self) -> list[Task]:
-        """Those whose containers run, or are about to, as their nodes know."""
+        """Return the tasks whose containers are running or about to start on a live node."""
         return [task for task in self.tasks(WORK) if self._may_run(task)]
 
     def _may_run(self, task: Task) -> bool:

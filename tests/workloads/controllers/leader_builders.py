@@ -1,4 +1,4 @@
-"""Leaders that are interrupted, and leaders that propose what was right a while ago: rules for hostile lives."""
+"""Hypothesis rules for simulations: interrupted leaders, and slow leaders that propose stale transactions."""
 
 import hypothesis.strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule

@@ -1,10 +1,10 @@
-"""A hostile world for leases: hosts with clocks of their own, messages that are late or lost, agents that die, leaders
-that do not know yet that they lead no more, failure detectors that are wrong, and users.
+"""An adversarial simulation of leases.
 
-What is real here: the store, `reconcile`, `LeaseTable`, and the times of `model.exclusive`. Everything else does the
-worst that is allowed: a container is never stopped because its lease runs out, but killed by its guard at the last
-moment that `KILL_S` leaves to it; a grant is noted long after leadership was confirmed; a node may act on what it knew
-seconds ago.
+It has drifting clocks, late or lost messages, crashing agents, stale leaders, wrong failure detectors and user actions.
+
+The store, `reconcile`, `LeaseTable` and the timings of `model.exclusive` are real. Everything else behaves as badly as
+allowed: a container is never stopped when its lease expires, only killed by its guard at the last instant that `KILL_S`
+permits; a grant is recorded long after leadership was confirmed; a node may act on state that is seconds old.
 """
 
 import heapq
@@ -39,18 +39,18 @@ class TwoAtOnce(AssertionError):
 class Host:
     name: NodeId
     rate: float
-    """Seconds of its clock for each second of real time."""
+    """Clock seconds per second of real time."""
     offset: float
     known: ClusterState
-    """What its replica holds; never older than before."""
+    """The state in the host's replica, which never goes backwards."""
     agent_up: bool = True
     cut_off: bool = False
     until: dict[TaskId, float] = field(default_factory=dict)
-    """Leases, in its own clock. On disk: they outlive the agent."""
+    """Lease expiry times on the host's clock. They are stored on disk and survive an agent crash."""
     running: dict[TaskId, float] = field(default_factory=dict)
-    """Containers, and the real time of their start."""
+    """Running containers and their start times in real time."""
     leads: int = 0
-    """The term in which it believes that it leads; 0 if it does not."""
+    """The term in which the host believes it is the leader, or 0."""
     book: LeaseTable = field(default_factory=LeaseTable)
     passes: IncrementalReconciler = field(default_factory=IncrementalReconciler)
 
@@ -93,7 +93,7 @@ class World:
 
     @property
     def state(self) -> ClusterState:
-        """What is agreed now. Made once a revision: nobody writes into it."""
+        """The committed state, cached per revision. Callers do not modify it."""
         if self._state is None or self._state.revision != self.cluster.store.revision:
             self._state = self.cluster.state
         return self._state
@@ -122,7 +122,7 @@ class World:
         self.after(self.rng.uniform(0, most), again)
 
     def _delay(self, worst: float) -> float:
-        """Mostly short."""
+        """Return a random delay that is usually short and at most `worst`."""
         calm = self.calm or self.rng.random() < 0.8
         return self.rng.uniform(0.001, 0.05) if calm else self.rng.uniform(0, worst)
 
@@ -156,7 +156,7 @@ class World:
         for host in self.hosts.values():
             self._mend(host)
 
-    # What breaks
+    # Faults
 
     def _something_breaks(self) -> None:
         if self.calm:
@@ -164,7 +164,7 @@ class World:
         host = self.rng.choice(list(self.hosts.values()))
         match self.rng.randrange(6):
             case 0 | 1 | 2:
-                # Mostly the others notice.
+                # The other nodes usually detect the partition.
                 host.cut_off = True
                 if self.rng.random() < 0.8:
                     self.after(self.rng.uniform(1, 5), lambda: self._hold_for_gone(host))
@@ -191,7 +191,7 @@ class World:
     # Leaders
 
     def _elect(self) -> None:
-        """A majority has followed the new one; the old one learns of it later, and its proposals got through or not."""
+        """Elect a new leader. The old leader finds out later, and its pending proposals may or may not commit."""
         if self.calm and self.term:
             return
         while self.proposed and self.rng.random() < 0.5:
@@ -261,7 +261,7 @@ class World:
         self.after(self._delay(4), lambda: self._confirmed(host, asked_at, asked, leader, term))
 
     def _confirmed(self, host: Host, asked_at: float, asked: list[TaskId], leader: Host, term: int) -> None:
-        """A majority has answered the leader; only the real one's."""
+        """Confirm leadership with a majority, which succeeds only for the real leader."""
         if leader.cut_off or not leader.agent_up or leader.leads != term or not self._really_leads(leader):
             return
         leader.known = self.state
@@ -332,7 +332,7 @@ class World:
             self.after(self._delay(5), lambda: self._heard(task, said))
 
     def _heard(self, task: Task, said: TaskStatus) -> None:
-        """Records of one node arrive in their order: an older word never replaces the last one."""
+        """Deliver a task status. A stale status never replaces `STOPPED`, since a node's records are ordered."""
         before = self.cluster.status(task)
         if before is None or before.phase is not Phase.STOPPED:
             self.cluster.publish(task, said.phase, said.health)

@@ -1,4 +1,4 @@
-"""Clusters under policies, and services as people write them."""
+"""Builders for clusters with admission policies and for services parsed from Compose text."""
 
 import pytest
 
@@ -18,7 +18,7 @@ def a_cluster_under(**settings: object) -> FakeCluster:
 
 
 def written(*lines: str, volume: str = "{}", stack: str = "web") -> ParsedStack:
-    """The service `app` with these keys from line 4 on; of two for one key the first counts."""
+    """Parse the service `app` with these keys, starting at line 4. For duplicate keys the first wins."""
     by_key: dict[str, str] = {}
     for line in (*lines, "image: example.org/web:1"):
         by_key.setdefault(line.partition(":")[0], f"    {line}\n")
@@ -27,7 +27,7 @@ def written(*lines: str, volume: str = "{}", stack: str = "web") -> ParsedStack:
 
 
 def refusals_of(cluster: FakeCluster, parsed: ParsedStack) -> dict[str, AdmissionRefusal]:
-    """By rule. There must be some."""
+    """Assert that the deploy is rejected, and return the refusals by rule."""
     with pytest.raises(Refused) as caught:
         cluster.deploy(parsed.spec)
     return {each.rule.removeprefix("policy:"): each for each in caught.value.refusals}

@@ -1,4 +1,4 @@
-"""An autoscaled service whose nodes measure what a test says."""
+"""A fake cluster with an autoscaled service whose metrics the test supplies."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -20,7 +20,7 @@ def by_cpu(replicas_max: int = 10, replicas_min: int = 1, percent: int = 50, **m
 
 
 def a_scaled_stack(scaling: Autoscale, replicas: int = 1, version: str = "1") -> StackSpec:
-    """Each task reserves a tenth of a processor and 100 MiB."""
+    """Return an autoscaled stack whose tasks each reserve 0.1 CPU and 100 MiB."""
     service = a_service(replicas=replicas, template=a_template(version, memory_mib=100, cpus=0.1))
     return a_stack(service.model_copy(update={"autoscale": scaling}))
 
@@ -28,7 +28,7 @@ def a_scaled_stack(scaling: Autoscale, replicas: int = 1, version: str = "1") ->
 @dataclass
 class ScaledCluster(FakeCluster):
     silent: set[TaskId] = field(default_factory=set)
-    """Ready tasks whose nodes have no figure of them."""
+    """Ready tasks for which their nodes report no metrics."""
     counts: list[int] = field(default_factory=list)
     """The number of replicas after each pass."""
 
@@ -50,7 +50,7 @@ class ScaledCluster(FakeCluster):
         return self.state.autoscaling[APP].value
 
     def measure(self, milli: Callable[[int], float], memory_mib: float = 10) -> None:
-        """What each ready task uses, of so many."""
+        """Publish usage for each ready task. `milli` maps the number of ready tasks to millicores per task."""
         ready = {task.id for task in self.ready()}
         figures = (round(milli(len(ready))), round(memory_mib * 1024))
         self.publish_usage(lambda task: figures if task.id in ready else None)
@@ -68,7 +68,7 @@ class ScaledCluster(FakeCluster):
         return assess_autoscaling(service, self.tasks(), stored.value if stored else None, self.observed, self.now)
 
     def live(self, seconds: float, load_milli: float) -> None:
-        """So long under a load that the ready tasks share; the leader looks as often as nodes measure."""
+        """Run for `seconds` under a load shared by the ready tasks, reconciling after each measurement."""
         until = self.now + seconds
         while self.now < until:
             self.now += LOOK_S

@@ -1,4 +1,4 @@
-"""Rules in CEL: what they see, and that neither a rule nor a service can make one expensive."""
+"""CEL admission rules: their inputs, and the cost limits against expensive rules and oversized services."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -45,7 +45,7 @@ def under(*expressions: str) -> FakeCluster:
 
 
 @pytest.mark.parametrize("name", HOSTILE)
-def test_t7_8_a_hostile_rule_is_refused_when_it_is_written(name: str) -> None:
+def test_t7_8_malicious_rule_is_rejected_when_added(name: str) -> None:
     expression, why = HOSTILE[name]
 
     with refused("invalid-policy", match=why):
@@ -78,7 +78,7 @@ def test_t7_9_a_service_that_is_too_large_to_check_is_refused(expression: str, w
 
 
 @pytest.mark.parametrize("expression", ["service.labels.team != ''", "1 / service.priority > 0", "stack.matches('(')"])
-def test_t7_9_a_rule_that_fails_refuses(expression: str) -> None:
+def test_t7_9_rule_evaluation_error_rejects_the_service(expression: str) -> None:
     assert "the rule fails" in refusals_of(under(expression), written())["rule0"].message
 
 
@@ -97,7 +97,7 @@ def test_t7_9_a_rule_that_fails_refuses(expression: str) -> None:
         ("service.limits.cpus > 0.5", "cpus: 1", "deploy: {replicas: 1}"),
     ],
 )
-def test_a_rule_refuses_at_the_line_that_it_reads(expression: str, allowed: str, forbidden: str) -> None:
+def test_rule_violation_points_to_the_line_of_the_checked_field(expression: str, allowed: str, forbidden: str) -> None:
     cluster, parsed = under(expression), written(forbidden)
 
     refusal = refusals_of(cluster, parsed)["rule0"]
@@ -106,7 +106,7 @@ def test_a_rule_refuses_at_the_line_that_it_reads(expression: str, allowed: str,
     cluster.deploy(written(allowed).spec)
 
 
-def test_every_field_has_its_type_and_its_key_also_in_threads_side_by_side() -> None:
+def test_every_field_has_a_type_and_source_key_under_concurrent_evaluation() -> None:
     parsed = written("ports: ['81:80']", "volumes: ['data:/d']", "labels: {a: b}")
     rules = [
         CelRule(name="a", expression=f"type({name}) == {each.type.split('<')[0]}") for name, each in FIELDS.items()

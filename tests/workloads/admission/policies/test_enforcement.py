@@ -1,4 +1,4 @@
-"""Which changes a policy stops, and which it never does; exceptions; clusters from before there were policies."""
+"""Policy enforcement: which changes are blocked, policy exceptions, and clusters without a stored policy."""
 
 import msgpack
 import pytest
@@ -24,7 +24,7 @@ def set_level(cluster: FakeCluster, level: SecurityLevel | None, scope: str = CL
 
 @pytest.fixture
 def tightened() -> FakeCluster:
-    """A privileged service runs under `baseline`."""
+    """Return a cluster whose level was raised to `baseline` while a privileged service was running."""
     cluster = a_cluster_under(level=SecurityLevel.PRIVILEGED)
     cluster.deploy(written(*PRIVILEGED).spec)
     cluster.settle()
@@ -32,7 +32,7 @@ def tightened() -> FakeCluster:
     return cluster
 
 
-def test_what_runs_is_restarted_rescheduled_redeployed_and_scaled_down(tightened: FakeCluster) -> None:
+def test_stricter_policy_allows_restart_reschedule_redeploy_and_scale_down(tightened: FakeCluster) -> None:
     assert tightened.commit(stacks.build_restart(tightened.state, APP, "salt"))
     tightened.settle()
     tightened.add_node("n2")
@@ -45,7 +45,7 @@ def test_what_runs_is_restarted_rescheduled_redeployed_and_scaled_down(tightened
     assert tightened.commit(stacks.build_stack_removal(tightened.state, "web"))
 
 
-def test_a_job_goes_on_running() -> None:
+def test_existing_job_still_runs_after_policy_is_tightened() -> None:
     cluster = a_cluster_under()
     cluster.deploy(a_job(concurrency="allow"))
     set_level(cluster, SecurityLevel.RESTRICTED)
@@ -54,11 +54,11 @@ def test_a_job_goes_on_running() -> None:
 
 
 @pytest.mark.parametrize("line", ["image: example.org/other:1", "command: [sh]", "scale: 3"])
-def test_t7_5_old_privileges_do_not_pass_to_a_changed_service(tightened: FakeCluster, line: str) -> None:
+def test_t7_5_changed_service_loses_its_grandfathered_privileges(tightened: FakeCluster, line: str) -> None:
     assert [*refusals_of(tightened, written(line, *PRIVILEGED))] == ["privileged"]
 
 
-def test_t7_5_nor_to_more_replicas_or_a_rollback(tightened: FakeCluster) -> None:
+def test_t7_5_grandfathered_privileges_do_not_cover_scale_up_or_rollback(tightened: FakeCluster) -> None:
     with refused("policy:privileged"):
         stacks.build_scale(tightened.state, APP, 3, tightened.now)
     tightened.deploy(written().spec)
@@ -80,7 +80,7 @@ def test_t7_5_the_autoscaler_is_refused_until_there_is_an_exception() -> None:
     assert cluster.replicas > 1
 
 
-def test_t7_6_an_exception_is_for_its_rule_its_service_and_its_time() -> None:
+def test_t7_6_exception_is_limited_to_its_rule_service_and_duration() -> None:
     cluster = a_cluster_under()
     for rule, service in (("privileged", "app"), ("host-namespaces", "other")):
         exception = PolicyException(rule=rule, service=service, owner="ann", ends_at=cluster.now + 60)
@@ -95,7 +95,7 @@ def test_t7_6_an_exception_is_for_its_rule_its_service_and_its_time() -> None:
 
 
 @pytest.mark.parametrize("scope", [CLUSTER_SCOPE, "web"])
-def test_t7_7_a_deploy_that_was_judged_by_an_older_policy_is_not_written(scope: str) -> None:
+def test_t7_7_deploy_admitted_under_an_outdated_policy_does_not_commit(scope: str) -> None:
     cluster = a_cluster_under()
     judged = stacks.build_deploy(cluster.state, written().spec, cluster.now)
 
@@ -104,7 +104,7 @@ def test_t7_7_a_deploy_that_was_judged_by_an_older_policy_is_not_written(scope: 
     assert not cluster.commit(judged)
 
 
-def test_t7_7_baseline_holds_before_the_first_leader() -> None:
+def test_t7_7_baseline_applies_before_the_first_leader_is_elected() -> None:
     with refused("policy:privileged"):
         stacks.build_deploy(ClusterState(), written(*PRIVILEGED).spec, 0.0)
 

@@ -1,4 +1,4 @@
-"""Every line of `baseline` and `restricted`, and the further requirements, from the Compose file to the refusal."""
+"""Each rule of `baseline` and `restricted` and the optional requirements, from Compose file to rejection."""
 
 from pathlib import Path
 
@@ -82,7 +82,7 @@ def assert_refused(cluster: FakeCluster, parsed: ParsedStack, rules: str) -> Non
 
 
 @pytest.mark.parametrize("line", BEYOND_BASELINE)
-def test_t7_1_a_new_cluster_refuses_what_reaches_the_host(line: str) -> None:
+def test_t7_1_new_cluster_rejects_host_access_by_default(line: str) -> None:
     assert_refused(a_cluster_under(), written(line), BEYOND_BASELINE[line])
     a_cluster_under(level=SecurityLevel.PRIVILEGED).deploy(written(line).spec)
 
@@ -108,13 +108,13 @@ def test_t7_2_restricted_refuses_what_baseline_allows(line: str) -> None:
         "type: cifs, o: credentials=/root/.smb, device: //thief/share",
     ],
 )
-def test_t7_3_a_volume_driver_is_no_way_to_the_host(options: str) -> None:
+def test_t7_3_volume_driver_options_cannot_access_the_host(options: str) -> None:
     parsed = written("volumes: ['data:/data']", volume=f"{{driver_opts: {{{options}}}}}")
 
     assert_refused(a_cluster_under(), parsed, "host-paths")
 
 
-def test_t7_1_a_nodes_address_in_extra_hosts_opens_its_ports_and_is_refused() -> None:
+def test_t7_1_node_address_in_extra_hosts_is_rejected_as_host_port_access() -> None:
     state, known = a_cluster_under().state, AdmissionContext(addresses=frozenset({"192.0.2.1"}))
 
     stacks.build_deploy(state, written("extra_hosts: ['printer:192.0.2.9']").spec, 0, known, "")
@@ -122,7 +122,7 @@ def test_t7_1_a_nodes_address_in_extra_hosts_opens_its_ports_and_is_refused() ->
         stacks.build_deploy(state, written("extra_hosts: ['db:192.0.2.1']").spec, 0, known, "")
 
 
-def test_t7_3_nor_is_the_volume_of_a_privileged_stack() -> None:
+def test_t7_3_host_path_volume_of_a_privileged_stack_cannot_be_reused() -> None:
     cluster, mount = a_cluster_under(), "volumes: ['data:/data']"
     cluster.commit(commands.configure_policy(cluster.state, "ops", level=SecurityLevel.PRIVILEGED))
     cluster.deploy(written(mount, volume="{driver_opts: {o: bind, device: /etc}}", stack="ops").spec)
@@ -143,12 +143,12 @@ def test_t7_3_nor_is_the_volume_of_a_privileged_stack() -> None:
         "x-swarmlet: {signed_by: me}",
     ],
 )
-def test_t7_3_no_file_can_ask_for_these(line: str) -> None:
+def test_t7_3_parser_rejects_keys_that_would_bypass_the_policy(line: str) -> None:
     with pytest.raises(ComposeError, match=line.partition(":")[0]):
         written(line)
 
 
-def test_what_the_standards_allow_is_allowed() -> None:
+def test_compliant_service_is_admitted_under_restricted() -> None:
     usual = ("ports: ['8080:80']", "volumes: ['data:/data']", "tmpfs: [/tmp]", "cap_add: [NET_BIND_SERVICE]")
     profiles = "seccomp=/etc/swarmlet/seccomp/a.json, apparmor=web, 'label=type:container_t', no-new-privileges"
     parsed = written(*usual, f"security_opt: [{profiles}]", "sysctls: [net.ipv4.tcp_syncookies=1]", *CONFINED)
@@ -176,7 +176,7 @@ def test_what_the_standards_allow_is_allowed() -> None:
         ("read_only: false", "read-only-root"),
     ],
 )
-def test_t7_4_registries_and_requirements_hold(line: str, rules: str) -> None:
+def test_t7_4_registry_allowlist_and_requirements_are_enforced(line: str, rules: str) -> None:
     cluster = a_cluster_under(registries=("example.org/shop", "docker.io/shop"), required=tuple(PolicyRequirement))
 
     assert_refused(cluster, written(line, *COMPLETE), rules)
@@ -191,7 +191,7 @@ def test_every_rule_is_tested_and_documented() -> None:
     assert [each for each in (*BUILT_IN_RULES, *FIELDS) if f"`{each.removeprefix('service.')}`" not in document] == []
 
 
-def test_whoever_adds_an_option_of_containers_decides_whether_it_needs_a_rule() -> None:
+def test_every_container_option_is_classified_as_checked_or_harmless() -> None:
     checked = (
         "network host_namespaces ulimits sysctls devices group_add privileged security oom_score_adj annotations "
         "may_gain_privileges seccomp apparmor selinux unmask extra_hosts"

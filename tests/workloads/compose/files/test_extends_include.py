@@ -1,4 +1,4 @@
-"""One stack from many files: what services extend, and what files include."""
+"""Building one stack from several files with `extends` and `include`."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from swarmlet.workloads.compose import ComposeError, ComposeSource
 from tests.workloads.compose.compose_builders import needs, parse, the_error
 
 
-def test_a_service_takes_over_the_keys_of_another() -> None:
+def test_service_inherits_the_keys_of_the_extended_service() -> None:
     text = """\
         services:
           base: {image: nginx, user: "1", environment: {A: 1, B: 2}, cap_add: [CHOWN]}
@@ -19,7 +19,7 @@ def test_a_service_takes_over_the_keys_of_another() -> None:
     assert web.cap_add == ("CHOWN", "KILL")
 
 
-def test_a_service_extends_one_of_another_file_whose_paths_are_its_own() -> None:
+def test_extends_resolves_paths_relative_to_the_extended_file() -> None:
     text = "services:\n  web:\n    extends: {service: base, file: lib/base.yaml}\n    user: '2'\n"
     lib = {
         "lib/base.yaml": "services:\n  base: {extends: root, env_file: a.env}\n  root: {image: nginx, user: '1'}\n",
@@ -31,7 +31,7 @@ def test_a_service_extends_one_of_another_file_whose_paths_are_its_own() -> None
     assert (web.image, web.user, web.environment) == ("nginx", "2", {"A": "1"})
 
 
-def test_a_relative_mount_of_an_extended_service_is_seen_from_its_own_file() -> None:
+def test_relative_mount_is_resolved_against_the_extended_file() -> None:
     text = "services:\n  web: {extends: {service: base, file: lib/base.yaml}}\n"
     lib = {"lib/base.yaml": "services:\n  base: {image: x, volumes: ['./data:/data']}\n"}
 
@@ -40,7 +40,7 @@ def test_a_relative_mount_of_an_extended_service_is_seen_from_its_own_file() -> 
     assert mount.source == "/srv/lib/data"
 
 
-def test_a_relative_path_of_an_included_volume_is_seen_from_its_own_file() -> None:
+def test_relative_volume_path_is_resolved_against_the_included_file() -> None:
     text = "include: [lib/base.yaml]\nservices: {web: {image: x}}\n"
     volumes = "volumes: {own: {driver_opts: {type: none, o: bind, device: ./data}}}\n"
     lib = {"lib/base.yaml": "services: {db: {image: x, volumes: ['own:/data']}}\n" + volumes}
@@ -50,7 +50,7 @@ def test_a_relative_path_of_an_included_volume_is_seen_from_its_own_file() -> No
     assert mount.driver_options["device"] == "/srv/lib/data"
 
 
-def test_keys_are_reset_in_what_is_extended() -> None:
+def test_reset_tag_removes_an_inherited_key() -> None:
     text = "services:\n  base: {image: x, user: '1'}\n  web:\n    extends: base\n    user: !reset null\n"
 
     assert parse(text).spec.services["web"].template.user == ""
@@ -72,7 +72,7 @@ def test_files_that_extend_each_other_are_refused() -> None:
     assert "a cycle of services that extend each other (web → web → web)" in the_error(text, files=other).message
 
 
-def test_a_fault_of_an_extended_service_is_reported_where_it_is_written() -> None:
+def test_error_in_an_extended_service_is_reported_in_its_own_file() -> None:
     text = "services:\n  web: {extends: {service: base, file: lib.yaml}}\n"
 
     error = the_error(text, files={"lib.yaml": "services:\n  base:\n    image: x\n    user: 7\n"})
@@ -80,7 +80,7 @@ def test_a_fault_of_an_extended_service_is_reported_where_it_is_written() -> Non
     assert str(error).startswith("lib.yaml:4:11: services.base.user: must be a string")
 
 
-def test_chains_and_copies_are_limited() -> None:
+def test_extends_depth_and_total_size_are_limited() -> None:
     links = [f"  s{n}: {{extends: s{n - 1}}}\n" for n in range(1, 30)]
     chain = "services:\n  s0: {image: x}\n" + "".join(links)
     backwards = "services:\n  s0: {image: x}\n" + "".join(reversed(links))
@@ -97,7 +97,7 @@ def test_chains_and_copies_are_limited() -> None:
 INCLUDED = "services:\n  db: {image: postgres, volumes: ['data:/d'], env_file: db.env}\nvolumes: {data: }\n"
 
 
-def test_what_is_included_is_part_of_the_stack() -> None:
+def test_included_services_are_part_of_the_stack() -> None:
     text = "include: [db/compose.yaml]\nservices:\n  web: {image: x, depends_on: [db]}\n"
 
     services = parse(text, files={"db/compose.yaml": INCLUDED, "db/db.env": "A=1\n"}).spec.services
@@ -107,7 +107,7 @@ def test_what_is_included_is_part_of_the_stack() -> None:
     assert services["db"].template.mounts[0].source == "shop_data"
 
 
-def test_an_included_file_has_defaults_of_its_own_for_variables() -> None:
+def test_included_file_has_its_own_variable_defaults() -> None:
     text = "include:\n  - {path: [db/a.yaml, db/b.yaml], env_file: db/defaults.env}\nservices: {web: {image: $IMAGE}}\n"
     files = {
         "db/a.yaml": "services: {db: {image: $IMAGE, user: $WHO}}\n",
@@ -122,14 +122,14 @@ def test_an_included_file_has_defaults_of_its_own_for_variables() -> None:
     assert services["web"].template.image == "mine"
 
 
-def test_an_included_folder_may_be_named() -> None:
+def test_include_accepts_a_project_directory() -> None:
     text = "include: [{path: db/compose.yaml, project_directory: data}]\nservices: {web: {image: x}}\n"
     files = {"db/compose.yaml": "services: {db: {image: x, env_file: a.env}}\n", "data/a.env": "A=1\n"}
 
     assert parse(text, files=files).spec.services["db"].template.environment == {"A": "1"}
 
 
-def test_the_same_thing_declared_twice_is_refused() -> None:
+def test_service_also_declared_in_an_included_file_is_rejected() -> None:
     text = "include: [db.yaml]\nservices:\n  web: {image: x}\n  db: {image: y}\n"
 
     error = the_error(text, files={"db.yaml": "services: {db: {image: z}}\n"})
@@ -139,7 +139,7 @@ def test_the_same_thing_declared_twice_is_refused() -> None:
     )
 
 
-def test_a_file_included_twice_is_the_same_thing() -> None:
+def test_file_included_twice_is_not_a_conflict() -> None:
     text = "include: [a.yaml, b.yaml]\nservices: {web: {image: x}}\n"
     files = {
         "a.yaml": "include: [c.yaml]\nservices: {a: {image: x}}\n",
@@ -172,7 +172,7 @@ def test_inclusions_are_limited_in_depth_and_number() -> None:
     assert "more than 1,000 files in one stack" in the_error(all_of_them, files=wide).message
 
 
-def test_bombs_are_defused_across_files() -> None:
+def test_alias_expansion_limit_applies_across_files() -> None:
     lines = ["x-0: &a0 [x, x, x, x, x, x, x, x, x, x]"] + [
         f"x-{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 4)
     ]
@@ -183,7 +183,7 @@ def test_bombs_are_defused_across_files() -> None:
         parse(text, files={f"{n}.yaml": part for n in range(20)})
 
 
-def test_a_client_learns_step_by_step_what_to_send() -> None:
+def test_required_inputs_are_discovered_incrementally() -> None:
     text = "include: [$WHERE/a.yaml]\nservices: {web: {extends: {service: w, file: lib/w.yaml}}}\n"
     files = {
         "db/a.yaml": "services: {db: {image: $TAG, env_file: a.env}}\nsecrets: {key: {file: key.pem}}\n",
@@ -203,7 +203,7 @@ def test_a_client_learns_step_by_step_what_to_send() -> None:
 SHARED = "services: {%s: {image: x, volumes: ['data:/d']}}\nvolumes: {data: }\nnetworks: {proxy: {external: true}}\n"
 
 
-def test_files_may_declare_the_same_word_by_word() -> None:
+def test_identical_declarations_in_several_files_are_allowed() -> None:
     text = "include: [a.yaml, b.yaml]\nservices: {web: {image: x}}\nvolumes:\n  data:\n"
 
     services = parse(text, files={"a.yaml": SHARED % "one", "b.yaml": SHARED % "two"}).spec.services
@@ -211,7 +211,7 @@ def test_files_may_declare_the_same_word_by_word() -> None:
     assert [services[name].template.mounts[0].source for name in ("one", "two")] == ["shop_data", "shop_data"]
 
 
-def test_a_later_file_changes_what_an_earlier_one_includes() -> None:
+def test_override_file_changes_an_included_service() -> None:
     changes = ComposeSource("changes.yaml", "services: {web: {ports: ['8080:80']}}")
     files = {"web.yaml": "services: {web: {image: x}}"}
 

@@ -12,7 +12,7 @@ PORTS_A_B = [(80, 8080), (81, 8081)]
 
 
 def field(template: TaskTemplate, name: str) -> Any:
-    """What is compared of a template: dotted names, and short forms of ports and mounts."""
+    """Return a template's field by dotted name, in short form for ports, mounts, ulimits and devices."""
     match name:
         case "ports":
             return [(port.target, port.published) for port in template.ports]
@@ -29,7 +29,7 @@ def field(template: TaskTemplate, name: str) -> Any:
 
 
 MERGED = [
-    # (the first file's keys, the second's, what is compared, what is expected)
+    # (keys of the first file, keys of the second file, field, expected value)
     ("user: '1'", "user: '2'", "user", "2"),
     ("command: [a, b]", "command: [c]", "command", ("c",)),
     ("entrypoint: [a]", "entrypoint: b c", "entrypoint", ("b", "c")),
@@ -90,7 +90,7 @@ def test_dependencies_are_merged_from_both_forms() -> None:
     assert depends_on == {"db": DependencyCondition.HEALTHY, "q": DependencyCondition.STARTED}
 
 
-def test_a_secret_is_replaced_by_its_target() -> None:
+def test_secret_with_the_same_target_is_replaced() -> None:
     first = "services: {web: {image: x, secrets: [a], configs: [c]}}\nconfigs: {c: {content: x}}\n"
     first += "secrets: {a: {environment: A}, b: {environment: B}}\n"
     second = "services: {web: {secrets: [{source: b, target: a}], configs: [{source: c, target: /c, mode: '0400'}]}}"
@@ -103,7 +103,7 @@ def test_a_secret_is_replaced_by_its_target() -> None:
     ]
 
 
-def test_services_and_volumes_of_all_files_are_had() -> None:
+def test_services_and_volumes_of_all_files_are_combined() -> None:
     second = "services: {db: {image: y, volumes: ['data:/d']}}\nvolumes: {data: }\n"
 
     services = parse(a_file(), overrides=(ComposeSource("b.yaml", second),)).spec.services
@@ -115,20 +115,20 @@ def test_a_third_file_is_merged_last() -> None:
     assert merged("user: '1'", "user: '2'", "user: '3'\nread_only: true").template.user == "3"
 
 
-def test_what_cannot_be_merged_is_refused_in_the_later_file() -> None:
+def test_type_mismatch_is_reported_in_the_later_file() -> None:
     error = the_error(a_file("healthcheck: {test: x}"), overrides=(over("healthcheck: [x]"),))
 
     assert str(error).startswith("b.yaml:3:18: services.web.healthcheck: a list cannot be merged into a mapping")
     assert "(compose.yaml:4:18), write a mapping, or !override" in error.message
 
 
-def test_a_fault_of_a_later_file_is_reported_there() -> None:
+def test_error_in_an_override_file_is_reported_there() -> None:
     error = the_error(a_file(), overrides=(over("user: 7"),))
 
     assert str(error).startswith("b.yaml:3:11: services.web.user: must be a string")
 
 
-def test_variables_are_filled_in_before_files_are_merged() -> None:
+def test_variables_are_interpolated_before_merging() -> None:
     services = parse(a_file("user: $A"), {"A": "1", "B": "2"}, overrides=(over("user: $B"),)).spec.services
 
     assert services["web"].template.user == "2"
@@ -142,13 +142,13 @@ def over(key: str) -> ComposeSource:
     return ComposeSource("b.yaml", f"services:\n  web:\n    {key}\n")
 
 
-def test_a_list_of_our_own_is_one_value() -> None:
+def test_x_swarmlet_lists_are_replaced_not_merged() -> None:
     first, second = (f"x-swarmlet: {{rollout: {{canary: {{steps: [{steps}]}}}}}}" for steps in ("10%, 50%", "20%"))
 
     assert merged(first, second) == merged(second)
 
 
-def test_a_counted_device_that_is_written_twice_counts_once() -> None:
+def test_generic_resource_in_two_files_counts_once() -> None:
     reserved = """\
         deploy:
           resources:
@@ -158,7 +158,7 @@ def test_a_counted_device_that_is_written_twice_counts_once() -> None:
     assert merged(reserved % 1, reserved % 2).template.reservations.devices == {"licence": 2}
 
 
-def test_a_counted_device_of_a_service_and_of_the_one_it_extends_counts_once() -> None:
+def test_generic_resource_repeated_through_extends_counts_once() -> None:
     licence = "{discrete_resource_spec: {kind: licence, value: 1}}"
     both = "deploy: {resources: {reservations: {generic_resources: [" + licence + "]}}}"
 

@@ -1,4 +1,4 @@
-"""`x-swarmlet: autoscale:`: what is read, and what is refused with what to write instead."""
+"""Parsing `x-swarmlet: autoscale:`, and error messages for invalid settings."""
 
 import pytest
 
@@ -31,7 +31,7 @@ def test_the_shortest_form_has_the_defaults_of_kubernetes() -> None:
     assert service.replicas == 1
 
 
-def test_every_key_is_taken() -> None:
+def test_all_autoscale_keys_are_parsed() -> None:
     service = a_service(
         RESERVED
         + """\
@@ -66,7 +66,7 @@ x-swarmlet:
     assert service.template.scraped_ports == (9100,)
 
 
-def test_a_limit_serves_where_nothing_is_reserved() -> None:
+def test_limit_is_used_when_there_is_no_reservation() -> None:
     service = a_service("cpus: 0.5\nx-swarmlet: {autoscale: {max: 3, cpu: 50%}}\ndeploy: {replicas: 2}")
 
     assert service.autoscale is not None
@@ -135,5 +135,5 @@ METRIC = "port: 1, name: x, target_average: 1"
         ),
     ],
 )
-def test_what_cannot_work_is_refused_with_what_to_write(keys: str, message: str) -> None:
+def test_invalid_autoscale_settings_are_rejected_with_a_fix(keys: str, message: str) -> None:
     assert message in str(the_error(a_file(keys)))

@@ -1,4 +1,4 @@
-"""Who may call a service, who has no way out, and who sleeps."""
+"""Parsing network policy, internal networks, load balancing and scale-to-zero settings."""
 
 from typing import Any
 
@@ -38,28 +38,28 @@ def spec_of(ours: str, also: str = "ports: []") -> Any:
         ("[{network: back, ports: [9100]}]", (AllowedSource(network="shop_back", ports=(9100,)),)),
     ],
 )
-def test_callers_are_services_networks_and_addresses(written: str, callers: tuple[AllowedSource, ...]) -> None:
+def test_allow_from_accepts_services_networks_and_addresses(written: str, callers: tuple[AllowedSource, ...]) -> None:
     assert spec_of(f"allow_from: {written}").allow_from == callers
 
 
-def test_a_caller_that_is_written_as_in_dns_is_warned_of() -> None:
+def test_allow_from_entry_in_dns_name_order_warns() -> None:
     stack = parse(FILE.format(ours="", also="")).spec.name
     (warning,) = parse(FILE.format(ours=f"allow_from: [web.{stack}]", also="")).warnings
     assert "is a service of the stack web; for this stack's write 'web'" in str(warning)
 
 
-def test_a_service_says_which_task_a_client_gets_and_where_it_hears_who_that_is() -> None:
+def test_balancing_and_proxy_protocol_are_parsed() -> None:
     spec = spec_of("balance: {prefer: zone, sticky: true, slow_start: 30s}, proxy_protocol: [443, 80, 80]")
     assert spec.balancing == Balancing(prefer=Locality.ZONE, sticky=True, slow_start_s=30.0)
     assert spec.template.proxy_protocol == (80, 443)
 
 
-def test_a_port_whose_name_is_a_dns_label_is_known_by_it() -> None:
+def test_port_names_that_are_dns_labels_are_kept() -> None:
     ports = "ports: [{target: 53, protocol: udp, name: DNS}, {target: 80, name: for people}, 443]"
     assert spec_of("", ports).port_names == {"_dns._udp": 53}
 
 
-def test_a_service_has_weights_limits_and_times() -> None:
+def test_balancing_weights_connection_limits_and_timeouts_are_parsed() -> None:
     spec = spec_of(
         "balance: {method: round-robin, weight_label: power}, connections: {max: 9, idle: 1m, udp_idle: 5s, drain: 20s}"
     )
@@ -67,7 +67,7 @@ def test_a_service_has_weights_limits_and_times() -> None:
     assert (spec.connections, spec.template.drain_s) == (ConnectionLimits(count_max=9, idle_s=60, udp_idle_s=5), 20)
 
 
-def test_without_a_word_everybody_may_call() -> None:
+def test_all_callers_are_allowed_by_default() -> None:
     assert spec_of("").allow_from is None
 
 
@@ -89,7 +89,7 @@ def test_without_a_word_everybody_may_call() -> None:
         ("balance: {slow_start: 2h}", "ports: []", "write at most 60m"),
     ],
 )
-def test_what_can_not_be_had_is_told(ours: str, also: str, says: str) -> None:
+def test_invalid_network_settings_are_rejected_with_a_fix(ours: str, also: str, says: str) -> None:
     assert says in str(the_error(FILE.format(ours=ours, also=also)))
 
 
@@ -97,7 +97,7 @@ def test_what_can_not_be_had_is_told(ours: str, also: str, says: str) -> None:
     ("networks", "is_isolated"),
     [("[back]", True), ("[back, front]", False), ("[default]", False), ("[back, shut]", True)],
 )
-def test_a_service_in_internal_networks_alone_has_no_way_out(networks: str, is_isolated: bool) -> None:
+def test_service_with_only_internal_networks_is_isolated(networks: str, is_isolated: bool) -> None:
     text = f"""
 services: {{db: {{image: db, networks: {networks}}}}}
 networks: {{back: {{internal: true}}, front: null, shut: {{internal: true, name: vault}}}}
@@ -105,5 +105,5 @@ networks: {{back: {{internal: true}}, front: null, shut: {{internal: true, name:
     assert parse(text).spec.services["db"].isolated is is_isolated
 
 
-def test_nobody_is_told_to_remove_a_restriction_that_stands_in_the_wrong_place() -> None:
+def test_misplaced_allow_from_suggests_moving_it_not_removing_it() -> None:
     assert "move it below 'x-swarmlet'" in str(the_error(FILE.format(ours="", also="allow_from: [web]")))

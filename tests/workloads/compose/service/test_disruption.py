@@ -1,4 +1,4 @@
-"""`x-swarmlet: max_unavailable`: a number or a share."""
+"""Parsing `x-swarmlet: max_unavailable` as a count or a percentage."""
 
 import pytest
 
@@ -16,7 +16,7 @@ from tests.workloads.compose.compose_builders import a_file, a_service, the_erro
         ('"3"', MaxUnavailable(count=3)),
     ],
 )
-def test_a_budget_is_a_number_or_a_share(written: str, read: MaxUnavailable) -> None:
+def test_max_unavailable_is_a_count_or_a_percentage(written: str, read: MaxUnavailable) -> None:
     assert a_service(f"x-swarmlet: {{max_unavailable: {written}}}").max_unavailable == read
 
 
@@ -25,12 +25,12 @@ def test_one_task_at_a_time_is_the_default() -> None:
 
 
 @pytest.mark.parametrize(("percent", "of_seven"), [(1, 1), (30, 3), (50, 4), (100, 7)])
-def test_a_share_is_rounded_up(percent: int, of_seven: int) -> None:
+def test_percentage_is_rounded_up(percent: int, of_seven: int) -> None:
     assert MaxUnavailable(percent=percent).count_for(7) == of_seven
 
 
 @pytest.mark.parametrize("written", ["101%", "-1", "a third", "1.5%", "12.5"])
-def test_other_budgets_are_refused_with_what_to_write(written: str) -> None:
+def test_invalid_max_unavailable_is_rejected_with_a_fix(written: str) -> None:
     error = the_error(a_file(f"x-swarmlet: {{max_unavailable: {written}}}"))
 
     assert (error.place.line, error.place.column) == (4, 35)

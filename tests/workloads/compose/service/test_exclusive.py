@@ -1,4 +1,4 @@
-"""`x-swarmlet: exclusive`: one task, updated stop-first; what contradicts it is refused."""
+"""Parsing `x-swarmlet: exclusive`: one task, updated stop-first; conflicting settings are rejected."""
 
 import pytest
 
@@ -30,7 +30,7 @@ def test_a_service_that_becomes_exclusive_gets_new_tasks() -> None:
         ("pid: host", "remove 'pid: host'"),
     ],
 )
-def test_what_contradicts_it_is_refused_where_it_says_exclusive(keys: str, remedy: str) -> None:
+def test_conflicting_settings_are_reported_at_the_exclusive_key(keys: str, remedy: str) -> None:
     error = the_error(a_file(EXCLUSIVE + keys))
 
     assert (error.place.line, error.place.column) == (4, 29)
@@ -47,7 +47,7 @@ def test_a_pod_has_no_exclusive_members() -> None:
     assert "can't be had in a pod" in str(the_error(a_file("x-swarmlet: {exclusive: true, pod: one}")))
 
 
-def test_a_canary_would_run_two() -> None:
+def test_exclusive_service_cannot_have_a_canary() -> None:
     error = the_error(a_file("x-swarmlet: {exclusive: true, rollout: {canary: {steps: [50%]}}}"))
 
     assert "remove 'rollout'" in str(error)

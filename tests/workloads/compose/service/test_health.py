@@ -1,4 +1,4 @@
-"""Health checks: commands of Compose, and probes by the node."""
+"""Parsing health checks: Compose commands and probes run by the agent."""
 
 import pytest
 
@@ -17,12 +17,12 @@ THE_IMAGES = HealthCheck(probe=CommandProbe(argv=("check",)), interval_s=5, retr
         ("curl -f localhost || exit 1", ("/bin/sh", "-c", "curl -f localhost || exit 1")),
     ],
 )
-def test_commands(written: str, argv: tuple[str, ...]) -> None:
+def test_healthcheck_command_forms_are_parsed(written: str, argv: tuple[str, ...]) -> None:
     assert a_template(f"healthcheck: {{test: {written}}}").health_check == HealthCheck(probe=CommandProbe(argv=argv))
 
 
 @pytest.mark.parametrize("written", ["{test: [NONE]}", "{disable: true}", "{test: x, disable: 'true'}"])
-def test_no_check_not_even_the_images(written: str) -> None:
+def test_disabled_healthcheck_also_disables_the_image_check(written: str) -> None:
     template = a_template(f"healthcheck: {written}")
 
     assert template.health_check is None
@@ -38,7 +38,7 @@ def test_no_check_not_even_the_images(written: str) -> None:
         "healthcheck: {test: '', interval: 0s, retries: 0}",
     ],
 )
-def test_without_a_test_the_images_own_check_counts(keys: str) -> None:
+def test_image_health_check_applies_when_no_test_is_given(keys: str) -> None:
     template = a_template(keys)
 
     assert template.health_check is None
@@ -55,7 +55,7 @@ def test_timings_without_a_test_change_those_of_the_image() -> None:
     )
 
 
-def test_timings() -> None:
+def test_healthcheck_timings_are_parsed() -> None:
     check = a_template(
         """\
         healthcheck:
@@ -73,26 +73,26 @@ def test_timings() -> None:
     assert (check.start_period_s, check.start_interval_s) == (40, 0.1)
 
 
-def test_a_probe_by_the_node_over_http() -> None:
+def test_http_probe_is_parsed() -> None:
     check = a_template("x-swarmlet: {health: {http: {port: 8080, path: /healthz?full=1}}}").health_check
 
     assert check == HealthCheck(probe=HttpProbe(port=8080, path="/healthz?full=1"))
 
 
-def test_a_probe_by_the_node_takes_the_timings_of_healthcheck() -> None:
+def test_agent_probe_uses_the_healthcheck_timings() -> None:
     check = a_template("healthcheck: {interval: 1s}\nx-swarmlet: {health: {tcp: {port: 5432}}}").health_check
 
     assert check == HealthCheck(probe=TcpProbe(port=5432), interval_s=1)
 
 
-def test_two_tests_are_one_too_many() -> None:
+def test_healthcheck_test_and_probe_together_are_rejected() -> None:
     error = the_error(a_file("healthcheck: {test: x}\nx-swarmlet: {health: {tcp: {port: 1}}}"))
 
     assert error.key_path == "services.web.x-swarmlet.health"
     assert "write only one of the two" in error.message
 
 
-def test_two_probes_are_one_too_many() -> None:
+def test_two_probes_are_rejected() -> None:
     error = the_error(a_file("x-swarmlet: {health: {tcp: {port: 1}, http: {port: 1}}}"))
 
     assert "must have one probe" in error.message

@@ -1,4 +1,4 @@
-"""`x-swarmlet: ingress`: where a service answers HTTP, in the shortest and in the longest form."""
+"""Parsing `x-swarmlet: ingress` in its short and long forms."""
 
 import pytest
 
@@ -18,7 +18,7 @@ def policy(ingress: str) -> HttpPolicy:
     return route.policy
 
 
-def test_a_host_is_enough() -> None:
+def test_host_alone_defines_a_route() -> None:
     service = a_service("x-swarmlet: {ingress: shop.example.org}")
 
     assert service.ingress == (HttpRoute(host="shop.example.org", port=80, policy=HttpPolicy()),)
@@ -46,18 +46,18 @@ def test_several_hosts_are_several_routes() -> None:
         ("ports: ['3000']\nhealthcheck: {disable: true}", 3000),
     ],
 )
-def test_the_port_is_the_one_that_the_service_names_otherwise(beside: str, port: int) -> None:
+def test_route_port_defaults_to_the_exposed_or_published_port(beside: str, port: int) -> None:
     assert [each.port for each in routes("a.example.org", beside)] == [port]
 
 
-def test_a_probe_names_a_port_where_nothing_else_does() -> None:
+def test_route_port_falls_back_to_the_probe_port() -> None:
     probed = "x-swarmlet: {ingress: a.example.org, readiness: {http: {port: 9000}}}"
 
     assert a_service(probed).ingress[0].port == 9000
     assert a_service(f"{probed}\nexpose: [3000]").ingress[0].port == 3000
 
 
-def test_all_conditions() -> None:
+def test_all_route_options_are_parsed() -> None:
     found = policy(
         "{port: 8080, strip_path: true, http: serve, headers: {request: {X-Env: prod, Cookie: ''}, response: "
         f"[Server=]}}, basic_auth: {{ann: '{HASH.replace('$', '$$')}'}}, allow_from: [192.0.2.0/24], max_body: 10M, "
@@ -78,14 +78,14 @@ def test_all_conditions() -> None:
     )
 
 
-def test_a_redirect_needs_no_port_and_sends_the_rest_of_the_path() -> None:
+def test_redirect_needs_no_port_and_preserves_the_path() -> None:
     service = a_service("x-swarmlet: {ingress: {host: old.example.org, redirect: 'https://new.example.org/'}}")
 
     assert service.ingress[0].policy == HttpPolicy(redirect="https://new.example.org")
     assert service.template.ingress_ports == ()
 
 
-def test_a_canary_is_another_service_of_the_stack_which_listens_at_the_same_port() -> None:
+def test_canary_targets_another_service_of_the_stack_on_the_same_port() -> None:
     parsed = parse("""
         services:
           web: {image: x, x-swarmlet: {ingress: {port: 8080, canary: {service: next, percent: 10}}}}
@@ -118,7 +118,7 @@ def test_a_canary_is_another_service_of_the_stack_which_listens_at_the_same_port
         ("next.example.org", "services.next answers at next.example.org/ already"),
     ],
 )
-def test_what_can_not_be_had_says_what_to_write(ingress: str, says: str) -> None:
+def test_invalid_ingress_is_rejected_with_a_fix(ingress: str, says: str) -> None:
     error = the_error(f"""
         services:
           next: {{image: x, x-swarmlet: {{ingress: next.example.org}}}}
@@ -132,25 +132,25 @@ def test_what_can_not_be_had_says_what_to_write(ingress: str, says: str) -> None
     assert "secret" not in str(error)
 
 
-def test_several_ports_without_80_are_a_question() -> None:
+def test_several_ports_without_80_require_an_explicit_port() -> None:
     error = the_error(a_file("x-swarmlet: {ingress: a.example.org}\nexpose: ['3000', '9090']"))
 
     assert "the service names several ports (3000, 9090), write 'port: …' here" in error.message
 
 
-def test_a_service_without_a_network_answers_nobody() -> None:
+def test_ingress_is_rejected_with_network_mode_none() -> None:
     error = the_error(a_file("x-swarmlet: {ingress: a.example.org}\nnetwork_mode: none"))
 
     assert "has no network (network_mode: none)" in error.message
 
 
-def test_on_its_nodes_own_network_a_service_takes_the_port_there() -> None:
+def test_ingress_with_host_networking_reserves_the_host_port() -> None:
     service = a_service("x-swarmlet: {ingress: {host: a.example.org, port: 3000}}\nnetwork_mode: host")
 
     assert service.template.host_ports == (3000,)
 
 
-def test_a_certificate_names_declared_secrets_and_the_refusal_quotes_no_key() -> None:
+def test_certificate_must_name_secrets_and_the_error_does_not_leak_the_key() -> None:
     error = the_error(a_file("x-swarmlet: {ingress: {certificate: {cert: MIGHAgEA, key: MIGHAgEA}}}"))
 
     assert "is no declared secret" in error.message and "MIGHAgEA" not in error.message

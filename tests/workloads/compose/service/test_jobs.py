@@ -11,7 +11,7 @@ def work(lines: str) -> ServiceSpec:
     return parse(f"services:\n  work:\n    image: a\n{lines}").spec.services["work"]
 
 
-def test_swarms_job_modes_make_a_job_of_as_many_completions_as_replicas() -> None:
+def test_swarm_job_modes_map_replicas_to_completions() -> None:
     spec = work("    deploy: {mode: replicated-job, replicas: 5}\n")
     assert spec.job == JobPolicy(completions=5)
     assert spec.template.restart.condition is RestartCondition.NEVER
@@ -20,7 +20,7 @@ def test_swarms_job_modes_make_a_job_of_as_many_completions_as_replicas() -> Non
     assert (spec.mode, spec.job) == (ServiceMode.GLOBAL, JobPolicy())
 
 
-def test_a_section_says_all_that_compose_cannot() -> None:
+def test_all_job_keys_are_parsed() -> None:
     spec = work(
         "    x-swarmlet:\n      job:\n        completions: 10\n        parallelism: 3\n        retries: 5\n"
         "        backoff: 2s\n        deadline: 1h\n        schedule: '30 2 * * *'\n        time_zone: Europe/Berlin\n"
@@ -40,7 +40,7 @@ def test_a_section_says_all_that_compose_cannot() -> None:
     )
 
 
-def test_a_service_without_either_is_no_job() -> None:
+def test_service_without_job_mode_or_section_is_not_a_job() -> None:
     assert work("    restart: on-failure\n").job is None
 
 
@@ -54,12 +54,12 @@ def test_a_service_without_either_is_no_job() -> None:
         ("    restart: on-failure:7\n    x-swarmlet: {job: {retries: 0}}\n", 0),
     ],
 )
-def test_a_restart_policy_says_how_often_it_is_tried_again(lines: str, retries: int) -> None:
+def test_restart_policy_sets_job_retries(lines: str, retries: int) -> None:
     job = work(f"    deploy: {{mode: replicated-job}}\n{lines}").job
     assert job is not None and job.retries == retries
 
 
-def test_always_is_warned_of() -> None:
+def test_restart_always_on_a_job_warns() -> None:
     parsed = parse("services:\n  work:\n    image: a\n    restart: always\n    x-swarmlet: {job: {}}\n")
     (warning,) = parsed.warnings
     assert "has no effect on a job" in str(warning)
@@ -89,5 +89,5 @@ def test_always_is_warned_of() -> None:
         ("    x-swarmlet: {job: {retry: 1}}\n", "unknown key, write 'retries'"),
     ],
 )
-def test_what_cannot_be_is_refused(lines: str, message: str) -> None:
+def test_invalid_job_settings_are_rejected(lines: str, message: str) -> None:
     assert message in str(the_error(f"services:\n  work:\n    image: a\n{lines}"))

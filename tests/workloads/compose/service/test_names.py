@@ -1,4 +1,4 @@
-"""What a Compose file says of who finds whom by which name."""
+"""Parsing networks, aliases and links for service discovery."""
 
 import pytest
 
@@ -34,7 +34,7 @@ def test_exposed_ports_are_kept_up_to_a_limit() -> None:
     assert ports[:4] == [(80, "tcp"), (53, "udp"), (1000, "tcp"), (1001, "tcp")] and len(ports) == 64
 
 
-def test_networks_have_full_names_and_services_aliases_there() -> None:
+def test_network_names_and_service_aliases_are_resolved() -> None:
     services = parse(STACK).spec.services
 
     assert services["web"].networks == {"shop_default": (), "edge": ()}
@@ -53,17 +53,15 @@ def test_networks_have_full_names_and_services_aliases_there() -> None:
         ("{name: vault, internal: true}", {"vault": ()}, True),
     ],
 )
-def test_the_default_network_may_be_another_one(
-    default: str, networks: dict[str, tuple[str, ...]], isolated: bool
-) -> None:
-    """Many stacks share a reverse proxy's network so."""
+def test_default_network_can_be_overridden(default: str, networks: dict[str, tuple[str, ...]], isolated: bool) -> None:
+    """Many stacks join a reverse proxy's network this way."""
     web = parse(f"services: {{web: {{image: x}}}}\nnetworks: {{default: {default}}}").spec.services["web"]
 
     assert (web.networks, web.isolated) == (networks, isolated)
 
 
-def test_who_shares_anothers_network_is_in_no_other_one() -> None:
-    """An internal one would have a way out, else."""
+def test_service_sharing_a_network_namespace_joins_no_other_network() -> None:
+    """Otherwise an internal network would gain outbound access."""
     text = """
     services:
       vpn: {image: x, networks: [inner]}
@@ -85,5 +83,5 @@ def test_who_shares_anothers_network_is_in_no_other_one() -> None:
         ("links: ['db:no name']", "is no host name"),
     ],
 )
-def test_what_names_nothing_is_refused(keys: str, message: str) -> None:
+def test_undeclared_networks_and_invalid_aliases_are_rejected(keys: str, message: str) -> None:
     assert message in str(the_error(a_file(keys, "networks: {back: }")))

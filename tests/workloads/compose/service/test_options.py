@@ -1,4 +1,4 @@
-"""Keys that become options of containers: each is read in every form that Compose allows."""
+"""Parsing container options in every form that Compose allows."""
 
 from typing import Any
 
@@ -121,13 +121,13 @@ def test_a_pull_policy_is_read(keys: str, policy: PullPolicy) -> None:
         ("networks: {default: {ipv6_address: fd00::5}}", "services.web.networks.default.ipv6_address: has no effect"),
     ],
 )
-def test_what_is_taken_otherwise_than_written_is_said(keys: str, part: str) -> None:
+def test_ignored_or_reinterpreted_option_warns(keys: str, part: str) -> None:
     (warning,) = the_warnings(a_file(keys))
 
     assert part in warning
 
 
-def test_one_number_may_be_a_tcp_and_a_udp_port() -> None:
+def test_same_port_number_can_be_tcp_and_udp() -> None:
     from tests.workloads.compose.compose_builders import parse
 
     service = parse(a_file("ports: ['53:53/udp', '53:53', {target: 5, protocol: UDP}]")).spec.services["web"]

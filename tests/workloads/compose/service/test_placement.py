@@ -1,4 +1,4 @@
-"""What a file says of where tasks may run, as the scheduler reads it."""
+"""Parsing placement settings and device reservations for the scheduler."""
 
 import pytest
 
@@ -46,7 +46,7 @@ services:
 """
 
 
-def test_all_of_it_reaches_the_service() -> None:
+def test_all_placement_keys_are_parsed() -> None:
     web = parse(FILE).spec.services["web"]
 
     assert web.priority == -5
@@ -74,7 +74,7 @@ def test_all_of_it_reaches_the_service() -> None:
     )
 
 
-def test_where_tasks_may_run_is_no_part_of_how_they_run() -> None:
+def test_placement_does_not_affect_the_task_template() -> None:
     with_placement, without = parse(FILE), parse(FILE.replace("node.labels.disk==ssd", "node.labels.disk==hdd"))
 
     assert with_placement.spec.services["web"].template == without.spec.services["web"].template
@@ -94,7 +94,7 @@ def _reserved(*devices: str) -> str:
         (_reserved("{capabilities: [gpu], count: 2}", "{capabilities: [gpu], count: 1}"), {"gpu": 3}),
     ],
 )
-def test_all_devices_are_what_no_number_means(keys: str, devices: dict[str, int]) -> None:
+def test_device_request_without_a_count_means_all_devices(keys: str, devices: dict[str, int]) -> None:
     web = parse(f"services:\n  web:\n    image: x\n    {keys}\n").spec.services["web"]
 
     assert web.template.reservations.devices == devices
@@ -109,7 +109,7 @@ def test_all_devices_are_what_no_number_means(keys: str, devices: dict[str, int]
          {"gpu": 2}, {"gpu": ("nvidia.com/gpu=1",)}),
     ],
 )  # fmt: skip
-def test_devices_are_asked_for_by_their_ids(keys: str, devices: dict[str, int], ids: dict[str, object]) -> None:
+def test_devices_can_be_requested_by_id(keys: str, devices: dict[str, int], ids: dict[str, object]) -> None:
     web = parse(f"services:\n  web:\n    image: x\n    {keys}\n").spec.services["web"]
 
     assert web.template.reservations.devices == devices

@@ -1,4 +1,4 @@
-"""`x-swarmlet: pod`: services that can't share one network are refused where they say so."""
+"""Parsing `x-swarmlet: pod`: members that cannot share a network namespace are rejected at their `pod` key."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from tests.workloads.compose.compose_builders import a_given, parse, the_error
 
 
 def a_pod(first: str = "", second: str = "") -> str:
-    """The second member's pod is in line 5, column 34."""
+    """Return a file with a two-member pod. The second member's `pod` value is at line 5, column 34."""
     return (
         "services:\n"
         f"  a:\n    {{image: x, x-swarmlet: {{pod: front}}{first}}}\n"
@@ -17,7 +17,7 @@ def a_pod(first: str = "", second: str = "") -> str:
     )
 
 
-def test_members_that_agree_are_taken() -> None:
+def test_compatible_pod_members_are_accepted() -> None:
     assert parse(a_pod()).spec.services.keys() == {"a", "b"}
     assert parse(a_pod(", platform: linux", ", platform: linux/amd64")).spec.services.keys() == {"a", "b"}
 
@@ -33,14 +33,14 @@ def test_members_that_agree_are_taken() -> None:
         (", dns: 9.9.9.9", "'b' shares its network and can't have names of its own: remove dns"),
     ],
 )
-def test_one_that_does_not_fit_is_refused_where_it_names_the_pod(keys: str, message: str) -> None:
+def test_incompatible_member_is_reported_at_its_pod_key(keys: str, message: str) -> None:
     error = the_error(a_pod(", ports: ['80:80'], platform: linux/x86_64", keys))
 
     assert (error.place.line, error.place.column, error.key_path) == (5, 34, "services.b.x-swarmlet.pod")
     assert f"pod 'front': {message}" in str(error)
 
 
-def test_all_that_does_not_fit_is_told_without_a_deploy() -> None:
+def test_check_reports_all_pod_conflicts_without_deploying() -> None:
     checked = check_stack("shop", a_given(a_pod("", ", deploy: {replicas: 3}, dns: 9.9.9.9")))
 
     assert len(checked.errors) == 2
@@ -68,14 +68,14 @@ def test_services_that_share_a_network_are_a_pod() -> None:
 
 
 @pytest.mark.parametrize("mode", ["service:nobody", "service:web", "container:nobody"])
-def test_a_network_of_nobody_else_is_refused(mode: str) -> None:
+def test_network_mode_must_refer_to_another_existing_service(mode: str) -> None:
     error = the_error(f"services:\n  web: {{image: x, network_mode: '{mode}'}}\n")
 
     assert (error.key_path, error.place.column) == ("services.web.network_mode", 33)
 
 
 def test_containers_of_a_pod_are_in_the_same_networks() -> None:
-    """They have one address, and a program behind a VPN's container is asked for where that one is."""
+    """Pod members share one address, so a service behind a VPN container is reached on that container's networks."""
     stack = parse("""
         services:
           vpn: {image: a, networks: {tunnel: {aliases: [gate]}}}

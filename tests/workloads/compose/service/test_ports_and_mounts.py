@@ -30,13 +30,13 @@ def ports(*triples: tuple[str, int, int]) -> tuple[PublishedPort, ...]:
         ),
     ],
 )
-def test_ports(written: str, expected: tuple[PublishedPort, ...]) -> None:
+def test_port_forms_are_parsed(written: str, expected: tuple[PublishedPort, ...]) -> None:
     quoted = written if written[0] in "{'" else f"'{written}'"
 
     assert a_template(f"ports:\n  - {quoted}").ports == expected
 
 
-def test_options_of_a_tmpfs() -> None:
+def test_tmpfs_options_are_parsed() -> None:
     (mount,) = a_template("tmpfs: '/run:size=16m,mode=755,uid=7,gid=7,noexec'").mounts
 
     assert mount == Mount(
@@ -44,7 +44,7 @@ def test_options_of_a_tmpfs() -> None:
     )
 
 
-def test_of_two_mounts_at_one_path_the_later_counts_as_in_compose() -> None:
+def test_later_of_two_mounts_at_one_path_wins_as_in_compose() -> None:
     parsed = parse(a_file("volumes: ['/a:/data', '/b:/data/']\nports: ['80:80', '80:80/tcp']"))
 
     template = parsed.spec.services["web"].template
@@ -52,7 +52,7 @@ def test_of_two_mounts_at_one_path_the_later_counts_as_in_compose() -> None:
     assert "counts instead of what line 4 mounts there" in str(parsed.warnings[0])
 
 
-def test_a_volume_may_be_a_share_that_all_nodes_mount() -> None:
+def test_nfs_volume_is_not_node_local_data() -> None:
     share = "volumes: {share: {driver_opts: {type: nfs, o: 'addr=10.0.0.5,rw', device: ':/data'}}}\n"
 
     (mount,) = a_template("volumes: ['share:/data']", rest=share).mounts
@@ -64,7 +64,7 @@ def test_a_volume_may_be_a_share_that_all_nodes_mount() -> None:
 @pytest.mark.parametrize(
     ("device", "path"), [("./data", "/srv/shop/data"), ("data", "/srv/shop/data"), ("/data", "/data")]
 )
-def test_a_volume_that_is_a_path_is_seen_from_the_compose_file(device: str, path: str) -> None:
+def test_bind_volume_path_is_resolved_against_the_compose_file(device: str, path: str) -> None:
     options = f"{{type: none, o: 'bind,ro', device: '{device}'}}"
     text = a_file("volumes: ['data:/data']", rest=f"volumes: {{data: {{driver_opts: {options}}}}}\n")
 
@@ -86,7 +86,7 @@ def test_a_volume_that_is_a_path_is_seen_from_the_compose_file(device: str, path
         ("volumes: ['./data:/data']\ndeploy: {mode: global}", False),
     ],
 )
-def test_a_single_task_is_best_on_the_node_that_has_the_files_it_mounts(keys: str, is_preferred: bool) -> None:
+def test_single_task_with_a_relative_bind_mount_prefers_the_deploying_node(keys: str, is_preferred: bool) -> None:
     here = {"folder": "/srv/shop", "node": "node1"}
 
     placement = parse(a_file(keys), **here).spec.services["web"].placement
@@ -103,7 +103,7 @@ def test_a_volume_whose_options_are_all_empty_has_none() -> None:
     assert (mount.driver_options, mount.keeps_data) == ({}, True)
 
 
-def test_the_engines_socket_deserves_a_word() -> None:
+def test_mounting_the_engine_socket_warns() -> None:
     (warning,) = the_warnings(a_file("volumes: ['/var/run/docker.sock:/var/run/docker.sock:ro']"))
 
     assert "hands the node's engine over, and with it all of the node" in warning
@@ -121,7 +121,7 @@ def test_the_engines_socket_deserves_a_word() -> None:
         ("{target: 80, published: 8000-8010}", [PublishedPort(target=80, published=None, choice=(8000, 8010))]),
     ],
 )
-def test_a_free_port_is_picked_for_one_without_a_number(written: str, expected: list[PublishedPort]) -> None:
+def test_port_without_a_published_number_is_dynamic(written: str, expected: list[PublishedPort]) -> None:
     quoted = written if written[0] == "{" else f"'{written}'"
 
     template = a_template(f"ports:\n  - {quoted}", {"PORT": ""})
@@ -129,7 +129,7 @@ def test_a_free_port_is_picked_for_one_without_a_number(written: str, expected: 
     assert list(template.ports) == expected
 
 
-def test_on_the_nodes_own_network_nothing_is_published() -> None:
+def test_host_networking_publishes_no_ports() -> None:
     text = """\
         services:
           one: {image: x, network_mode: host, ports: ['8080:80', '5353:5353/udp']}
@@ -145,17 +145,17 @@ def test_on_the_nodes_own_network_nothing_is_published() -> None:
     assert (template.published_ports, template.host_ports) == ((), (80,))
 
 
-def test_both_wildcard_addresses_may_have_one_number() -> None:
+def test_ipv4_and_ipv6_wildcards_can_share_a_port() -> None:
     found = a_template("ports: ['0.0.0.0:80:80', '[::]:80:80']").ports
 
     assert [port.host_address for port in found] == ["0.0.0.0", "::"]
 
 
-def test_one_number_on_two_addresses_is_no_conflict() -> None:
+def test_same_port_on_two_addresses_does_not_conflict() -> None:
     assert len(a_template("ports: ['127.0.0.1:80:80', '127.0.0.2:80:80']").ports) == 2
 
 
-def test_the_application_protocol_of_a_port_has_no_effect_and_says_so() -> None:
+def test_app_protocol_is_ignored_with_a_warning() -> None:
     warnings = the_warnings(a_file("ports:\n  - {target: 80, published: 80, name: http, app_protocol: http}"))
 
     assert [warning.split(": ")[1] for warning in warnings] == ["services.web.ports[0].app_protocol"]
@@ -197,7 +197,7 @@ volumes:
         ("{type: tmpfs, target: /b, tmpfs: {size: 4096}}", Mount(kind=MountKind.TMPFS, target="/b", size_bytes=4096)),
     ],
 )
-def test_mounts(written: str, expected: Mount) -> None:
+def test_mount_forms_are_parsed(written: str, expected: Mount) -> None:
     assert a_template(f"volumes:\n  - {written}", rest=VOLUMES).mounts == (expected,)
 
 
@@ -208,12 +208,12 @@ def test_tmpfs_as_string_and_as_list(written: str) -> None:
     assert mount == Mount(kind=MountKind.TMPFS, target="/run", size_bytes=64 * 2**20)
 
 
-def test_an_empty_volumes_section_is_none() -> None:
+def test_empty_volumes_section_is_accepted() -> None:
     assert parse(a_file(rest="volumes:\n")).warnings == ()
 
 
 @pytest.mark.parametrize("rest", ["", "volumes:\n"])
-def test_a_volume_is_undeclared_also_beside_an_empty_section(rest: str) -> None:
+def test_undeclared_volume_is_rejected_even_with_an_empty_volumes_section(rest: str) -> None:
     error = the_error(a_file("volumes: ['data:/data']", rest))
 
     assert error.message == "the volume 'data' is not declared, write 'data:' below 'volumes:' at the top level"

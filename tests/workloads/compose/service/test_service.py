@@ -1,4 +1,4 @@
-"""What each supported key of a service becomes."""
+"""Parsing each supported service key into the service spec."""
 
 import pytest
 
@@ -23,7 +23,7 @@ from tests.workloads.compose.compose_builders import (
 )
 
 
-def test_a_service_of_nothing_but_an_image_has_the_models_defaults() -> None:
+def test_service_with_only_an_image_has_default_values() -> None:
     template = TaskTemplate(image="nginx", image_health_check=ImageHealthCheck(enabled=True))
 
     assert a_service() == ServiceSpec(name="web", template=template)
@@ -59,7 +59,7 @@ def test_command_and_entrypoint(written: str, argv: tuple[str, ...] | None) -> N
         ("on-failure:3", RestartPolicy(condition=RestartCondition.ON_FAILURE, attempts_max=3)),
     ],
 )
-def test_restart(written: str, policy: RestartPolicy) -> None:
+def test_restart_values_map_to_restart_policies(written: str, policy: RestartPolicy) -> None:
     assert a_template(f"restart: {written}").restart == policy
 
 
@@ -77,7 +77,7 @@ def test_labels_as_mapping_and_as_list(written: str) -> None:
     assert a_template(f"labels: {written}").labels == {"a": "b", "c": "1", "d": ""}
 
 
-def test_env_files_in_order_and_environment_over_them() -> None:
+def test_later_env_files_and_environment_take_precedence() -> None:
     template = a_template(
         """\
         env_file:
@@ -100,7 +100,7 @@ def test_an_env_file_may_use_what_the_service_and_earlier_files_set() -> None:
     assert environment["URL"] == "db:5432/app"
 
 
-def test_a_name_without_a_value_takes_a_variable_out() -> None:
+def test_environment_name_without_a_value_unsets_the_variable() -> None:
     files = {"a.env": "PROXY=http://proxy\nA=1\n"}
 
     assert a_template("env_file: a.env\nenvironment: [PROXY]", files=files).environment == {"A": "1"}
@@ -113,7 +113,7 @@ def test_a_name_without_a_value_takes_a_variable_out() -> None:
         *("cpuset", "container_name"),
     ],
 )
-def test_an_empty_text_is_as_if_its_key_were_not_there(key: str) -> None:
+def test_empty_string_is_treated_as_unset(key: str) -> None:
     assert a_service(f"{key}: ${{UNSAID:-}}") == a_service()
 
 
@@ -121,23 +121,23 @@ def test_an_empty_text_is_as_if_its_key_were_not_there(key: str) -> None:
     "keys",
     ["cpus: '0.000'", "mem_limit: 0", "pids_limit: 0", "shm_size: 0", "cpu_shares: 0", "healthcheck: {retries: 0}"],
 )
-def test_a_limit_of_0_is_none(keys: str) -> None:
+def test_zero_limit_is_treated_as_unset(keys: str) -> None:
     assert a_service(keys) == a_service()
 
 
-def test_a_variable_that_is_required_and_missing_is_told_once() -> None:
+def test_missing_required_variable_is_reported_once() -> None:
     checked = check_stack("shop", a_given(a_file("environment: ['A=${B:?}']\nports: ['${C:?}:80']")))
 
     assert [error.key_path for error in checked.errors] == ["services.web.environment[0]", "services.web.ports[0]"]
 
 
-def test_words_of_restart_are_understood_in_restart_policy() -> None:
+def test_restart_values_are_accepted_in_restart_policy_with_a_warning() -> None:
     (warning,) = the_warnings(a_file("deploy: {restart_policy: {condition: always}}"))
 
     assert "'always' is a word of 'restart', taken as any" in warning
 
 
-def test_services_are_called_as_in_compose() -> None:
+def test_service_names_follow_compose_rules() -> None:
     text = (
         "services:\n  initContainer: {image: a}\n  app.worker: {image: b, depends_on: [_cache]}\n  _cache: {image: c}\n"
     )
@@ -148,7 +148,7 @@ def test_services_are_called_as_in_compose() -> None:
     assert services["app.worker"].depends_on.keys() == {"_cache"}
 
 
-def test_in_a_raw_env_file_nothing_of_a_value_means_anything() -> None:
+def test_raw_env_file_values_are_literal() -> None:
     file = "# comment\n\nA=\"$HOME\" # x\nB=\nHOST\nNOBODY\nC='$$'\n"
 
     environment = a_template("env_file: [{path: a.env, format: raw}]", {"HOST": "h"}, {"a.env": file}).environment
@@ -166,7 +166,7 @@ def test_an_unset_variable_in_an_env_file_warns_with_its_line() -> None:
     assert str(warning).startswith("a.env:2:1: the variable 'NOWHERE' is not set")
 
 
-def test_the_small_keys() -> None:
+def test_user_working_dir_capabilities_and_grace_period_are_parsed() -> None:
     template = a_template(
         """\
         user: app:app
@@ -186,7 +186,7 @@ def test_the_small_keys() -> None:
     assert template.stop_grace_period_s == 90
 
 
-def test_deploy() -> None:
+def test_deploy_replicas_and_resources_are_parsed() -> None:
     service = a_service(
         """\
         deploy:
@@ -203,15 +203,15 @@ def test_deploy() -> None:
     assert (reservations.cpus, reservations.memory_bytes) == (0.25, 20 * 2**20)
 
 
-def test_a_global_service() -> None:
+def test_global_mode_is_parsed() -> None:
     assert a_service("deploy: {mode: global}").mode is ServiceMode.GLOBAL
 
 
-def test_an_empty_deploy_is_none() -> None:
+def test_empty_deploy_section_is_treated_as_unset() -> None:
     assert a_service("deploy:") == a_service()
 
 
-def test_a_change_of_replicas_is_no_change_of_the_template() -> None:
+def test_changing_replicas_keeps_the_template_revision() -> None:
     few, many = a_template("deploy: {replicas: 1}"), a_template("deploy: {replicas: 9}")
 
     assert few.revision() == many.revision()
@@ -240,7 +240,7 @@ def test_dependencies_as_list_and_as_mapping() -> None:
     assert services["job"].depends_on == {"db": healthy, "cache": started}
 
 
-def test_a_service_whose_end_others_wait_for_ends_unless_it_is_written_otherwise() -> None:
+def test_service_awaited_for_completion_defaults_to_no_restart() -> None:
     text = """
         services:
           migrate: {image: x}
@@ -258,7 +258,7 @@ def test_a_service_whose_end_others_wait_for_ends_unless_it_is_written_otherwise
     assert services["seed"].template.restart.condition is RestartCondition.ON_FAILURE
 
 
-def test_nobody_waits_for_the_end_of_what_never_ends() -> None:
+def test_waiting_for_completion_of_a_restart_always_service_is_rejected() -> None:
     text = """
         services:
           web: {image: x, depends_on: {db: {condition: service_completed_successfully}}}
@@ -282,18 +282,18 @@ def test_version_and_a_deviating_name_are_accepted_with_warnings() -> None:
     assert second.startswith("compose.yaml:2:7: name: the stack is deployed as 'shop', not as 'other'")
 
 
-def test_a_name_that_agrees_is_fine() -> None:
+def test_matching_stack_name_does_not_warn() -> None:
     assert the_warnings("name: shop\nservices: {web: {image: x}}\n") == []
 
 
-def test_old_booleans_are_read_with_a_warning() -> None:
+def test_yaml_1_1_booleans_are_accepted_with_a_warning() -> None:
     parsed = parse(a_file("read_only: yes"))
 
     assert parsed.spec.services["web"].template.read_only
     assert "write true" in str(parsed.warnings[0])
 
 
-def test_a_pod_is_named_as_services_are() -> None:
+def test_pod_name_is_parsed_and_validated() -> None:
     assert a_template("x-swarmlet: {pod: front}").pod == "front"
     assert a_template().pod == ""
     assert "'Front' is no name for a pod" in the_error(a_file("x-swarmlet: {pod: Front}")).message
@@ -309,7 +309,7 @@ def test_a_pod_is_named_as_services_are() -> None:
         ("env_file: a.env", {"a.env": "A=$LONG"}),
     ],
 )
-def test_an_argument_that_no_program_can_be_given_is_refused(keys: str, files: dict[str, str]) -> None:
+def test_argument_over_the_kernel_size_limit_is_rejected(keys: str, files: dict[str, str]) -> None:
     fits, too_long = {"LONG": "é" * (64 * 1024 - 2)}, {"LONG": "é" * (64 * 1024)}
 
     assert a_template(keys, fits, files)

@@ -1,4 +1,4 @@
-"""How a service is updated: update_config, rollback_config, and `x-swarmlet: rollout:` and `readiness:`."""
+"""Parsing update_config, rollback_config, and `x-swarmlet: rollout:` and `readiness:`."""
 
 import pytest
 
@@ -14,7 +14,7 @@ from swarmlet.model.spec import HealthCheck, HttpProbe
 from tests.workloads.compose.compose_builders import a_file, a_service, parse, the_error
 
 
-def test_without_an_update_config_a_failure_is_rolled_back_and_a_third_is_replaced_at_a_time() -> None:
+def test_default_update_replaces_a_third_at_a_time_and_rolls_back_on_failure() -> None:
     policy = a_service().rollout
 
     assert policy == RolloutPolicy()
@@ -36,8 +36,8 @@ def test_without_an_update_config_a_failure_is_rolled_back_and_a_third_is_replac
         ("{type: tmpfs, target: /tmp}", UpdateOrder.START_FIRST),
     ],
 )
-def test_no_two_tasks_write_to_the_same_files_unless_that_is_asked_for(mount: str, order: UpdateOrder) -> None:
-    """Two databases on one volume would ruin it."""
+def test_writable_data_mounts_default_to_stop_first(mount: str, order: UpdateOrder) -> None:
+    """Two database processes on one volume would corrupt it."""
     volumes = f"volumes: [{mount if mount.startswith('{') else repr(mount)}]"
     asked = f"{volumes}, deploy: {{update_config: {{order: start-first}}}}"
     services = f"services: {{web: {{image: x, {volumes}}}, asked: {{image: x, {asked}}}}}"
@@ -51,7 +51,7 @@ def test_no_two_tasks_write_to_the_same_files_unless_that_is_asked_for(mount: st
     ("also", "order"),
     [("replicas: 1", UpdateOrder.STOP_FIRST), ("replicas: 2", UpdateOrder.START_FIRST)],
 )
-def test_what_all_tasks_share_anyhow_may_be_shared_with_their_successors(also: str, order: UpdateOrder) -> None:
+def test_volume_already_shared_by_replicas_allows_start_first(also: str, order: UpdateOrder) -> None:
     found = parse(
         f"""
         services: {{web: {{image: x, volumes: ["data:/data"], deploy: {{{also}}}}}}}
@@ -61,12 +61,12 @@ def test_what_all_tasks_share_anyhow_may_be_shared_with_their_successors(also: s
     assert found.spec.services["web"].rollout.update.order is order
 
 
-def test_a_service_of_which_no_task_may_stop_is_updated_all_the_same() -> None:
+def test_max_unavailable_zero_defaults_to_start_first() -> None:
     found = parse("services: {web: {image: x, volumes: ['/srv/x:/x'], x-swarmlet: {max_unavailable: 0}}}")
     assert found.spec.services["web"].rollout.update.order is UpdateOrder.START_FIRST
 
 
-def test_in_an_update_config_composes_own_defaults_hold() -> None:
+def test_update_config_uses_compose_defaults() -> None:
     update = a_service("deploy: {update_config: {delay: 5s}}").rollout.update
 
     assert update == UpdatePolicy(
@@ -74,7 +74,7 @@ def test_in_an_update_config_composes_own_defaults_hold() -> None:
     )
 
 
-def test_every_key_of_an_update_config_is_obeyed() -> None:
+def test_all_update_config_keys_are_parsed() -> None:
     update = a_service(
         "deploy:\n  update_config: {order: start-first, parallelism: 0, delay: 1m, monitor: 10s,"
         " max_failure_ratio: 0.2, failure_action: rollback}"
@@ -86,7 +86,7 @@ def test_every_key_of_an_update_config_is_obeyed() -> None:
     assert update.max_parallel_updates(7) == 7
 
 
-def test_a_rollback_goes_as_the_update_unless_it_is_configured_and_is_not_rolled_back_itself() -> None:
+def test_rollback_defaults_to_the_update_policy_but_pauses_on_failure() -> None:
     unsaid = a_service("deploy: {update_config: {parallelism: 2, failure_action: rollback}}").rollout
     said = a_service("deploy: {rollback_config: {parallelism: 3, order: start-first}}").rollout
 
@@ -135,13 +135,13 @@ def test_an_analysis_that_can_not_work_is_refused(ingress: str, analysis: str, m
     assert message in the_error(a_file(f"x-swarmlet: {{ingress: {ingress}, rollout: {rollout}}}")).message
 
 
-def test_blue_green_patience_and_deadline_are_read() -> None:
+def test_blue_green_failure_grace_period_and_deadline_are_parsed() -> None:
     policy = a_service("x-swarmlet: {rollout: {strategy: blue-green, patience: 3s, deadline: 1m}}").rollout
 
     assert (policy.blue_green, policy.patience_s, policy.deadline_s) == (True, 3.0, 60.0)
 
 
-def test_a_readiness_probe_stands_beside_the_health_check() -> None:
+def test_readiness_probe_is_separate_from_the_health_check() -> None:
     template = a_service(
         "healthcheck: {test: [CMD, check]}\n"
         "x-swarmlet: {readiness: {http: {port: 80, path: /ready}, interval: 1s, retries: 1}}"
@@ -166,5 +166,5 @@ def test_a_readiness_probe_stands_beside_the_health_check() -> None:
         ("{deadline: 0s}", "must be more than 0"),
     ],
 )
-def test_a_rollout_that_cant_be_is_refused_with_what_to_write(rollout: str, message: str) -> None:
+def test_invalid_rollout_is_rejected_with_a_fix(rollout: str, message: str) -> None:
     assert message in str(the_error(a_file(f"x-swarmlet: {{rollout: {rollout}}}")))

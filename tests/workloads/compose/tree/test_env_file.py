@@ -45,20 +45,20 @@ def read(text: str, **variables: str) -> dict[str, str]:
         ('A="$2b$12$$Q/x"', "$2b$12$Q/x"),
     ],
 )
-def test_values(line: str, value: str) -> None:
+def test_value_forms_are_parsed(line: str, value: str) -> None:
     assert read(f"{line}\n# comment\n\nB=2", V="v") == {"A": value, "B": "2"}
 
 
-def test_lines_above_can_be_used_but_the_deployers_variables_win() -> None:
+def test_earlier_lines_can_be_referenced_but_shell_variables_win() -> None:
     assert read("A=file\nB=$A\nC=$V", A="shell", V="v") == {"A": "file", "B": "shell", "C": "v"}
     assert read("A=file\nB=$A") == {"A": "file", "B": "file"}
 
 
-def test_a_name_alone_takes_the_deployers_variable() -> None:
+def test_bare_name_takes_the_shell_variable() -> None:
     assert read("A\nB\n", A="1") == {"A": "1"}
 
 
-def test_the_last_of_two_wins() -> None:
+def test_last_duplicate_wins() -> None:
     assert read("A=1\nA=2") == {"A": "2"}
 
 
@@ -75,7 +75,7 @@ def test_the_last_of_two_wins() -> None:
         ("1A=1", 1, "is no variable"),
     ],
 )
-def test_faults_are_placed_in_the_file(text: str, line: int, part: str) -> None:
+def test_errors_report_their_line(text: str, line: int, part: str) -> None:
     with pytest.raises(ComposeError) as caught:
         read(text)
 
@@ -83,7 +83,7 @@ def test_faults_are_placed_in_the_file(text: str, line: int, part: str) -> None:
     assert part in str(caught.value)
 
 
-def test_values_that_grow_without_end_are_refused() -> None:
+def test_exponential_expansion_is_rejected() -> None:
     with pytest.raises(ComposeError, match=r"longer than|more than"):
         read("A=0123456789\n" + "".join(f"A{n}=${n_before}${n_before}\n" for n, n_before in _doubling()))
 

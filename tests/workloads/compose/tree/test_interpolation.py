@@ -1,4 +1,4 @@
-"""Variables in values: the table of operators, nesting, what is refused, and properties of the grammar."""
+"""Variable interpolation: operators, nesting, errors, and properties of the grammar."""
 
 import pytest
 from hypothesis import given
@@ -29,7 +29,9 @@ def filled(text: str, **variables: str) -> str:
         ("${V?e}", "v", "", None),
     ],
 )
-def test_the_operators(template: str, when_set: str, when_empty: str | None, when_unset: str | None) -> None:
+def test_operators_handle_set_empty_and_unset_variables(
+    template: str, when_set: str, when_empty: str | None, when_unset: str | None
+) -> None:
     for variables, expected in (({"V": "v"}, when_set), ({"V": ""}, when_empty), ({}, when_unset)):
         if expected is None:
             with pytest.raises(TemplateError, match=r"the variable V is (empty|not set): e, set V"):
@@ -57,12 +59,12 @@ def test_the_operators(template: str, when_set: str, when_empty: str | None, whe
         ("$1 $(date) $! ^.+$", "$1 $(date) $! ^.+$"),
     ],
 )
-def test_templates(template: str, expected: str) -> None:
+def test_escapes_and_nested_templates_are_rendered(template: str, expected: str) -> None:
     assert filled(template, V="v") == expected
 
 
 @pytest.mark.parametrize("template", ["${", "${}", "${1}", "${V!}", "${V", "${V:x}", "${-x}", "${ V}"])
-def test_what_is_no_template_is_refused_with_a_remedy(template: str) -> None:
+def test_invalid_template_is_rejected_with_a_fix(template: str) -> None:
     with pytest.raises(TemplateError, match="write"):
         parse_template(template)
 
@@ -71,7 +73,7 @@ def test_a_variables_value_is_not_interpolated_again() -> None:
     assert filled("$V", V="$W ${X:?}", W="w") == "$W ${X:?}"
 
 
-def test_the_branch_that_is_not_taken_asks_for_nothing() -> None:
+def test_unused_branch_is_not_evaluated() -> None:
     assert filled("${V:-${W:?needed}}", V="v") == "v"
 
 
@@ -99,7 +101,7 @@ def test_doubled_dollars_protect_any_text(text: str) -> None:
 
 
 @given(NAMES, st.text())
-def test_a_variable_gives_its_value_whatever_it_is(name: str, value: str) -> None:
+def test_any_variable_value_is_substituted_verbatim(name: str, value: str) -> None:
     assert filled(f"<${{{name}}}>", **{name: value}) == f"<{value}>"
 
 
@@ -112,7 +114,7 @@ def test_default_and_replacement_are_opposites(name: str, operand: str, value: s
 
 
 @given(st.lists(st.tuples(NAMES, st.sampled_from(["", "-d", ":-d", "+r", ":+r"]), TEXTS), max_size=8))
-def test_every_variable_that_is_mentioned_is_asked_for(parts: list[tuple[str, str, str]]) -> None:
+def test_every_referenced_variable_is_looked_up(parts: list[tuple[str, str, str]]) -> None:
     template = parse_template("".join(f"{text}${{{name}{operator}}}" for name, operator, text in parts))
     asked: list[str] = []
 
@@ -138,7 +140,7 @@ def test_numbers_and_booleans_are_read_from_variables() -> None:
     assert service.template.ports[0].published == 8080
 
 
-def test_a_variables_content_is_a_string_where_a_string_is_wanted() -> None:
+def test_numeric_variable_is_accepted_as_a_string() -> None:
     assert a_template("user: ${UID}", {"UID": "1000"}).user == "1000"
 
 
@@ -150,7 +152,7 @@ def test_keys_are_not_interpolated() -> None:
     assert a_template("labels: {$A: $A}", {"A": "x"}).labels == {"$A": "x"}
 
 
-def test_an_unset_variable_is_empty_with_a_warning_at_its_place() -> None:
+def test_unset_variable_is_empty_and_warns_with_its_location() -> None:
     assert the_warnings(a_file("environment:\n  A: x$B")) == [
         "compose.yaml:5:10: services.web.environment.A: the variable 'B' is not set and taken as empty, "
         "set it, or write ${B:-default}"
@@ -168,7 +170,7 @@ def test_the_stacks_name_is_a_variable() -> None:
     assert a_template("labels: {a: $COMPOSE_PROJECT_NAME}", {"COMPOSE_PROJECT_NAME": "x"}).labels == {"a": "shop"}
 
 
-def test_variables_that_nobody_sets_are_told_together() -> None:
+def test_unset_variables_are_reported_in_one_warning() -> None:
     (warning,) = the_warnings(a_file("user: $A\nhostname: $B$A\n"))
 
     assert "2 variables are not set (A, B) and taken as empty" in warning

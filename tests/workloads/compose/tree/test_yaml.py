@@ -1,4 +1,4 @@
-"""YAML as Compose reads it: version 1.2's types, anchors and merges, and limits on what a text can blow up to."""
+"""YAML as Compose reads it: YAML 1.2 types, anchors, merge keys and expansion limits."""
 
 import pytest
 import yaml
@@ -70,13 +70,13 @@ def test_anchors_and_merge_keys_are_expanded() -> None:
     assert services["two"].template.labels == {"tier": "back", "own": "1"}
 
 
-def test_a_mappings_own_keys_win_over_merged_ones_wherever_they_stand() -> None:
+def test_own_keys_override_merged_keys_in_any_order() -> None:
     services = parse("services:\n  a: &a {image: a}\n  b: {image: b, <<: *a}\n  c: {<<: *a, image: c}\n").spec.services
 
     assert [service.template.image for service in services.values()] == ["a", "b", "c"]
 
 
-def test_a_fault_in_merged_content_is_placed_where_it_is_written() -> None:
+def test_error_in_merged_content_is_reported_at_the_anchor() -> None:
     error = the_error("x-a: &a {user: 7}\nservices:\n  web:\n    image: x\n    <<: *a\n")
 
     assert (error.place.line, error.key_path) == (1, "services.web.user")
@@ -86,7 +86,7 @@ def test_a_second_merge_key_is_refused() -> None:
     assert "write one: <<: [*a, *b]" in the_error("x-a: &a {user: b}\nx-b:\n  <<: *a\n  <<: *a\n").message
 
 
-def test_an_alias_bomb_is_defused() -> None:
+def test_alias_bomb_is_rejected() -> None:
     lines = ["x-0: &a0 [x, x, x, x, x, x, x, x, x, x]"]
     lines += [f"x-{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 12)]
 
@@ -95,7 +95,7 @@ def test_an_alias_bomb_is_defused() -> None:
     assert "more than 100,000 values once aliases are expanded" in error.message
 
 
-def test_a_bomb_of_merges_is_defused() -> None:
+def test_merge_key_bomb_is_rejected() -> None:
     keys = ", ".join(f"k{n}: 1" for n in range(100))
     lines = [f"x-0: &a0 {{{keys}}}"]
     lines += [f"x-{n}: &a{n} {{<<: [{', '.join([f'*a{n - 1}'] * 10)}]}}" for n in range(1, 12)]
@@ -127,13 +127,13 @@ def test_extension_keys_are_ignored_at_every_level() -> None:
     assert service == a_service("healthcheck: {test: a}")
 
 
-def test_x_swarmlet_outside_of_services_is_pointed_out() -> None:
+def test_x_swarmlet_outside_a_service_warns() -> None:
     (warning,) = parse(a_file(rest="x-swarmlet: {health: {}}")).warnings
 
     assert str(warning) == "compose.yaml:5:1: x-swarmlet: has no effect here, write it inside of a service"
 
 
-def test_names_that_users_choose_may_begin_like_extensions() -> None:
+def test_user_chosen_names_may_start_with_the_extension_prefix() -> None:
     assert a_template("labels: {x-team: shop}").labels == {"x-team": "shop"}
 
 

@@ -1,4 +1,4 @@
-"""Init services: when they run, what waits for them, and what becomes of their failures."""
+"""Init services: when they run, how dependents wait for them, and how their failures are handled."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -31,7 +31,7 @@ def migration(cluster: FakeCluster) -> Task:
 
 
 def end_migration(cluster: FakeCluster, exit_code: int | None = 0) -> None:
-    """Leader and nodes go on until a migration runs, and that ends."""
+    """Run the cluster until a migration task exists, then make it exit."""
     for _ in range(20):
         cluster.reconcile()
         for task in cluster.running(MIGRATE):
@@ -56,7 +56,7 @@ def images(cluster: FakeCluster) -> set[str]:
     return {task.template.image for task in cluster.ready()}
 
 
-def test_a_service_that_has_begun_waits_no_more_under_a_leader_whose_clock_is_behind() -> None:
+def test_started_service_does_not_wait_again_when_the_leader_clock_is_behind() -> None:
     cluster = FakeCluster.of("n1", "n2")
     app = a_service(depends_on={"db": HEALTHY})
     cluster.deploy(a_stack(app, a_service("db")))
@@ -72,7 +72,7 @@ def test_a_service_that_has_begun_waits_no_more_under_a_leader_whose_clock_is_be
     assert len(cluster.running(APP)) == 2
 
 
-def test_a_service_waits_until_its_init_service_has_ended_well() -> None:
+def test_service_waits_until_its_init_service_succeeds() -> None:
     cluster = FakeCluster.of("n1")
     cluster.deploy(a_migrated_stack())
 
@@ -104,7 +104,7 @@ def test_an_init_service_runs_before_each_new_revision_and_the_old_one_serves_me
     assert images(cluster) == {"web:2"}
 
 
-def test_nothing_runs_again_where_nothing_changed_or_only_the_number() -> None:
+def test_init_service_does_not_rerun_on_unchanged_deploy_or_scaling() -> None:
     cluster = an_updated_cluster()
     before = cluster.tasks(MIGRATE)
 
@@ -129,7 +129,7 @@ def test_the_loss_of_its_node_does_not_run_an_init_service_again() -> None:
     assert {task.node for task in cluster.ready()} == {NodeId("n1"), NodeId("n2")} - {done.node}
 
 
-def test_a_first_deploy_says_why_its_init_service_failed() -> None:
+def test_first_deploy_reports_why_its_init_service_failed() -> None:
     cluster = FakeCluster.of("n1")
     cluster.deploy(a_migrated_stack())
     end_migration(cluster, exit_code=3)
@@ -140,7 +140,7 @@ def test_a_first_deploy_says_why_its_init_service_failed() -> None:
     assert cluster.tasks() == []
 
 
-def test_a_failed_init_service_takes_the_revision_back_that_it_ran_for() -> None:
+def test_failed_init_service_rolls_back_the_dependent_revision() -> None:
     cluster = an_updated_cluster()
     cluster.deploy(a_migrated_stack("2"))
     end_migration(cluster, exit_code=3)
@@ -155,8 +155,8 @@ def test_a_failed_init_service_takes_the_revision_back_that_it_ran_for() -> None
     assert migration(cluster).ended_with == 3, "an older migration would not undo it"
 
 
-def test_an_init_service_whose_end_nobody_saw_runs_again_but_not_for_ever() -> None:
-    """Its host lost its power: its container is not started again, and what waits for it would wait for good."""
+def test_init_service_with_unknown_exit_status_has_limited_retries() -> None:
+    """After a power loss the container is not restarted, so its dependents would otherwise wait forever."""
     cluster = FakeCluster.of("n1")
     cluster.deploy(a_migrated_stack())
     lost = set()
@@ -172,7 +172,7 @@ def test_an_init_service_whose_end_nobody_saw_runs_again_but_not_for_ever() -> N
     assert "migrate, which ended with an unknown status" in cluster.settle().problems[APP].message
 
 
-def test_the_same_deploy_again_runs_an_init_service_again_that_ended_badly() -> None:
+def test_redeploy_reruns_a_failed_init_service() -> None:
     cluster = an_updated_cluster()
     cluster.deploy(a_migrated_stack("2"))
     end_migration(cluster, exit_code=3)
@@ -187,7 +187,7 @@ def test_the_same_deploy_again_runs_an_init_service_again_that_ended_badly() -> 
     assert images(cluster) == {"web:2"}
 
 
-def test_a_rolled_back_service_does_not_wait_for_what_ran_for_the_later_one() -> None:
+def test_rolled_back_service_does_not_wait_for_the_newer_init_run() -> None:
     cluster = an_updated_cluster()
     cluster.bad_images.add("web:2")
     cluster.restarts_of_bad = 3
@@ -205,7 +205,7 @@ def test_a_rolled_back_service_does_not_wait_for_what_ran_for_the_later_one() ->
     assert len(cluster.ready()) == 2
 
 
-def test_an_init_service_never_runs_beside_itself() -> None:
+def test_init_service_never_runs_concurrently_with_itself() -> None:
     cluster = FakeCluster.of("n1", "n2")
     cluster.deploy(a_migrated_stack("1"))
     for _ in range(3):
@@ -221,7 +221,7 @@ def test_an_init_service_never_runs_beside_itself() -> None:
     assert len(cluster.tasks(MIGRATE)) >= 1
 
 
-def test_an_optional_dependency_that_fails_holds_nobody_up() -> None:
+def test_failed_optional_dependency_does_not_block() -> None:
     cluster = FakeCluster.of("n1")
     cluster.deploy(a_migrated_stack(optional=True))
     end_migration(cluster, exit_code=1)
@@ -243,7 +243,7 @@ def test_an_optional_dependency_that_fails_holds_nobody_up() -> None:
     assert len(other.tasks()) == 1
 
 
-def test_a_new_revision_of_a_dependency_replaces_those_that_restart_with_it_after_it_is_ready() -> None:
+def test_dependents_with_restart_are_replaced_once_the_new_dependency_is_ready() -> None:
     def spec(version: str, restart: bool = True) -> StackSpec:
         app = a_service(template=a_template("app"), depends_on={"db": HEALTHY})
         app = app.model_copy(update={"restarts_with": ("db",) if restart else ()})
@@ -271,7 +271,7 @@ def test_a_new_revision_of_a_dependency_replaces_those_that_restart_with_it_afte
     assert [task.id for task in cluster.ready()] == [kept.id]
 
 
-def test_an_init_service_that_fails_is_judged_by_nobody_else() -> None:
+def test_failed_init_service_is_not_itself_rolled_back() -> None:
     stored = stacks.build_deploy(FakeCluster.of("n1").state, a_migrated_stack(), 0.0)
     cluster = FakeCluster.of("n1")
     assert cluster.commit(stored)
@@ -294,7 +294,7 @@ STEPS = st.lists(
 
 @settings(max_examples=scaled(40))
 @given(STEPS)
-def test_no_new_revision_starts_before_a_run_for_it_has_ended_well(steps: list[tuple[str, object]]) -> None:
+def test_no_new_revision_starts_before_its_init_run_succeeds(steps: list[tuple[str, object]]) -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
     prepared: set[str] = set()
     replicas, version = 2, "1"
@@ -331,7 +331,7 @@ def test_no_new_revision_starts_before_a_run_for_it_has_ended_well(steps: list[t
         ]
         assert len(running) <= 1
 
-    # Whatever happened, the next deploy brings the stack about when its migration ends well.
+    # Whatever happened before, the next deploy converges once its migration succeeds.
     cluster.deploy(a_migrated_stack("4", 2))
     for _ in range(60):
         for task in cluster.running(MIGRATE):

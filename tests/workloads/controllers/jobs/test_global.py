@@ -1,4 +1,4 @@
-"""Global jobs: once on every node, as long as the node is there and takes what is to be done on it."""
+"""Global jobs run once on every node that stays alive and schedulable."""
 
 from typing import Any
 
@@ -26,7 +26,7 @@ def change_node(cluster: JobCluster, **change: Any) -> None:
     assert cluster.commit(nodes.build_node_update(cluster.state, "n2", **change))
 
 
-def test_a_global_job_is_done_once_on_every_node_and_gives_up_those_that_are_lost() -> None:
+def test_global_job_runs_once_per_node_and_skips_lost_nodes() -> None:
     cluster = a_running_job()
     assert sorted(task.node for task in cluster.tasks(WORK)) == ["n1", "n2", "n3"]
 
@@ -40,7 +40,7 @@ def test_a_global_job_is_done_once_on_every_node_and_gives_up_those_that_are_los
     assert len(cluster.runs()) == 1, "a node that comes later is none of its"
 
 
-def test_a_global_job_starts_nothing_more_on_a_node_past_its_drains_deadline_and_gives_it_up() -> None:
+def test_global_job_skips_a_node_past_its_drain_deadline() -> None:
     cluster = a_running_job()
     assert cluster.commit(nodes.build_node_drain(cluster.state, "n2", cluster.now, 5.0))
     for _ in range(60):
@@ -53,7 +53,7 @@ def test_a_global_job_starts_nothing_more_on_a_node_past_its_drains_deadline_and
     assert (run.state, run.succeeded, run.lost) == (RunState.SUCCEEDED, 2, 1)
 
 
-def test_a_global_job_waits_for_what_runs_on_a_draining_node() -> None:
+def test_global_job_waits_for_its_task_on_a_draining_node() -> None:
     cluster = a_running_job()
     assert cluster.commit(nodes.build_node_drain(cluster.state, "n2", cluster.now, None))
     cluster.endless = False
@@ -63,7 +63,7 @@ def test_a_global_job_waits_for_what_runs_on_a_draining_node() -> None:
     assert (run.state, run.succeeded, run.started) == (RunState.SUCCEEDED, 3, 3)
 
 
-def test_a_global_job_gives_up_a_node_that_no_longer_executes_its_tasks_until_it_does_again() -> None:
+def test_global_job_skips_a_no_execute_node_until_the_taint_is_removed() -> None:
     cluster = a_running_job()
     change_node(cluster, taints=[OUT])
     for _ in range(10):
@@ -77,7 +77,7 @@ def test_a_global_job_gives_up_a_node_that_no_longer_executes_its_tasks_until_it
     assert (run.state, run.succeeded, run.lost) == (RunState.SUCCEEDED, 3, 1)
 
 
-def test_a_global_job_does_not_try_again_on_a_node_that_takes_no_more_tasks() -> None:
+def test_global_job_skips_a_node_tainted_no_schedule() -> None:
     cluster = a_running_job(parallelism=1)
     change_node(cluster, taints=[NO_MORE])
     cluster.endless = False
@@ -88,7 +88,7 @@ def test_a_global_job_does_not_try_again_on_a_node_that_takes_no_more_tasks() ->
     assert {task.node for task in cluster.tasks(WORK)} == {"n1", "n3"}
 
 
-def test_a_global_job_of_which_nothing_is_left_to_do_anywhere_has_failed() -> None:
+def test_global_job_fails_when_no_eligible_node_is_left() -> None:
     cluster = a_running_job()
     for name in ("n1", "n2", "n3"):
         assert cluster.commit(nodes.build_node_update(cluster.state, name, taints=[OUT]))
@@ -99,7 +99,7 @@ def test_a_global_job_of_which_nothing_is_left_to_do_anywhere_has_failed() -> No
     assert run.reason == "all of its nodes were lost, or take none of its tasks any more"
 
 
-def test_a_global_job_has_failed_where_its_last_retry_failed_on_a_node_that_takes_no_more() -> None:
+def test_global_job_fails_when_its_last_retry_fails_on_a_tainted_node() -> None:
     cluster = a_running_job(retries=0)
     change_node(cluster, taints=[NO_MORE])
     cluster.failures = {2: 1}

@@ -65,7 +65,7 @@ def test_the_task_is_the_services_template_with_the_command_and_without_ports_pr
     ids=["replicated", "scaled to 0", "global", "job"],
 )
 @pytest.mark.parametrize("exit_code", [0, 3])
-def test_it_runs_once_and_its_exit_code_is_recorded(fields: dict[str, object], exit_code: int) -> None:
+def test_command_runs_once_and_its_exit_code_is_recorded(fields: dict[str, object], exit_code: int) -> None:
     cluster = deployed(a_service().model_copy(update=fields))
     start(cluster)
     (task,) = its_tasks(cluster)
@@ -78,14 +78,14 @@ def test_it_runs_once_and_its_exit_code_is_recorded(fields: dict[str, object], e
     assert [each.id for each in its_tasks(cluster)] == [task.id]
 
 
-def test_it_runs_beside_a_replica_that_fills_the_node_with_the_data() -> None:
+def test_command_runs_on_the_data_node_even_when_a_replica_fills_it() -> None:
     cluster = deployed(with_volume().model_copy(update={"placement": Placement(per_node_max=1)}))
     start(cluster)
 
     assert [task.node for task in its_tasks(cluster)] == ["n2"]
 
 
-def test_it_waits_for_the_node_with_the_data_without_making_that_a_problem_of_the_service() -> None:
+def test_command_waits_for_the_data_node_without_a_service_problem() -> None:
     cluster = deployed(with_volume())
     assert cluster.commit(nodes.build_node_update(cluster.state, "n2", cordoned=True))
     start(cluster)
@@ -97,7 +97,7 @@ def test_it_waits_for_the_node_with_the_data_without_making_that_a_problem_of_th
     assert (the_run(cluster).state, the_run(cluster).reason) == (RunState.RUNNING, "")
 
 
-def test_it_is_not_run_again_when_its_node_is_lost() -> None:
+def test_command_is_not_rerun_when_its_node_is_lost() -> None:
     cluster = deployed(a_service())
     start(cluster)
     (task,) = its_tasks(cluster)
@@ -135,7 +135,7 @@ def test_a_command_whose_client_has_vanished_is_stopped_and_then_deleted() -> No
 
 
 @pytest.mark.parametrize("removed", ["command", "stack"])
-def test_removing_it_or_its_stack_leaves_nothing_behind(removed: str) -> None:
+def test_removing_the_command_or_its_stack_leaves_nothing_behind(removed: str) -> None:
     cluster = deployed(a_service())
     start(cluster)
     state = cluster.state
@@ -160,7 +160,7 @@ def test_a_replica_never_inherits_the_anonymous_volumes_of_a_one_off_task() -> N
     assert previous_tasks_in_slot(successor, [replica, *its_tasks(cluster)]) == (replica.id,)
 
 
-def test_an_exclusive_service_refuses_it() -> None:
+def test_exclusive_service_rejects_one_off_commands() -> None:
     cluster = deployed(a_service(replicas=0, template=a_template().model_copy(update={"exclusive": True})))
 
     with refused("exclusive"):
@@ -176,7 +176,7 @@ def test_the_number_of_running_commands_is_limited() -> None:
         start(cluster)
 
 
-def test_a_policy_that_was_tightened_since_the_deploy_refuses_it() -> None:
+def test_policy_tightened_since_the_deploy_rejects_the_command() -> None:
     mount = Mount(kind=MountKind.BIND, source="/srv", target="/srv")
     cluster = deployed(a_service(template=a_template().model_copy(update={"mounts": (mount,)})))
     baseline = FakeCluster(store=cluster.store, is_privileged=False)

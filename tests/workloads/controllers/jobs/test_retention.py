@@ -1,4 +1,4 @@
-"""What is kept of jobs: a bounded history, the run that others wait for, and nothing of one that was removed."""
+"""Job retention: a bounded history, the run that dependents wait for, and nothing of a removed job."""
 
 from swarmlet.model.ids import StackName
 from swarmlet.model.observed import Liveness
@@ -11,7 +11,7 @@ from tests.workloads.controllers.controllers_builders import APP, a_service, a_s
 from tests.workloads.controllers.job_builders import WORK, JobCluster, a_job, ask_for_a_run
 
 
-def test_only_a_bounded_history_with_a_few_tasks_of_each_run_is_kept() -> None:
+def test_run_history_and_tasks_per_run_are_bounded() -> None:
     cluster = JobCluster.of("n1", "n2", "n3")
     cluster.deploy(a_job(completions=TASKS_KEPT_MAX + 5, history_succeeded=2))
     cluster.until_over()
@@ -25,7 +25,7 @@ def test_only_a_bounded_history_with_a_few_tasks_of_each_run_is_kept() -> None:
     assert len(cluster.tasks(WORK)) == 2 * TASKS_KEPT_MAX
 
 
-def test_without_a_history_the_run_that_others_wait_for_is_remembered_without_its_tasks() -> None:
+def test_zero_history_keeps_the_awaited_run_without_its_tasks() -> None:
     cluster = JobCluster.of("n1", "n2", "n3")
     cluster.failures = {1: 1}
     job = a_job(retries=0, history_succeeded=0, history_failed=0).services["work"]
@@ -42,7 +42,7 @@ def test_without_a_history_the_run_that_others_wait_for_is_remembered_without_it
     assert (len(cluster.ready()), cluster.tasks(WORK)) == (1, [])
 
 
-def test_without_a_history_a_failed_run_is_remembered_while_the_next_revision_cannot_begin() -> None:
+def test_zero_history_keeps_a_failed_run_while_the_next_revision_cannot_start() -> None:
     cluster = JobCluster.of("n1")
     cluster.endless = True
     cluster.deploy(a_job("1", ServiceMode.GLOBAL, history_failed=0))
@@ -58,7 +58,7 @@ def test_without_a_history_a_failed_run_is_remembered_while_the_next_revision_ca
     assert cluster.until_over().state is RunState.SUCCEEDED
 
 
-def test_without_a_history_a_schedules_runs_are_forgotten() -> None:
+def test_zero_history_deletes_scheduled_runs() -> None:
     cluster = JobCluster.of("n1", "n2", "n3")
     cluster.deploy(a_job(schedule="0 0 * * *", history_succeeded=0))
     cluster.settle()
@@ -69,7 +69,7 @@ def test_without_a_history_a_schedules_runs_are_forgotten() -> None:
     assert cluster.runs() == []
 
 
-def test_a_removed_job_leaves_nothing_and_runs_again_when_it_is_deployed_anew() -> None:
+def test_removed_job_leaves_nothing_and_runs_again_when_redeployed() -> None:
     cluster = JobCluster.of("n1", "n2", "n3")
     cluster.deploy(a_job())
     cluster.until_over()
@@ -98,7 +98,7 @@ def test_a_job_is_removed_while_its_node_is_lost() -> None:
     assert (cluster.refused, cluster.state.tasks, cluster.state.job_runs) == ([], {}, {})
 
 
-def test_a_job_that_is_deployed_anew_is_not_taken_for_the_removed_one_that_its_node_still_shows() -> None:
+def test_redeployed_job_ignores_stale_statuses_of_the_removed_job() -> None:
     cluster = JobCluster.of("n1")
     cluster.deploy(a_job())
     cluster.until_over()
@@ -115,7 +115,7 @@ def test_a_job_that_is_deployed_anew_is_not_taken_for_the_removed_one_that_its_n
     assert [task.id != former.id for task in cluster.tasks(WORK)] == [True]
 
 
-def test_a_job_that_is_deployed_anew_while_its_removed_task_still_stops_runs_when_that_is_gone() -> None:
+def test_redeployed_job_waits_for_its_removed_task_to_stop() -> None:
     cluster = JobCluster.of("n1", "n2", "n3")
     cluster.endless = True
     cluster.deploy(a_job())
@@ -133,7 +133,7 @@ def test_a_job_that_is_deployed_anew_while_its_removed_task_still_stops_runs_whe
     assert [task.stop_reason for task in cluster.outcomes(TaskOutcome.STOPPED)] == ["service removed"]
 
 
-def test_a_job_that_was_a_service_for_a_moment_goes_on() -> None:
+def test_job_continues_after_briefly_being_a_service() -> None:
     cluster = JobCluster.of("n1", "n2", "n3")
     cluster.endless = True
     cluster.deploy(a_job())
@@ -141,7 +141,7 @@ def test_a_job_that_was_a_service_for_a_moment_goes_on() -> None:
         cluster.tick()
     cluster.deploy(a_stack(a_service("work", template=a_job().services["work"].template)))
     clearing = next(each for each in cluster.decide().transactions if "told to stop" in each.reason)
-    # As in the first of several such transactions: its task is stopped, its object still there.
+    # Commit only part, like the first of several transactions: the task is stopped but the job object remains.
     stops = tuple(each for each in clearing.operations if not each.key.startswith(JOBS))
     assert cluster.commit(Transaction(clearing.compares, stops))
 
@@ -152,7 +152,7 @@ def test_a_job_that_was_a_service_for_a_moment_goes_on() -> None:
     assert (len(cluster.runs()), run.state, run.failed, run.lost) == (1, RunState.SUCCEEDED, 0, 0)
 
 
-def test_a_service_that_becomes_a_job_and_back_takes_its_tasks_along() -> None:
+def test_switching_between_service_and_job_replaces_the_tasks() -> None:
     cluster = JobCluster.of("n1", "n2", "n3")
     cluster.deploy(a_stack(a_service("work", replicas=2)))
     cluster.settle()

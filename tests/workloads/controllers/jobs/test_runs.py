@@ -1,4 +1,4 @@
-"""Jobs that run once: completions, retries, deadline, lost nodes, cancelling, what waits for them."""
+"""Job runs: completions, retries, deadlines, node failures, cancellation and dependents."""
 
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import Drain
@@ -48,7 +48,7 @@ def test_completions_are_reached_in_parallel_and_spread() -> None:
     assert sorted(task.slot for task in cluster.outcomes(TaskOutcome.SUCCEEDED)) == [1, 2, 3, 4, 5, 6, 7]
 
 
-def test_a_failed_completion_is_tried_again_after_its_back_off_doubled_each_time() -> None:
+def test_failed_completion_is_retried_with_exponential_backoff() -> None:
     cluster = a_cluster()
     cluster.failures = {1: 3}
     cluster.deploy(a_job(backoff_s=10))
@@ -63,7 +63,7 @@ def test_a_failed_completion_is_tried_again_after_its_back_off_doubled_each_time
     assert {task.stop_reason for task in failed} == {"exit status 1"}
 
 
-def test_a_completion_without_retries_left_fails_the_run_with_its_reason_and_stops_the_others() -> None:
+def test_exhausted_retries_fail_the_run_and_stop_its_other_tasks() -> None:
     cluster = a_cluster()
     cluster.failures = {2: 9}
     cluster.deploy(a_job(completions=2, retries=1, backoff_s=0))
@@ -90,7 +90,7 @@ def test_the_deadline_ends_a_run_and_its_tasks() -> None:
     assert cluster.alive_tasks() == []
 
 
-def test_after_a_leap_of_the_time_a_run_has_its_deadline_anew() -> None:
+def test_run_deadline_restarts_after_a_clock_jump() -> None:
     cluster = a_cluster()
     cluster.endless = True
     cluster.deploy(a_job(deadline_s=30))
@@ -102,7 +102,7 @@ def test_after_a_leap_of_the_time_a_run_has_its_deadline_anew() -> None:
     assert cluster.until_over().ended_at == cluster.leapt_at + 30
 
 
-def test_the_leader_asks_to_be_woken_for_the_deadline_and_for_the_end_of_a_back_off() -> None:
+def test_leader_schedules_a_wakeup_for_the_end_of_a_backoff() -> None:
     cluster = a_cluster()
     cluster.failures = {1: 1}
     cluster.deploy(a_job(deadline_s=300, backoff_s=25))
@@ -129,7 +129,7 @@ def test_a_lost_nodes_tasks_are_retried_elsewhere_without_counting_as_failures()
     assert [task.node for task in cluster.tasks(WORK) if task.slot == lost.slot][-1] != "n2"
 
 
-def test_a_task_that_ended_with_its_host_is_tried_again_without_counting_as_a_failure_twice_at_most() -> None:
+def test_unknown_exit_status_is_retried_twice_without_counting_as_a_failure() -> None:
     cluster = a_cluster()
     cluster.deploy(a_job(retries=0))
     for _ in range(3):
@@ -145,7 +145,7 @@ def test_a_task_that_ended_with_its_host_is_tried_again_without_counting_as_a_fa
     assert run.reason.startswith("completion 1 failed: ended, nobody saw how on n")
 
 
-def test_how_a_task_ended_may_be_known_a_moment_later() -> None:
+def test_leader_waits_briefly_for_a_late_exit_status() -> None:
     cluster = a_cluster()
     cluster.deploy(a_job(retries=0))
     cluster.reconcile()
@@ -172,7 +172,7 @@ def test_a_task_that_could_not_be_started_at_all_has_failed() -> None:
     assert (cluster.run().state, cluster.run().failed) == (RunState.FAILED, 1)
 
 
-def test_a_task_that_a_full_disk_keeps_from_starting_is_tried_elsewhere_without_counting_as_a_failure() -> None:
+def test_task_blocked_by_a_full_disk_moves_without_counting_as_a_failure() -> None:
     cluster = a_cluster("n1", "n2")
     cluster.deploy(a_job(retries=0))
     cluster.reconcile()
@@ -188,7 +188,7 @@ def test_a_task_that_a_full_disk_keeps_from_starting_is_tried_elsewhere_without_
     assert cluster.outcomes(TaskOutcome.SUCCEEDED)[0].node != stuck.node
 
 
-def test_a_completion_stays_reached_when_its_node_is_lost_afterwards() -> None:
+def test_completion_still_counts_after_its_node_is_lost() -> None:
     cluster = a_cluster("n1")
     cluster.deploy(a_job())
     cluster.until_over()
@@ -201,7 +201,7 @@ def test_a_completion_stays_reached_when_its_node_is_lost_afterwards() -> None:
     assert len(cluster.tasks(WORK)) == 1
 
 
-def test_a_drain_lets_tasks_of_jobs_end_until_its_deadline() -> None:
+def test_drain_lets_job_tasks_finish_until_its_deadline() -> None:
     cluster = a_cluster("n1", "n2")
     cluster.endless = True
     cluster.deploy(a_job())
@@ -224,7 +224,7 @@ def test_a_drain_lets_tasks_of_jobs_end_until_its_deadline() -> None:
     assert [each.id for each in cluster.outcomes(TaskOutcome.LOST)] == [task.id]
 
 
-def test_another_revision_cancels_what_runs_and_runs_when_nothing_of_it_is_left() -> None:
+def test_new_revision_cancels_the_active_run_and_waits_for_it_to_stop() -> None:
     cluster = a_cluster()
     cluster.endless = True
     cluster.deploy(a_job())
@@ -243,7 +243,7 @@ def test_another_revision_cancels_what_runs_and_runs_when_nothing_of_it_is_left(
     assert cluster.run().state is RunState.RUNNING
 
 
-def test_a_run_that_is_asked_for_twice_with_one_token_begins_once() -> None:
+def test_run_requests_with_the_same_token_are_idempotent() -> None:
     cluster = a_cluster()
     cluster.deploy(a_job())
     cluster.until_over()
@@ -273,7 +273,7 @@ def test_a_cancelled_run_is_over_at_once_and_its_tasks_are_stopped() -> None:
         jobs.cancel_job_run(cluster.state, cluster.run().id, cluster.now)
 
 
-def test_tasks_of_jobs_take_their_room_from_services() -> None:
+def test_job_tasks_consume_capacity_needed_by_services() -> None:
     cluster = a_cluster("n1")
     cluster.endless = True
     cluster.deploy(a_job(memory_mib=3000))
@@ -289,7 +289,7 @@ def test_tasks_of_jobs_take_their_room_from_services() -> None:
     assert cluster.tasks(ServiceId("big.app")) == []
 
 
-def test_a_run_that_finds_no_room_says_so() -> None:
+def test_unschedulable_run_is_reported_as_a_problem() -> None:
     cluster = a_cluster("n1")
     cluster.deploy(a_job(completions=3, memory_mib=3000))
     cluster.reconcile()
@@ -315,7 +315,7 @@ def test_a_job_waits_for_what_it_depends_on_and_others_wait_for_its_success() ->
     assert cluster.tasks()[0].created_at >= cluster.run().ended_at > 0
 
 
-def test_an_earlier_revision_deployed_again_has_not_run_until_it_has_again() -> None:
+def test_redeploying_an_earlier_revision_requires_a_new_run() -> None:
     cluster = a_cluster()
     for version in "12":
         cluster.deploy(a_job(version))
@@ -330,7 +330,7 @@ def test_an_earlier_revision_deployed_again_has_not_run_until_it_has_again() -> 
     assert cluster.tasks()[0].created_at >= cluster.run().started_at
 
 
-def test_what_depends_on_a_job_goes_by_its_latest_run() -> None:
+def test_dependents_follow_the_latest_run_of_a_job() -> None:
     cluster = a_cluster()
     cluster.failures = {1: 1}
     cluster.deploy(a_job(retries=0))
@@ -360,7 +360,7 @@ def test_a_large_run_starts_in_several_transactions_that_are_each_small() -> Non
     assert cluster.until_over().succeeded == 250
 
 
-def test_what_is_no_job_is_refused() -> None:
+def test_running_a_service_or_scaling_a_job_is_rejected() -> None:
     cluster = a_cluster()
     cluster.deploy(a_stack(a_service("app")))
     with refused("unknown-job", match=r"there is no job 'web.app'; there is none at all"):
@@ -381,7 +381,7 @@ def test_two_leaders_cannot_both_start_tasks() -> None:
     assert len(cluster.tasks(WORK)) == 2
 
 
-def test_nothing_is_left_to_do_after_a_pass() -> None:
+def test_reconcile_pass_is_idempotent() -> None:
     cluster = a_cluster()
     cluster.failures = {1: 2}
     cluster.deploy(a_job(completions=5, parallelism=2, backoff_s=3))
@@ -393,7 +393,7 @@ def test_nothing_is_left_to_do_after_a_pass() -> None:
         cluster.now += 1
 
 
-def test_ids_are_derived_so_that_a_decision_made_twice_is_made_once() -> None:
+def test_run_and_task_ids_are_deterministic() -> None:
     ids = []
     for _ in range(2):
         cluster = a_cluster()
@@ -405,7 +405,7 @@ def test_ids_are_derived_so_that_a_decision_made_twice_is_made_once() -> None:
     assert ids[0] == ids[1]
 
 
-def test_a_job_that_failed_runs_again_with_the_next_deploy_of_the_same() -> None:
+def test_redeploy_reruns_a_failed_job() -> None:
     cluster = a_cluster()
     cluster.failures = {1: 1}
     cluster.deploy(a_job(retries=0))

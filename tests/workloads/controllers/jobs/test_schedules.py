@@ -1,4 +1,4 @@
-"""Scheduled jobs: each moment at most once, missed ones stated, the three policies, changes of the clocks."""
+"""Scheduled jobs: at most one run per scheduled time, missed runs, concurrency policies and DST changes."""
 
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
@@ -36,7 +36,7 @@ def job(cluster: JobCluster) -> tuple[int, int]:
     return found.missed, found.skipped
 
 
-def test_a_scheduled_job_runs_at_its_moments_and_not_when_it_is_deployed() -> None:
+def test_scheduled_job_runs_on_schedule_and_not_on_deploy() -> None:
     cluster = a_cluster()
     assert cluster.runs() == []
     assert cluster.decide().wake_at == MINUTE
@@ -50,7 +50,7 @@ def test_a_scheduled_job_runs_at_its_moments_and_not_when_it_is_deployed() -> No
     assert job(cluster) == (0, 0)
 
 
-def test_a_moment_is_run_once_even_by_a_leader_that_looked_before_it_was_decided() -> None:
+def test_scheduled_time_runs_once_despite_a_stale_leader() -> None:
     cluster = a_cluster()
     cluster.now = MINUTE + 0.5
     slow = cluster.decide().transactions
@@ -62,7 +62,7 @@ def test_a_moment_is_run_once_even_by_a_leader_that_looked_before_it_was_decided
     assert len(cluster.runs()) == 1
 
 
-def test_of_the_moments_that_passed_unseen_the_last_one_is_run_if_it_is_young_and_the_others_are_stated() -> None:
+def test_only_the_latest_recent_missed_run_starts_and_the_rest_are_counted() -> None:
     cluster = at(a_cluster(), MINUTE + 3 * 60 + 5)
     assert [run.moment for run in cluster.runs()] == [MINUTE + 180]
     assert job(cluster) == (3, 0)
@@ -82,7 +82,7 @@ def test_a_long_outage_is_counted_up_to_a_limit_and_the_schedule_goes_on() -> No
     assert [run.moment for run in cluster.runs()] == [cluster.now]
 
 
-def test_forbid_skips_the_moment() -> None:
+def test_forbid_skips_the_overlapping_run() -> None:
     cluster = a_cluster(concurrency=ConcurrencyPolicy.FORBID)
     cluster.endless = True
     at(cluster, MINUTE)
@@ -111,7 +111,7 @@ def test_replace_cancels_the_earlier_run_and_waits_for_its_end() -> None:
     assert cluster.run().state is RunState.RUNNING
 
 
-def test_allow_runs_them_side_by_side() -> None:
+def test_allow_runs_jobs_concurrently() -> None:
     cluster = a_cluster(concurrency=ConcurrencyPolicy.ALLOW)
     cluster.endless = True
     for minute in range(12):
@@ -133,7 +133,7 @@ def test_a_changed_schedule_counts_from_its_deployment() -> None:
     assert cluster.decide().wake_at == 60 * (cluster.now // 60 + 1)
 
 
-def test_finished_runs_of_a_schedule_are_forgotten_beyond_the_history() -> None:
+def test_scheduled_runs_beyond_the_history_limit_are_deleted() -> None:
     cluster = a_cluster(history_succeeded=2, history_failed=1, retries=0)
     for minute in range(8):
         cluster.failures = {1: int(minute < 4)}
@@ -145,7 +145,7 @@ def test_finished_runs_of_a_schedule_are_forgotten_beyond_the_history() -> None:
     assert len(cluster.state.tasks) == 3
 
 
-# The clock
+# Time zones and DST
 
 
 def moments(expression: str, zone: str, start: str, count: int, form: str = "%d %H:%M") -> list[str]:
@@ -162,18 +162,18 @@ def moments(expression: str, zone: str, start: str, count: int, form: str = "%d 
 @pytest.mark.parametrize(
     ("expression", "start", "expected"),
     [
-        # Berlin skips 02:00 to 03:00 on 29 March 2026: what was due then is done at once after it.
+        # Berlin skips 02:00 to 03:00 on 29 March 2026: a run due in that hour starts right after it.
         ("30 2 * * *", "2026-03-28T12:00", ["29 01:00", "30 00:30"]),
-        # 02:00 to 03:00 comes twice on 25 October 2026: a fixed time is done once.
+        # 02:00 to 03:00 repeats on 25 October 2026: a fixed time runs once.
         ("30 2 * * *", "2026-10-24T12:00", ["25 00:30", "26 01:30"]),
         ("0,45 2 * * *", "2026-10-25T01:00", ["25 00:00", "25 00:45", "26 01:00"]),
-        # What goes by elapsed time does not care.
+        # Interval schedules are unaffected.
         ("*/30 * * * *", "2026-10-25T01:45", ["25 00:00", "25 00:30", "25 01:00", "25 01:30", "25 02:00"]),
         ("@hourly", "2026-03-29T00:30", ["29 00:00", "29 01:00", "29 02:00"]),
         ("0 0 L * *", "2026-02-01T00:00", ["27 23:00", "30 22:00"]),
     ],
 )
-def test_moments_are_those_of_the_time_zone(expression: str, start: str, expected: list[str]) -> None:
+def test_schedule_follows_the_time_zone_across_dst_changes(expression: str, start: str, expected: list[str]) -> None:
     assert moments(expression, "Europe/Berlin", start, len(expected)) == expected
 
 
@@ -188,9 +188,7 @@ def test_moments_are_those_of_the_time_zone(expression: str, start: str, expecte
         ("5 */30 2 * * *", "2026-10-25T02:00", ["25 00:00:05", "25 00:30:05", "25 01:00:05", "25 01:30:05"]),
     ],
 )
-def test_seconds_change_nothing_of_what_becomes_of_a_missing_or_a_doubled_hour(
-    expression: str, start: str, expected: list[str]
-) -> None:
+def test_seconds_field_does_not_change_dst_handling(expression: str, start: str, expected: list[str]) -> None:
     assert moments(expression, "Europe/Berlin", start, len(expected), "%d %H:%M:%S") == expected
 
 
@@ -206,7 +204,7 @@ CHANGES = [
 ]
 """When (in UTC) the clocks of a zone change."""
 BY_HALF_AN_HOUR = [("Australia/Lord_Howe", "2026-04-04T15:00"), ("Australia/Lord_Howe", "2026-10-03T15:30")]
-"""Of this zone alone cronsim may lose a moment of a schedule that goes by elapsed time, with and without seconds."""
+"""Only in this zone can cronsim drop a run of an interval schedule, with or without a seconds field."""
 MINUTES = st.sampled_from(["0", "30", "0,45", "*/20", "*", "15-17", "0-59/30"])
 HOURS = st.sampled_from(["0", "1", "2", "3", "0-3", "*", "*/2", "1,2"])
 
@@ -217,7 +215,7 @@ HOURS = st.sampled_from(["0", "1", "2", "3", "0-3", "*", "*/2", "1,2"])
     HOURS,
     st.sets(st.sampled_from(range(0, 60, 5)), min_size=1, max_size=3),
 )
-def test_six_fields_name_the_seconds_of_the_minutes_that_five_name(
+def test_six_field_schedule_adds_seconds_to_the_five_field_times(
     change: tuple[str, str], minutes: str, hours: str, seconds: set[int]
 ) -> None:
     zone, change_at = change[0], datetime.fromisoformat(change[1]).replace(tzinfo=UTC).timestamp()
@@ -232,7 +230,7 @@ def test_six_fields_name_the_seconds_of_the_minutes_that_five_name(
 
 
 @given(st.sampled_from(CHANGES), MINUTES, HOURS, st.sampled_from(["", "0", "7,50", "*/30"]), st.integers(-9000, 9000))
-def test_what_comes_next_does_not_depend_on_since_when_one_asks(
+def test_next_run_does_not_depend_on_the_query_start_time(
     change: tuple[str, str], minutes: str, hours: str, seconds: str, offset_s: int
 ) -> None:
     zone, change_at = change[0], datetime.fromisoformat(change[1]).replace(tzinfo=UTC).timestamp()
@@ -246,7 +244,7 @@ def test_what_comes_next_does_not_depend_on_since_when_one_asks(
     assert following == later[0] if later else following > change_at + 4 * 3600
 
 
-def test_within_an_hour_that_comes_twice_no_moment_comes_again() -> None:
+def test_repeated_dst_hour_does_not_repeat_a_run() -> None:
     schedule = parse_schedule("30 2 * * *", "Europe/Berlin")
     second = datetime(2026, 10, 25, 2, 10, fold=1, tzinfo=ZoneInfo("Europe/Berlin")).timestamp()
 
@@ -268,6 +266,6 @@ def test_within_an_hour_that_comes_twice_no_moment_comes_again() -> None:
         ("0 " * 150, "UTC", "is longer than 200 characters"),
     ],
 )
-def test_what_is_no_schedule_is_refused(expression: str, zone: str, message: str) -> None:
+def test_invalid_schedule_is_rejected(expression: str, zone: str, message: str) -> None:
     with pytest.raises(BadSchedule, match=message):
         parse_schedule(expression, zone)

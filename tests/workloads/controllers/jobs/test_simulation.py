@@ -1,9 +1,11 @@
-"""A hostile life of a job: failures, nodes that are lost, drained or tainted, interrupted and slow leaders, redeploys,
-removals, cancelled and asked-for runs, and a more important service that comes and goes.
+"""Randomized simulation of a job under faults and user actions.
 
-Checked at every step: never more tasks at once than the parallelism, never a completion reached twice, no more of them
-than asked for, a run that is over stays so, and nothing is started where it would have to leave. At the end, whatever
-happened, every run is over, and what waited for the job has started if it succeeded.
+It covers task failures; lost, drained and tainted nodes; interrupted and slow leaders; redeploys and removals;
+cancelled and requested runs; and a higher-priority service that comes and goes.
+
+Invariants at every step: parallelism is respected, no completion is reached twice, completions never exceed the
+requested number, a finished run stays finished, and no task starts on a node that would evict it. At the end every run
+has finished, and the job's dependents have started if it succeeded.
 """
 
 from collections import Counter
@@ -73,13 +75,13 @@ class JobLife(SlowLeaders):
         self.cluster.deploy(self.a_stack(version))
 
     def a_stack(self, version: str, **policy: object) -> StackSpec:
-        """The job, and a service that waits for it."""
+        """Return a stack with the job and a service that depends on it."""
         job = a_job(version, self.mode, memory_mib=500, **{**self.policy, **policy}).services["work"]
         return a_stack(job, a_service(depends_on={"work": DependencyCondition.HEALTHY}))
 
     @rule(as_service=st.booleans(), looks=st.lists(st.integers(0, 4), max_size=3), version=st.sampled_from("12"))
     def the_job_is_away_for_a_while(self, as_service: bool, looks: list[int], version: str) -> None:
-        """Removed, or a service; of each pass meanwhile so many transactions are committed."""
+        """Remove the job or make it a service, commit `looks[i]` transactions of pass i, then redeploy it."""
         if as_service:
             self.cluster.deploy(a_stack(a_service("work")))
         else:
@@ -107,7 +109,7 @@ class JobLife(SlowLeaders):
 
     @rule()
     def an_important_service_comes(self) -> None:
-        """It leaves room for one of the job's tasks on each node."""
+        """Deploy a high-priority service that leaves capacity for one job task per node."""
         self.cluster.deploy(IMPORTANT)
 
     @rule()
@@ -170,13 +172,13 @@ class JobLife(SlowLeaders):
 
     @rule()
     def the_leader_reconciles(self) -> None:
-        """A run is begun, started and forgotten in passes of their own: a few, and nothing is left to do."""
+        """Reconcile until idle. Creating, starting and deleting a run each take a separate pass."""
         for _ in range(LOOKS_MAX):
             if not self.cluster.reconcile().transactions:
                 return
         assert self.cluster.decide().transactions == []
 
-    # What must hold
+    # Invariants
 
     @invariant()
     def never_more_at_once_than_allowed(self) -> None:
@@ -194,7 +196,7 @@ class JobLife(SlowLeaders):
         assert all(count == 1 for count in reached.values()), reached
         for run in self.cluster.runs():
             assert run.succeeded <= run.completions
-            # A global job gives up the nodes that will not do it.
+            # A global job skips nodes that cannot run it.
             reached_all = run.succeeded == run.completions or bool(run.nodes)
             assert run.state is not RunState.SUCCEEDED or reached_all
 
@@ -255,7 +257,7 @@ TestJobLife = JobLife.TestCase
 
 
 def life_of(cluster: JobCluster, change_leader: bool) -> tuple[object, ...]:
-    """The run's end, with every transaction followed by a new leader's look where wanted."""
+    """Run the job to its end and return the result, optionally with a new leader after every transaction."""
     for _ in range(300):
         transactions = cluster.decide().transactions
         while transactions:
@@ -278,7 +280,7 @@ def life_of(cluster: JobCluster, change_leader: bool) -> tuple[object, ...]:
     failures=st.dictionaries(st.integers(1, 6), st.integers(0, 3)),
     lost=st.sampled_from(["", "n2"]),
 )
-def test_a_leader_change_after_every_transaction_gives_the_same_end(
+def test_leader_change_after_every_transaction_gives_the_same_result(
     completions: int, parallelism: int, retries: int, failures: dict[int, int], lost: str
 ) -> None:
     ends = []

@@ -1,4 +1,4 @@
-"""What people change about nodes, and that the leader's own word about them keeps it."""
+"""Node commands (cordon, drain, label, taint, delete), whose settings survive the leader's status updates."""
 
 import pytest
 from msgspec.structs import replace
@@ -39,7 +39,7 @@ def test_a_node_is_cordoned_and_uncordoned() -> None:
     assert not node(cluster).cordoned
 
 
-def test_what_is_so_already_takes_no_write() -> None:
+def test_unchanged_node_update_writes_nothing() -> None:
     cluster = a_cluster()
     change(cluster, cordoned=True, labels={"disk": "ssd"}, taints=[GPU])
 
@@ -57,7 +57,7 @@ def test_labels_are_set_and_removed_and_others_stay() -> None:
     assert node(cluster).labels == {"disk": "nvme"}
 
 
-def test_a_taint_replaces_the_one_of_its_key_and_effect() -> None:
+def test_taint_replaces_one_with_the_same_key_and_effect() -> None:
     cluster = a_cluster()
     change(cluster, taints=[GPU, BROKEN])
 
@@ -75,7 +75,7 @@ def test_taints_are_removed_by_key_or_by_key_and_effect() -> None:
     assert [(taint.key, taint.effect) for taint in node(cluster).taints] == [("gpu", TaintEffect.NO_EXECUTE)]
 
 
-def test_what_people_set_outlives_the_nodes_death_and_return() -> None:
+def test_operator_settings_survive_node_failure_and_recovery() -> None:
     cluster = a_cluster()
     change(cluster, labels={"disk": "ssd"}, taints=[GPU])
     assert cluster.commit(nodes.build_node_drain(cluster.state, "n1", cluster.now, 60))
@@ -112,12 +112,12 @@ def test_a_second_drain_moves_the_deadline_only() -> None:
     assert node(cluster).drain == Drain(since=100.0)
 
 
-def test_a_node_that_is_up_is_not_forgotten() -> None:
+def test_node_that_is_up_cannot_be_deleted() -> None:
     with refused("node-is-up", match="stop its agent first"):
         nodes.build_node_deletion(a_cluster().state, "n1")
 
 
-def test_a_node_with_tasks_is_not_forgotten_before_they_are_replaced() -> None:
+def test_node_with_assigned_tasks_cannot_be_deleted() -> None:
     cluster = a_cluster()
     cluster.deploy(a_stack(a_service(replicas=2)))
     cluster.settle()
@@ -128,7 +128,7 @@ def test_a_node_with_tasks_is_not_forgotten_before_they_are_replaced() -> None:
         nodes.build_node_deletion(cluster.state, "n1")
 
 
-def test_a_forgotten_node_stays_forgotten_until_it_is_alive_again() -> None:
+def test_deleted_node_stays_deleted_until_it_is_alive_again() -> None:
     cluster = a_cluster()
     cluster.deploy(a_stack(a_service(replicas=2)))
     cluster.settle()
@@ -145,7 +145,7 @@ def test_a_forgotten_node_stays_forgotten_until_it_is_alive_again() -> None:
     assert set(cluster.state.nodes) == {"n1", "n2"}
 
 
-def test_of_two_nodes_with_one_name_the_one_that_is_up_is_meant() -> None:
+def test_duplicate_name_resolves_to_the_node_that_is_up() -> None:
     cluster = a_cluster()
     for id_ in ("old", "new"):
         cluster.nodes[NodeId(id_)] = replace(cluster.nodes[NodeId("n1")], id=NodeId(id_), name="twin")
@@ -160,13 +160,13 @@ def test_of_two_nodes_with_one_name_the_one_that_is_up_is_meant() -> None:
     assert nodes.find_stored_node(cluster.state, "old").value.id == "old"
 
 
-def test_an_unknown_node_is_refused_with_those_there_are() -> None:
+def test_unknown_node_error_lists_the_existing_nodes() -> None:
     with refused("unknown-node", match="'n9'; there is n1, n2"):
         nodes.build_node_update(a_cluster().state, "n9", cordoned=True)
 
 
 @pytest.mark.parametrize(("key", "value"), [("", "x"), ("a b", "x"), ("-a", "x"), ("a", "b c"), ("a" * 254, "x")])
-def test_labels_that_could_not_be_written_in_a_constraint_are_refused(key: str, value: str) -> None:
+def test_invalid_labels_are_rejected(key: str, value: str) -> None:
     with refused("bad-label"):
         nodes.build_node_update(a_cluster().state, "n1", labels={key: value})
 

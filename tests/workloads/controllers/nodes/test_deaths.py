@@ -1,4 +1,4 @@
-"""Who is gone: the voters' majority says it, one view alone never does."""
+"""Quorum failure detection: a node has failed only if a majority of the voters reports it."""
 
 import pytest
 from hypothesis import given
@@ -25,7 +25,7 @@ def voters(*nodes: NodeId) -> frozenset[NodeId]:
 
 
 def said(**opinions: str) -> dict[NodeId, FailureReport]:
-    """`said(a="x")`: voter a holds x for gone, and said so just now."""
+    """Build current failure reports: `said(a="x")` means that voter a reports x as failed."""
     return {NodeId(voter): FailureReport(frozenset(map(NodeId, gone)), NOW) for voter, gone in opinions.items()}
 
 
@@ -58,24 +58,24 @@ def seen(**liveness: Liveness) -> ObservedState:
         "each accused is counted by itself",
     ],
 )
-def test_a_majority_of_voters_makes_a_node_gone(
+def test_node_fails_only_when_a_majority_of_voters_reports_it(
     voting: frozenset[NodeId], opinions: dict[NodeId, FailureReport], gone: set[NodeId]
 ) -> None:
     assert quorum_failed_nodes([voting], opinions, NOW) == gone
 
 
-def test_learners_have_no_say() -> None:
+def test_learner_reports_do_not_count() -> None:
     assert quorum_failed_nodes([voters(A, B, C)], said(a="x", d="x", e="x"), NOW) == set()
 
 
-def test_an_opinion_that_is_no_longer_repeated_stops_counting() -> None:
+def test_expired_failure_report_does_not_count() -> None:
     opinions = said(a="x") | {B: FailureReport(frozenset({X}), NOW - FAILURE_REPORT_TTL_S - 0.1)}
 
     assert quorum_failed_nodes([voters(A, B, C)], opinions, NOW) == set()
     assert quorum_failed_nodes([voters(A, B, C)], opinions, NOW - 1) == {X}
 
 
-def test_while_voters_are_replaced_both_sets_must_agree() -> None:
+def test_joint_configuration_needs_a_majority_of_both_voter_sets() -> None:
     old, new = voters(A, B, C), voters(C, D, E)
 
     assert quorum_failed_nodes([new, old], said(a="x", b="x"), NOW) == set()
@@ -83,7 +83,7 @@ def test_while_voters_are_replaced_both_sets_must_agree() -> None:
     assert quorum_failed_nodes([old, voters()], said(a="x", b="x"), NOW) == {X}, "no second set, no second quorum"
 
 
-def test_without_any_voter_nobody_is_gone() -> None:
+def test_no_node_fails_without_voters() -> None:
     assert quorum_failed_nodes([voters()], said(a="x"), NOW) == set()
 
 
@@ -91,7 +91,7 @@ NODES = st.frozensets(st.sampled_from([A, B, C, D, E, X]))
 
 
 @given(NODES, st.dictionaries(st.sampled_from([A, B, C, D, E, X]), st.builds(FailureReport, NODES, st.just(NOW))))
-def test_whoever_is_gone_has_a_majority_against_it_and_everyone_with_a_majority_is_gone(
+def test_node_is_failed_exactly_when_a_majority_reports_it(
     voting: frozenset[NodeId], opinions: dict[NodeId, FailureReport]
 ) -> None:
     gone = quorum_failed_nodes([voting], opinions, NOW)
@@ -101,20 +101,20 @@ def test_whoever_is_gone_has_a_majority_against_it_and_everyone_with_a_majority_
         assert (node in gone) == (len(against) * 2 > len(voting) > 0)
 
 
-def test_suspects_and_those_that_left_are_not_held_for_gone_and_nobody_holds_itself() -> None:
+def test_suspect_left_and_local_nodes_are_not_reported_as_failed() -> None:
     observed = seen(a=Liveness.DEAD, b=Liveness.DEAD, c=Liveness.SUSPECT, d=Liveness.LEFT, e=Liveness.ALIVE)
 
     assert locally_failed_nodes(A, observed, [A, B, C, D, E], 0.0, 30.0) == {B}
 
 
-def test_a_node_never_heard_of_is_held_for_gone_after_listening_long_enough() -> None:
+def test_never_seen_node_is_reported_as_failed_after_the_listening_period() -> None:
     observed = seen(a=Liveness.ALIVE)
 
     assert locally_failed_nodes(A, observed, [A, B], 29.0, 30.0) == set()
     assert locally_failed_nodes(A, observed, [A, B], 30.0, 30.0) == {B}
 
 
-def test_a_node_counts_the_voters_in_its_reach_itself_included() -> None:
+def test_reachable_voter_count_includes_the_local_node() -> None:
     observed = seen(b=Liveness.SUSPECT, c=Liveness.DEAD, d=Liveness.LEFT, e=Liveness.ALIVE)
 
     assert count_reachable_voters(A, voters(A, B, C, D, E), observed) == 2

@@ -1,4 +1,4 @@
-"""Whose host is there though its agent is gone: it refuses connections."""
+"""Detecting a host that is up while its agent is down: it refuses TCP connections."""
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
@@ -14,7 +14,7 @@ N1, N2 = NodeId("n1"), NodeId("n2")
 GRACE_S = 60.0
 
 
-def test_only_silent_agents_hosts_are_probed_and_not_all_the_time() -> None:
+def test_only_hosts_of_silent_agents_are_probed_and_at_intervals() -> None:
     presence = HostPresence(GRACE_S)
     liveness = {N1: Liveness.SUSPECT, N2: Liveness.ALIVE, NodeId("n3"): Liveness.LEFT}
 
@@ -25,7 +25,7 @@ def test_only_silent_agents_hosts_are_probed_and_not_all_the_time() -> None:
     assert presence.observe(liveness, 0.1 + TCP_PROBE_EVERY_S) == [N1]
 
 
-def test_a_host_that_refuses_is_there_until_it_falls_silent() -> None:
+def test_host_refusing_connections_is_up_until_it_stops_responding() -> None:
     presence = HostPresence(GRACE_S)
     presence.observe({N1: Liveness.DEAD}, 0.0)
 
@@ -37,7 +37,7 @@ def test_a_host_that_refuses_is_there_until_it_falls_silent() -> None:
     assert presence.hosts_up_without_agent(2.1) == frozenset()
 
 
-def test_a_host_is_undecided_for_the_moment_that_the_first_probe_takes() -> None:
+def test_host_state_is_undecided_until_the_first_probe_ends() -> None:
     presence = HostPresence(GRACE_S)
     presence.observe({N1: Liveness.DEAD, N2: Liveness.DEAD}, 0.0)
     presence.record_probe(N1, TcpProbeResult.UNANSWERED, now=0.1)
@@ -48,7 +48,7 @@ def test_a_host_is_undecided_for_the_moment_that_the_first_probe_takes() -> None
     )
 
 
-def test_after_the_agents_grace_period_a_host_is_left_alone() -> None:
+def test_probing_stops_after_the_agent_grace_period() -> None:
     presence = HostPresence(GRACE_S)
     presence.observe({N1: Liveness.DEAD}, 0.0)
     presence.record_probe(N1, TcpProbeResult.REFUSED, now=0.1)
@@ -57,7 +57,7 @@ def test_after_the_agents_grace_period_a_host_is_left_alone() -> None:
     assert presence.hosts_up_without_agent(2 * GRACE_S) == frozenset()
 
 
-def test_an_agent_that_is_coming_back_is_not_taken_for_one_that_stands_still() -> None:
+def test_restarting_agent_is_not_mistaken_for_a_hung_one() -> None:
     presence = HostPresence(GRACE_S)
     presence.observe({N1: Liveness.DEAD, N2: Liveness.DEAD}, 0.0)
     presence.record_probe(N1, TcpProbeResult.REFUSED, now=0.1)
@@ -68,7 +68,7 @@ def test_an_agent_that_is_coming_back_is_not_taken_for_one_that_stands_still() -
     assert presence.hosts_up_without_agent(1.1) == {N1}
 
 
-def test_the_host_of_an_agent_that_is_back_has_been_there_until_all_voters_know_it() -> None:
+def test_host_of_a_recovered_agent_stays_up_until_failure_reports_expire() -> None:
     presence = HostPresence(GRACE_S)
     presence.observe({N1: Liveness.DEAD}, 0.0)
     presence.record_probe(N1, TcpProbeResult.REFUSED, now=0.1)

@@ -1,4 +1,4 @@
-"""Nodes: what the failure detector says becomes what the cluster agrees on."""
+"""Node records: the failure detector's observations become committed node status."""
 
 import pytest
 
@@ -15,7 +15,7 @@ def status(cluster: FakeCluster, node: NodeId = N1) -> NodeStatus:
     return cluster.state.nodes[node].value.status
 
 
-def test_a_member_seen_alive_gets_its_object() -> None:
+def test_live_member_gets_a_node_record() -> None:
     cluster = FakeCluster.of("n1", "n2")
 
     cluster.reconcile()
@@ -24,7 +24,7 @@ def test_a_member_seen_alive_gets_its_object() -> None:
     assert (node.name, node.status, node.status_since) == ("n1", NodeStatus.UP, START)
 
 
-def test_a_member_that_was_never_alive_gets_none() -> None:
+def test_member_that_was_never_alive_gets_no_record() -> None:
     cluster = FakeCluster.of("n1")
     cluster.set_liveness("n1", Liveness.DEAD)
 
@@ -68,7 +68,7 @@ def test_nothing_is_written_when_nothing_differs() -> None:
     assert cluster.decide().transactions == []
 
 
-def test_silence_about_a_node_is_no_verdict_until_the_leader_has_listened_long_enough() -> None:
+def test_unseen_node_is_not_marked_down_before_the_listening_period_ends() -> None:
     cluster = FakeCluster.of("n1", "n2")
     cluster.reconcile()
     del cluster.nodes[N1]
@@ -85,7 +85,7 @@ def test_silence_about_a_node_is_no_verdict_until_the_leader_has_listened_long_e
     assert status(cluster) is NodeStatus.DOWN
 
 
-def test_a_node_that_is_dead_for_this_leader_alone_stays_up_and_keeps_its_tasks() -> None:
+def test_node_dead_only_to_the_leader_stays_up_and_keeps_its_tasks() -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
     cluster.deploy(a_stack(a_service("app", replicas=6)))
     cluster.settle()
@@ -100,7 +100,7 @@ def test_a_node_that_is_dead_for_this_leader_alone_stays_up_and_keeps_its_tasks(
     assert [task.id for task in cluster.running()] == before
 
 
-def test_a_node_that_is_dead_for_the_majority_is_down_though_this_leader_still_hears_it() -> None:
+def test_node_failed_by_majority_is_down_even_if_the_leader_reaches_it() -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
     cluster.deploy(a_stack(a_service("app", replicas=6)))
     cluster.settle()
@@ -133,7 +133,7 @@ def test_two_leaders_do_not_write_the_same_node_twice() -> None:
     assert not any(cluster.commit(each) for each in theirs)
 
 
-def test_a_leader_that_has_listened_since_before_it_led_waits_for_nothing() -> None:
+def test_listening_time_before_the_election_counts() -> None:
     cluster = FakeCluster.of("n1", "n2")
     cluster.reconcile()
     cluster.now += 100
@@ -146,7 +146,7 @@ def test_a_leader_that_has_listened_since_before_it_led_waits_for_nothing() -> N
     assert status(cluster) is NodeStatus.DOWN
 
 
-def test_a_node_that_has_just_come_up_elsewhere_is_on_its_way_here() -> None:
+def test_recently_joined_node_not_yet_seen_by_the_leader_stays_up() -> None:
     cluster = FakeCluster.of("n1", "n2")
     cluster.reconcile()
     del cluster.nodes[N1]
@@ -157,7 +157,7 @@ def test_a_node_that_has_just_come_up_elsewhere_is_on_its_way_here() -> None:
     assert early.wake_at == cluster.now + 30
 
 
-def test_a_node_whose_agent_alone_is_gone_keeps_its_tasks_for_the_agents_grace_period() -> None:
+def test_node_with_only_its_agent_down_keeps_its_tasks_for_the_grace_period() -> None:
     cluster = FakeCluster.of("n1", "n2")
     cluster.deploy(a_stack(a_service("app", replicas=4)))
     cluster.settle()
@@ -175,7 +175,7 @@ def test_a_node_whose_agent_alone_is_gone_keeps_its_tasks_for_the_agents_grace_p
     assert {task.node for task in cluster.running()} == {"n2"}
 
 
-def test_a_host_that_falls_silent_after_its_agent_is_lost_at_once() -> None:
+def test_host_that_goes_silent_after_its_agent_is_marked_down_at_once() -> None:
     cluster = FakeCluster.of("n1", "n2")
     cluster.deploy(a_stack(a_service("app", replicas=4)))
     cluster.settle()
@@ -190,7 +190,7 @@ def test_a_host_that_falls_silent_after_its_agent_is_lost_at_once() -> None:
     assert {task.node for task in cluster.running()} == {"n2"}
 
 
-def test_a_host_that_was_lost_and_boots_again_does_not_take_its_tasks_back_before_its_agent_runs() -> None:
+def test_rebooted_host_stays_down_until_its_agent_runs() -> None:
     cluster = FakeCluster.of("n1", "n2")
     cluster.reconcile()
     cluster.set_liveness("n1", Liveness.DEAD)

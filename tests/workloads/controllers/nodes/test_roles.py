@@ -1,4 +1,4 @@
-"""Roles and removal of nodes, and what the leader believes of a worker."""
+"""Node roles, node removal, and which claims of a worker the leader trusts."""
 
 import pytest
 from msgspec.structs import replace
@@ -42,7 +42,7 @@ def test_t2_5_a_worker_is_not_put_on_the_voter_list() -> None:
         voters.pin_voters(cluster.state, cluster.observed, VOTING, [A, B, W])
 
 
-def test_t2_6_a_worker_gets_no_name_and_no_label_by_claiming_it() -> None:
+def test_t2_6_worker_cannot_claim_a_name_or_label() -> None:
     cluster = a_cluster()
     claims = facts(A).model_copy(update={"labels": {"tier": "core", "pci": "true"}})
     cluster.nodes[W] = replace(cluster.nodes[W], name=A, facts=claims)
@@ -82,7 +82,7 @@ def test_t2_9_a_node_without_an_identity_gets_no_record() -> None:
     assert "x" not in cluster.state.nodes
 
 
-def test_a_dead_voter_can_be_removed_but_none_that_the_quorum_needs() -> None:
+def test_dead_voter_can_be_removed_but_not_one_needed_for_quorum() -> None:
     cluster = a_cluster()
     cluster.set_liveness(C, Liveness.DEAD)
 
@@ -91,7 +91,7 @@ def test_a_dead_voter_can_be_removed_but_none_that_the_quorum_needs() -> None:
     assert cluster.commit(removal(cluster, C))
 
 
-def test_two_removals_at_once_do_not_end_the_quorum() -> None:
+def test_concurrent_removals_cannot_break_the_quorum() -> None:
     cluster = a_cluster()
     first, second = removal(cluster, A), removal(cluster, B)
 
@@ -114,7 +114,9 @@ def test_former_voters_leave_the_list_and_the_last_voter_stays() -> None:
 
 
 @pytest.mark.parametrize(("naming", "counts"), [((W,), False), ((A,), True), ((W, C), True)])
-def test_t3_14_one_worker_does_not_choose_the_image_of_other_nodes(naming: tuple[NodeId, ...], counts: bool) -> None:
+def test_t3_14_single_worker_cannot_pin_the_image_digest_for_other_nodes(
+    naming: tuple[NodeId, ...], counts: bool
+) -> None:
     cluster = a_cluster()
     set_role(cluster, C, NodeRole.NODE)
     cluster.deploy(a_stack(a_service(replicas=4)))

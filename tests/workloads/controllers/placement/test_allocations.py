@@ -1,4 +1,4 @@
-"""What one task has at a time: one more kind of it is one more allocator, and nothing else."""
+"""A new kind of exclusively allocated resource needs only a new filter and allocator."""
 
 from collections.abc import Iterable
 from functools import partial
@@ -19,7 +19,7 @@ POOL = ("10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4", "10.0.0.5")
 
 
 def address_left(request: PlacementRequest, cluster: ClusterTopology) -> Iterable[NodeFilter]:
-    """Of a pool that all nodes share: a filter says when it is used up."""
+    """Yield a filter that rejects all nodes once the shared address pool is exhausted."""
     yield NodeFilter(lambda node: None if _free(cluster) else "there is no address left", per=OS)
 
 
@@ -31,7 +31,7 @@ def _free(cluster: ClusterTopology) -> list[str]:
     return [each for each in POOL if not any(node.is_device_in_use("address", each) for node in cluster.nodes.values())]
 
 
-def test_tasks_get_addresses_of_their_own_from_one_more_allocator(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_custom_allocator_gives_each_task_a_unique_address(monkeypatch: pytest.MonkeyPatch) -> None:
     filters = (*RULES.filters, address_left)
     rules = SchedulerRules(filters, RULES.scores, (*RULES.allocators, an_address))
     monkeypatch.setattr(allocations, "ClusterCapacity", partial(ClusterCapacity, rules=rules))

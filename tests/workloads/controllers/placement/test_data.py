@@ -77,7 +77,7 @@ def has_image(cluster: FakeCluster, node: str, image: str) -> None:
 
 
 @every_kind_of_data
-def test_a_replica_waits_for_its_lost_node_however_long_and_whoever_leads(mount: Mount) -> None:
+def test_replica_waits_indefinitely_for_its_lost_node_across_leader_changes(mount: Mount) -> None:
     cluster = deployed(stateful(mount))
 
     assert "is on n2 (is down): bring it back, or give up the data with 'swarmlet node rm n2'" in lose(cluster)

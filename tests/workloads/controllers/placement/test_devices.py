@@ -1,7 +1,7 @@
-"""Named devices as the leader gives them: written into the task, and never another task's while that may have them.
+"""Named devices: the leader records them in the task and never assigns one to two tasks that may be running.
 
-A hostile life: services that want some, all or certain ones, of different priorities, a pod, a job; deploys, scales,
-drains, nodes that are lost, come back, and lose or gain devices; leaders that are replaced after any transaction.
+The simulation has services of different priorities that request some, all or specific devices; deploys and drains;
+nodes that fail, return, and lose or gain devices; and leader changes after any transaction.
 """
 
 from collections import Counter
@@ -59,7 +59,7 @@ def have(cluster: FakeCluster, service: ServiceId = APP) -> list[tuple[str, ...]
     return sorted(task.devices["gpu"] for task in cluster.ready(service))
 
 
-def test_each_task_has_its_own_and_objects_without_any_are_as_before() -> None:
+def test_each_task_gets_its_own_device_and_plain_tasks_store_none() -> None:
     cluster = a_cluster(n1=GPUS)
     cluster.deploy(a_stack(a_user(1, replicas=3)))
     cluster.deploy(a_stack(a_service(), name="plain"))
@@ -70,7 +70,7 @@ def test_each_task_has_its_own_and_objects_without_any_are_as_before() -> None:
     assert b"devices" not in encode(plain)
 
 
-def test_a_new_version_starts_first_on_those_that_are_free() -> None:
+def test_start_first_update_uses_free_devices() -> None:
     cluster = a_cluster(n1=GPUS)
     cluster.deploy(a_stack(a_user(1, replicas=2).model_copy(update={"rollout": START_FIRST})))
     cluster.settle()
@@ -85,7 +85,7 @@ def test_a_new_version_starts_first_on_those_that_are_free() -> None:
     assert max(shared.values()) == 1 and set(shared) == set(GPUS), "the third was used, none was shared"
 
 
-def test_all_and_certain_ones_are_given_and_explained() -> None:
+def test_requests_for_all_or_specific_devices_are_placed_and_explained() -> None:
     cluster = a_cluster(n1=GPUS, n2=GPUS[:1])
     cluster.deploy(a_stack(a_user(ids=("2",), replicas=2)))
     outcome = cluster.settle()
@@ -102,7 +102,7 @@ def test_all_and_certain_ones_are_given_and_explained() -> None:
     assert have(cluster, ServiceId("other.all")) == [(GPUS[0],)], "on the node of which nobody else has any"
 
 
-def test_the_important_one_gets_the_very_device_of_a_lesser_one_when_that_is_gone() -> None:
+def test_preemption_frees_the_specific_requested_device() -> None:
     cluster = a_cluster(n1=GPUS[:2])
     cluster.deploy(a_stack(a_user(1, replicas=2)))
     cluster.settle()
@@ -113,7 +113,7 @@ def test_the_important_one_gets_the_very_device_of_a_lesser_one_when_that_is_gon
     assert have(cluster) == [(GPUS[0],)]
 
 
-def test_members_of_a_pod_have_their_own() -> None:
+def test_pod_members_get_separate_devices() -> None:
     cluster = a_cluster(n1=GPUS[:1], n2=GPUS)
     cluster.deploy(a_stack(a_user(ids=("1",), name="app", pod="p"), a_user(2, name="side", pod="p")))
     cluster.settle()
@@ -122,7 +122,7 @@ def test_members_of_a_pod_have_their_own() -> None:
     assert have(cluster, ServiceId("web.side")) == [(GPUS[0], GPUS[2])]
 
 
-def test_tasks_of_jobs_have_their_own() -> None:
+def test_job_tasks_get_separate_devices() -> None:
     cluster = JobCluster.of("n1")
     offers(cluster, "n1", *GPUS[:2])
     cluster.settle()
@@ -135,7 +135,7 @@ def test_tasks_of_jobs_have_their_own() -> None:
     assert Counter(task.devices["gpu"] for task in cluster.tasks(WORK)) == {(GPUS[0],): 2, (GPUS[1],): 2}
 
 
-def test_what_was_placed_before_devices_had_names_keeps_them_the_nodes_business() -> None:
+def test_node_with_tasks_from_before_device_ids_assigns_devices_itself() -> None:
     cluster = FakeCluster.of("n1")
     node = cluster.nodes[NodeId("n1")]
     assert node.facts is not None
@@ -152,7 +152,7 @@ def test_what_was_placed_before_devices_had_names_keeps_them_the_nodes_business(
 
 
 def holders(cluster: FakeCluster) -> list[Task]:
-    """Tasks that may have a container, as their nodes know: told to run, or not known to be over."""
+    """Return the tasks with devices that may have a container: assigned to run, or not known to have ended."""
     found = []
     for each in cluster.state.tasks.values():
         status = cluster.status(each.value)
@@ -229,7 +229,7 @@ class DeviceLife(InterruptedLeaders):
         assert all(count == 1 for count in owned.values()), owned
 
     def teardown(self) -> None:
-        """With everything mended, whoever runs has as many as it wants."""
+        """Check that, once all nodes recover, each running task has as many devices as it requested."""
         if not hasattr(self, "cluster"):
             return
         for name in NODES:

@@ -1,4 +1,4 @@
-"""A node whose disk takes no writes gets no new tasks, and those that it can't start leave it; all others stay."""
+"""A node with an unwritable disk gets no new tasks. Tasks that it cannot start move, and the others stay."""
 
 import pytest
 
@@ -16,7 +16,7 @@ def with_files(version: str, mount: Mount) -> ServiceSpec:
     return a_service(template=template, rollout=RolloutPolicy().with_stop_first_order())
 
 
-def test_new_tasks_go_elsewhere_and_what_runs_stays() -> None:
+def test_full_disk_gets_no_new_tasks_and_keeps_running_ones() -> None:
     cluster = FakeCluster.of("n1", "n2")
 
     def scaled_to(replicas: int) -> list[str]:
@@ -31,7 +31,7 @@ def test_new_tasks_go_elsewhere_and_what_runs_stays() -> None:
     assert scaled_to(6) == ["n1", "n1", "n1", "n2", "n2", "n2"]
 
 
-def test_a_task_that_can_not_be_started_there_is_started_elsewhere() -> None:
+def test_task_that_cannot_start_on_a_full_disk_moves() -> None:
     cluster = FakeCluster.of("n1", "n2")
     cluster.deploy(a_stack(a_service()))
     cluster.reconcile()
@@ -48,7 +48,7 @@ def test_a_task_that_can_not_be_started_there_is_started_elsewhere() -> None:
 
 
 @pytest.mark.parametrize("mount", [VOLUME, FOLDER])
-def test_a_task_stays_with_its_files_whatever_becomes_of_it(mount: Mount) -> None:
+def test_task_with_local_data_stays_on_a_full_disk(mount: Mount) -> None:
     cluster = FakeCluster.of("n1", "n2")
     cluster.deploy(a_stack(with_files("1", mount)))
     cluster.settle()
@@ -64,7 +64,7 @@ def test_a_task_stays_with_its_files_whatever_becomes_of_it(mount: Mount) -> Non
     assert (after.template.image, after.node) == ("web:2", before.node)
 
 
-def test_a_service_that_stops_first_goes_on_while_no_node_takes_its_next_task() -> None:
+def test_stop_first_update_keeps_the_old_task_while_all_disks_are_full() -> None:
     cluster = FakeCluster.of("n1")
     policy = RolloutPolicy().with_stop_first_order()
     cluster.deploy(a_stack(a_service(rollout=policy)))

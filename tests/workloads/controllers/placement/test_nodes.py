@@ -1,4 +1,4 @@
-"""Placement as the leader does it: labels in effect, constraints that come and go, roles, devices, flapping nodes."""
+"""Placement by the leader: effective labels, changing constraints, roles, devices and flapping nodes."""
 
 import pytest
 from msgspec.structs import replace
@@ -51,7 +51,7 @@ def three() -> FakeCluster:
     return cluster
 
 
-def test_a_label_set_at_run_time_wins_over_the_nodes_own(three: FakeCluster) -> None:
+def test_runtime_label_overrides_the_configured_label(three: FakeCluster) -> None:
     with_facts(three, "n1", labels={"disk": "ssd"})
     with_facts(three, "n2", labels={"disk": "hdd"})
     label(three, "n1", disk="hdd")
@@ -73,7 +73,7 @@ def test_the_zone_of_a_nodes_configuration_is_a_label(three: FakeCluster) -> Non
     assert where(three) == ["n1", "n2", "n3", "n3"]
 
 
-def test_no_node_fits_and_each_says_why(three: FakeCluster) -> None:
+def test_unschedulable_task_reports_a_reason_per_node(three: FakeCluster) -> None:
     three.deploy(a_stack(placed(SSD)))
 
     outcome = three.settle()
@@ -85,7 +85,7 @@ def test_no_node_fits_and_each_says_why(three: FakeCluster) -> None:
     assert where(three) == ["n2"]
 
 
-def test_what_stopping_tasks_still_hold_is_waited_for_and_nobody_is_blamed(three: FakeCluster) -> None:
+def test_task_waits_for_ports_of_stopping_tasks_without_per_node_reasons(three: FakeCluster) -> None:
     options = ContainerOptions(network=NetworkMode.HOST)
     on_host = a_template(ports=[80]).model_copy(update={"options": options})
     three.deploy(a_stack(a_service(template=on_host, replicas=3), name="old"))
@@ -100,7 +100,7 @@ def test_what_stopping_tasks_still_hold_is_waited_for_and_nobody_is_blamed(three
     assert three.settle().problems == {}
 
 
-def test_a_task_on_its_hosts_network_goes_where_neither_agent_nor_host_has_its_port(three: FakeCluster) -> None:
+def test_host_network_task_avoids_nodes_where_its_port_is_in_use(three: FakeCluster) -> None:
     for node, ports in ((NodeId("n1"), HostPorts(agent=(80,))), (NodeId("n2"), HostPorts(others=(80,)))):
         three.nodes[node] = replace(three.nodes[node], ports=ports)
     on_host = a_template(ports=[80]).model_copy(update={"options": ContainerOptions(network=NetworkMode.HOST)})
@@ -111,7 +111,7 @@ def test_a_task_on_its_hosts_network_goes_where_neither_agent_nor_host_has_its_p
     assert where(three) == ["n3"]
 
 
-def test_a_node_that_cant_get_the_image_is_left_for_one_that_has_it(three: FakeCluster) -> None:
+def test_task_moves_from_a_node_lacking_its_image_to_one_that_has_it(three: FakeCluster) -> None:
     image = image_key(a_template().image)
     three.deploy(a_stack(a_service()))
     three.reconcile()
@@ -130,7 +130,7 @@ def test_a_node_that_cant_get_the_image_is_left_for_one_that_has_it(three: FakeC
     assert stuck.node not in where(three), "the next one does not try it there at once"
 
 
-def test_a_task_whose_node_is_no_longer_asked_for_leaves_it_beside_its_successor(three: FakeCluster) -> None:
+def test_task_violating_a_new_constraint_is_replaced_start_first(three: FakeCluster) -> None:
     three.deploy(a_stack(placed(Placement(), replicas=1)))
     three.settle()
     (before,) = three.running()
@@ -147,7 +147,7 @@ def test_a_task_whose_node_is_no_longer_asked_for_leaves_it_beside_its_successor
     assert stopped.stop_reason == f"{before.node}: node.labels.disk==ssd is not so: it has no such label"
 
 
-def test_a_task_stays_where_no_other_node_will_do(three: FakeCluster) -> None:
+def test_task_stays_when_no_other_node_matches(three: FakeCluster) -> None:
     label(three, "n1", disk="ssd")
     three.deploy(a_stack(placed(SSD)))
     three.settle()
@@ -160,7 +160,7 @@ def test_a_task_stays_where_no_other_node_will_do(three: FakeCluster) -> None:
     assert "waits: no room" in outcome.problems[APP].message
 
 
-def test_a_global_service_runs_on_the_nodes_that_it_asks_for(three: FakeCluster) -> None:
+def test_global_service_follows_its_constraints(three: FakeCluster) -> None:
     label(three, "n1", disk="ssd")
     label(three, "n2", disk="ssd")
     three.deploy(a_stack(placed(SSD, mode=ServiceMode.GLOBAL)))
@@ -173,7 +173,7 @@ def test_a_global_service_runs_on_the_nodes_that_it_asks_for(three: FakeCluster)
     assert where(three) == ["n2", "n3"]
 
 
-def test_facts_that_have_not_arrived_move_nothing(three: FakeCluster) -> None:
+def test_missing_node_facts_move_no_tasks(three: FakeCluster) -> None:
     with_facts(three, "n1", labels={"disk": "ssd"})
     three.deploy(a_stack(placed(SSD)))
     three.settle()
@@ -182,7 +182,7 @@ def test_facts_that_have_not_arrived_move_nothing(three: FakeCluster) -> None:
     assert three.decide().transactions == []
 
 
-def test_who_votes_decides_where_a_task_goes_and_moves_none(three: FakeCluster) -> None:
+def test_voter_role_affects_placement_but_evicts_no_tasks(three: FakeCluster) -> None:
     manager = Placement(constraints=(Constraint(attribute="node.role", value="manager"),))
     three.deploy(a_stack(placed(manager)))
 
@@ -198,7 +198,7 @@ def test_who_votes_decides_where_a_task_goes_and_moves_none(three: FakeCluster) 
     )
 
 
-def test_a_tolerated_taint_repels_nobody(three: FakeCluster) -> None:
+def test_tolerations_allow_placement_on_tainted_nodes(three: FakeCluster) -> None:
     for node, effect in (("n1", TaintEffect.NO_SCHEDULE), ("n2", TaintEffect.NO_EXECUTE)):
         assert three.commit(nodes.build_node_update(three.state, node, taints=[Taint(key="gpu", effect=effect)]))
     three.deploy(a_stack(placed(Placement(), replicas=3), placed_as("tough", Placement(tolerations=(Toleration(),)))))
@@ -213,7 +213,7 @@ def placed_as(name: str, placement: Placement) -> ServiceSpec:
     return a_service(name, mode=ServiceMode.GLOBAL).model_copy(update={"placement": placement})
 
 
-def test_devices_go_to_as_many_tasks_as_there_are(three: FakeCluster) -> None:
+def test_device_count_limits_the_placed_tasks(three: FakeCluster) -> None:
     with_facts(three, "n2", devices={"gpu": 2})
     template = a_template().model_copy(update={"reservations": Resources(devices={"gpu": 1})})
     three.deploy(a_stack(a_service(replicas=3, template=template)))
@@ -225,7 +225,7 @@ def test_devices_go_to_as_many_tasks_as_there_are(three: FakeCluster) -> None:
     assert outcome.problems[APP].per_node["n1"] == "has no gpu"
 
 
-def test_a_node_that_flaps_is_avoided_until_it_has_been_steady_for_a_while(three: FakeCluster) -> None:
+def test_flapping_node_is_avoided_until_it_is_stable(three: FakeCluster) -> None:
     for _ in range(3):
         for liveness in (Liveness.DEAD, Liveness.ALIVE):
             three.set_liveness("n1", liveness)
@@ -243,7 +243,7 @@ def test_a_node_that_flaps_is_avoided_until_it_has_been_steady_for_a_while(three
     assert where(three) == ["n1", "n2", "n3"]
 
 
-def test_only_the_last_few_falls_of_a_node_are_kept(three: FakeCluster) -> None:
+def test_only_the_last_few_node_failures_are_kept(three: FakeCluster) -> None:
     for _ in range(8):
         for liveness in (Liveness.DEAD, Liveness.ALIVE):
             three.set_liveness("n1", liveness)
@@ -255,7 +255,7 @@ def test_only_the_last_few_falls_of_a_node_are_kept(three: FakeCluster) -> None:
     assert downs == tuple(sorted(downs))
 
 
-def test_a_task_goes_where_its_volume_is_and_else_where_its_image_is(three: FakeCluster) -> None:
+def test_placement_prefers_volume_locality_then_image_locality(three: FakeCluster) -> None:
     data = Mount(kind=MountKind.VOLUME, source="web_data", target="/data")
     with_facts(three, "n2", images=(image_key("docker.io/library/web:1"),))
     with_facts(three, "n3", volumes=(volume_key("web_data"),))
@@ -278,8 +278,8 @@ def test_a_task_goes_where_its_path_was_mounted_before(three: FakeCluster) -> No
 
 
 @pytest.mark.parametrize("kind", [MountKind.VOLUME, MountKind.BIND])
-def test_a_single_task_finds_its_data_also_where_another_node_is_wished(three: FakeCluster, kind: MountKind) -> None:
-    """As that is from which people deployed last."""
+def test_data_locality_outweighs_a_node_preference(three: FakeCluster, kind: MountKind) -> None:
+    """The preferred node is the one that the stack was last deployed from."""
     data = Mount(kind=kind, source="/srv/data" if kind is MountKind.BIND else "web_data", target="/data")
     wish = NodePreference(constraint=Constraint(attribute=HOSTNAME, value="n1"))
     service = a_service(template=a_template().model_copy(update={"mounts": (data,)}))

@@ -74,7 +74,7 @@ def test_a_node_has_to_have_room_for_the_whole_pod() -> None:
     assert "needs 1.37 GiB of memory" in problem.per_node["n2"]
 
 
-def test_room_is_kept_for_members_that_wait_for_others() -> None:
+def test_capacity_is_reserved_for_members_waiting_on_dependencies() -> None:
     main = a_member("main", replicas=1, memory_mib=700)
     main = main.model_copy(update={"depends_on": {"side": DependencyCondition.HEALTHY}})
     cluster = FakeCluster.of("n1", memory_mib=1500)
@@ -91,7 +91,7 @@ def test_room_is_kept_for_members_that_wait_for_others() -> None:
     assert nodes_of(cluster, WEB) == nodes_of(cluster, SIDE) == {1: NodeId("n1")}
 
 
-def test_room_that_is_kept_for_a_member_is_promised_to_nobody_more_important() -> None:
+def test_capacity_reserved_for_a_member_is_not_given_to_a_higher_priority() -> None:
     cluster = FakeCluster.of("n1", memory_mib=1000)
     cluster.deploy(a_pod(1, memory_mib=400))
     cluster.settle()
@@ -105,7 +105,7 @@ def test_room_that_is_kept_for_a_member_is_promised_to_nobody_more_important() -
     assert outcome.problems[ServiceId("vip.app")].message == "no node can take 1 of 1 tasks"
 
 
-def test_one_member_is_replaced_without_the_others_and_never_beside_itself() -> None:
+def test_member_is_updated_alone_and_never_overlaps_its_replacement() -> None:
     cluster = FakeCluster.of("n1", "n2")
     cluster.deploy(a_pod())
     cluster.settle()
@@ -190,7 +190,7 @@ def test_a_member_on_the_wrong_node_goes_to_its_pod() -> None:
     assert nodes_of(cluster, WEB) == nodes_of(cluster, SIDE)
 
 
-def test_a_pod_tolerates_what_each_of_its_members_does_however_they_say_it() -> None:
+def test_equivalent_tolerations_of_members_apply_to_the_pod() -> None:
     cluster = FakeCluster.of("n1")
     cluster.reconcile()
     assert cluster.commit(nodes.build_node_update(cluster.state, "n1", taints=[Taint(key="gpu", value="a100")]))
@@ -255,9 +255,7 @@ STEPS = st.lists(
 
 @settings(max_examples=scaled(50))
 @given(STEPS, st.booleans())
-def test_whatever_happens_a_pod_is_whole_and_on_one_node_in_the_end(
-    steps: list[tuple[str, object]], waits: bool
-) -> None:
+def test_pod_always_converges_complete_on_one_node(steps: list[tuple[str, object]], waits: bool) -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
     spec = {"main": "1", "side": "1"}
     replicas = 2
@@ -297,7 +295,7 @@ def test_whatever_happens_a_pod_is_whole_and_on_one_node_in_the_end(
 
 
 def _assert_nothing_new_is_apart(cluster: FakeCluster) -> None:
-    """Tasks that were created by the last pass are where their pod is."""
+    """Assert that tasks created by the last pass are on their pod's node."""
     pods: dict[int, list[Task]] = defaultdict(list)
     for task in (*cluster.running(WEB), *cluster.running(SIDE)):
         pods[task.slot].append(task)

@@ -1,4 +1,4 @@
-"""Priorities as the leader keeps them: room is made, kept for whom it was made, and given to nobody else."""
+"""Preemption by the leader: capacity is freed and reserved for the service that needed it."""
 
 import pytest
 
@@ -31,7 +31,7 @@ def full() -> FakeCluster:
     return cluster
 
 
-def test_an_important_task_displaces_one_that_is_enough(full: FakeCluster) -> None:
+def test_high_priority_task_preempts_only_as_many_tasks_as_needed(full: FakeCluster) -> None:
     full.deploy(a_stack(sized(400, priority=10), name="vip"))
 
     outcome = full.settle()
@@ -45,7 +45,7 @@ def test_an_important_task_displaces_one_that_is_enough(full: FakeCluster) -> No
     assert VIP not in outcome.problems
 
 
-def test_nobody_is_displaced_where_there_is_room(full: FakeCluster) -> None:
+def test_no_preemption_when_capacity_is_free(full: FakeCluster) -> None:
     full.add_node("n4", memory_mib=1000)
     full.settle()
     full.deploy(a_stack(sized(400, priority=10), name="vip"))
@@ -55,7 +55,7 @@ def test_nobody_is_displaced_where_there_is_room(full: FakeCluster) -> None:
     assert len(full.ready(VIP)) == 1 and len(full.ready()) == 6
 
 
-def test_the_displaced_are_placed_anew_where_there_is_room_for_them(full: FakeCluster) -> None:
+def test_preempted_tasks_are_rescheduled_where_they_fit(full: FakeCluster) -> None:
     full.add_node("n4", memory_mib=600)
     full.settle()
 
@@ -67,7 +67,7 @@ def test_the_displaced_are_placed_anew_where_there_is_room_for_them(full: FakeCl
     assert [task.node for task in full.ready() if task.created_at > full.tasks()[0].created_at + 1] == ["n4"]
 
 
-def test_while_they_stop_their_room_is_promised_and_nobody_else_is_displaced(full: FakeCluster) -> None:
+def test_capacity_of_stopping_victims_is_reserved_and_no_more_are_preempted(full: FakeCluster) -> None:
     full.deploy(a_stack(sized(900, priority=10), name="vip"))
     full.reconcile()
     stopping = [task for task in full.tasks() if task.stop_reason]
@@ -90,8 +90,8 @@ def test_while_they_stop_their_room_is_promised_and_nobody_else_is_displaced(ful
     assert len(full.ready()) == 4
 
 
-def test_who_waits_is_looked_at_again_when_the_last_lesser_service_is_removed(full: FakeCluster) -> None:
-    """Its tasks were stopping already, so no room changes with that."""
+def test_waiting_service_is_rechecked_when_the_last_lower_priority_one_is_removed(full: FakeCluster) -> None:
+    """The removed service's tasks were already stopping, so the removal does not change any capacity."""
     full.deploy(a_stack(sized(1000, replicas=3, priority=10), name="vip"))
     full.reconcile()
     assert "wait until those that make room" in full.reconcile().problems[VIP].message
@@ -101,8 +101,8 @@ def test_who_waits_is_looked_at_again_when_the_last_lesser_service_is_removed(fu
     assert "wait until others that are stopping" in full.reconcile().problems[VIP].message
 
 
-def test_a_new_leader_goes_on_where_the_old_one_stopped(full: FakeCluster) -> None:
-    """Every pass starts from nothing but what is agreed and observed, so one transaction at a time is enough."""
+def test_new_leader_continues_a_preemption(full: FakeCluster) -> None:
+    """Each pass depends only on committed and observed state, so committing one transaction at a time is enough."""
     full.deploy(a_stack(sized(900, replicas=2, priority=10), name="vip"))
 
     for _ in range(60):
@@ -117,7 +117,7 @@ def test_a_new_leader_goes_on_where_the_old_one_stopped(full: FakeCluster) -> No
     assert sum(task.stop_reason.startswith("displaced") for task in full.tasks()) == 4
 
 
-def test_a_pass_displaces_so_many_at_most_and_the_next_ones_go_on_before_others_have_their_turn() -> None:
+def test_preemption_is_limited_per_pass_and_continues_before_lower_priorities() -> None:
     cluster = FakeCluster.of("n1", "n2", memory_mib=1000)
     cluster.settle()
     cluster.deploy(a_stack(sized(10, replicas=200)))
@@ -142,7 +142,7 @@ def test_a_pass_displaces_so_many_at_most_and_the_next_ones_go_on_before_others_
     assert displaced() == 120
 
 
-def test_equal_priorities_leave_each_other_alone(full: FakeCluster) -> None:
+def test_equal_priorities_do_not_preempt(full: FakeCluster) -> None:
     full.deploy(a_stack(sized(400), name="vip"))
 
     outcome = full.settle()
@@ -151,7 +151,7 @@ def test_equal_priorities_leave_each_other_alone(full: FakeCluster) -> None:
     assert outcome.problems[VIP].message.startswith("no node can take 1 of 1 tasks")
 
 
-def test_the_less_important_of_two_gives_way(full: FakeCluster) -> None:
+def test_lowest_priority_is_preempted_first(full: FakeCluster) -> None:
     full.add_node("n4", memory_mib=500)
     full.settle()
     full.deploy(a_stack(sized(500, priority=-5), name="other"))
@@ -164,7 +164,7 @@ def test_the_less_important_of_two_gives_way(full: FakeCluster) -> None:
     assert (len(full.ready(VIP)), len(full.ready()), len(full.ready(OTHER))) == (1, 6, 0)
 
 
-def test_the_more_important_service_is_placed_first_whatever_its_name() -> None:
+def test_higher_priority_is_placed_first_regardless_of_name() -> None:
     cluster = FakeCluster.of("n1", memory_mib=600)
     cluster.settle()
     cluster.deploy(a_stack(sized(500), name="aaa"))
@@ -176,7 +176,7 @@ def test_the_more_important_service_is_placed_first_whatever_its_name() -> None:
     assert len(cluster.running(ServiceId("zzz.app"))) == 1
 
 
-def test_a_global_service_displaces_on_every_node(full: FakeCluster) -> None:
+def test_global_service_preempts_on_every_node(full: FakeCluster) -> None:
     full.deploy(a_stack(sized(300, priority=5, mode=ServiceMode.GLOBAL), name="vip"))
 
     full.settle()
@@ -191,7 +191,7 @@ def important_job(memory_mib: int, priority: int, **policy: object) -> StackSpec
     return stack.model_copy(update={"services": {"work": work}})
 
 
-def test_a_task_of_a_job_gives_way_and_its_run_goes_on_later_without_counting_a_failure() -> None:
+def test_preempted_job_task_is_retried_without_counting_as_a_failure() -> None:
     cluster = JobCluster.of("n1", memory_mib=1000)
     cluster.endless = True
     cluster.deploy(a_job(memory_mib=400, completions=2, parallelism=2, retries=0))
@@ -212,7 +212,7 @@ def test_a_task_of_a_job_gives_way_and_its_run_goes_on_later_without_counting_a_
     assert cluster.until_over().state is RunState.SUCCEEDED
 
 
-def test_an_important_job_displaces_a_service_until_it_is_over() -> None:
+def test_high_priority_job_preempts_a_service_until_it_finishes() -> None:
     cluster = JobCluster.of("n1", memory_mib=1000)
     cluster.deploy(a_stack(sized(400, replicas=2), name="app"))
     cluster.settle()
@@ -229,7 +229,7 @@ def test_an_important_job_displaces_a_service_until_it_is_over() -> None:
     assert len(cluster.ready(served)) == 2
 
 
-def test_jobs_of_equal_priority_leave_each_other_alone() -> None:
+def test_jobs_of_equal_priority_do_not_preempt() -> None:
     cluster = JobCluster.of("n1", memory_mib=1000)
     cluster.endless = True
     cluster.deploy(important_job(600, priority=3, completions=2, parallelism=2))
@@ -241,8 +241,8 @@ def test_jobs_of_equal_priority_leave_each_other_alone() -> None:
     assert outcome.problems[WORK].message.startswith("no node can take 1 of 2 tasks of run 1")
 
 
-def test_tasks_of_a_removed_job_are_displaced_by_nobody() -> None:
-    """They are told to stop anyhow; until they are gone their room is waited for."""
+def test_tasks_of_a_removed_job_are_not_preempted() -> None:
+    """They are stopping anyway, so the scheduler waits for their capacity."""
     cluster = JobCluster.of("n1", memory_mib=1000)
     cluster.endless = True
     cluster.deploy(a_job(memory_mib=600))

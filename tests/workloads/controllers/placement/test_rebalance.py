@@ -1,4 +1,4 @@
-"""Rebalancing as people ask for it and as the leader does it by itself: beside successors, and only what may move."""
+"""Manual and automatic rebalancing: only movable tasks move, and their replacements start first."""
 
 from itertools import pairwise
 
@@ -18,7 +18,7 @@ GENTLE = ControllerSettings(rebalance=True)
 
 
 def lopsided(service: ServiceSpec | None = None) -> FakeCluster:
-    """All tasks were placed before the second and third node came."""
+    """Return a cluster whose tasks were all placed before n2 and n3 joined."""
     cluster = FakeCluster.of("n1")
     cluster.settle()
     cluster.deploy(a_stack(service or a_service(replicas=6)))
@@ -43,7 +43,7 @@ def counts(cluster: FakeCluster) -> list[int]:
     return sorted(nodes.count(name) for name in ("n1", "n2", "n3"))
 
 
-def test_a_lopsided_service_gets_even_and_never_serves_with_fewer_tasks() -> None:
+def test_rebalance_evens_out_tasks_without_losing_availability() -> None:
     cluster = lopsided()
     found = asked(cluster)
     assert len(found.moves) == 4
@@ -62,11 +62,11 @@ def test_a_lopsided_service_gets_even_and_never_serves_with_fewer_tasks() -> Non
     assert asked(cluster).transaction.operations == ()
 
 
-def test_no_more_tasks_are_marked_than_were_asked_for() -> None:
+def test_rebalance_respects_the_move_limit() -> None:
     assert len(asked(lopsided(), moves_max=1).transaction.operations) == 1
 
 
-def test_what_happened_meanwhile_wins_over_the_moves() -> None:
+def test_stale_rebalance_plan_does_not_commit() -> None:
     cluster = lopsided()
     found = asked(cluster)
     cluster.deploy(a_stack(a_service(replicas=1)))
@@ -87,11 +87,11 @@ DATA = a_template().model_copy(update={"mounts": (Mount(kind=MountKind.VOLUME, t
     ],
     ids=["with its data", "bin-packed", "global"],
 )
-def test_what_must_not_move_stays(service: ServiceSpec) -> None:
+def test_stateful_binpacked_and_global_tasks_are_not_moved(service: ServiceSpec) -> None:
     assert asked(lopsided(service)).moves == []
 
 
-def test_a_job_is_no_service_and_its_tasks_stay() -> None:
+def test_job_tasks_are_not_moved() -> None:
     cluster = JobCluster.of("n1")
     cluster.settle()
     cluster.endless = True
@@ -108,14 +108,14 @@ def test_a_job_is_no_service_and_its_tasks_stay() -> None:
     assert [(node.node, node.accepted) for node in verdicts.nodes] == [("n2", True), ("n1", True)]
 
 
-def test_tasks_that_do_not_serve_yet_are_left_alone() -> None:
+def test_unready_tasks_are_not_moved() -> None:
     cluster = lopsided()
     cluster.nodes = {id_: replace(node, tasks={}) for id_, node in cluster.nodes.items()}
 
     assert asked(cluster).moves == []
 
 
-def test_by_itself_the_leader_moves_one_task_at_a_time_and_rests_between() -> None:
+def test_automatic_rebalance_moves_one_task_per_quiet_period() -> None:
     cluster = lopsided()
     moves: list[float] = []
 
@@ -136,7 +136,7 @@ def test_by_itself_the_leader_moves_one_task_at_a_time_and_rests_between() -> No
     assert all(later - earlier >= QUIET_PERIOD_S for earlier, later in pairwise(moves))
 
 
-def test_the_leader_says_when_it_will_look_again() -> None:
+def test_automatic_rebalance_schedules_its_next_check() -> None:
     cluster = lopsided()
     cluster.now -= QUIET_PERIOD_S / 2
 
@@ -146,11 +146,11 @@ def test_the_leader_says_when_it_will_look_again() -> None:
     assert outcome.wake_at is not None and cluster.now < outcome.wake_at <= cluster.now + QUIET_PERIOD_S
 
 
-def test_it_is_off_unless_somebody_turned_it_on() -> None:
+def test_automatic_rebalance_is_off_by_default() -> None:
     assert lopsided().decide().transactions == []
 
 
-def test_nothing_is_moved_while_anything_is_amiss() -> None:
+def test_automatic_rebalance_pauses_while_any_service_has_a_problem() -> None:
     cluster = lopsided()
     cluster.deploy(a_stack(a_service(template=a_template(memory_mib=1_000_000)), name="big"))
     cluster.settle()
@@ -160,7 +160,7 @@ def test_nothing_is_moved_while_anything_is_amiss() -> None:
     assert look(cluster).transactions == []
 
 
-def test_many_services_have_their_turn_one_after_the_other() -> None:
+def test_automatic_rebalance_checks_services_in_rotating_batches() -> None:
     cluster = FakeCluster.of("n1")
     cluster.settle()
     cluster.deploy(

@@ -1,4 +1,4 @@
-"""What makes room for its own successor gets that room."""
+"""Capacity that a task frees goes to its own replacement."""
 
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.observed import Liveness
@@ -9,8 +9,8 @@ from tests.workloads.controllers.controllers_builders import FakeCluster, a_serv
 DB, APP, CACHE = ServiceId("web.db"), ServiceId("web.app"), ServiceId("web.cache")
 
 
-def test_a_service_that_stops_first_is_not_robbed_of_its_place_by_one_that_waits() -> None:
-    """It would be off for good, after a deploy that worked yesterday."""
+def test_stop_first_update_keeps_its_capacity_despite_a_pending_service() -> None:
+    """Otherwise a routine deploy would take the service down permanently."""
     cluster = FakeCluster.of("n1")
 
     def deploy(version: str) -> None:
@@ -31,8 +31,8 @@ def test_a_service_that_stops_first_is_not_robbed_of_its_place_by_one_that_waits
     assert not cluster.running(APP)
 
 
-def test_of_several_that_stop_first_each_gets_its_own_place_back() -> None:
-    """What a database has written is on the node that it was on, and there alone is room for it."""
+def test_concurrent_stop_first_updates_each_keep_their_node() -> None:
+    """The database must stay on the node with its data, so the other services must not take its capacity."""
     cluster, sizes = FakeCluster.of("n1", "n2"), {"db": 3_000, "app": 1_500, "cache": 2_000}
 
     def deploy(version: str, *names: str) -> dict[ServiceId, NodeId]:
@@ -53,8 +53,8 @@ def test_of_several_that_stop_first_each_gets_its_own_place_back() -> None:
     assert deploy("2", *sizes) == before
 
 
-def test_what_ran_before_a_reboot_comes_before_what_never_ran() -> None:
-    """It would be off for good, for a service that has waited for room all along."""
+def test_service_that_ran_before_a_reboot_precedes_one_that_never_ran() -> None:
+    """Otherwise a service that had always been pending would displace it permanently."""
     cluster = FakeCluster.of("n1", "n2")
     names = ("db", "mail")
     cluster.deploy(a_stack(*(a_service(name, template=a_template(memory_mib=3_000)) for name in names)))

@@ -1,4 +1,4 @@
-"""The autoscaler over time: a cluster whose service is under load, deploys beside it, and leaders that come and go."""
+"""The autoscaler over time, with changing load, concurrent deploys and leader changes."""
 
 from copy import deepcopy
 from itertools import pairwise
@@ -19,7 +19,7 @@ from tests.workloads.controllers.scaling_builders import LOOK_S, ScaledCluster, 
 
 SHORT = ScalingRules(stabilization_s=30, policies=(ScalePolicy(percent=100),))
 FAST = by_cpu(scale_down=SHORT)
-"""Targets of 50 of 100 milli a task; half a minute until it scales down."""
+"""A target of 50 of the 100 millicores reserved per task, and a 30 s scale-down window."""
 
 
 def test_a_service_follows_its_load_up_at_once_and_down_after_the_window() -> None:
@@ -37,7 +37,7 @@ def test_a_service_follows_its_load_up_at_once_and_down_after_the_window() -> No
     assert len(cluster.ready()) == 2
 
 
-def test_no_more_than_the_policies_allow_at_a_time() -> None:
+def test_scale_up_is_limited_by_the_rate_policies() -> None:
     cluster = ScaledCluster.with_service(by_cpu(replicas_max=100))
 
     cluster.live(60, load_milli=4_000)
@@ -46,7 +46,7 @@ def test_no_more_than_the_policies_allow_at_a_time() -> None:
     assert steps == [5, 10, 20, 40]
 
 
-def test_what_a_new_service_begins_with_stays_for_a_window() -> None:
+def test_initial_replica_count_is_kept_for_one_window() -> None:
     cluster = ScaledCluster.with_service(FAST, replicas=5)
 
     cluster.live(25, load_milli=50)
@@ -56,7 +56,7 @@ def test_what_a_new_service_begins_with_stays_for_a_window() -> None:
     assert cluster.replicas == 1
 
 
-def test_bounds_hold_whatever_the_metrics_say_and_at_once() -> None:
+def test_replica_bounds_override_metrics_and_apply_immediately() -> None:
     cluster = ScaledCluster.with_service(by_cpu(replicas_min=2, replicas_max=4), replicas=2)
     cluster.live(120, load_milli=10_000)
     assert cluster.replicas == 4
@@ -66,7 +66,7 @@ def test_bounds_hold_whatever_the_metrics_say_and_at_once() -> None:
     assert cluster.replicas == 6, "the deploy itself brings it within the new bounds"
 
 
-def test_without_figures_nothing_changes_and_the_window_begins_anew() -> None:
+def test_missing_metrics_keep_the_count_and_restart_the_window() -> None:
     cluster = ScaledCluster.with_service(FAST)
     cluster.live(60, load_milli=300)
     cluster.live(25, load_milli=50)
@@ -89,7 +89,7 @@ def test_without_figures_nothing_changes_and_the_window_begins_anew() -> None:
     assert cluster.replicas == 1
 
 
-def test_while_nobody_led_nobody_saw_a_low_load_and_the_window_begins_anew() -> None:
+def test_period_without_a_leader_restarts_the_window() -> None:
     cluster = ScaledCluster.with_service(FAST)
     cluster.live(60, load_milli=300)
     cluster.live(20, load_milli=50)
@@ -102,7 +102,7 @@ def test_while_nobody_led_nobody_saw_a_low_load_and_the_window_begins_anew() -> 
     assert cluster.replicas == 1
 
 
-def test_a_slow_policy_goes_step_by_step_and_waits_for_no_further_window() -> None:
+def test_slow_policy_scales_stepwise_without_another_window() -> None:
     slowly = ScalingRules(stabilization_s=30, policies=(ScalePolicy(tasks=1, period_s=120),))
     cluster = ScaledCluster.with_service(by_cpu(scale_down=slowly))
     cluster.live(180, load_milli=250)
@@ -115,7 +115,7 @@ def test_a_slow_policy_goes_step_by_step_and_waits_for_no_further_window() -> No
     assert kept_s == {4: 120, 3: 120, 2: 120}
 
 
-def test_while_one_metric_cannot_be_had_nothing_is_scaled_down_but_up_it_is() -> None:
+def test_unavailable_metric_blocks_scale_down_but_not_scale_up() -> None:
     queue = PrometheusMetric(port=80, name="waiting", target_average=10)
     cluster = ScaledCluster.with_service(FAST.model_copy(update={"metrics": (queue,)}), replicas=3)
 
@@ -127,7 +127,7 @@ def test_while_one_metric_cannot_be_had_nothing_is_scaled_down_but_up_it_is() ->
     assert cluster.replicas == 6
 
 
-def test_figures_of_a_node_that_is_not_alive_do_not_count() -> None:
+def test_metrics_of_a_node_that_is_not_alive_are_ignored() -> None:
     cluster = ScaledCluster.with_service(FAST, replicas=3)
     cluster.measure(lambda _: 100)
     assert cluster.assess().wanted == 6
@@ -139,7 +139,7 @@ def test_figures_of_a_node_that_is_not_alive_do_not_count() -> None:
     )
 
 
-def test_a_deploy_keeps_the_number_and_a_new_revision_rolls_out_with_it() -> None:
+def test_deploy_keeps_the_autoscaled_replica_count() -> None:
     cluster = ScaledCluster.with_service(FAST)
     cluster.live(60, load_milli=300)
 
@@ -153,7 +153,7 @@ def test_a_deploy_keeps_the_number_and_a_new_revision_rolls_out_with_it() -> Non
     assert len(cluster.ready()) == 6
 
 
-def test_one_that_was_scaled_by_hand_keeps_its_number_and_one_that_is_no_more_autoscaled_gets_the_files() -> None:
+def test_enabling_autoscaling_keeps_the_count_and_disabling_resets_it() -> None:
     cluster = ScaledCluster.of("n1")
     cluster.deploy(a_stack(a_service(replicas=7)))
     cluster.deploy(a_scaled_stack(FAST))
@@ -177,14 +177,14 @@ def test_a_removed_service_leaves_nothing_behind() -> None:
     assert cluster.state.autoscaling == {}
 
 
-def test_by_hand_it_is_not_scaled_and_what_to_do_is_said() -> None:
+def test_manual_scaling_of_an_autoscaled_service_is_rejected_with_a_fix() -> None:
     cluster = ScaledCluster.with_service(by_cpu(replicas_min=2, replicas_max=4), replicas=2)
 
     with refused("autoscaled", match=r"between 2 and 4: change 'min' and 'max' at 'x-swarmlet"):
         stacks.build_scale(cluster.state, APP, 3)
 
 
-def test_why_it_was_scaled_is_kept_for_the_last_times() -> None:
+def test_recent_scaling_reasons_are_kept() -> None:
     cluster = ScaledCluster.with_service(FAST)
     for _ in range(CHANGES_KEPT_MAX):
         cluster.live(60, load_milli=300)
@@ -196,7 +196,7 @@ def test_why_it_was_scaled_is_kept_for_the_last_times() -> None:
     assert up[-1].why.startswith("cpu ")
 
 
-def test_a_steady_load_is_not_written_down_again_and_again() -> None:
+def test_steady_load_causes_no_writes() -> None:
     cluster = ScaledCluster.with_service(FAST)
     cluster.live(120, load_milli=300)
     revision = cluster.store.revision
@@ -206,7 +206,7 @@ def test_a_steady_load_is_not_written_down_again_and_again() -> None:
     assert cluster.store.revision == revision
 
 
-def test_a_load_that_is_never_the_same_is_written_at_most_as_often_as_it_is_measured() -> None:
+def test_fluctuating_load_causes_rate_limited_writes() -> None:
     cluster = ScaledCluster.with_service(by_cpu())
     cluster.live(60, load_milli=400)
     revision = cluster.store.revision
@@ -220,7 +220,7 @@ def test_a_load_that_is_never_the_same_is_written_at_most_as_often_as_it_is_meas
 
 
 LOADS = st.lists(st.tuples(st.integers(1, 12), st.integers(0, 1_000)), min_size=1, max_size=6)
-"""So many looks at so much load."""
+"""Pairs of (number of passes, load in millicores)."""
 
 
 @settings(max_examples=scaled(25))
@@ -244,7 +244,7 @@ def test_bounds_and_windows_hold_whatever_the_load(
 
 @settings(max_examples=scaled(15))
 @given(st.integers(0, 900), st.integers(1, 10), st.sampled_from([0.0, 0.03]), st.integers())
-def test_a_constant_load_comes_to_rest(load: int, replicas: int, noise: float, seed: int) -> None:
+def test_constant_load_converges(load: int, replicas: int, noise: float, seed: int) -> None:
     cluster = ScaledCluster.with_service(by_cpu(replicas_max=20, scale_down=SHORT), replicas=replicas)
     cluster.live(150, load)
     settled, random = cluster.replicas, Random(seed)
@@ -260,7 +260,7 @@ def test_a_constant_load_comes_to_rest(load: int, replicas: int, noise: float, s
 @settings(max_examples=scaled(15))
 @given(LOADS)
 def test_a_new_leader_after_every_transaction_chooses_the_same_numbers(loads: list[tuple[int, int]]) -> None:
-    """It knows what is agreed and what is observed, and nothing else."""
+    """A new leader has only the committed and the observed state."""
     steady = ScaledCluster.with_service(FAST)
     troubled = deepcopy(steady)
 
@@ -282,7 +282,7 @@ def test_a_new_leader_after_every_transaction_chooses_the_same_numbers(loads: li
     assert troubled.record.levels == steady.record.levels
 
 
-def test_going_back_to_an_old_revision_keeps_the_number() -> None:
+def test_rollback_keeps_the_autoscaled_replica_count() -> None:
     cluster = ScaledCluster.with_service(FAST)
     cluster.deploy(a_scaled_stack(FAST, version="2"))
     cluster.settle()

@@ -1,7 +1,7 @@
-"""A hostile life of an autoscaled service: loads, deploys, lost nodes, missing figures, leaders with a stale view.
+"""Randomized simulation of autoscaling with changing load, deploys, node failures, missing metrics and stale leaders.
 
-Checked at every step: the number is within the bounds; what is remembered stays small; nothing that is agreed was
-overwritten by a stale leader. At the end: under a steady load it comes to rest where the load says.
+Invariants at every step: the replica count is within bounds, the stored state stays small, and no stale leader
+overwrites committed state. At the end, a steady load must converge to the matching replica count.
 """
 
 import hypothesis.strategies as st
@@ -84,7 +84,7 @@ class AutoscaledLife(RuleBasedStateMachine):
             self.cluster.set_liveness(name, Liveness.ALIVE)
         self.cluster.silent = set()
         wanted = 3
-        load = wanted * TARGET_MILLI - 10  # what each uses is told in whole numbers
+        load = wanted * TARGET_MILLI - 10  # margin, because per-task usage is rounded
         self.cluster.live(60 + DOWN.stabilization_s * 4 + 20 * LOOK_S, load)
         assert self.cluster.replicas == max(self.least, min(wanted, self.most))
         assert len(self.cluster.ready()) == self.cluster.replicas

@@ -1,4 +1,4 @@
-"""Windows and policies: what stands between a recommendation and the number that is chosen."""
+"""Stabilization windows and rate policies, which turn a recommendation into a replica count."""
 
 import pytest
 from hypothesis import given, settings
@@ -33,7 +33,7 @@ def levels(*pairs: tuple[float, int]) -> tuple[ReplicaRecommendation, ...]:
     return tuple(ReplicaRecommendation(since=since, low=replicas, high=replicas) for since, replicas in pairs)
 
 
-def test_fewer_wait_until_the_highest_recommendation_has_left_the_window() -> None:
+def test_scale_down_waits_for_the_highest_recommendation_to_leave_the_window() -> None:
     past = levels((0, 8), (100, 5), (200, 3))
 
     held = apply_stabilization_window(SCALING, past, current=8, wanted=3, now=250)
@@ -44,7 +44,7 @@ def test_fewer_wait_until_the_highest_recommendation_has_left_the_window() -> No
     assert apply_stabilization_window(SCALING, past, current=5, wanted=3, now=500) == (3, "", None)
 
 
-def test_more_wait_for_the_lowest_recommendation_of_their_own_window() -> None:
+def test_scale_up_uses_the_lowest_recommendation_in_its_window() -> None:
     past = levels((0, 2), (100, 6))
 
     assert apply_stabilization_window(SCALING, past, current=2, wanted=6, now=130)[:1] == (2,)
@@ -53,7 +53,7 @@ def test_more_wait_for_the_lowest_recommendation_of_their_own_window() -> None:
     assert apply_stabilization_window(at_once, past, current=2, wanted=6, now=100) == (6, "", None)
 
 
-def test_a_recommendation_beyond_the_present_number_does_not_turn_the_direction() -> None:
+def test_earlier_high_recommendation_does_not_reverse_a_scale_down() -> None:
     past = levels((0, 9), (100, 3))
 
     assert apply_stabilization_window(SCALING, past, current=5, wanted=3, now=150)[0] == 5, (
@@ -61,7 +61,7 @@ def test_a_recommendation_beyond_the_present_number_does_not_turn_the_direction(
     )
 
 
-def test_levels_hold_until_the_next_and_are_written_only_when_they_change() -> None:
+def test_recommendations_are_recorded_only_when_they_change() -> None:
     first = append_recommendation((), 4, now=0, window_s=300)
     same = append_recommendation(first, 4, now=1_000, window_s=300)
     other = append_recommendation(same, 2, now=1_005, window_s=300)
@@ -72,7 +72,7 @@ def test_levels_hold_until_the_next_and_are_written_only_when_they_change() -> N
 
 
 @given(st.lists(st.tuples(st.integers(1, 30), st.integers(1, 9)), max_size=200), st.integers(0, 3_600))
-def test_however_often_it_changes_levels_stay_bounded_and_cover_the_window(
+def test_recommendation_history_stays_bounded_and_covers_the_window(
     steps: list[tuple[int, int]], window_s: int
 ) -> None:
     kept: tuple[ReplicaRecommendation, ...] = ()
@@ -94,10 +94,10 @@ def test_however_often_it_changes_levels_stay_bounded_and_cover_the_window(
     st.integers(60, 1_800),
     st.integers(1, 9),
 )
-def test_a_recommendation_counts_for_the_window_and_a_slice_of_it_at_most(
+def test_recommendation_counts_for_at_most_the_window_plus_one_slice(
     gaps_s: list[int], peaks: dict[int, int], window_s: int, current: int
 ) -> None:
-    """Beside one who remembers everything, where the recommendation wavers between 4 and 5."""
+    """Compare with a model that keeps the full history, while the recommendation alternates between 4 and 5."""
     kept: tuple[ReplicaRecommendation, ...] = ()
     all_of_them: tuple[ReplicaRecommendation, ...] = ()
     now = 0.0
@@ -133,7 +133,7 @@ def test_an_old_peak_is_forgotten_however_often_the_recommendation_changes() -> 
     assert apply_stabilization_window(scaling, kept, current=20, wanted=5, now=700)[0] == 6
 
 
-def test_policies_allow_so_much_in_a_period_and_the_larger_counts() -> None:
+def test_rate_policies_limit_change_per_period_and_the_largest_wins() -> None:
     assert apply_rate_policies(SCALE_UP, [], current=2, wanted=50, now=0)[0] == 6, "4 more"
     assert apply_rate_policies(SCALE_UP, [], current=10, wanted=50, now=0)[0] == 20, "twice as many"
     assert apply_rate_policies(SCALE_UP, [(0, 10)], current=20, wanted=50, now=10)[:1] == (20,), (
@@ -143,7 +143,7 @@ def test_policies_allow_so_much_in_a_period_and_the_larger_counts() -> None:
     assert apply_rate_policies(SCALE_UP, [(0, 10)], current=20, wanted=50, now=10)[2] == 15
 
 
-def test_the_smaller_counts_where_min_is_selected_and_none_where_disabled() -> None:
+def test_select_min_uses_the_smallest_change_and_disabled_allows_none() -> None:
     policies = (ScalePolicy(percent=50, period_s=60), ScalePolicy(tasks=1, period_s=60))
     down = ScalingRules(policies=policies, select=SelectPolicy.MIN)
 
@@ -159,7 +159,7 @@ def test_the_smaller_counts_where_min_is_selected_and_none_where_disabled() -> N
 
 
 @pytest.mark.parametrize("wanted", [1, 10, 100])
-def test_a_policy_never_moves_away_from_what_is_wanted(wanted: int) -> None:
+def test_rate_policy_never_moves_away_from_the_target(wanted: int) -> None:
     used_up = [(0.0, 30), (1.0, -30)]
 
     for rules in (SCALE_UP, SCALE_DOWN):

@@ -1,4 +1,4 @@
-"""How many replicas a metric asks for: Kubernetes' replica calculator, sentence by sentence."""
+"""The replica count proposed for a metric, following Kubernetes' replica calculator."""
 
 import pytest
 from hypothesis import given
@@ -41,11 +41,11 @@ def the_proposal(scaling: Autoscale, tasks: list[ScaledTask], current: int | Non
         ([50, 50, 1], 3),
     ],
 )
-def test_the_ratio_to_the_target_times_the_tasks_rounded_up(milli: list[int], replicas: int) -> None:
+def test_proposal_is_usage_ratio_times_tasks_rounded_up(milli: list[int], replicas: int) -> None:
     assert the_proposal(OF_CPU, [a_task(each) for each in milli]).replicas == replicas
 
 
-def test_it_says_what_it_saw() -> None:
+def test_proposal_explains_its_inputs() -> None:
     assert the_proposal(OF_CPU, [a_task(80), a_task(60)]).why == (
         "cpu 70 % on average over 2 tasks, target 50 % -> 3 replicas"
     )
@@ -54,7 +54,7 @@ def test_it_says_what_it_saw() -> None:
     )
 
 
-def test_a_task_without_a_figure_is_assumed_idle_where_more_would_be_and_busy_where_fewer_would() -> None:
+def test_task_without_metrics_counts_idle_for_scale_up_and_busy_for_scale_down() -> None:
     up = the_proposal(OF_CPU, [a_task(150), a_task(150), a_task(None)])
     assert up.replicas == 6, "not 9: 300 over three targets of 50"
     down = the_proposal(OF_CPU, [a_task(10), a_task(10), a_task(10), a_task(None)])
@@ -62,7 +62,7 @@ def test_a_task_without_a_figure_is_assumed_idle_where_more_would_be_and_busy_wh
     assert down.why.endswith("(1 without a figure) -> 3 replicas")
 
 
-def test_a_task_that_is_not_ready_is_assumed_idle_where_more_would_be_and_has_no_say_else() -> None:
+def test_unready_task_counts_idle_for_scale_up_and_is_otherwise_ignored() -> None:
     assert the_proposal(OF_CPU, [a_task(150), a_task(999, ready=False)]).replicas == 3
     assert the_proposal(OF_CPU, [a_task(10), a_task(10), a_task(999, ready=False)]).replicas == 1
 
@@ -72,20 +72,20 @@ def test_a_slot_without_a_task_is_like_a_task_that_is_not_ready() -> None:
     assert the_proposal(OF_CPU, [a_task(100)], current=1).replicas == 2
 
 
-def test_assumptions_never_turn_the_direction() -> None:
+def test_assumed_values_never_reverse_the_scaling_direction() -> None:
     many_missing = [a_task(10), *[a_task(None)] * 5]
     assert the_proposal(OF_CPU, many_missing).replicas == 6, "fewer by the one figure, more by the assumptions: stay"
     assert the_proposal(OF_CPU, [a_task(70), *[a_task(None)] * 5]).replicas == 6
 
 
-def test_a_share_is_of_each_tasks_own_reservation_or_limit() -> None:
+def test_utilization_uses_each_tasks_own_reservation_or_limit() -> None:
     larger = TaskTemplate(image="web:2", limits=Resources(cpus=0.3))
 
     assert the_proposal(OF_CPU, [a_task(50), a_task(150, template=larger)]).replicas == 2
     assert the_proposal(OF_CPU, [a_task(50), a_task(9_999, template=TaskTemplate(image="web:0"))]).replicas == 2
 
 
-def test_without_any_figure_nothing_is_proposed_and_why_is_said() -> None:
+def test_no_metrics_gives_no_proposal_and_a_reason() -> None:
     assert the_proposal(OF_CPU, [a_task(None)]) == ReplicaProposal(
         "cpu", None, "cpu: no figure of any of 1 ready task yet"
     )
@@ -101,7 +101,7 @@ def test_without_any_figure_nothing_is_proposed_and_why_is_said() -> None:
     unready=st.integers(0, 5),
     missing=st.integers(0, 5),
 )
-def test_what_is_not_known_only_ever_dampens(milli: list[int], unready: int, missing: int) -> None:
+def test_missing_metrics_only_dampen_scaling(milli: list[int], unready: int, missing: int) -> None:
     known = [a_task(each) for each in milli]
     unknown = [a_task(None)] * missing + [a_task(None, ready=False)] * unready
     current = len(known) + len(unknown)
@@ -119,7 +119,7 @@ def test_what_is_not_known_only_ever_dampens(milli: list[int], unready: int, mis
 
 T, F = True, False
 KUBERNETES = {
-    # name: current, target in percent, levels of those measured (milli), readiness of all, expected
+    # name: (current replicas, target in percent, measured millicores, readiness of each task, expected replicas)
     "ScaleUp": (3, 30, [300, 500, 700], [T, T, T], 5),
     "ScaleUpUnreadyLessScale": (3, 30, [300, 500, 700], [F, T, T], 4),
     "ScaleUpUnreadyNoScale": (3, 30, [400, 500, 700], [T, F, F], 3),
@@ -136,11 +136,11 @@ KUBERNETES = {
     "MissingMetricsUnreadyScaleDown": (4, 50, [100, 100, 100], [F, T, T, T], 3),
     "DuringRollingUpdateWithMaxSurge": (2, 50, [100, 100], [T, T, T], 2),
 }
-"""Figures of the cases of Kubernetes' own replica_calculator_test.go, each task with one processor reserved."""
+"""Cases from Kubernetes' replica_calculator_test.go, with one CPU reserved per task."""
 
 
 @pytest.mark.parametrize("case", KUBERNETES)
-def test_the_same_is_proposed_as_by_kubernetes(case: str) -> None:
+def test_cpu_proposals_match_kubernetes(case: str) -> None:
     current, percent, levels, readiness, expected = KUBERNETES[case]
     whole = TaskTemplate(image="web:1", reservations=Resources(cpus=1))
     measured: list[int | None] = [*levels, *[None] * (len(readiness) - len(levels))]
@@ -156,7 +156,7 @@ def test_the_same_is_proposed_as_by_kubernetes(case: str) -> None:
     [(15, [20, 10, 30], 4), (20, [12] * 5, 3), (20, [20, 21, 21], 3)],
     ids=["ScaleUpCM", "ScaleDownCM", "ToleranceCM"],
 )
-def test_also_by_metrics_of_the_tasks_own(target: float, levels: list[float], expected: int) -> None:
+def test_custom_metric_proposals_match_kubernetes(target: float, levels: list[float], expected: int) -> None:
     metric = QUEUE.model_copy(update={"target_average": target})
 
     assert the_proposal(

@@ -1,4 +1,4 @@
-"""Services that sleep while nobody uses them."""
+"""Scale to zero: services sleep while they are idle."""
 
 from msgspec.structs import replace
 
@@ -28,14 +28,14 @@ def a_cluster(spec: ServiceSpec) -> FakeCluster:
 
 
 def unused(cluster: FakeCluster, for_s: float = IDLE_S) -> FakeCluster:
-    """What comes of it when nobody has used the service for so long."""
+    """Report the service as idle for `for_s` and let the cluster settle."""
     cluster.unused_s = {APP: for_s}
     cluster.settle()
     cluster.unused_s = {}
     return cluster
 
 
-def test_a_service_sleeps_when_nobody_uses_it_and_gets_its_tasks_back() -> None:
+def test_idle_service_scales_to_zero_and_wakes_with_its_replicas() -> None:
     cluster = unused(a_cluster(a_sleeper()), IDLE_S - 1)
     assert len(cluster.ready()) == 2
     unused(cluster)
@@ -50,7 +50,7 @@ def test_a_service_sleeps_when_nobody_uses_it_and_gets_its_tasks_back() -> None:
     assert build_wake_up(cluster.state, APP) is None
 
 
-def test_a_task_that_was_woken_needs_no_trial_and_one_that_is_rolled_out_does() -> None:
+def test_wake_up_tasks_are_distinguished_from_rollout_tasks() -> None:
     cluster = FakeCluster.of("one", "two")
     cluster.deploy(a_stack(a_sleeper()))
     cluster.reconcile()
@@ -65,7 +65,7 @@ def test_a_task_that_was_woken_needs_no_trial_and_one_that_is_rolled_out_does() 
     assert cluster.running() and all(is_wake_up_task(cluster.state, task) for task in cluster.running())
 
 
-def test_whoever_deploys_scales_or_rolls_it_back_wakes_it() -> None:
+def test_deploy_scale_and_rollback_wake_a_sleeping_service() -> None:
     cluster = a_cluster(a_sleeper(idle_s=0.0))
     cluster.deploy(a_stack(a_sleeper("2", replicas=1)))
     cluster.settle()
@@ -87,7 +87,7 @@ def test_whoever_deploys_scales_or_rolls_it_back_wakes_it() -> None:
     assert not cluster.state.asleep
 
 
-def test_one_that_is_switched_off_stays_so() -> None:
+def test_service_scaled_to_zero_by_hand_is_not_woken() -> None:
     cluster = unused(a_cluster(a_sleeper()))
 
     assert cluster.commit(build_scale(cluster.state, APP, 0))
@@ -97,7 +97,7 @@ def test_one_that_is_switched_off_stays_so() -> None:
     assert cluster.running() == []
 
 
-def test_a_canary_that_waits_for_somebody_is_not_over_for_want_of_clients() -> None:
+def test_idle_service_does_not_sleep_during_a_manual_canary_hold() -> None:
     rollout = RolloutPolicy(canary=Canary(steps=(50,), hold_s=None))
     cluster = a_cluster(a_sleeper(rollout=rollout))
     cluster.deploy(a_stack(a_sleeper("2", rollout=rollout)))
@@ -109,7 +109,7 @@ def test_a_canary_that_waits_for_somebody_is_not_over_for_want_of_clients() -> N
     assert {task.id for task in cluster.running()} == before
 
 
-def test_the_leader_goes_by_when_it_saw_a_count_change_and_a_task_get_ready() -> None:
+def test_idle_time_resets_when_a_use_count_changes_or_a_task_gets_ready() -> None:
     cluster, node, uses = a_cluster(a_sleeper()), NodeId("n"), IdleTracker(0.0)
 
     def unused_s(now: float, count: int) -> float:

@@ -1,4 +1,4 @@
-"""A canary step passes, waits or fails by the requests that the nodes have counted."""
+"""A canary step passes, waits or fails based on the request counts that the nodes report."""
 
 import pytest
 from msgspec.structs import replace
@@ -31,7 +31,7 @@ def report(cluster: FakeCluster, node: str, requests: int, errors: int = 0, slow
 
 
 def hold(cluster: FakeCluster) -> str:
-    """What holds the rollout up afterwards."""
+    """Let the hold time pass and return the messages of the problems that block the rollout."""
     cluster.now += HOLD_S
     return "".join(each.message for each in cluster.settle().problems.values())
 
@@ -65,7 +65,7 @@ def test_a_canary_at_its_limits_passes_each_step_after_the_hold() -> None:
         (0, 3, "3 of 120 requests to the canary took longer than 0.5 s (2.5 %, the limit is 0.1 %)"),
     ],
 )
-def test_the_sum_of_all_nodes_rolls_a_canary_back(errors: int, slow: int, reason: str, replicas: int) -> None:
+def test_counts_summed_over_all_nodes_roll_a_canary_back(errors: int, slow: int, reason: str, replicas: int) -> None:
     cluster = at_first_step(replicas=replicas)
     report(cluster, "n1", 60, errors, slow)
     assert updated(cluster) == 1, "too few requests"
@@ -77,7 +77,7 @@ def test_the_sum_of_all_nodes_rolls_a_canary_back(errors: int, slow: int, reason
     assert reason in rollout.reason
 
 
-def test_a_step_waits_for_requests_of_its_own_or_for_a_person() -> None:
+def test_step_waits_for_its_own_requests_or_a_manual_resume() -> None:
     cluster = at_first_step()
     report(cluster, "n1", 1_000)
     hold(cluster)
@@ -100,7 +100,7 @@ def test_a_paused_canary_counts_from_zero_when_it_is_resumed(replicas: int) -> N
     assert "has had 0 of the 100" in hold(cluster)
 
 
-def test_a_rollout_that_never_gives_up_does_not_promote_a_bad_canary() -> None:
+def test_failure_action_continue_does_not_promote_a_bad_canary() -> None:
     cluster = at_first_step(FailureAction.CONTINUE)
 
     report(cluster, "n1", 100, errors=50)

@@ -1,4 +1,4 @@
-"""Pods leave their nodes as a whole, within the disruption budgets of all members."""
+"""Pods are evicted as a whole, within the disruption budgets of all members."""
 
 import hypothesis.strategies as st
 import pytest
@@ -28,7 +28,7 @@ def a_pod(replicas: int = 6, app: str = "1", side: str = "s1", app_allows: int =
 
 
 def drained(pod: StackSpec, *names: str) -> FakeCluster:
-    """All of it is on n1, which is then drained."""
+    """Return a cluster with the whole pod on n1, which has just started draining."""
     cluster = FakeCluster.of("n1")
     cluster.deploy(pod)
     cluster.settle()
@@ -57,7 +57,7 @@ def test_a_pod_leaves_only_when_the_budget_of_each_member_allows_it() -> None:
     assert len(cluster.ready(APP)) == len(cluster.ready(SIDE)) == 6
 
 
-def test_what_does_not_serve_needs_no_budget_but_does_not_take_the_rest_of_its_pod_along() -> None:
+def test_unready_member_does_not_evict_its_pod_past_the_budget_of_others() -> None:
     pod = a_pod(replicas=4)
     cluster = FakeCluster.of("n1")
     cluster.bad_images = {"web:s1"}
@@ -82,7 +82,7 @@ def test_what_does_not_serve_needs_no_budget_but_does_not_take_the_rest_of_its_p
 
 @pytest.mark.parametrize("slots", [(1, 2), (2, 1)])
 def test_pods_that_lack_different_members_do_not_wait_for_each_other(slots: tuple[int, int]) -> None:
-    """As after leaders that were cut off between the members' transactions, or rollouts of both."""
+    """This happens when a leader fails between the members' transactions, or when both members roll out."""
     cluster = drained(a_pod(replicas=2, side_allows=1))
     told = [
         each
@@ -105,7 +105,7 @@ def test_pods_that_lack_different_members_do_not_wait_for_each_other(slots: tupl
 
 
 class LifeOfPods(LifeWithDrains):
-    """The hostile life of drains, in which the service shares its pods with another one."""
+    """The drain simulation with a service that shares its pods with a second service."""
 
     budgets: tuple[int, int] = (1, 1)
 
@@ -124,7 +124,7 @@ class LifeOfPods(LifeWithDrains):
         self.cluster.deploy(a_pod(replicas, version, f"s{agent}", app, side))
 
     def ready_slots(self) -> set:  # type: ignore[type-arg]
-        """Of both members."""
+        """Return the ready slots of both members."""
         alive = {id_ for id_, node in self.cluster.nodes.items() if node.liveness is Liveness.ALIVE}
         return {
             (service, task.slot)

@@ -1,4 +1,4 @@
-"""Tasks leave their nodes: drains, taints, marks; beside their successors or before them, under the budget."""
+"""Eviction by drains, taints and eviction requests, start-first or stop-first, within the disruption budget."""
 
 from collections import Counter
 
@@ -61,7 +61,7 @@ def stopped(cluster: FakeCluster, service: ServiceId = APP) -> list[Task]:
     return [task for task in cluster.tasks(service) if task.desired is DesiredTaskState.STOP]
 
 
-def test_what_leaves_a_drained_node_serves_until_its_successor_does() -> None:
+def test_drained_task_serves_until_its_replacement_is_ready() -> None:
     cluster = a_cluster(a_service(replicas=3))
     (leaver,) = on(cluster, N1)
     drain(cluster)
@@ -77,7 +77,7 @@ def test_what_leaves_a_drained_node_serves_until_its_successor_does() -> None:
     assert len(cluster.ready()) == 3
 
 
-def test_no_more_leave_at_a_time_than_the_surge_allows() -> None:
+def test_concurrent_evictions_are_limited_by_the_surge() -> None:
     cluster = a_cluster(a_service(replicas=6))
     drain(cluster)
     drain(cluster, "n2")
@@ -91,7 +91,7 @@ def test_no_more_leave_at_a_time_than_the_surge_allows() -> None:
     assert {task.node for task in cluster.running()} == {"n3"}
 
 
-def test_an_uncordoned_node_keeps_what_still_serves_there() -> None:
+def test_uncordon_keeps_tasks_that_are_not_yet_evicted() -> None:
     cluster = a_cluster(a_service(replicas=3))
     before = {task.id for task in cluster.running()}
     drain(cluster)
@@ -103,7 +103,7 @@ def test_an_uncordoned_node_keeps_what_still_serves_there() -> None:
     assert {task.id for task in cluster.running()} == before
 
 
-def test_without_room_elsewhere_nothing_leaves_and_the_reason_is_said() -> None:
+def test_eviction_waits_with_a_reason_when_no_other_node_has_capacity() -> None:
     cluster = a_cluster(a_service(replicas=3, template=a_template(memory_mib=600)), memory_mib=1000)
     drain(cluster)
 
@@ -114,7 +114,7 @@ def test_without_room_elsewhere_nothing_leaves_and_the_reason_is_said() -> None:
     assert outcome.problems[APP].per_node["n1"] == "is cordoned"
 
 
-def test_past_the_deadline_what_is_left_stops() -> None:
+def test_drain_deadline_stops_the_remaining_tasks() -> None:
     cluster = a_cluster(a_service(replicas=3, template=a_template(memory_mib=600)), memory_mib=1000)
     drain(cluster, deadline_s=60)
     assert cluster.settle().wake_at is not None
@@ -127,7 +127,7 @@ def test_past_the_deadline_what_is_left_stops() -> None:
     assert [task.stop_reason for task in stopped(cluster)] == ["n1 is drained, past its deadline"]
 
 
-def test_one_that_serves_nobody_leaves_at_once() -> None:
+def test_unhealthy_task_is_evicted_immediately() -> None:
     cluster = a_cluster(a_service(replicas=3, template=a_template(memory_mib=600)), memory_mib=1000)
     (leaver,) = on(cluster, N1)
     cluster.publish(leaver, Phase.RUNNING, Health.UNHEALTHY)
@@ -138,7 +138,7 @@ def test_one_that_serves_nobody_leaves_at_once() -> None:
     assert [task.id for task in stopped(cluster)] == [leaver.id]
 
 
-def test_one_of_which_nothing_is_known_is_waited_for() -> None:
+def test_task_with_unknown_status_is_not_evicted_yet() -> None:
     cluster = a_cluster(a_service_with_a_volume(3))
     cluster.forget_statuses()
     drain(cluster)
@@ -179,7 +179,7 @@ def test_as_many_stop_first_as_the_budget_allows(budget: MaxUnavailable | None, 
     assert {task.node for task in cluster.running()} == {"n3"}
 
 
-def test_a_budget_that_is_used_up_holds_up_the_drain_and_says_so() -> None:
+def test_exhausted_budget_blocks_the_drain_with_a_reason() -> None:
     cluster = a_cluster(a_service_with_a_volume(3, MaxUnavailable(count=0)))
     drain(cluster)
 
@@ -256,7 +256,7 @@ def test_a_no_execute_taint_makes_tasks_leave_and_a_no_schedule_one_does_not() -
     assert len(cluster.ready(AGENT)) == 2
 
 
-def test_a_marked_task_moves_to_the_node_that_was_named() -> None:
+def test_eviction_request_moves_the_task_to_the_target_node() -> None:
     cluster = a_cluster(a_service(replicas=3))
     (leaver,) = on(cluster, N1)
     step = eviction.request_eviction(cluster.state.tasks[leaver.id], "evens out the load", N2)
@@ -268,7 +268,7 @@ def test_a_marked_task_moves_to_the_node_that_was_named() -> None:
     assert len(on(cluster, N2)) == 2
 
 
-def test_a_mark_is_taken_off_where_the_named_node_has_no_room() -> None:
+def test_eviction_request_is_dropped_when_the_target_has_no_capacity() -> None:
     cluster = a_cluster(a_service(replicas=3, template=a_template(memory_mib=600)), memory_mib=1000)
     (leaver,) = on(cluster, N1)
     step = eviction.request_eviction(cluster.state.tasks[leaver.id], "evens out the load", N2)
@@ -281,7 +281,7 @@ def test_a_mark_is_taken_off_where_the_named_node_has_no_room() -> None:
     assert outcome.problems == {}
 
 
-def test_a_mark_is_taken_off_in_the_pass_of_a_scale_down_too() -> None:
+def test_eviction_request_can_be_dropped_in_the_same_pass_as_a_scale_down() -> None:
     cluster = a_cluster(a_service(replicas=4))
     cluster.set_liveness("n2", Liveness.SUSPECT)
     (leaver, *_) = on(cluster, N1)
@@ -310,7 +310,7 @@ def test_a_drain_in_the_middle_of_a_rollout_ends_with_the_new_revision_elsewhere
 
 
 class LifeWithDrains(ClusterLife):
-    """The hostile life, in which people drain, cordon, taint and mark besides, and disks are full."""
+    """The cluster simulation plus drains, cordons, taints, eviction requests and full disks."""
 
     @rule(names=st.sets(st.sampled_from(NODES)))
     def fill_disks(self, names: set[str]) -> None:
@@ -341,7 +341,7 @@ class LifeWithDrains(ClusterLife):
 
     @rule()
     def the_leader_reconciles(self) -> None:
-        """Marks whose target refuses the task are taken off one by one; what that allows is for the next pass."""
+        """Run one extra pass per targeted eviction request, since rejected requests are dropped one at a time."""
         marked = [task for task in self.all_running() if task.relocate_to]
         for _ in marked:
             before = self.ready_slots()
@@ -358,11 +358,11 @@ class LifeWithDrains(ClusterLife):
             super().check_rollout_costs_nothing(before)
 
     def check_not_too_many(self) -> None:
-        """Of a global service nodes come and go by drains: its own tests look at that."""
+        """Skip this check: drains change a global service's nodes, which separate tests cover."""
 
     @invariant()
     def no_slot_is_filled_twice(self) -> None:
-        """Twice at most, where one leaves or was to leave."""
+        """Allow at most two tasks per slot, since an evicted task overlaps its replacement."""
         for service in self.cluster.state.services.values():
             mode, revision = service.value.spec.mode, service.value.revision
             current = [each for each in self.cluster.running(service.value.id) if each.revision == revision]
@@ -385,7 +385,7 @@ TestLifeWithDrains = LifeWithDrains.TestCase
 
 
 @pytest.mark.parametrize("leave", ["drain", "taint"])
-def test_what_has_ended_is_not_done_again_where_its_node_is_to_be_left(leave: str) -> None:
+def test_completed_task_is_not_rerun_when_its_node_is_drained_or_tainted(leave: str) -> None:
     once = a_template().model_copy(update={"restart": RestartPolicy(condition=RestartCondition.NEVER)})
     cluster = a_cluster(a_service(replicas=1, template=once))
     (task,) = cluster.running()
@@ -403,7 +403,7 @@ def test_what_has_ended_is_not_done_again_where_its_node_is_to_be_left(leave: st
     assert [each.id for each in cluster.tasks()] == [task.id]
 
 
-def test_a_task_that_leaves_in_its_turn_of_a_rollout_says_why_it_had_to_go() -> None:
+def test_task_evicted_during_a_rollout_reports_the_drain_as_its_stop_reason() -> None:
     policy = RolloutPolicy(update=UpdatePolicy(order=UpdateOrder.STOP_FIRST, parallelism=3))
     everyone = MaxUnavailable(count=3)
     spec = a_service(replicas=3, rollout=policy).model_copy(update={"max_unavailable": everyone})
@@ -418,12 +418,12 @@ def test_a_task_that_leaves_in_its_turn_of_a_rollout_says_why_it_had_to_go() -> 
     assert reasons == {"n1": "n1 is drained", "n2": room, "n3": room}
 
 
-def test_a_task_of_which_nothing_is_known_takes_the_budget_once() -> None:
+def test_task_with_unknown_status_counts_against_the_budget_once() -> None:
     policy = RolloutPolicy(update=UpdatePolicy(order=UpdateOrder.STOP_FIRST, parallelism=2))
     spec = a_service(replicas=3, rollout=policy).model_copy(update={"max_unavailable": MaxUnavailable(count=2)})
     cluster = a_cluster(spec)
     cluster.deploy(a_stack(spec.model_copy(update={"replicas": 4})))
-    cluster.reconcile()  # the fourth task is made, and its node says nothing of it yet
+    cluster.reconcile()  # creates the fourth task, which has no status yet
     cluster.deploy(a_stack(spec.model_copy(update={"replicas": 4, "template": a_template("2")})))
 
     cluster.reconcile()
@@ -431,7 +431,7 @@ def test_a_task_of_which_nothing_is_known_takes_the_budget_once() -> None:
     assert {task.slot for task in stopped(cluster)} == {1, 4}
 
 
-def test_what_leaves_within_the_budget_waits_for_the_pass_after_its_node_has_changed() -> None:
+def test_budgeted_eviction_waits_one_pass_after_its_node_changes() -> None:
     cluster = a_cluster(a_service_with_a_volume(replicas=3, budget=MaxUnavailable(count=2)))
     (task,) = on(cluster, N1)
     marked = pack_steps([eviction.request_eviction(cluster.state.tasks[task.id], "test")], "mark")
