@@ -1,4 +1,4 @@
-"""Programs that change a host's network, each in one of its own."""
+"""Runs programs that modify host networking in a private network namespace."""
 
 import os
 import subprocess
@@ -12,7 +12,7 @@ ALONE = ("unshare", "--net", "--mount", "--propagation", "private")
 
 
 def said_in_own_network(program: str) -> str:
-    """What a Python program prints. `lab.bridge` has containers for it."""
+    """Run a Python program in a new network namespace and return its stdout. It may use `lab.bridge` for containers."""
     if subprocess.run([*ALONE, "true"], check=False, capture_output=True).returncode:
         pytest.skip("only root may make networks")
     words, known = [*ALONE, sys.executable, "-c", program], {**os.environ, "PYTHONPATH": "scripts"}

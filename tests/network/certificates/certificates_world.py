@@ -1,4 +1,4 @@
-"""A cluster's records, a certificate authority with its limits, and leaders who come and go, in simulated time."""
+"""Simulated cluster state, a rate-limited ACME CA and crashing leaders, on a virtual clock."""
 
 import asyncio
 import datetime
@@ -35,7 +35,7 @@ from tests.workloads.controllers.certificates_builders import AUTHORITY, DAY_S, 
 HOUR_S = 3600.0
 DIRECTORY = AUTHORITY
 FAILURES_AN_HOUR_MAX, ORDERS_IN_3_HOURS_MAX = 5, 300
-"""Let's Encrypt's."""
+"""Let's Encrypt's rate limits."""
 T = TypeVar("T")
 ACME = AcmeOptions(DIRECTORY)
 
@@ -49,7 +49,7 @@ def vault_of_only_voter(state: ClusterState) -> Vault:
 
 
 class Killed(BaseException):
-    """The leader is gone, in the middle of what it did."""
+    """The leader crashed in the middle of an operation."""
 
 
 class World:
@@ -58,10 +58,10 @@ class World:
         self.vault = vault_of_only_voter(self.state)
         self.authority = SimulatedAuthority(self)
         self.observe: Callable[[], None] = lambda: None
-        """Called whenever time has gone on."""
+        """Called after every advance of the clock."""
 
     def route(self, *hosts: str) -> None:
-        """One service for all."""
+        """Route all the hosts to a single service."""
         service = a_service(*hosts)
         self.state.put(service.key, encode(service), self.state.revision + 1)
 
@@ -93,7 +93,11 @@ class World:
 
 
 class Leader:
-    """What it knows by heart dies with it. `ends_at`: at which half of which effect, counted from 2; never if 0."""
+    """A leader whose in-memory state is lost when it crashes.
+
+    `ends_at` selects the crash point, counted from 1 with two points per side effect (before and after). 0 never
+    crashes.
+    """
 
     def __init__(self, world: World, acme: AcmeOptions = ACME, ends_at: int = 0) -> None:
         self._world, self._ends_at, self._moment = world, ends_at, 0
@@ -119,7 +123,7 @@ class Leader:
         return Client(self, self._world.authority, key, account)
 
     async def effect(self, doing: Coroutine[Any, Any, T]) -> T:
-        """It may end just before, or before it hears what came of it."""
+        """Run a side effect, possibly crashing just before it or before receiving its result."""
         self._come_to_end(doing.close)
         done = await doing
         self._come_to_end(lambda: None)
@@ -132,7 +136,7 @@ class Leader:
             raise Killed
 
     async def lead(self, for_s: float, idle_s: float = 60.0) -> None:
-        """`idle_s`: how far time goes on when there is nothing to do."""
+        """Reconcile for `for_s` seconds, advancing the clock by `idle_s` whenever there is no work."""
         until = self._world.now + for_s
         while self._world.now < until:
             wait_s = await self.ordering.reconcile()
@@ -141,15 +145,15 @@ class Leader:
 
 
 class Pending:
-    """An order as the authority has it."""
+    """The CA's record of an order."""
 
     def __init__(self, url: str, account: str, names: Sequence[str], now: float, tokens: Iterator[str]) -> None:
         self.url, self.account, self.names, self.made_at = url, account, tuple(names), now
         self.tokens = {name: next(tokens) for name in names}
         self.proving: dict[str, float] = {}
-        """Names that the authority looks at, and when it will have done so."""
+        """Names under validation, and when each validation finishes."""
         self.proved: dict[str, str] = {}
-        """And then with which problem."""
+        """Names whose validation has finished, with the error (empty on success)."""
         self.pem = b""
 
     @property
@@ -171,10 +175,10 @@ class SimulatedAuthority:
         self.issued: list[tuple[str, ...]] = []
         self.failures: list[tuple[float, str]] = []
         self.limited = 0
-        """Orders that were refused for a rate limit."""
+        """Number of orders rejected by a rate limit."""
         self.is_down, self.reuses_orders, self.life_s = False, True, 90 * DAY_S
         self.finds: Callable[[str], bool] = lambda _name: True
-        """Whether a host of the cluster answers when it asks there."""
+        """Whether the CA's validation request for a name reaches a cluster node."""
         self.window: tuple[float, float] | None = None
 
     @property
@@ -201,7 +205,7 @@ class SimulatedAuthority:
         return made
 
     def look(self, order: Pending, thumbprint: str) -> None:
-        """Decide what is to be decided by now."""
+        """Finish the validations that are due."""
         for name, at in list(order.proving.items()):
             if at <= self._world.now:
                 del order.proving[name]
@@ -237,7 +241,7 @@ class SimulatedAuthority:
 
 
 class Client:
-    """As `AcmeClient` is to a leader."""
+    """Simulated replacement for `AcmeClient`."""
 
     def __init__(
         self, leader: Leader, authority: SimulatedAuthority, key: EllipticCurvePrivateKey, account: str
@@ -314,7 +318,7 @@ class Client:
 
 
 def run(world: World, *lives: int, for_s: float = DAY_S, idle_s: float = 60.0, acme: AcmeOptions = ACME) -> None:
-    """Leaders one after the other, each until its end; the last one has none."""
+    """Run one leader per crash point in `lives`, then a final leader that does not crash."""
 
     async def reign() -> None:
         for ends_at in lives:

@@ -1,4 +1,4 @@
-"""A real authority (Pebble) gives certificates, whichever way a name is proved."""
+"""Tests for each ACME challenge type against a real CA (Pebble)."""
 
 import asyncio
 import sys
@@ -48,7 +48,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CertificateA
 
 @asynccontextmanager
 async def a_host(world: World, *, has_http: bool = True) -> AsyncIterator[None]:
-    """It answers authorities by what is on record."""
+    """Run a host that answers the ACME challenges stored in the cluster state."""
     told, certificates = IngressCertificates(world.vault, ()), Certificates()
 
     def learn() -> None:
@@ -90,7 +90,7 @@ def an_ordering(world: World, authority: CertificateAuthority, program: Path | N
 
 
 async def work(ordering: AcmeOrderManager, world: World) -> None:
-    """Until there is a certificate, or a problem."""
+    """Reconcile until a certificate is issued or an order reports a problem."""
     async with asyncio.timeout(60):
         while not world.certificates and not any(each.problem for each in world.orders):
             wait_s = await ordering.reconcile()
@@ -99,7 +99,7 @@ async def work(ordering: AcmeOrderManager, world: World) -> None:
     await ordering.close()
 
 
-async def test_a_certificate_is_got_by_http(authority: CertificateAuthority) -> None:
+async def test_certificate_is_issued_with_http_01(authority: CertificateAuthority) -> None:
     world = World()
     world.route(SHOP)
 
@@ -112,7 +112,7 @@ async def test_a_certificate_is_got_by_http(authority: CertificateAuthority) -> 
     assert found.chain.count("BEGIN CERTIFICATE") == 2
 
 
-async def test_where_port_80_is_closed_the_next_attempt_is_by_tls(authority: CertificateAuthority) -> None:
+async def test_retry_uses_tls_alpn_01_when_port_80_is_closed(authority: CertificateAuthority) -> None:
     world = World()
     world.route(SHOP)
     ordering = an_ordering(world, authority)
@@ -127,7 +127,7 @@ async def test_where_port_80_is_closed_the_next_attempt_is_by_tls(authority: Cer
     assert [each.names for each in world.certificates] == [(SHOP,)]
 
 
-async def test_a_wildcard_is_got_by_dns(authority: CertificateAuthority, tmp_path: Path) -> None:
+async def test_wildcard_certificate_is_issued_with_dns_01(authority: CertificateAuthority, tmp_path: Path) -> None:
     world, program = World(), tmp_path / "dns"
     program.write_text(DNS_PROGRAM.format(python=sys.executable, management=authority.management))
     program.chmod(0o700)
@@ -138,7 +138,7 @@ async def test_a_wildcard_is_got_by_dns(authority: CertificateAuthority, tmp_pat
     assert [each.names for each in world.certificates] == [(WILDCARD,)]
 
 
-async def test_what_an_authority_refuses_and_that_it_is_away_are_two_things(authority: CertificateAuthority) -> None:
+async def test_rejected_request_and_unreachable_ca_raise_different_errors(authority: CertificateAuthority) -> None:
     client = AcmeClient(authority.url, generate_server_key(), "", authority.ca_file)
     with pytest.raises(CaRejectedRequest) as refused:
         await client.register("no address at all")
@@ -152,8 +152,8 @@ async def test_what_an_authority_refuses_and_that_it_is_away_are_two_things(auth
         await away.close()
 
 
-async def test_an_authority_says_when_to_renew_if_it_says_anything_of_that() -> None:
-    # RFC 9773, 4.2; Debian's Pebble is from before it.
+async def test_renewal_info_is_parsed_and_unknown_certificates_are_rejected() -> None:
+    # The example from RFC 9773, section 4.2. Debian's Pebble predates that RFC.
     window = {"start": "2026-01-03T00:00:00Z", "end": "2026-01-07T00:00:00.123456789Z"}
 
     async def tell(request: web.Request) -> web.Response:

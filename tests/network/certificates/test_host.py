@@ -1,4 +1,4 @@
-"""A traffic process is told once what it needs, and again what has changed."""
+"""Tests for sending certificates and challenges to the data plane: a full set first, then only changes."""
 
 from typing import Any
 
@@ -56,7 +56,7 @@ def names_in(pem: bytes) -> list[str]:
     return [*named.get_values_for_type(x509.DNSName), *map(str, named.get_values_for_type(x509.IPAddress))]
 
 
-def test_hosts_without_a_certificate_get_the_clusters_own_and_whoever_names_none_that_of_the_host() -> None:
+def test_internal_ca_issues_fallback_and_default_certificates() -> None:
     host = Host()
 
     changes, is_whole = host.told()[ControlKind.HOST_CERTIFICATES]
@@ -68,7 +68,7 @@ def test_hosts_without_a_certificate_get_the_clusters_own_and_whoever_names_none
     }
 
 
-def test_only_what_changes_is_told_and_all_of_it_to_another_process() -> None:
+def test_only_changes_are_sent_until_the_sent_state_is_reset() -> None:
     host = Host()
     host.told()
     assert host.told() == {}
@@ -83,7 +83,7 @@ def test_only_what_changes_is_told_and_all_of_it_to_another_process() -> None:
     assert host.told("b.example.org")[ControlKind.HOST_CERTIFICATES][0][SHOP] is None
 
 
-def test_a_certificate_that_ends_is_no_longer_trusted_and_own_ones_are_signed_again() -> None:
+def test_expired_certificate_is_untrusted_and_internal_ones_are_reissued() -> None:
     host = Host()
     host.write(host.certificate(SHOP))
     host.told()
@@ -94,7 +94,7 @@ def test_a_certificate_that_ends_is_no_longer_trusted_and_own_ones_are_signed_ag
     assert host.told()[ControlKind.HOST_CERTIFICATES][0].keys() == {"*"}
 
 
-def test_a_certificate_whose_key_is_lost_is_none() -> None:
+def test_certificate_with_an_undecryptable_key_is_not_served() -> None:
     host = Host()
     host.write(host.certificate(SHOP))
     elsewhere = IngressCertificates(vault_of_only_voter(host.state), (), lambda: NOW)
@@ -109,7 +109,7 @@ def test_a_certificate_whose_key_is_lost_is_none() -> None:
     ]
 
 
-def test_open_challenges_are_told_to_every_host() -> None:
+def test_pending_challenges_are_sent_to_the_data_plane() -> None:
     host = Host()
     host.told()
     by_http, by_tls, by_dns = (
@@ -127,7 +127,7 @@ def test_open_challenges_are_told_to_every_host() -> None:
     assert host.told() == {ControlKind.CHALLENGES: [{}, {}, {}]}
 
 
-def test_a_host_whose_agent_dies_before_the_token_is_known_answers_the_challenge() -> None:
+def test_http_01_is_answered_if_the_agent_crashes_before_sending_the_token() -> None:
     host, token = Host(), b"t" * 43
     account = AcmeAccount(directory=AUTHORITY, private_key=SEALED, thumbprint="print")
     host.write(account, an_order(SHOP), an_order("later.example.org", wait_until=NOW + 1))
@@ -139,5 +139,5 @@ def test_a_host_whose_agent_dies_before_the_token_is_known_answers_the_challenge
     assert challenges.http01_response(PATH + token, b"later.example.org") is None
 
 
-def test_a_new_agent_takes_back_the_challenges_of_the_agent_before() -> None:
+def test_restarted_agent_clears_stale_challenges() -> None:
     assert Host().told()[ControlKind.CHALLENGES] == [{}, {}, {}]

@@ -1,4 +1,4 @@
-"""Files that another program renews are imported when they are newer than what the cluster has."""
+"""Tests for importing externally renewed certificate files that are newer than the stored certificate."""
 
 import asyncio
 from pathlib import Path
@@ -14,7 +14,7 @@ SHOP = "shop.example.org"
 SIGNER = IngressCa(*create_ingress_ca("company"))
 
 
-async def test_files_are_imported_again_when_they_are_newer_and_never_when_they_are_older(tmp_path: Path) -> None:
+async def test_newer_files_are_reimported_and_older_files_are_ignored(tmp_path: Path) -> None:
     imports.POLL_INTERVAL_S = 0.01
     world, file = World(), tmp_path / "both.pem"
     files = CertificateFileWatcher([(file, file)], CertificateImporter(world, world.vault))

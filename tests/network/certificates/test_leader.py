@@ -1,4 +1,4 @@
-"""Whoever leads sees to the cluster's own authority, and to the keys that secrets are sealed with."""
+"""Tests for the leader's management of the internal ingress CA and the data encryption keys."""
 
 import asyncio
 import time
@@ -18,7 +18,7 @@ from tests.cluster.drivers_builders import CA, nodes, until
 from tests.workloads.controllers.certificates_builders import a_service
 
 
-async def test_an_authority_comes_with_the_first_route_and_its_key_is_wrapped_for_new_voters(tmp_path: Path) -> None:
+async def test_first_route_creates_the_internal_ca_and_new_voters_get_its_key(tmp_path: Path) -> None:
     async with nodes(tmp_path, 1) as made:
         consensus = (await made.led()).consensus
         state = consensus.replica.state

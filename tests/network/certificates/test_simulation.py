@@ -1,4 +1,4 @@
-"""Certificates are got once and renewed in time, whatever becomes of leaders, of names and of the authority."""
+"""Simulations of certificate issuance and renewal under leader crashes, failed validations and CA outages."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -18,14 +18,14 @@ from tests.tiers import scaled
 from tests.workloads.controllers.certificates_builders import NOW
 
 EFFECTS = 40
-"""Halves of them; getting a certificate takes fewer."""
+"""Number of crash points (two per side effect). Issuing a certificate passes fewer than this."""
 
 
 def told(world: World) -> str:
     return "\n".join(list_certificate_problems(world.state, world.now))
 
 
-def test_a_leader_that_ends_between_any_two_steps_leaves_one_order_and_one_certificate() -> None:
+def test_leader_crash_at_any_step_yields_one_order_and_one_certificate() -> None:
     for ends_at in range(1, EFFECTS):
         world = World()
         world.route("shop.example.org")
@@ -40,7 +40,7 @@ def test_a_leader_that_ends_between_any_two_steps_leaves_one_order_and_one_certi
 
 @given(st.lists(st.integers(1, EFFECTS), max_size=8), st.booleans())
 @settings(max_examples=scaled(50))
-def test_any_number_of_leaders_get_one_certificate_a_host(lives: list[int], reuses_orders: bool) -> None:
+def test_repeated_leader_crashes_yield_one_certificate_per_host(lives: list[int], reuses_orders: bool) -> None:
     world = World()
     world.authority.reuses_orders = reuses_orders
     world.route("a.example.org", "b.example.org")
@@ -50,11 +50,11 @@ def test_any_number_of_leaders_get_one_certificate_a_host(lives: list[int], reus
     assert sorted(world.authority.issued) == [("a.example.org",), ("b.example.org",)]
 
 
-def test_a_hundred_renewals_with_a_fifth_of_the_challenges_failing_let_no_certificate_end() -> None:
+def test_no_certificate_expires_when_20_percent_of_challenges_fail() -> None:
     hosts = [f"h{number}.example.org" for number in range(10)]
     world = World(seed=7)
     world.route(*hosts)
-    world.authority.reuses_orders = False  # it would hide a second order
+    world.authority.reuses_orders = False  # reuse would hide a duplicate order
     world.authority.finds = lambda _name: world.rng.random() > 0.2
     run(world, for_s=DAY_S)
 
@@ -71,7 +71,7 @@ def test_a_hundred_renewals_with_a_fifth_of_the_challenges_failing_let_no_certif
     assert world.now < NOW + 11 * 70 * DAY_S, "none is renewed much too early"
 
 
-def test_an_authority_that_is_away_for_a_week_costs_nothing_but_words() -> None:
+def test_week_long_ca_outage_is_reported_and_causes_no_expiry() -> None:
     world = World()
     world.route("shop.example.org")
     run(world, for_s=DAY_S)
@@ -94,7 +94,7 @@ def assert_served(world: World) -> None:
     assert world.is_served("shop.example.org")
 
 
-def test_a_name_that_leads_elsewhere_is_asked_for_less_and_less_and_told() -> None:
+def test_name_that_fails_validation_is_reported_and_retried_with_backoff() -> None:
     world = World()
     world.route("shop.example.org", "other.example.org")
     world.authority.finds = lambda name: name == "shop.example.org"
@@ -108,7 +108,7 @@ def test_a_name_that_leads_elsewhere_is_asked_for_less_and_less_and_told() -> No
     assert "other.example.org: no new certificate (the answer is wrong); the present one is not trusted" in told(world)
 
 
-def test_a_name_is_tried_twice_a_day_as_long_as_it_has_a_certificate_to_lose() -> None:
+def test_failing_renewal_is_retried_twice_a_day_until_expiry() -> None:
     world = World()
     world.route("shop.example.org")
     run(world, for_s=DAY_S)
@@ -122,7 +122,7 @@ def test_a_name_is_tried_twice_a_day_as_long_as_it_has_a_certificate_to_lose() -
     assert len(world.authority.issued) == 2
 
 
-def test_an_authority_that_says_when_to_come_again_is_not_asked_sooner() -> None:
+def test_retry_after_from_the_ca_is_respected() -> None:
     world = World()
     world.route("shop.example.org")
     world.authority.failures += [(NOW, "shop.example.org")] * FAILURES_AN_HOUR_MAX
@@ -133,7 +133,7 @@ def test_an_authority_that_says_when_to_come_again_is_not_asked_sooner() -> None
     assert world.is_served("shop.example.org")
 
 
-def test_an_account_that_the_authority_has_forgotten_is_registered_again() -> None:
+def test_account_unknown_to_the_ca_is_registered_again() -> None:
     world = World()
     world.route("a.example.org")
     run(world, for_s=60.0)
@@ -146,7 +146,7 @@ def test_an_account_that_the_authority_has_forgotten_is_registered_again() -> No
     assert len(world.state.tables[ACCOUNTS].objects) == 1
 
 
-def test_a_certificate_whose_key_is_lost_is_got_again() -> None:
+def test_certificate_with_a_lost_key_is_reissued() -> None:
     world = World()
     world.route("shop.example.org")
     run(world, for_s=60.0)
@@ -159,7 +159,7 @@ def test_a_certificate_whose_key_is_lost_is_got_again() -> None:
     assert len(world.state.tables[ACCOUNTS].objects) == 1
 
 
-def test_a_certificate_is_renewed_when_its_authority_wants_it() -> None:
+def test_certificate_is_renewed_in_the_window_suggested_by_the_ca() -> None:
     world = World()
     world.route("shop.example.org")
     run(world, for_s=DAY_S)
@@ -180,7 +180,7 @@ def test_many_new_names_of_a_domain_share_certificates() -> None:
     assert all(world.is_served(f"h{number}.example.org") for number in range(60))
 
 
-def test_one_bad_name_keeps_no_other_from_a_shared_certificate() -> None:
+def test_one_failing_name_does_not_block_the_others_in_a_shared_order() -> None:
     world = World()
     hosts = [f"h{number}.example.org" for number in range(20)]
     world.route(*hosts)

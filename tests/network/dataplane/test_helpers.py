@@ -1,4 +1,4 @@
-"""A traffic process with helping ones: who serves whom, and what is left when one of them ends."""
+"""Tests for a data plane with helper processes: distribution of clients, and the crash of either process."""
 
 import asyncio
 import os
@@ -25,7 +25,7 @@ class Client:
         return cls(*await asyncio.open_connection("127.0.0.1", port))
 
     async def is_served(self) -> bool:
-        """By a backend that says one letter first, and then what it hears."""
+        """Return whether the connection still reaches the backend, which sends one letter and then echoes."""
         self._writer.write(b"x")
         async with asyncio.timeout(DEADLINE_S):
             try:
@@ -41,7 +41,7 @@ class Client:
 
 
 def is_running(process: int) -> bool:
-    """Not so once only its parent has not heard of its end yet."""
+    """Return whether the process is alive. A zombie is not."""
     try:
         return bool(Path(f"/proc/{process}/cmdline").read_bytes())
     except (FileNotFoundError, ProcessLookupError):
@@ -56,13 +56,13 @@ def publish(agent: asyncio.StreamWriter, revision: int, backend: Address, *ports
 
 
 async def helped(said: Said) -> int:
-    """The process of the next helper that is ready."""
+    """Wait for the next helper to start and return its pid."""
     _, _, fields = await heard(said, ControlKind.LOG, "traffic_helper_started")
     return int(fields["pid"])
 
 
 async def shown_with(agent: asyncio.StreamWriter, said: Said, clients: int) -> PortStats:
-    """The only port, once it has so many: of a helper that answers late, what it said before is shown."""
+    """Poll the only port's stats until it has `clients` connections. A slow helper's stats can be stale."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
             write_message(agent, ControlKind.SHOW)
@@ -71,13 +71,13 @@ async def shown_with(agent: asyncio.StreamWriter, said: Said, clients: int) -> P
                 return shown
 
 
-async def test_clients_are_served_in_turn_and_a_lost_helper_costs_its_own_alone(host: Host) -> None:
+async def test_clients_are_distributed_and_a_helper_crash_drops_only_its_own(host: Host) -> None:
     host.setup = host.setup._replace(cores=2)
     host.start()
     port = a_free_port()
     async with a_backend("1") as backend, host.agent() as (agent, said):
         helper = await helped(said)
-        write_message(agent, "of a later release", 1)  # passed over by both
+        write_message(agent, "of a later release", 1)  # ignored by both processes
         publish(agent, 1, backend.address, port)
         await heard(said, ControlKind.REPORT, "'ports': 1")
         clients = [await Client.of(port) for _ in range(CLIENTS)]
@@ -96,14 +96,14 @@ async def test_clients_are_served_in_turn_and_a_lost_helper_costs_its_own_alone(
             client.close()
 
 
-async def test_what_a_helper_serves_outlives_the_first_process(host: Host) -> None:
+async def test_helper_connections_survive_a_crash_of_the_main_process(host: Host) -> None:
     host.setup = host.setup._replace(cores=2)
     first = host.start()
     port, late_port = a_free_port(), a_free_port()
     async with a_backend("1") as backend, host.agent() as (agent, said):
         helper = await helped(said)
         publish(agent, 1, backend.address, port)
-        publish(agent, 2, backend.address, port, late_port)  # the helper hears of it, too
+        publish(agent, 2, backend.address, port, late_port)  # the helper receives this update too
         await heard(said, ControlKind.REPORT, "'ports': 2")
         clients = [await Client.of(late_port) for _ in range(CLIENTS)]
         assert all([await client.is_served() for client in clients])

@@ -1,4 +1,4 @@
-"""Real traffic processes, told by a test what an agent would tell them."""
+"""Tests for real data plane processes, with the test acting as the agent."""
 
 import asyncio
 import signal
@@ -20,7 +20,7 @@ from tests.network.traffic_builders import DEADLINE_S, WEB, a_backend, a_table, 
 from tests.network.traffic_host import Host, heard
 
 
-async def test_a_process_that_finds_another_one_serving_ends(host: Host) -> None:
+async def test_second_process_exits_when_one_is_already_serving(host: Host) -> None:
     first = host.start()
     async with host.agent() as (_, said):
         await heard(said, ControlKind.SETUP)
@@ -31,7 +31,7 @@ async def test_a_process_that_finds_another_one_serving_ends(host: Host) -> None
         assert (first.poll(), second.returncode) == (None, 0)
 
 
-async def test_where_a_process_crashed_can_be_read_after_the_next_one_has_started(host: Host) -> None:
+async def test_crash_traceback_is_kept_after_a_restart(host: Host) -> None:
     first = host.start()
     async with host.agent() as (_, said):
         await heard(said, ControlKind.SETUP)
@@ -43,7 +43,7 @@ async def test_where_a_process_crashed_can_be_read_after_the_next_one_has_starte
     assert "__main__.py" in (host.directory / f"{OUTPUT_FILE_NAME}{PREVIOUS_OUTPUT_SUFFIX}").read_text()
 
 
-async def test_a_successor_that_does_not_start_costs_nothing(host: Host) -> None:
+async def test_failed_successor_does_not_interrupt_traffic(host: Host) -> None:
     host.start()
     port = a_free_port()
     async with a_backend("1") as one, host.agent() as (agent, said):
@@ -58,7 +58,7 @@ async def test_a_successor_that_does_not_start_costs_nothing(host: Host) -> None
         assert await ask(port, b"x") == b"1x"
 
 
-async def test_it_shows_what_it_carries(host: Host) -> None:
+async def test_port_stats_report_connections_and_failures_per_endpoint(host: Host) -> None:
     host.start()
     port, nobody = a_free_port(), PublishedAddress("", a_free_port())
     async with a_backend("1") as one, host.agent() as (agent, said):
@@ -82,7 +82,7 @@ async def test_it_shows_what_it_carries(host: Host) -> None:
     assert (found["b"].connected, found["b"].failed, found["b"].state) == (0, 1, "passed over")
 
 
-async def test_a_client_of_a_service_that_sleeps_waits_for_its_first_task(host: Host) -> None:
+async def test_client_of_a_service_scaled_to_zero_waits_for_its_first_task(host: Host) -> None:
     host.start()
     published, stamp = PublishedAddress("", a_free_port()), StateVersion(("log", 1, ""), 1)
     async with a_backend("1") as one, host.agent() as (agent, said):
@@ -101,7 +101,7 @@ async def test_a_client_of_a_service_that_sleeps_waits_for_its_first_task(host: 
         assert await asking == b"1x"
 
 
-async def test_a_datagram_that_finds_nobody_awake_is_kept(host: Host) -> None:
+async def test_first_datagram_to_a_service_scaled_to_zero_is_buffered(host: Host) -> None:
     host.start()
     published, stamp = PublishedAddress("", a_free_port(), UDP), StateVersion(("log", 1, ""), 1)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as task, socket.socket(type=socket.SOCK_DGRAM) as client:
@@ -129,7 +129,7 @@ async def test_a_datagram_that_finds_nobody_awake_is_kept(host: Host) -> None:
                 task.recv(100)
 
 
-async def test_what_an_agent_says_that_is_no_sense_ends_that_agents_connection_alone(host: Host) -> None:
+async def test_malformed_message_closes_only_the_agent_connection(host: Host) -> None:
     process = host.start()
     async with host.agent() as (agent, said):
         write_message(agent, ControlKind.UPDATE, b"rubbish")
@@ -141,7 +141,7 @@ async def test_what_an_agent_says_that_is_no_sense_ends_that_agents_connection_a
         assert process.poll() is None
 
 
-async def test_a_relay_port_that_was_taken_is_had_as_soon_as_it_is_free(host: Host) -> None:
+async def test_busy_relay_port_is_bound_as_soon_as_it_is_free(host: Host) -> None:
     with socket.create_server(host.setup.relays):
         host.start()
         async with host.agent() as (_, said):
@@ -154,7 +154,7 @@ async def test_a_relay_port_that_was_taken_is_had_as_soon_as_it_is_free(host: Ho
             pass
 
 
-async def test_a_process_whose_directory_is_gone_ends(host: Host) -> None:
+async def test_process_exits_when_its_control_socket_is_deleted(host: Host) -> None:
     process = host.start()
     async with host.agent() as (_, said):
         await heard(said, ControlKind.SETUP)
@@ -164,7 +164,7 @@ async def test_a_process_whose_directory_is_gone_ends(host: Host) -> None:
 
 
 @pytest.mark.parametrize("drains", [False, True])
-async def test_t2_8_a_removed_nodes_relay_ends_also_in_a_process_that_drains(host: Host, drains: bool) -> None:
+async def test_t2_8_relay_of_a_removed_node_is_closed_even_while_draining(host: Host, drains: bool) -> None:
     first, stolen = host.start(), NodeId("stolen")
     credentials = CA.credentials(stolen)
     thief = PeerNetwork(stolen, credentials, Address("127.0.0.1", 0), lambda _: host.setup.relays)

@@ -1,4 +1,4 @@
-"""What the process that answers names remembers of this node's tasks, and when it says so."""
+"""Tests for the data plane's record of local tasks, and for when it starts answering their DNS queries."""
 
 from swarmlet.model.ids import ServiceId
 from swarmlet.network.dataplane.task_network import TaskNetwork
@@ -10,7 +10,7 @@ from tests.network.own_network import said_in_own_network
 WEB = ServiceEntry(ServiceId("shop.web"), "10.211.0.5", {"shop_default": ()})
 
 
-async def test_nobody_is_forgotten_for_an_agent_that_has_just_started() -> None:
+async def test_partial_client_list_from_a_restarted_agent_removes_no_clients() -> None:
     names = TaskNetwork("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, RoutingTable(), shared=())
     names.learn_services(StateVersion(("log", 1, ""), 1), True, (tuple(WEB),))
     names.learn_clients({"10.88.0.5": WEB.id})
@@ -83,8 +83,8 @@ finally:
 """
 
 
-def test_a_task_that_is_told_where_another_one_is_reaches_it_at_once() -> None:
-    """A packet that the kernel drops is sent again after a second."""
+def test_resolved_task_address_is_reachable_immediately() -> None:
+    """A packet dropped by the kernel would be retransmitted only after one second."""
     address, took_s = said_in_own_network(f"CLIENT = {ASKS_AT_ONCE!r}\n{HOST}").split()
     assert address == "10.210.7.3"
     assert float(took_s) < 0.9
@@ -109,6 +109,6 @@ asyncio.run(main())
 """
 
 
-def test_a_process_knows_all_that_the_one_before_it_did_before_it_takes_connections() -> None:
-    """Else it refuses whoever comes while the kernel's rules are looked at."""
+def test_successor_loads_the_handover_state_before_accepting_connections() -> None:
+    """Otherwise it would reject clients that connect while the kernel rules are being checked."""
     assert said_in_own_network(SUCCEEDS) == "shop.web\n"

@@ -1,4 +1,4 @@
-"""What the name server says, byte by byte as a resolver reads it."""
+"""Tests for the DNS server's responses, parsed from the wire format."""
 
 from ipaddress import IPv4Network
 
@@ -26,7 +26,7 @@ def asked(name: str, kind: str = "A") -> DNSRecord:
     return DNSRecord.parse(found)
 
 
-def test_a_service_has_its_virtual_address() -> None:
+def test_service_name_resolves_to_its_service_ip() -> None:
     reply = asked("db")
 
     assert [(str(record.rdata), record.ttl) for record in reply.rr] == [(DB.address, TTL_S)]
@@ -45,15 +45,15 @@ def test_a_service_has_its_virtual_address() -> None:
         ("tasks.web", []),
     ],
 )
-def test_tasks_have_names_too(name: str, addresses: list[str]) -> None:
+def test_task_names_resolve_to_task_addresses(name: str, addresses: list[str]) -> None:
     reply = asked(name)
 
     assert reply.header.rcode == RCODE.NOERROR
     assert sorted(str(record.rdata) for record in reply.rr) == addresses
 
 
-def test_nodes_have_names_below_those_of_services() -> None:
-    """For everybody, in whatever networks he is."""
+def test_node_names_resolve_under_the_node_subdomain() -> None:
+    """Every task can resolve node names, regardless of its networks."""
     directory = ServiceDirectory([WEB], nodes={"Node1": "192.0.2.1"})
     for name in ("node1.node", "node1.node.swarmlet.internal"):
         found = resolve_query(DNSRecord.question(name).pack(), WEB, directory)
@@ -62,8 +62,8 @@ def test_nodes_have_names_below_those_of_services() -> None:
     assert resolve_query(DNSRecord.question("node1").pack(), WEB, directory) is QueryAction.FORWARD
 
 
-def test_a_service_may_be_known_by_its_tasks_and_each_comes_first_in_its_turn() -> None:
-    """Until it has any its own address stands for it: there a client can wait, or wake it."""
+def test_dns_round_robin_rotates_task_addresses() -> None:
+    """Without tasks the service IP is returned, where a client can wait or wake the service."""
     chosen = ServiceDirectory([WEB, DB._replace(has_dns_round_robin=True)])
     first = set()
     for number in range(4):
@@ -81,8 +81,8 @@ def test_a_service_may_be_known_by_its_tasks_and_each_comes_first_in_its_turn() 
     assert [str(record.rdata) for record in DNSRecord.parse(found).rr] == [DB.address]
 
 
-def test_while_no_task_serves_those_that_run_have_names() -> None:
-    """So members of a cluster find each other before any of them is healthy."""
+def test_unready_tasks_resolve_while_no_task_is_ready() -> None:
+    """This lets members of a clustered application find each other before any of them is healthy."""
 
     def found(name: str, **is_unready: bool) -> list[str]:
         tasks = tuple(each._replace(is_unready=is_unready.get(each.task, True)) for each in TASKS)
@@ -96,8 +96,8 @@ def test_while_no_task_serves_those_that_run_have_names() -> None:
     assert found("1.db", t2=False) == ["10.210.1.2"]
 
 
-def test_an_only_task_finds_itself_at_its_own_address() -> None:
-    """Where it can listen: a program may be told to do so at its service's name."""
+def test_single_task_resolves_its_service_to_its_own_address() -> None:
+    """A program may be configured to listen on its service's name, so the address must be bindable."""
 
     def found(is_single: bool) -> str:
         service = DB._replace(is_single=is_single)
@@ -110,7 +110,7 @@ def test_an_only_task_finds_itself_at_its_own_address() -> None:
     assert (found(True), found(False)) == ("10.210.1.2", DB.address)
 
 
-def test_services_say_at_which_ports_their_tasks_answer() -> None:
+def test_srv_records_list_task_ports() -> None:
     found = [str(record.rdata) for record in asked("db", "SRV").rr]
     assert found == ["0 0 5432 1.db.shop.swarmlet.internal.", "0 0 5432 2.db.shop.swarmlet.internal."]
     assert str(asked(found[1].split()[-1]).rr[0].rdata) == "10.210.2.2"
@@ -119,7 +119,7 @@ def test_services_say_at_which_ports_their_tasks_answer() -> None:
 @pytest.mark.parametrize(
     ("name", "port"), [("_sql._tcp.db", 5432), ("_9100._tcp.db.shop", 9100), ("_sql._udp.db", 0), ("_80._tcp.db", 0)]
 )
-def test_one_port_is_found_by_its_name_or_its_number(name: str, port: int) -> None:
+def test_srv_lookup_selects_a_port_by_name_or_number(name: str, port: int) -> None:
     directory = ServiceDirectory([WEB, DB._replace(ports=(5432, 9100), port_names={"_sql._tcp": 5432})])
 
     found = resolve_query(DNSRecord.question(name, "SRV").pack(), WEB, directory, ROUTES)
@@ -130,14 +130,14 @@ def test_one_port_is_found_by_its_name_or_its_number(name: str, port: int) -> No
         assert found is QueryAction.FORWARD
 
 
-def test_a_long_answer_that_can_not_be_read_is_cut_to_its_question() -> None:
+def test_unparsable_long_response_is_truncated_to_the_question() -> None:
     question = DNSRecord.question("example.org")
     cut = DNSRecord.parse(truncate_for_udp(b"\xff" * 600, question.pack()))
     assert cut.header.tc and cut.q == question.q
 
 
-def test_what_is_beside_a_long_answer_is_left_out() -> None:
-    """Some name servers say more than fits in a datagram although nobody asked for it."""
+def test_truncation_drops_the_authority_section() -> None:
+    """Some upstream servers send oversized responses although the client did not allow them."""
     question = DNSRecord.question("nobody.example.org")
     reply = question.reply()
     reply.header.rcode = RCODE.NXDOMAIN
@@ -148,7 +148,7 @@ def test_what_is_beside_a_long_answer_is_left_out() -> None:
     assert cut.header.tc and cut.header.rcode == RCODE.NXDOMAIN and not cut.auth
 
 
-def test_a_long_answer_is_cut_for_whom_takes_less() -> None:
+def test_truncation_respects_the_edns_size_of_the_client() -> None:
     question, long = DNSRecord.question("db"), bytes(2_000)
     assert DNSRecord.parse(truncate_for_udp(long, question.pack())).header.tc
     question.add_ar(EDNS0(udp_len=4096))
@@ -156,27 +156,27 @@ def test_a_long_answer_is_cut_for_whom_takes_less() -> None:
 
 
 @pytest.mark.parametrize("kind", ["AAAA", "MX", "TXT", "HTTPS"])
-def test_a_service_without_such_a_record_is_there_all_the_same(kind: str) -> None:
+def test_unsupported_record_type_returns_noerror_without_records(kind: str) -> None:
     reply = asked("db", kind)
 
     assert reply.header.rcode == RCODE.NOERROR
     assert not reply.rr
 
 
-def test_nobody_else_is_asked_about_the_clusters_own_names() -> None:
+def test_cluster_domain_queries_are_not_forwarded() -> None:
     assert asked("nobody.shop.swarmlet.internal").header.rcode == RCODE.NXDOMAIN
     for name in ("example.org", "nobody", "notswarmlet.internal"):
         assert resolve_query(DNSRecord.question(name).pack(), WEB, DIRECTORY) is QueryAction.FORWARD
 
 
-def test_who_has_no_way_out_gets_no_word_out_either() -> None:
+def test_isolated_service_cannot_resolve_external_names() -> None:
     question = DNSRecord.question("secret.example.org")
     found = resolve_query(question.pack(), WEB._replace(isolated=True), DIRECTORY)
     assert isinstance(found, bytes)
     assert DNSRecord.parse(found).header.rcode == RCODE.REFUSED
 
 
-def test_an_address_leads_back_to_its_name_for_those_who_may_reach_it() -> None:
+def test_ptr_lookup_resolves_only_reachable_services() -> None:
     reply = asked("6.0.211.10.in-addr.arpa", "PTR")
     assert str(reply.rr[0].rdata) == "db.shop.swarmlet.internal."
 
@@ -195,8 +195,8 @@ def test_an_address_leads_back_to_its_name_for_those_who_may_reach_it() -> None:
         ("8.0.211.10", None),
     ],
 )
-def test_nobody_else_is_asked_whose_the_clusters_addresses_are(reverse: str, name: str | None) -> None:
-    """Databases look up each client, and wait for the answer."""
+def test_ptr_queries_for_cluster_ranges_are_not_forwarded(reverse: str, name: str | None) -> None:
+    """Databases do a blocking reverse lookup for each client."""
     directory = ServiceDirectory((WEB, DB), ranges=(IPv4Network("10.210.0.0/16"), IPv4Network("10.211.0.0/16")))
     question = DNSRecord.question(f"{reverse}.in-addr.arpa", "PTR").pack()
 
@@ -211,7 +211,7 @@ def test_nobody_else_is_asked_whose_the_clusters_addresses_are(reverse: str, nam
 
 
 @pytest.mark.parametrize(("labels", "records"), [(200, 0), (100, 200)])
-def test_a_name_that_is_too_long_or_repeated_too_often_is_not_read(labels: int, records: int) -> None:
+def test_query_with_an_overlong_name_or_too_many_records_is_ignored(labels: int, records: int) -> None:
     question = b"\1a" * labels + b"\10swarmlet\10internal\0\0\1\0\1"
     beside = bytes.fromhex("c00c 0001 0001 00000000 0004 00000000") * records
     head = bytes.fromhex("0001 0100 0001 0000 0000") + records.to_bytes(2)
@@ -220,8 +220,8 @@ def test_a_name_that_is_too_long_or_repeated_too_often_is_not_read(labels: int, 
 
 
 @given(st.binary(max_size=80))
-def test_what_is_no_question_is_passed_over(noise: bytes) -> None:
-    """A reply is none, either: two servers would answer each other without end."""
+def test_malformed_queries_and_responses_are_ignored(noise: bytes) -> None:
+    """Responses are ignored too, or two servers could answer each other forever."""
     found = resolve_query(noise, WEB, DIRECTORY)
     assert isinstance(found, bytes | QueryAction)
 
@@ -229,7 +229,7 @@ def test_what_is_no_question_is_passed_over(noise: bytes) -> None:
     assert resolve_query(reply, WEB, DIRECTORY) is QueryAction.IGNORE
 
 
-def test_the_id_and_the_question_come_back() -> None:
+def test_response_echoes_the_query_id_and_question() -> None:
     question = DNSRecord.question("DB.shop", QTYPE[1])
     found = resolve_query(question.pack(), WEB, DIRECTORY)
     assert isinstance(found, bytes)

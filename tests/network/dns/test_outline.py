@@ -1,4 +1,4 @@
-"""Other servers' answers are read without following their pointers."""
+"""Tests for scanning upstream DNS responses without following compression pointers."""
 
 import struct
 
@@ -13,7 +13,7 @@ QUESTION = DNSRecord.question("example.org")
 
 
 @given(st.lists(st.integers(0, 86_400), max_size=8))
-def test_it_agrees_with_dnslib(ttls_s: list[int]) -> None:
+def test_record_offsets_and_ttls_match_dnslib(ttls_s: list[int]) -> None:
     reply = QUESTION.reply()
     ends = [len(reply.pack())]
     for ttl_s in ttls_s:
@@ -24,7 +24,7 @@ def test_it_agrees_with_dnslib(ttls_s: list[int]) -> None:
     assert scan_dns_records(reply.pack()[:-1]) is None
 
 
-def test_an_answer_whose_names_point_to_each_other_is_cut_like_any_other() -> None:
+def test_response_with_chained_compression_pointers_is_truncated_normally() -> None:
     query, count = bytes(QUESTION.pack()), 1_200
     record = struct.Struct("!HHHIHx")
     before = [12, *range(len(query), len(query) + (count - 1) * record.size, record.size)]

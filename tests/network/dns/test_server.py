@@ -1,4 +1,4 @@
-"""The name server and what stands behind it, over real sockets."""
+"""Tests for the DNS server and its upstream resolver, over real sockets."""
 
 import asyncio
 import shutil
@@ -28,11 +28,11 @@ from tests.network.traffic_builders import until
 
 HOME = "127.0.0.1"
 HERE = ServiceDirectory((WEB, DB), {HOME: WEB.id})
-"""Whoever asks from loopback is a task of `shop.web`."""
+"""A directory in which queries from loopback come from a task of `shop.web`."""
 
 
 class Elsewhere(asyncio.DatagramProtocol):
-    """Somebody's name server: it knows every name, or is silent."""
+    """A fake upstream DNS server that resolves every name, or stays silent."""
 
     def __init__(self) -> None:
         self.asked = 0
@@ -112,7 +112,7 @@ async def a_bench(tmp_path: Path, directory: ServiceDirectory = HERE) -> AsyncIt
         await asyncio.sleep(0)
 
 
-async def test_services_are_answered_here_and_all_else_elsewhere(tmp_path: Path) -> None:
+async def test_services_resolve_locally_and_other_names_are_forwarded(tmp_path: Path) -> None:
     async with a_bench(tmp_path) as bench:
         assert str((await bench.ask("db")).rr[0].rdata) == DB.address
         assert bench.elsewhere.asked == 0
@@ -122,7 +122,7 @@ async def test_services_are_answered_here_and_all_else_elsewhere(tmp_path: Path)
         assert bench.elsewhere.asked == 1, "one answer serves all who ask the same at once"
 
 
-async def test_a_services_own_name_servers_are_asked_instead_of_the_nodes(tmp_path: Path) -> None:
+async def test_per_service_dns_servers_replace_those_of_the_node(tmp_path: Path) -> None:
     async with a_bench(tmp_path) as bench:
         await bench.ask("example.org")
         (tmp_path / "resolv.conf").write_text("")
@@ -133,7 +133,7 @@ async def test_a_services_own_name_servers_are_asked_instead_of_the_nodes(tmp_pa
         assert bench.elsewhere.asked == 2, "what one server said is not taken for another one's answer"
 
 
-def test_own_name_servers_are_those_that_the_task_itself_would_reach() -> None:
+def test_per_service_dns_addresses_are_translated_to_the_view_of_the_task() -> None:
     known, stranger = DiscoveryState(RoutingTable()), DB._replace(networks={"elsewhere": ()})
     written = ("172.20.0.2", "127.0.0.1", "127.0.0.11", "192.0.2.53")
     known.egress = EgressPolicy(services={WEB.id: ServiceEgress((), {"172.20.0.2": DB.address}, written)})
@@ -148,7 +148,7 @@ def test_own_name_servers_are_those_that_the_task_itself_would_reach() -> None:
     assert set(known.name_servers(WEB, "10.210.7.2")) == {"10.210.7.2"}
 
 
-async def test_a_task_that_is_not_known_yet_is_waited_for(tmp_path: Path) -> None:
+async def test_query_from_a_new_task_waits_until_the_task_is_registered(tmp_path: Path) -> None:
     async with a_bench(tmp_path, ServiceDirectory((WEB, DB))) as bench:
         asking = asyncio.create_task(bench.ask("db"))
         await asyncio.sleep(0.05)
@@ -159,12 +159,12 @@ async def test_a_task_that_is_not_known_yet_is_waited_for(tmp_path: Path) -> Non
         assert str((await asking).rr[0].rdata) == DB.address
 
 
-async def test_in_a_cluster_without_names_tasks_still_find_all_others(tmp_path: Path) -> None:
+async def test_external_names_resolve_with_an_empty_service_directory(tmp_path: Path) -> None:
     async with a_bench(tmp_path, ServiceDirectory(())) as bench:
         assert str((await bench.ask("example.org")).rr[0].rdata) == "192.0.2.1"
 
 
-async def test_strangers_get_no_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unknown_clients_get_no_response(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(name_server, "NEW_TASK_WAIT_S", 0.05)
     async with a_bench(tmp_path, ServiceDirectory((WEB, DB))) as bench:
         with pytest.raises(TimeoutError):
@@ -174,7 +174,7 @@ async def test_strangers_get_no_answer(tmp_path: Path, monkeypatch: pytest.Monke
         assert bench.elsewhere.asked == 0
 
 
-async def test_a_changed_directory_is_answered_from_at_once(tmp_path: Path) -> None:
+async def test_directory_update_takes_effect_immediately(tmp_path: Path) -> None:
     async with a_bench(tmp_path) as bench:
         assert (await bench.ask("db")).rr
         bench.known.learn(ServiceDirectory((WEB,), {HOME: WEB.id}))
@@ -182,7 +182,7 @@ async def test_a_changed_directory_is_answered_from_at_once(tmp_path: Path) -> N
         assert str((await bench.ask("db")).rr[0].rdata) == "192.0.2.1", "it is a name like any other now"
 
 
-async def test_silent_servers_are_told_as_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_upstream_timeout_returns_servfail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upstream, "QUERY_TIMEOUT_S", 1.0)
     async with a_bench(tmp_path) as bench:
         bench.elsewhere.is_silent = True
@@ -190,7 +190,7 @@ async def test_silent_servers_are_told_as_a_failure(tmp_path: Path, monkeypatch:
         assert bench.elsewhere.asked == upstream.ROUNDS
 
 
-async def test_a_server_that_fails_is_passed_over_and_no_failure_is_kept(tmp_path: Path) -> None:
+async def test_failing_upstream_is_skipped_and_failures_are_not_cached(tmp_path: Path) -> None:
     async with a_bench(tmp_path) as bench:
         bench.elsewhere.code = RCODE.REFUSED
         assert (await bench.ask("example.org")).header.rcode == RCODE.REFUSED
@@ -203,7 +203,7 @@ async def test_a_server_that_fails_is_passed_over_and_no_failure_is_kept(tmp_pat
         second.close()
 
 
-async def test_a_task_neither_chooses_ids_nor_takes_the_open_questions_of_all_others(
+async def test_upstream_ids_are_replaced_and_pending_queries_are_limited_per_task(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(name_server, "PENDING_PER_TASK_MAX", 5)
@@ -218,7 +218,7 @@ async def test_a_task_neither_chooses_ids_nor_takes_the_open_questions_of_all_ot
         assert (await bench.ask("example.org", "127.0.0.2")).rr
 
 
-async def test_each_look_up_wakes_a_service_while_it_sleeps(tmp_path: Path) -> None:
+async def test_each_lookup_wakes_a_service_scaled_to_zero(tmp_path: Path) -> None:
     asleep = Route(DB.id, (), scales_to_zero=True)
     async with a_bench(tmp_path) as bench:
         for route, woken in (asleep._replace(endpoints=TASKS), 0), (asleep, 2):
@@ -228,7 +228,7 @@ async def test_each_look_up_wakes_a_service_while_it_sleeps(tmp_path: Path) -> N
             assert bench.woken == [DB.id] * woken
 
 
-async def test_a_question_for_tasks_waits_for_the_one_that_it_woke(tmp_path: Path) -> None:
+async def test_tasks_lookup_waits_for_the_woken_task(tmp_path: Path) -> None:
     async with a_bench(tmp_path) as bench:
         bench.route_db(Route(DB.id, (), scales_to_zero=True))
         asking = asyncio.create_task(bench.ask("tasks.db"))
@@ -241,7 +241,7 @@ async def test_a_question_for_tasks_waits_for_the_one_that_it_woke(tmp_path: Pat
 
 @pytest.mark.skipif(not shutil.which("dig"), reason="dig is missing: apt-get install bind9-dnsutils")
 @pytest.mark.parametrize("name", ["many.example.org", "tasks.db"])
-async def test_dig_gets_as_much_as_it_takes_and_the_rest_by_a_stream(tmp_path: Path, name: str) -> None:
+async def test_dig_gets_truncated_udp_responses_and_full_tcp_responses(tmp_path: Path, name: str) -> None:
     async with a_bench(tmp_path) as bench, asyncio.TaskGroup() as streams:
 
         async def dig(*options: str) -> str:
@@ -265,7 +265,7 @@ async def test_dig_gets_as_much_as_it_takes_and_the_rest_by_a_stream(tmp_path: P
             assert "ANSWER: 100," in await dig("+noedns")
 
 
-async def test_long_answers_are_had_by_a_stream(tmp_path: Path) -> None:
+async def test_queries_are_answered_over_tcp(tmp_path: Path) -> None:
     async with a_bench(tmp_path) as bench:
         ours, theirs = socket.socketpair()
         serving = asyncio.create_task(bench.names.serve_tcp(theirs, WEB, HOME))
@@ -298,7 +298,7 @@ async def test_a_client_that_reads_no_answers_loses_its_connection(
             await until(lambda: theirs.fileno() < 0)
 
 
-async def test_no_task_takes_the_connections_of_all_others(tmp_path: Path) -> None:
+async def test_tcp_connections_are_limited_per_task(tmp_path: Path) -> None:
     async with a_bench(tmp_path) as bench:
         pairs = [socket.socketpair() for _ in range(CONNECTIONS_PER_TASK_MAX)]
         held = [asyncio.create_task(bench.names.serve_tcp(theirs, WEB, HOME)) for _, theirs in pairs]
@@ -333,5 +333,5 @@ async def test_no_task_takes_the_connections_of_all_others(tmp_path: Path) -> No
         ("; nameserver 10.0.0.1\n#nameserver 10.0.0.2\noptions ndots:2\nnameserver\nnameserver here\n", []),
     ],
 )
-def test_name_servers_are_those_of_the_host(text: str, servers: list[str]) -> None:
+def test_nameservers_are_parsed_from_resolv_conf(text: str, servers: list[str]) -> None:
     assert parse_resolv_conf(text) == servers

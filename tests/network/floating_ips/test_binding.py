@@ -1,4 +1,4 @@
-"""A floating address in a real kernel, as a neighbour sees it."""
+"""Tests for binding a floating IP in a real kernel, observed from a neighbouring host."""
 
 from textwrap import dedent
 
@@ -51,7 +51,7 @@ def on_a_host(subnet: str, program: str) -> None:
     said_in_own_network(f"SUBNET = {subnet!r}{HOST}{dedent(program)}")
 
 
-def test_the_kernel_ends_a_lease_and_only_a_timely_grant_begins_the_next(subnet: str) -> None:
+def test_kernel_expires_the_lease_and_a_late_grant_does_not_renew_it(subnet: str) -> None:
     program = """
         hold()
         eventually("it answers", answers)
@@ -73,7 +73,7 @@ def test_the_kernel_ends_a_lease_and_only_a_timely_grant_begins_the_next(subnet:
     on_a_host(subnet, program)
 
 
-def test_the_address_is_announced_repaired_never_a_source_and_removed_without_a_trace(subnet: str) -> None:
+def test_address_is_announced_repaired_never_a_source_and_fully_removed(subnet: str) -> None:
     program = """
         hold()
         run("nft", "flush", "ruleset")
@@ -95,7 +95,7 @@ def test_the_address_is_announced_repaired_never_a_source_and_removed_without_a_
     on_a_host(subnet, program)
 
 
-def test_a_host_says_why_it_cannot_hold_an_address_and_keeps_its_own(subnet: str) -> None:
+def test_bind_problems_are_reported_and_foreign_addresses_are_kept(subnet: str) -> None:
     program = """
         run("ip", "address", "add", VIP, "dev", "sw-tasks")
         binding.unbind()

@@ -1,4 +1,4 @@
-"""Keepers on nodes with real consensus, and a kernel that only keeps time."""
+"""Tests for floating IP controllers with real Raft and a fake kernel binding that only tracks lease expiry."""
 
 import asyncio
 import os
@@ -63,7 +63,7 @@ async def running(link: list[Host]) -> AsyncIterator[None]:
         await asyncio.gather(*(each.keeper.stop() for each in link))
 
 
-async def test_the_address_leaves_a_node_that_is_unhealthy_or_cannot_bind_or_stops(tmp_path: Path) -> None:
+async def test_floating_ip_moves_when_its_node_is_unhealthy_cannot_bind_or_stops(tmp_path: Path) -> None:
     link: list[Host] = []
     async with nodes(tmp_path) as made:
         a, b, c = (Host(node, link) for node in made)
@@ -92,7 +92,7 @@ async def test_a_leader_without_a_quorum_renews_nothing(tmp_path: Path) -> None:
         assert await calls.request_lease(LeaseRequest(LeaseOperation.RENEW, ADDRESS, "a")) is None
 
 
-async def test_t2_7_nobody_releases_or_renews_the_lease_of_another(
+async def test_t2_7_node_cannot_release_or_renew_the_lease_of_another_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("swarmlet.network.floating_ips.lease.LEASE_S", 600.0)
@@ -107,8 +107,10 @@ async def test_t2_7_nobody_releases_or_renews_the_lease_of_another(
         assert await thief.request_lease(LeaseRequest(LeaseOperation.RENEW, ADDRESS, "a")) > 0
 
 
-async def test_a_leader_that_freezes_judges_as_of_the_arrival(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its successor may have renewed meanwhile what looks expired."""
+async def test_paused_leader_evaluates_a_request_at_its_arrival_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A newer leader may have renewed the lease that looks expired after the pause."""
     frozen_s = [0.0]
 
     async def confirm_and_freeze(_timeout_s: float) -> None:
@@ -127,7 +129,7 @@ async def test_a_leader_that_freezes_judges_as_of_the_arrival(tmp_path: Path, mo
         )
 
 
-async def test_a_follower_connects_to_the_other_before_any_election(tmp_path: Path) -> None:
+async def test_followers_connect_to_each_other_before_an_election(tmp_path: Path) -> None:
     callers: list[str] = []
 
     async def note(caller: str, _body: bytes) -> bytes:
@@ -145,7 +147,9 @@ async def test_a_follower_connects_to_the_other_before_any_election(tmp_path: Pa
         connecting.cancel()
 
 
-async def test_an_agent_without_root_says_so_and_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_agent_without_root_reports_a_problem_and_keeps_running(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with nodes(tmp_path, 1) as made:
         monkeypatch.setattr(os, "geteuid", lambda: 1000)
         host = Host(await made.led(), [], KernelFloatingIpBinding(ADDRESS))
@@ -154,7 +158,7 @@ async def test_an_agent_without_root_says_so_and_goes_on(tmp_path: Path, monkeyp
             await until(lambda: "does not run as root" in "".join(host.keeper.problems()))
 
 
-def test_a_node_is_eligible_as_an_undrained_member() -> None:
+def test_only_joined_undrained_nodes_are_eligible() -> None:
     seen, state = an_observed_node("a"), ClusterState()
     node = objects.Node(id=seen.id, name="a", status=objects.NodeStatus.UP, status_since=0)
 

@@ -1,4 +1,4 @@
-"""The lease of a floating address: its rules one by one, and all of them in a simulation."""
+"""Unit tests and a simulation of the floating IP lease protocol."""
 
 import pytest
 
@@ -21,7 +21,7 @@ SEEDS, DURATION_S = range(30), 600
 
 
 def gets(lessee: LeaseClient, lessor: LeaseGrantor, now: float) -> bool:
-    """A standby node needs two requests."""
+    """Return whether the client obtains the lease. A standby node needs two requests."""
     requests = (lessee.next_request(now) for _ in range(2))
     return any(lessee.handle_response(each, lessor.handle_request(each, now), now) for each in requests)
 
@@ -45,7 +45,7 @@ def test_the_lease_outlasts_an_election_and_both_take_less_than_three_seconds() 
     assert LEASE_S / (1 - DRIFT_MAX) < (LEASE_S + MARGIN_S) / (1 + DRIFT_MAX)
 
 
-def test_a_standby_node_asks_again_just_when_the_address_is_free() -> None:
+def test_standby_node_retries_exactly_when_the_lease_expires() -> None:
     lessor, _, standby = held_at_ten()
 
     assert not gets(standby, lessor, 10 + LEASE_S)
@@ -53,7 +53,7 @@ def test_a_standby_node_asks_again_just_when_the_address_is_free() -> None:
     assert gets(standby, lessor, standby.next_request_at)
 
 
-def test_a_new_leader_renews_at_once_and_lets_nobody_acquire() -> None:
+def test_new_leader_renews_immediately_but_delays_new_grants() -> None:
     _, holder, standby = held_at_ten()
     successor = LeaseGrantor(2, 11)
 
@@ -89,7 +89,7 @@ def test_each_address_has_its_own_lease_up_to_a_limit() -> None:
     assert waits.count(0) == GRANTS_MAX
 
 
-def test_no_two_hosts_use_the_address_at_once_and_one_keeps_it_when_the_trouble_is_over() -> None:
+def test_floating_ip_never_has_two_holders_and_settles_after_faults_end() -> None:
     for seed in SEEDS:
         world = World(seed)
         world.run(DURATION_S)

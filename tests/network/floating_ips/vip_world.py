@@ -1,7 +1,7 @@
-"""The real lessor and lessees among partitions, pauses, restarts, elections, late messages and drifting clocks.
+"""Simulation of the real lease code under partitions, pauses, restarts, elections, delays and clock drift.
 
-Raft is reduced to its promise: a leader is confirmed only while no later one is elected. Deposed leaders go on
-answering. A process is a generator that yields how long it waits; it can freeze wherever the real one can.
+Raft is reduced to its guarantee: a leader is confirmed only while no later leader has been elected. Deposed leaders
+keep responding. A process is a generator that yields its wait times, and can pause wherever the real one can.
 """
 
 from collections.abc import Generator, Iterator
@@ -18,7 +18,7 @@ POLL_S, POLLS = 0.05, 20
 
 
 class Bug(Enum):
-    """Of the shell."""
+    """A bug to inject into the simulated I/O layer."""
 
     TIMER_STARTS_AFTER_THE_GRANT = auto()
     LEADER_IS_NOT_CONFIRMED = auto()
@@ -36,21 +36,21 @@ class World:
         self.rng, self.bug, self.now = Random(seed), bug, 0.0
         self.is_calm = False
         self.holders: list[int] = []
-        """In the order in which they had the address."""
+        """Hosts in the order in which they held the address."""
         self._rates = [1 + self.rng.choice((-DRIFT_MAX, DRIFT_MAX)) for _ in range(HOSTS)]
         self._open_until = [0.0] * HOSTS
-        """Each kernel's fence, in true time."""
+        """When each host's kernel stops using the address, in true time."""
         self._cut: set[tuple[int, int]] = set()
         self._leaders = [(0, LeaseGrantor(0, 0.0))]
         self._known = [0] * HOSTS
-        """The term whose leader each host asks."""
+        """For each host, the term of the leader it sends requests to."""
         self._order = count()
         self._due: list[tuple[float, int, Iterator[float]]] = []
         for process in (self._trouble(), *map(self._node, range(HOSTS))):
             self._schedule(process, 0.0)
 
     def run(self, duration_s: float) -> None:
-        """Raises `TwoHolders`."""
+        """Run the simulation. Raise `TwoHolders` if two hosts use the address at once."""
         ends_at = self.now + duration_s
         while self.now < ends_at:
             self.now, _, process = heappop(self._due)
@@ -85,7 +85,7 @@ class World:
     def _node(self, host: int) -> Iterator[float]:
         for start in count():
             lessee = LeaseClient(ADDRESS, f"{host}.{start}")
-            while not self._happens(0.01):  # else the agent is killed, and its kernel goes on
+            while not self._happens(0.01):  # otherwise the agent crashes and its kernel state remains
                 yield max(lessee.next_request_at - self._clock(host), 0.001) / self._rates[host]
                 yield from self._ask(host, lessee)
                 if self._happens(0.03):
@@ -110,7 +110,7 @@ class World:
             self.holders.append(host)
 
     def _call(self, host: int, request: LeaseRequest) -> Generator[float, None, float | None]:
-        """A request may still arrive after its node has given up."""
+        """Send a request and poll for the response. The request may still arrive after the node has timed out."""
         answers: list[float] = []
         self._schedule(self._answer(host, request, answers), self._delay())
         for _ in range(POLLS * self.rng.choice((1, 3))):

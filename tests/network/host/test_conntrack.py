@@ -1,4 +1,4 @@
-"""What the kernel says of datagrams that it has sent elsewhere, in a network of the test's own."""
+"""Tests for conntrack lookups of redirected datagrams, in a private network namespace."""
 
 from tests.network.own_network import said_in_own_network
 
@@ -27,5 +27,5 @@ print("known")
 """
 
 
-def test_the_kernel_knows_where_a_datagram_was_meant_to_go() -> None:
+def test_conntrack_returns_the_original_destination_of_a_datagram() -> None:
     assert said_in_own_network(IN_A_NETWORK_OF_ITS_OWN) == "known\n"

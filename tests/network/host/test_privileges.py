@@ -1,4 +1,4 @@
-"""Somebody runs code in the traffic process. Here that code is started as its successor, with all its rights."""
+"""Tests for the privileges of a compromised data plane. The attacker's code runs as its successor process."""
 
 import os
 import socket
@@ -28,7 +28,7 @@ for attempt in sys.argv[1:]:
 
 @pytest.fixture
 def host() -> Iterator[Host]:
-    """Its directory is open to all, so that each file has to protect itself."""
+    """A host whose directory is accessible to all users, so that each file relies on its own permissions."""
     workspace = Workspace.create()
     made = Host(workspace.path)
     yield made
@@ -79,7 +79,7 @@ async def test_t9_7_an_intruder_reaches_no_socket_and_does_not_become_root(host:
         assert await refused(host, attempts) == attempts
 
 
-async def test_t9_8_it_has_no_credentials_of_the_agent_and_dumps_no_core(
+async def test_t9_8_data_plane_inherits_no_agent_credentials_and_dumps_no_core(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DNS_API_TOKEN", "planted")

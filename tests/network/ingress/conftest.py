@@ -1,4 +1,4 @@
-"""What clients and services see of the ingress is tested with both of its engines."""
+"""Fixture that runs tests of visible ingress behaviour against both the embedded engine and Envoy."""
 
 import pytest
 

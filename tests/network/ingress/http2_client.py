@@ -1,4 +1,4 @@
-"""A client of HTTP/2 that sends any frame, also those that no library would."""
+"""An HTTP/2 test client that can send arbitrary frames, including invalid ones."""
 
 import asyncio
 from collections import defaultdict
@@ -32,7 +32,7 @@ def a_block(*fields: tuple[str, str], **pseudo: str | None) -> Block:
 
 
 def headers(block: Block, stream: int = 1, flags: int = END_STREAM | END_HEADERS) -> bytes:
-    """It uses no dynamic table, so it means the same on any connection."""
+    """Build a HEADERS frame without the dynamic table, so that it is valid on any connection."""
     return frame(HEADERS, stream, hpack.Encoder().encode([(*each, True) for each in block]), flags)
 
 
@@ -58,7 +58,7 @@ class Http2Client:
         return found
 
     async def until(self, condition: Callable[[], object]) -> None:
-        """Or until the connection ends."""
+        """Read frames until the condition holds or the connection closes."""
         async with asyncio.timeout(DEADLINE_S):
             while not (condition() or self.is_closed):
                 try:

@@ -1,4 +1,4 @@
-"""An ingress over loopback, and services behind it that say what a test wants them to say."""
+"""Builders for an ingress on loopback and for backends with scripted responses."""
 
 import asyncio
 import socket
@@ -24,7 +24,7 @@ from tests.network.traffic_builders import ALICE, ANY_PORT, DEADLINE_S, WEB, an_
 
 HOST = "shop.example.org"
 PORT = 80
-"""Of the service's tasks."""
+"""The port of the service's tasks."""
 TO_WEB = (Backend(WEB, PORT),)
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 AUTHORITY, KEY = create_ingress_ca("test")
@@ -34,7 +34,7 @@ has_envoy = False
 """Set by the fixture `engine`."""
 both_engines = pytest.mark.usefixtures("engine")
 embedded_alone = pytest.mark.parametrize("engine", ["embedded"])
-"""The test looks inside that engine, or docs/guides/ingress.md says that Envoy differs."""
+"""Marks tests that inspect the embedded engine, or where docs/guides/ingress.md says that Envoy differs."""
 
 
 def trusting(*protocols: str) -> ssl.SSLContext:
@@ -50,7 +50,7 @@ def a_rule(path: str = "/", host: str = HOST, **asked: object) -> Rule:
 
 @dataclass
 class Service:
-    """Answers each request, of which it keeps the bytes, with the same bytes; without any, it says nothing."""
+    """A backend that records raw requests and sends a fixed response. With an empty `answer` it stays silent."""
 
     answer: bytes = OK
     address: Address = ANY_PORT
@@ -101,7 +101,7 @@ async def a_server(
 
 @dataclass
 class Served:
-    """An ingress that listens, and the ways into it."""
+    """A listening ingress, with helpers to configure it and send requests."""
 
     ingress: Ingress
     proxy: Proxy
@@ -114,19 +114,19 @@ class Served:
         self.ingress.learn(StateVersion(("log", 1, ""), self.revision), True, [told(each) for each in rules])
 
     def route(self, *tasks: Address, service: str = WEB, **others: object) -> None:
-        """The service's tasks are there from now on."""
+        """Set the addresses of the service's tasks."""
         endpoints = tuple(an_endpoint(str(number), at) for number, at in enumerate(tasks))
         route = Route(WEB, endpoints)._replace(service=service, **others)  # type: ignore[arg-type]
         self.ingress.update_routes({**self.ingress._routes, backend_route_key(route.service, PORT): route})
 
     async def settled(self) -> None:
-        """Until the engine follows all that it was told."""
+        """Wait until the engine has applied all configuration."""
         if (front := self.ingress.front) is not None:
             await front.wait_until_serving()
             assert not front.problem, front.problem
 
     async def ask(self, request: bytes, until: bytes = b"", *, ends: bool = False) -> bytes:
-        """What is answered: all of it where the connection ends then, or up to these bytes."""
+        """Send a request and read the response up to `until`, or by default until the connection closes."""
         await self.settled()
         async with asyncio.timeout(DEADLINE_S):
             reader, writer = await asyncio.open_connection("127.0.0.1", self.port)

@@ -1,4 +1,4 @@
-"""Clients and tasks that do whatever they like, all at once: nothing of any of them is left afterwards."""
+"""Fuzz test: many misbehaving clients and backends must not leak connections or descriptors."""
 
 import asyncio
 import contextlib
@@ -24,7 +24,7 @@ ANSWERS = (*[OK] * 6, b"", OK[:-1], OK * 2, b"rubbish\r\n\r\n")
 
 
 async def ask_badly(port: int, rng: Random) -> None:
-    """Perhaps half of a request, or with a wrong byte; and perhaps without reading the answer."""
+    """Send a request that may be truncated or corrupted, and maybe disconnect without reading the response."""
     request = bytearray(rng.choice(REQUESTS))
     if rng.random() < 0.2:
         request[rng.randrange(len(request))] = rng.randrange(256)
@@ -45,7 +45,7 @@ async def ask_badly(port: int, rng: Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_nothing_is_left_of_them(seed: int) -> None:
+async def test_misbehaving_clients_and_backends_leak_no_connections(seed: int) -> None:
     rng = Random(seed)
 
     async def serve_badly(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -60,7 +60,7 @@ async def test_nothing_is_left_of_them(seed: int) -> None:
         await asyncio.gather(*(ask_badly(served.port, Random(f"{seed} {number}")) for number in range(CLIENTS)))
 
         await until(lambda: served.proxy.counters.active == 0)
-        served.route()  # no task any more, and so no kept connection
-        await until(lambda: not served.ingress.upstreams and served.ingress.account.used == 1)  # the port itself
+        served.route()  # removing all tasks closes the pooled connections
+        await until(lambda: not served.ingress.upstreams and served.ingress.account.used == 1)  # the listening socket
         served.route(good.address)
         assert (await served.ask(a_request("/", "GET", HOST, "Connection: close"))).endswith(b"ok")

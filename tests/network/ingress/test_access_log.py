@@ -1,4 +1,4 @@
-"""Which requests the log tells of, and what it says of them."""
+"""Tests for sampling, rate limiting and content of the access log."""
 
 import time
 
@@ -10,14 +10,14 @@ from tests.network.ingress.ingress_builders import a_request, a_service, an_ingr
 from tests.network.traffic_builders import until
 
 
-def test_a_part_of_all_requests_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_requests_are_sampled_at_the_configured_rate(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("random.random", iter(number / 100 for number in range(100)).__next__)
     log = AccessLog(0.1)
 
     assert sum(log.should_log() for _ in range(100)) == 10
 
 
-def test_what_is_too_much_for_a_second_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_entries_over_the_rate_limit_are_dropped_and_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     log = AccessLog(1.0)
     monkeypatch.setattr(time, "monotonic", lambda: 1.0)
     assert sum(log.should_log() for _ in range(ENTRIES_PER_SECOND_MAX + 7)) == ENTRIES_PER_SECOND_MAX
@@ -30,7 +30,7 @@ def test_what_is_too_much_for_a_second_is_counted(monkeypatch: pytest.MonkeyPatc
 
 
 @both_engines
-async def test_a_request_is_told_without_its_query() -> None:
+async def test_request_is_logged_without_its_query_string() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
         served.ingress.access_log = AccessLog(1.0)
         with capture_logs() as told:

@@ -1,4 +1,4 @@
-"""Which requests count for a canary, and as what."""
+"""Tests for counting canary requests, errors and slow responses."""
 
 import asyncio
 
@@ -21,7 +21,7 @@ NEW, OLD = (an_endpoint(name, ANY_PORT).task for name in "01")
         (499, 0.1, 0.5, None),
     ],
 )
-def test_a_request_to_a_named_task_is_reported_once(status: int, took_s: float, limit_s: float, counts: object) -> None:
+def test_request_to_a_canary_task_is_counted_once(status: int, took_s: float, limit_s: float, counts: object) -> None:
     counter = CanaryCounter()
     counter.poll({NEW: limit_s})
 

@@ -1,4 +1,4 @@
-"""Clients get the certificate of the host that they name, from the next connection on; authorities get their proof."""
+"""Tests for SNI certificate selection, certificate updates and ACME challenge responses in the ingress."""
 
 import asyncio
 import ssl
@@ -62,7 +62,7 @@ def signed(*hosts: str) -> tuple[bytes, bool]:
     return SIGNER.issue_certificate(hosts, NOW), False
 
 
-async def test_the_hosts_own_comes_before_its_parents_and_that_before_any() -> None:
+async def test_sni_prefers_exact_name_then_wildcard_then_default() -> None:
     certificates = Certificates()
     certificates.learn({each: signed(each.replace("*", "any")) for each in ("a.example.org", "*.example.org", "*")})
 
@@ -72,7 +72,7 @@ async def test_the_hosts_own_comes_before_its_parents_and_that_before_any() -> N
     assert found == ["a.example.org", "any.example.org", "any", "any"]
 
 
-async def test_a_renewed_certificate_is_shown_at_the_next_connection_and_one_that_is_gone_never() -> None:
+async def test_renewal_and_removal_apply_to_the_next_connection() -> None:
     certificates = Certificates()
     certificates.learn({"a.example.org": signed("a.example.org", "old.example.org")})
 
@@ -88,7 +88,7 @@ async def test_a_renewed_certificate_is_shown_at_the_next_connection_and_one_tha
     assert before.protocol == after.protocol == PROTOCOLS[0]
 
 
-async def test_an_authority_is_shown_its_proof_while_all_others_get_the_certificate() -> None:
+async def test_challenge_certificate_is_served_only_for_the_acme_alpn_protocol() -> None:
     certificates = Certificates()
     certificates.learn({"a.example.org": signed("a.example.org")})
     certificates.set_challenges({}, {"a.example.org": create_alpn_challenge_certificate("a.example.org", "token.key")})
@@ -103,7 +103,7 @@ async def test_an_authority_is_shown_its_proof_while_all_others_get_the_certific
     assert other.protocol != ALPN and other.certificate.issuer != other.certificate.subject
 
 
-async def test_a_certificate_that_cant_be_used_ends_its_own_connections_only() -> None:
+async def test_invalid_certificate_breaks_only_its_own_host() -> None:
     certificates = Certificates()
     certificates.learn({"a.example.org": (b"no certificate", True), "b.example.org": signed("b.example.org")})
 
@@ -114,7 +114,7 @@ async def test_a_certificate_that_cant_be_used_ends_its_own_connections_only() -
         assert (await server.ask("b.example.org")).host == "b.example.org"
 
 
-def test_contexts_are_made_when_they_are_needed_and_few_are_kept() -> None:
+def test_tls_contexts_are_created_lazily_and_the_cache_is_bounded() -> None:
     certificates, one = Certificates(), signed("a.example.org")
     certificates.learn({f"h{number}": one for number in range(CONTEXTS_MAX + 10)})
     assert not certificates._contexts
@@ -125,7 +125,7 @@ def test_contexts_are_made_when_they_are_needed_and_few_are_kept() -> None:
     assert len(certificates._contexts) == CONTEXTS_MAX
 
 
-def test_a_challenge_is_answered_at_its_own_path_alone() -> None:
+def test_http_01_challenge_is_answered_only_at_its_own_path() -> None:
     challenges = AcmeChallenges({"token": "token.key"}, {})
 
     assert challenges.http01_response(PATH + b"token") == b"token.key"
@@ -137,7 +137,7 @@ def test_a_challenge_is_answered_at_its_own_path_alone() -> None:
     )
 
 
-def test_hosts_are_trusted_by_their_own_certificate() -> None:
+def test_host_is_trusted_only_if_its_selected_certificate_is() -> None:
     certificates = Certificates()
     certificates.learn({"a.example.org": (b"", True), "*": (b"", False)})
 

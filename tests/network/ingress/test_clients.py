@@ -1,4 +1,4 @@
-"""Other people's clients by HTTPS: gRPC's own library, `websockets`, and a browser."""
+"""Tests with third-party clients over HTTPS: grpcio, `websockets` and a browser."""
 
 import asyncio
 import os
@@ -32,7 +32,7 @@ from tests.network.traffic_builders import DEADLINE_S
 pytestmark = both_engines
 BIG = bytes(range(256)) * (12 << 10)
 with_and_without_conditions = pytest.mark.parametrize("allow_from", [(), ("127.0.0.0/8",)])
-"""Envoy leaves a rule with conditions to the embedded engine."""
+"""Envoy delegates rules with conditions to the embedded engine."""
 
 
 class Echo:
@@ -116,7 +116,7 @@ async def test_a_grpc_stream_is_finished_by_a_task_that_stops_gracefully() -> No
 
 
 @with_and_without_conditions
-async def test_a_web_socket_goes_on_while_rules_tasks_and_certificates_change(allow_from: tuple[str, ...]) -> None:
+async def test_websocket_survives_changes_to_rules_tasks_and_certificates(allow_from: tuple[str, ...]) -> None:
     async def echo(connection: websockets.ServerConnection) -> None:
         async for message in connection:
             await connection.send(message)

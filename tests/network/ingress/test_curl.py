@@ -1,4 +1,4 @@
-"""The ingress as curl sees it, which everybody tries first."""
+"""Tests for the ingress with curl as the client."""
 
 import asyncio
 import shutil
@@ -22,7 +22,7 @@ pytestmark = [both_engines, pytest.mark.skipif(shutil.which("curl") is None, rea
 
 
 async def curl(*words: str) -> str:
-    """What it prints, and the status that it ends with."""
+    """Run curl and return its output followed by its exit code."""
     process = await asyncio.create_subprocess_exec(
         "curl", "-sS", "--max-time", "10", *words, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
     )
@@ -45,7 +45,7 @@ async def curl(*words: str) -> str:
         (("--http1.1", "-o", "/dev/null", "-w", "%{http_code}", "-H", "X: " + "a" * 70_000), "431 0"),
     ],
 )
-async def test_it_gets_its_answer(words: tuple[str, ...], answer: str, tmp_path: Path) -> None:
+async def test_curl_requests_work_over_http_and_https(words: tuple[str, ...], answer: str, tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_bytes(bytes(3_000_000))
     named = [word.replace("FILE", str(file)) for word in words]
@@ -59,7 +59,7 @@ async def test_it_gets_its_answer(words: tuple[str, ...], answer: str, tmp_path:
 
 
 @embedded_alone
-async def test_it_reads_an_answer_that_comes_before_the_end_of_its_upload(tmp_path: Path) -> None:
+async def test_curl_reads_a_response_sent_before_its_upload_ends(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(bytes(3_000_000))
     async with an_ingress() as served:
         said = await curl("--http2-prior-knowledge", "-T", str(tmp_path / "file"), f"http://127.0.0.1:{served.port}/")
@@ -67,7 +67,7 @@ async def test_it_reads_an_answer_that_comes_before_the_end_of_its_upload(tmp_pa
     assert said.startswith("404 Not Found") and said.endswith(" 0")
 
 
-async def test_it_follows_a_redirect_with_its_body() -> None:
+async def test_curl_follows_a_redirect_and_resends_the_body() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
         served.learn(a_rule(), Rule(HOST, "/old", (), redirect=f"http://{HOST}:{served.port}/new"))
         await served.settled()

@@ -1,4 +1,4 @@
-"""What is Envoy's alone: which requests it takes itself, HTTP/3, and its life beside the traffic process."""
+"""Envoy-specific tests: which requests it handles itself, HTTP/3, and its lifecycle next to the data plane."""
 
 import asyncio
 import datetime
@@ -64,7 +64,7 @@ async def shown(served: Served, host: str, protocol: str = "http/1.1") -> x509.C
     return x509.load_der_x509_certificate(found)
 
 
-async def test_a_plain_request_goes_past_the_traffic_process_and_is_counted_there() -> None:
+async def test_plain_request_bypasses_the_data_plane_but_appears_in_its_metrics() -> None:
     rule = a_rule(request_headers=(("X-Home", "%ENVIRONMENT(HOME)%"),))
     async with a_service() as web, an_ingress(rule, to=[web.address]) as served:
         served.ingress.canaries.poll({"0": 0.0})
@@ -79,14 +79,14 @@ async def test_a_plain_request_goes_past_the_traffic_process_and_is_counted_ther
         assert served.ingress.canaries.poll({}) == {"0": (1, 0, 0)}
 
 
-async def test_a_client_can_not_name_another_address_to_the_embedded_engine() -> None:
+async def test_client_cannot_spoof_its_address_to_the_embedded_engine() -> None:
     async with a_service() as web, an_ingress(a_rule(allow_from=("192.0.2.0/24",)), to=[web.address]) as served:
         lies = "X-Swarmlet-Client: 192.0.2.1 http 80", "X-Forwarded-For: 192.0.2.1"
         for more in ((), ("Connection: x-swarmlet-client",)):
             assert b" 403 " in await served.ask(a_request("/", "GET", HOST, *lies, *more), b"\r\n")
 
 
-async def test_it_finds_the_same_rule_as_the_embedded_engine() -> None:
+async def test_envoy_matches_the_same_rule_as_the_embedded_engine() -> None:
     rng, paths = Random(1), ("/", "/a", "/a/b", "/ab", "/a.b", "/%62", "/a/")
     hosts = "a.org", "x.a.org", "y.x.a.org", "A.org", "a.org.", "a.org:80", "z.a.org", "b.org", "x_y.a.org"
     places = [(host, path, exact) for host in ("*", "*.a.org", *hosts[:2]) for path in paths for exact in (False, True)]
@@ -104,7 +104,7 @@ async def test_it_finds_the_same_rule_as_the_embedded_engine() -> None:
         assert sum(b'for="127.0.0.1:' in each for each in web.asked) > 50, "Envoy took these itself"
 
 
-async def test_a_post_goes_to_another_task_where_one_on_another_node_is_gone() -> None:
+async def test_post_is_retried_when_a_remote_task_is_gone() -> None:
     async with two_nodes() as nodes, a_service() as web, an_ingress(proxy=nodes.proxy) as served:
         nodes.serving["t2", 80] = web.address
         served.ingress.update_routes(
@@ -114,7 +114,7 @@ async def test_a_post_goes_to_another_task_where_one_on_another_node_is_gone() -
             assert b" 200 " in await served.ask(a_request("/", "POST", HOST, "Content-Length: 0"), HEAD_ENDS)
 
 
-async def test_it_speaks_http_3() -> None:
+async def test_envoy_serves_http_3() -> None:
     answered: asyncio.Queue[bytes] = asyncio.Queue()
 
     class Client(QuicConnectionProtocol):
@@ -140,7 +140,7 @@ async def test_it_speaks_http_3() -> None:
         assert await answered.get() == b"ok"
 
 
-async def test_an_authority_is_shown_its_challenge_and_all_others_the_wildcard() -> None:
+async def test_ca_gets_the_challenge_certificate_and_other_clients_the_wildcard() -> None:
     wildcard, proof = (
         IngressCa(AUTHORITY, KEY).issue_certificate(["*.example.org"], time.time()),
         create_alpn_challenge_certificate(HOST, "x"),
@@ -153,7 +153,7 @@ async def test_an_authority_is_shown_its_challenge_and_all_others_the_wildcard()
         assert await shown(served, HOST) == x509.load_pem_x509_certificate(wildcard)
 
 
-async def test_a_certificate_that_it_can_not_show_is_shown_by_the_embedded_engine() -> None:
+async def test_certificate_unsupported_by_envoy_is_served_by_the_embedded_engine() -> None:
     def certified(host: str, key: ec.EllipticCurvePrivateKey) -> bytes:
         name, now = x509.Name.from_rfc4514_string(f"CN={host}"), datetime.datetime.now(datetime.UTC)
         made = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now).sign(keys["rsa"], SHA256())
@@ -170,14 +170,14 @@ async def test_a_certificate_that_it_can_not_show_is_shown_by_the_embedded_engin
             assert (await shown(served, host)).public_key() == keys[host].public_key()
 
 
-async def test_routes_that_it_refuses_do_not_leave_the_old_ones_in_force() -> None:
+async def test_routes_rejected_by_envoy_do_not_leave_the_old_ones_active() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
         served.learn(a_rule(allow_from=("192.0.2.0/24",)), a_rule("/x", response_headers=((":status", "1"),)))
 
         assert b" 403 " in await served.ask(a_request(), b"\r\n")
 
 
-async def test_a_port_that_is_taken_is_a_problem_until_it_is_free() -> None:
+async def test_busy_port_is_reported_until_it_is_free() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
         served.learn()
         await until(lambda: not is_listening(served.port))
@@ -189,7 +189,7 @@ async def test_a_port_that_is_taken_is_a_problem_until_it_is_free() -> None:
         await served.ask(a_request(), b"ok")
 
 
-async def test_it_is_started_again_and_its_keys_are_removed() -> None:
+async def test_crashed_envoy_is_restarted_and_its_key_files_are_removed() -> None:
     with capture_logs() as told:
         async with a_service() as web, an_ingress(to=[web.address]) as served:
             (pid,) = (each["pid"] for each in told if each["event"] == "envoy_started")
@@ -202,7 +202,7 @@ async def test_it_is_started_again_and_its_keys_are_removed() -> None:
             assert not directory.exists()
 
 
-async def test_a_successor_whose_envoy_does_not_start_takes_nothing_over(host: Host) -> None:
+async def test_handover_is_aborted_if_the_envoy_of_the_successor_fails_to_start(host: Host) -> None:
     host.setup = host.setup._replace(http_port=a_free_port())
     host.start()
     async with a_service() as web, host.agent() as (agent, said):
@@ -214,7 +214,7 @@ async def test_a_successor_whose_envoy_does_not_start_takes_nothing_over(host: H
         assert (await ask(setup.http_port)).endswith(b"ok")
 
 
-async def test_the_engine_can_be_changed_there_and_back(host: Host) -> None:
+async def test_engine_can_be_switched_to_envoy_and_back(host: Host) -> None:
     host.setup = host.setup._replace(http_port=a_free_port())
     host.start()
     async with a_service() as web, asyncio.timeout(6 * DEADLINE_S):
@@ -234,7 +234,7 @@ async def test_the_engine_can_be_changed_there_and_back(host: Host) -> None:
             os.kill((await heard(said, ControlKind.SETUP))[1], signal.SIGKILL)
 
 
-async def test_it_finishes_requests_beside_a_successor_and_ends_with_its_traffic_process(host: Host) -> None:
+async def test_envoy_drains_during_handover_and_exits_with_its_data_plane(host: Host) -> None:
     port = a_free_port()
     host.setup = host.setup._replace(http_port=port, has_envoy=True)
     first = host.start()

@@ -1,4 +1,4 @@
-"""A change holds before Envoy has read its large files, and it reads them by itself in the end."""
+"""Tests that changes apply before Envoy reloads its large config files, and that it eventually reloads them."""
 
 import asyncio
 import math
@@ -44,12 +44,12 @@ pytestmark = [
 NEW = "new.example.org"
 NEW_CERTIFICATE = {NEW: (IngressCa(AUTHORITY, KEY).issue_certificate([NEW], time.time()), False)}
 BY_ENVOY = b'for="127.0.0.1:'
-"""Only Envoy names the client's port."""
+"""Identifies requests proxied by Envoy, since only Envoy includes the client's port."""
 
 
 @pytest.fixture
 def gathers_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Envoy reads a large file again only when the test waits for it to settle."""
+    """Postpone Envoy's reload of large files until the test waits for it to settle."""
     monkeypatch.setattr(config_sync, "DEBOUNCE_FACTOR", 1e9)
     monkeypatch.setattr(config_sync, "DEBOUNCE_MAX_S", 1e9)
 
@@ -78,7 +78,7 @@ async def soon(is_so: Callable[[], Awaitable[bool]]) -> None:
 
 
 @pytest.mark.usefixtures("gathers_for_ever")
-async def test_a_new_name_is_answered_by_https_at_once_and_its_client_is_known() -> None:
+async def test_new_host_is_served_over_https_immediately_with_the_client_address() -> None:
     as_agents_tell = {**OWN_CERTIFICATE, "*": OWN_CERTIFICATE[HOST]}
     async with a_service() as web, an_ingress(to=[web.address], certificates=as_agents_tell) as served:
         served.learn(a_rule(), a_rule(host=NEW))
@@ -95,7 +95,7 @@ async def test_a_new_name_is_answered_by_https_at_once_and_its_client_is_known()
 
 
 @pytest.mark.usefixtures("gathers_for_ever")
-async def test_a_client_that_is_passed_through_can_not_name_another_address() -> None:
+async def test_passed_through_client_cannot_spoof_its_address() -> None:
     async with a_service() as web, an_ingress(to=[web.address], certificates=OWN_CERTIFICATE) as served:
         served.learn(a_rule(host=NEW, allow_from=("192.0.2.0/24",)))
         served.ingress.certificates.learn(NEW_CERTIFICATE)
@@ -110,7 +110,7 @@ async def test_a_client_that_is_passed_through_can_not_name_another_address() ->
 
 @pytest.mark.usefixtures("gathers_for_ever")
 @pytest.mark.parametrize("by_https", [False, True])
-async def test_a_new_condition_holds_at_once_and_other_hosts_stay_with_envoy(by_https: bool) -> None:
+async def test_new_condition_applies_immediately_and_other_hosts_stay_on_envoy(by_https: bool) -> None:
     rules = a_rule(), a_rule(host=NEW)
     async with a_service() as web, an_ingress(*rules, to=[web.address], certificates=OWN_CERTIFICATE) as served:
         served.learn(a_rule(allow_from=("192.0.2.0/24",)), rules[1])
@@ -124,7 +124,7 @@ async def test_a_new_condition_holds_at_once_and_other_hosts_stay_with_envoy(by_
 
 
 @pytest.mark.usefixtures("gathers_for_ever")
-async def test_whatever_it_has_read_a_request_finds_the_rule_of_now() -> None:
+async def test_requests_match_the_current_rules_even_if_envoy_config_is_stale() -> None:
     rng, paths = Random(1), ("/", "/a", "/a/b")
     places = list(product(("*", "*.a.org", "*.x.a.org", "a.org", "x.a.org", "y.x.a.org"), paths))
     rules = [a_rule(path, host, response_headers=(("Rule", f"<{host}{path}>"),)) for host, path in places]
@@ -149,7 +149,7 @@ async def test_whatever_it_has_read_a_request_finds_the_rule_of_now() -> None:
 
 @pytest.mark.usefixtures("gathers_for_ever")
 @pytest.mark.parametrize("before", [HOST, "*.example.org", "*.org", "*"])
-async def test_a_certificate_in_place_of_one_that_envoy_shows_does_not_wait(before: str) -> None:
+async def test_replacement_certificate_is_served_before_envoy_reloads(before: str) -> None:
     old, new = (IngressCa(AUTHORITY, KEY).issue_certificate([name], time.time()) for name in ("old.org", HOST))
     async with an_ingress(a_rule(host=before), certificates={before: (old, False)}) as served:
 
@@ -162,7 +162,7 @@ async def test_a_certificate_in_place_of_one_that_envoy_shows_does_not_wait(befo
         await soon(partial(is_shown, old))
 
 
-async def test_it_takes_a_changed_route_back_by_itself() -> None:
+async def test_envoy_eventually_resumes_serving_a_changed_route() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
         served.learn(a_rule(response_headers=(("Edition", "2"),)))
 
@@ -173,7 +173,7 @@ async def test_it_takes_a_changed_route_back_by_itself() -> None:
 
 
 @pytest.mark.usefixtures("gathers_for_ever")
-async def test_a_request_that_was_passed_through_is_finished_when_envoy_drains() -> None:
+async def test_passed_through_request_completes_while_envoy_drains() -> None:
     async with a_service(b"") as web, an_ingress(to=[web.address], certificates=OWN_CERTIFICATE) as served:
         served.learn(a_rule(host=NEW))
         served.ingress.certificates.learn(NEW_CERTIFICATE)
@@ -190,7 +190,7 @@ async def test_a_request_that_was_passed_through_is_finished_when_envoy_drains()
         await until(lambda: front.connections == served.proxy.counters.active == 0)
 
 
-async def test_who_speaks_no_tls_and_then_stays_silent_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_non_tls_client_on_the_https_port_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "IDLE_TIMEOUT_S", 1.0)
     monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_S", 1.0)
     async with an_ingress(certificates=OWN_CERTIFICATE) as served:
@@ -204,7 +204,7 @@ async def test_who_speaks_no_tls_and_then_stays_silent_is_given_up(monkeypatch: 
 
 
 @pytest.mark.usefixtures("gathers_for_ever")
-async def test_a_route_that_is_outdated_while_clusters_are_read_stays_off(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_route_changed_during_a_cluster_reload_stays_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     apply, applied = EnvoyProcess.apply, list[xds.Subscription]()
 
     async def with_a_change(envoy: EnvoyProcess, subscription: xds.Subscription, resources: list[xds.Message]) -> None:
@@ -225,7 +225,7 @@ async def test_a_route_that_is_outdated_while_clusters_are_read_stays_off(monkey
     assert xds.route_subscription("http") in applied
 
 
-def test_routes_that_are_being_read_arrive_turned_off() -> None:
+def test_routes_being_reloaded_start_disabled() -> None:
     wanted = {a_rule(): True, a_rule(host=NEW): True}
 
     assert len(outdated_route_switches("http", {a_rule(): True}, wanted)) == 1 and not outdated_route_switches(
@@ -233,7 +233,7 @@ def test_routes_that_are_being_read_arrive_turned_off() -> None:
     )
 
 
-def test_changes_that_go_on_do_not_put_a_reading_off() -> None:
+def test_continuous_changes_do_not_postpone_a_reload() -> None:
     gathering = ReloadDebounce(took_s=0.5)
 
     assert gathering.due_at(100.0) == gathering.due_at(104.0) == 105.0

@@ -1,4 +1,4 @@
-"""What becomes of a request when tasks fail, and what its client reads then."""
+"""Tests for retries, timeouts and error responses when backends fail."""
 
 import asyncio
 import json
@@ -38,17 +38,17 @@ async def fails(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
     writer.close()
 
 
-async def test_a_request_whose_task_fails_goes_to_another_one() -> None:
+async def test_failed_request_is_retried_on_another_task() -> None:
     async with a_service() as web, a_server(fails) as bad, an_ingress(to=[bad, bad, web.address]) as served:
         for _ in range(6):
             assert (await served.ask(a_request("/", "GET", HOST, CLOSE))).endswith(b"ok")
 
 
-async def test_a_request_that_may_not_be_repeated_is_not() -> None:
+async def test_non_idempotent_request_is_not_retried() -> None:
     async with a_service() as web, a_server(fails) as bad, an_ingress(to=[bad, web.address]) as served:
         asked = a_request("/", "POST", HOST, CLOSE, "Content-Length: 0")
         served_well = 0
-        async with asyncio.timeout(DEADLINE_S):  # Envoy chooses among idle tasks by chance
+        async with asyncio.timeout(DEADLINE_S):  # Envoy picks among idle tasks at random
             while (answer := await served.ask(asked)).endswith(b"ok"):
                 served_well += 1
 
@@ -56,7 +56,7 @@ async def test_a_request_that_may_not_be_repeated_is_not() -> None:
         assert len(web.asked) == served_well
 
 
-async def test_any_request_goes_elsewhere_when_a_task_takes_no_connections() -> None:
+async def test_any_request_is_retried_when_the_connection_is_refused() -> None:
     nobody = Address("127.0.0.1", a_free_port())
     async with a_service() as web, an_ingress(to=[nobody, web.address]) as served:
         for _ in range(4):
@@ -65,8 +65,8 @@ async def test_any_request_goes_elsewhere_when_a_task_takes_no_connections() -> 
         assert all(each.endswith(b"\r\n\r\nbody") for each in web.asked)
 
 
-async def test_a_kept_connection_that_has_ended_costs_a_request_nothing() -> None:
-    """Some servers say nothing of it before, and end it in the very moment in which they are asked again."""
+async def test_request_is_retried_when_a_pooled_connection_was_closed() -> None:
+    """Some servers close a keep-alive connection without notice just as the next request arrives."""
     asked = 0
 
     async def once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -83,7 +83,7 @@ async def test_a_kept_connection_that_has_ended_costs_a_request_nothing() -> Non
             assert asked == number
 
 
-async def test_a_page_says_why_and_tells_no_address(patience: None) -> None:
+async def test_error_page_gives_the_reason_and_leaks_no_address(patience: None) -> None:
     nobody = Address("127.0.0.1", a_free_port())
     async with an_ingress(a_rule("/shop")) as served:
         none = await served.ask(a_request("/shop/x", "GET", HOST, CLOSE))
@@ -99,7 +99,7 @@ async def test_a_page_says_why_and_tells_no_address(patience: None) -> None:
     assert b"127.0.0.1" not in none + deaf + unknown
 
 
-async def test_a_service_that_does_not_answer_in_time_is_given_up() -> None:
+async def test_response_timeout_returns_504() -> None:
     async def hangs(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(-1)
 
@@ -111,7 +111,7 @@ async def test_a_service_that_does_not_answer_in_time_is_given_up() -> None:
         await until(lambda: not served.ingress.upstreams)
 
 
-async def test_a_request_waits_for_a_task_to_come() -> None:
+async def test_request_waits_for_a_task_to_become_available() -> None:
     async with a_service() as web, an_ingress() as served:
         asking = asyncio.create_task(served.ask(a_request("/", "GET", HOST, CLOSE)))
         await until(lambda: served.proxy.counters.active == 1)
@@ -121,7 +121,7 @@ async def test_a_request_waits_for_a_task_to_come() -> None:
         assert (await asking).endswith(b"ok")
 
 
-async def test_a_head_that_does_not_end_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_incomplete_request_headers_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HEAD_TIMEOUT_S", 0.2)
     monkeypatch.setattr(limits, "IDLE_TIMEOUT_S", 1.0)
     async with an_ingress() as served:
@@ -132,7 +132,7 @@ async def test_a_head_that_does_not_end_is_given_up(monkeypatch: pytest.MonkeyPa
         await until(lambda: served.proxy.counters.active == 0)
 
 
-async def test_a_body_that_does_not_come_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_incomplete_request_body_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "STALL_TIMEOUT_S", 0.2)
     async with a_service() as web, an_ingress(a_rule(answer_within_s=0.2), to=[web.address]) as served:
         answer = await served.ask(a_request("/", "POST", HOST, "Content-Length: 4") + b"bo")
@@ -142,7 +142,7 @@ async def test_a_body_that_does_not_come_is_given_up(monkeypatch: pytest.MonkeyP
 
 
 @embedded_alone
-async def test_clients_beyond_the_budget_are_refused_and_others_served() -> None:
+async def test_clients_over_the_descriptor_quota_are_refused_and_others_served() -> None:
     async with a_service() as web, an_ingress(to=[web.address], descriptors=16) as served, asyncio.timeout(DEADLINE_S):
         reader, early = await asyncio.open_connection("127.0.0.1", served.port)
         slow = [socket.create_connection(("127.0.0.1", served.port)) for _ in range(30)]
@@ -158,8 +158,8 @@ async def test_clients_beyond_the_budget_are_refused_and_others_served() -> None
         await until(lambda: served.ingress.account.used == 1 + len(served.ingress.upstreams))
 
 
-async def test_a_task_that_fails_at_once_does_not_draw_all_requests() -> None:
-    """It always has the fewest under way."""
+async def test_fast_failing_task_does_not_attract_all_requests() -> None:
+    """A task that fails immediately always has the fewest requests in flight."""
     async with a_service() as web, a_server(fails) as bad, an_ingress(to=[bad, web.address]) as served:
         asked = a_request("/", "POST", HOST, CLOSE, "Content-Length: 0")
         answers = [await served.ask(asked) for _ in range(20)]
@@ -167,7 +167,7 @@ async def test_a_task_that_fails_at_once_does_not_draw_all_requests() -> None:
         assert sum(answer.endswith(b"ok") for answer in answers) >= 17
 
 
-async def test_a_connection_that_a_task_has_ended_is_not_used_again() -> None:
+async def test_connection_closed_by_the_backend_is_not_reused() -> None:
     async def once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(OK)
@@ -181,14 +181,14 @@ async def test_a_connection_that_a_task_has_ended_is_not_used_again() -> None:
 
 
 @embedded_alone
-async def test_what_can_not_be_repeated_is_not_sent_to_a_task_that_has_just_ended_the_connection() -> None:
+async def test_non_idempotent_request_avoids_a_just_closed_connection() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
         reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
         writer.write(a_request())
         await reader.readuntil(b"ok")
         writer.write(a_request("/buy", "POST", HOST, "Content-Length: 0"))
         with borrow_socket(web.connections[0].get_extra_info("socket")) as connection:
-            connection.shutdown(socket.SHUT_WR)  # both are there when the ingress looks, the request first
+            connection.shutdown(socket.SHUT_WR)  # the ingress sees both events in one iteration, the request first
         answer = await reader.readuntil(b"\r\n\r\n")
         writer.close()
 

@@ -1,4 +1,4 @@
-"""What services are told of clients, and whose word for it counts."""
+"""Tests for forwarding headers and for which proxies are trusted to set them."""
 
 import re
 from ipaddress import ip_network
@@ -15,7 +15,7 @@ def told(asker: ClientInfo, **said: bytes) -> tuple[ClientInfo, dict[bytes, byte
     return found.asker, dict(found.fields)
 
 
-def test_a_client_can_say_nothing_of_itself() -> None:
+def test_forwarding_headers_from_an_untrusted_client_are_replaced() -> None:
     client = ClientInfo("192.0.2.1", is_secure=True, port=443)
 
     asker, fields = told(client, x_forwarded_for=b"10.1.1.1", forwarded=b"for=10.1.1.1", x_request_id=b"mine")
@@ -32,7 +32,7 @@ def test_a_client_can_say_nothing_of_itself() -> None:
     }
 
 
-def test_a_trusted_proxy_says_for_whom_it_asks() -> None:
+def test_forwarding_headers_from_a_trusted_proxy_are_honoured() -> None:
     proxy = ClientInfo("10.0.0.9", is_secure=False, port=80)
 
     asker, fields = told(
@@ -47,7 +47,7 @@ def test_a_trusted_proxy_says_for_whom_it_asks() -> None:
     assert fields[b"Forwarded"] == b"for=1.1.1.1, for=192.0.2.1, for=10.0.0.8, " + own
 
 
-def test_nobody_gets_another_address_by_what_a_trusted_proxy_passes_on() -> None:
+def test_client_cannot_spoof_its_address_through_a_trusted_proxy() -> None:
     proxy = ClientInfo("10.0.0.9", is_secure=False, port=80)
 
     for said, client in (
@@ -62,13 +62,13 @@ def test_nobody_gets_another_address_by_what_a_trusted_proxy_passes_on() -> None
     assert fields[b"X-Forwarded-Host"] == HOST
 
 
-def test_addresses_of_ipv6_are_quoted() -> None:
+def test_ipv6_addresses_are_quoted() -> None:
     _, fields = told(ClientInfo("2001:db8::1", is_secure=False, port=80))
 
     assert fields[b"Forwarded"].startswith(b'for="[2001:db8::1]";')
     assert fields[b"X-Forwarded-For"] == b"2001:db8::1"
 
 
-def test_requests_have_ids_of_their_own() -> None:
+def test_request_ids_are_unique() -> None:
     client = ClientInfo("192.0.2.1", is_secure=True, port=443)
     assert len({resolve_forwarding(client, HOST, {}, ()).request_id for _ in range(100)}) == 100

@@ -1,4 +1,4 @@
-"""Requests by which somebody wants one end to read what the other didn't write: each is refused, and reaches nobody."""
+"""Request smuggling and malformed HTTP/1 requests: each is rejected and reaches no backend."""
 
 import httptools
 import pytest
@@ -14,7 +14,7 @@ def chunked(body: bytes) -> bytes:
 
 
 REFUSED = {
-    # Where does the body end?
+    # Ambiguous body length
     "a length, then chunks": (
         400,
         HEAD + b"Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n" + SMUGGLED,
@@ -45,7 +45,7 @@ REFUSED = {
     "a chunk's size beyond all numbers": (400, chunked(b"fffffffffffffffff\r\na\r\n0\r\n\r\n")),
     "a chunk that is longer than it says": (400, chunked(b"1\r\nab\r\n0\r\n\r\n")),
     "a line feed in a chunk's extension": (400, chunked(b"1;a\nb\r\na\r\n0\r\n\r\n")),
-    # Where does a line end, and what is its name?
+    # Malformed header lines
     "bare line feeds": (400, b"GET / HTTP/1.1\nHost: shop.example.org\n\n"),
     "one bare line feed": (400, HEAD + b"X: a\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"),
     "a bare carriage return": (400, HEAD + b"X: a\rTransfer-Encoding: chunked\r\n\r\n"),
@@ -57,7 +57,7 @@ REFUSED = {
     "no name": (400, HEAD + b": a\r\n\r\n"),
     "a zero byte": (400, HEAD + b"X: a\0b\r\n\r\n"),
     "another control character": (400, HEAD + b"X: a\x01b\r\n\r\n"),
-    # Who is asked, and for what?
+    # Malformed host, target or method
     "no host": (400, b"GET / HTTP/1.1\r\n\r\n"),
     "two hosts": (400, b"GET / HTTP/1.1\r\nHost: a.example.org\r\nHost: shop.example.org\r\n\r\n"),
     "a host with a path": (400, b"GET / HTTP/1.1\r\nHost: shop.example.org/admin\r\n\r\n"),
@@ -72,13 +72,13 @@ REFUSED = {
     "a way through": (501, b"CONNECT shop.example.org:22 HTTP/1.1\r\nHost: shop.example.org\r\n\r\n"),
     "an unknown method": (501, b"HACK / HTTP/1.1\r\nHost: shop.example.org\r\n\r\n"),
     "a method in lower case": (501, b"get / HTTP/1.1\r\nHost: shop.example.org\r\n\r\n"),
-    # Which language is it?
+    # Unsupported protocols and versions
     "HTTP/0.9": (505, b"GET /\r\n\r\n"),
     "HTTP/1.2": (400, b"GET / HTTP/1.2\r\nHost: shop.example.org\r\n\r\n"),
     "HTTP/2 in the words of HTTP/1": (505, b"GET / HTTP/2.0\r\nHost: shop.example.org\r\n\r\n"),
     "TLS at the port for plain HTTP": (501, b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"),
     "an expectation that nobody has": (417, HEAD + b"Expect: money\r\n\r\n"),
-    # How much is too much?
+    # Size limits
     "a long head": (431, HEAD + b"X: " + b"a" * (70 << 10) + b"\r\n\r\n"),
     "a head without an end": (431, HEAD + b"X: a\r\n" * (20 << 10)),
     "many fields": (431, HEAD + b"X: a\r\n" * 300 + b"\r\n"),
@@ -102,11 +102,11 @@ ENVOY_TAKES = (
     *("a whole URI with a user", "HTTP/1.2", "HTTP/2 in the words of HTTP/1", "an expectation that nobody has"),
     "a long path",
 )
-"""It reads them leniently, and writes them anew."""
+"""Requests that Envoy parses leniently and forwards in normalized form."""
 
 
 @pytest.mark.parametrize("engine", ["envoy"], indirect=True)
-async def test_envoy_refuses_them_or_passes_on_what_has_one_meaning(engine: str) -> None:
+async def test_envoy_rejects_or_normalizes_malformed_requests(engine: str) -> None:
     async with a_service() as web, an_ingress(a_rule(host="*"), to=[web.address]) as served:
         for what in REFUSED.keys() - ENVOY_TAKES:
             status, request = REFUSED[what]
@@ -117,11 +117,11 @@ async def test_envoy_refuses_them_or_passes_on_what_has_one_meaning(engine: str)
             await served.ask(REFUSED[what][1] + b"0\r\n\r\n", b"\r\n")
         assert web.asked
         for passed_on in web.asked:
-            httptools.HttpRequestParser(None).feed_data(passed_on)  # raises what the strict parser finds
+            httptools.HttpRequestParser(None).feed_data(passed_on)  # the strict parser raises on any violation
 
 
 @pytest.mark.parametrize("what", REFUSED)
-async def test_it_is_refused(what: str) -> None:
+async def test_malformed_request_is_rejected(what: str) -> None:
     status, request = REFUSED[what]
     async with a_service() as web, an_ingress(a_rule(host="*"), to=[web.address]) as served:
         answer = await served.ask(request)

@@ -1,4 +1,4 @@
-"""What clients of HTTP/1 see, and what services hear of them."""
+"""Tests for HTTP/1 proxying, as seen by clients and by backends."""
 
 import asyncio
 import re
@@ -24,7 +24,7 @@ NO_CONTENT = b"HTTP/1.1 204 No Content\r\n\r\n"
 CLOSE = "Connection: close"
 
 
-async def test_a_request_reaches_the_service_and_its_answer_the_client() -> None:
+async def test_request_and_response_are_proxied() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
         answer = await served.ask(a_request("/cart?id=1", "GET", HOST, "Cookie: a=b"), until=b"ok")
 
@@ -32,7 +32,7 @@ async def test_a_request_reaches_the_service_and_its_answer_the_client() -> None
     assert web.asked[0].startswith(b"GET /cart?id=1 HTTP/1.1\r\nHost: shop.example.org\r\nCookie: a=b\r\n")
 
 
-async def test_both_connections_are_kept() -> None:
+async def test_client_and_backend_connections_are_kept_alive() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
         reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
         for _ in range(5):
@@ -43,11 +43,11 @@ async def test_both_connections_are_kept() -> None:
         assert (len(web.asked), len(web.connections)) == (5, 1)
 
 
-async def test_requests_sent_at_once_are_answered_in_turn() -> None:
+async def test_pipelined_requests_are_answered_in_order() -> None:
     async def echo_path(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while True:
             _, path, _ = (await reader.readuntil(b"\r\n\r\n")).split(b" ", 2)
-            await asyncio.sleep(0.02 / int(path[1:]))  # those that come later would be answered sooner
+            await asyncio.sleep(0.02 / int(path[1:]))  # later requests would finish first
             writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(path), path))
 
     async with a_server(echo_path) as web, an_ingress(to=[web]) as served:
@@ -57,7 +57,7 @@ async def test_requests_sent_at_once_are_answered_in_turn() -> None:
         assert re.findall(rb"\r\n\r\n/(\d)", answer) == [b"%d" % number for number in range(1, 10)]
 
 
-async def test_a_client_of_http_1_0_gets_what_it_understands() -> None:
+async def test_http_1_0_client_gets_no_chunked_encoding() -> None:
     chunks = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n1\r\nc\r\n0\r\n\r\n"
     async with a_service(chunks) as web, an_ingress(to=[web.address]) as served:
         answer = await served.ask(f"GET / HTTP/1.0\r\nHost: {HOST}\r\nConnection: keep-alive\r\n\r\n".encode())
@@ -66,7 +66,7 @@ async def test_a_client_of_http_1_0_gets_what_it_understands() -> None:
     assert b"chunked" not in answer and b"Connection: close" in answer
 
 
-async def test_a_client_of_http_1_0_may_keep_its_connection() -> None:
+async def test_http_1_0_client_can_use_keep_alive() -> None:
     asked = f"GET / HTTP/1.0\r\nHost: {HOST}\r\nConnection: keep-alive\r\n\r\n".encode()
     async with a_service() as web, an_ingress(to=[web.address]) as served:
         answer = await served.ask(asked + asked.replace(b"keep-alive", b"close"))
@@ -84,7 +84,7 @@ async def test_a_client_of_http_1_0_may_keep_its_connection() -> None:
         ("GET", b"HTTP/1.1 304 Not Modified\r\nContent-Length: 1000\r\nETag: x\r\n\r\n", b"ETag: x"),
     ],
 )
-async def test_an_answer_without_a_body_ends_with_its_head(method: str, answer: bytes, told: bytes) -> None:
+async def test_bodyless_response_ends_after_its_headers(method: str, answer: bytes, told: bytes) -> None:
     async with a_service(answer) as web, an_ingress(to=[web.address]) as served:
         twice = await served.ask(a_request("/", method) + a_request("/", method, HOST, CLOSE))
 
@@ -93,7 +93,7 @@ async def test_an_answer_without_a_body_ends_with_its_head(method: str, answer: 
         assert len(web.connections) == 1
 
 
-async def test_answers_before_the_last_one_are_passed_on() -> None:
+async def test_informational_responses_are_forwarded() -> None:
     early = b"HTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\n"
     async with a_service(early + OK) as web, an_ingress(to=[web.address]) as served:
         answer = await served.ask(a_request("/", "GET", HOST, CLOSE))
@@ -102,7 +102,7 @@ async def test_answers_before_the_last_one_are_passed_on() -> None:
     assert b"\r\n\r\nHTTP/1.1 200 OK\r\n" in answer and answer.endswith(b"ok")
 
 
-async def test_a_body_that_the_client_waits_to_send_is_asked_for() -> None:
+async def test_expect_100_continue_is_forwarded() -> None:
     async def careful(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         assert b"\r\nExpect: 100-continue\r\n" in await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -117,7 +117,7 @@ async def test_a_body_that_the_client_waits_to_send_is_asked_for() -> None:
         writer.close()
 
 
-async def test_chunks_and_trailers_are_passed_on_both_ways() -> None:
+async def test_chunks_and_trailers_are_forwarded_in_both_directions() -> None:
     body = b"4\r\nbody\r\n0\r\nsum: 1\r\n\r\n"
     heard = []
 
@@ -133,7 +133,7 @@ async def test_chunks_and_trailers_are_passed_on_both_ways() -> None:
     assert answer.endswith(b"\r\n\r\n" + body) and b"Trailer: Sum\r\n" in answer
 
 
-async def test_what_concerns_one_connection_is_not_passed_on(engine: str) -> None:
+async def test_hop_by_hop_headers_are_not_forwarded(engine: str) -> None:
     answer = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nKeep-Alive: timeout=5\r\nConnection: X-Own\r\nX-Own: 1\r\n\r\n"
     async with a_service(answer) as web, an_ingress(to=[web.address]) as served:
         fields = (
@@ -152,7 +152,7 @@ async def test_what_concerns_one_connection_is_not_passed_on(engine: str) -> Non
     assert (b"X-Own" not in told or engine == "envoy") and b"Keep-Alive" not in told
 
 
-async def test_an_answer_that_ends_with_its_connection_is_complete() -> None:
+async def test_close_delimited_response_is_forwarded_completely() -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 200 OK\r\n\r\nall of it")
@@ -164,7 +164,7 @@ async def test_an_answer_that_ends_with_its_connection_is_complete() -> None:
     assert answer.endswith(b"9\r\nall of it\r\n0\r\n\r\n")
 
 
-async def test_a_client_sees_that_an_answer_is_cut_off() -> None:
+async def test_client_can_detect_a_truncated_response() -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n")
@@ -176,8 +176,8 @@ async def test_a_client_sees_that_an_answer_is_cut_off() -> None:
             await served.ask(a_request(), until=b"\r\n0\r\n\r\n")
 
 
-async def test_a_body_of_a_request_that_could_be_an_upgrade_is_its_body() -> None:
-    """Java's client begins so (RFC 7540, 3.2): llhttp would take the body for the next request."""
+async def test_body_of_an_h2c_upgrade_request_is_forwarded_as_a_body() -> None:
+    """Java's client sends such requests (RFC 7540, section 3.2), and llhttp would parse the body as the next request."""
     fields = "Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAAA"
     for length, body in (("Content-Length: 4", b"body"), ("Transfer-Encoding: chunked", b"4\r\nbody\r\n0\r\n\r\n")):
         async with a_service() as web, an_ingress(to=[web.address]) as served:
@@ -189,7 +189,7 @@ async def test_a_body_of_a_request_that_could_be_an_upgrade_is_its_body() -> Non
             assert b"pgrade" not in b"".join(web.asked)
 
 
-async def test_large_bodies_pass_in_both_directions_at_the_pace_of_the_slower_end() -> None:
+async def test_large_bodies_are_streamed_in_both_directions() -> None:
     async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         head = await reader.readuntil(b"\r\n\r\n")
         assert b"Content-Length: %d" % len(BIG) in head
@@ -205,7 +205,7 @@ async def test_large_bodies_pass_in_both_directions_at_the_pace_of_the_slower_en
     assert answer.partition(b"\r\n\r\n")[2] == BIG
 
 
-async def test_a_service_that_reads_nothing_holds_up_its_client_and_fills_no_memory() -> None:
+async def test_stalled_backend_applies_backpressure_to_the_client() -> None:
     stop = asyncio.Event()
 
     async def deaf(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -227,7 +227,7 @@ async def test_a_service_that_reads_nothing_holds_up_its_client_and_fills_no_mem
         writer.transport.abort()
 
 
-async def test_an_early_answer_ends_the_connection_and_is_read_in_full() -> None:
+async def test_early_response_is_delivered_and_closes_the_connection() -> None:
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 403 Forbidden\r\nContent-Length: 2\r\n\r\nno")
@@ -239,7 +239,7 @@ async def test_an_early_answer_ends_the_connection_and_is_read_in_full() -> None
     assert answer.startswith(b"HTTP/1.1 403") and answer.endswith(b"no") and b"Connection: close" in answer
 
 
-async def test_a_client_that_goes_ends_what_it_asked_for() -> None:
+async def test_client_disconnect_closes_the_backend_connection() -> None:
     asked, lost = asyncio.Event(), asyncio.Event()
 
     async def slow(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -259,7 +259,7 @@ async def test_a_client_that_goes_ends_what_it_asked_for() -> None:
         await until(lambda: not served.ingress.upstreams and served.proxy.counters.active == 0)
 
 
-async def test_a_service_whose_answer_is_no_http_is_a_bad_gateway(engine: str) -> None:
+async def test_invalid_backend_response_returns_502(engine: str) -> None:
     for answer in (
         b"SSH-2.0-OpenSSH\r\n",
         b"HTTP/1.1 101 Switching\r\n\r\n",
@@ -271,7 +271,7 @@ async def test_a_service_whose_answer_is_no_http_is_a_bad_gateway(engine: str) -
             assert told.startswith(b"HTTP/1.1 %d " % status), answer
 
 
-async def test_what_a_service_says_beyond_its_answer_reaches_nobody() -> None:
+async def test_extra_bytes_after_a_response_are_discarded() -> None:
     async with a_service(OK + OK.replace(b"ok", b"no")) as web, an_ingress(to=[web.address]) as served:
         twice = await served.ask(a_request() + a_request("/", "GET", HOST, CLOSE))
 
@@ -279,7 +279,7 @@ async def test_what_a_service_says_beyond_its_answer_reaches_nobody() -> None:
         assert len(web.connections) == 2
 
 
-async def test_events_arrive_when_they_happen() -> None:
+async def test_server_sent_events_are_not_buffered() -> None:
     more = asyncio.Event()
 
     async def events(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -298,8 +298,8 @@ async def test_events_arrive_when_they_happen() -> None:
         writer.close()
 
 
-async def test_a_client_that_asks_for_much_and_reads_nothing_fills_no_memory() -> None:
-    """Each answer has come before it is too much: the next request has to wait."""
+async def test_pipelining_client_that_never_reads_gets_backpressure() -> None:
+    """Each response is complete before backpressure applies, so the next request must be held back instead."""
     answer = b"HTTP/1.1 200 OK\r\nContent-Length: 100000\r\n\r\n" + bytes(100_000)
     async with a_service(answer) as web, an_ingress(to=[web.address]) as served:
         _, writer = await asyncio.open_connection("127.0.0.1", served.port)
@@ -311,7 +311,7 @@ async def test_a_client_that_asks_for_much_and_reads_nothing_fills_no_memory() -
         writer.transport.abort()
 
 
-async def test_own_answers_to_head_have_no_body() -> None:
+async def test_local_responses_to_head_have_no_body() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
         answer = await served.ask(a_request("/", "HEAD", "other.example.org") + a_request("/", "GET", HOST, CLOSE))
 
@@ -319,7 +319,7 @@ async def test_own_answers_to_head_have_no_body() -> None:
     assert answer.partition(b"\r\n\r\n")[2].startswith(b"HTTP/1.1 200")
 
 
-async def test_the_host_of_a_whole_uri_counts_and_not_the_fields() -> None:
+async def test_absolute_uri_overrides_the_host_header() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
         answer = await served.ask(a_request(f"http://{HOST}/cart?id=1", "GET", "other.example.org", CLOSE))
 
@@ -328,7 +328,7 @@ async def test_the_host_of_a_whole_uri_counts_and_not_the_fields() -> None:
     assert b"other" not in web.asked[0]
 
 
-async def test_trailers_say_nothing_of_the_next_message() -> None:
+async def test_trailers_do_not_leak_into_the_next_response() -> None:
     chunked = b"Transfer-Encoding: chunked\r\n\r\n0\r\nDate: never\r\nsum: 1\r\n\r\n"
     async with a_service(b"HTTP/1.1 200 OK\r\n" + chunked) as web, an_ingress(to=[web.address]) as served:
         reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
@@ -341,14 +341,14 @@ async def test_trailers_say_nothing_of_the_next_message() -> None:
         assert len(web.connections) == 1
 
 
-async def test_a_status_that_nobody_knows_is_passed_on() -> None:
+async def test_unknown_status_code_is_forwarded() -> None:
     async with a_service(OK.replace(b"200 OK", b"999 Denied")) as web, an_ingress(to=[web.address]) as served:
         assert (await served.ask(a_request("/", "GET", HOST, CLOSE))).startswith(b"HTTP/1.1 999 ")
 
 
 @embedded_alone
-async def test_nothing_is_asked_after_an_answer_that_ends_the_connection() -> None:
-    """The client has to repeat it elsewhere, and it is to happen once."""
+async def test_pipelined_request_after_a_closing_response_is_not_forwarded() -> None:
+    """The client will retry the pipelined request on a new connection, and it must run only once."""
     async with a_service() as web, an_ingress(a_rule(body_bytes_max=3), to=[web.address]) as served:
         reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
         writer.write(a_request("/", "POST", HOST, "Transfer-Encoding: chunked"))

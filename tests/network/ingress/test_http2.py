@@ -1,4 +1,4 @@
-"""HTTP/2 frame by frame: what RFC 9113 demands of a server, and attacks that others have suffered."""
+"""Frame-level HTTP/2 tests: server requirements from RFC 9113, and known attacks."""
 
 import asyncio
 
@@ -125,7 +125,7 @@ MORE_EXACT_CODES = {
 
 
 async def reaching_no_task(frames: bytes) -> tuple[Http2Client, Answer]:
-    """Sends them, and asserts that the next request is the first one that a task hears of."""
+    """Send the frames, then assert that a follow-up request is the first one to reach the backend."""
     async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
         client.send(frames)
         answer = await client.answer()
@@ -145,13 +145,13 @@ async def test_a_malformed_request_is_refused_and_reaches_no_task(what: str) -> 
 
 
 @pytest.mark.parametrize("what", ENDS_THE_CONNECTION)
-async def test_a_broken_rule_of_framing_ends_the_connection(what: str, engine: str) -> None:
+async def test_framing_violation_closes_the_connection(what: str, engine: str) -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
         client.send(ENDS_THE_CONNECTION[what])
 
         await client.until(lambda: client.is_closed)
 
-        # RFC 9113, 5.4: the general code may stand for any other one, and Envoy often closes without a word.
+        # RFC 9113, section 5.4: the generic code may replace any specific one. Envoy often closes without a GOAWAY.
         codes = {ErrorCodes.PROTOCOL_ERROR, *MORE_EXACT_CODES.get(what, ()), *([None] if engine == "envoy" else [])}
         assert (client.go_away and client.go_away.error_code) in codes
         await served.ask(a_request(), b"ok")
@@ -159,14 +159,14 @@ async def test_a_broken_rule_of_framing_ends_the_connection(what: str, engine: s
 
 @both_engines
 @pytest.mark.parametrize("what", TOO_LARGE)
-async def test_a_head_that_is_too_large_is_refused_and_reaches_no_task(what: str) -> None:
+async def test_oversized_headers_are_refused_and_reach_no_task(what: str) -> None:
     client, answer = await reaching_no_task(TOO_LARGE[what])
 
     assert answer.fields.get(":status") == "431" or answer.reset or client.go_away.error_code, answer
 
 
 @both_engines
-async def test_a_hundred_requests_share_a_connection_and_unknown_frames_are_passed_over() -> None:
+async def test_requests_are_multiplexed_and_unknown_frames_are_ignored() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
         client.send(frame(0xEE, 0, b"?") + setting(0xFF, 1) + frame(PING, 0, b"12345678"))
         client.send(b"".join(headers(a_block(("cookie", "a=1"), ("cookie", "b=2")), n) for n in range(1, 200, 2)))
@@ -186,7 +186,7 @@ async def test_an_empty_frame_does_not_end_a_body() -> None:
 
 
 @both_engines
-async def test_a_shut_window_holds_up_its_own_stream_alone() -> None:
+async def test_exhausted_window_blocks_only_its_own_stream() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
         client.send(setting(INITIAL_WINDOW, 1) + GET)
         await client.until(lambda: client.answers[1].body)
@@ -199,7 +199,7 @@ async def test_a_shut_window_holds_up_its_own_stream_alone() -> None:
 
 
 @both_engines
-async def test_a_response_that_is_cut_off_resets_its_stream() -> None:
+async def test_truncated_response_resets_its_stream() -> None:
     async with a_service(OK[:-1]) as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
         client.send(GET)
         await client.until(lambda: client.answers[1].body)
@@ -209,7 +209,7 @@ async def test_a_response_that_is_cut_off_resets_its_stream() -> None:
 
 
 @both_engines
-async def test_a_client_that_says_goodbye_still_gets_its_answer() -> None:
+async def test_client_gets_its_response_after_sending_goaway() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
         client.send(GET + frame(GOAWAY, 0, bytes(8)))
 
@@ -217,12 +217,12 @@ async def test_a_client_that_says_goodbye_still_gets_its_answer() -> None:
 
 
 @both_engines
-async def test_a_task_that_speaks_no_http_2_is_a_bad_gateway() -> None:
+async def test_backend_without_http_2_returns_502() -> None:
     async with a_service() as web, an_ingress(a_rule(is_http2=True), to=[web.address]) as served:
         assert (await served.ask(a_request(), b"\r\n")).startswith(b"HTTP/1.1 502 ")
 
 
-async def test_a_port_that_drains_finishes_its_streams_and_refuses_new_ones() -> None:
+async def test_draining_port_finishes_open_streams_and_refuses_new_ones() -> None:
     async with a_service(b"") as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
         client.send(GET)
         await until(lambda: web.asked)
@@ -235,7 +235,7 @@ async def test_a_port_that_drains_finishes_its_streams_and_refuses_new_ones() ->
         assert (client.answers[1].body, client.answers[3].reset) == (b"ok", ErrorCodes.REFUSED_STREAM)
 
 
-async def test_streams_that_stand_still_fill_no_memory_and_are_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_streams_use_bounded_memory_and_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "STALL_TIMEOUT_S", 0.5)
     endless = b"HTTP/1.1 200 OK\r\n\r\n" + bytes(32 << 20)
     async with a_service(endless) as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
@@ -246,10 +246,10 @@ async def test_streams_that_stand_still_fill_no_memory_and_are_given_up(monkeypa
         assert (await client.answer(1)).reset is not None
         assert (await client.answer(3)).fields[":status"] == "408"
         assert max(each.sent_bytes for each in ended) < 1 << 20
-        await until(lambda: served.ingress.account.used == 2)  # the port and the client
+        await until(lambda: served.ingress.account.used == 2)  # the listening socket and the client
 
 
-async def test_streams_beyond_the_budget_are_refused_and_all_is_paid_back() -> None:
+async def test_streams_over_the_quota_are_refused_and_the_quota_is_released() -> None:
     async with a_service(b"") as web, an_ingress(to=[web.address], descriptors=32) as served:
         async with a_client(served) as client:
             client.send(b"".join(headers(a_block(), n) for n in range(1, 100, 2)))
@@ -259,7 +259,7 @@ async def test_streams_beyond_the_budget_are_refused_and_all_is_paid_back() -> N
         await until(lambda: served.ingress.account.used == 1)
 
 
-async def test_one_clients_streams_leave_room_for_other_clients() -> None:
+async def test_one_client_cannot_exhaust_the_descriptor_quota() -> None:
     async with an_ingress(a_rule("/other"), descriptors=64) as served, a_client(served) as client:
         client.send(setting(INITIAL_WINDOW, 0) + b"".join(headers(a_block(), n) for n in range(1, 200, 2)))
         await client.answer(199)
@@ -268,7 +268,7 @@ async def test_one_clients_streams_leave_room_for_other_clients() -> None:
 
 
 @both_engines
-async def test_a_stream_too_many_or_a_short_body_costs_no_other_stream_anything() -> None:
+async def test_excess_stream_or_short_body_does_not_affect_other_streams() -> None:
     last = 2 * limits.STREAMS_MAX + 1
     async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
         client.send(b"".join(post(("content-length", "2"), stream=n) for n in range(1, last + 1, 2)))
@@ -279,10 +279,11 @@ async def test_a_stream_too_many_or_a_short_body_costs_no_other_stream_anything(
 
 
 @both_engines
-async def test_a_huge_table_is_not_used_and_tiny_frames_arrive_in_order() -> None:
+async def test_huge_hpack_table_size_is_ignored_and_tiny_frames_stay_in_order() -> None:
     body = bytes(range(256)) * 40
     async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
-        client.send(setting(1, (1 << 32) - 1) + post(("content-length", str(len(body)))))  # its decoder allows 4,096
+        # the client's decoder allows 4,096
+        client.send(setting(1, (1 << 32) - 1) + post(("content-length", str(len(body)))))
         client.send(b"".join(frame(DATA, 1, bytes([each])) for each in body) + frame(DATA, 1, b"", END_STREAM))
 
         assert (await client.answer()).body == b"ok" and web.asked[0].endswith(body)
@@ -290,7 +291,7 @@ async def test_a_huge_table_is_not_used_and_tiny_frames_arrive_in_order() -> Non
 
 @both_engines
 @pytest.mark.parametrize("refusal", [frame(RST_STREAM, 1, (7).to_bytes(4)), frame(GOAWAY, 0, bytes(8))], ids=len)
-async def test_a_post_that_a_task_has_not_begun_with_is_sent_again(refusal: bytes) -> None:
+async def test_post_refused_by_the_backend_before_processing_is_retried(refusal: bytes) -> None:
     answers = [refusal, headers([(":status", "204")])]
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

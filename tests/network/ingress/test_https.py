@@ -1,4 +1,4 @@
-"""HTTPS by the certificate of the host, and what authorities are answered who ask for one."""
+"""Tests for HTTPS, the redirect from plain HTTP, and ACME HTTP-01 responses."""
 
 import asyncio
 
@@ -24,7 +24,7 @@ async def connected(served: Served) -> tuple[asyncio.StreamReader, asyncio.Strea
     return await asyncio.open_connection("127.0.0.1", served.https_port, ssl=trusting(), server_hostname=HOST)
 
 
-async def test_a_service_answers_by_https_and_plain_http_is_sent_there_where_clients_trust_the_host() -> None:
+async def test_https_is_served_and_http_redirects_with_a_trusted_certificate() -> None:
     async with a_service() as web, an_ingress(to=[web.address], certificates={HOST: (PEM, True)}) as served:
         reader, writer = await connected(served)
         writer.write(a_request())
@@ -37,7 +37,7 @@ async def test_a_service_answers_by_https_and_plain_http_is_sent_there_where_cli
     assert len(web.asked) == 1
 
 
-async def test_an_end_of_another_protocol_by_tls_is_nothing_to_log(caplog: pytest.LogCaptureFixture) -> None:
+async def test_closing_an_upgraded_tls_connection_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
     switched = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"
     async with a_service(switched) as web, an_ingress(to=[web.address], certificates={HOST: (PEM, True)}) as served:
         reader, writer = await connected(served)
@@ -49,7 +49,7 @@ async def test_an_end_of_another_protocol_by_tls_is_nothing_to_log(caplog: pytes
     assert not caplog.records
 
 
-async def test_an_authority_is_answered_whatever_rules_say() -> None:
+async def test_acme_challenge_bypasses_redirects_and_access_rules() -> None:
     rule = a_rule(plain="redirect", allow_from=("192.0.2.0/24",))
     async with an_ingress(rule, certificates={HOST: (PEM, True)}) as served:
         served.ingress.certificates.set_challenges({"token": "token.key"}, {})

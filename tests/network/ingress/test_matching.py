@@ -1,4 +1,4 @@
-"""Which rule a request is for, whatever the order in which rules are told."""
+"""Tests for path normalization and for rule matching, which must not depend on the order of rules."""
 
 from random import Random
 
@@ -45,7 +45,7 @@ RULES = [
         ("", "/w", "*/w"),
     ],
 )
-def test_the_most_exact_rule_wins(host: str, path: str, place: str | None) -> None:
+def test_most_specific_rule_wins(host: str, path: str, place: str | None) -> None:
     for seed in range(5):
         rules = Random(seed).sample(RULES, len(RULES))
         found = RuleIndex([ActiveRule(each, ()) for each in rules]).find(host.encode(), path.encode())
@@ -65,20 +65,20 @@ def test_the_most_exact_rule_wins(host: str, path: str, place: str | None) -> No
         (b"/caf%C3%A9", "/café".encode()),
     ],
 )
-def test_paths_mean_what_the_most_eager_service_makes_of_them(path: bytes, means: bytes) -> None:
+def test_paths_are_normalized_like_the_most_lenient_backend(path: bytes, means: bytes) -> None:
     assert normalize_path(path) == means
 
 
 @pytest.mark.parametrize(
     "path", [b"/a/../b", b"/a/..", b"/a/%2e%2E/b", b"/a%2f..%2fb", b"/a/..;v=1/b", b"/a\\..\\b", b"/a/..%5cb"]
 )
-def test_a_path_that_leads_up_again_is_refused(path: bytes) -> None:
-    """PHP takes `/admin/a.php/..;/..` for `/admin/a.php`, and Java for `/`."""
+def test_path_with_dot_dot_segments_is_refused(path: bytes) -> None:
+    """PHP reads `/admin/a.php/..;/..` as `/admin/a.php`, while Java reads it as `/`."""
     with pytest.raises(LocalReply, match="different ways"):
         normalize_path(path)
 
 
-def test_what_is_left_below_a_prefix_is_as_the_client_wrote_it() -> None:
+def test_prefix_stripping_preserves_the_encoding_of_the_rest() -> None:
     assert strip_path_prefix(b"/api/a%2Fb//c", b"/api") == b"/a%2Fb//c"
     assert strip_path_prefix(b"/api", b"/api") == b"/"
     assert strip_path_prefix(b"/%61pi/a%20b", b"/api") == b"/a%20b"
@@ -87,7 +87,7 @@ def test_what_is_left_below_a_prefix_is_as_the_client_wrote_it() -> None:
 
 
 @pytest.mark.parametrize("path", [b"//x/admin", b"///x/admin", b"/\\x/admin"])
-def test_no_service_takes_the_beginning_of_a_path_for_a_host(path: bytes) -> None:
+def test_leading_slashes_are_collapsed_so_the_path_cannot_name_a_host(path: bytes) -> None:
     """`new URL("//x/admin", "http://shop.example.org").pathname` is `/admin`."""
     assert parse_request_target(b"GET", path + b"?a=//b", b"shop.example.org") == (
         b"shop.example.org",

@@ -1,4 +1,4 @@
-"""Many clients share connections to tasks: each gets the answers to its own requests, in order, and nothing else."""
+"""Fuzz test: clients that share backend connections get only their own responses, in order."""
 
 import asyncio
 import contextlib
@@ -23,7 +23,7 @@ async def body_of(head: bytes, reader: asyncio.StreamReader) -> None:
 
 
 async def answer_somehow(rng: Random, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """With the name that the path has; framed in any way that HTTP/1.1 knows, early, late, or never."""
+    """Respond with the name in the path, using random HTTP/1.1 framing, and early, late or never."""
     while True:
         head = await reader.readuntil(b"\r\n\r\n")
         method, path, _ = head.split(b" ", 2)
@@ -56,7 +56,7 @@ async def answer_somehow(rng: Random, reader: asyncio.StreamReader, writer: asyn
 
 
 async def ask(port: int, name: str, rng: Random) -> int:
-    """How many of its requests were answered. Some it gives up, or sends at once."""
+    """Pipeline random requests, possibly giving up early, and return how many were answered."""
     names = [f"{name}-{number}" for number in range(rng.randrange(1, REQUESTS_MAX))]
     request = b""
     for each in names:
@@ -86,11 +86,11 @@ async def ask(port: int, name: str, rng: Random) -> int:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_nobody_gets_anothers_answer(seed: int) -> None:
+async def test_no_client_receives_the_response_of_another_client(seed: int) -> None:
     rng = Random(seed)
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.suppress(RuntimeError):  # uvloop's word for an answer that nobody wants any more
+        with contextlib.suppress(RuntimeError):  # uvloop raises this on a write to a closed transport
             await answer_somehow(rng, reader, writer)
 
     async with a_server(serve) as one, a_server(serve) as other, an_ingress(to=[one, other]) as served:

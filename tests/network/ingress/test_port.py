@@ -1,4 +1,4 @@
-"""The ingress' ports among the proxy's others, and tasks on other nodes."""
+"""Tests for ingress ports next to published ports, and for backends on other nodes."""
 
 import asyncio
 from contextlib import closing
@@ -22,7 +22,7 @@ CLOSE = "Connection: close"
 BIG = bytes(range(256)) * (8 << 10)
 
 
-async def test_a_task_on_another_node_is_asked_by_a_relay_that_is_kept() -> None:
+async def test_remote_task_is_reached_over_a_reused_relay() -> None:
     body = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(BIG), BIG)
     async with two_nodes() as nodes, a_service(body) as web, an_ingress(proxy=nodes.proxy) as served:
         nodes.serving[TaskId("t1"), 80] = web.address
@@ -41,7 +41,7 @@ async def test_a_task_on_another_node_is_asked_by_a_relay_that_is_kept() -> None
 
 
 @embedded_alone
-async def test_a_port_that_a_service_publishes_is_its_own_until_it_lets_go() -> None:
+async def test_published_port_takes_precedence_over_the_ingress() -> None:
     async with a_service() as web, a_backend("tcp:") as other, an_ingress(to=[web.address]) as served:
         served.proxy.update(a_table(served.port, an_endpoint("a", other.address)))
 
@@ -56,7 +56,7 @@ async def test_a_port_that_a_service_publishes_is_its_own_until_it_lets_go() -> 
 
 
 @embedded_alone
-async def test_a_port_that_is_taken_is_a_problem_until_it_is_free() -> None:
+async def test_busy_port_is_reported_until_it_is_free() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
         served.learn()
         taking = await asyncio.start_server(lambda *_: None, "127.0.0.1", served.port)
@@ -71,7 +71,7 @@ async def test_a_port_that_is_taken_is_a_problem_until_it_is_free() -> None:
 
 
 @embedded_alone
-async def test_a_port_that_drains_closes_kept_connections_and_answers_the_first_request_of_a_new_one() -> None:
+async def test_draining_closes_idle_connections_but_serves_a_first_request() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served, asyncio.timeout(DEADLINE_S):
         from_new, new = await asyncio.open_connection("127.0.0.1", served.port)
         from_kept, kept = await asyncio.open_connection("127.0.0.1", served.port)

@@ -1,4 +1,4 @@
-"""The ingress in real traffic processes, told by a test what an agent would tell them."""
+"""Tests for the ingress in real data plane processes, with the test acting as the agent."""
 
 import asyncio
 from pathlib import Path
@@ -16,7 +16,7 @@ STAMP = StateVersion(("log", 1, ""), 1)
 
 
 def modules_of(process: int) -> str:
-    """Shared libraries that it has loaded."""
+    """Return the process's memory map, which lists its loaded shared libraries."""
     return Path(f"/proc/{process}/maps").read_text()
 
 
@@ -34,7 +34,7 @@ async def ask(port: int, path: str = "/") -> bytes:
     return answer
 
 
-async def test_nothing_of_it_is_loaded_before_there_is_a_rule(host: Host) -> None:
+async def test_ingress_code_is_not_loaded_until_there_is_a_rule(host: Host) -> None:
     host.setup = host.setup._replace(http_port=a_free_port())
     process = host.start()
     async with a_service() as web, host.agent() as (agent, said):
@@ -48,7 +48,7 @@ async def test_nothing_of_it_is_loaded_before_there_is_a_rule(host: Host) -> Non
         assert (await ask(host.setup.http_port)).endswith(b"ok")
 
 
-async def test_a_successor_goes_on_at_the_same_port_and_counts_are_told(host: Host) -> None:
+async def test_metrics_are_reported_and_a_successor_serves_the_same_port(host: Host) -> None:
     port = a_free_port()
     host.setup = host.setup._replace(http_port=port)
     host.start()
@@ -68,7 +68,7 @@ async def test_a_successor_goes_on_at_the_same_port_and_counts_are_told(host: Ho
         assert (await ask(port)).endswith(b"ok"), "by the successor, which nobody has told anything"
 
 
-async def test_requests_are_told_to_the_log_without_what_they_ask(host: Host) -> None:
+async def test_access_log_omits_the_query_string(host: Host) -> None:
     host.setup = host.setup._replace(http_port=a_free_port(), access_log=1.0)
     host.start()
     async with a_service() as web, host.agent() as (agent, said):
@@ -88,7 +88,7 @@ async def test_requests_are_told_to_the_log_without_what_they_ask(host: Host) ->
     assert "secret" not in str(fields)
 
 
-async def test_a_kept_connection_ends_after_its_next_answer_when_there_is_a_successor(host: Host) -> None:
+async def test_handover_closes_keep_alive_connections_after_the_current_response(host: Host) -> None:
     host.setup = host.setup._replace(http_port=a_free_port())
     first = host.start()
     done, asked = asyncio.Event(), list[bytes]()
@@ -119,7 +119,7 @@ async def test_a_kept_connection_ends_after_its_next_answer_when_there_is_a_succ
         await until(lambda: first.poll() is not None)
 
 
-async def test_helping_processes_serve_clients_too_and_all_are_counted(host: Host) -> None:
+async def test_helper_processes_serve_requests_and_metrics_are_summed(host: Host) -> None:
     host.setup = host.setup._replace(http_port=a_free_port(), cores=2)
     host.start()
     async with a_service() as web, host.agent() as (agent, said), asyncio.timeout(3 * DEADLINE_S):

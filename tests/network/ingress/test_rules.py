@@ -1,4 +1,4 @@
-"""What rules ask of requests, and how they change them, as clients and services see it."""
+"""Tests for how ingress rules restrict, redirect and modify requests."""
 
 import asyncio
 import re
@@ -28,7 +28,7 @@ def status_of(answer: bytes) -> int:
     return int(answer.split(b" ", 2)[1])
 
 
-async def test_the_longest_path_has_the_request() -> None:
+async def test_longest_path_prefix_wins() -> None:
     async with a_service() as web, a_service() as api:
         rules = a_rule(), a_rule("/api", backends=(Backend(NEXT, 80),), strips_path=True)
         async with an_ingress(*rules, to=[web.address]) as served:
@@ -41,7 +41,7 @@ async def test_the_longest_path_has_the_request() -> None:
     assert b"\r\nX-Forwarded-Prefix: /api\r\n" in api.asked[0]
 
 
-async def test_a_path_in_disguise_is_under_the_rule_that_it_leads_to() -> None:
+async def test_obfuscated_path_cannot_bypass_a_rule() -> None:
     async with a_service() as web:
         rules = a_rule(), a_rule("/admin", allow_from=("192.0.2.0/24",))
         async with an_ingress(*rules, to=[web.address]) as served:
@@ -61,7 +61,7 @@ async def test_a_redirect_keeps_the_rest_of_the_path() -> None:
     assert b"\r\nLocation: https://new.example.org/shop/cart?id=1\r\n" in answer
 
 
-async def test_fields_are_set_and_taken_away() -> None:
+async def test_headers_are_set_and_removed() -> None:
     rule = a_rule(
         request_headers=(("X-Env", "prod"), ("Cookie", ""), ("Host", "internal")),
         response_headers=(("Strict-Transport-Security", "max-age=60"), ("Server", "")),
@@ -75,7 +75,7 @@ async def test_fields_are_set_and_taken_away() -> None:
     assert b"\r\nStrict-Transport-Security: max-age=60\r\n" in answer and b"secret" not in answer
 
 
-async def test_names_and_passwords_are_asked_for() -> None:
+async def test_basic_auth_is_enforced() -> None:
     hashed = bcrypt.hashpw(b"secret", bcrypt.gensalt(4)).decode().replace("$2b$", "$2y$")
     async with a_service() as web, an_ingress(a_rule(users=(("ann", hashed),)), to=[web.address]) as served:
         nobody = await served.ask(a_request("/", "GET", HOST, CLOSE))
@@ -92,7 +92,7 @@ async def test_names_and_passwords_are_asked_for() -> None:
         assert len(web.asked) == 1
 
 
-async def test_a_password_is_the_clients_own_whatever_the_service_gets_instead() -> None:
+async def test_basic_auth_checks_the_client_header_before_it_is_rewritten() -> None:
     users = (("ann", bcrypt.hashpw(b"secret", bcrypt.gensalt(4)).decode()),)
     ann = "Authorization: Basic YW5uOnNlY3JldA=="
     for instead in ("", ann.partition(" ")[2]):
@@ -103,7 +103,7 @@ async def test_a_password_is_the_clients_own_whatever_the_service_gets_instead()
             assert (b"Authorization" in web.asked[0]) is bool(instead)
 
 
-async def test_a_password_that_was_right_is_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_verified_password_is_cached(monkeypatch: pytest.MonkeyPatch) -> None:
     hashed = bcrypt.hashpw(b"secret", bcrypt.gensalt(4)).decode()
     async with a_service() as web, an_ingress(a_rule(users=(("ann", hashed),)), to=[web.address]) as served:
         asked = a_request("/", "GET", HOST, CLOSE, "Authorization: Basic YW5uOnNlY3JldA==")
@@ -112,7 +112,7 @@ async def test_a_password_that_was_right_is_remembered(monkeypatch: pytest.Monke
         assert status_of(await served.ask(asked)) == 200
 
 
-async def test_a_client_that_asks_too_often_is_told_when_to_come_again() -> None:
+async def test_rate_limited_client_gets_429_with_retry_after() -> None:
     async with a_service() as web, an_ingress(a_rule(rate=RateLimit(0.1, 3)), to=[web.address]) as served:
         answers = [await served.ask(a_request("/", "GET", HOST, CLOSE)) for _ in range(4)]
 
@@ -120,7 +120,7 @@ async def test_a_client_that_asks_too_often_is_told_when_to_come_again() -> None
     assert 1 <= int(re.search(rb"Retry-After: (\d+)", answers[3])[1]) <= 11  # type: ignore[index]
 
 
-async def test_a_body_that_is_too_large_is_refused_however_it_comes() -> None:
+async def test_oversized_body_is_refused_with_content_length_or_chunks() -> None:
     async with a_service() as web, an_ingress(a_rule(body_bytes_max=10), to=[web.address]) as served:
         announced = await served.ask(a_request("/", "POST", HOST, "Content-Length: 11"))
         chunked = a_request("/", "POST", HOST, "Transfer-Encoding: chunked") + b"6\r\nabcdef\r\n" * 2
@@ -129,7 +129,7 @@ async def test_a_body_that_is_too_large_is_refused_however_it_comes() -> None:
         assert status_of(await served.ask(taken)) == 200
 
 
-async def test_a_cookie_keeps_a_client_with_its_task() -> None:
+async def test_sticky_cookie_pins_a_client_to_its_task() -> None:
     rule = a_rule(is_sticky=True)
     async with a_service() as one, a_service() as two, an_ingress(rule, to=[one.address, two.address]) as served:
         first = await served.ask(a_request("/", "GET", HOST, CLOSE))
@@ -144,7 +144,7 @@ async def test_a_cookie_keeps_a_client_with_its_task() -> None:
         assert status_of(await served.ask(asked)) == 200, "by the other one, when its own is gone"
 
 
-async def test_a_canary_gets_its_share_of_clients_and_each_stays() -> None:
+async def test_canary_gets_a_stable_share_of_clients() -> None:
     rule = a_rule(backends=(Backend(WEB, 80, 80), Backend(NEXT, 80, 20)))
     async with (
         a_service() as web,
@@ -160,7 +160,7 @@ async def test_a_canary_gets_its_share_of_clients_and_each_stays() -> None:
     assert len(canary.asked) % 2 == 0 and 40 < len(canary.asked) < 120
 
 
-async def test_what_changes_in_the_rules_holds_from_the_next_request_on() -> None:
+async def test_rule_changes_apply_from_the_next_request() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
         reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
         writer.write(a_request())

@@ -1,4 +1,4 @@
-"""Other protocols over a connection that began with HTTP."""
+"""Tests for HTTP/1.1 protocol upgrades such as WebSocket."""
 
 import asyncio
 
@@ -50,7 +50,7 @@ async def test_a_web_socket_echoes_small_and_large_messages() -> None:
         await until(lambda: served.proxy.counters.active == 0 and not served.ingress.upstreams)
 
 
-async def test_what_a_client_says_before_the_answer_is_kept_for_the_service() -> None:
+async def test_bytes_sent_before_the_101_response_reach_the_backend() -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         head = await reader.readuntil(b"\r\n\r\n")
         assert b"\r\nConnection: Upgrade\r\n" in head and b"\r\nUpgrade: websocket\r\n" in head
@@ -65,7 +65,7 @@ async def test_what_a_client_says_before_the_answer_is_kept_for_the_service() ->
 
 
 @embedded_alone
-async def test_each_direction_ends_by_itself() -> None:
+async def test_upgraded_connection_supports_half_close() -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(SWITCHED)
@@ -85,7 +85,7 @@ async def test_each_direction_ends_by_itself() -> None:
 
 
 @embedded_alone
-async def test_a_service_that_does_not_switch_leaves_the_connection_as_it_was() -> None:
+async def test_declined_upgrade_leaves_the_connection_usable() -> None:
     async with a_service(OK) as web_, an_ingress(to=[web_.address]) as served:
         first = a_request("/1", "GET", HOST, *SWITCH)
         answer = await served.ask(first + a_request("/2", "GET", HOST, "Connection: close"))
@@ -94,13 +94,13 @@ async def test_a_service_that_does_not_switch_leaves_the_connection_as_it_was() 
     assert [head.split(b" ")[1] for head in web_.asked] == [b"/1", b"/2"]
 
 
-async def test_an_offer_of_tls_is_passed_over() -> None:
-    """Apache's HttpClient makes it with each request."""
+async def test_upgrade_to_tls_is_ignored() -> None:
+    """Apache HttpClient offers this upgrade with every request."""
     async with a_service() as web_, an_ingress(to=[web_.address]) as served:
         await served.ask(a_request("/", "GET", HOST, "Connection: Upgrade", "Upgrade: TLS/1.2"), until=b"ok")
 
 
-async def test_nobody_gets_past_the_rules_by_http_2_inside_http_1() -> None:
+async def test_h2c_upgrade_cannot_bypass_the_rules() -> None:
     for protocols in ("h2c", "echo,h2c", "echo ,\th2c"):
         async with a_service(OK) as web_, an_ingress(to=[web_.address]) as served:
             fields = "Connection: Upgrade, HTTP2-Settings, close", f"Upgrade: {protocols}", "HTTP2-Settings: AAAA"
@@ -110,7 +110,7 @@ async def test_nobody_gets_past_the_rules_by_http_2_inside_http_1() -> None:
 
 
 @embedded_alone
-async def test_a_service_that_reads_nothing_holds_up_its_client_after_the_upgrade_too() -> None:
+async def test_stalled_backend_applies_backpressure_after_an_upgrade() -> None:
     stop = asyncio.Event()
 
     async def deaf(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -135,8 +135,8 @@ async def test_a_service_that_reads_nothing_holds_up_its_client_after_the_upgrad
 
 
 @embedded_alone
-async def test_requests_that_ask_for_an_upgrade_in_vain_may_be_many() -> None:
-    """Each is answered before the next one is read, in a turn of its own."""
+async def test_many_pipelined_failed_upgrades_are_all_answered() -> None:
+    """Each request is answered in its own loop iteration before the next one is read."""
     async with a_service() as web_, an_ingress(to=[web_.address]) as served:
         asked = a_request("/", "GET", "other.example.org", *SWITCH) * 500
         answer = await served.ask(asked + a_request("/", "GET", HOST, "Connection: close"))

@@ -1,4 +1,4 @@
-"""What `test_kernel_path_keeper` plays, each in a network of its own: a real data plane, bridge and nftables."""
+"""Scenarios for `test_keeper`. Each runs in its own network namespace with a real data plane, bridge and nftables."""
 
 import asyncio
 import socket
@@ -50,7 +50,7 @@ def socket_in(number: int, kind: socket.SocketKind) -> socket.socket:
 
 
 async def serve(number: int) -> asyncio.Server:
-    """Answers all that it hears with its own number and its client's."""
+    """Start TCP and UDP servers that reply with the last address byte of the server and of the client."""
 
     async def talk(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(ConnectionError):
@@ -77,7 +77,7 @@ async def connect(number: int, kind: socket.SocketKind = TCP, to: str = DB, port
 
 
 async def ask(client: socket.socket) -> tuple[int, ...]:
-    """Who answers, and whom it sees."""
+    """Return the last address byte of the responding server and of the client as the server sees it."""
     client.send(b"?")
     return tuple(await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 2), PATIENCE_S))
 
@@ -168,7 +168,7 @@ class SceneHost:
 
     @property
     def carried(self) -> int:
-        """Clients of the process."""
+        """Number of clients that went through the userspace proxy."""
         return self.proxy.counters.accepted + self.proxy.counters.datagram_clients
 
 
@@ -272,7 +272,7 @@ async def a_restart_ends_nothing(host: SceneHost) -> None:
     await host.restart()
     await until(lambda: "counter" not in listed("set counts") and DB in listed("map sizes"))
     await calls(WEB)
-    await until(host.names.list_kernel_ports)  # it has swept by then
+    await until(host.names.list_kernel_ports)  # the stale flow sweep has run by then
 
     assert [await ask(each) for each in clients] == answers and flows() == before
 
@@ -303,7 +303,7 @@ async def a_firewall_that_restores_an_old_map_is_corrected(host: SceneHost) -> N
 
 
 class Asker(asyncio.Protocol):
-    """Does what `ask` does, as a protocol."""
+    """Protocol equivalent of `ask`."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:
         self.answer: asyncio.Future[tuple[int, ...]] = asyncio.get_running_loop().create_future()
@@ -315,7 +315,7 @@ class Asker(asyncio.Protocol):
 
 
 async def a_call_in_a_clients_name_does_not_disturb_its_own(host: SceneHost) -> None:
-    """Both are from the same address and port to the same address and port."""
+    """A transparent proxy connection and the client's own connection work despite having the same 4-tuple."""
     own = await connect(WEB, to=at(FIRST), port=40_000)
     run("sysctl", "-w", "net.ipv4.ip_local_port_range=40000 40000")
 

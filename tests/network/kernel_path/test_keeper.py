@@ -1,5 +1,7 @@
-"""The kernel path on a real bridge. Several scenes are faults that kube-proxy has had (kubernetes/kubernetes#48370,
-#101607, #122740, #139628)."""
+"""Tests for the kernel path on a real bridge.
+
+Several scenarios reproduce kube-proxy bugs (kubernetes/kubernetes#48370, #101607, #122740, #139628).
+"""
 
 from collections.abc import Callable
 
@@ -11,7 +13,7 @@ from tests.network.own_network import said_in_own_network
 
 @pytest.mark.parametrize("filters_bridges", [False, True], ids=["plain", "br_netfilter"])
 @pytest.mark.parametrize("scene", SCENES)
-def test_on_a_real_bridge(scene: Callable[..., object], filters_bridges: bool) -> None:
+def test_kernel_path_scenario_on_a_real_bridge(scene: Callable[..., object], filters_bridges: bool) -> None:
     said_in_own_network(
         f"from tests.network.kernel_path.kernel_scenes import *; play({scene.__name__}, {filters_bridges})"
     )

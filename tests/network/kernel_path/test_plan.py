@@ -1,4 +1,4 @@
-"""Which calls the kernel takes, and which of its flows are stale."""
+"""Tests for which connections use the kernel path and which conntrack flows are stale."""
 
 from typing import Any
 
@@ -39,7 +39,7 @@ def route(*tasks: RoutedEndpoint, **more: Any) -> Route:
 
 
 def planned(to: Route, name: str) -> set[str]:
-    """The last word of each element of a set."""
+    """Return the last token of each element in the named nftables set."""
     groups = KernelPathPlanner().plan({AT_DB: to}, DIRECTORY, SUBNET, LINKED)
     return {element.split()[-1] for each in groups for set_, element in each.elements() if set_ == name}
 
@@ -60,11 +60,11 @@ CASES = [
 
 
 @pytest.mark.parametrize(("to", "chosen_from"), CASES)
-def test_the_kernel_takes_a_name_where_it_can_do_all_that_the_process_would(to: Route, chosen_from: set[str]) -> None:
+def test_kernel_path_is_used_only_when_it_behaves_like_the_proxy(to: Route, chosen_from: set[str]) -> None:
     assert planned(to, "endpoints") == chosen_from
 
 
-def test_a_tasks_own_address_needs_a_link_to_its_node_alone() -> None:
+def test_task_address_needs_only_a_link_to_its_own_node() -> None:
     assert planned(route(task(BEHIND_A_LINK), task(BEHIND_TLS)), "open") == {BEHIND_A_LINK}
 
 
@@ -80,7 +80,7 @@ def test_a_tasks_own_address_needs_a_link_to_its_node_alone() -> None:
         )
     )
 )
-def test_a_plan_does_not_depend_on_those_before_it(steps: list[Any]) -> None:
+def test_plan_does_not_depend_on_earlier_plans(steps: list[Any]) -> None:
     planner = KernelPathPlanner()
     for step in steps:
         assert planner.plan(*step) == KernelPathPlanner().plan(*step)
@@ -89,7 +89,9 @@ def test_a_plan_does_not_depend_on_those_before_it(steps: list[Any]) -> None:
 @pytest.mark.parametrize(
     ("protocol", "is_answered", "wait_s"), [(TCP, False, 0), (UDP, True, DATAGRAMS_WAIT_S), (TCP, True, STREAMS_WAIT_S)]
 )
-def test_a_flow_waits_a_while_for_a_closed_link(protocol: str, is_answered: bool, wait_s: float) -> None:
+def test_flow_over_a_closed_link_becomes_stale_after_a_grace_period(
+    protocol: str, is_answered: bool, wait_s: float
+) -> None:
     flow = ConntrackEntry(
         protocol, Address(CLIENT, 1), Address(DB.address, 80), Address(BEHIND_A_LINK, 80), is_answered
     )

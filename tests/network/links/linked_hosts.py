@@ -1,6 +1,6 @@
-"""Two hosts on a switch, in network namespaces: each has one empty container, and a process that keeps its links.
+"""Two hosts on a switch, in network namespaces. Each has one empty container and a link manager process.
 
-The switch is also their default gateway. Run as a program, this file is that process.
+The switch is also their default gateway. When run as a program, this file is the link manager process.
 """
 
 import asyncio
@@ -33,11 +33,11 @@ PATIENCE_S = 60
 ADMIT_ALL = f"""nft 'table ip admitted {{
   chain calls {{ type filter hook prerouting priority 0; iifname "sw-tasks" ct mark set {KERNEL_PATH_MARK}; }}
 }}'"""
-"""In place of the kernel path."""
+"""Marks all task traffic as admitted, standing in for the kernel path."""
 
 
 class Namespace:
-    """A thread in a network of its own, which ends with it."""
+    """A thread with its own network namespace, which is destroyed when the thread exits."""
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack, self._thread = stack, stack.enter_context(ThreadPoolExecutor(1))
@@ -71,13 +71,13 @@ class SwitchedHost(Namespace):
             ip link add sw-tasks up type veth peer name eth0 netns {self.task.id}
             ip address add 10.210.{number}.1/24 dev sw-tasks
             echo 1 > /proc/sys/net/ipv4/ip_forward; echo 1 > /proc/sys/net/ipv4/conf/all/rp_filter""")
-        # Packets that the kernel has not cut into segments yet would pass any MTU.
+        # Disable GSO, because unsegmented packets would pass any MTU.
         self.task.sh(f"""
             ip address add {self.task_address}/24 dev eth0; ip link set eth0 gso_max_segs 1 up
             ip route add default via 10.210.{number}.1""")
 
     def start(self, **settings: Any) -> None:
-        """As `keep` takes them."""
+        """Restart the link manager process, passing `settings` to `keep`."""
         self.kill()
         self.sh(ADMIT_ALL)
         (self.directory / "said").write_text("{}")
@@ -91,12 +91,15 @@ class SwitchedHost(Namespace):
 
     @property
     def said(self) -> dict[str, Any]:
-        """`link`: its report of the other host. `told`: each pair of agreed and open subnets so far."""
+        """The process's latest state.
+
+        `link` is its report on the other host. `told` lists every (desired subnets, open subnets) pair so far.
+        """
         return {"link": ["", 0, ""], "told": []} | json.loads((self.directory / "said").read_text())
 
 
 async def keep(directory: Path, *, is_direct: bool = True, trusts: bool = True, nodes: str = "12") -> None:
-    """`nodes`: of which its agent tells; empty where there is no agent."""
+    """Run a link manager. `nodes` lists the nodes in the agent's roster, and is empty if there is no agent."""
     own, trusted, told = NodeId(directory.name), TRUSTED if trusts else (), []
     setup = DataPlaneConfig("", own, "", Address("0.0.0.0", 8422), 0, 0, 1, "", "10.210.0.0/16", is_direct, trusted)
     keeper = LinkManager(directory, setup, lambda *subnets: told.append([sorted(each) for each in subnets]))

@@ -1,4 +1,4 @@
-"""Which ways a pair of nodes may use, and what people are told of them."""
+"""Tests for which link kinds a pair of nodes may use and how links are shown to users."""
 
 import pytest
 
@@ -26,7 +26,7 @@ OWN, PEER = LinkEndpoint("10.1.0.1", 8421, True, LAN), LinkEndpoint("10.1.0.2", 
         (OWN._replace(agent_port=9421), True, ()),
     ],
 )
-def test_both_ends_choose_alike(peer: LinkEndpoint, is_neighbour: bool, kinds: tuple[str, ...]) -> None:
+def test_both_ends_select_the_same_link_kinds(peer: LinkEndpoint, is_neighbour: bool, kinds: tuple[str, ...]) -> None:
     assert select_link_kinds(OWN, peer, is_neighbour=is_neighbour) == kinds
     assert select_link_kinds(peer, OWN, is_neighbour=is_neighbour) == kinds
 
@@ -35,11 +35,11 @@ def a_roster(**ends: LinkEndpoint | None) -> LinkRoster:
     return LinkRoster({NodeId(id_): LinkNode("10.210.1.0/24", end, "") for id_, end in ends.items()})
 
 
-def test_a_peer_that_is_not_heard_of_keeps_its_offer_and_one_that_is_gone_does_not() -> None:
+def test_silent_peer_keeps_its_endpoint_and_a_removed_peer_is_dropped() -> None:
     assert a_roster(a=OWN, b=PEER).merge_update(a_roster(a=None), is_certain=True) == a_roster(a=OWN)
 
 
-def test_an_agent_that_is_behind_changes_offers_but_no_members() -> None:
+def test_stale_agent_updates_endpoints_but_not_membership() -> None:
     wary = PEER._replace(trusted=())
 
     assert a_roster(a=OWN, b=PEER).merge_update(a_roster(b=wary, c=PEER), is_certain=False) == a_roster(a=OWN, b=wary)
@@ -69,7 +69,7 @@ def test_only_a_link_between_nodes_that_trust_each_other_is_in_plaintext(
     assert describe_peer_transport(ObservedState(nodes), A, B, {}).way == "tls"
 
 
-def test_status_has_one_line_for_all_nodes_that_are_reached_alike() -> None:
+def test_status_groups_nodes_with_the_same_link_on_one_line() -> None:
     links = [NodeLinkView(node=f"n{number}", way="route", mtu=1500) for number in range(99)]
 
     assert list(

@@ -1,4 +1,4 @@
-"""Links between two real kernels' networks, with strict reverse path filters, and no engine or agent."""
+"""Tests for links between two network namespaces with strict reverse path filtering, without an engine or agent."""
 
 import os
 import socket
@@ -53,14 +53,14 @@ class HostPair:
         return client, server
 
     def tap(self) -> socket.socket:
-        """Of the first host's cable."""
+        """Capture packets on the first host's switch port."""
         tap = self.switch.socket(socket.SOCK_RAW, socket.AF_PACKET, socket.htons(ETH_P_ALL))
         tap.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 16 << 20)
         tap.bind(("p1", 0))
         return tap
 
     def leaks(self) -> bool:
-        """Whether the cable shows what the first host's task sends to the other's."""
+        """Return whether traffic from the first host's task to the second's is visible in plaintext."""
         tap, sender = self.tap(), self.one.task.socket(socket.SOCK_DGRAM)
         sender.sendto(SECRET, (self.two.task_address, 9))
         sender.sendto(b"the end", ("192.0.2.254", 9))
@@ -96,13 +96,13 @@ def assert_large_things_pass(pair: HostPair) -> None:
     to = pair.two.task_address, receiver.getsockname()[1]
     sender.sendto(bytes(20_000), to)
     assert len(receiver.recv(1 << 16)) == 20_000
-    sender.sendto(bytes(1450), to)  # which nobody may fragment
+    sender.sendto(bytes(1450), to)  # sent with the DF bit
     eventually("its host tells the task", lambda: "mtu" in pair.one.task.sh(f"ip route get {to[0]}"), PATIENCE_S)
     sender.sendto(bytes(1450), to)
     assert len(receiver.recv(1 << 16)) == 1450
 
 
-def test_a_link_follows_its_path_and_keeps_its_connections(pair: HostPair) -> None:
+def test_link_adapts_to_path_changes_and_keeps_connections(pair: HostPair) -> None:
     pair.start()
     pair.wait_for("route", 1500)
     connection = pair.connect()
@@ -118,7 +118,7 @@ def test_a_link_follows_its_path_and_keeps_its_connections(pair: HostPair) -> No
     assert passes(*connection, bytes(100_000))
 
 
-def test_a_link_outlives_its_process_and_is_mended(pair: HostPair) -> None:
+def test_link_survives_its_process_and_is_repaired(pair: HostPair) -> None:
     pair.switch.sh(SOURCE_CHECK)
     pair.start()
     pair.wait_for("vxlan", 1450)
@@ -143,7 +143,7 @@ def test_a_link_outlives_its_process_and_is_mended(pair: HostPair) -> None:
     pair.wait_for("vxlan", 1450)
 
 
-def test_nothing_leaves_in_clear_once_a_link_is_withdrawn(pair: HostPair) -> None:
+def test_no_plaintext_is_sent_after_a_link_is_withdrawn(pair: HostPair) -> None:
     def has_route() -> bool:
         return "10.210.2.0/24 via 192.0.2.2" in pair.one.sh("ip route")
 
@@ -162,7 +162,7 @@ def test_nothing_leaves_in_clear_once_a_link_is_withdrawn(pair: HostPair) -> Non
     assert not pair.leaks()
 
 
-def test_a_call_that_nobody_has_admitted_does_not_leave(pair: HostPair) -> None:
+def test_traffic_not_admitted_by_policy_does_not_leave_the_host(pair: HostPair) -> None:
     pair.start()
     eventually("there is a link", lambda: pair.one.said["told"] and pair.leaks(), PATIENCE_S)
 
@@ -172,7 +172,7 @@ def test_a_call_that_nobody_has_admitted_does_not_leave(pair: HostPair) -> None:
 
 
 @pytest.mark.parametrize("harm", ["nft flush ruleset", "ip route flush proto 83"])
-def test_the_default_route_gets_nothing_while_nobody_mends(pair: HostPair, harm: str) -> None:
+def test_task_traffic_never_leaks_to_the_default_route(pair: HostPair, harm: str) -> None:
     pair.one.start(trusts=False)
     eventually("it is set up", lambda: pair.one.said["told"], PATIENCE_S)
     pair.one.kill()
@@ -182,7 +182,7 @@ def test_the_default_route_gets_nothing_while_nobody_mends(pair: HostPair, harm:
     assert not pair.leaks()
 
 
-def test_nobody_but_the_peer_sends_in_the_name_of_its_tasks(pair: HostPair) -> None:
+def test_only_the_peer_node_can_send_from_its_task_addresses(pair: HostPair) -> None:
     def datagram(size_bytes: int, source: str = "10.210.1.9") -> bytes:
         return ProbePacket(source, pair.two.task_address, LinkProbe(0, size_bytes)).pack(b"")
 
@@ -215,7 +215,7 @@ def test_hosts_that_do_not_trust_their_network_use_wireguard(pair: HostPair) -> 
     assert passes(*connection)
     assert not pair.leaks()
 
-    pair.switch.sh("ip link set p2 mtu 1396")  # 1400, with the four bytes that a veth allows for a VLAN tag
+    pair.switch.sh("ip link set p2 mtu 1396")  # 1400 including the four bytes that a veth allows for a VLAN tag
     pair.wait_for("wireguard", 1320)
     assert_large_things_pass(pair)
 

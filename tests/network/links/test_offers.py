@@ -1,4 +1,4 @@
-"""The keys of links in a cluster with certificates. See the threats in docs/internals/gossip-security.md."""
+"""Tests for link keys in a cluster with certificates. See the threats in docs/internals/gossip-security.md."""
 
 from base64 import b64decode, b64encode
 
@@ -20,7 +20,7 @@ A, B, C = (f"10.210.{number}.0" for number in range(3))
 
 
 def roster_at(name: str, **of_c: object) -> LinkRoster:
-    """As its traffic process gets it. `of_c`: changes to the identity of the last node."""
+    """Return the roster as the node's data plane receives it. `of_c` overrides fields of the last node's identity."""
     objects: list[Stored] = []
     for each, address in zip(NODES.values(), (A, B, C), strict=True):
         identity = each.identity.model_copy(update=of_c if address == C else {})

@@ -1,4 +1,4 @@
-"""When a link opens and closes, and what its probes look like."""
+"""Tests for link probing: when a link opens and closes, and the probe format."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -11,7 +11,7 @@ A_PACKET = ProbePacket("10.210.1.0", "10.210.2.0", LinkProbe(7, 1400))
 
 
 def run(prober: LinkProber, rounds: int, **mtus: int) -> list[LinkProbe]:
-    """On a network that carries so much by each kind. All that was sent."""
+    """Probe over a network with the given MTU per link kind, and return all probes sent."""
     sent = []
     for _ in range(rounds):
         for probe in prober.next_round():
@@ -44,11 +44,11 @@ def test_a_silent_peer_keeps_its_path_and_costs_few_probes() -> None:
     assert prober.path == ("vxlan", 1350)
 
 
-def test_a_heartbeat_fits_a_route_that_has_not_got_its_larger_mtu_yet() -> None:
+def test_heartbeat_fits_the_current_route_mtu() -> None:
     assert an_open_link(route=1500).next_round(route_mtu=1200)[0].size_bytes == 1200
 
 
-def test_recorded_answers_open_nothing() -> None:
+def test_replayed_responses_do_not_open_a_link() -> None:
     prober = an_open_link(route=1500)
     recorded = run(prober, 10, route=1500)
     run(prober, 10)
@@ -59,7 +59,7 @@ def test_recorded_answers_open_nothing() -> None:
     assert not prober.is_open
 
 
-def test_an_open_link_does_not_move_because_its_searches_are_lost() -> None:
+def test_lost_discovery_probes_do_not_change_the_path_of_an_open_link() -> None:
     prober = an_open_link(route=1500)
 
     for probe in (probe for _ in range(200) for probe in prober.next_round()):
@@ -70,7 +70,7 @@ def test_an_open_link_does_not_move_because_its_searches_are_lost() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(1, 30), st.sampled_from([0, 1300, 1500]), st.sampled_from([0, 1250, 1450]))))
-def test_after_any_history_a_link_comes_to_the_best_path(history: list[tuple[int, int, int]]) -> None:
+def test_link_converges_to_the_best_path_after_any_history(history: list[tuple[int, int, int]]) -> None:
     prober = LinkProber((LinkKind.ROUTE, LinkKind.VXLAN), 0)
     for rounds, route, vxlan in history:
         run(prober, rounds, route=route, vxlan=vxlan)
@@ -80,7 +80,7 @@ def test_after_any_history_a_link_comes_to_the_best_path(history: list[tuple[int
     assert (prober.is_open, prober.path) == (True, ("route", 1400))
 
 
-def test_only_a_node_can_write_a_probe_or_turn_one_into_an_answer() -> None:
+def test_forged_and_reflected_probes_are_rejected() -> None:
     packed = A_PACKET.pack(b"key")
     reflected = packed[:12] + packed[16:20] + packed[12:16] + packed[20:]
 
@@ -89,7 +89,7 @@ def test_only_a_node_can_write_a_probe_or_turn_one_into_an_answer() -> None:
         assert ProbePacket.unpack(forged, b"key") is None
 
 
-def test_each_heartbeat_is_another_flow() -> None:
+def test_each_heartbeat_uses_different_ports() -> None:
     ports = {A_PACKET._replace(probe=LinkProbe(round_, 100)).pack(b"")[20:24] for round_ in range(1000)}
 
     assert len(ports) == 1000

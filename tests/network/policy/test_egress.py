@@ -1,4 +1,4 @@
-"""The kernel keeps tasks from the ports of nodes, as their egress policy says."""
+"""Tests that the kernel enforces the egress policy for connections from tasks to node ports."""
 
 import json
 
@@ -81,7 +81,7 @@ def expected(number: int, protocol: str, host: str, port: int) -> str:
     return "dropped" if number == UNKNOWN else "refused"
 
 
-def test_the_kernel_decides_as_the_policy_does_and_lets_an_unknown_container_try_again() -> None:
+def test_kernel_matches_the_policy_and_drops_traffic_of_unknown_containers() -> None:
     places = [(protocol, host, port) for protocol in (TCP, UDP) for host in HOSTS for port in PORTS]
     meant = {(number, *place): expected(number, *place) for number in (*TASKS, UNKNOWN) for place in places}
     calls = [(*call, 0.02 if outcome == "dropped" else 10) for call, outcome in meant.items()]

@@ -1,4 +1,4 @@
-"""Which containers of a host may talk to each other: real bridges, in networks of the test's own."""
+"""Tests for isolation between containers on one host, using real bridges in private network namespaces."""
 
 from swarmlet.network.host.host_networks import find_host_network
 from tests.network.own_network import said_in_own_network
@@ -63,7 +63,7 @@ print("kept apart")
 """
 
 
-def test_tasks_without_a_common_network_do_not_reach_each_other_nor_strangers_them() -> None:
+def test_containers_without_a_shared_network_cannot_reach_each_other() -> None:
     said = said_in_own_network(IN_A_NETWORK_OF_ITS_OWN)
     assert said == "kept apart\n"
 
@@ -128,11 +128,11 @@ print("shut in")
 """
 
 
-def test_a_task_in_internal_networks_gets_no_word_out_even_before_it_is_known() -> None:
+def test_internal_network_blocks_egress_even_before_the_task_is_registered() -> None:
     assert said_in_own_network(SHUT_IN) == "shut in\n"
 
 
-def test_the_containers_network_is_the_narrowest_that_an_address_is_on() -> None:
+def test_host_network_is_the_longest_prefix_containing_the_address() -> None:
     routes = """Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT
 eth0 00000000 0100000A 0003 0 0 0 00000000 0 0 0
 eth0 0000000A 00000000 0001 0 0 0 000000FF 0 0 0

@@ -1,4 +1,4 @@
-"""The node that is called has its own say, whatever the caller's node allows."""
+"""Tests that the destination node enforces network policy independently of the caller's node."""
 
 import asyncio
 import socket
@@ -60,7 +60,7 @@ def join_networks(guard: RelayPolicyChecker) -> None:
         ("", (), True),
     ],
 )
-def test_a_caller_is_judged_by_its_service(
+def test_relay_is_authorized_by_the_service_of_the_caller(
     caller: str, callers: tuple[AllowedCaller, ...] | None, is_admitted: bool
 ) -> None:
     assert a_guard(callers).is_allowed(RelayHeader(TASK, 80, caller=caller), "10.210.1.9") is is_admitted

@@ -1,4 +1,4 @@
-"""Who may call a service that names its callers."""
+"""Tests for a service's `allow_from` caller restrictions."""
 
 import pytest
 
@@ -27,13 +27,13 @@ OFFICE, EDGE = AllowedCaller(addresses="192.0.2.0/24"), AllowedCaller(network="e
         ((OFFICE,), "198.51.100.1", WEB, False),
     ],
 )
-def test_callers_are_told_by_their_service_network_or_address(
+def test_callers_are_matched_by_service_network_or_address(
     callers: tuple[AllowedCaller, ...] | None, host: str, client: ServiceEntry | None, is_allowed: bool
 ) -> None:
     assert is_caller_allowed(callers, host, client) is is_allowed
 
 
-def test_some_are_callers_of_some_ports_alone() -> None:
+def test_callers_can_be_restricted_to_specific_ports() -> None:
     assert callers_for_ports((OFFICE, EDGE), 443) == (OFFICE, AllowedCaller(network="edge"))
     assert callers_for_ports((OFFICE, EDGE), 22) == (OFFICE,)
     assert callers_for_ports((), 22) == ()

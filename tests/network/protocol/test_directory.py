@@ -1,4 +1,4 @@
-"""Who is meant by a name, and who may reach whom."""
+"""Tests for name resolution and reachability in the service directory."""
 
 import pytest
 
@@ -42,19 +42,19 @@ DIRECTORY = ServiceDirectory((WEB, DB, BLOG_WEB, BLOG_DB), {"10.88.0.2": WEB.id,
         ("", WEB, None),
     ],
 )
-def test_a_name_means_a_service_that_the_client_may_reach(
+def test_name_resolves_only_to_a_service_the_client_may_reach(
     asked: str, client: ServiceEntry | None, meant: ServiceEntry | None
 ) -> None:
     assert DIRECTORY.resolve_service(asked, client) == meant
 
 
-def test_clients_and_services_are_known_by_their_addresses() -> None:
+def test_clients_and_services_are_looked_up_by_address() -> None:
     assert DIRECTORY.client("10.88.0.2") == WEB
     assert DIRECTORY.client("10.88.0.9") is None
     assert DIRECTORY.service_by_ip("10.211.0.8") == BLOG_DB
 
 
-def test_before_there_are_names_everybody_may_ask_who_is_elsewhere() -> None:
+def test_empty_directory_treats_clients_as_anonymous() -> None:
     assert ServiceDirectory().client("10.88.0.2") is None, "nobody has said that there are none"
     assert ServiceDirectory(()).client("10.88.0.2") == ANONYMOUS_CLIENT
     assert not ServiceDirectory.may_reach(ANONYMOUS_CLIENT, DB)
@@ -68,7 +68,7 @@ def test_services_whose_names_have_dots_and_capitals_are_found() -> None:
     assert directory.resolve_service("api.v2.shop", None) == api
 
 
-def test_t4_21_a_neighbour_cannot_take_the_whole_name_of_another_stacks_service() -> None:
+def test_t4_21_neighbour_cannot_hijack_the_qualified_name_of_another_stack() -> None:
     thief = a_service("aaa.web.blog", "10.211.0.9", BOTH, aliases=("db.shop",))
     directory = ServiceDirectory((WEB, DB, BLOG_WEB, thief))
 

@@ -1,9 +1,9 @@
-"""When a traffic process lets go of its ports, and when it ends."""
+"""Tests for when a data plane process starts draining and when it exits."""
 
 from swarmlet.network.protocol.lifecycle import DRAIN_MAX_S, DataPlaneLifecycle, LifecycleStage
 
 
-def test_it_outlives_its_agent_for_as_long_as_the_cluster_waits_for_that() -> None:
+def test_data_plane_serves_without_its_agent_for_the_grace_period() -> None:
     life = DataPlaneLifecycle(away_max_s=60.0, now=0.0)
     assert life.tick(50.0, has_agent=True, can_be_found=True, connections=1) is LifecycleStage.SERVING
 
@@ -12,14 +12,14 @@ def test_it_outlives_its_agent_for_as_long_as_the_cluster_waits_for_that() -> No
     assert life.tick(112.0, has_agent=False, can_be_found=True, connections=0) is LifecycleStage.OVER
 
 
-def test_without_a_socket_it_serves_only_while_an_agent_is_connected() -> None:
+def test_data_plane_without_a_control_socket_exits_when_the_agent_disconnects() -> None:
     life = DataPlaneLifecycle(away_max_s=60.0, now=0.0)
 
     assert life.tick(1.0, has_agent=True, can_be_found=False, connections=0) is LifecycleStage.SERVING
     assert life.tick(2.0, has_agent=False, can_be_found=False, connections=0) is LifecycleStage.OVER
 
 
-def test_connections_may_take_a_day_to_end() -> None:
+def test_draining_ends_after_the_maximum_drain_time() -> None:
     life = DataPlaneLifecycle(away_max_s=60.0, now=0.0)
     life.start_draining(10.0)
     life.start_draining(20.0)

@@ -1,4 +1,4 @@
-"""What an agent and its traffic process do when the other one goes."""
+"""Tests for the control connection between agent and data plane when the peer disappears."""
 
 import asyncio
 import socket
@@ -6,8 +6,8 @@ import socket
 from swarmlet.network.protocol.messages import ControlKind, read_messages, write_message
 
 
-async def test_saying_something_to_one_who_has_just_gone_is_no_fault() -> None:
-    """The agent hears of the end of its traffic process only after what it is doing now."""
+async def test_writing_to_a_disconnected_peer_does_not_raise() -> None:
+    """The agent notices that its data plane has exited only after finishing its current step."""
     ours, theirs = socket.socketpair()
     reader, writer = await asyncio.open_unix_connection(sock=ours)
     write_message(writer, ControlKind.SILENT, "a")

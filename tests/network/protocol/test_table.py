@@ -1,4 +1,4 @@
-"""How a table follows another, and which port of a peer relays are asked at: rules, tried with anything."""
+"""Property tests for encoding and applying routing table updates."""
 
 import msgpack
 from hypothesis import given
@@ -52,7 +52,7 @@ callers = st.builds(AllowedCaller, st.just("shop.web"), st.just(""), st.just("")
 
 @st.composite
 def routes(draw: st.DrawFn) -> Route:
-    """Of each task either an endpoint is known, or nothing was heard, or it has none."""
+    """Generate a route in which each task has an endpoint, has an unknown status, or is absent."""
     served = draw(st.lists(endpoints, unique_by=lambda each: each.task))
     silent = draw(st.sets(st.sampled_from(TASKS))) - {each.task for each in served}
     by_task = tuple(sorted(served, key=lambda each: each.task))
@@ -71,19 +71,19 @@ updates = st.builds(
 
 
 @given(updates)
-def test_an_update_arrives_as_it_was_sent(update: RoutingUpdate) -> None:
+def test_update_survives_a_pack_and_unpack_round_trip(update: RoutingUpdate) -> None:
     assert RoutingUpdate.unpack(update.pack()) == update
 
 
 def test_trailing_default_fields_are_not_sent() -> None:
-    """So a process of the previous release can read a table that uses nothing new."""
+    """This lets a process of the previous release read a table that uses no new fields."""
     route = Route(ServiceId("shop.web"), (RoutedEndpoint(ALICE, TASKS[0], 80, None),))
     packed = msgpack.unpackb(RoutingUpdate(StateVersion(OURS, 1), True, True, {PORTS[3]: route}).pack())
 
     assert packed[-1] == [[["", 80, "tcp"], ["shop.web", [[ALICE, "a", 80, None]]]]]
 
 
-def test_a_restarted_task_does_not_keep_its_old_address_until_it_is_healthy() -> None:
+def test_restarted_task_gets_its_new_address_before_it_is_healthy() -> None:
     table, old = RoutingTable(), RoutedEndpoint(ALICE, TASKS[0], 0, None, own_address="10.210.1.2")
     new = old._replace(own_address="10.210.1.3", is_unready=True)
 
@@ -93,7 +93,7 @@ def test_a_restarted_task_does_not_keep_its_old_address_until_it_is_healthy() ->
     assert table.routes[PORTS[0]].endpoints == (new,)
 
 
-def test_a_task_on_its_nodes_own_network_owns_no_address() -> None:
+def test_host_network_task_is_not_mapped_to_a_service_ip() -> None:
     table, node = RoutingTable(), "192.0.2.7"
     route = Route(ServiceId("shop.web"), (RoutedEndpoint(ALICE, TASKS[0], 9100, None, own_address=node),))
     assert table.take(RoutingUpdate(StateVersion(OURS, 1), True, True, {PORTS[0]: route}))
@@ -101,7 +101,7 @@ def test_a_task_on_its_nodes_own_network_owns_no_address() -> None:
 
 
 @given(st.lists(updates, max_size=8))
-def test_no_endpoint_goes_without_a_word_about_its_task_or_its_port(sent: list[RoutingUpdate]) -> None:
+def test_endpoint_is_kept_while_its_task_status_is_unknown(sent: list[RoutingUpdate]) -> None:
     table = RoutingTable()
     for update in sent:
         before = dict(table.routes)
@@ -120,7 +120,7 @@ def test_no_endpoint_goes_without_a_word_about_its_task_or_its_port(sent: list[R
 
 
 @given(st.lists(updates, max_size=8))
-def test_an_older_table_or_one_of_another_log_is_taken_only_from_who_is_certain(sent: list[RoutingUpdate]) -> None:
+def test_older_or_foreign_table_is_accepted_only_from_an_up_to_date_agent(sent: list[RoutingUpdate]) -> None:
     table = RoutingTable()
     for update in sent:
         before = table.stamp
@@ -129,7 +129,7 @@ def test_an_older_table_or_one_of_another_log_is_taken_only_from_who_is_certain(
 
 
 @given(st.lists(updates, max_size=8))
-def test_whose_task_has_an_address_follows_from_the_routes(sent: list[RoutingUpdate]) -> None:
+def test_task_address_index_is_consistent_with_the_routes(sent: list[RoutingUpdate]) -> None:
     table = RoutingTable()
     for update in sent:
         table.take(update)
@@ -137,7 +137,7 @@ def test_whose_task_has_an_address_follows_from_the_routes(sent: list[RoutingUpd
             assert address in {each.own_address for each in table.routes[owner].endpoints}
 
 
-def test_a_difference_is_taken_by_whom_knows_what_it_differs_from() -> None:
+def test_incremental_update_is_accepted_only_on_top_of_its_base() -> None:
     table, route = RoutingTable(), Route(ServiceId("shop.web"), ())
     whole, change = (
         RoutingUpdate(StateVersion(OURS, 5), False, is_whole, {PORTS[3]: route}) for is_whole in (True, False)

@@ -1,4 +1,4 @@
-"""Which endpoint the next connection gets."""
+"""Tests for the load balancer's endpoint selection."""
 
 from collections import Counter
 from itertools import pairwise
@@ -21,7 +21,7 @@ def choose_and_hold(balancer: Balancer, count: int, now: float = 0.0) -> list[st
     return chosen
 
 
-def test_connections_spread_evenly_and_the_idle_one_is_next() -> None:
+def test_least_loaded_endpoint_is_selected() -> None:
     balancer = Balancer()
     balancer.update([an_endpoint(name) for name in "abc"])
 
@@ -31,7 +31,7 @@ def test_connections_spread_evenly_and_the_idle_one_is_next() -> None:
     assert choose_and_hold(balancer, 3) == list("ddd")
 
 
-def test_short_connections_take_turns_and_nodes_begin_differently() -> None:
+def test_short_connections_rotate_from_a_different_start_per_node() -> None:
     first = []
     for first_turn in range(3):
         balancer = Balancer(first_turn)
@@ -44,7 +44,7 @@ def test_short_connections_take_turns_and_nodes_begin_differently() -> None:
     assert sorted(first) == list("abc")
 
 
-def test_a_new_endpoint_gets_its_share_little_by_little_where_it_is_to() -> None:
+def test_slow_start_ramps_up_a_new_endpoint() -> None:
     choice = BalancingOptions(slow_start_s=100.0)
     for count in (2, 10):
         balancer, old = Balancer(), [an_endpoint(f"old{number}") for number in range(1, count)]
@@ -53,7 +53,7 @@ def test_a_new_endpoint_gets_its_share_little_by_little_where_it_is_to() -> None
         balancer.update([*old, an_endpoint("new")], 1_000.0, choice)
 
         def share(now: float, count: int = count, balancer: Balancer = balancer) -> float:
-            """Of connections that end at once, and of what is its due in the end."""
+            """Return the new endpoint's share of short connections, relative to its final share."""
             chosen = [load.endpoint.task for _ in range(2_000) if (load := balancer.select_endpoint(now, ()))]
             return chosen.count("new") * count / len(chosen)
 
@@ -62,7 +62,7 @@ def test_a_new_endpoint_gets_its_share_little_by_little_where_it_is_to() -> None
         assert 0.95 < share(1_100.0) < 1.05
 
 
-def test_a_new_endpoint_that_answers_comes_before_old_ones_that_do_not() -> None:
+def test_slow_starting_endpoint_is_preferred_over_unconfirmed_ones() -> None:
     balancer, choice = Balancer(), BalancingOptions(slow_start_s=100.0)
     balancer.update([an_endpoint("old")], 0.0, choice)
     balancer.select_endpoint(0.0, ())
@@ -71,7 +71,7 @@ def test_a_new_endpoint_that_answers_comes_before_old_ones_that_do_not() -> None
     assert choose_and_hold(balancer, 100, now=10.0) == ["new"] * 100
 
 
-def test_a_client_stays_with_its_endpoint_where_its_address_decides() -> None:
+def test_sticky_balancing_keeps_clients_on_their_endpoints() -> None:
     balancer, choice = Balancer(), BalancingOptions(is_sticky=True, slow_start_s=100.0)
     ids = [f"0c9d1e77ab{number:02}" for number in range(5)]
     clients = [f"192.0.{number // 250}.{number % 250}" for number in range(1_000)]
@@ -98,7 +98,7 @@ def test_a_client_stays_with_its_endpoint_where_its_address_decides() -> None:
         assert all(task in (earlier[client], ids[0]) for client, task in later.items()), "each moves once"
 
 
-def test_what_is_near_comes_first_where_it_is_to() -> None:
+def test_near_endpoint_is_preferred_until_it_fails() -> None:
     far_away = an_endpoint("a")._replace(is_far=True)
     balancer = Balancer()
     balancer.update([far_away, an_endpoint("b")])
@@ -110,7 +110,7 @@ def test_what_is_near_comes_first_where_it_is_to() -> None:
     assert choose_and_hold(balancer, 1) == ["a"]
 
 
-def test_what_nobody_vouches_for_gets_what_no_other_can_take() -> None:
+def test_unconfirmed_endpoint_is_a_last_resort() -> None:
     balancer = Balancer()
     balancer.update([an_endpoint("a")._replace(is_unconfirmed=True), an_endpoint("b")])
 
@@ -136,7 +136,7 @@ def test_a_failed_endpoint_is_the_last_choice_for_a_while() -> None:
     assert balancer.select_endpoint(0.1, {failed}) is None
 
 
-def test_one_that_fails_again_and_again_is_left_alone_for_longer() -> None:
+def test_backoff_grows_with_repeated_endpoint_failures() -> None:
     balancer = Balancer()
     balancer.update([an_endpoint("a"), an_endpoint("b")])
     failed = balancer.select_endpoint(0.0, ())
@@ -154,7 +154,7 @@ def test_one_that_fails_again_and_again_is_left_alone_for_longer() -> None:
     assert balancer.select_endpoint(FAILURE_BACKOFF.initial_s + 0.1, ()) is failed
 
 
-def test_one_that_is_not_ready_gets_who_has_waited_and_finds_no_other() -> None:
+def test_unready_endpoint_is_used_only_after_waiting_with_no_alternative() -> None:
     balancer, starting = Balancer(), an_endpoint("a")._replace(is_unready=True)
     balancer.update([starting])
     assert balancer.select_endpoint(0.0, (), has_waited=False) is None
@@ -170,7 +170,7 @@ def test_one_that_is_not_ready_gets_who_has_waited_and_finds_no_other() -> None:
 
 
 def a_refused_port(*endpoints: RoutedEndpoint) -> Balancer:
-    """Since the moment 0."""
+    """Return a balancer whose endpoints have all refused a connection at time 0."""
     balancer, tried = Balancer(), list[EndpointLoad]()
     balancer.update(endpoints)
     while (load := balancer.select_endpoint(0.0, tried)) is not None:
@@ -179,7 +179,7 @@ def a_refused_port(*endpoints: RoutedEndpoint) -> Balancer:
     return balancer
 
 
-def test_a_port_is_nobodys_when_all_have_refused_it_for_a_moment() -> None:
+def test_port_counts_as_closed_once_all_endpoints_keep_refusing() -> None:
     ready = [an_endpoint(name)._replace(ready_at=1_000) for name in "ab"]
     settled_at = 1_000.0 + OPEN_AFTER_S
     balancer = a_refused_port(*ready)
@@ -194,7 +194,7 @@ def test_a_port_is_nobodys_when_all_have_refused_it_for_a_moment() -> None:
     assert not balancer.is_port_closed(REFUSED_S, settled_at), "it can't be reached at all"
 
 
-def test_a_port_is_somebodys_where_one_may_still_listen() -> None:
+def test_port_is_not_closed_while_an_endpoint_may_still_listen() -> None:
     ready, later = an_endpoint("a")._replace(ready_at=1), 1_000_000.0
 
     for other in (an_endpoint("b"), an_endpoint("b")._replace(ready_at=1, is_unconfirmed=True)):

@@ -1,4 +1,4 @@
-"""What the traffic process notes about each task's names and connections."""
+"""Tests for the data plane's per-task log of DNS lookups and refused connections."""
 
 import asyncio
 import time
@@ -22,7 +22,7 @@ def look_up(notes: CallLog, name: str, address: str = "") -> None:
     notes.record_lookup(TASK, bytes(question.pack()), bytes(answer.pack()))
 
 
-def test_the_latest_answer_for_each_name_is_told_and_garbage_is_not() -> None:
+def test_latest_lookup_per_name_is_recorded_and_garbage_is_ignored() -> None:
     notes = CallLog()
     look_up(notes, "db")
     look_up(notes, "DB", "10.0.0.1")
@@ -33,7 +33,7 @@ def test_the_latest_answer_for_each_name_is_told_and_garbage_is_not() -> None:
     assert (told["name"], told["outcome"], told["answers"]) == ("db", "NOERROR", ["10.0.0.1"])
 
 
-def test_notes_are_bounded_and_not_those_of_the_next_task_at_the_address() -> None:
+def test_records_are_bounded_and_not_attributed_to_a_later_task() -> None:
     notes = CallLog()
     for number in range(100):
         look_up(notes, f"name{number}")
@@ -43,7 +43,7 @@ def test_notes_are_bounded_and_not_those_of_the_next_task_at_the_address() -> No
     assert notes.records_since(TASK, time.time() + 1) == ((), ())
 
 
-async def test_a_connection_counts_as_refused_while_it_waits_and_no_longer_once_it_is_taken() -> None:
+async def test_refusal_record_is_cleared_once_the_connection_succeeds() -> None:
     port, notes = a_free_port(), CallLog()
     async with a_backend("one:") as one, a_proxy(a_table(port)) as proxy:
         proxy.tasks.on_refused, proxy.tasks.caller_at = notes.record_refusal, lambda _address: "shop.client"

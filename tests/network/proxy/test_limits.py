@@ -1,4 +1,4 @@
-"""What a service says of its TCP connections: how many, and how long they may be idle."""
+"""Tests for per-service TCP connection limits and idle timeouts."""
 
 import asyncio
 import time
@@ -43,7 +43,7 @@ async def test_a_client_beyond_the_limit_is_reset_until_another_one_leaves() -> 
         assert proxy.counters.over_limit == 1 and proxy.has_connection_limit(PublishedAddress("", port))
 
 
-async def test_an_idle_connection_is_reset_and_its_time_counts_from_the_last_byte() -> None:
+async def test_idle_timeout_counts_from_the_last_byte() -> None:
     port = a_free_port()
     async with (
         a_backend("a") as a,
@@ -64,7 +64,7 @@ async def test_an_idle_connection_is_reset_and_its_time_counts_from_the_last_byt
         await until(lambda: all(each.is_closing() for each in a.writers))
 
 
-def test_trailing_default_fields_of_a_choice_are_not_sent() -> None:
+def test_trailing_default_balancing_options_are_not_sent() -> None:
     table = a_table(80, Backend(b"a"), BalancingOptions(prefers_near=True))
     ((_, route),) = msgpack.unpackb(RoutingUpdate(StateVersion(("log", 1, ""), 1), True, True, table).pack())[-1]
     assert route[-1] == [False, 0.0, True]

@@ -1,4 +1,4 @@
-"""Connections that nobody ends."""
+"""Tests for cleaning up dead connections that neither side closes."""
 
 import asyncio
 import socket
@@ -12,7 +12,7 @@ from swarmlet.network.proxy.pipe import Pipe
 from tests.network.traffic_builders import a_backend, a_proxy, a_table, an_endpoint, until
 
 
-async def test_a_client_that_is_gone_is_found_though_the_endpoint_ignores_its_end() -> None:
+async def test_dead_client_is_detected_although_the_backend_ignores_eof() -> None:
     port, waiting = a_free_port(), b"waiting for more"
     with socket.create_server(("127.0.0.1", 0)) as deaf:
         async with a_proxy(a_table(port, an_endpoint("a", Address(*deaf.getsockname())))) as proxy:
@@ -33,7 +33,7 @@ async def test_a_client_that_is_gone_is_found_though_the_endpoint_ignores_its_en
             endpoint.close()
 
 
-async def test_one_connection_that_can_not_be_looked_at_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_error_while_checking_a_connection_closes_no_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     looked = []
 
     def fail(pipe: Pipe) -> None:

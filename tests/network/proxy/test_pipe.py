@@ -1,4 +1,4 @@
-"""Two connections, at the moment in which they are joined."""
+"""Tests for the moment at which two connections are joined."""
 
 import asyncio
 import socket
@@ -8,7 +8,7 @@ from swarmlet.network.proxy.pipe import Pipe, join_pipes
 from tests.network.traffic_builders import until
 
 
-async def test_early_bytes_that_fill_the_buffer_hold_their_sender_back() -> None:
+async def test_early_bytes_that_fill_the_buffer_pause_the_sender() -> None:
     (sending, sender), (reading, reader) = socket.socketpair(), socket.socketpair()
     reading.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     lost: list[Pipe] = []

@@ -1,4 +1,4 @@
-"""The proxy over loopback: what a client of a published port sees."""
+"""Tests for the TCP proxy over loopback, from the view of a published port's client."""
 
 import asyncio
 import itertools
@@ -28,7 +28,7 @@ FLOODING = 40
 LARGE = bytes(range(256)) * (64 << 10)
 
 
-async def test_large_transfers_arrive_byte_by_byte_in_both_directions() -> None:
+async def test_large_transfers_arrive_intact_in_both_directions() -> None:
     port = a_free_port()
     async with a_backend("one:") as one, a_proxy(a_table(port, an_endpoint("a", one.address))) as proxy:
         answers = await asyncio.gather(*(ask(port, LARGE) for _ in range(4)))
@@ -38,7 +38,7 @@ async def test_large_transfers_arrive_byte_by_byte_in_both_directions() -> None:
         assert (proxy.counters.accepted, proxy.counters.connected, proxy.counters.failed) == (4, 4, 0)
 
 
-async def test_a_task_hears_first_who_the_client_is_where_it_wants_to() -> None:
+async def test_proxy_protocol_header_is_sent_when_configured() -> None:
     port = a_free_port()
     async with (
         a_backend("") as one,
@@ -53,7 +53,7 @@ async def test_a_task_hears_first_who_the_client_is_where_it_wants_to() -> None:
         writer.close()
 
 
-async def test_one_direction_may_end_before_the_other() -> None:
+async def test_client_can_half_close() -> None:
     port = a_free_port()
     async with a_backend("one:") as one, a_proxy(a_table(port, an_endpoint("a", one.address))):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -79,7 +79,7 @@ async def test_connections_are_spread_evenly() -> None:
             assert [backend.accepted for backend in backends] == [10, 10, 10]
 
 
-async def test_a_refused_endpoint_is_passed_over_without_losing_the_first_bytes() -> None:
+async def test_refusing_endpoint_is_skipped_without_losing_early_bytes() -> None:
     port = a_free_port()
     dead = Address("127.0.0.1", a_free_port())
     async with a_backend("one:") as one:
@@ -103,7 +103,7 @@ async def test_a_client_is_reset_when_nothing_answers_in_time(monkeypatch: pytes
             assert proxy.counters.failed == 1
 
 
-async def test_a_port_at_which_no_task_listens_is_refused_long_before_the_time_is_up() -> None:
+async def test_port_with_no_listening_task_fails_fast() -> None:
     port, dead = a_free_port(), Address("127.0.0.1", a_free_port())
     ready = an_endpoint("a", dead)._replace(ready_at=int(time.time() - balancer.OPEN_AFTER_S))
     async with a_proxy(a_table(port, ready)) as proxy:
@@ -130,7 +130,7 @@ async def test_a_client_waits_for_the_first_endpoint_to_appear() -> None:
         assert await asking == b"one:early"
 
 
-async def test_what_leaves_the_table_keeps_its_connections_and_gets_no_new_ones() -> None:
+async def test_removed_endpoint_keeps_its_connections_and_gets_no_new_ones() -> None:
     port = a_free_port()
     async with a_backend("1") as one, a_backend("2") as two, a_proxy(a_table(port, an_endpoint("1", one.address))) as p:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -151,7 +151,7 @@ async def test_what_leaves_the_table_keeps_its_connections_and_gets_no_new_ones(
         await writer.wait_closed()
 
 
-async def test_a_reader_that_does_not_read_stops_the_sender_and_grows_nothing() -> None:
+async def test_stalled_reader_applies_backpressure_with_bounded_buffers() -> None:
     port = a_free_port()
     async with a_backend("") as one, a_proxy(a_table(port, an_endpoint("a", one.address))) as proxy:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -202,7 +202,7 @@ async def test_an_endpoints_reset_reaches_the_client() -> None:
         writer.transport.abort()
 
 
-async def test_the_endpoint_may_end_its_direction_first() -> None:
+async def test_endpoint_can_half_close_first() -> None:
     port = a_free_port()
     with socket.create_server(("127.0.0.1", 0)) as task:
         async with a_proxy(a_table(port, an_endpoint("a", Address(*task.getsockname())))) as proxy:
@@ -218,7 +218,7 @@ async def test_the_endpoint_may_end_its_direction_first() -> None:
             await until(lambda: proxy.counters.active == 0)
 
 
-async def test_clients_that_come_in_one_turn_are_spread_too() -> None:
+async def test_clients_accepted_in_one_loop_iteration_are_balanced() -> None:
     port = a_free_port()
     async with a_backend("1") as one, a_backend("2") as two, a_proxy(a_table(port, an_endpoint("1", one.address))) as p:
         with ExitStack() as clients:
@@ -233,7 +233,7 @@ async def test_clients_that_come_in_one_turn_are_spread_too() -> None:
             assert [each.active for each in p.port_stats()[0].endpoints] == [5, 5]
 
 
-async def test_a_task_whose_backlog_is_full_gets_its_client_later_and_once() -> None:
+async def test_full_backlog_delays_the_connection_without_duplicating_it() -> None:
     port = a_free_port()
     with socket.create_server(("127.0.0.1", 0), backlog=0) as task, socket.create_connection(task.getsockname()):
         async with a_proxy(a_table(port, an_endpoint("a", Address(*task.getsockname())))) as proxy:
@@ -247,7 +247,7 @@ async def test_a_task_whose_backlog_is_full_gets_its_client_later_and_once() -> 
             assert await asking == b"late"
 
 
-async def test_clients_over_the_limit_are_reset_and_there_is_room_when_others_leave() -> None:
+async def test_clients_over_the_descriptor_quota_are_reset_until_others_leave() -> None:
     port = a_free_port()
     table = a_table(port, an_endpoint("a", Address("127.0.0.1", a_free_port())))
     async with a_backend("1") as one, a_proxy(table, descriptors=4) as proxy:
@@ -264,7 +264,7 @@ async def test_clients_over_the_limit_are_reset_and_there_is_room_when_others_le
         assert await ask(port, b"now") == b"1now"
 
 
-async def test_a_taken_port_is_a_problem_until_it_is_free() -> None:
+async def test_busy_port_is_reported_until_it_is_free() -> None:
     port = a_free_port()
     with socket.create_server(("127.0.0.1", port)):
         async with a_backend("1") as one:
@@ -280,7 +280,7 @@ async def test_a_taken_port_is_a_problem_until_it_is_free() -> None:
         await proxy_context.__aexit__(None, None, None)
 
 
-async def test_closing_resets_what_is_in_flight() -> None:
+async def test_closing_the_proxy_resets_open_connections() -> None:
     port = a_free_port()
     async with a_backend("1") as one:
         async with a_proxy(a_table(port, an_endpoint("a", one.address))):
@@ -291,7 +291,7 @@ async def test_closing_resets_what_is_in_flight() -> None:
         writer.transport.abort()
 
 
-async def test_one_port_on_all_addresses_of_both_families() -> None:
+async def test_port_can_be_published_on_both_ipv4_and_ipv6_wildcards() -> None:
     port = a_free_port()
     async with a_backend("1") as one:
         route = a_table(port, an_endpoint("a", one.address))[PublishedAddress("", port)]
@@ -300,7 +300,7 @@ async def test_one_port_on_all_addresses_of_both_families() -> None:
             assert proxy.problems() == ()
 
 
-# A child inherits the limit that the test has set for its own process: it takes back what it may have.
+# The child inherits the test's lowered descriptor limit, so it raises the limit again.
 FLOOD = """
 import resource, socket, sys
 most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -323,7 +323,7 @@ sys.stdin.read()
 
 @asynccontextmanager
 async def beside(program: str, *arguments: int) -> AsyncIterator[str]:
-    """Another process, with descriptors of its own, until the block ends. Gives the first line that it says."""
+    """Run a program in a separate process for the duration of the block, and yield its first output line."""
     command = (sys.executable, "-c", program, *map(str, arguments))
     running = await asyncio.create_subprocess_exec(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     assert running.stdin is not None and running.stdout is not None
@@ -339,7 +339,7 @@ async def beside(program: str, *arguments: int) -> AsyncIterator[str]:
 
 @contextmanager
 def descriptors_left(count: int) -> Iterator[None]:
-    """This process can open so many more, for the time of the block."""
+    """Limit this process to `count` more file descriptors for the duration of the block."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     used = open_descriptors()
     limit = next(itertools.islice((number for number in itertools.count() if number not in used), count, None))
@@ -354,7 +354,7 @@ def open_descriptors() -> set[int]:
     return {int(descriptor.name) for descriptor in Path("/proc/self/fd").iterdir()}
 
 
-async def test_a_proxy_without_a_descriptor_left_lives_on_and_loses_none(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_proxy_survives_descriptor_exhaustion_without_leaks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(endpoints, "CONNECT_TIMEOUT_S", 1.0)
     port, late_port = a_free_port(), a_free_port()
     async with beside(ECHO) as echo, a_proxy({}, descriptors=100_000) as proxy:
@@ -372,7 +372,7 @@ async def test_a_proxy_without_a_descriptor_left_lives_on_and_loses_none(monkeyp
                 assert [str(problem) for problem in proxy.problems()] == [
                     f"published port {late_port}: cannot listen on 127.0.0.1:{late_port}: Too many open files"
                 ]
-            # Those who were not accepted yet come first.
+            # Clients still in the accept queue are handled first.
             await until(lambda: proxy.counters.accepted == 1 + FLOODING)
             await until(lambda: proxy.counters.active == 0 and not proxy.problems())
 
@@ -381,7 +381,7 @@ async def test_a_proxy_without_a_descriptor_left_lives_on_and_loses_none(monkeyp
         await until(lambda: len(open_descriptors()) <= before)
 
 
-async def test_a_port_whose_task_answers_at_the_port_itself_is_never_connected_to_itself() -> None:
+async def test_proxy_never_connects_to_its_own_published_port() -> None:
     port = a_free_port()
     async with a_proxy(a_table(port, an_endpoint("a", Address("127.0.0.1", port)))) as proxy:
         asking = asyncio.create_task(ask(port, b"x"))
@@ -396,7 +396,7 @@ async def test_a_port_whose_task_answers_at_the_port_itself_is_never_connected_t
         assert (proxy.counters.accepted, proxy.problems()) == (1, ())
 
 
-async def test_one_port_that_fails_in_an_unforeseen_way_costs_the_others_nothing(
+async def test_unexpected_error_on_one_port_does_not_affect_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bad_port, port = sorted((a_free_port(), a_free_port()))
@@ -419,7 +419,7 @@ async def test_one_port_that_fails_in_an_unforeseen_way_costs_the_others_nothing
 
 
 async def asked_at(proxy: Proxy, address: str, port: int) -> bytes:
-    """By a client that the kernel has sent to another port."""
+    """Connect like a client redirected by the kernel, and return the response."""
     ours, theirs = socket.socketpair()
     theirs.setblocking(False)
     proxy.take(PublishedAddress(address, port), theirs)
@@ -431,7 +431,7 @@ async def asked_at(proxy: Proxy, address: str, port: int) -> bytes:
     return said
 
 
-async def test_a_task_is_reached_at_its_own_address_and_at_all_others_as_before() -> None:
+async def test_task_address_and_published_port_both_reach_the_task() -> None:
     virtual, published = PublishedAddress("10.211.0.5", ANY_PORT), PublishedAddress("", a_free_port())
     async with a_backend("one") as one, a_proxy({}) as proxy:
         endpoint = an_endpoint("a", one.address)
@@ -447,7 +447,7 @@ async def test_a_task_is_reached_at_its_own_address_and_at_all_others_as_before(
         assert not proxy.problems()
 
 
-async def test_a_virtual_address_leads_to_whichever_port_of_the_task_is_asked_for() -> None:
+async def test_service_ip_forwards_any_port_to_the_same_task_port() -> None:
     virtual = PublishedAddress("10.211.0.5", ANY_PORT)
     here = an_endpoint("a", Address("127.0.0.1", ANY_PORT))._replace(target_port=ANY_PORT)
     async with a_backend("one") as one, a_backend("two") as two, a_proxy({virtual: Route(WEB, (here,))}) as proxy:
@@ -460,7 +460,7 @@ async def test_a_virtual_address_leads_to_whichever_port_of_the_task_is_asked_fo
         assert proxy.counters.ports == 0
 
 
-async def test_who_tries_many_ports_of_a_virtual_address_harms_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_port_scan_of_a_service_ip_creates_a_bounded_number_of_listeners(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proxying, "LISTENERS_MAX", 2)
     virtual = PublishedAddress("10.211.0.5", ANY_PORT)
     async with a_backend("one") as one, a_proxy({}) as proxy:

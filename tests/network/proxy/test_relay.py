@@ -1,4 +1,4 @@
-"""From a client at one node's published port to a task on another node, through both agents."""
+"""Tests for relaying from one node's published port to a task on another node."""
 
 import asyncio
 
@@ -15,11 +15,11 @@ from tests.network.traffic_builders import BOB, a_backend, a_table, an_endpoint,
 from tests.network.traffic_nodes import two_nodes
 
 IDLE_CLIENTS = 96
-"""All whose relays Bob's node has room for."""
+"""Enough clients to use up the relay quota of Bob's node."""
 LARGE = bytes(range(256)) * (32 << 10)
 
 
-async def test_a_remote_task_answers_byte_by_byte_with_half_close() -> None:
+async def test_large_relayed_transfers_arrive_intact_with_half_close() -> None:
     port = a_free_port()
     async with two_nodes() as nodes, a_backend("bob:") as backend:
         nodes.serving[TaskId("t1"), 80] = backend.address
@@ -35,7 +35,7 @@ async def test_a_remote_task_answers_byte_by_byte_with_half_close() -> None:
         assert nodes.alice.counters.relays.reused >= 10
 
 
-async def test_clients_of_another_nodes_port_leave_peers_their_room() -> None:
+async def test_relays_cannot_starve_calls_between_peers() -> None:
     port = a_free_port()
     async with two_nodes() as nodes, a_backend("bob:") as backend:
         nodes.serving[TaskId("t1"), 80] = backend.address
@@ -70,7 +70,7 @@ async def test_a_refused_relay_is_tried_elsewhere_without_losing_the_first_bytes
         assert nodes.relay_server.refused >= 2
 
 
-async def test_a_task_that_does_not_listen_is_told_from_one_that_can_not_be_reached() -> None:
+async def test_refused_connection_and_unknown_task_raise_different_errors() -> None:
     async with two_nodes() as nodes:
         nodes.serving[TaskId("deaf"), 80] = Address("127.0.0.1", a_free_port())
 
@@ -80,7 +80,7 @@ async def test_a_task_that_does_not_listen_is_told_from_one_that_can_not_be_reac
             await nodes.proxy.tasks.connect(an_endpoint("absent", node=BOB), asyncio.Protocol(), "", 5.0)
 
 
-async def test_an_unreachable_node_is_passed_over() -> None:
+async def test_unreachable_node_is_skipped() -> None:
     port = a_free_port()
     async with two_nodes() as nodes, a_backend("here:") as backend:
         nodes.addresses[BOB] = Address("127.0.0.1", a_free_port())
@@ -92,10 +92,10 @@ async def test_an_unreachable_node_is_passed_over() -> None:
 
 
 @pytest.mark.parametrize("is_local", [True, False])
-async def test_an_attempt_whose_time_is_up_as_it_succeeds_costs_the_client_nothing(
+async def test_attempt_that_times_out_as_it_succeeds_is_retried(
     is_local: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A process that has stood still finds the answer and the deadline in the same turn of its loop."""
+    """After a pause, a process sees the response and the timeout in the same loop iteration."""
     port = a_free_port()
     async with two_nodes() as nodes, a_backend("task:") as backend:
         nodes.serving[TaskId("t1"), 80] = backend.address
@@ -150,7 +150,7 @@ async def test_an_endpoint_that_dies_resets_the_client() -> None:
         encode_header(RelayHeader(TaskId("t"), 1, client="example.org")),
     ],
 )
-def test_a_header_that_no_proxy_sends_is_refused(header: bytes) -> None:
+def test_malformed_relay_header_is_refused(header: bytes) -> None:
     with pytest.raises(RelayRefused):
         decode_header(header)
 
@@ -165,5 +165,5 @@ def test_a_header_that_no_proxy_sends_is_refused(header: bytes) -> None:
         RelayHeader(TaskId("t1"), 8080, client="192.0.2.1"),
     ],
 )
-def test_a_header_names_a_task_a_port_and_perhaps_the_client(asked: RelayHeader) -> None:
+def test_relay_header_survives_a_round_trip(asked: RelayHeader) -> None:
     assert decode_header(encode_header(asked)) == asked

@@ -1,4 +1,4 @@
-"""As whom tasks see their clients: containers' networks as they are, in one of the test's own."""
+"""Tests that local tasks see their client's source address, using real bridges in a private network namespace."""
 
 import select
 import socket
@@ -141,7 +141,7 @@ print("seen")
 """
 
 
-def test_a_task_sees_its_client_also_one_on_its_own_bridge() -> None:
+def test_task_sees_the_client_address_even_from_the_same_bridge() -> None:
     Path("/run/netns").mkdir(exist_ok=True)
     program = f"SERVE, ASK = {SERVE!r}, {ASK!r}\n{HOST}"
     said = said_in_own_network(program)

@@ -1,4 +1,4 @@
-"""Two nodes that don't reach each other, and a third one that reaches both."""
+"""Tests for relaying through a third node when two nodes cannot reach each other."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -24,7 +24,7 @@ TASK = TaskId("t1")
 
 
 class Word(asyncio.Protocol):
-    """What a task says first."""
+    """Captures the first bytes that a task sends."""
 
     def __init__(self) -> None:
         self.said: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -35,7 +35,7 @@ class Word(asyncio.Protocol):
 
 @asynccontextmanager
 async def three_nodes(serving: Address) -> AsyncIterator[NodeConnector]:
-    """Alice's ends; a task is on Bob's node."""
+    """Yield Alice's connector. The task runs on Bob's node, which Alice can reach only through Carol."""
     addresses: dict[NodeId, Address] = {}
     to_nodes = NodeConnector(ALICE, lambda: [BOB, CAROL])
 
@@ -82,7 +82,7 @@ async def test_a_node_that_is_cut_off_is_reached_by_a_third(monkeypatch: pytest.
             await ask(encode_header(RelayHeader(TaskId("gone"), 80)), Word, 3.0)
 
 
-def test_the_straight_way_is_tried_again_by_one_client_at_a_time() -> None:
+def test_direct_path_is_retried_by_one_client_at_a_time() -> None:
     found = RelayDetours(ALICE, Random(1))
     for _ in range(100):
         found.record_failure(BOB, 0.0)
@@ -98,7 +98,7 @@ def test_the_straight_way_is_tried_again_by_one_client_at_a_time() -> None:
     assert not found.needs_detour(BOB, again_at)
 
 
-def test_who_has_helped_is_asked_first_and_who_is_cut_off_himself_not_at_all() -> None:
+def test_last_working_intermediate_comes_first_and_unreachable_ones_are_skipped() -> None:
     nodes = [NodeId(letter * 16) for letter in "abcdefg"]
     found = RelayDetours(ALICE, Random(1))
     found.record_success(BOB, nodes[5])

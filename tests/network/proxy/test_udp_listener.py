@@ -1,4 +1,4 @@
-"""What clients of a published UDP port see, over loopback."""
+"""Tests for published UDP ports over loopback."""
 
 import asyncio
 import os
@@ -36,7 +36,7 @@ LARGE = bytes(range(256)) * 255
 
 
 class Echo(asyncio.DatagramProtocol):
-    """Answers with its name, the client's port as it sees it, and what was asked."""
+    """Replies with its name, the source port it sees, and the payload."""
 
     def __init__(self, name: bytes) -> None:
         self.name = name
@@ -71,7 +71,7 @@ class Client:
         self.socket.connect((host, port))
 
     async def ask(self, question: bytes) -> tuple[str, int, bytes]:
-        """Who answered, and from which port it was asked."""
+        """Return the responder's name, the source port it saw, and the echoed payload."""
         self.socket.send(question)
         async with asyncio.timeout(DEADLINE_S):
             name, port, said = (await asyncio.get_running_loop().sock_recv(self.socket, 1 << 16)).split(b":", 2)
@@ -80,7 +80,7 @@ class Client:
 
 @pytest.fixture
 def connect() -> Iterator[Connect]:
-    """A client of a port. It takes no answer from another address than it has asked."""
+    """Factory for connected UDP clients, which accept replies only from the address they send to."""
     clients: list[Client] = []
 
     def made(port: int, host: str = "127.0.0.1") -> Client:
@@ -98,7 +98,7 @@ def a_table(
     return {PublishedAddress("", port, UDP): Route(WEB, endpoints, choice=choice)}
 
 
-async def test_each_client_talks_to_one_task_which_tells_clients_apart(connect: Connect) -> None:
+async def test_each_client_gets_one_task_and_a_distinct_source_port(connect: Connect) -> None:
     port = a_free_port()
     async with an_echo("a") as a, an_echo("b") as b:
         async with a_proxy(a_table(port, an_endpoint("a", a.address), an_endpoint("b", b.address))) as proxy:
@@ -122,7 +122,7 @@ async def test_datagrams_keep_their_boundaries_and_may_be_empty_or_large(connect
 
 
 @pytest.mark.parametrize("listens, asked", [("0.0.0.0", "127.0.0.7"), ("::", "127.0.0.7"), ("::", "::1")])
-async def test_the_answer_comes_from_the_address_that_was_asked(connect: Connect, listens: str, asked: str) -> None:
+async def test_reply_comes_from_the_address_the_client_sent_to(connect: Connect, listens: str, asked: str) -> None:
     port = a_free_port()
     proxy = Proxy(ALICE, listens, no_relay, DescriptorQuota("published ports", 10))
     async with an_echo("a") as a:
@@ -131,7 +131,7 @@ async def test_the_answer_comes_from_the_address_that_was_asked(connect: Connect
         await proxy.close()
 
 
-async def test_where_nobody_listens_the_question_goes_to_the_next_task(connect: Connect) -> None:
+async def test_datagram_refused_by_a_local_task_goes_to_the_next_task(connect: Connect) -> None:
     port = a_free_port()
     dead = [an_endpoint(f"dead{number}", Address("127.0.0.1", a_free_port())) for number in range(3)]
     async with an_echo("a") as a, a_proxy(a_table(port, *dead, an_endpoint("lives", a.address))):
@@ -139,7 +139,7 @@ async def test_where_nobody_listens_the_question_goes_to_the_next_task(connect: 
             assert (await connect(port).ask(b"?"))[0] == "a"
 
 
-async def test_a_client_goes_on_with_another_task_when_its_own_leaves_the_table(connect: Connect) -> None:
+async def test_client_moves_to_another_task_when_its_task_is_removed(connect: Connect) -> None:
     port = a_free_port()
     async with an_echo("a") as a, an_echo("b") as b:
         endpoints = [an_endpoint("a", a.address), an_endpoint("b", b.address)]
@@ -151,7 +151,7 @@ async def test_a_client_goes_on_with_another_task_when_its_own_leaves_the_table(
             assert (await client.ask(b"?"))[0] == ("b" if before == "a" else "a")
 
 
-async def test_who_has_been_silent_for_longest_makes_room_for_a_new_client(connect: Connect) -> None:
+async def test_least_recently_used_flow_is_evicted_for_a_new_client(connect: Connect) -> None:
     port = a_free_port()
     async with an_echo("a") as a, a_proxy(a_table(port, an_endpoint("a", a.address)), descriptors=5) as proxy:
         clients = [connect(port) for _ in range(12)]
@@ -161,7 +161,7 @@ async def test_who_has_been_silent_for_longest_makes_room_for_a_new_client(conne
         assert (await clients[0].ask(b"again"))[2] == b"again"
 
 
-async def test_a_port_that_is_let_go_answers_what_it_was_asked_and_leaves_the_rest(
+async def test_draining_port_delivers_pending_replies_and_takes_no_new_clients(
     connect: Connect,
 ) -> None:
     port, answer_now = a_free_port(), asyncio.Event()
@@ -190,7 +190,7 @@ async def test_a_port_that_is_let_go_answers_what_it_was_asked_and_leaves_the_re
     transport.close()
 
 
-async def test_all_clients_of_a_task_elsewhere_share_one_relay(connect: Connect) -> None:
+async def test_all_clients_of_a_remote_task_share_one_relay(connect: Connect) -> None:
     port = a_free_port()
     async with an_echo("bob") as bob, two_nodes() as nodes:
         nodes.serving[TaskId("t1"), 80] = bob.address
@@ -205,7 +205,7 @@ async def test_all_clients_of_a_task_elsewhere_share_one_relay(connect: Connect)
     await until(lambda: nodes.budget.datagrams.used == 0)
 
 
-async def test_clients_follow_a_task_elsewhere_to_its_new_address(connect: Connect) -> None:
+async def test_clients_follow_a_remote_task_to_its_new_address(connect: Connect) -> None:
     port = a_free_port()
     async with an_echo("before") as before, an_echo("after") as after, two_nodes() as nodes:
         nodes.serving[TaskId("t1"), 80] = before.address
@@ -217,10 +217,10 @@ async def test_clients_follow_a_task_elsewhere_to_its_new_address(connect: Conne
         assert (await client.ask(b"?"))[0] == "after"
 
 
-async def test_an_unanswered_client_leaves_a_node_that_is_silent(connect: Connect) -> None:
+async def test_unanswered_client_moves_off_an_unconfirmed_endpoint(connect: Connect) -> None:
     port, lost = a_free_port(), socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     with lost:
-        lost.bind(("127.0.0.1", 0))  # takes whatever comes, and says nothing
+        lost.bind(("127.0.0.1", 0))  # receives everything and never replies
         silent = an_endpoint("silent", Address(*lost.getsockname()))
         async with an_echo("b") as b, a_proxy(a_table(port, silent)) as proxy:
             client = connect(port)
@@ -231,7 +231,7 @@ async def test_an_unanswered_client_leaves_a_node_that_is_silent(connect: Connec
             assert (await client.ask(b"2"))[2] == b"2"
 
 
-async def test_where_nobody_listens_elsewhere_the_question_goes_to_the_next_task(connect: Connect) -> None:
+async def test_datagram_refused_by_a_remote_task_goes_to_the_next_task(connect: Connect) -> None:
     port = a_free_port()
     async with an_echo("lives") as lives, two_nodes() as nodes:
         nodes.serving |= {
@@ -244,7 +244,7 @@ async def test_where_nobody_listens_elsewhere_the_question_goes_to_the_next_task
             assert (await connect(port).ask(b"?"))[0] == "lives"
 
 
-async def test_a_datagram_waits_until_the_task_listens_that_was_woken_for_it(connect: Connect) -> None:
+async def test_datagram_is_held_until_the_woken_task_listens(connect: Connect) -> None:
     port, task = a_free_port(), Address("127.0.0.1", a_free_port())
     ((published, route),) = a_table(port, an_endpoint("a", task)).items()
     async with a_proxy({published: route._replace(scales_to_zero=True)}) as proxy:
@@ -257,7 +257,7 @@ async def test_a_datagram_waits_until_the_task_listens_that_was_woken_for_it(con
                 assert await asyncio.get_running_loop().sock_recv(listening, 100) == b"wake up"
 
 
-async def test_a_client_who_says_much_to_a_port_of_nobodys_is_tried_again_at_the_same_pace(connect: Connect) -> None:
+async def test_retry_rate_does_not_grow_with_the_datagrams_sent(connect: Connect) -> None:
     port = a_free_port()
     ((published, route),) = a_table(port, an_endpoint("a", Address("127.0.0.1", a_free_port()))).items()
     async with a_proxy({published: route._replace(scales_to_zero=True)}) as proxy:
@@ -268,13 +268,13 @@ async def test_a_client_who_says_much_to_a_port_of_nobodys_is_tried_again_at_the
         client = connect(port).socket
         for _ in range(20):
             client.send(b"wake up")
-            await refused(proxy.port_stats()[0].endpoints[0].failed + 1)  # the proxy's own attempts count as well
+            await refused(proxy.port_stats()[0].endpoints[0].failed + 1)  # the proxy's own retries count too
         tried, began = proxy.port_stats()[0].endpoints[0].failed, time.monotonic()
         await refused(tried + 5)
         assert time.monotonic() - began > 3 * RETRY_DELAY_S
 
 
-async def test_datagrams_take_nothing_from_connections_and_the_silent_make_room(
+async def test_relayed_flows_have_their_own_quota_and_evict_idle_flows(
     connect: Connect,
 ) -> None:
     port = a_free_port()
@@ -286,7 +286,7 @@ async def test_datagrams_take_nothing_from_connections_and_the_silent_make_room(
         assert nodes.budget.datagrams.used == nodes.budget.datagrams.limit and nodes.budget.relays.used <= 1
 
 
-async def test_a_busy_port_leaves_others_their_part_of_a_nodes_descriptors(connect: Connect) -> None:
+async def test_busy_port_cannot_take_the_whole_flow_quota_of_a_node(connect: Connect) -> None:
     busy, quiet = a_free_port(), a_free_port()
     async with an_echo("bob") as bob, two_nodes(256) as nodes:
         nodes.serving |= {(TaskId(task), 80): bob.address for task in ("t1", "t2")}
@@ -299,8 +299,8 @@ async def test_a_busy_port_leaves_others_their_part_of_a_nodes_descriptors(conne
             assert (await connect(quiet).ask(b"?"))[2] == b"?"
 
 
-async def test_a_client_stays_with_its_only_task_though_nobody_vouches_for_it(connect: Connect) -> None:
-    """Who sends twice before the first answer must not be another client for the task."""
+async def test_client_keeps_its_flow_to_a_sole_unconfirmed_task(connect: Connect) -> None:
+    """A client that sends twice before the first reply must keep the same source port at the task."""
     port, seen = a_free_port(), set[int]()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
         silent.bind(("127.0.0.1", 0))
@@ -314,7 +314,7 @@ async def test_a_client_stays_with_its_only_task_though_nobody_vouches_for_it(co
     assert len(seen) == 1
 
 
-async def test_a_port_that_another_program_shares_with_everybody_is_not_taken() -> None:
+async def test_port_bound_by_another_program_with_reuseport_is_not_shared() -> None:
     port = a_free_port()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
         other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
@@ -325,7 +325,7 @@ async def test_a_port_that_another_program_shares_with_everybody_is_not_taken() 
             ]
 
 
-async def test_clients_of_a_relay_that_is_lost_go_on_by_another(connect: Connect) -> None:
+async def test_clients_continue_over_a_new_relay_when_theirs_is_lost(connect: Connect) -> None:
     port = a_free_port()
     async with an_echo("bob") as bob, two_nodes() as nodes:
         nodes.serving[TaskId("t1"), 80] = bob.address
@@ -339,10 +339,11 @@ async def test_clients_of_a_relay_that_is_lost_go_on_by_another(connect: Connect
         assert nodes.relay_server.accepted == 2
 
 
-async def test_silent_clients_and_unused_relays_cost_nothing(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_flows_expire_on_both_nodes(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarmlet.network.proxy.udp_forwarder.TICK_S", 0.01)
     monkeypatch.setattr("swarmlet.network.proxy.udp.relay.TICK_S", 0.01)
-    monkeypatch.setattr("swarmlet.network.proxy.udp.flows.SHORT_FLOW_IDLE_S", 2.0)  # the answer has to come first
+    # the reply must arrive before the flow expires
+    monkeypatch.setattr("swarmlet.network.proxy.udp.flows.SHORT_FLOW_IDLE_S", 2.0)
     port = a_free_port()
     async with an_echo("bob") as bob, two_nodes() as nodes:
         nodes.serving[TaskId("t1"), 80] = bob.address
@@ -353,7 +354,7 @@ async def test_silent_clients_and_unused_relays_cost_nothing(connect: Connect, m
         assert (await connect(port).ask(b"?"))[2] == b"?"
 
 
-async def test_a_port_answers_all_along_while_one_process_succeeds_another(host: Host, connect: Connect) -> None:
+async def test_udp_port_keeps_serving_during_a_handover(host: Host, connect: Connect) -> None:
     port, first = a_free_port(), host.start()
     async with an_echo("a") as a, host.agent() as (agent, said):
         table = RoutingUpdate(StateVersion(("log", 1, ""), 1), True, True, a_table(port, an_endpoint("a", a.address)))
@@ -392,7 +393,7 @@ async def test_flows_from_one_address_stick_to_one_task_and_are_limited(connect:
             await until(lambda: proxy.counters.over_limit == proxy.counters.datagrams_dropped == 1)
 
 
-async def test_both_nodes_keep_a_flow_as_long_as_its_service_says(
+async def test_both_nodes_apply_the_udp_idle_timeout_of_the_service(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in "udp_forwarder.TICK_S", "udp.relay.TICK_S", "udp.flows.SHORT_FLOW_IDLE_S":
@@ -411,7 +412,7 @@ async def test_both_nodes_keep_a_flow_as_long_as_its_service_says(
         assert await client.ask(LARGE) == before and before[2] == LARGE
 
 
-async def test_many_datagrams_wait_for_a_relay_and_those_beyond_are_counted(connect: Connect) -> None:
+async def test_datagrams_queue_while_a_relay_opens_and_drops_are_counted(connect: Connect) -> None:
     port, may_open = a_free_port(), asyncio.Event()
     async with an_echo("bob") as bob, two_nodes(4_096) as nodes:
 

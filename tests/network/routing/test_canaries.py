@@ -1,4 +1,4 @@
-"""A node counts requests to new tasks while an analysis runs, and says nothing otherwise."""
+"""Tests that a node reports request counts for new tasks only while a canary analysis runs."""
 
 from collections.abc import Mapping
 
@@ -11,7 +11,7 @@ from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a
 
 
 class Node:
-    """During the first step of a canary."""
+    """A node during the first step of a canary rollout."""
 
     def __init__(self, analysis: CanaryAnalysis | None, nodes: int = 1) -> None:
         self.cluster = FakeCluster.of("n1")
@@ -25,7 +25,7 @@ class Node:
         self.reporter.poll_and_publish(self.cluster.state, 0.0)
 
     def serve(self, now: float) -> None:
-        """Ten requests to each task."""
+        """Record ten requests for each task."""
         self.reporter.add_counts({task.id: (10, 0, 0) for task in self.cluster.running()})
         self.reporter.poll_and_publish(self.cluster.state, now)
 
@@ -34,7 +34,7 @@ class Node:
         return [each.requests if each else None for each in self.published]
 
 
-def test_a_canary_without_an_analysis_costs_no_message() -> None:
+def test_canary_without_an_analysis_sends_no_messages() -> None:
     node = Node(None)
 
     node.serve(1.0)
@@ -42,7 +42,7 @@ def test_a_canary_without_an_analysis_costs_no_message() -> None:
     assert not node.polls and not node.published
 
 
-def test_each_step_counts_its_new_tasks_from_zero_and_the_end_leaves_nothing() -> None:
+def test_counts_reset_at_each_step_and_are_cleared_at_the_end() -> None:
     node = Node(CanaryAnalysis(latency_s_max=0.5))
 
     for now in (10.0, 20.0):

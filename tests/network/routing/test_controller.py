@@ -1,4 +1,4 @@
-"""The agent's side of a traffic process: what it is told, and what becomes of one that hangs."""
+"""Tests for the agent's data plane controller: configuration updates and restarting a hung process."""
 
 import asyncio
 import http.client
@@ -22,10 +22,8 @@ from tests.network.traffic_builders import ALICE, a_service, a_state, a_template
 from tests.network.traffic_host import Host
 
 
-async def test_a_process_that_hangs_is_ended_and_another_one_started(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Every published port of the node would be dead until somebody looked."""
+async def test_hung_data_plane_is_killed_and_restarted(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise all published ports of the node would stay down until an operator noticed."""
     monkeypatch.setattr(supervisor, "HEARTBEAT_INTERVAL_S", 1.0)
     monkeypatch.setattr(supervisor, "SILENT_CHECKS_MAX", 8)
     monkeypatch.setattr(
@@ -48,7 +46,7 @@ async def test_a_process_that_hangs_is_ended_and_another_one_started(
             await running
 
 
-async def test_the_process_answers_at_hosts_of_services_and_at_no_port_where_there_are_none(
+async def test_ingress_port_is_open_only_while_a_service_has_routes(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -78,7 +76,7 @@ async def test_the_process_answers_at_hosts_of_services_and_at_no_port_where_the
             await running
 
 
-async def test_tasks_wait_for_their_rules_but_not_for_ever(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tasks_wait_for_firewall_rules_with_a_timeout(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     contexts = CA.credentials(ALICE)
     traffic = controller.DataPlaneController(host.directory, host.setup, contexts, lambda: ("log", 1, ""))
     monkeypatch.setattr(controller, "RULES_WAIT_S", 0.0)
@@ -93,7 +91,7 @@ async def test_tasks_wait_for_their_rules_but_not_for_ever(host: Host, monkeypat
 
 
 def _status(port: int, name: str) -> int | None:
-    """None: nobody listens."""
+    """Return the HTTP status for the host name, or None if nothing listens."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
     try:
         connection.request("GET", "/", headers={"Host": name})

@@ -1,4 +1,4 @@
-"""Which ports of nodes a service's declaration opens, and how a trace explains it."""
+"""Tests for which node ports a service's spec opens to its tasks, and how a trace explains the decision."""
 
 from typing import Any
 
@@ -82,14 +82,14 @@ def traced(service: str, to: str) -> list[TraceStep]:
         ("stranger", "172.20.0.2:80", "is none of this cluster's", True),
     ],
 )
-def test_a_port_of_a_node_is_open_only_where_asked(service: str, to: str, said: str, arrives: bool) -> None:
+def test_node_port_is_reachable_only_when_declared(service: str, to: str, said: str, arrives: bool) -> None:
     steps = traced(service, to)
 
     assert any(said in step.says for step in steps), steps
     assert steps[-1].passes is arrives
 
 
-def test_the_traffic_process_reads_the_policy_that_its_agent_wrote() -> None:
+def test_egress_policy_survives_a_round_trip() -> None:
     state, observed = a_cluster()
     policy = EgressPolicyBuilder(ALICE).update(state, observed, RouteTable.from_state(state, observed, ALICE), ())
 

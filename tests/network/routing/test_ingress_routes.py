@@ -1,4 +1,4 @@
-"""What services declare of HTTP becomes rules, and ways to their tasks."""
+"""Tests for deriving ingress rules and backend routes from the HTTP routes of services."""
 
 from typing import Any
 
@@ -38,7 +38,7 @@ def rules_of(*services: Service) -> list[Rule]:
     return list(RouteTable.from_state(a_state(*services), observed_nodes({}), ALICE).rules)
 
 
-def test_a_route_is_a_rule_with_a_way_to_healthy_tasks_also_of_nodes_without_names() -> None:
+def test_http_route_becomes_a_rule_with_healthy_local_and_remote_endpoints() -> None:
     here, there, starting = (a_task(name, node, TEMPLATE) for name, node in (("t1", ALICE), ("t2", BOB), ("t3", BOB)))
     statuses = [a_status(each, (8080, Address("127.0.0.1", 5001))) for each in (here, there, starting)]
     statuses[2] = statuses[2].model_copy(update={"health": Health.UNKNOWN, "endpoints": (), "address": "10.88.0.4"})
@@ -54,7 +54,7 @@ def test_a_route_is_a_rule_with_a_way_to_healthy_tasks_also_of_nodes_without_nam
     assert table.routes[backend_route_key(WEB, 8080)].unheard == ("t3",)
 
 
-def test_a_container_is_asked_at_its_own_address_whatever_ports_it_names() -> None:
+def test_container_is_reached_at_its_own_address_regardless_of_declared_ports() -> None:
     task = a_task("t1", ALICE, a_template())
     status = a_status(task).model_copy(update={"address": "10.88.0.2"})
 
@@ -65,7 +65,7 @@ def test_a_container_is_asked_at_its_own_address_whatever_ports_it_names() -> No
     assert PublishedAddress("", ANY_PORT) not in table.routes
 
 
-def test_all_that_a_policy_says_is_told() -> None:
+def test_policy_fields_are_copied_to_the_rule() -> None:
     policy = HttpPolicy(
         is_exact=True,
         request_headers={"X-Env": "prod"},
@@ -81,7 +81,7 @@ def test_all_that_a_policy_says_is_told() -> None:
     assert (rule.allow_from, rule.rate) == (("192.0.2.0/24",), RateLimit(5, 10))
 
 
-def test_what_was_deployed_for_exports_alone_is_not_answered() -> None:
+def test_route_without_a_policy_is_not_served() -> None:
     table = RouteTable.from_state(
         a_state(answering(SHOP.model_copy(update={"policy": None}), template=a_template())), observed_nodes({}), ALICE
     )
@@ -89,7 +89,7 @@ def test_what_was_deployed_for_exports_alone_is_not_answered() -> None:
     assert (table.rules, table.routes) == ((), {})
 
 
-def test_a_redirect_asks_nobody() -> None:
+def test_redirect_has_no_backend() -> None:
     away = HttpRoute(host="old.example.org", port=80, policy=HttpPolicy(redirect="https://new.example.org"))
     service = answering(away, template=a_template())
 
@@ -99,7 +99,7 @@ def test_a_redirect_asks_nobody() -> None:
     assert not table.routes
 
 
-def test_a_canary_has_its_share_as_long_as_it_is_there() -> None:
+def test_canary_gets_its_share_only_while_its_service_exists() -> None:
     canary = HttpPolicy(canary=IngressCanary(service=NEXT, percent=10))
     service, newer = answering(SHOP.model_copy(update={"policy": canary})), a_service("next", TEMPLATE)
 
@@ -108,7 +108,7 @@ def test_a_canary_has_its_share_as_long_as_it_is_there() -> None:
     assert rules_of(service)[0].backends == (Backend(WEB, 8080),)
 
 
-def test_whoever_was_there_first_answers_at_a_place_and_the_conflict_is_told() -> None:
+def test_oldest_service_wins_a_route_conflict_which_is_reported() -> None:
     state = a_state(answering(SHOP), answering(SHOP, name="api"))
     state.put("services/shop.web", encode(answering(SHOP)), 9)
 
@@ -120,7 +120,7 @@ def test_whoever_was_there_first_answers_at_a_place_and_the_conflict_is_told() -
     ]
 
 
-def test_who_names_its_callers_is_asked_for_clients_with_these_addresses_alone() -> None:
+def test_service_allow_from_restricts_ingress_clients() -> None:
     def allowed(callers: tuple[AllowedSource, ...], *ranges: str) -> list[tuple[str, ...]]:
         route = SHOP.model_copy(update={"policy": HttpPolicy(allow_from=ranges)})
         return [rule.allow_from for rule in rules_of(answering(route, allow_from=callers))]

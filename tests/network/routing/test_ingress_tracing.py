@@ -1,4 +1,4 @@
-"""What is said of a request from outside."""
+"""Tests for tracing an external HTTP request through the ingress."""
 
 import pytest
 
@@ -50,7 +50,7 @@ def steps(url: str) -> list:  # type: ignore[type-arg]
     return trace_request(a_state(*SERVICES, *TASKS), OBSERVED, ALICE, TracedRequest.from_url(url), NOW)
 
 
-def test_the_most_exact_rule_is_named_with_what_it_asks_and_who_answers() -> None:
+def test_trace_shows_the_matching_rule_its_conditions_and_backends() -> None:
     assert told("http://Shop.example.org:80/./api/users?a=b") == [
         "rule: shop.example.org/api and all below it is for shop.example.org/api/users, before shop.example.org/ and "
         "all below it",
@@ -74,7 +74,7 @@ def test_the_most_exact_rule_is_named_with_what_it_asks_and_who_answers() -> Non
         ("https://example.org/api", "hosts are *.example.org, old.example.org, shop.example.org", False),
     ],
 )
-def test_a_request_is_followed_as_far_as_it_gets(url: str, last: str, arrives: bool) -> None:
+def test_trace_ends_where_the_request_stops(url: str, last: str, arrives: bool) -> None:
     assert told(url)[-1].endswith(last)
     assert all(step.passes for step in steps(url)) is arrives
 
@@ -91,7 +91,7 @@ def test_a_request_is_followed_as_far_as_it_gets(url: str, last: str, arrives: b
         ("other.example.org", "the node's own, since no route or certificate names other.example.org"),
     ],
 )
-def test_the_certificate_that_a_client_is_shown_comes_first(host: str, begins: str) -> None:
+def test_trace_starts_with_the_served_certificate(host: str, begins: str) -> None:
     state = certified.a_state(
         *("acme.example.org", "a.own.example.org", "old.example.org", "wiki.internal", "*.lab.internal"),
         a_certificate("acme.example.org"),
@@ -106,6 +106,6 @@ def test_the_certificate_that_a_client_is_shown_comes_first(host: str, begins: s
 
 
 @pytest.mark.parametrize("url", ["", "https://", "ftp://a.example.org", "https://a.example.org/%zz"])
-def test_what_is_no_url_is_told(url: str) -> None:
+def test_invalid_url_is_rejected(url: str) -> None:
     with pytest.raises(ValueError, match=r"is no address of a page|is refused"):
         TracedRequest.from_url(url)

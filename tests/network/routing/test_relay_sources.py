@@ -1,4 +1,4 @@
-"""From which nodes a service with `allow_from` takes relays, and what it costs to derive that."""
+"""Tests for which nodes may relay to a service with `allow_from`, and for the cost of computing them."""
 
 import pytest
 
@@ -14,7 +14,7 @@ SERVICES = 20
 
 
 def a_state(*callers: dict[str, str]) -> ClusterState:
-    """Each service has a network and a worker of its own."""
+    """Build a state in which each service has its own network and worker."""
     keys, template = NodeKey.generate().public, TaskTemplate(image="web:1")
     voter = NodeIdentity(node="voter", name="voter", role=NodeRole.VOTER, keys=keys)
     objects: list[Stored] = [voter]
@@ -29,7 +29,7 @@ def a_state(*callers: dict[str, str]) -> ClusterState:
     return ClusterState.from_entries([(each.key, encode(each), 1) for each in objects], 1)
 
 
-def test_voters_may_ask_and_the_workers_of_callers() -> None:
+def test_relays_are_allowed_from_voters_and_from_nodes_that_run_callers() -> None:
     state = a_state({"service": "shop.s1"}, {"network": "net2"}, {"service": "shop.gone"}, {"network": "gone"})
 
     assert {each.nodes for each in AllowedRelaySources().derive_guarded_tasks(state)} == {("voter", "w1", "w2")}

@@ -1,4 +1,4 @@
-"""Which certificate a host has, and for which names one is asked."""
+"""Tests for selecting a host's certificate and deciding which names to order through ACME."""
 
 import pytest
 
@@ -31,7 +31,7 @@ ACME, BY_DNS = AcmeOptions(AUTHORITY), AcmeOptions(AUTHORITY, by_dns=True)
 SHOP, PARENT = "shop.example.org", "*.example.org"
 
 
-def test_an_imported_certificate_comes_first_then_the_hosts_own_then_the_later_one() -> None:
+def test_selection_prefers_imported_then_exact_name_then_latest_expiry() -> None:
     by_acme, later = a_certificate(SHOP), a_certificate(SHOP, name="later", ends_at=NOW + 80 * DAY_S)
     wildcard, imported = a_certificate(PARENT), a_certificate(PARENT, source=CertificateSource.IMPORTED)
 
@@ -44,7 +44,7 @@ def test_an_imported_certificate_comes_first_then_the_hosts_own_then_the_later_o
         assert select_certificates(a_state(SHOP, *having), [SHOP], NOW)[SHOP] == expected
 
 
-def test_what_has_ended_is_served_while_there_is_nothing_better() -> None:
+def test_expired_certificate_is_served_until_a_valid_one_exists() -> None:
     ended = a_certificate(SHOP, source=CertificateSource.IMPORTED, ends_at=NOW - 1.0)
 
     assert select_certificates(a_state(SHOP, ended), [SHOP], NOW)[SHOP] == ended
@@ -54,7 +54,7 @@ def test_what_has_ended_is_served_while_there_is_nothing_better() -> None:
     )
 
 
-def test_a_certificate_serves_its_names_also_where_routes_are_for_any_host() -> None:
+def test_certificate_is_selected_for_its_names_under_a_catch_all_route() -> None:
     state = a_state("", a_certificate(SHOP))
 
     assert list_ingress_hosts(state) == {ANY_HOST_NAME}
@@ -62,12 +62,12 @@ def test_a_certificate_serves_its_names_also_where_routes_are_for_any_host() -> 
 
 
 @pytest.mark.parametrize("host", ["localhost", "shop", "shop.internal", "shop.local", "10.0.0.1", "*", PARENT])
-def test_no_authority_is_asked_for_what_none_certifies(host: str) -> None:
+def test_no_order_for_names_that_public_cas_do_not_certify(host: str) -> None:
     assert explain_not_certifiable(host, by_dns=False)
     assert not names_needing_acme(a_state(host), {host}, ACME, NOW)
 
 
-def test_hosts_below_a_wildcard_need_none_of_their_own_while_that_one_does_not_fail() -> None:
+def test_hosts_under_a_wildcard_get_own_certificates_only_if_its_order_fails() -> None:
     state, hosts = a_state(SHOP, PARENT), {SHOP, PARENT, "a.shop.example.org"}
     failing = an_order(PARENT, failures=1)
 
@@ -77,7 +77,7 @@ def test_hosts_below_a_wildcard_need_none_of_their_own_while_that_one_does_not_f
     assert SHOP not in names_needing_acme(a_state(SHOP, failing, a_certificate(PARENT)), hosts, BY_DNS, NOW)
 
 
-def test_an_imported_certificate_is_left_to_people_until_it_nearly_ends() -> None:
+def test_imported_certificate_is_replaced_by_acme_only_near_expiry() -> None:
     long, short = (
         a_certificate(SHOP, source=CertificateSource.IMPORTED, ends_at=NOW + days * DAY_S) for days in (30, 6)
     )
@@ -86,7 +86,7 @@ def test_an_imported_certificate_is_left_to_people_until_it_nearly_ends() -> Non
     assert names_needing_acme(a_state(SHOP, short), {SHOP}, ACME, NOW) == {SHOP}
 
 
-def test_what_was_certified_together_is_renewed_together_and_in_time() -> None:
+def test_names_sharing_a_certificate_are_renewed_together_when_due() -> None:
     both = a_certificate(SHOP, "www.example.org", renew_at=NOW)
 
     assert plan_due_orders(a_state(SHOP, both), both.names, ACME, NOW - 1.0) == []
@@ -94,7 +94,7 @@ def test_what_was_certified_together_is_renewed_together_and_in_time() -> None:
     assert plan_due_orders(a_state(SHOP, both, an_order("www.example.org")), both.names, ACME, NOW) == [(SHOP,)]
 
 
-def test_another_authority_is_asked_anew_while_the_certificate_of_the_first_is_served() -> None:
+def test_changing_the_ca_reorders_certificates_and_removes_old_orders() -> None:
     state, other = (
         a_state(SHOP, a_certificate(SHOP), an_order("b.example.org")),
         AcmeOptions("https://other.example.net/"),
@@ -104,7 +104,7 @@ def test_another_authority_is_asked_anew_while_the_certificate_of_the_first_is_s
     assert len(plan_certificate_cleanup(state, [SHOP, "b.example.org"], other, NOW)) == 1
 
 
-def test_how_a_name_is_proved_changes_with_each_failure() -> None:
+def test_challenge_type_rotates_after_each_failure() -> None:
     offers = tuple(AcmeChallengeOffer(method, method, "token", True) for method in ("dns-01", "http-01", "tls-alpn-01"))
     standing = AcmeOrderStatus("order", "pending", (AcmeAuthorization(SHOP, "pending", offers),))
 
@@ -116,7 +116,7 @@ def test_how_a_name_is_proved_changes_with_each_failure() -> None:
     assert methods(BY_DNS) == ["dns-01", "http-01", "tls-alpn-01", "dns-01"]
 
 
-def test_people_ask_for_a_renewal_and_remove_what_was_imported() -> None:
+def test_manual_renewal_and_removal_of_an_imported_certificate() -> None:
     state = a_state(SHOP, a_certificate(SHOP), a_certificate("b.example.org", source=CertificateSource.IMPORTED))
     waiting = a_state(SHOP, an_order(SHOP, failures=3, wait_until=NOW + DAY_S))
 
@@ -131,7 +131,7 @@ def test_people_ask_for_a_renewal_and_remove_what_was_imported() -> None:
         plan_certificate_removal(state, SHOP)
 
 
-def test_the_end_of_an_imported_certificate_is_told_in_time() -> None:
+def test_upcoming_expiry_of_an_imported_certificate_is_reported() -> None:
     state = a_state(SHOP, a_certificate(SHOP, source=CertificateSource.IMPORTED, ends_at=NOW + 10 * DAY_S))
 
     assert list_certificate_problems(state, NOW) == [

@@ -1,9 +1,9 @@
-"""How long clients of UDP ports are remembered."""
+"""Tests for expiry and eviction of UDP flows."""
 
 from swarmlet.network.proxy.udp.flows import LONG_FLOW_IDLE_S, SHORT_FLOW_DATAGRAMS_MAX, SHORT_FLOW_IDLE_S, UdpFlowTable
 
 
-def test_a_question_is_over_soon_and_a_talk_may_be_silent_for_long() -> None:
+def test_short_flows_expire_sooner_than_long_flows() -> None:
     flows: UdpFlowTable[str, str] = UdpFlowTable()
     for client in ("asks", "talks"):
         flows.add(client, client, 0.0)
@@ -20,7 +20,7 @@ def test_a_question_is_over_soon_and_a_talk_may_be_silent_for_long() -> None:
     assert not len(flows)
 
 
-def test_who_has_been_silent_for_longest_makes_room() -> None:
+def test_least_recently_used_flow_is_evicted_first() -> None:
     flows: UdpFlowTable[int, int] = UdpFlowTable()
     for client in range(3):
         flows.add(client, client, float(client))
