@@ -1,4 +1,4 @@
-"""A real peer for the API's tests: one voter with its log on disk and its port open on loopback, and its whole app."""
+"""A real agent for API tests: a single voter with an on-disk log, a loopback port and the complete API app."""
 
 import asyncio
 import time
@@ -67,7 +67,7 @@ async def _no_retry(_task: Task) -> None:
 
 
 def _found(directory: Path) -> None:
-    """Found a cluster as `swarmlet init` does, with a fixed node id."""
+    """Bootstrap a cluster as `swarmlet init` does, with a fixed node ID."""
     if read_identity(directory) is None:
         directory.mkdir(parents=True, exist_ok=True)
         identity = {"format": DATA_DIRECTORY_FORMAT, "node_id": NODE, "name": "node1", "cluster": "test"}
@@ -77,7 +77,7 @@ def _found(directory: Path) -> None:
 
 @asynccontextmanager
 async def a_peer(directory: Path) -> AsyncIterator[AgentContext]:
-    """A cluster of one; again with all it had, where the directory was a peer's before."""
+    """Run a single-node cluster, restoring its state if the directory has been used before."""
     await asyncio.to_thread(_found, directory)
     key, trust = NodeKey.load_or_create(directory), TrustStore(directory)
     vault, signers = Vault(key), GossipSigners(NODE, key, trust, time.time)
@@ -123,5 +123,5 @@ async def an_api(peer: AgentContext) -> AsyncIterator[TestClient]:  # type: igno
 
 
 def cli_environment(api: TestClient) -> dict[str, str]:  # type: ignore[type-arg]
-    """With which the command reaches it."""
+    """Return the environment variables that point the CLI at this API."""
     return {"SWARMLET_ADDR": f"127.0.0.1:{api.port}", "SWARMLET_TOKEN": TOKEN}

@@ -1,4 +1,4 @@
-"""These tests run on the event loop that agents have."""
+"""Run these tests on uvloop, as agents do."""
 
 import asyncio
 from collections.abc import Callable, Mapping

@@ -1,4 +1,4 @@
-"""A voter's API as an agent serves it, with a real certificate authority, and ways to ask it."""
+"""A voter's API as an agent serves it, with a real CA, and helpers for sending requests to it."""
 
 import asyncio
 import time
@@ -42,10 +42,10 @@ class GuardedApi:
     vault: Vault
     own_names: list[str]
     addresses: dict[NodeId, Address]
-    """Of other nodes."""
+    """The addresses of other nodes."""
 
     async def ask(self, token: str | None, line: str, **options: Any) -> tuple[int, str]:
-        """`line`: method and path."""
+        """Send a request and return its status and body. `line` is the method and path."""
         async with await self.open(token, line, **options) as response:
             return response.status, await response.text(errors="replace")
 
@@ -54,7 +54,7 @@ class GuardedApi:
         return await self.session.request(*line.split(), headers=headers, **options)
 
     async def issue(self, role: str, *stacks: str, name: str = "", **more: Any) -> str:
-        """A token; with `csr` a certificate."""
+        """Issue a token, or a client certificate if `csr` is given."""
         wanted = {"name": name or role, "role": role, "stacks": stacks, **more}
         line = f"POST /v1/access/{'certificates' if 'csr' in more else 'tokens'}"
         async with await self.open(TOKEN, line, json=wanted) as response:
@@ -66,7 +66,7 @@ class GuardedApi:
         return await self.ask(token, f"PUT /v1/stacks/{stack}", json={"compose": compose})
 
     async def raw(self, token: str, line: str, *headers: str) -> int:
-        """The status for a request that no library has tidied."""
+        """Send a request verbatim, without a client library's normalization, and return its status."""
         reader, writer = await asyncio.open_connection(*self.address)
         with closing(writer):
             lines = (f"{line} HTTP/1.1", "Host: localhost", f"Authorization: Bearer {token}", *headers, "", "")
@@ -74,7 +74,7 @@ class GuardedApi:
             return int((await asyncio.wait_for(reader.readline(), WITHIN_S)).split()[1])
 
     async def rotate(self) -> None:
-        """Replace the root."""
+        """Rotate the root CA."""
         consensus = self.peer.consensus
         state = consensus.replica.state
         await consensus.submit(build_new_root_ca(state, self.vault, time.time()))

@@ -1,4 +1,4 @@
-"""Clients that send too much, too often or too slowly."""
+"""API limits on request size, request rate and slow clients."""
 
 import asyncio
 import gzip
@@ -32,7 +32,7 @@ async def test_t4_12_huge_and_compressed_bodies_are_refused(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("beginning", BEGINNINGS, ids=["head", "handshake"])
-async def test_t4_13_slow_strangers_keep_nobody_out(tmp_path: Path, beginning: bytes) -> None:
+async def test_t4_13_slow_unauthenticated_clients_do_not_block_others(tmp_path: Path, beginning: bytes) -> None:
     async with a_guarded_api(tmp_path, connections=4) as api:
         await api.rotate()
         with ExitStack() as strangers:
@@ -44,7 +44,7 @@ async def test_t4_13_slow_strangers_keep_nobody_out(tmp_path: Path, beginning: b
 
 
 @pytest.mark.parametrize("beginning", BEGINNINGS, ids=["head", "handshake"])
-async def test_t4_13_a_slow_stranger_is_cut_off(
+async def test_t4_13_slow_unauthenticated_client_is_disconnected(
     tmp_path: Path, beginning: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connections, "REQUEST_TIMEOUT_S", 0.2)
@@ -57,7 +57,7 @@ async def test_t4_13_a_slow_stranger_is_cut_off(
             assert await asyncio.wait_for(reader.read(), WITHIN_S) == b""
 
 
-async def test_t4_14_a_client_that_asks_too_often_slows_only_itself(tmp_path: Path) -> None:
+async def test_t4_14_rate_limit_applies_per_client(tmp_path: Path) -> None:
     async with a_guarded_api(tmp_path, requests_per_s=HARDLY_EVER) as api:
         greedy, other = await api.issue("deployer"), await api.issue("viewer")
 
@@ -78,7 +78,7 @@ async def test_t4_14_one_client_cannot_have_all_connections(tmp_path: Path) -> N
             assert await api.raw(TOKEN, "GET /v1/status") == 200
 
 
-def test_a_bucket_holds_a_burst_and_fills_at_its_rate() -> None:
+def test_rate_limiter_allows_a_burst_and_refills_at_its_rate() -> None:
     rates = RateLimiter(4)
 
     assert sum(rates.take("a", 0.0) for _ in range(1000)) == 4 * BURST_S

@@ -1,4 +1,4 @@
-"""Contexts and logins, by the command against a real peer and a provider."""
+"""CLI contexts and logins, against a real agent and an OIDC provider."""
 
 import asyncio
 import stat
@@ -17,14 +17,14 @@ from tests.api.api_builders import TOKEN, a_peer, an_api
 
 
 async def run(words: str, stdin: str = "", **environment: str) -> str:
-    """What it prints, or why it fails."""
+    """Run a command and return its output or failure message."""
     done = await asyncio.to_thread(CliRunner().invoke, app, words, input=stdin, env=environment)
     return done.output if done.exit_code == 0 else f"failed: {done.exception} {done.output}"
 
 
 @pytest.fixture
 async def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[TestClient]:
-    """With the contexts `admin`, which has a token, and `ada`, which is in use."""
+    """An API with two contexts: `admin`, which has a token, and `ada`, the current one."""
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     async with a_peer(tmp_path) as peer, an_api(peer) as made:
         await run(f"context create admin http://127.0.0.1:{made.port} --token-stdin", TOKEN + "\n")
@@ -35,7 +35,7 @@ async def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
 
 @pytest.fixture
 async def provider(api: TestClient, tmp_path: Path) -> AsyncIterator[OpenIdProvider]:
-    """Ada has logged in."""
+    """An OIDC provider with which Ada has logged in."""
     async with an_openid_provider(tmp_path) as made:
         await run(f"--context admin auth oidc set {made.issuer} --client-id {CLIENT_ID} --ca-file {made.ca_file}")
         await run("auth oidc map shop groups=shop --role deployer --stack 'shop-*' --context admin")
@@ -65,7 +65,7 @@ async def test_a_login_is_refreshed_until_the_logout_revokes_it(provider: OpenId
     assert "'swarmlet auth login'" in refusal
 
 
-async def test_commands_side_by_side_use_a_refresh_token_once(provider: OpenIdProvider) -> None:
+async def test_concurrent_commands_use_a_refresh_token_once(provider: OpenIdProvider) -> None:
     let_pass(1)
     asked = provider.asked["/token"]
 
@@ -76,7 +76,7 @@ async def test_commands_side_by_side_use_a_refresh_token_once(provider: OpenIdPr
     assert provider.asked["/token"] == asked + 1
 
 
-async def test_t5_13_a_session_that_the_provider_has_ended_lasts_as_long_as_its_token(provider: OpenIdProvider) -> None:
+async def test_t5_13_session_ended_by_the_provider_lasts_until_its_token_expires(provider: OpenIdProvider) -> None:
     provider.refresh_tokens.clear()
 
     let_pass(0.8)
@@ -104,7 +104,7 @@ async def test_t5_14_credentials_of_a_context_and_of_the_environment_do_not_mix(
     assert "already" in await run("context create admin elsewhere.example.org")
 
 
-async def test_t5_14_a_running_command_takes_no_token_of_another_cluster(provider: OpenIdProvider) -> None:
+async def test_t5_14_running_command_does_not_use_another_clusters_token(provider: OpenIdProvider) -> None:
     let_pass(1)
     running = read_contexts().get_context("ada")
     with edit_contexts() as saved:
@@ -114,13 +114,13 @@ async def test_t5_14_a_running_command_takes_no_token_of_another_cluster(provide
         get_bearer_token("ada", running)
 
 
-async def test_t5_15_nobody_logs_in_unencrypted(api: TestClient) -> None:
+async def test_t5_15_login_over_plain_http_is_refused(api: TestClient) -> None:
     await run("context create plain http://127.0.0.1.example.org")
 
     assert "unencrypted" in await run("auth login --context plain")
 
 
-async def test_t5_16_others_cannot_read_the_credentials(api: TestClient) -> None:
+async def test_t5_16_saved_credentials_are_private(api: TestClient) -> None:
     assert stat.S_IMODE(contexts_path().stat().st_mode) == 0o600
     listed = await run("context ls -o json")
     assert '"credential": "token"' in listed and TOKEN not in listed
@@ -130,7 +130,7 @@ async def test_t5_16_others_cannot_read_the_credentials(api: TestClient) -> None
     assert "chmod 600" in await run("auth whoami --context admin")
 
 
-async def test_commands_go_to_no_other_cluster_when_their_context_is_removed(api: TestClient) -> None:
+async def test_removed_context_does_not_fall_back_to_another_cluster(api: TestClient) -> None:
     await run("context rm ada")
 
     assert "no context is called 'ada'" in await run("auth whoami")

@@ -1,4 +1,4 @@
-"""What tokens and roles allow. The numbers are those of the threats in docs/guides/access-control.md."""
+"""Tokens and RBAC. The numbers in test names refer to the threats in docs/guides/access-control.md."""
 
 import json
 import re
@@ -34,7 +34,7 @@ def at(host: str, path: str = "/") -> str:
 
 @pytest.fixture
 async def api(tmp_path: Path) -> AsyncIterator[GuardedApi]:
-    """With the stack `bank`, which has a task."""
+    """An API with the stack `bank`, which has one task."""
     async with a_guarded_api(tmp_path) as made:
         told = await made.deploy(
             TOKEN, "bank", f"environment: {{DSN: hunter2}}, command: [hunter2], {at('bank.example')}"
@@ -55,14 +55,14 @@ async def api(tmp_path: Path) -> AsyncIterator[GuardedApi]:
 
 
 def guarded_routes(api: GuardedApi) -> Iterator[tuple[str, PermissionRequirement]]:
-    """Method and path of each, about the bank."""
+    """Yield the method and path of each protected route, aimed at `bank`, and its required permission."""
     for route in api.app.router.routes():
         if (needed := get_permission_requirement(route.handler)) and needed.right:
             path = re.sub(r"\{(\w+)\}", lambda part: OF_THE_BANK.get(part[1], "x"), route.resource.canonical)
             yield f"{route.method} {path}", needed
 
 
-async def test_t4_1_a_route_without_a_right_is_refused_and_there_is_none(api: GuardedApi) -> None:
+async def test_t4_1_every_route_declares_a_permission_or_is_refused(api: GuardedApi) -> None:
     routes = api.app.router.routes()
 
     assert {each.resource.canonical for each in routes if get_permission_requirement(each.handler) is None} == {
@@ -71,11 +71,11 @@ async def test_t4_1_a_route_without_a_right_is_refused_and_there_is_none(api: Gu
     assert (await api.ask(TOKEN, "GET /forgotten"))[0] == 403
 
 
-async def test_t4_2_no_route_answers_without_a_credential(api: GuardedApi) -> None:
+async def test_t4_2_every_route_requires_a_credential(api: GuardedApi) -> None:
     assert [line for line, _ in guarded_routes(api) if (await api.ask(None, line))[0] != 401] == []
 
 
-async def test_t4_2_a_token_counts_only_whole_and_in_its_header(api: GuardedApi) -> None:
+async def test_t4_2_token_is_accepted_only_unmodified_and_in_its_header(api: GuardedApi) -> None:
     token = await api.issue("admin")
     digest = authentication.credential_digest(token.encode())
 
@@ -95,7 +95,7 @@ async def test_t4_3_a_viewer_cannot_write(api: GuardedApi) -> None:
     assert (await api.ask(viewer, "GET /metrics"))[0] == 200
 
 
-async def test_t4_4_a_viewer_reads_no_declared_value_and_no_digest(api: GuardedApi) -> None:
+async def test_t4_4_viewer_cannot_read_spec_values_or_token_digests(api: GuardedApi) -> None:
     viewer, deployer = await api.issue("viewer"), await api.issue("deployer")
     reads = [
         line for line, _ in guarded_routes(api) if line.startswith("GET") and not line.endswith(("/events", "/traffic"))
@@ -119,7 +119,7 @@ async def test_t4_5_only_an_admin_of_the_cluster_gets_credentials_or_a_backup(
         assert (await api.ask(token, line))[0] == 403
 
 
-def test_t4_5_exec_and_reading_secrets_are_rights_of_their_own() -> None:
+def test_t4_5_exec_and_read_secrets_are_separate_permissions() -> None:
     operator = Principal("a", (AccessGrant(role=AccessRole.OPERATOR),))
     debugger = Principal("b", (AccessGrant(role=AccessRole.VIEWER, stacks=("shop-*",), rights=(Permission.EXEC,)),))
 
@@ -132,7 +132,7 @@ def test_t4_5_exec_and_reading_secrets_are_rights_of_their_own() -> None:
     )
 
 
-async def test_t4_6_a_deployer_gets_nowhere_in_another_stack_or_the_cluster(api: GuardedApi) -> None:
+async def test_t4_6_scoped_deployer_cannot_access_other_stacks_or_the_cluster(api: GuardedApi) -> None:
     token = await api.issue("deployer", "shop-*")
 
     for line, needed in guarded_routes(api):
@@ -181,7 +181,7 @@ async def test_t4_7_events_leave_out_other_stacks(api: GuardedApi) -> None:
         ("volumes: ['d:/d']", "volumes: {d: {driver_opts: {type: nfs, o: addr=10.0.0.9, device: ':/bank'}}}"),
     ],
 )
-async def test_t4_8_a_deployer_takes_nothing_of_other_stacks_unless_it_was_given(
+async def test_t4_8_deployer_cannot_use_other_stacks_resources_unless_granted(
     api: GuardedApi, service: str, rest: str
 ) -> None:
     token = await api.issue("deployer", "shop")
@@ -205,13 +205,15 @@ async def test_t4_8_a_deployer_takes_nothing_of_other_stacks_unless_it_was_given
         ("network_mode: 'container:bank.web'", ""),
     ],
 )
-async def test_t4_8_another_spelling_does_not_help(api: GuardedApi, service: str, rest: str) -> None:
+async def test_t4_8_alternative_spellings_do_not_bypass_stack_isolation(
+    api: GuardedApi, service: str, rest: str
+) -> None:
     status, told = await api.deploy(await api.issue("deployer", "shop"), "shop", service, rest)
 
     assert status in (403, 422), told
 
 
-async def test_t4_8_a_rollback_does_not_bring_back_what_was_taken_away(api: GuardedApi) -> None:
+async def test_t4_8_rollback_does_not_restore_revoked_access(api: GuardedApi) -> None:
     await api.deploy(TOKEN, "shop", "volumes: ['d:/d']", "volumes: {d: {name: bank_data}}")
     old = api.peer.consensus.replica.state.services["shop.web"].value
     await api.peer.consensus.submit(
@@ -226,7 +228,7 @@ async def test_t4_8_a_rollback_does_not_bring_back_what_was_taken_away(api: Guar
     assert status == 403 and "bank_data" in told, told
 
 
-async def test_t4_8_a_deployer_brings_no_certificate_for_another_host(api: GuardedApi) -> None:
+async def test_t4_8_deployer_cannot_import_a_certificate_for_another_host(api: GuardedApi) -> None:
     await api.deploy(TOKEN, "shop", at("shop.example"))
     state = api.peer.consensus.replica.state
     stack = StackSpec(name="shop", services={"web": state.services["shop.web"].value.spec})
@@ -238,7 +240,7 @@ async def test_t4_8_a_deployer_brings_no_certificate_for_another_host(api: Guard
             check_certificate_hosts(state, deployer, stack, ["shop.example", foreign])
 
 
-async def test_t4_9_no_path_leads_out_of_a_stack_or_of_the_users_keys(api: GuardedApi) -> None:
+async def test_t4_9_path_traversal_cannot_escape_a_stack_or_the_kv_namespace(api: GuardedApi) -> None:
     scoped, deployer = await api.issue("deployer", "shop*", name="shop"), await api.issue("deployer")
 
     for path in ("shop/../bank", "shop%2F..%2Fbank", "shop/%2e%2e/bank", "shop%00/../bank", "/bank", "%62ank"):
@@ -251,7 +253,7 @@ async def test_t4_9_no_path_leads_out_of_a_stack_or_of_the_users_keys(api: Guard
 
 
 @pytest.mark.parametrize("end", ["revoked", "expired"])
-async def test_t4_10_a_token_that_has_ended_is_refused_and_loses_its_streams(
+async def test_t4_10_revoked_or_expired_token_is_refused_and_its_streams_close(
     api: GuardedApi, end: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(middleware, "RECHECK_EVERY_S", 0.01)
@@ -261,7 +263,7 @@ async def test_t4_10_a_token_that_has_ended_is_refused_and_loses_its_streams(
         assert stream.status == 200
         if end == "revoked":
             await api.ask(TOKEN, "DELETE /v1/access/credentials/deployer")
-            await api.issue("deployer")  # the name alone revives nothing
+            await api.issue("deployer")  # reusing the name must not revive the old token
         else:
             monkeypatch.setattr(
                 authentication, "time", SimpleNamespace(time=lambda: time.time() + 3601, monotonic=time.monotonic)
@@ -292,7 +294,7 @@ async def test_a_name_is_taken_until_its_credential_expires(api: GuardedApi) -> 
         "Sec-Fetch-Site: cross-site",
     ],
 )
-async def test_t4_11_a_web_page_is_refused(api: GuardedApi, header: str) -> None:
+async def test_t4_11_cross_origin_browser_request_is_refused(api: GuardedApi, header: str) -> None:
     assert await api.raw(TOKEN, "PUT /v1/kv/a", header, "X-Forwarded-Host: localhost.evil.example") == 403
 
 

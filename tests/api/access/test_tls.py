@@ -1,4 +1,4 @@
-"""TLS between the command's client and the API, client certificates, and what a stolen worker gets from a voter."""
+"""TLS between the CLI and the API, client certificates, and what a compromised worker can obtain from a voter."""
 
 import asyncio
 import time
@@ -51,7 +51,7 @@ async def worker(api: GuardedApi) -> AsyncIterator[PeerNetwork]:
 
 
 async def whoami(api: GuardedApi, token: str | None, files: TlsFiles | None = None, host: str = "127.0.0.1") -> str:
-    """Both clients must come to the same."""
+    """Return the caller's name, checking that the blocking and async clients agree."""
     address, files = f"https://{host}:{api.address.port}", files or TlsFiles()
     blocking, awaited = ApiClient(address, token, tls=files), AsyncApiClient(address, token, tls=files)
     try:
@@ -65,7 +65,7 @@ async def whoami(api: GuardedApi, token: str | None, files: TlsFiles | None = No
 
 
 def as_files(directory: Path, root: str, chain: str) -> TlsFiles:
-    """The chain is for `KEY`."""
+    """Write the TLS files. `chain` must certify `KEY`."""
     files = TlsFiles(directory / "ca.pem", directory / "own.pem", directory / "own.key")
     for path, text in zip(files, (root, chain, key_pem(KEY.signing).decode()), strict=True):
         path.write_text(text)
@@ -83,7 +83,7 @@ async def test_tokens_and_client_certificates_work_by_tls_also_after_rotations(a
     assert await whoami(api, await api.issue("admin")) == "token:admin"
 
 
-async def test_a_token_is_called_outdated_from_the_rotation_on_that_cuts_it_off(api: GuardedApi) -> None:
+async def test_token_is_marked_outdated_by_the_ca_rotation_that_invalidates_it(api: GuardedApi) -> None:
     token = await api.issue("viewer")
 
     async def outdated() -> list[str]:
@@ -112,7 +112,7 @@ async def test_a_certificate_is_renewed_after_a_third_of_its_life(
     assert await context() is not first
 
 
-async def test_own_files_are_served_and_a_broken_renewal_keeps_the_last(
+async def test_custom_certificate_is_served_and_kept_when_its_renewal_is_broken(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tls, "RELOAD_INTERVAL_S", 0)
@@ -137,7 +137,7 @@ async def test_t4_10_a_revoked_certificate_is_refused(api: GuardedApi, tmp_path:
         await whoami(api, None, files)
 
 
-async def test_t4_15_only_an_issued_client_certificate_counts(api: GuardedApi, tmp_path: Path) -> None:
+async def test_t4_15_only_an_issued_client_certificate_is_accepted(api: GuardedApi, tmp_path: Path) -> None:
     await api.issue("admin", csr=CSR)
     own, public, now = api.app[AUTHENTICATOR].tls.authority(), KEY.signing.public_key(), time.time()
 
@@ -182,19 +182,19 @@ async def test_t4_16_plain_http_from_the_network_is_refused(tmp_path: Path, monk
 
 
 @pytest.mark.parametrize("token", ["swapi_ab", "swapi_ab_cd", "swapi_mistyped", "eyJ.eyJ.c2ln"])
-def test_t4_16_the_command_sends_an_issued_token_by_tls(token: str) -> None:
+def test_t4_16_cli_sends_an_issued_token_over_tls(token: str) -> None:
     assert ClientTls(TlsFiles(), token).should_use_tls("10.0.0.1:8420", "10.0.0.1")
     assert not ClientTls(TlsFiles(), TOKEN).should_use_tls("10.0.0.1:8420", "10.0.0.1")
 
 
-async def test_t4_17_a_token_goes_to_no_other_cluster_or_host(api: GuardedApi) -> None:
+async def test_t4_17_token_is_not_sent_to_another_cluster_or_host(api: GuardedApi) -> None:
     with pytest.raises(NoPeer, match="token was not sent"):
         await whoami(api, "swapi_ab_" + "0" * 64)
     with pytest.raises(NoPeer, match="mismatch"):
         await whoami(api, await api.issue("viewer"), host="localhost")
 
 
-async def test_t4_17_a_node_certificate_does_not_pass_for_the_host_of_its_name(tmp_path: Path) -> None:
+async def test_t4_17_node_certificate_is_not_accepted_as_a_server_certificate(tmp_path: Path) -> None:
     authority = ClusterCa.generate()
     files = as_files(tmp_path, authority.certificate, authority.sign_node(A_NODE, time.time()))
 
@@ -203,9 +203,7 @@ async def test_t4_17_a_node_certificate_does_not_pass_for_the_host_of_its_name(t
             await whoami(impostor, TOKEN, TlsFiles(files.ca), host=A_NODE.name)
 
 
-async def test_t4_17_a_worker_gets_a_certificate_for_its_own_address_alone(
-    api: GuardedApi, worker: PeerNetwork
-) -> None:
+async def test_t4_17_worker_gets_a_certificate_only_for_its_own_address(api: GuardedApi, worker: PeerNetwork) -> None:
     point = generate_server_key().public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
     api.own_names[:] = ["10.0.0.1"]
 
@@ -228,7 +226,9 @@ async def passed_on(worker: PeerNetwork, token: str, method: str, target: str, b
     return msgspec.msgpack.decode(head)[0], b"".join(rest)
 
 
-async def test_a_voter_serves_large_requests_and_answers_for_a_worker(api: GuardedApi, worker: PeerNetwork) -> None:
+async def test_voter_handles_large_requests_and_responses_forwarded_by_a_worker(
+    api: GuardedApi, worker: PeerNetwork
+) -> None:
     token, value = await api.issue("deployer"), bytes(range(256)) * 2000
 
     assert (await passed_on(worker, token, "PUT", "/v1/kv/a", value))[0] == 200
@@ -238,7 +238,7 @@ async def test_a_voter_serves_large_requests_and_answers_for_a_worker(api: Guard
     assert (await passed_on(worker, token, "PUT", "/v1/stacks/a", padded))[0] == 200
 
 
-async def test_t4_18_a_worker_has_only_the_rights_of_the_token_that_it_passes_on(
+async def test_t4_18_worker_has_only_the_permissions_of_the_forwarded_token(
     api: GuardedApi, worker: PeerNetwork
 ) -> None:
     assert (await passed_on(worker, "", "PUT", "/v1/kv/a"))[0] == 401

@@ -1,4 +1,4 @@
-"""The client for asyncio does what the blocking one does, whatever a peer answers."""
+"""The async client behaves like the blocking client for every kind of response."""
 
 import asyncio
 import subprocess
@@ -21,7 +21,7 @@ LOG += b"%x\r\n%s\r\n" % (len(LINE), LINE)
 
 
 async def outcomes(answer: bytes, ask: Callable[[Any], Any]) -> set[tuple[type, int, int]]:
-    """Of both clients: the result's type, and how often a peer with this answer and a healthy one were asked."""
+    """Return, for both clients, the result type and the request counts of the scripted and the healthy server."""
     found = set()
     for kind in (ApiClient, AsyncApiClient):
         with closing(RawPeer(answer)) as first, closing(RawPeer(DONE)) as second:
@@ -45,12 +45,12 @@ async def outcomes(answer: bytes, ask: Callable[[Any], Any]) -> set[tuple[type, 
         (b"HTTP/1.1 307 Moved\r\nLocation: /x\r\nContent-Length: 0\r\n\r\n", (ApiError, 1, 0), ApiError),
     ],
 )
-async def test_both_clients_repeat_only_what_may_be_done_twice(answer: bytes, repeatable: Any, only_once: type) -> None:
+async def test_both_clients_retry_only_idempotent_requests(answer: bytes, repeatable: Any, only_once: type) -> None:
     assert await outcomes(answer, lambda client: client.nodes.drain("a")) == {repeatable}
     assert await outcomes(answer, lambda client: client.stacks.remove("a")) == {(only_once, 1, 0)}
 
 
-async def test_a_name_stays_one_part_of_the_path() -> None:
+async def test_name_is_escaped_as_one_path_segment() -> None:
     with closing(RawPeer(DONE)) as peer:
         client = AsyncApiClient(peer.address)
         await client.kv.delete("../a b?", revision=0)
@@ -59,14 +59,14 @@ async def test_a_name_stays_one_part_of_the_path() -> None:
     assert peer.asked == ["DELETE /v1/kv/..%2Fa%20b%3F?revision=0", "GET /v1/..?consistency=linearizable&all=1"]
 
 
-async def test_a_stream_without_its_end_is_an_error() -> None:
+async def test_truncated_stream_is_an_error() -> None:
     with closing(RawPeer(LOG + b"0\r\n\r\n")) as whole, closing(RawPeer(LOG)) as cut:
         assert [line.text async for line in AsyncApiClient(whole.address).tasks.logs("t")] == ["hello"]
         with pytest.raises(BrokenOff):
             _ = [line async for line in AsyncApiClient(cut.address).tasks.logs("t")]
 
 
-async def test_silence_ends_a_request_and_a_cancellation_closes_its_connection() -> None:
+async def test_request_times_out_and_cancellation_closes_its_connection() -> None:
     accepted: asyncio.Queue[Any] = asyncio.Queue()
     async with await asyncio.start_server(lambda *ends: accepted.put_nowait(ends), "127.0.0.1") as server:
         client = AsyncApiClient(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")

@@ -1,4 +1,4 @@
-"""The blocking client against real little servers on loopback."""
+"""The blocking client against small real servers on loopback."""
 
 import socket
 import threading
@@ -23,7 +23,7 @@ Answering = Callable[[int, str], str]
 
 @pytest.fixture
 def peer() -> Iterator[Callable[..., str]]:
-    """Starts servers that answer everything with one status and body; gives their address."""
+    """A factory that starts a server with a fixed status and body, and returns its address."""
     servers: list[ThreadingHTTPServer] = []
 
     def start(status: int, body: str, seen: list[tuple[str, str, bytes]] | None = None) -> str:
@@ -62,7 +62,7 @@ def nobody() -> Iterator[str]:
         yield f"127.0.0.1:{held.getsockname()[1]}"
 
 
-def test_an_absent_peer_is_passed_over(peer: Callable[..., str], nobody: str) -> None:
+def test_unreachable_agent_is_skipped(peer: Callable[..., str], nobody: str) -> None:
     client = ApiClient((nobody, peer(200, '{"revision": 3}')), None)
 
     answer = client.send(get("/v1/status", WriteReply))
@@ -70,7 +70,7 @@ def test_an_absent_peer_is_passed_over(peer: Callable[..., str], nobody: str) ->
     assert answer.revision == 3
 
 
-def test_a_peer_without_a_leader_is_passed_over(peer: Callable[..., str]) -> None:
+def test_agent_without_a_leader_is_skipped(peer: Callable[..., str]) -> None:
     lost = peer(503, '{"title": "No leader", "status": 503, "detail": "none"}')
 
     answer = ApiClient((lost, peer(200, '{"revision": 3}')), None).send(get("/v1/status", WriteReply))
@@ -78,26 +78,26 @@ def test_a_peer_without_a_leader_is_passed_over(peer: Callable[..., str]) -> Non
     assert answer.revision == 3
 
 
-def test_a_refusal_is_final_and_in_the_peers_words(peer: Callable[..., str]) -> None:
+def test_rejection_is_not_retried_and_keeps_the_servers_message(peer: Callable[..., str]) -> None:
     refusing = peer(404, '{"title": "Not found", "status": 404, "detail": "there is no stack \'x\'"}')
 
     with pytest.raises(ApiError, match="there is no stack 'x'"):
         ApiClient((refusing, peer(200, '{"revision": 3}')), None).send(get("/v1/stacks/x", WriteReply))
 
 
-def test_what_is_no_problem_document_is_shown_as_it_is(peer: Callable[..., str]) -> None:
+def test_error_body_that_is_not_a_problem_document_is_shown_verbatim(peer: Callable[..., str]) -> None:
     with pytest.raises(ApiError, match="a proxy in between"):
         ApiClient((peer(502, "a proxy in between"),), None).send(get("/v1/status", WriteReply))
 
 
-def test_no_answer_from_anybody_names_every_address_tried(nobody: str, tmp_path: Path) -> None:
+def test_error_lists_every_address_tried_when_no_agent_responds(nobody: str, tmp_path: Path) -> None:
     with pytest.raises(NoPeer) as raised:
         ApiClient((nobody, f"unix://{tmp_path}/none.sock"), None).send(get("/v1/status", WriteReply))
 
     assert nobody in str(raised.value) and "none.sock" in str(raised.value) and "SWARMLET_ADDR" in str(raised.value)
 
 
-def test_an_address_that_is_none_says_what_to_write() -> None:
+def test_invalid_address_error_shows_the_expected_format() -> None:
     with pytest.raises(NoPeer, match="write HOST:PORT"):
         ApiClient(("localhost:http",), None).send(get("/v1/status", WriteReply))
 
@@ -115,7 +115,7 @@ def test_body_token_and_query_are_sent(peer: Callable[..., str]) -> None:
     assert b'"compose":"services: {}"' in body
 
 
-def test_a_name_that_is_no_text_is_not_sent(peer: Callable[..., str]) -> None:
+def test_name_that_is_not_valid_utf8_is_not_sent(peer: Callable[..., str]) -> None:
     seen: list[tuple[str, str, bytes]] = []
 
     with pytest.raises(ActionFailed, match="in UTF-8"):
@@ -127,7 +127,7 @@ def test_a_name_that_is_no_text_is_not_sent(peer: Callable[..., str]) -> None:
 
 
 def test_the_agent_on_this_host_is_found_by_its_socket(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """And asked alone. One that can't be looked for is left out, as for users who may not enter the agent's folder."""
+    """Only that socket is used. An inaccessible socket path is skipped, as for users without permission."""
     system = tmp_path / "api.sock"
     monkeypatch.setattr("swarmlet.api.client.failover.SYSTEM_SOCKET", f"/{300 * 'x'}/api.sock")
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -148,7 +148,7 @@ def test_the_agent_on_this_host_is_found_by_its_socket(monkeypatch: pytest.Monke
     assert local_agent_addresses() == (f"unix://{system}",)
 
 
-def test_where_no_agent_has_made_its_socket_yet_the_error_names_socket_and_port(
+def test_error_names_socket_and_port_when_the_socket_does_not_exist(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     port = a_free_port()

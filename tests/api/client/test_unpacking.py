@@ -1,4 +1,4 @@
-"""What a hostile task or node sends for `cp` changes nothing outside of the destination."""
+"""A malicious archive sent for `cp` cannot change anything outside the destination."""
 
 import filecmp
 import io
@@ -69,7 +69,7 @@ def test_an_attack_stops_the_copy(tmp_path: Path, attack: str) -> None:
     assert {each.name for each in tmp_path.iterdir()} <= {"victim", "copy"}
 
 
-def test_a_file_whose_pages_are_freed_on_the_way_arrives_whole(tmp_path: Path) -> None:
+def test_large_file_is_copied_intact_while_its_page_cache_is_dropped(tmp_path: Path) -> None:
     source, copy = tmp_path / "source", tmp_path / "copy"
     size_bytes = source.write_bytes(os.urandom(2 * UNCACHE_EVERY_BYTES + 1))
 
@@ -86,7 +86,9 @@ LINKS = st.lists(st.sampled_from(["a", "b", ".", "..", ""]), min_size=1, max_siz
 
 @given(st.lists(st.builds(entry, PATHS, st.sampled_from([REGTYPE, DIRTYPE, SYMTYPE, LNKTYPE]), LINKS | PATHS)))
 @settings(deadline=None)
-def test_no_series_of_copies_leaves_a_way_out(tmp_path_factory: pytest.TempPathFactory, entries: list[bytes]) -> None:
+def test_no_sequence_of_copies_creates_a_link_outside_the_destination(
+    tmp_path_factory: pytest.TempPathFactory, entries: list[bytes]
+) -> None:
     home = tmp_path_factory.mktemp("home")
 
     for each in entries:
@@ -96,7 +98,7 @@ def test_no_series_of_copies_leaves_a_way_out(tmp_path_factory: pytest.TempPathF
     assert all(Path(os.path.realpath(each)).is_relative_to(home / "copy") for each in home.rglob("*"))
 
 
-def test_links_that_were_there_are_not_followed(tmp_path: Path) -> None:
+def test_existing_links_are_not_followed(tmp_path: Path) -> None:
     copy, victim = tmp_path / "copy", tmp_path / "victim"
     copy.mkdir(mode=0o700)
     victim.write_text("mine")
@@ -126,7 +128,7 @@ def test_devices_owners_and_set_id_bits_are_left_out(tmp_path: Path) -> None:
     assert (made.stat().st_mode & 0o7777, made.stat().st_uid, report.skipped) == (0o700, os.geteuid(), 4)
 
 
-def test_a_file_that_breaks_off_leaves_the_old_one(tmp_path: Path) -> None:
+def test_truncated_file_does_not_replace_the_existing_one(tmp_path: Path) -> None:
     (tmp_path / "a").write_text("mine")
 
     with pytest.raises(BadArchive, match="incomplete"):
@@ -137,7 +139,7 @@ def test_a_file_that_breaks_off_leaves_the_old_one(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("form", [tarfile.PAX_FORMAT, tarfile.GNU_FORMAT])
 @pytest.mark.parametrize("step", [1, 512, 1 << 20])
-def test_archives_are_those_of_tarfile(tmp_path: Path, form: int, step: int) -> None:
+def test_archives_are_compatible_with_tarfile(tmp_path: Path, form: int, step: int) -> None:
     name = "ä" * 100 + "\udcff"
 
     unpack(

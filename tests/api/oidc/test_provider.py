@@ -1,4 +1,4 @@
-"""With a provider on HTTPS: its keys as time passes, and the device flow."""
+"""Signing key caching and the device flow, against an OIDC provider on HTTPS."""
 
 import asyncio
 import time
@@ -50,7 +50,7 @@ async def test_a_new_key_works_also_under_an_old_id(keys: SigningKeyCache, provi
     assert await verdict(keys, provider.token(), PAUSE_S) == ADA
 
 
-async def test_t5_10_a_flood_of_key_ids_is_one_fetch(keys: SigningKeyCache, provider: OpenIdProvider) -> None:
+async def test_t5_10_flood_of_unknown_key_ids_causes_one_fetch(keys: SigningKeyCache, provider: OpenIdProvider) -> None:
     tokens = [signed(provider.claims(), ec_key(), kid=str(number)) for number in range(100)]
 
     for _ in range(2):
@@ -59,7 +59,9 @@ async def test_t5_10_a_flood_of_key_ids_is_one_fetch(keys: SigningKeyCache, prov
     assert provider.asked["/keys"] == 2
 
 
-async def test_t5_10_who_hangs_up_keeps_no_new_key_away(keys: SigningKeyCache, provider: OpenIdProvider) -> None:
+async def test_t5_10_cancelled_request_does_not_prevent_fetching_a_new_key(
+    keys: SigningKeyCache, provider: OpenIdProvider
+) -> None:
     provider.keys["second"] = ec_key()
     stranger = asyncio.create_task(verdict(keys, signed(provider.claims(), ec_key()), PAUSE_S))
     await asyncio.sleep(0)
@@ -68,13 +70,15 @@ async def test_t5_10_who_hangs_up_keeps_no_new_key_away(keys: SigningKeyCache, p
     assert await verdict(keys, provider.token(), PAUSE_S) == ADA
 
 
-async def test_t5_11_a_withdrawn_key_ends(keys: SigningKeyCache, provider: OpenIdProvider) -> None:
+async def test_t5_11_withdrawn_key_stops_being_accepted(keys: SigningKeyCache, provider: OpenIdProvider) -> None:
     token, provider.keys = provider.token(), {}
 
     assert "no key" in await verdict(keys, token, FRESH_S)
 
 
-async def test_t5_11_keys_outlast_an_outage_but_not_for_ever(keys: SigningKeyCache, provider: OpenIdProvider) -> None:
+async def test_t5_11_cached_keys_survive_a_provider_outage_for_a_limited_time(
+    keys: SigningKeyCache, provider: OpenIdProvider
+) -> None:
     provider.is_down = True
 
     assert await verdict(keys, provider.token(), FRESH_S) == ADA
@@ -91,7 +95,7 @@ async def test_t5_11_keys_outlast_an_outage_but_not_for_ever(keys: SigningKeyCac
         ({"more": "x" * 300_000}, "longer than"),
     ],
 )
-async def test_t5_12_false_metadata_gives_no_keys(
+async def test_t5_12_invalid_provider_metadata_is_rejected(
     client: OidcClient, provider: OpenIdProvider, metadata: dict[str, str], cause: str
 ) -> None:
     provider.metadata = metadata
@@ -108,7 +112,9 @@ async def test_t5_12_a_refresh_token_follows_no_redirect(client: OidcClient, pro
     assert not provider.asked["/token"]
 
 
-async def test_the_device_flow_slows_down_for_good_when_told(client: OidcClient, provider: OpenIdProvider) -> None:
+async def test_device_flow_keeps_the_longer_interval_after_slow_down(
+    client: OidcClient, provider: OpenIdProvider
+) -> None:
     provider.poll_errors, pauses = ["slow_down", "authorization_pending"], []
 
     async def note(pause_s: float) -> None:
@@ -119,7 +125,7 @@ async def test_the_device_flow_slows_down_for_good_when_told(client: OidcClient,
 
 
 @pytest.mark.parametrize("error", ["access_denied", "expired_token"])
-async def test_the_device_flow_ends_at_a_refusal(client: OidcClient, provider: OpenIdProvider, error: str) -> None:
+async def test_device_flow_stops_on_denial_or_expiry(client: OidcClient, provider: OpenIdProvider, error: str) -> None:
     provider.poll_errors = [error]
 
     with pytest.raises(GrantRefused, match=error):

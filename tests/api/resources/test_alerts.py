@@ -1,4 +1,4 @@
-"""Incidents in a real store: two dispatchers send one notification, and a mended receiver gets what it has missed."""
+"""Incidents in a real store: two dispatchers send one notification, and a fixed receiver gets missed alerts."""
 
 import asyncio
 import time
@@ -25,7 +25,7 @@ async def broken(_service: str) -> str:
 
 
 async def look(peer: AgentContext, verdict=diagnosed) -> None:
-    """As a leader that has just begun, until its deliveries have ended."""
+    """Process the alert as a newly elected leader would, and wait for the deliveries."""
     book = RaftIncidentStore(peer.consensus)
     dispatcher = AlertDispatcher(book, lambda: peer.consensus.replica.state, peer.vault, "test", verdict)
     async with asyncio.TaskGroup() as senders:
@@ -47,7 +47,7 @@ async def test_two_leaders_at_once_send_one_notification_to_each_receiver(tmp_pa
     assert [each.body["verdict"] for each in webhook.posts] == ["shop.web lacks memory"] * 2
 
 
-async def test_a_receiver_that_is_set_again_gets_what_it_has_missed_even_without_a_verdict(tmp_path: Path) -> None:
+async def test_updated_receiver_gets_missed_alerts_even_without_a_diagnosis(tmp_path: Path) -> None:
     with closing(Webhook()) as wrong, closing(Webhook()) as right:
         wrong.status = 404
         async with a_peer(tmp_path) as peer, an_api(peer) as api:

@@ -1,4 +1,4 @@
-"""What requests leave in the audit log."""
+"""Audit log records of API requests."""
 
 import asyncio
 import json
@@ -44,7 +44,7 @@ async def recorded(api: aiohttp.ClientSession, *fields: str) -> list[tuple]:
     return [tuple(each[name] for name in fields) for each in (await (await api.get("/v1/audit")).json())["items"]]
 
 
-async def test_a_change_is_on_disk_before_it_is_answered(api: aiohttp.ClientSession, tmp_path: Path) -> None:
+async def test_change_is_recorded_on_disk_before_the_response(api: aiohttp.ClientSession, tmp_path: Path) -> None:
     revision = (await (await api.put("/v1/stacks/shop", json=COMPOSE)).json())["revision"]
 
     (record,) = (await log.AuditLog(tmp_path, "node1").find(AuditQuery())).records
@@ -63,7 +63,7 @@ async def test_refusals_and_backups_are_recorded_but_not_reads_and_plans(api: ai
     assert await recorded(api, "target", "outcome") == [("/v1/stacks/none", "refused"), ("/v1/backup", "read")]
 
 
-async def test_values_are_recorded(api: aiohttp.ClientSession) -> None:
+async def test_kv_writes_and_denied_reads_are_recorded(api: aiohttp.ClientSession) -> None:
     written = await api.put("/v1/kv/a")
     await api.get("/v1/kv/a")
     await api.put("/v1/kv/a?revision=700")
@@ -76,7 +76,7 @@ async def test_values_are_recorded(api: aiohttp.ClientSession) -> None:
     ]
 
 
-async def test_t5_3_hanging_up_hides_no_change(
+async def test_t5_3_change_is_recorded_even_if_the_client_disconnects(
     api: aiohttp.ClientSession, peer: AgentContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     submit = peer.consensus.submit
@@ -94,7 +94,7 @@ async def test_t5_3_hanging_up_hides_no_change(
     assert await recorded(api, "who", "outcome") == [("token-file", "unknown")]
 
 
-async def test_t5_4_no_record_has_a_secret_of_a_request(api: aiohttp.ClientSession, peer: AgentContext) -> None:
+async def test_t5_4_records_contain_no_secrets_from_requests(api: aiohttp.ClientSession, peer: AgentContext) -> None:
     await api.put("/v1/kv/a", data=SECRET)
     await api.get(f"/v1/stacks?token={SECRET}", headers={"Authorization": f"Bearer {SECRET}"})
     await api.delete(f"/v1/stacks/swapi_{SECRET}")

@@ -1,4 +1,4 @@
-"""Certificates are imported and listed over the API, and no answer, listing or event has a private key."""
+"""Importing and listing certificates over the API. No response, listing or event contains a private key."""
 
 import json
 import time
@@ -19,7 +19,7 @@ SECRET = "".join(PEM.partition("PRIVATE KEY-----")[2].split()[:2])
 FILES = {"certificate": PEM, "key": PEM}
 
 
-async def test_an_imported_certificate_is_listed_kept_sealed_and_removed(tmp_path: Path) -> None:
+async def test_imported_certificate_is_listed_stored_encrypted_and_removed(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as api:
         await peer.consensus.submit(
             Transaction((), (put(a_service(SHOP, "b.example.org").key, a_service(SHOP, "b.example.org")),))
@@ -41,7 +41,7 @@ async def test_an_imported_certificate_is_listed_kept_sealed_and_removed(tmp_pat
         assert items[SHOP]["source"] == "authority"
 
 
-async def test_what_cant_be_served_is_refused_with_the_reason_and_without_the_key(tmp_path: Path) -> None:
+async def test_unusable_certificate_is_rejected_without_leaking_the_key(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as api:
         for host, files, reason in (
             ("b.example.org", FILES, f"the certificate is not for b.example.org, but for {SHOP}"),
@@ -63,7 +63,7 @@ def a_deploy(*hosts: str, pem: str = PEM) -> dict[str, object]:
     return {"compose": json.dumps(compose), "variables": {"TLS": pem}}
 
 
-async def test_a_deploy_imports_a_certificate_from_secrets_sealed_and_only_when_it_changes(tmp_path: Path) -> None:
+async def test_deploy_imports_a_certificate_from_secrets_encrypted_and_only_on_change(tmp_path: Path) -> None:
     renewed = IngressCa(AUTHORITY, KEY).issue_certificate([SHOP], time.time()).decode()
     async with a_peer(tmp_path) as peer, an_api(peer) as api:
         changed, imported = [], []

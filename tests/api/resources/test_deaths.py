@@ -1,4 +1,4 @@
-"""Records of deaths over HTTP: who sees what, and what becomes of a node that lies or is away."""
+"""Crash records over HTTP: visibility per role, and nodes that are unreachable or send invalid data."""
 
 import json
 from pathlib import Path
@@ -46,14 +46,16 @@ async def asked_by(peer: AgentContext, role: str, stack: str) -> Any:
     ("role", "stack", "records", "declared"),
     [("deployer", "demo", 1, 2), ("viewer", "demo", 1, 0), ("deployer", "other", 0, 0)],
 )
-async def test_each_role_sees_its_part(tmp_path: Path, role: str, stack: str, records: int, declared: int) -> None:
+async def test_crash_records_are_filtered_by_role_and_stack(
+    tmp_path: Path, role: str, stack: str, records: int, declared: int
+) -> None:
     async with a_peer(tmp_path) as peer:
         told = await asked_by(replace(peer, evidence=answering), role, stack)
 
     assert (len(told["items"]), str(told).count("declared")) == (records, declared)
 
 
-async def test_a_node_that_is_away_is_named(tmp_path: Path) -> None:
+async def test_unreachable_node_is_reported(tmp_path: Path) -> None:
     async def away(node: NodeId, _query: EvidenceQuery) -> NodeEvidence:
         raise PeerUnavailable(node, "gone")
 
@@ -66,10 +68,10 @@ async def test_a_node_that_is_away_is_named(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "lie", [{"at": float("nan")}, {"at": 1e300}, {"gauges": {"pids": 10**400}}, {"command": ["x"] * 1000}]
 )
-def test_a_nodes_impossible_answer_is_refused(lie: dict[str, object]) -> None:
+def test_invalid_crash_record_from_a_node_is_rejected(lie: dict[str, object]) -> None:
     with pytest.raises(ValidationError):
         an_answer(**lie)
 
 
-def test_a_nodes_text_loses_its_escapes_and_its_excess() -> None:
+def test_text_from_a_node_is_stripped_of_escapes_and_truncated() -> None:
     assert an_answer(image="\x1b[2J" + "x" * 9999).tasks[0].deaths[0].image == "x" * TEXT_CHARS_MAX

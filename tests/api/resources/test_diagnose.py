@@ -1,4 +1,4 @@
-"""The facts of a diagnosis, as a peer gathers them."""
+"""How an agent gathers the facts for a diagnosis."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -47,7 +47,7 @@ async def evidence(node: NodeId, query: EvidenceQuery) -> NodeEvidence:
 
 
 def a_moment(*nodes: str) -> ClusterSnapshot:
-    """Two stacks in one network. The second revision of shop.web dies on each node."""
+    """Build a snapshot of two stacks in one network. Revision 2 of shop.web crashes on every node."""
     template = TaskTemplate(image="web:2", environment={"MOTTO": "hunter2"}, command=("serve", "--password=hunter2"))
     old, new = (ServiceSpec(name="web", template=each, networks={"n": ()}) for each in ({"image": "web:1"}, template))
     of = {"service": "shop.web", "revision": "r2"}
@@ -74,11 +74,11 @@ def a_moment(*nodes: str) -> ClusterSnapshot:
     return ClusterSnapshot(state, ObservedState(seen), dict.fromkeys(nodes, RaftRole.VOTER), None, 10)
 
 
-def test_a_task_may_be_named_as_listings_print_it() -> None:
+def test_task_can_be_selected_by_its_listed_name() -> None:
     assert _scope(a_moment("one"), VIEWER, "shop.web.1") == DiagnosisScope(services=("shop.web",), tasks=("one",))
 
 
-async def test_a_silent_node_is_named_and_the_others_tell_the_cause(
+async def test_unresponsive_node_is_reported_and_the_cause_is_still_found(
     peer: AgentContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(node_evidence, "RESPONSE_TIMEOUT_S", 0.05)
@@ -89,7 +89,7 @@ async def test_a_silent_node_is_named_and_the_others_tell_the_cause(
     assert [each.cause for each in find_root_causes(facts)] == ["out-of-memory"]
 
 
-async def test_facts_hold_no_values_no_arguments_and_no_foreign_stack(peer: AgentContext) -> None:
+async def test_facts_omit_values_arguments_and_other_stacks(peer: AgentContext) -> None:
     facts = await node_evidence.gather_diagnosis_facts(peer, a_moment("one"), WEB, VIEWER)
 
     changes = facts.services["shop.web"].revisions[0].changes
@@ -112,7 +112,7 @@ def a_revision(number: int, template: object = None, **fields: object) -> Revisi
     return Revision(service="shop.web", number=number, revision=f"r{number}", spec=spec, begun_at=0, **fields)
 
 
-async def test_every_kind_of_change_is_told_also_beside_many_variables(peer: AgentContext) -> None:
+async def test_every_kind_of_change_is_reported_even_with_many_variables(peer: AgentContext) -> None:
     then = {"policy": {"level": "baseline", "exceptions": "host-paths"}, "nodes": ["two"]}
     template = {
         "image": "web:1",
@@ -136,7 +136,7 @@ async def test_every_kind_of_change_is_told_also_beside_many_variables(peer: Age
     assert "revision 1 became healthy on two, not on one" in told
 
 
-async def test_policies_of_other_stacks_and_services_are_no_change(peer: AgentContext) -> None:
+async def test_policies_of_other_stacks_and_services_are_not_reported_as_changes(peer: AgentContext) -> None:
     told = await evidence_after(
         peer,
         a_revision(1, outcome="healthy", baseline={"policy": {"level": "baseline"}}),
@@ -152,7 +152,7 @@ async def test_no_change_of_policy_is_claimed_without_a_baseline(peer: AgentCont
     assert "policy" not in await evidence_after(peer, SecurityPolicy(scope="shop", level="restricted"))
 
 
-async def test_clocks_are_compared_with_most_voters_and_not_with_the_asked_peer(peer: AgentContext) -> None:
+async def test_clock_skew_is_measured_against_the_majority_of_voters(peer: AgentContext) -> None:
     facts = await node_evidence.gather_diagnosis_facts(peer, a_moment("one", "two", "ahead"), WEB, VIEWER)
 
     assert [name for name, host in facts.hosts.items() if abs(host.clock_ahead_s) > 1000] == ["ahead"]

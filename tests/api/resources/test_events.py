@@ -1,4 +1,4 @@
-"""What a client of the event stream gets: all changes, again where it was cut off, or word of what it can't have."""
+"""The event stream delivers all changes, resumes after a disconnect, and reports changes it no longer has."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -39,7 +39,7 @@ async def write(peer: AgentContext, *operations: Put | Delete) -> int:
 
 
 async def frames(response: ClientResponse, count: int) -> list[Frame]:
-    """The next events with their ids."""
+    """Read the next `count` events with their IDs."""
     found: list[Frame] = []
     event_id: int | None = None
     while len(found) < count:
@@ -70,7 +70,7 @@ async def test_a_stream_begins_at_the_revision_asked_for(peer: AgentContext) -> 
     ]
 
 
-async def test_a_client_that_was_cut_off_within_a_transaction_gets_all_of_it_again(peer: AgentContext) -> None:
+async def test_event_id_is_sent_only_at_the_end_of_a_transaction(peer: AgentContext) -> None:
     start = await write(peer, Put("kv/a", b"1"))
     revision = await write(peer, *(Put(f"kv/{key}", b"2") for key in "bcd"))
 
@@ -80,14 +80,14 @@ async def test_a_client_that_was_cut_off_within_a_transaction_gets_all_of_it_aga
     assert ids == [None, None, revision], "only the end of the transaction is a place to resume from"
 
 
-async def test_a_stream_without_a_start_says_where_it_begins(peer: AgentContext) -> None:
+async def test_stream_without_a_start_revision_reports_the_current_one(peer: AgentContext) -> None:
     revision = await write(peer, Put("kv/a", b"1"))
 
     async with an_api(peer) as client, client.get("/v1/events") as response:
         assert await response.content.readline() == f"id: {revision}\n".encode()
 
 
-async def test_a_revision_that_is_no_longer_kept_is_gone(peer: AgentContext) -> None:
+async def test_compacted_revision_returns_410(peer: AgentContext) -> None:
     await write(peer, Put("kv/a", b""))
     for start in range(0, CHANGES_MAX, 1_000):
         await write(peer, *(Put(f"kv/{start + number}", b"") for number in range(1_000)))
@@ -99,7 +99,7 @@ async def test_a_revision_that_is_no_longer_kept_is_gone(peer: AgentContext) -> 
     assert "not all changes after revision 0 are kept" in problem["detail"]
 
 
-async def test_a_revision_of_another_history_is_gone(peer: AgentContext) -> None:
+async def test_future_revision_returns_410(peer: AgentContext) -> None:
     await write(peer, Put("kv/a", b""))
 
     async with an_api(peer) as client, client.get("/v1/events?from=77") as response:
@@ -107,7 +107,7 @@ async def test_a_revision_of_another_history_is_gone(peer: AgentContext) -> None
 
 
 @pytest.mark.parametrize("ahead", [-1, 1], ids=["which went back", "which went on"])
-async def test_a_follower_of_a_store_that_is_replaced_is_told_of_the_gap(peer: AgentContext, ahead: int) -> None:
+async def test_stream_ends_with_a_compacted_event_when_the_store_is_replaced(peer: AgentContext, ahead: int) -> None:
     revision = await write(peer, Put("kv/a", b"1"))
     other = Store()
     for index in range(revision + ahead):
@@ -123,12 +123,12 @@ async def test_a_follower_of_a_store_that_is_replaced_is_told_of_the_gap(peer: A
     assert rest.strip() == b"", "the stream ends with it"
 
 
-async def test_what_is_no_revision_is_refused(peer: AgentContext) -> None:
+async def test_invalid_revision_is_rejected(peer: AgentContext) -> None:
     async with an_api(peer) as client, client.get("/v1/events?from=soon") as response:
         assert response.status == 400
 
 
-async def test_a_restarted_peer_replays_what_came_after_its_snapshot_and_says_when_it_cannot(tmp_path: Path) -> None:
+async def test_restarted_agent_replays_only_events_after_its_snapshot(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer:
         for number in range(3):
             revision = await write(peer, Put(f"kv/{number}", b"1"))
@@ -150,7 +150,7 @@ async def test_a_restarted_peer_replays_what_came_after_its_snapshot_and_says_wh
     assert (event_id, event.key) == (revision + 1, "kv/after")
 
 
-def test_an_event_says_nothing_of_a_health_that_is_not_known_yet() -> None:
+def test_event_omits_unknown_health() -> None:
     idle = an_observed_node("n1")
     status = TaskStatus(task=TaskId("t1"), service=APP, revision=RevisionHash("r"), phase=Phase.PULLING)
     pulling = replace(idle, tasks={status.task: status})

@@ -1,4 +1,4 @@
-"""Why a task is where it is, and why it can't be elsewhere, over HTTP."""
+"""Placement explanations over HTTP: why a task is on its node and why other nodes are rejected."""
 
 import asyncio
 import threading
@@ -24,7 +24,7 @@ from tests.api.api_builders import NODE, a_peer, an_api
 SSD = Placement(constraints=(Constraint(attribute="node.labels.disk", value="ssd"),))
 
 
-async def test_every_rule_says_its_word_on_every_node(tmp_path: Path) -> None:
+async def test_explanation_has_a_result_for_every_rule_on_every_node(tmp_path: Path) -> None:
     template = TaskTemplate(image="web:1")
     spec = StackSpec(
         name="shop", services={"web": ServiceSpec(name="web", template=template, placement=SSD, priority=7)}
@@ -56,7 +56,7 @@ async def test_every_rule_says_its_word_on_every_node(tmp_path: Path) -> None:
     assert rows["node1"]["fewest-tasks-of-service"].text == "1 task of shop.web"
 
 
-def test_people_read_refusals_first() -> None:
+def test_formatted_explanation_lists_rejections_first() -> None:
     refused = {"rule": "constraints-hold", "refused": True, "text": "disk==ssd is not so"}
     passed = {"rule": "node-is-up", "refused": False, "text": "fits"}
     scored = {"rule": "fewest-tasks", "refused": False, "text": "2 tasks in all", "value": 2}
@@ -86,7 +86,7 @@ def test_people_read_refusals_first() -> None:
     ]
 
 
-async def test_a_services_problem_is_told_and_tasks_without_a_node_as_data(tmp_path: Path) -> None:
+async def test_service_problem_and_unplaceable_tasks_are_reported(tmp_path: Path) -> None:
     service = ServiceId("shop.web")
     wanted = Resources(cpus=2, memory_bytes=1024**3, devices={"gpu": 1})
     waiting = UnplaceableTasks(count=3, reason="constraints-hold", reservations=wanted, constraints=SSD.constraints)
@@ -110,9 +110,7 @@ async def test_a_services_problem_is_told_and_tasks_without_a_node_as_data(tmp_p
     )
 
 
-async def test_the_peer_answers_others_while_it_works_an_explanation_out(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_explanation_does_not_block_other_requests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     has_begun, may_end = threading.Event(), threading.Event()
 
     def slowly(*given: Any) -> PlacementVerdicts:

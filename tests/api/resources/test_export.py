@@ -1,4 +1,4 @@
-"""`GET /v1/stacks/X/export/kubernetes` and `swarmlet stack export`, from a peer and from files."""
+"""`GET /v1/stacks/X/export/kubernetes` and `swarmlet stack export`, from an agent and from files."""
 
 import asyncio
 import json
@@ -43,7 +43,7 @@ async def test_a_deployed_stack_is_exported_without_contents_of_secrets(api: Tes
     assert SECRET not in shown.output
 
 
-async def test_asking_for_the_compose_file_leads_to_the_deployed_settings(api: TestClient[Any, Any]) -> None:
+async def test_stack_inspect_shows_the_deployed_settings(api: TestClient[Any, Any]) -> None:
     web = {
         "image": "web:1",
         "environment": {"PASSWORD": "hunter2", "EMPTY": "", "MOTTO": "a\nb"},
@@ -66,7 +66,7 @@ async def test_asking_for_the_compose_file_leads_to_the_deployed_settings(api: T
     }
 
 
-async def test_a_stack_that_is_not_there_is_told(api: TestClient[Any, Any]) -> None:
+async def test_unknown_stack_returns_404(api: TestClient[Any, Any]) -> None:
     response = await api.get("/v1/stacks/none/export/kubernetes")
 
     assert response.status == 404
@@ -107,11 +107,11 @@ async def test_files_are_exported_as_a_deploy_would_store_them(api: TestClient[A
 
 
 def without_revisions(documents: object) -> str:
-    """A deployed one's tell nothing of what is in it, so they are others than a file's."""
+    """Strip revision hashes: a deployed stack's hashes hide its contents, so they differ from a file's."""
     return re.sub(r'"swarmlet/revision": "[\w.]+"', "", json.dumps(documents))
 
 
-def test_services_that_no_deploy_would_take_are_not_exported(tmp_path: Path) -> None:
+def test_services_that_deploy_would_reject_are_not_exported(tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text(PODS.replace("{image: x, x", "{image: x, deploy: {replicas: 2}, x", 1))
 
     done = CliRunner().invoke(app, ["stack", "export", "-f", str(tmp_path / "compose.yaml")])
@@ -120,7 +120,7 @@ def test_services_that_no_deploy_would_take_are_not_exported(tmp_path: Path) -> 
     assert "give both as many" in str(done.exception)
 
 
-def test_a_broken_file_is_refused_with_its_place(tmp_path: Path) -> None:
+def test_invalid_file_is_rejected_with_line_and_column(tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text("services:\n  web: {image: x, prots: []}\n")
 
     done = CliRunner().invoke(app, ["stack", "export", "-f", str(tmp_path / "compose.yaml")])

@@ -1,4 +1,4 @@
-"""Hosts and paths, who answers for them, and labels that are left to a proxy of the cluster's own."""
+"""Ingress routes, their owners, and labels that are left to a user-deployed proxy."""
 
 from pathlib import Path
 
@@ -15,7 +15,7 @@ services:
 PROXY = "services: {edge: {image: edge, ports: ['80:80']}}"
 
 
-async def test_places_and_nodes_are_shown_and_a_request_followed(tmp_path: Path) -> None:
+async def test_routes_and_nodes_are_listed_and_a_request_is_traced(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as api:
         assert (await api.put("/v1/stacks/shop", json={"compose": WEB})).status == 200
 
@@ -35,7 +35,7 @@ async def test_places_and_nodes_are_shown_and_a_request_followed(tmp_path: Path)
         assert (await api.get("/v1/ingress/trace?url=ftp://x")).status == 400
 
 
-async def test_a_host_is_one_services_and_the_refusal_has_its_place_in_the_file(tmp_path: Path) -> None:
+async def test_duplicate_host_is_rejected_with_line_and_column(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as api:
         assert (await api.put("/v1/stacks/shop", json={"compose": WEB})).status == 200
 
@@ -45,7 +45,7 @@ async def test_a_host_is_one_services_and_the_refusal_has_its_place_in_the_file(
         assert (refused.status, refusal["rule"], refusal["line"], refusal["column"]) == (409, "place-taken", 1, 52)
 
 
-async def test_labels_are_answered_unless_a_service_of_the_cluster_has_the_ports(tmp_path: Path) -> None:
+async def test_proxy_labels_apply_unless_a_service_publishes_the_http_ports(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as api:
         reply = await (await api.put("/v1/stacks/shop", json={"compose": LABELLED})).json()
         assert reply["warnings"] == []

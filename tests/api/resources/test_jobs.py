@@ -1,4 +1,4 @@
-"""Jobs over HTTP: what there is, running one now (once, however often it is sent), cancelling, and what is refused."""
+"""Jobs over HTTP: listing, idempotent manual runs, cancellation and errors."""
 
 from pathlib import Path
 
@@ -33,7 +33,7 @@ async def the_leader_looks(peer: AgentContext) -> None:
 
 
 async def end_runs(peer: AgentContext) -> None:
-    """As if all that is under way had succeeded."""
+    """Mark all active runs as succeeded."""
     for run in [each.value for each in peer.consensus.replica.state.job_runs.values() if each.value.state.is_active]:
         over = run.model_copy(update={"state": RunState.SUCCEEDED})
         assert (await peer.consensus.submit(Transaction((), (put(over.key, over),)))).succeeded
@@ -62,7 +62,7 @@ async def test_a_job_is_shown_with_its_rules_and_runs(tmp_path: Path) -> None:
     assert [(each.state, each.wanted, each.ready) for each in stack.services] == [("progressing", 3, 0)]
 
 
-async def test_one_with_a_schedule_is_as_declared_at_once_and_says_when_it_is_due(tmp_path: Path) -> None:
+async def test_scheduled_job_converges_immediately_and_shows_its_next_run(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as client:
         await deploy(client, peer, NIGHTLY)
         job = await the_job(client)
@@ -72,7 +72,7 @@ async def test_one_with_a_schedule_is_as_declared_at_once_and_says_when_it_is_du
     assert stack.state == "converged"
 
 
-async def test_what_keeps_a_schedule_from_its_runs_stands_in_the_status(tmp_path: Path) -> None:
+async def test_schedule_problem_appears_in_the_status(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as client:
         await deploy(client, peer, NIGHTLY)
         work = ServiceId("shop.work")
@@ -86,7 +86,7 @@ async def test_what_keeps_a_schedule_from_its_runs_stands_in_the_status(tmp_path
     assert stack.state == "converged"
 
 
-async def test_an_earlier_revision_deployed_again_is_as_declared_when_it_has_run_again(tmp_path: Path) -> None:
+async def test_redeployed_earlier_revision_converges_after_running_again(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as client:
         for text in (ONCE, ONCE.replace("work:1", "work:2")):
             await deploy(client, peer, text)
@@ -102,7 +102,7 @@ async def test_an_earlier_revision_deployed_again_is_as_declared_when_it_has_run
     assert [each.state for each in (before, meanwhile, after)] == ["progressing", "progressing", "converged"]
 
 
-async def test_a_run_is_begun_once_for_a_token_and_can_be_cancelled(tmp_path: Path) -> None:
+async def test_run_starts_once_per_idempotency_token_and_can_be_cancelled(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as client:
         await deploy(client, peer, NIGHTLY)
         replies = [
@@ -123,7 +123,7 @@ async def test_a_run_is_begun_once_for_a_token_and_can_be_cancelled(tmp_path: Pa
     assert [(run.id, run.state, run.cause) for run in job.runs] == [(replies[0].run, "cancelled", "request")]
 
 
-async def test_what_is_not_there_is_told(tmp_path: Path) -> None:
+async def test_unknown_job_or_run_returns_404(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as client:
         await deploy(client, peer, ONCE)
         answers = [

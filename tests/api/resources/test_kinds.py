@@ -1,4 +1,4 @@
-"""A new kind of stored objects is a model and a row in the table of kinds: everything else follows from these."""
+"""A new kind of stored object needs only a model and an entry in `KINDS`."""
 
 from pathlib import Path
 
@@ -40,7 +40,7 @@ def _toys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(KINDS, TOYS, ObjectKind(TOYS, Toy, owners=(OWNED_BY_SERVICE,)))  # type: ignore[arg-type]
 
 
-async def test_it_is_stored_watched_listed_backed_up_and_goes_with_its_owner(tmp_path: Path) -> None:
+async def test_new_kind_is_stored_watched_listed_backed_up_and_deleted_with_its_owner(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as api:
         consensus = peer.consensus
         state = consensus.replica.state
@@ -65,7 +65,7 @@ async def test_it_is_stored_watched_listed_backed_up_and_goes_with_its_owner(tmp
         assert state.tables[TOYS].objects == {}
 
 
-async def test_it_is_withheld_while_a_member_does_not_understand_it(
+async def test_new_kind_cannot_be_written_until_all_nodes_support_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(write_gate, "SUPPORTED_LEVEL", SUPPORTED_LEVEL + 1)
@@ -77,7 +77,7 @@ async def test_it_is_withheld_while_a_member_does_not_understand_it(
         assert peer.consensus.store.get(CAR.key) is None
 
 
-async def test_a_listing_of_no_kind_says_which_there_are(tmp_path: Path) -> None:
+async def test_listing_an_unknown_kind_names_the_known_kinds(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as api:
         answer = await api.get("/v1/objects/gadgets")
 

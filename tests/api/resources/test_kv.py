@@ -1,4 +1,4 @@
-"""The key-value API, over a real peer: values with revisions, conditional writes, retries that do no harm."""
+"""The key-value API against a real agent: revisions, conditional writes and idempotent retries."""
 
 import asyncio
 import io
@@ -52,7 +52,7 @@ async def test_a_value_is_read_back_byte_by_byte_with_its_revision(api: Client) 
     assert found.headers["Swarmlet-Revision"] == str(made + 1)
 
 
-async def test_a_peer_that_was_just_started_has_forgotten_nothing(tmp_path: Path) -> None:
+async def test_values_survive_an_agent_restart(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as api:
         await put(api, "kept", b"1")
 
@@ -63,13 +63,13 @@ async def test_a_peer_that_was_just_started_has_forgotten_nothing(tmp_path: Path
     assert value == b"1"
 
 
-async def test_an_empty_value_is_a_value(api: Client) -> None:
+async def test_empty_value_can_be_stored(api: Client) -> None:
     await put(api, "empty", b"")
 
     assert await value_of(api, "empty") == b""
 
 
-async def test_what_is_not_there_is_not_found_and_says_as_of_which_revision(api: Client) -> None:
+async def test_missing_key_returns_404_with_the_current_revision(api: Client) -> None:
     made = await revision_of(await put(api, "one", b"1"))
 
     response = await api.get("/v1/kv/none?consistency=linearizable")
@@ -79,7 +79,7 @@ async def test_what_is_not_there_is_not_found_and_says_as_of_which_revision(api:
     assert (await response.json())["detail"] == "no object has the key 'none': see 'swarmlet cluster kv ls'"
 
 
-async def test_a_deleted_value_is_gone_and_deleting_it_again_does_no_harm(api: Client) -> None:
+async def test_delete_is_idempotent(api: Client) -> None:
     made = await revision_of(await put(api, "one", b"1"))
 
     assert await revision_of(await api.delete("/v1/kv/one")) == made + 1
@@ -88,7 +88,7 @@ async def test_a_deleted_value_is_gone_and_deleting_it_again_does_no_harm(api: C
 
 
 @pytest.mark.parametrize("stale", [{"If_Match": '"1000"'}, {"If_None_Match": "*"}, {"query": "?revision=0"}])
-async def test_a_write_meant_for_another_revision_is_refused_and_told_the_present_one(
+async def test_write_with_a_stale_revision_returns_412_and_the_current_revision(
     api: Client, stale: dict[str, str]
 ) -> None:
     made = await revision_of(await put(api, "one", b"1"))
@@ -100,7 +100,7 @@ async def test_a_write_meant_for_another_revision_is_refused_and_told_the_presen
     assert await value_of(api, "one") == b"1"
 
 
-async def test_a_write_meant_for_the_present_revision_happens(api: Client) -> None:
+async def test_write_with_the_current_revision_succeeds(api: Client) -> None:
     first = await revision_of(await put(api, "one", b"1", If_None_Match="*"))
     second = await revision_of(await put(api, "one", b"2", If_Match=str(first)))
     third = await revision_of(await put(api, "one", b"3", f"?revision={second}"))
@@ -111,7 +111,7 @@ async def test_a_write_meant_for_the_present_revision_happens(api: Client) -> No
     assert (await api.delete(f"/v1/kv/one?revision={third}")).status == 200
 
 
-async def test_of_many_conditional_writes_at_once_exactly_one_happens(api: Client) -> None:
+async def test_exactly_one_concurrent_conditional_write_succeeds(api: Client) -> None:
     answers = await asyncio.gather(*(put(api, "one", b"%d" % number, "?revision=0") for number in range(20)))
 
     assert sorted(answer.status for answer in answers) == [200] + [412] * 19
@@ -119,7 +119,7 @@ async def test_of_many_conditional_writes_at_once_exactly_one_happens(api: Clien
     assert await value_of(api, "one") == b"%d" % winner
 
 
-async def test_a_repeated_request_is_applied_once_and_answered_alike(api: Client) -> None:
+async def test_repeated_request_is_applied_once_with_the_same_response(api: Client) -> None:
     first = await revision_of(await put(api, "one", b"1", Swarmlet_Request="client:7"))
     await put(api, "one", b"2")
 
@@ -167,7 +167,7 @@ async def test_a_malformed_condition_or_request_id_is_refused_by_name(
     assert named in (await response.json())["detail"]
 
 
-async def test_the_stores_limits_are_told(api: Client) -> None:
+async def test_key_and_value_size_limits_are_reported(api: Client) -> None:
     largest = 1024 * 1024 - OVERHEAD_BYTES - NONCE_BYTES  # the limit is on the encrypted value
     assert (await put(api, "large", bytes(largest))).status == 200
     too_large = await put(api, "large", bytes(largest + 1))

@@ -1,4 +1,4 @@
-"""A task's log over HTTP: whole lines, a refusal before it begins, and no end where it breaks off."""
+"""Task logs over HTTP: complete lines, errors before the first line, and streams that are interrupted."""
 
 from collections.abc import AsyncGenerator
 from contextlib import AbstractAsyncContextManager
@@ -43,7 +43,7 @@ def failing(error: Exception, *lines: LogLine) -> LogStreamer:
 
 
 @pytest.mark.parametrize("failure", [PeerUnavailable(NODE, "gone"), ValueError("a fault of ours")])
-async def test_a_log_that_breaks_off_has_no_end(tmp_path: Path, failure: Exception) -> None:
+async def test_interrupted_log_aborts_the_response(tmp_path: Path, failure: Exception) -> None:
     async with a_peer(tmp_path) as peer, await with_task(peer, failing(failure, LINE, LINE)) as api:
         with capture_logs() as logged:
             async with api.get("/v1/tasks/t1/logs") as response:
@@ -54,7 +54,7 @@ async def test_a_log_that_breaks_off_has_no_end(tmp_path: Path, failure: Excepti
     assert [line["event"] for line in logged] == ["answer_broke_off"]
 
 
-async def test_what_fails_before_the_first_line_is_a_problem_document(tmp_path: Path) -> None:
+async def test_error_before_the_first_line_is_a_problem_document(tmp_path: Path) -> None:
     async with (
         a_peer(tmp_path) as peer,
         await with_task(peer, failing(NoContainerYet(TASK.id, "it is being pulled"))) as api,
@@ -74,7 +74,9 @@ async def test_what_fails_before_the_first_line_is_a_problem_document(tmp_path: 
         ("?follow=true", (None, True)),
     ],
 )
-async def test_it_is_followed_and_cut_as_asked_for(tmp_path: Path, query: str, asked: tuple[int | None, bool]) -> None:
+async def test_follow_and_tail_parameters_are_passed_on(
+    tmp_path: Path, query: str, asked: tuple[int | None, bool]
+) -> None:
     seen: list[tuple[int | None, bool]] = []
 
     async def logs(_task: Task, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
@@ -90,7 +92,7 @@ async def test_it_is_followed_and_cut_as_asked_for(tmp_path: Path, query: str, a
 @pytest.mark.parametrize(
     ("query", "named"), [("follow=yes", "follow"), ("follow=", "follow"), ("tail=%C2%B2", "tail"), ("tail=-1", "tail")]
 )
-async def test_a_query_that_is_none_says_what_to_write(tmp_path: Path, query: str, named: str) -> None:
+async def test_invalid_query_parameter_is_rejected_by_name(tmp_path: Path, query: str, named: str) -> None:
     async with a_peer(tmp_path) as peer, await with_task(peer, failing(ValueError("not to be asked"))) as api:
         response = await api.get(f"/v1/tasks/t1/logs?{query}")
 

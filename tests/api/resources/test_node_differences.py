@@ -1,4 +1,4 @@
-"""Where a service is not the same on every node: that is told, though it works."""
+"""Differences in a service between nodes are reported even though the service works."""
 
 from msgspec.structs import replace
 
@@ -46,7 +46,7 @@ def told(*nodes: ObservedNode) -> str:
     return describe_node_inconsistencies(ObservedState({node.id: node for node in nodes}), APP, tasks)
 
 
-def test_a_port_that_does_not_answer_everywhere_is_told_with_the_nodes() -> None:
+def test_unavailable_port_is_reported_with_the_affected_nodes() -> None:
     one, two = a_node("n1"), a_node("n2")
     unbound = replace(one, node_problems=NodeProblems(ports={22: "address already in use"}))
     used = replace(two, ports=HostPorts(others=(22,)))
@@ -56,7 +56,7 @@ def test_a_port_that_does_not_answer_everywhere_is_told_with_the_nodes() -> None
     assert told(one, replace(used, liveness=Liveness.DEAD)) == ""
 
 
-def test_one_name_for_different_images_is_told_with_the_nodes() -> None:
+def test_different_images_under_one_tag_are_reported_with_their_nodes() -> None:
     assert told(a_node("n1", "aaa"), a_node("n2", "bbb"), a_node("n3", "aaa")) == (
         "its tasks run different images called 'app:1', aaa on n1 and n3, bbb on n2: load one of them on all nodes, "
         "then 'swarmlet service restart web.app'"

@@ -1,4 +1,4 @@
-"""Nodes over HTTP: changed, drained, forgotten, and shown with what was changed."""
+"""Updating, draining, removing and inspecting nodes over HTTP."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -55,7 +55,7 @@ async def test_a_drain_shows_until_the_node_is_uncordoned(tmp_path: Path) -> Non
     assert (back.cordoned, back.drain) == (False, None)
 
 
-async def test_only_a_node_that_is_gone_is_forgotten(tmp_path: Path) -> None:
+async def test_only_a_down_node_can_be_removed(tmp_path: Path) -> None:
     async with an_api_with_nodes(tmp_path) as client:
         refused = await client.delete("/v1/nodes/node1")
         assert (refused.status, (await refused.json())["title"]) == (409, "In the way")
@@ -79,7 +79,7 @@ async def test_bad_changes_are_refused_with_their_reason(tmp_path: Path) -> None
         assert [each.status for each in (bad_label, bad_field, bad_deadline)] == [422, 422, 422]
 
 
-def test_a_drain_counts_what_still_runs_there() -> None:
+def test_drain_status_counts_the_remaining_tasks() -> None:
     def a_task(name: str, desired: DesiredTaskState) -> Task:
         return Task(
             id=TaskId(name), service=WEB, slot=1, node=NODE, revision=RevisionHash("r"), created_at=1.0,

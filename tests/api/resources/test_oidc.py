@@ -1,4 +1,4 @@
-"""ID tokens at a real peer's API, from a provider on HTTPS: whom they let in, and the forgeries of RFC 8725."""
+"""ID tokens against a real API and an HTTPS provider: the access they grant, and the forgeries of RFC 8725."""
 
 import hmac
 import time
@@ -50,7 +50,7 @@ async def assert_refused(api: TestClient, token: str, cause: str) -> None:
     assert cause in (await answer.json())["detail"]
 
 
-async def test_a_person_has_the_roles_of_her_groups_while_they_are_mapped(
+async def test_user_has_the_roles_of_their_groups_while_they_are_mapped(
     api: TestClient, provider: OpenIdProvider
 ) -> None:
     token = provider.token(aud=[CLIENT_ID, "other"], azp=CLIENT_ID)
@@ -64,7 +64,7 @@ async def test_a_person_has_the_roles_of_her_groups_while_they_are_mapped(
     assert [each["outcome"] for each in records] == ["done", "denied", "denied"]
 
 
-async def test_a_claim_within_another_gives_a_role(api: TestClient, provider: OpenIdProvider) -> None:
+async def test_nested_claim_grants_a_role(api: TestClient, provider: OpenIdProvider) -> None:
     await give(api, "realm_access.roles", "ops", role="operator")
 
     assert await deploy(api, provider.token(realm_access={"roles": ["ops"]}), "bank") == 200
@@ -156,7 +156,7 @@ async def test_t5_9_an_unverified_address_or_a_similar_group_gives_no_role(
 @pytest.mark.parametrize(
     "changes, status, cause", [({"ca": ""}, 409, "certificate"), ({"issuer": "http://127.0.0.1"}, 422, "https")]
 )
-async def test_t5_12_a_provider_must_prove_its_name(
+async def test_t5_12_provider_requires_https_with_a_trusted_certificate(
     api: TestClient, provider: OpenIdProvider, changes: dict[str, str], status: int, cause: str
 ) -> None:
     told = await set_provider(api, provider, **changes)

@@ -1,4 +1,4 @@
-"""`POST /v1/stacks/X/plan` and `swarmlet plan`: the peer that would take the deploy says what would become of it."""
+"""`POST /v1/stacks/X/plan` and `swarmlet plan`: the agent predicts the outcome of a deploy."""
 
 import asyncio
 import json
@@ -50,7 +50,7 @@ async def command(api: TestClient[Any, Any], *words: str) -> click.testing.Resul
     return await asyncio.to_thread(CliRunner().invoke, app, list(words), env=environment)
 
 
-async def test_a_new_stack_is_told_with_its_tasks_and_images(api: TestClient[Any, Any]) -> None:
+async def test_plan_of_a_new_stack_lists_its_tasks_and_images(api: TestClient[Any, Any]) -> None:
     plan = await planned(api, WEB)
 
     (service,) = plan["services"]
@@ -86,7 +86,7 @@ async def test_a_global_job_with_a_schedule_is_called_scheduled(api: TestClient[
     assert " scheduled " in table and "0/0" not in table
 
 
-async def test_a_job_is_told_with_its_completions(api: TestClient[Any, Any], tmp_path: Path) -> None:
+async def test_plan_shows_a_jobs_completions(api: TestClient[Any, Any], tmp_path: Path) -> None:
     file = tmp_path / "compose.yaml"
     file.write_text(
         "services:\n"
@@ -102,7 +102,7 @@ async def test_a_job_is_told_with_its_completions(api: TestClient[Any, Any], tmp
     assert table[-1] == "shop: services: 2 to add; tasks: 3 created"
 
 
-async def test_a_service_with_files_of_this_host_is_best_here(api: TestClient[Any, Any], tmp_path: Path) -> None:
+async def test_service_with_local_bind_mounts_prefers_this_node(api: TestClient[Any, Any], tmp_path: Path) -> None:
     await api.patch("/v1/policies/_cluster", json={"level": "privileged"})
     compose = "services: {web: {image: 'web:1', volumes: ['./data:/data']}}"
 
@@ -125,7 +125,7 @@ async def test_a_plan_writes_nothing(api: TestClient[Any, Any]) -> None:
     assert after.headers["Swarmlet-Revision"] == before
 
 
-async def test_a_change_is_told_field_by_field(api: TestClient[Any, Any]) -> None:
+async def test_plan_shows_changes_field_by_field(api: TestClient[Any, Any]) -> None:
     compose = WEB + "    secrets: [key]\nsecrets: {key: {file: key}}\n"
     await api.put("/v1/stacks/shop", json={"compose": compose, "contents": {"key": "aHVudGVyMg=="}})
 
@@ -140,7 +140,7 @@ async def test_a_change_is_told_field_by_field(api: TestClient[Any, Any]) -> Non
     assert "aHVudGVyMg" not in json.dumps(plan) and "c2VjcmV0" not in json.dumps(plan)
 
 
-async def test_a_stack_that_is_there_already_leaves_nothing_to_do(api: TestClient[Any, Any]) -> None:
+async def test_plan_of_an_unchanged_stack_has_no_changes(api: TestClient[Any, Any]) -> None:
     await api.put("/v1/stacks/shop", json={"compose": WEB})
 
     plan = await planned(api, WEB)
@@ -158,7 +158,7 @@ async def test_a_stack_that_is_there_already_leaves_nothing_to_do(api: TestClien
     ],
     ids=["unknown key", "port conflict", "unbuilt", "cycle"],
 )
-async def test_what_a_deploy_refuses_is_refused_in_the_same_words(api: TestClient[Any, Any], compose: str) -> None:
+async def test_plan_and_deploy_reject_with_the_same_error(api: TestClient[Any, Any], compose: str) -> None:
     await api.put("/v1/stacks/taken", json={"compose": WEB})
 
     plan = await api.post("/v1/stacks/shop/plan", json={"compose": compose})
@@ -168,7 +168,7 @@ async def test_what_a_deploy_refuses_is_refused_in_the_same_words(api: TestClien
     assert await plan.json() == await deploy.json()
 
 
-async def test_what_has_no_room_is_told_with_the_reason(api: TestClient[Any, Any], tmp_path: Path) -> None:
+async def test_plan_reports_unplaceable_tasks_with_the_reason(api: TestClient[Any, Any], tmp_path: Path) -> None:
     reserved = "{replicas: 3, resources: {reservations: {cpus: 4}}}"
     compose = WEB.replace("{replicas: 2}", reserved)
 
@@ -184,7 +184,7 @@ async def test_what_has_no_room_is_told_with_the_reason(api: TestClient[Any, Any
     assert f"node1: {service['per_node']['node1']}" in shown.stdout
 
 
-async def test_tasks_of_other_stacks_that_have_to_give_way_are_told(api: TestClient[Any, Any], tmp_path: Path) -> None:
+async def test_plan_reports_preempted_tasks_of_other_stacks(api: TestClient[Any, Any], tmp_path: Path) -> None:
     reserved = "services:\n  {name}:\n    image: x\n    deploy: {{resources: {{reservations: {{cpus: {cpus}}}}}}}\n"
     two = reserved.format(name="low", cpus=3) + "    scale: 2\n"
     await api.put("/v1/stacks/lesser", json={"compose": two})
@@ -208,7 +208,7 @@ async def test_tasks_of_other_stacks_that_have_to_give_way_are_told(api: TestCli
     ]
 
 
-async def test_the_exit_status_tells_changes_where_asked(api: TestClient[Any, Any], tmp_path: Path) -> None:
+async def test_detailed_exitcode_signals_changes(api: TestClient[Any, Any], tmp_path: Path) -> None:
     file = tmp_path / "compose.yaml"
     file.write_text(WEB)
 
@@ -222,7 +222,7 @@ async def test_the_exit_status_tells_changes_where_asked(api: TestClient[Any, An
 
 
 @pytest.mark.parametrize("path", REAL, ids=lambda path: path.stem)
-async def test_a_real_stack_is_shown_right(api: TestClient[Any, Any], tmp_path: Path, path: Path) -> None:
+async def test_plan_of_a_real_stack_is_correct(api: TestClient[Any, Any], tmp_path: Path, path: Path) -> None:
     await api.patch("/v1/policies/_cluster", json={"level": "privileged"})
     declared = declared_in(path, tmp_path)
     placed = {name: each for name, each in declared.items() if not each.placement.platform.startswith("wasi")}
@@ -249,7 +249,7 @@ async def test_a_real_stack_is_shown_right(api: TestClient[Any, Any], tmp_path: 
 
 
 def declared_in(path: Path, folder: Path) -> Mapping[str, ServiceSpec]:
-    """The stack as it is read where its images and files are there; it lies in the folder then."""
+    """Copy the stack and its files into `folder`, and parse it as if its images were built."""
     (folder / "db").mkdir()
     (folder / "db/password.txt").write_text("hush-hush")
     (folder / "compose.yaml").write_text(path.read_text())
@@ -272,7 +272,7 @@ def test_all_real_stacks_are_here() -> None:
 @pytest.mark.parametrize(
     ("resource", "name"), [(requests, "plan_change"), (nodes, "rebalance")], ids=["plan", "rebalance"]
 )
-async def test_a_look_at_the_whole_cluster_is_taken_off_the_event_loop(
+async def test_plan_and_rebalance_run_off_the_event_loop(
     api: TestClient[Any, Any], monkeypatch: pytest.MonkeyPatch, resource: object, name: str
 ) -> None:
     look, threads = getattr(resource, name), []

@@ -1,4 +1,4 @@
-"""`swarmlet policy` against a real peer."""
+"""`swarmlet policy` against a real agent."""
 
 import asyncio
 import shlex
@@ -57,7 +57,7 @@ async def test_a_dry_run_says_what_would_be_refused_and_changes_nothing(api: Api
     assert await typed(api, "policy inspect") == "cluster: baseline\nstack shop: privileged\n"
 
 
-async def test_all_that_is_set_is_enforced_shown_and_taken_back(api: Api, tmp_path: Path) -> None:
+async def test_every_policy_setting_is_enforced_shown_and_removable(api: Api, tmp_path: Path) -> None:
     (tmp_path / "cosign.pub").write_text(public_pem())
     await typed(api, "policy set --registry example.org/ --require limits")
     await typed(api, "policy add-rule two 'service.replicas > 1'")
@@ -84,5 +84,5 @@ async def test_all_that_is_set_is_enforced_shown_and_taken_back(api: Api, tmp_pa
         ("add-signer ci --key /dev/null", "no public ECDSA key"),
     ],
 )
-async def test_a_mistake_is_told(api: Api, line: str, why: str) -> None:
+async def test_invalid_policy_command_is_rejected_with_the_reason(api: Api, line: str, why: str) -> None:
     assert why in await typed(api, f"policy {line}", 1)

@@ -1,4 +1,4 @@
-"""Another attempt at a parked task: asked for by its id, or by deploying its stack again."""
+"""Retrying a parked task, by its ID or by redeploying its stack."""
 
 from pathlib import Path
 
@@ -26,7 +26,7 @@ def a_task(name: str) -> Task:
     )
 
 
-async def test_deploying_a_stack_again_has_its_parked_tasks_tried_at_once(tmp_path: Path) -> None:
+async def test_redeploying_a_stack_retries_its_parked_tasks_immediately(tmp_path: Path) -> None:
     asked: list[str] = []
 
     async def retry(task: Task) -> None:

@@ -1,4 +1,4 @@
-"""Rollouts over HTTP: history, pause and resume, going back; and what a service says of its rollout."""
+"""Rollouts over HTTP: history, pause, resume, rollback and a service's rollout status."""
 
 import asyncio
 import json
@@ -36,7 +36,7 @@ async def the_leader_looks(peer: AgentContext, observed: ObservedState | None = 
 
 
 async def all_is_rolled_out(peer: AgentContext) -> None:
-    """On a node where everything becomes ready at once."""
+    """Reconcile until nothing changes, on a node whose tasks become ready immediately."""
     while await the_leader_looks(peer, _a_node_with(peer.consensus.replica.state.tasks_on(NODE))):
         pass
 
@@ -62,7 +62,7 @@ async def the_service(client: TestClient) -> ServiceView:  # type: ignore[type-a
     return ServiceView.model_validate(await (await client.get("/v1/services/shop.web")).json())
 
 
-async def test_the_history_says_what_there_was_and_a_rollback_adds_to_it(tmp_path: Path) -> None:
+async def test_history_lists_revisions_and_a_rollback_adds_one(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as client:
         for image in ("web:1", "web:2"):
             await deploy(client, image)
@@ -109,7 +109,7 @@ async def test_a_rollout_is_paused_and_resumed(tmp_path: Path) -> None:
     assert (resumed.state, resumed.waits) == ("running", False)
 
 
-async def test_what_is_not_there_is_said(tmp_path: Path) -> None:
+async def test_missing_service_revision_or_rollout_is_reported(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as client:
         unknown = await client.get("/v1/services/shop.web/history")
         await deploy(client, "web:1")
@@ -124,7 +124,7 @@ async def test_what_is_not_there_is_said(tmp_path: Path) -> None:
         assert "no revision 7 on record; there is 1" in (await number.json())["detail"]
 
 
-async def test_an_operator_finds_the_revision_that_lowered_a_limit_and_sees_no_value(tmp_path: Path) -> None:
+async def test_history_names_the_changed_fields_but_not_their_values(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as client:
         for cpus in (1, 0.5):
             text = f"services: {{web: {{image: web, cpus: {cpus}, environment: [SAME=1, MODE=hush{cpus}]}}}}"

@@ -1,4 +1,4 @@
-"""What is said of an autoscaled service, over HTTP and by the command line, by the rules that the leader acts on."""
+"""Autoscaling explanations over HTTP and in the CLI, which use the same rules as the leader."""
 
 from pathlib import Path
 
@@ -25,7 +25,7 @@ services:
 """
 
 
-async def test_any_peer_explains_and_refuses_to_scale_by_hand(tmp_path: Path) -> None:
+async def test_autoscaled_service_is_explained_and_cannot_be_scaled_manually(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as client:
         assert (await client.put("/v1/stacks/shop", json={"compose": COMPOSE})).status == 200
 
@@ -46,7 +46,7 @@ async def test_any_peer_explains_and_refuses_to_scale_by_hand(tmp_path: Path) ->
         assert 'swarmlet_autoscaled_replicas{service="shop.web",which="max"} 4.0' in metrics
 
 
-async def test_past_changes_and_recommendations_are_told(tmp_path: Path) -> None:
+async def test_past_changes_and_recommendations_are_listed(tmp_path: Path) -> None:
     spec = ServiceSpec(name="web", template=TEMPLATE, replicas=4, autoscale=Autoscale(replicas_max=8, cpu_percent=50))
     service = Service(id=ServiceId("shop.web"), stack=StackName("shop"), spec=spec, revision=TEMPLATE.revision())
     record = AutoscalerState(
@@ -76,7 +76,7 @@ async def test_past_changes_and_recommendations_are_told(tmp_path: Path) -> None
         ),
     ],
 )
-def test_the_outcome_in_one_line(changes: dict[str, object], outcome: str) -> None:
+def test_explanation_ends_with_a_one_line_outcome(changes: dict[str, object], outcome: str) -> None:
     view = ScalingView(service="shop.web", replicas=3, autoscaled=True, replicas_min=1, replicas_max=5)
 
     lines = format_scaling_explanation(view.model_copy(update=changes))

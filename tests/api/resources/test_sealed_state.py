@@ -1,4 +1,4 @@
-"""Templates and the key-value store against a real voter: people see them, and the log does not show them."""
+"""Encryption of templates and key-value entries on a real voter: readable through the API, but not in the log."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -65,7 +65,7 @@ class Voter:
         return await (await self.api.get(f"/v1/{path}", raise_for_status=True)).text()
 
     async def tidy(self) -> None:
-        """As a leader does."""
+        """Run key maintenance and garbage collection as the leader does."""
         state, vault = self.state, self.vault
         while change := vault.plan_key_maintenance(state) or next(iter(collect_garbage(state, ())), None):
             assert (await self.consensus.submit(change)).succeeded
@@ -89,7 +89,7 @@ async def voter(tmp_path: Path) -> AsyncIterator[Voter]:
         yield voter
 
 
-async def test_an_environment_is_stored_sealed_and_shown_open(voter: Voter) -> None:
+async def test_environment_is_stored_encrypted_and_shown_decrypted(voter: Voter) -> None:
     await voter.deploy(root="/v1/dry-run")
     assert not voter.state.tables[STATE_KEYS].objects
 
@@ -111,7 +111,7 @@ async def test_an_environment_is_stored_sealed_and_shown_open(voter: Voter) -> N
 @pytest.mark.parametrize(
     "rule", ["!('bad' in service.command)", "!('bad' in service.entrypoint)", "service.labels.token != 'bad'"]
 )
-async def test_a_rule_judges_the_value_and_never_its_placeholder(voter: Voter, rule: str) -> None:
+async def test_policy_rule_sees_the_decrypted_value_not_its_placeholder(voter: Voter, rule: str) -> None:
     voter.state.decrypt_template = partial(decrypt_template_fields, voter.vault)
     wanted = {"expression": f"service.name != 'init' || {rule}"}
     await voter.api.put("/v1/policies/shop/rules/good", json=wanted, raise_for_status=True)
@@ -119,7 +119,7 @@ async def test_a_rule_judges_the_value_and_never_its_placeholder(voter: Voter, r
     await voter.deploy()
     with pytest.raises(AssertionError, match="rule good: write it so"):
         await voter.deploy("bad")
-    voter.consensus.replica.reset(voter.consensus.store)  # as by a snapshot
+    voter.consensus.replica.reset(voter.consensus.store)  # as when a snapshot is installed
     scaled = await voter.api.patch(f"/v1/services/{INIT}", json={"replicas": 2})
     assert scaled.ok, await scaled.text()
 
@@ -127,7 +127,7 @@ async def test_a_rule_judges_the_value_and_never_its_placeholder(voter: Voter, r
     assert "has no key" in await (await voter.api.patch(f"/v1/services/{INIT}", json={"replicas": 3})).text()
 
 
-async def test_a_node_without_keys_still_tells_which_fields_changed(voter: Voter) -> None:
+async def test_changed_fields_are_detected_without_keys(voter: Voter) -> None:
     await voter.deploy()
     before = voter.state.services[INIT].value.spec
 
@@ -138,7 +138,7 @@ async def test_a_node_without_keys_still_tells_which_fields_changed(voter: Voter
     )
 
 
-async def test_first_writes_at_once_share_one_key_and_keep_their_sizes(voter: Voter) -> None:
+async def test_concurrent_first_writes_share_one_key_and_keep_their_sizes(voter: Voter) -> None:
 
     await asyncio.gather(*(voter.api.put(f"/v1/kv/{each}", data=VALUE * each) for each in range(4)))
 
@@ -148,7 +148,7 @@ async def test_first_writes_at_once_share_one_key_and_keep_their_sizes(voter: Vo
     assert [each["size_bytes"] for each in listed["items"]] == [len(VALUE) * each for each in range(4)]
 
 
-async def test_t6_2_a_former_voter_opens_no_later_environment(voter: Voter) -> None:
+async def test_t6_2_former_voter_cannot_decrypt_later_environments(voter: Voter) -> None:
     await voter.deploy()
     former = Vault(OTHERS_KEY)
     known = state_keys.keys_for_backup(voter.state, former)
@@ -164,7 +164,7 @@ async def test_t6_2_a_former_voter_opens_no_later_environment(voter: Voter) -> N
         decrypt_template_field(voter.state, former, WEB, voter.template(), SensitiveField.ENVIRONMENT)
 
 
-async def test_a_backup_with_a_recipient_has_no_key_in_clear(voter: Voter) -> None:
+async def test_backup_with_a_recipient_has_no_plaintext_key(voter: Voter) -> None:
     await voter.deploy()
     (key,) = state_keys.keys_for_backup(voter.state, voter.vault).values()
     assert key.encode() in await (await voter.api.get("/v1/backup")).read()
@@ -174,7 +174,7 @@ async def test_a_backup_with_a_recipient_has_no_key_in_clear(voter: Voter) -> No
     assert key.encode() not in await (await voter.api.get("/v1/backup")).read()
 
 
-async def test_a_node_can_make_an_adopted_container_again_without_a_voter(voter: Voter) -> None:
+async def test_node_can_recreate_an_adopted_container_without_a_voter(voter: Voter) -> None:
     await voter.deploy()
     await voter.write(task := voter.a_task())
     is_gone = asyncio.Event()
@@ -206,7 +206,7 @@ async def test_a_diagnosis_names_the_variable_that_changed_and_not_its_value(vot
     assert "environment.WORD changed" in bundle and VALUE not in bundle
 
 
-async def test_a_restore_opens_what_was_sealed_before_and_after_a_voter_left(voter: Voter, tmp_path: Path) -> None:
+async def test_restore_decrypts_data_from_before_and_after_a_voter_left(voter: Voter, tmp_path: Path) -> None:
     await voter.deploy()
     await voter.write(OTHER.model_copy(update={"role": NodeRole.NODE}))
     await voter.tidy()

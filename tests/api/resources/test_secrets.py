@@ -1,4 +1,4 @@
-"""Secrets and configs against a real peer: the commands, who may do what, and what is kept."""
+"""Secrets and configs against a real agent: commands, permissions and storage."""
 
 import asyncio
 import hashlib
@@ -36,7 +36,7 @@ class Desk:
         self.peer, self.api, self.state = peer, api, peer.consensus.replica.state
 
     async def typed(self, line: str, given: str = "", **variables: str) -> str:
-        """What it printed, or why it failed."""
+        """Run a command and return its output or failure message."""
         invoke = partial(CliRunner().invoke, main.app, line, input=given, env=cli_environment(self.api) | variables)
         done = await asyncio.to_thread(invoke)
         return done.stdout if done.exit_code == 0 else f"FAILED {done.exception} {done.output}"
@@ -49,7 +49,7 @@ class Desk:
         return str((await (await self.api.post("/v1/access/tokens", json=wanted)).json())["credential"])
 
     async def tidy(self) -> None:
-        """As a leader does."""
+        """Collect garbage and unused secrets as the leader does."""
         while change := (next(iter(collect_garbage(self.state, ())), None) or collect_unused_secrets(self.state)):
             assert (await self.peer.consensus.submit(change)).succeeded
 
@@ -62,14 +62,14 @@ class Desk:
 
 @pytest_asyncio.fixture
 async def desk(tmp_path: Path) -> AsyncIterator[Desk]:
-    """With the external secret `db`, for the stacks `shop…`."""
+    """A cluster with the external secret `db`, allowed for the stacks `shop*`."""
     async with a_peer(tmp_path) as peer, an_api(peer) as api:
         made = Desk(peer, api)
         assert await made.typed("secret create db --stack 'shop*'", VALUE) == "db: created for shop*\n"
         yield made
 
 
-async def test_configs_have_the_same_commands_and_names_of_their_own(desk: Desk) -> None:
+async def test_configs_have_the_same_commands_and_a_separate_namespace(desk: Desk) -> None:
     await desk.typed("config create db --stack shop --command 'echo a; b'")
 
     assert await desk.typed("config reveal db") == "a; b"
@@ -86,12 +86,12 @@ async def test_configs_have_the_same_commands_and_names_of_their_own(desk: Desk)
         ("--file /dev/zero", "more than 131,072 bytes"),
     ],
 )
-async def test_a_source_that_fails_replaces_no_value(desk: Desk, options: str, told: str) -> None:
+async def test_failing_source_does_not_replace_the_value(desk: Desk, options: str, told: str) -> None:
     assert told in await desk.typed(f"secret rotate db {options}")
     assert await desk.typed("secret reveal db") == VALUE
 
 
-async def test_a_rotation_makes_new_revisions_in_all_stacks_and_one_by_signal_makes_none(desk: Desk) -> None:
+async def test_rotation_rolls_out_all_stacks_unless_done_by_signal(desk: Desk) -> None:
     for stack in ("shop", "shop2"):
         await desk.deploy(stack, EXTERNAL)
 
@@ -105,7 +105,7 @@ async def test_a_rotation_makes_new_revisions_in_all_stacks_and_one_by_signal_ma
     assert (await desk.typed("secret ls")).splitlines()[1].split()[:2] == ["db", "3"]
 
 
-async def test_values_are_forgotten_once_nothing_mounts_them(desk: Desk) -> None:
+async def test_values_are_deleted_once_nothing_mounts_them(desk: Desk) -> None:
     for value in ("one", "two"):
         assert "changed: shop.web" in await desk.deploy("shop", OWN, value)
     await desk.tidy()
@@ -117,7 +117,7 @@ async def test_values_are_forgotten_once_nothing_mounts_them(desk: Desk) -> None
     assert list(desk.state.tables[SECRETS].objects) == ["secret/db"]
 
 
-async def test_a_value_that_a_deploy_takes_up_again_is_not_forgotten_by_a_leader_that_is_behind(desk: Desk) -> None:
+async def test_stale_leader_does_not_delete_a_value_that_a_deploy_reuses(desk: Desk) -> None:
     for value in ("one", "two"):
         await desk.deploy("shop", OWN, value)
     await desk.peer.consensus.submit(collect_garbage(desk.state, ())[0])
@@ -128,7 +128,7 @@ async def test_a_value_that_a_deploy_takes_up_again_is_not_forgotten_by_a_leader
     assert late is not None and not (await desk.peer.consensus.submit(late)).succeeded
 
 
-async def test_t6_4_the_store_has_nothing_to_try_guesses_against(desk: Desk) -> None:
+async def test_t6_4_store_has_no_digest_for_offline_guessing(desk: Desk) -> None:
     await desk.deploy("shop", OWN)
     assert (await desk.api.put("/v1/stacks/blog", json={"compose": OWN, "variables": {"KEY": VALUE}})).ok
     values = [each.value for each in desk.state.tables[SECRET_VALUES].objects.values()]
@@ -154,7 +154,7 @@ async def test_t6_7_a_stack_does_not_mount_the_secret_of_another(desk: Desk, nam
     assert told in await desk.deploy("blog", EXTERNAL.replace("name: db", f"name: {name}"))
 
 
-async def test_t6_7_a_rollback_brings_back_no_secret_that_was_taken_away_or_made_anew(desk: Desk) -> None:
+async def test_t6_7_rollback_does_not_restore_a_revoked_or_recreated_secret(desk: Desk) -> None:
     await desk.deploy("shop", EXTERNAL)
     back = DesiredChange({desk.web().id: desk.web().spec})
     for line in ("secret rm db", "secret allow db --stack blog"):
@@ -191,13 +191,13 @@ async def test_inspect_shows_the_versions_but_not_the_value(desk: Desk) -> None:
         ("operator", "cluster backup recipients --none", "administer"),
     ],
 )
-async def test_t6_8_a_role_does_no_more_with_secrets_than_it_may(desk: Desk, grant: str, line: str, right: str) -> None:
+async def test_t6_8_secret_commands_require_their_permission(desk: Desk, grant: str, line: str, right: str) -> None:
     await desk.deploy("shop", OWN)
 
     assert f"lacks the right '{right}'" in await desk.typed(line, "x", SWARMLET_TOKEN=await desk.token(*grant.split()))
 
 
-async def test_t6_8_who_reads_the_secrets_of_one_stack_sees_no_others(desk: Desk) -> None:
+async def test_t6_8_read_secrets_permission_is_limited_to_its_stack(desk: Desk) -> None:
     for stack in ("shop", "blog"):
         await desk.deploy(stack, OWN)
     typed = partial(desk.typed, SWARMLET_TOKEN=await desk.token("viewer", "blog", rights=("read-secrets",)))
@@ -208,7 +208,7 @@ async def test_t6_8_who_reads_the_secrets_of_one_stack_sees_no_others(desk: Desk
         assert "lacks the right" in await typed(f"secret reveal {name}")
 
 
-async def test_t6_9_a_sealed_value_is_taken_under_its_own_name_alone_and_whole(desk: Desk) -> None:
+async def test_t6_9_encrypted_value_is_accepted_only_intact_and_under_its_own_name(desk: Desk) -> None:
     keys = desk.peer.vault.voter_wrapping_keys(desk.state)
     recorded = encrypt_secret_value(keys, "secret/shop:key", VALUE.encode()).model_dump()
     own = encrypt_secret_value(keys, "secret/blog:key", b"x").model_dump()
@@ -228,5 +228,5 @@ async def test_t6_9_a_deploy_overwrites_no_secret_of_others(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("key", ["age1nothing", "age1" + "q" * 52 + "5cu47z"])
-async def test_a_recipient_for_whom_nothing_can_be_wrapped_is_refused(desk: Desk, key: str) -> None:
+async def test_invalid_age_recipient_is_rejected(desk: Desk, key: str) -> None:
     assert "no recipient of age" in await desk.typed(f"cluster backup recipients {key}")

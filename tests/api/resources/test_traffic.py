@@ -1,4 +1,4 @@
-"""What a node's proxy carries, and what becomes of a task's connection."""
+"""Per-node proxy statistics and connection tracing over HTTP."""
 
 from pathlib import Path
 
