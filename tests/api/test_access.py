@@ -1,4 +1,4 @@
-"""Who is let in, as bytes on a connection: also what no HTTP library would send."""
+"""Authentication, tested with raw bytes, including requests that no HTTP library would send."""
 
 import asyncio
 import json
@@ -21,7 +21,7 @@ NOBODY = 65534
 BEARER = b"Authorization: Bearer " + TOKEN.encode()
 
 Answer = tuple[int, dict[str, str], str]
-"""Status, headers with names in lower case, and the problem's detail."""
+"""The status, the headers with lowercase names, and the problem's detail."""
 
 
 async def ask(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: str, *headers: bytes) -> Answer:
@@ -52,21 +52,21 @@ async def a_socket(directory: Path) -> AsyncIterator[Path]:
 
 
 @pytest.mark.parametrize("given", [b"Bearer wrong", b"Bearer \xff\xfe", "Bearer tökén".encode(), b""])
-async def test_a_wrong_token_is_refused_with_what_is_wanted(tmp_path: Path, given: bytes) -> None:
+async def test_wrong_token_returns_401_with_a_hint(tmp_path: Path, given: bytes) -> None:
     status, headers, detail = await over_tcp(tmp_path, TOKEN, b"Host: localhost", b"Authorization: " + given)
 
     assert (status, headers["www-authenticate"]) == (401, "Bearer")
     assert "SWARMLET_TOKEN" in detail
 
 
-async def test_the_right_token_is_let_in(tmp_path: Path) -> None:
+async def test_valid_token_is_accepted(tmp_path: Path) -> None:
     status, _, detail = await over_tcp(tmp_path, TOKEN, b"Host: any", BEARER)
 
     assert status == 404 and "'none'" in detail
 
 
-async def test_without_a_token_file_nobody_is_let_in_over_loopback(tmp_path: Path) -> None:
-    """Any local user can connect there, and whoever may deploy is root where the agent is."""
+async def test_loopback_requests_are_refused_without_a_token_file(tmp_path: Path) -> None:
+    """Any local user can connect to loopback, and permission to deploy means root on the agent's host."""
     for headers in ((), (BEARER,), (b"Authorization: Bearer None",), (b"Authorization:",)):
         status, _, detail = await over_tcp(tmp_path, None, b"Host: localhost", *headers)
 
@@ -78,14 +78,14 @@ async def test_a_probe_needs_no_token(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("origin", [b"http://evil.example", b"null", b"http://[", b"http://localhost:3000", b"\xff"])
-async def test_web_pages_of_others_are_refused_even_with_the_token(tmp_path: Path, origin: bytes) -> None:
+async def test_foreign_origin_is_refused_even_with_the_token(tmp_path: Path, origin: bytes) -> None:
     status, _, detail = await over_tcp(tmp_path, TOKEN, b"Host: localhost", BEARER, b"Origin: " + origin)
 
     assert status == 403 and "web pages" in detail
 
 
-async def test_t4_11_the_agents_user_needs_no_token_on_its_socket_but_a_local_name(tmp_path: Path) -> None:
-    """The socket may be forwarded to where a browser is: a page whose name leads there must not use it."""
+async def test_t4_11_unix_socket_needs_no_token_but_requires_a_local_host_header(tmp_path: Path) -> None:
+    """The socket may be forwarded to a host with a browser, where DNS rebinding must not give a page access."""
     async with a_socket(tmp_path) as path:
         local = await ask(*await asyncio.open_unix_connection(path), "/v1/nodes/none", b"Host: localhost")
         foreign = await ask(*await asyncio.open_unix_connection(path), "/v1/nodes/none", b"Host: evil.example")
@@ -102,7 +102,7 @@ def open_directory() -> Iterator[Path]:
 
 
 def connected_as(user: int, path: Path) -> socket.socket:
-    """To a socket whose mode somebody has widened."""
+    """Loosen the socket's file mode and connect to it as `user`."""
     assert path.stat().st_mode & 0o777 == 0o600
     path.chmod(0o666)
     made = socket.socket(socket.AF_UNIX)
@@ -115,7 +115,7 @@ def connected_as(user: int, path: Path) -> socket.socket:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to become another user")
-async def test_another_user_is_refused_whatever_the_sockets_mode_says(open_directory: Path) -> None:
+async def test_another_user_is_refused_regardless_of_the_socket_mode(open_directory: Path) -> None:
     async with a_socket(open_directory) as path:
         streams = await asyncio.open_unix_connection(sock=connected_as(NOBODY, path))
         status, _, detail = await ask(*streams, "/v1/status", b"Host: localhost")

@@ -1,4 +1,4 @@
-"""Commands against a real peer: what people type, what they are told, and with which status it ends."""
+"""CLI commands against a real agent: input, output and exit status."""
 
 import asyncio
 import json
@@ -53,11 +53,11 @@ async def test_inspect_shows_a_long_command_whole_and_as_a_list(api: Api) -> Non
     assert (declared["command"], declared["environment.PORTS"]) == (web["command"], "[80]")
 
 
-async def test_a_word_in_the_place_of_a_number_is_told_plainly(api: Api) -> None:
+async def test_non_numeric_replica_count_gets_a_clear_error(api: Api) -> None:
     assert "'REPLICAS': write a whole number" in (await typed(api, "service", "scale", "shop.web", "x")).stderr
 
 
-async def test_nobody_can_guess_a_password_by_deploying_until_the_revision_is_the_same(api: Api) -> None:
+async def test_revision_hash_cannot_be_used_to_guess_a_password(api: Api) -> None:
     revisions = set()
     for _ in range(2):
         await typed(api, "deploy", "shop", "-f", "-", "--detach", given=COMPOSE)
@@ -67,12 +67,12 @@ async def test_nobody_can_guess_a_password_by_deploying_until_the_revision_is_th
     assert len(revisions) == 2
 
 
-async def test_the_stores_revision_is_called_that(api: Api) -> None:
+async def test_output_labels_the_store_revision(api: Api) -> None:
     for command in (("cluster", "kv", "put", "a", "1"), ("status",)):
         assert "store revision" in (await typed(api, *command)).stdout
 
 
-async def test_a_restart_is_a_new_revision_of_the_same(api: Api) -> None:
+async def test_restart_creates_a_new_revision_with_the_same_spec(api: Api) -> None:
     await typed(api, "deploy", "shop", "-f", "-", "--detach", given=COMPOSE)
     before = await (await api.get("/v1/services/shop.web")).json()
 
@@ -84,7 +84,7 @@ async def test_a_restart_is_a_new_revision_of_the_same(api: Api) -> None:
     assert "nothing changed" in again.stdout
 
 
-async def test_a_stack_in_a_services_place_is_told_with_its_services(api: Api) -> None:
+async def test_stack_name_given_as_a_service_gets_a_helpful_error(api: Api) -> None:
     await typed(api, "deploy", "shop", "-f", "-", "--detach", given=COMPOSE)
 
     assert "'shop' is a stack" in str((await typed(api, "service", "scale", "shop", "3")).exception)
@@ -110,7 +110,7 @@ async def test_a_backup_replaces_a_file_only_by_force(api: Api, tmp_path: Path) 
     assert file.read_bytes() != b"of yesterday"
 
 
-async def test_the_shell_is_offered_names_and_nothing_without_a_peer(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_completion_offers_names_and_nothing_without_an_agent(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     await typed(api, "deploy", "shop", "-f", "-", "--detach", given=COMPOSE)
     for name, value in cli_environment(api).items():
         monkeypatch.setenv(name, value)
@@ -122,7 +122,7 @@ async def test_the_shell_is_offered_names_and_nothing_without_a_peer(api: Api, m
     assert await asyncio.to_thread(all_names, "sh") == []
 
 
-def test_who_asked_for_json_gets_failures_so_too(
+def test_errors_are_printed_as_json_with_json_output(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("SWARMLET_ADDR", "127.0.0.1:1")

@@ -1,4 +1,4 @@
-"""More clients than the API may have: who is answered, and how."""
+"""How the API responds when it has more clients than its connection limit allows."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -36,7 +36,7 @@ class Client:
         self.reader, self.writer = reader, writer
 
     async def ask(self) -> str:
-        """The answer's head."""
+        """Send a request and return the response head."""
         self.writer.write(b"GET /v1/whoami HTTP/1.1\r\n%b\r\n" % HEADERS)
         async with asyncio.timeout(5):
             return (await self.reader.readuntil(b"\r\n\r\n")).decode()
@@ -59,7 +59,7 @@ async def clients(at: Address | Path, count: int = 1) -> AsyncIterator[list[Clie
         await asyncio.sleep(0)
 
 
-async def test_one_client_too_many_is_told_so_while_those_on_the_host_are_served(tmp_path: Path) -> None:
+async def test_client_over_the_limit_gets_503_while_the_unix_socket_still_works(tmp_path: Path) -> None:
     async with an_api_for(2, tmp_path) as (address, account), clients(address, 2) as served:
         assert all(["200 OK" in await client.ask() for client in served])
 
@@ -77,15 +77,16 @@ async def test_one_client_too_many_is_told_so_while_those_on_the_host_are_served
                     answer = await later.ask()
 
 
-async def test_silent_strangers_keep_nobody_out(tmp_path: Path) -> None:
+async def test_idle_unauthenticated_connections_do_not_block_others(tmp_path: Path) -> None:
     async with an_api_for(8, tmp_path) as (address, account), clients(address, 64):
         async with asyncio.timeout(5), clients(address) as [honest]:
             assert "200 OK" in await honest.ask()
         assert account.refused == 0
 
 
-async def test_a_request_that_never_ends_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "REQUEST_TIMEOUT_S", 1.5)  # the slow one has to begin within it
+async def test_incomplete_request_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # the slow client must start its request within this time
+    monkeypatch.setattr(connections, "REQUEST_TIMEOUT_S", 1.5)
     async with an_api_for(8, tmp_path) as (address, _), clients(address, 2) as [silent, slow]:
         slow.writer.write(b"PUT /v1/kv/a HTTP/1.1\r\n%bContent-Length: 10\r\n\r\nhalf" % HEADERS)
 
@@ -94,9 +95,7 @@ async def test_a_request_that_never_ends_is_ended(tmp_path: Path, monkeypatch: p
             assert (await slow.reader.readline()).startswith(b"HTTP/1.1 408")
 
 
-async def test_what_is_no_request_is_answered_and_fills_no_log(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_malformed_request_gets_400_and_is_not_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with an_api_for(8, tmp_path) as (address, _), clients(address) as [stranger]:
         stranger.writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\n\x00: \x01\r\n\r\n")
 

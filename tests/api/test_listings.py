@@ -1,4 +1,4 @@
-"""Listings of one stack, service or node: what is there, and 404 for a name that nobody has."""
+"""Listings filtered by stack, service or node, and 404 for unknown names."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -42,7 +42,7 @@ async def listed(api: Client, path: str) -> list[str]:
     return [item["id"] for item in (await response.json())["items"]]
 
 
-async def test_the_tasks_of_a_forgotten_node_are_not_left_for_a_removal_to_wait_for(tmp_path: Path) -> None:
+async def test_tasks_of_a_removed_node_are_no_longer_listed(tmp_path: Path) -> None:
     node = Node(id=NodeId("node-2"), name="node2", status=NodeStatus.DOWN, status_since=1.0)
     lost = OF_A_REMOVED_STACK.model_copy(update={"node": node.id})
     async with a_peer(tmp_path) as peer, an_api(peer) as api:
@@ -74,7 +74,7 @@ async def test_a_trace_from_a_service_without_tasks_says_so(api: Client) -> None
         ("nodes/none", "there is no node 'none'; there is node1"),
     ],
 )
-async def test_a_name_that_nobody_has_is_not_found(api: Client, path: str, said: str) -> None:
+async def test_unknown_name_returns_404(api: Client, path: str, said: str) -> None:
     response = await api.get(f"/v1/{path}")
 
     assert (response.status, (await response.json())["detail"]) == (404, said)
@@ -91,11 +91,11 @@ async def test_a_name_that_nobody_has_is_not_found(api: Client, path: str, said:
         "tasks",
     ],
 )
-async def test_what_is_known_and_has_none_of_it_lists_nothing(api: Client, path: str) -> None:
+async def test_known_name_without_matches_gives_an_empty_list(api: Client, path: str) -> None:
     assert await listed(api, path) == []
 
 
-async def test_tasks_of_what_was_removed_are_listed_as_long_as_they_are_remembered(api: Client) -> None:
+async def test_tasks_of_a_removed_stack_are_listed_until_collected(api: Client) -> None:
     assert await listed(api, "tasks?service=gone.web&all=1") == ["t1"]
     assert await listed(api, "tasks?stack=gone&all=true") == ["t1"]
     assert await listed(api, "tasks?all=0") == []
@@ -114,7 +114,7 @@ async def test_tasks_of_what_was_removed_are_listed_as_long_as_they_are_remember
         "logs none.web",
     ],
 )
-async def test_the_command_says_so_too(api: Client, command: str) -> None:
+async def test_cli_reports_unknown_names(api: Client, command: str) -> None:
     environment = cli_environment(api)
 
     done = await asyncio.to_thread(CliRunner().invoke, app, command.split(), env=environment)
@@ -122,7 +122,7 @@ async def test_the_command_says_so_too(api: Client, command: str) -> None:
     assert isinstance(done.exception, ApiError) and "there is " in str(done.exception)
 
 
-async def test_removing_a_stack_waits_until_nothing_of_it_is_known(api: Client) -> None:
+async def test_stack_rm_waits_until_the_stack_is_gone(api: Client) -> None:
     environment = cli_environment(api)
 
     done = await asyncio.to_thread(CliRunner().invoke, app, ["stack", "rm", "shop"], env=environment)

@@ -1,4 +1,4 @@
-"""What a scrape finds of this node's ingress."""
+"""Prometheus metrics of the node's ingress."""
 
 from pathlib import Path
 
@@ -25,7 +25,7 @@ async def test_routes_of_the_ingress_are_counted_by_status_and_time(tmp_path: Pa
     assert f"swarmlet_ingress_response_seconds_count{{{route}}} 4.0" in metrics
 
 
-def test_processes_of_a_host_count_together() -> None:
+def test_metrics_of_a_hosts_processes_are_merged() -> None:
     one, other = RouteCounters(), RouteCounters()
     one.count(200, 0.001)
     other.count(500, LATENCY_BUCKETS_S[-1] + 1)

@@ -1,4 +1,4 @@
-"""Names come to the API as they were given to the command, whatever is in them."""
+"""Names reach the API exactly as given to the CLI, whatever characters they contain."""
 
 import asyncio
 from pathlib import Path
@@ -26,7 +26,7 @@ COMMANDS = (
 )
 
 
-async def test_a_name_that_is_none_is_refused_as_a_whole(tmp_path: Path) -> None:
+async def test_name_with_special_characters_reaches_the_api_unchanged(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as api:
         await api.put("/v1/stacks/s", json={"compose": COMPOSE})
         environment = cli_environment(api)

@@ -1,4 +1,4 @@
-"""Whatever goes wrong in a handler, the client gets a problem document."""
+"""Every handler failure becomes a problem document."""
 
 import pytest
 from aiohttp import web
@@ -21,7 +21,7 @@ async def answer_to(failure: Exception) -> tuple[int, str, dict[str, object], st
         return response.status, response.content_type, await response.json(), response.headers.get("Retry-After")
 
 
-async def test_a_fault_of_ours_is_logged_once_and_told_without_its_details() -> None:
+async def test_internal_error_is_logged_once_and_returned_without_details() -> None:
     with capture_logs() as logged:
         status, kind, problem, _ = await answer_to(KeyError("the secret key"))
 
@@ -37,7 +37,7 @@ async def test_without_a_leader_the_client_is_told_when_to_try_again() -> None:
     assert problem["title"] == "No leader"
 
 
-async def test_only_where_no_leader_was_asked_is_it_certain_that_nothing_was_done() -> None:
+async def test_nothing_done_is_set_only_if_no_leader_received_the_write() -> None:
     *_, nobody_asked, _ = await answer_to(NoLeader(5.0, ""))
     *_, asked, _ = await answer_to(NoLeader(5.0, "the write is committed, but this peer has not caught up with it"))
     *_, not_begun, _ = await answer_to(TooManyWrites())
@@ -46,13 +46,13 @@ async def test_only_where_no_leader_was_asked_is_it_certain_that_nothing_was_don
     assert "nothing_done" not in asked
 
 
-async def test_a_refusal_of_the_router_is_a_problem_too() -> None:
+async def test_router_error_is_a_problem_document() -> None:
     status, kind, problem, _ = await answer_to(web.HTTPBadRequest(text="from: 'x' is not a revision"))
 
     assert (status, kind, problem["detail"]) == (400, "application/problem+json", "from: 'x' is not a revision")
 
 
-async def test_what_the_router_says_in_headers_is_kept() -> None:
+async def test_router_error_keeps_its_headers() -> None:
     async def handler(_request: web.Request) -> web.Response:
         raise AssertionError("not to be called")
 
@@ -64,14 +64,14 @@ async def test_what_the_router_says_in_headers_is_kept() -> None:
 
 
 @pytest.mark.parametrize("code", ["TooManyWrites", "Busy"])
-async def test_a_leader_that_is_too_busy_is_told_as_that_by_the_peer_that_asked_it(code: str) -> None:
+async def test_busy_leader_is_reported_as_busy_by_the_forwarding_agent(code: str) -> None:
     status, _, problem, retry_after = await answer_to(RemoteError(code, "1024 requests are running already"))
 
     assert (status, problem["title"], retry_after) == (503, "Too busy", "1")
     assert problem["nothing_done"] is True
 
 
-async def test_a_peer_for_which_too_much_waits_is_busy_and_not_away() -> None:
+async def test_peer_with_a_full_backlog_is_reported_as_busy_not_unavailable() -> None:
     status, _, problem, retry_after = await answer_to(PeerBusy(NodeId("node2"), "its backlog is full"))
 
     assert (status, problem["title"], retry_after) == (503, "Too busy", "1")

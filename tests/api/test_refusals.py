@@ -1,4 +1,4 @@
-"""What a refused change says: all that is wrong, as data and in words, with the place in the right file."""
+"""A rejected change reports every problem, as data and as text, with its position in the right file."""
 
 import asyncio
 import inspect
@@ -46,7 +46,7 @@ async def api(peer: AgentContext) -> AsyncIterator[Api]:
 
 
 async def typed(api: Api, monkeypatch: pytest.MonkeyPatch, *words: str) -> int:
-    """By the command's own entry, which tells failures."""
+    """Run a command through the real entry point, which prints errors, and return its exit status."""
     for name, value in cli_environment(api).items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr("sys.argv", ["swarmlet", *words])
@@ -55,7 +55,7 @@ async def typed(api: Api, monkeypatch: pytest.MonkeyPatch, *words: str) -> int:
     return int(ended.value.code or 0)
 
 
-async def test_a_port_of_another_stack_is_told_with_the_line_of_the_file_that_was_extended(api: Api) -> None:
+async def test_port_conflict_points_to_the_line_in_the_extended_file(api: Api) -> None:
     await api.put("/v1/stacks/taken", json={"compose": TAKEN})
     compose = "services:\n  web:\n    extends: {file: parts/base.yaml, service: front}\n"
 
@@ -70,7 +70,7 @@ async def test_a_port_of_another_stack_is_told_with_the_line_of_the_file_that_wa
     assert problem["detail"].startswith("parts/base.yaml:6:9: 'shop.web' can't have port 8080: it is published by")
 
 
-async def test_what_others_have_is_told_in_the_order_of_the_file(api: Api) -> None:
+async def test_conflicts_are_reported_in_file_order(api: Api) -> None:
     await api.put("/v1/stacks/taken", json={"compose": TAKEN.replace("['8080:80']", "['8080:80', '8081:81']")})
     compose = "services:\n  z: {image: x, ports: ['8080:1']}\n  a: {image: x, ports: ['9000:1', '8081:1']}\n"
 
@@ -80,7 +80,7 @@ async def test_what_others_have_is_told_in_the_order_of_the_file(api: Api) -> No
     assert told == [(2, "services/shop.z", "ports.8080"), (3, "services/shop.a", "ports.8081")]
 
 
-async def test_ten_problems_are_told_each_on_its_line(
+async def test_each_problem_is_printed_on_its_own_line(
     api: Api, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     file = tmp_path / "compose.yaml"
@@ -125,11 +125,11 @@ async def test_a_dry_run_writes_nothing_and_is_refused_like_the_change(
         assert (await tried.json())["changes"] is True
 
 
-async def test_what_is_no_agreed_change_has_no_dry_run(api: Api) -> None:
+async def test_kv_write_has_no_dry_run(api: Api) -> None:
     assert (await api.put("/v1/dry-run/kv/key", data=b"value")).status == 404
 
 
-async def test_a_drain_is_tried_and_shows_who_would_find_no_place(
+async def test_drain_dry_run_reports_unplaceable_tasks(
     api: Api, peer: AgentContext, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await api.put("/v1/stacks/taken", json={"compose": TAKEN})
@@ -156,8 +156,8 @@ async def test_a_drain_is_tried_and_shows_who_would_find_no_place(
     assert (await (await api.get("/v1/nodes/node1")).json())["cordoned"] is False
 
 
-async def test_what_a_peer_refuses_that_was_behind_is_judged_again(peer: AgentContext) -> None:
-    """It has not heard of the service, which another peer has just acknowledged."""
+async def test_rejection_based_on_stale_state_is_re_evaluated(peer: AgentContext) -> None:
+    """This agent does not yet know the service that another agent has just acknowledged."""
     judged: list[int] = []
 
     def scale(_state: ClusterState) -> Transaction:
@@ -178,10 +178,10 @@ async def test_what_a_peer_refuses_that_was_behind_is_judged_again(peer: AgentCo
     assert judged == [0, 1]
 
 
-async def test_without_a_leader_a_refusal_stands_by_what_the_peer_knows(
+async def test_rejection_based_on_local_state_stands_without_a_leader(
     peer: AgentContext, api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else a command could not tell whether something was done."""
+    """Otherwise the CLI could not tell whether the change was applied."""
 
     async def nobody_answers(_timeout_s: float = 0.0) -> int:
         raise NoLeader(5.0, "it did not answer in time")
@@ -193,8 +193,8 @@ async def test_without_a_leader_a_refusal_stands_by_what_the_peer_knows(
     assert (refused.status, (await refused.json())["refusals"][0]["rule"]) == (404, "unknown-service")
 
 
-async def test_every_route_below_dry_run_knows_of_dry_runs(api: Api) -> None:
-    """A new route that changes something in its own way must not get a dry run just by its path."""
+async def test_every_dry_run_route_checks_the_dry_run_flag(api: Api) -> None:
+    """A new route with its own write path must not be exposed under /v1/dry-run unless it honors dry runs."""
 
     def knows(function: Any, seen: tuple[str, ...] = ()) -> bool:
         names, beside = set(function.__code__.co_names).difference(seen), function.__globals__

@@ -1,4 +1,4 @@
-"""Real little servers that answer the command line as a peer would."""
+"""Small real servers that respond to the CLI as an agent would."""
 
 import socket
 import struct
@@ -31,7 +31,7 @@ def all_commands() -> dict[str, Any]:
 
 class JsonAnswers(BaseHTTPRequestHandler):
     def reply(self, body: str, content_type: str = "application/json", *, status: int = 200, missing: int = 0) -> None:
-        """`missing`: bytes that are announced and never come."""
+        """Send a response whose Content-Length is `missing` bytes too large."""
         self.send_response(status)
         self.send_header("Content-Type", content_type)
         self.send_header("Swarmlet-Revision", "3")
@@ -56,7 +56,7 @@ def asked_by_the_command(server: HTTPServer, monkeypatch: pytest.MonkeyPatch) ->
 
 
 class RawPeer:
-    """Answers every request with the same bytes, whatever they are, and then closes the connection.
+    """A server that sends the same bytes in response to every request and then closes the connection.
 
     If `to_reads` is given, GET requests get those bytes instead.
     """

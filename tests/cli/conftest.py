@@ -8,13 +8,13 @@ from tests.cli.cli_builders import RawPeer
 
 @pytest.fixture(autouse=True)
 def without_contexts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever runs the tests may have a real cluster in use."""
+    """Isolate the tests from the developer's own contexts, which may point to a real cluster."""
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
 
 
 @pytest.fixture
 def raw_peer() -> Iterator[Callable[..., RawPeer]]:
-    """Starts peers that answer with given bytes."""
+    """A factory that starts servers which respond with the given bytes."""
     started: list[RawPeer] = []
 
     def start(answer: bytes, reset: bool = False, to_reads: bytes | None = None) -> RawPeer:

@@ -1,4 +1,4 @@
-"""Answers that break off, answers of others than peers, addresses and tokens that can be none: one message each."""
+"""Truncated responses, responses from other servers, and invalid addresses and tokens each give one clear error."""
 
 import socket
 from collections.abc import Callable
@@ -38,12 +38,12 @@ def log_of(peer: RawPeer) -> list[str]:
 @pytest.mark.parametrize(
     "body", [chunk(LINE), chunk(LINE) + b"40\r\n{", chunk(LINE) + b"HTTP/1.1 502 Bad Gateway\r\n\r\n", b""]
 )
-def test_a_stream_without_its_end_is_an_error(raw_peer: RawPeers, body: bytes) -> None:
+def test_truncated_stream_is_an_error(raw_peer: RawPeers, body: bytes) -> None:
     with pytest.raises(BrokenOff, match="broke off"):
         log_of(raw_peer(LOG_HEAD + body))
 
 
-def test_lines_come_whole_however_they_are_cut_into_chunks(raw_peer: RawPeers) -> None:
+def test_lines_are_reassembled_from_arbitrary_chunks(raw_peer: RawPeers) -> None:
     text = "ä\nb\r\n\nlast".encode()
     body = b"".join(chunk(text[at : at + 1]) for at in range(len(text)))
 
@@ -51,7 +51,7 @@ def test_lines_come_whole_however_they_are_cut_into_chunks(raw_peer: RawPeers) -
 
 
 @pytest.mark.parametrize("answer", [LOG_HEAD + chunk(LINE) + b"40\r\n{", LOG_HEAD + chunk(LINE + b"{}\n") + END])
-def test_reading_several_logs_ends_with_an_error_when_one_breaks_off(raw_peer: RawPeers, answer: bytes) -> None:
+def test_reading_several_logs_fails_if_one_is_truncated(raw_peer: RawPeers, answer: bytes) -> None:
     lines: list[LogLineView] = []
 
     with pytest.raises(SwarmletError, match=r"not all logs could be read: .*(broke off|no peer of this version)"):
@@ -63,7 +63,7 @@ def test_reading_several_logs_ends_with_an_error_when_one_breaks_off(raw_peer: R
 
 
 @pytest.mark.parametrize(("ending", "resumed_at"), [("\n", 7), ("", 5)], ids=["after", "within"])
-def test_events_go_on_after_a_stream_that_broke_off(
+def test_events_resume_after_a_truncated_stream(
     raw_peer: RawPeers,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -91,9 +91,7 @@ def test_events_go_on_after_a_stream_that_broke_off(
     assert capsys.readouterr().err.startswith("connected again: all that was agreed meanwhile follows")
 
 
-def test_events_that_end_at_once_are_asked_for_again_with_a_pause(
-    monkeypatch: pytest.MonkeyPatch, raw_peer: RawPeers
-) -> None:
+def test_empty_event_stream_is_retried_after_a_pause(monkeypatch: pytest.MonkeyPatch, raw_peer: RawPeers) -> None:
     class Paused(Exception):
         pass
 
@@ -109,12 +107,12 @@ def test_events_that_end_at_once_are_asked_for_again_with_a_pause(
 
 
 @pytest.mark.parametrize("answer", [WEB_PAGE, EVENTS_HEAD + chunk(b"id: latest\n\n") + END])
-def test_events_of_no_peer_are_an_error(raw_peer: RawPeers, answer: bytes) -> None:
+def test_events_from_a_foreign_server_are_an_error(raw_peer: RawPeers, answer: bytes) -> None:
     with pytest.raises(NotAPeer, match="SWARMLET_ADDR"):
         follow_events(ApiClient((raw_peer(answer).address,), None), None, lambda _: None)
 
 
-def test_a_stream_without_a_time_out_connects_within_one_and_notices_that_its_peer_s_host_is_lost(
+def test_endless_stream_has_a_connect_timeout_and_tcp_keepalive(
     monkeypatch: pytest.MonkeyPatch, raw_peer: RawPeers
 ) -> None:
     seen: list[tuple[float | None, float | None, bool]] = []
@@ -131,14 +129,14 @@ def test_a_stream_without_a_time_out_connects_within_one_and_notices_that_its_pe
     assert seen == [(TIMEOUT_S, None, True)]
 
 
-def test_an_answer_that_is_cut_off_is_an_error(raw_peer: RawPeers) -> None:
+def test_truncated_response_is_an_error(raw_peer: RawPeers) -> None:
     peer = raw_peer(an_answer(200, '{"revision": 3}')[:-4])
 
     with pytest.raises(BrokenOff, match=f"the answer of {peer.address} broke off .4 bytes are missing.: try again"):
         ApiClient((peer.address,), None).send(get("/v1/status", WriteReply))
 
 
-def test_a_connection_that_is_reset_is_told_with_its_address(raw_peer: RawPeers) -> None:
+def test_connection_reset_error_names_the_address(raw_peer: RawPeers) -> None:
     peer = raw_peer(b"", reset=True)
 
     with pytest.raises(NoPeer, match=f"{peer.address}: .*reset by peer"):
@@ -153,7 +151,7 @@ def test_a_connection_that_is_reset_is_told_with_its_address(raw_peer: RawPeers)
         b"HTTP/1.1 200 OK\r\nSwarmlet-Revision: latest\r\nContent-Length: 0\r\n\r\n",
     ],
 )
-def test_what_answers_and_is_no_peer_is_named(raw_peer: RawPeers, answer: bytes) -> None:
+def test_foreign_server_error_names_the_address(raw_peer: RawPeers, answer: bytes) -> None:
     peer = raw_peer(answer)
 
     with pytest.raises(NotAPeer, match=f"what answers at {peer.address} is no peer .*: set SWARMLET_ADDR"):
@@ -178,7 +176,7 @@ def test_a_web_page_instead_of_a_problem_document_is_shortened_to_a_line(raw_pee
         "a b:8420", "a..b:8420", "::1", "user@host", f"{'x' * 64}:8420", "host\udcff:8420", "a\x01b", "unix://", "unix:///a\0b",
     ],
 )  # fmt: skip
-def test_what_can_be_no_address_says_what_to_write_before_anybody_is_asked(address: str) -> None:
+def test_invalid_address_is_rejected_before_connecting(address: str) -> None:
     with pytest.raises(NoPeer, match="write HOST:PORT"):
         ApiClient(("localhost:8420", address), None)
 
@@ -192,7 +190,7 @@ def test_addresses_are_written_in_several_ways(address: str) -> None:
 
 
 @pytest.mark.parametrize("token", ["two words", "line\n", "t\u00f6ken", "\udcff"])
-def test_what_can_be_no_token_is_refused_before_anybody_is_asked(token: str) -> None:
+def test_invalid_token_is_rejected_before_connecting(token: str) -> None:
     with pytest.raises(ActionFailed, match="SWARMLET_TOKEN") as raised:
         ApiClient(("localhost:8420",), token)
 

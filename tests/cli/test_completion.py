@@ -1,4 +1,4 @@
-"""The tab key, in real shells on a real terminal, after `--install-completion`."""
+"""Tab completion in real shells on a real terminal, after `--install-completion`."""
 
 import json
 import os
@@ -22,7 +22,7 @@ ANYTHING = a_task("").model_dump() | {
     "address": "", "liveness": "", "status": "", "role": "voter", "stack": "", "mode": "", "wanted": 1, "outdated": 0,
     "ports": [], "state": "converged", "revision": "1", "deployed_at": 1, "services": [],
 }  # fmt: skip
-"""It reads as a stack, a service, a task and a node."""
+"""An object that parses as a stack, a service, a task and a node."""
 NAMES = [("shop.web", "shop"), ("0123456789ab", "node-one"), ("x", "node$(id)")]
 ANSWER = an_answer(200, json.dumps({"revision": 1, "items": [ANYTHING | {"id": i, "name": n} for i, n in NAMES]}))
 COMPLETED = {
@@ -71,7 +71,7 @@ def test_names_come_from_the_context_on_the_line(raw_peer: Callable[..., RawPeer
     assert CliRunner().invoke(main.app, env=env, prog_name="swarmlet").stdout == "node-one\n"
 
 
-def test_a_silent_peer_does_not_hold_the_shell(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_agent_does_not_block_the_shell(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(completion, "COMPLETION_TIMEOUT_S", 0.01)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("SWARMLET_ADDR", f"127.0.0.1:{silent.getsockname()[1]}")

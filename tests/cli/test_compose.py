@@ -51,7 +51,7 @@ def test_a_request_holds_all_that_the_files_need(shop: Path) -> None:
     assert (request.profiles, request.folder, request.unbuilt) == (["live", "more"], str(shop), "expect")
 
 
-def test_an_included_file_is_kept_from_its_own_variables_by_dev_null(shop: Path) -> None:
+def test_env_file_dev_null_disables_an_included_files_dotenv(shop: Path) -> None:
     (shop / "compose.yaml").write_text("include: [{path: db/db.yaml, env_file: /dev/null}]\n")
     (shop / "db/db.yaml").write_text("services: {db: {image: 'postgres:${DB:-17}'}}\n")
 
@@ -65,7 +65,7 @@ def test_the_stack_s_name_may_be_in_a_path(tmp_path: Path) -> None:
     assert read_compose_files([tmp_path / "compose.yaml"], stack="shop").given.files == {"shop.env": "A=1"}
 
 
-def test_a_secret_of_the_request_is_not_in_its_text(shop: Path) -> None:
+def test_request_repr_hides_secrets(shop: Path) -> None:
     files = read_compose_files([shop / "compose.yaml"]).given
 
     for value in (files, build_deploy_request(files)):
@@ -89,7 +89,7 @@ def test_an_unreadable_file_is_named(tmp_path: Path) -> None:
         read_compose_files([tmp_path / "nothing.yaml"])
 
 
-def test_what_comes_by_standard_input_may_be_no_text(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_utf8_standard_input_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"name: caf\xe9\n"), encoding="utf-8"))
 
     with pytest.raises(UnreadableFile, match=r"^-: is not UTF-8 text"):
@@ -103,8 +103,8 @@ def test_what_comes_by_standard_input_may_be_no_text(monkeypatch: pytest.MonkeyP
         "services: {web: {image: x, secrets: [key]}}\nsecrets: {key: {file: LONG}}",
     ],
 )
-def test_a_file_that_can_t_be_looked_for_is_named(tmp_path: Path, text: str) -> None:
-    """As where a folder may not be entered; a name that is too long fails for root, too."""
+def test_inaccessible_file_is_named_in_the_error(tmp_path: Path, text: str) -> None:
+    """Stands in for an inaccessible directory: an overlong name fails even for root."""
     long = 300 * "x"
     (tmp_path / "compose.yaml").write_text(text.replace("LONG", long))
 
@@ -112,7 +112,7 @@ def test_a_file_that_can_t_be_looked_for_is_named(tmp_path: Path, text: str) -> 
         read_compose_files([tmp_path / "compose.yaml"])
 
 
-def test_variables_behind_a_link_that_leads_nowhere_readable_are_named(tmp_path: Path) -> None:
+def test_unreadable_dotenv_symlink_is_named_in_the_error(tmp_path: Path) -> None:
     (tmp_path / ".env").symlink_to(300 * "x")
     (tmp_path / "compose.yaml").write_text("services: {web: {image: x}}")
 
@@ -142,7 +142,7 @@ def test_all_errors_are_reported(tmp_path: Path) -> None:
     assert "one.yaml: refused, 2 errors, 0 warnings" in done.stdout
 
 
-def test_programs_get_json(tmp_path: Path) -> None:
+def test_findings_are_available_as_json(tmp_path: Path) -> None:
     file = tmp_path / "compose.yaml"
     file.write_text("services:\n  web: {build: ., runtime: x, colour: blue}\n")
 

@@ -1,4 +1,4 @@
-"""`swarmlet stack check` over stacks that people run: accepted, each warning with its key and its line."""
+"""`swarmlet stack check` accepts real-world stacks and gives each warning a key and a line."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Formats, order, filters and `--watch`, tried on `swarmlet ps`."""
+"""Output formats, sorting, filters and `--watch`, tested on `swarmlet ps`."""
 
 import json
 from collections.abc import Callable
@@ -52,17 +52,17 @@ def tasks(raw_peer: Callable[..., RawPeer]) -> Typed:
         ("--filter message!=", "b"),
     ],
 )
-def test_rows_are_chosen_and_ordered(tasks: Typed, words: str, names: str) -> None:
+def test_rows_are_filtered_and_sorted(tasks: Typed, words: str, names: str) -> None:
     assert tasks(f"{words} -o name").stdout.split() == list(names)
 
 
-def test_json_and_yaml_say_the_same_of_the_chosen_rows(tasks: Typed) -> None:
+def test_json_and_yaml_output_match_for_filtered_rows(tasks: Typed) -> None:
     as_json, as_yaml = (tasks(f"--filter task=b -o {each}").stdout for each in ("json", "yaml"))
 
     assert json.loads(as_json) == yaml.safe_load(as_yaml) == [TASKS[1].model_dump()]
 
 
-def test_wide_has_more_columns_and_no_cell_steers_the_terminal(tasks: Typed) -> None:
+def test_wide_output_has_more_columns_and_strips_terminal_escapes(tasks: Typed) -> None:
     wide = tasks("-o wide").stdout
 
     assert "IMAGE" in wide and "IMAGE" not in tasks("").stdout
@@ -73,17 +73,17 @@ def test_wide_has_more_columns_and_no_cell_steers_the_terminal(tasks: Typed) -> 
     ("words", "told"),
     [("--sort ram", "write one of task, service"), ("--filter up", "KEY=PATTERN"), ("--filter cpu>x", "like 3")],
 )
-def test_a_wrong_key_or_condition_says_what_to_write(tasks: Typed, words: str, told: str) -> None:
+def test_invalid_sort_key_or_filter_shows_the_expected_format(tasks: Typed, words: str, told: str) -> None:
     assert told in str(tasks(words).exception)
 
 
-def test_an_empty_listing_tells_people_why(tasks: Typed) -> None:
+def test_empty_table_explains_why_it_is_empty(tasks: Typed) -> None:
     assert "--all" in tasks("", []).stderr
     assert "no row of 3 passes" in tasks("--filter node=x").stderr
     assert (tasks("-o name", []).output, tasks("-o json", []).output) == ("", "[]\n")
 
 
-def test_watching_prints_what_differs_and_outlasts_a_lost_peer(
+def test_watch_prints_changes_and_survives_a_lost_agent(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     rounds = iter(["one", "one", NoPeer(["a"]), NoPeer(["a"]), "two", KeyboardInterrupt()])
@@ -101,12 +101,12 @@ def test_watching_prints_what_differs_and_outlasts_a_lost_peer(
     assert (printed.out.split(), printed.err.count("no peer answered")) == (["one", "two"], 1)
 
 
-def test_watching_ends_at_once_after_a_mistake(tasks: Typed) -> None:
+def test_watch_exits_immediately_on_a_usage_error(tasks: Typed) -> None:
     assert "no column" in str(tasks("--watch --sort ram").exception)
 
 
 @pytest.mark.parametrize("words", ["cluster voters --auto -w", "auth audit -f --sort who"])
-def test_a_change_is_not_watched_and_a_stream_not_sorted(words: str) -> None:
+def test_changes_cannot_be_watched_and_streams_cannot_be_sorted(words: str) -> None:
     assert CliRunner().invoke(app, words, env={"SWARMLET_ADDR": "127.0.0.1:1"}).exit_code == 2
 
 

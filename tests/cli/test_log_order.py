@@ -1,4 +1,4 @@
-"""Each line once and in order, wherever a stream breaks off."""
+"""Each log line is printed once and in order, wherever a stream is interrupted."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -12,7 +12,9 @@ def a_line(at: float, text: str = "", task: str = "t1", stream: str = "stdout") 
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.sampled_from("ab"))), st.lists(st.integers(0, 8)))
-def test_equal_lines_of_one_write_come_once_each(written: list[tuple[int, str]], breaks: list[int]) -> None:
+def test_identical_lines_with_one_timestamp_are_neither_lost_nor_repeated(
+    written: list[tuple[int, str]], breaks: list[int]
+) -> None:
     log = sorted((a_line(1.8e9 + at / 1e6, text) for at, text in written), key=lambda line: line.at)
     cursor, seen = LogCursor(None, None), list[LogLineView]()
 
@@ -22,7 +24,7 @@ def test_equal_lines_of_one_write_come_once_each(written: list[tuple[int, str]],
     assert seen == log
 
 
-def test_what_a_tail_left_out_does_not_come_later() -> None:
+def test_lines_skipped_by_tail_do_not_appear_after_reconnecting() -> None:
     log, cursor = [a_line(1, text) for text in "abcd"], LogCursor(2, None)
     list(cursor.filter_new_lines(log[2:3]))
 

@@ -1,4 +1,4 @@
-"""Mistakes of new administrators are told where they are typed, without a peer, and leave nothing behind."""
+"""Common mistakes are reported locally, without an agent, and leave no files behind."""
 
 from pathlib import Path
 
@@ -27,7 +27,9 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize(("typed", "told"), MISTAKES.items())
-def test_a_mistake_is_named(typed: str, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mistake_is_reported_without_an_agent(
+    typed: str, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     Path("notes").write_text("buy milk")
 
@@ -40,11 +42,11 @@ def test_a_mistake_is_named(typed: str, told: str, tmp_path: Path, monkeypatch: 
 @pytest.mark.parametrize(
     ("token", "told"), [(TOKEN[:60], "cut"), (TOKEN[:-2], "cut"), ("swjoin1-ab-cd", "join token"), ("", "no token")]
 )
-def test_a_context_takes_no_broken_token(token: str, told: str) -> None:
+def test_context_rejects_a_malformed_token(token: str, told: str) -> None:
     assert told in str(CliRunner().invoke(app, "context create prod 10.0.0.1 --token-stdin", input=token).exception)
 
 
-def test_a_context_takes_addresses_as_the_environment_has_them() -> None:
+def test_context_accepts_comma_separated_addresses() -> None:
     CliRunner().invoke(app, "context create prod 10.0.0.1,10.0.0.2 --token-stdin", input=TOKEN)
 
     assert read_contexts().get_context("prod").addresses == ("https://10.0.0.1", "https://10.0.0.2")

@@ -1,4 +1,4 @@
-"""Tables: for people at a terminal they fit it, for everything else a row is a line."""
+"""Tables fit the terminal when there is one, and otherwise have one line per row."""
 
 import pytest
 from pydantic import BaseModel
@@ -30,17 +30,17 @@ def test_a_row_is_one_line_however_long(capsys: pytest.CaptureFixture[str], mess
     assert line.split() == ["a", *message.split()]
 
 
-def test_a_table_without_rows_has_its_head(capsys: pytest.CaptureFixture[str]) -> None:
+def test_empty_table_has_a_header(capsys: pytest.CaptureFixture[str]) -> None:
     assert shown(capsys) == ["NAME  MESSAGE"]
 
 
-def test_wide_letters_keep_columns_apart(capsys: pytest.CaptureFixture[str]) -> None:
+def test_double_width_characters_keep_columns_aligned(capsys: pytest.CaptureFixture[str]) -> None:
     lines = shown(capsys, Row(name="日本", message="wide"), Row(name="abcd", message="[bold]as it is[/bold]"))
 
     assert lines == ["NAME  MESSAGE", "日本  wide", "abcd  [bold]as it is[/bold]"]
 
 
-def test_columns_have_titles_of_their_own_and_may_be_made(capsys: pytest.CaptureFixture[str]) -> None:
+def test_columns_can_be_renamed_and_computed(capsys: pytest.CaptureFixture[str]) -> None:
     rows = [Row(name="a", message="fine")]
 
     show_table(rows, "_ who=name long_word", _=lambda _: "+", long_word=lambda row: len(row.message))

@@ -1,4 +1,4 @@
-"""What the command sends again when no answer comes, and what it must not send twice."""
+"""Which requests the CLI retries when it gets no response, and which it must not send twice."""
 
 import socket
 from collections.abc import Callable
@@ -29,9 +29,7 @@ FOREIGN = an_answer(503, "<h1>overloaded</h1>", "text/html")
 
 
 @pytest.mark.parametrize("answer", [NOTHING, CUT, NOT_CAUGHT_UP, FOREIGN])
-def test_what_must_not_be_done_twice_is_sent_once_and_its_outcome_called_unknown(
-    raw_peer: RawPeers, answer: bytes
-) -> None:
+def test_non_idempotent_request_is_sent_once_and_its_outcome_is_unknown(raw_peer: RawPeers, answer: bytes) -> None:
     first, second = raw_peer(answer), raw_peer(DONE)
     client = ApiClient((first.address, second.address), None)
 
@@ -45,7 +43,7 @@ def test_what_must_not_be_done_twice_is_sent_once_and_its_outcome_called_unknown
     assert (len(first.asked), second.asked) == (1, [])
 
 
-def test_what_certainly_was_not_done_goes_to_the_next_peer(raw_peer: RawPeers) -> None:
+def test_request_that_was_certainly_not_applied_goes_to_the_next_agent(raw_peer: RawPeers) -> None:
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         nobody = f"127.0.0.1:{held.getsockname()[1]}"
@@ -60,7 +58,7 @@ def test_what_certainly_was_not_done_goes_to_the_next_peer(raw_peer: RawPeers) -
     assert answer.revision == 3
 
 
-def test_without_any_leader_its_own_words_are_told(raw_peer: RawPeers) -> None:
+def test_no_leader_error_keeps_the_servers_message(raw_peer: RawPeers) -> None:
     with pytest.raises(ApiError, match="none is elected"):
         ApiClient((raw_peer(NO_LEADER).address,), None).send(
             write_call("DELETE", "/v1/stacks/shop", WriteReply, shown_by="")
@@ -68,7 +66,7 @@ def test_without_any_leader_its_own_words_are_told(raw_peer: RawPeers) -> None:
 
 
 @pytest.mark.parametrize("answer", [NOTHING, NOT_CAUGHT_UP, FOREIGN])
-def test_what_may_be_done_twice_is_sent_to_the_next_peer(raw_peer: RawPeers, answer: bytes) -> None:
+def test_idempotent_request_is_retried_on_the_next_agent(raw_peer: RawPeers, answer: bytes) -> None:
     client = ApiClient((raw_peer(answer).address, raw_peer(DONE).address), None)
 
     reply = client.send(write_call("PATCH", "/v1/services/shop.web", WriteReply, ScaleRequest(replicas=3)))
@@ -95,7 +93,7 @@ def test_what_may_be_done_twice_is_sent_to_the_next_peer(raw_peer: RawPeers, ans
         ("cluster rebalance", "POST /v1/rebalance", "swarmlet cluster rebalance --dry-run"),
     ],
 )
-def test_commands_whose_repetition_would_do_something_else_or_fail_are_sent_once(
+def test_non_idempotent_commands_are_sent_once(
     raw_peer: RawPeers, monkeypatch: pytest.MonkeyPatch, command: str, asked: str, shown_by: str
 ) -> None:
     first, second = raw_peer(NOTHING), raw_peer(DONE)

@@ -1,4 +1,4 @@
-"""Rules for every command. A new one fails here until it has the options of its kind, or a reason not to."""
+"""Conventions for every command. A new command fails here until it has the standard options or an exemption."""
 
 import os
 import re
@@ -23,7 +23,7 @@ ONLY_READ = {
     "auth roots", "auth whoami", "cluster backup verify", "cluster events", "cluster kv get", "agent check-config",
     "agent example-config",
 }  # fmt: skip
-"""Besides the listings."""
+"""The read-only commands other than listings."""
 WITHOUT_DRY_RUN = {
     "only the container knows what would happen": {
         "exec",
@@ -51,7 +51,7 @@ DESTROYING = {
     "cluster backup recipients": "--none",
     "cluster ca rotate": "",
 }
-"""With the options that make them so."""
+"""The destructive commands, with the options that make them destructive."""
 
 
 def having(option: str) -> set[str]:
@@ -60,7 +60,7 @@ def having(option: str) -> set[str]:
 
 @pytest.fixture
 def answering(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], int]]:
-    """Puts the command at a real terminal, and types there. Returns the descriptor of the screen."""
+    """A function that attaches the command to a real terminal, types text and returns the screen's descriptor."""
     outer, inner = os.openpty()
     with os.fdopen(inner, closefd=False) as keys, os.fdopen(inner, "w") as screen, monkeypatch.context() as patched:
 
@@ -105,7 +105,7 @@ def test_every_command_that_changes_something_has_a_dry_run_or_a_reason() -> Non
 
 
 @pytest.mark.parametrize("name", DESTROYING)
-def test_a_command_that_destroys_asks_before_it_sends_anything(
+def test_destructive_command_prompts_before_changing_anything(
     name: str, answering: Callable[[str], int], raw_peer: Callable[..., RawPeer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = '{"id": "x", "name": "x", "address": "", "liveness": "dead", "status": "down", "role": "voter"}'
@@ -117,12 +117,12 @@ def test_a_command_that_destroys_asks_before_it_sends_anything(
     with pytest.raises(ActionFailed, match="nothing was changed"):
         main.app([*name.split(), *arguments, *shlex.split(DESTROYING[name])])
 
-    reads_the_nodes_data = name.startswith("node ") and name != "node drain"  # the question names it
+    reads_the_nodes_data = name.startswith("node ") and name != "node drain"  # the prompt names that data
     assert name in having("--yes")
     assert [request.split()[0] for request in peer.asked] == (["GET"] if reads_the_nodes_data else [])
 
 
-def test_the_question_names_the_context_and_yes_skips_it(answering: Callable[[str], int]) -> None:
+def test_prompt_names_the_context_and_yes_skips_it(answering: Callable[[str], int]) -> None:
     CONTEXT.set("prod")
     screen = answering("Y\n\x04")
 
@@ -137,7 +137,7 @@ def test_the_question_names_the_context_and_yes_skips_it(answering: Callable[[st
     assert b"[context prod] Remove it? [y/N]" in seen and b"Never" not in seen
 
 
-def test_without_a_terminal_nobody_is_asked(raw_peer: Callable[..., RawPeer]) -> None:
+def test_there_is_no_prompt_without_a_terminal(raw_peer: Callable[..., RawPeer]) -> None:
     peer = raw_peer(an_answer(200, '{"revision": 1}'))
 
     done = CliRunner().invoke(main.app, "stack rm shop --detach", input="n\n", env={"SWARMLET_ADDR": peer.address})

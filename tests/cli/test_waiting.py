@@ -1,4 +1,4 @@
-"""Commands that wait outlive a restart of the agent that they ask, but no refusal."""
+"""Waiting commands survive a restart of their agent but stop on a rejection."""
 
 from collections.abc import Callable
 
@@ -22,7 +22,7 @@ def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def answering(*seen: int | SwarmletError) -> Callable[[], int]:
-    """The last one stays."""
+    """Return a poll function that yields the given results in turn and then repeats the last."""
     left = list(seen)
 
     def look() -> int:
@@ -34,7 +34,7 @@ def answering(*seen: int | SwarmletError) -> Callable[[], int]:
     return look
 
 
-def test_polls_that_fail_for_a_moment_are_made_anew_and_told(capsys: pytest.CaptureFixture[str]) -> None:
+def test_transient_poll_failures_are_retried_and_reported(capsys: pytest.CaptureFixture[str]) -> None:
     found = poll_until_timeout(
         answering(1, AWAY, BrokenOff("127.0.0.1:8420", "reset"), NO_LEADER, 2), None, ProgressPrinter()
     )
@@ -43,12 +43,12 @@ def test_polls_that_fail_for_a_moment_are_made_anew_and_told(capsys: pytest.Capt
     assert "trying again: none is elected" in capsys.readouterr().out
 
 
-def test_a_refusal_ends_them() -> None:
+def test_rejection_stops_polling() -> None:
     with pytest.raises(ApiError, match="there is no stack"):
         next(poll_until_timeout(answering(REFUSED), None, ProgressPrinter()))
 
 
-def test_they_end_with_the_time_out_whether_or_not_a_peer_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_polling_stops_at_the_timeout_whether_or_not_the_agent_responds(monkeypatch: pytest.MonkeyPatch) -> None:
     assert set(poll_until_timeout(answering(1), 0.02, ProgressPrinter())) == {1}
     with pytest.raises(NoPeer):
         next(poll_until_timeout(answering(AWAY), 0.02, ProgressPrinter()))

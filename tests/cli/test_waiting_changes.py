@@ -1,4 +1,4 @@
-"""Commands that change services follow what becomes of them, and their failure says why."""
+"""Commands that change services wait for the outcome and explain failures."""
 
 from collections.abc import Iterator, Mapping
 from http.server import ThreadingHTTPServer
@@ -21,7 +21,7 @@ class OneStack(ThreadingHTTPServer):
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Answers)
         self.services: list[ServiceView] = []
-        """One for each look; the last one stays."""
+        """One entry per poll. The last one repeats."""
 
     def view(self) -> StackView:
         service = self.services.pop(0) if len(self.services) > 1 else self.services[0]
@@ -63,7 +63,7 @@ def wait(wanted: Mapping[str, str] = REPLY.revisions, timeout_s: float = 5.0) ->
 def test_a_revision_that_is_rolled_back_fails_the_command_with_its_reason(
     peer: OneStack, wanted: Mapping[str, str]
 ) -> None:
-    """Also where the reply did not name it, as that of a restart."""
+    """This also holds if the response did not name the revision, as for a restart."""
     peer.services = [
         *[a_service(ServiceState.STUCK, goes_back=True)] * 10,
         a_service(
@@ -75,14 +75,14 @@ def test_a_revision_that_is_rolled_back_fails_the_command_with_its_reason(
         wait(wanted)
 
 
-def test_one_that_would_not_be_rolled_back_is_given_up_when_it_is_stuck(peer: OneStack) -> None:
+def test_stuck_rollout_without_rollback_fails_the_command(peer: OneStack) -> None:
     peer.services = [a_service(ServiceState.STUCK)]
 
     with pytest.raises(NotConverged, match="0 of 3 new tasks ready, exits at once"):
         wait()
 
 
-def test_one_that_is_stuck_while_tasks_are_stopping_gets_its_time(peer: OneStack) -> None:
+def test_stuck_service_is_waited_for_while_tasks_are_stopping(peer: OneStack) -> None:
     """Its host port is about to be free."""
     stuck = a_service(ServiceState.STUCK).model_copy(update={"stopping": 1})
     peer.services = [*[stuck] * 20, a_service(ServiceState.CONVERGED)]
@@ -90,7 +90,7 @@ def test_one_that_is_stuck_while_tasks_are_stopping_gets_its_time(peer: OneStack
     assert wait()
 
 
-def test_another_deploy_in_between_is_said(peer: OneStack) -> None:
+def test_concurrent_deploy_is_reported(peer: OneStack) -> None:
     peer.services = [a_service(ServiceState.CONVERGED, OLD)]
 
     with pytest.raises(NotConverged, match="something else was deployed in the meantime"):
@@ -104,7 +104,7 @@ def test_another_deploy_in_between_is_said(peer: OneStack) -> None:
         ({"canary_percent": 10}, "10 % of its tasks are new and ready, and it waits for you"),
     ],
 )
-def test_a_rollout_that_waits_for_somebody_fails_the_deploy_and_names_the_command(
+def test_rollout_that_waits_for_the_user_fails_and_names_the_resume_command(
     peer: OneStack, rollout: dict[str, object], message: str
 ) -> None:
     peer.services = [a_service(ServiceState.PROGRESSING, waits=True, **rollout)]
@@ -113,7 +113,7 @@ def test_a_rollout_that_waits_for_somebody_fails_the_deploy_and_names_the_comman
         wait()
 
 
-def test_one_that_converges_is_returned(peer: OneStack) -> None:
+def test_converged_service_is_returned(peer: OneStack) -> None:
     peer.services = [a_service(ServiceState.PROGRESSING), a_service(ServiceState.CONVERGED)]
 
     assert [service.state for service in wait()] == [ServiceState.CONVERGED]

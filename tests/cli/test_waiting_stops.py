@@ -1,4 +1,4 @@
-"""Commands that wait for tasks to end wait as long as their services declare, and say what they wait for."""
+"""Commands that wait for tasks to stop honor the services' grace periods and report what they wait for."""
 
 from collections.abc import Iterator
 from http.server import ThreadingHTTPServer
@@ -26,7 +26,7 @@ class Tasks(ThreadingHTTPServer):
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Answers)
         self.looks: list[list[TaskView]] = []
-        """One for each look; the last one stays."""
+        """One entry per poll. The last one repeats."""
 
 
 class Answers(JsonAnswers):
@@ -49,7 +49,7 @@ def peer(monkeypatch: pytest.MonkeyPatch) -> Iterator[Tasks]:
     server = Tasks()
     monkeypatch.setattr(waiting, "POLL_S", 0.01)
     monkeypatch.setattr(waiting, "STOP_MARGIN_S", 0.0)
-    monkeypatch.setattr(waiting, "LOST_NODE_TIMEOUT_S", 1.5)  # the first look has to be answered within it
+    monkeypatch.setattr(waiting, "LOST_NODE_TIMEOUT_S", 1.5)  # the first poll must be answered within this time
     with asked_by_the_command(server, monkeypatch):
         yield server
 
@@ -65,7 +65,7 @@ def test_a_removal_waits_for_the_longest_grace_period_that_is_declared(
     assert "stopping: 1 task of shop.web (each has up to 120 s to end)" in capsys.readouterr().out
 
 
-def test_what_outlives_its_grace_period_is_told(peer: Tasks) -> None:
+def test_task_that_exceeds_its_grace_period_is_reported(peer: Tasks) -> None:
     peer.looks = [[a_task("t1", desired="stop", phase="stopping", stop_grace_s=0.1)]]
 
     with pytest.raises(ActionFailed, match="still stopping after"):
@@ -80,7 +80,7 @@ def test_a_time_out_ends_a_scale_before_the_grace_period_does(peer: Tasks) -> No
     assert isinstance(failure, ActionFailed) and "1 task is still stopping" in str(failure)
 
 
-def test_a_smaller_service_waits_for_those_that_were_told_to_stop_alone(peer: Tasks) -> None:
+def test_scale_down_waits_only_for_stopping_tasks(peer: Tasks) -> None:
     peer.looks = [[a_task("t1")]]
 
     wait_scaled_down(ApiClient.from_environment(), "shop.web", None, ProgressPrinter())
@@ -89,7 +89,7 @@ def test_a_smaller_service_waits_for_those_that_were_told_to_stop_alone(peer: Ta
 def test_a_lost_host_is_not_waited_for_but_one_that_restarts_is(
     peer: Tasks, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """It would fail for good: nothing ends there before it is back."""
+    """Waiting would always fail: no task stops on that host until it is back."""
     ends, lost = (a_task(f"t{phase}", phase=phase, stop_grace_s=9.0) for phase in ("stopping", "unknown"))
     peer.looks = [[lost], [ends, lost], [lost]]
 

@@ -1,8 +1,9 @@
-"""Schemathesis makes requests from a real agent's OpenAPI document, and each is sent with every role and with none.
+"""Fuzz a real agent's API with Schemathesis, sending each generated request with every role and with none.
 
-No answer may be a 5xx, a success that the role does not allow, or of another shape than the document says.
-`ALLOWED` is written by hand, from docs/guides/access-control.md: it does not read the rights that routes declare.
-The examples are the same in each run; SWARMLET_FUZZ_EXAMPLES=100 tries so many new ones for each operation.
+No response may be a 5xx, a success that the role does not allow, or differ from the OpenAPI document. `ALLOWED` is
+written by hand from docs/guides/access-control.md, independently of the permissions that routes declare.
+
+The examples are the same in every run. SWARMLET_FUZZ_EXAMPLES=100 tries that many random ones per operation.
 """
 
 import os
@@ -22,7 +23,8 @@ from tests.e2e.api_valid_requests import Valid, ValidRequests, provider_in_a_thr
 EXAMPLES = int(os.environ.get("SWARMLET_FUZZ_EXAMPLES", "0"))
 ROLES = ("nobody", "viewer", "deployer", "operator", "admin")
 ALLOWED = (
-    # The least role; whether a role for stacks is enough: for `any` stack, for the object's `own`, or `no`.
+    # Route pattern, minimum role, and whether a stack-scoped role suffices: for `any` stack, the object's `own`, or
+    # `no`.
     (r"GET (/healthz|login|access/roots)", "nobody", "any"),
     (r"GET (status|whoami|openapi.json|events|stacks|services|tasks|jobs|networks|ingress)", "viewer", "any"),
     (r"GET (certificate-authority|secrets|configs|sealing-keys|policies)", "viewer", "any"),
@@ -61,7 +63,7 @@ KNOWN_GOOD: dict[str, dict[str, Any]] = {
     "GET tasks/{task}/trace": {"query": {"to": "web:80"}},
     "GET tasks/{task}/logs": {"query": {"follow": 1, "since": 2**33}},
 }
-"""What a generator does not hit upon."""
+"""Valid requests that the generator would not find."""
 
 
 class Asker(NamedTuple):
@@ -78,7 +80,7 @@ class Target:
         self.document = self.agent.request("GET", "/v1/openapi.json", timeout_s=60)
         self.askers = [Asker("nobody", False, ""), Asker("nobody", False, "a.b.c")]
         self.askers += [self._asker(role, stacks) for role in ROLES[1:] for stacks in (["sh*p"], [])]
-        for each in made.agents[1:]:  # they are there to be removed
+        for each in made.agents[1:]:  # these nodes exist only to be removed
             self.agent.request("PATCH", f"/v1/nodes/{each.name}", {"cordoned": True})
         self.names = {stack: self._deployed(stack) for stack in (FOREIGN, OWN)}
         self.agent.request("PUT", "/v1/kv/a", "a value")
@@ -91,7 +93,7 @@ class Target:
         return Asker(role, bool(stacks), self.agent.request("POST", "/v1/access/tokens", wanted)["credential"])
 
     def _deployed(self, stack: str) -> dict[str, str]:
-        """Real values for the parts of paths: made-up ones get no further than 404."""
+        """Deploy a stack and return real values for path parameters, since generated ones only get a 404."""
         self.made.deploy(stack, COMPOSE)
         task = eventually("it runs", lambda: next(t for t in self.made.tasks(f"{stack}.web") if t["ready"]), 60)
         runs = eventually("the job has begun", lambda: self.agent.get(f"/v1/jobs/{stack}.once/runs")["items"], 60)
@@ -108,7 +110,7 @@ class Target:
         if (known := KNOWN_GOOD.get(short_label(operation))) is not None:
             cases.insert(0, operation.Case(**known))
         for number, case in enumerate(cases):
-            # The first, simplest example meets both stacks; the others keep their made-up names, or get real ones.
+            # The first, simplest example targets both stacks. The others are sent with generated and with real names.
             for stack in (FOREIGN, OWN) if parts and number == 0 else (None, OWN) if parts else (None,):
                 if stack is not None:
                     case.path_parameters = {part: self.names[stack].get(part, "a") for part in parts}
@@ -135,7 +137,7 @@ def short_label(operation: Any) -> str:
 
 
 def judged(case: Any, asker: Asker, stack: str | None, status: int, text: str) -> str:
-    """What is wrong with an answer."""
+    """Return what is wrong with a response, or an empty string."""
     label = short_label(case.operation)
     least, for_stacks = next((role, scope) for pattern, role, scope in ALLOWED if re.fullmatch(pattern, label))
     is_own = stack == OWN or any(re.match(r"sh.*p(\.|$)", str(each)) for each in case.path_parameters.values())
@@ -185,7 +187,7 @@ def main() -> None:
         # Hypothesis mixes in literals of all loaded modules, so any change of the code would change the examples.
         providers._get_local_constants = providers.Constants
     with cluster(3, "process", workers=2) as made, provider_in_a_thread(made.workspace.path) as provider:
-        # Made-up URLs must reach nobody.
+        # Generated URLs must not reach any real host.
         made.agents[0].environment |= {"https_proxy": "http://127.0.0.1:1", "no_proxy": "127.0.0.1"}
         made.start("--set", "api.requests_per_s=0")
         with (found := Target(made, provider)).session:
@@ -200,7 +202,7 @@ def check_document(target: Target) -> None:
 def check_operations(target: Target) -> None:
     operations = [each.ok() for each in schemathesis.openapi.from_dict(target.document).get_all_operations()]
 
-    # What takes away the objects that others need comes last.
+    # Operations that delete objects which others need run last.
     for operation in sorted(
         operations,
         key=lambda each: (

@@ -1,6 +1,6 @@
-"""Requests that succeed where made-up ones never do, for lack of a key, a provider, or a certain state.
+"""Valid requests for operations where generated ones always fail for lack of a key, a provider or a certain state.
 
-Only beside a success does a refusal of the same request prove that the right is checked.
+A rejection proves that the permission is checked only if the same request succeeds with that permission.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ OBJECTS = {
     "certificates/{host}": at({"certificate": CHAIN, "key": key_pem(KEY).decode()}, host=HOST),
     "oidc/mappings/{mapping}": at({"claim": "sub", "value": "a", "grant": {"role": "viewer"}}, mapping="a"),
 }
-"""What `PUT` makes and `DELETE` removes."""
+"""The objects that `PUT` creates and `DELETE` removes."""
 FIXED = {
     **{f"PUT {path}": valid for path, valid in OBJECTS.items()},
     "POST access/certificates": at({"name": "ada", "role": "viewer", "csr": CSR}),
@@ -59,7 +59,7 @@ class ValidRequests:
         self._made, self._agent, self._provider = made, made.agents[0], provider
 
     def prepared(self, label: str) -> Valid | None:
-        """Brings about the state that the request needs."""
+        """Set up the state that the operation needs and return a valid request, if one is known."""
         (method, _, path), ask = label.partition(" "), self._agent.request
         if path.startswith(("oidc", "login")):
             ask("PUT", "/v1/oidc", self._provider)
@@ -123,7 +123,7 @@ class ValidRequests:
 
 @contextmanager
 def provider_in_a_thread(folder: Path) -> Iterator[Valid]:
-    """The body that names it."""
+    """Run an OIDC provider and yield the request body that configures it."""
     with asyncio.Runner() as runner:
         serving, ended = AsyncExitStack(), asyncio.Event()
         provider = runner.run(serving.enter_async_context(an_openid_provider(folder)))

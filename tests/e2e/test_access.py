@@ -1,4 +1,4 @@
-"""A voter and a worker as real agents, used by the command with tokens and client certificates."""
+"""A real voter and worker, accessed by the CLI with tokens and client certificates."""
 
 import http.client
 import json
@@ -68,7 +68,7 @@ def test_t4_19_root_on_a_worker_is_a_viewer(pair: Cluster) -> None:
     assert run(socket, "cluster", "kv", "get", "a", token=pair.token) == "through the worker"
 
 
-def test_a_client_certificate_outlives_a_rotation_of_the_authority(pair: Cluster, tmp_path: Path) -> None:
+def test_client_certificate_survives_a_ca_rotation(pair: Cluster, tmp_path: Path) -> None:
     voter, key = pair.agents[0], generate_server_key()
     files = {name: tmp_path / name for name in ("ca_file", "cert_file", "key_file")}
     (csr := tmp_path / "csr").write_bytes(
@@ -84,8 +84,8 @@ def test_a_client_certificate_outlives_a_rotation_of_the_authority(pair: Cluster
     assert "ada" in run(VOTER, "auth", "ls", **files)
 
 
-def test_a_voter_that_dies_leaves_no_client_of_a_worker_waiting_or_misled(pair: Cluster) -> None:
-    """The last test here: the voter stays dead."""
+def test_voter_crash_fails_forwarded_requests_with_an_unknown_outcome(pair: Cluster) -> None:
+    """This must be the last test in the module: the voter is not restarted."""
     voter, headers = pair.agents[0], {"Authorization": f"Bearer {pair.token}"}
     pair.deploy("last", "services: {web: {image: swarmlet-demo:latest, command: [counter], deploy: {mode: global}}}")
     pair.wait_converged("last", 60, pair.agents[1])
@@ -96,7 +96,7 @@ def test_a_voter_that_dies_leaves_no_client_of_a_worker_waiting_or_misled(pair: 
         lines = reading.getresponse()
         voter.signal(signal.SIGSTOP)
         writing.request("POST", "/v1/services/last.web/restart", headers=headers)
-        pair.agents[1].get("/v1/status")  # the worker has had its turn
+        pair.agents[1].get("/v1/status")  # gives the worker time to handle the request
         voter.kill()
 
         answer = writing.getresponse()

@@ -1,4 +1,4 @@
-"""Three real agents tell a webhook: through a silence, a failing receiver, a change of leader and a lost quorum."""
+"""Three real agents notify a webhook through a silence, a failing receiver, a leader change and quorum loss."""
 
 import json
 from contextlib import closing
@@ -21,7 +21,7 @@ def crash_loop(agent: Agent) -> dict:
     )
 
 
-def test_an_incident_is_told_once_whatever_becomes_of_receiver_and_leader() -> None:
+def test_incident_is_sent_once_despite_receiver_failure_and_leader_change() -> None:
     with cluster(3, "process") as made, closing(Webhook(made)) as webhook:
         made.start()
         first = made.agents[0]

@@ -1,4 +1,4 @@
-"""A voter and a worker: a person logs in at each, and the audit log of both tells what she did."""
+"""A user logs in at a voter and at a worker, and the audit logs of both record the user's actions."""
 
 import asyncio
 import json
@@ -10,7 +10,7 @@ from lab.cluster import SWARMLET, Cluster, cluster, eventually
 from lab.openid import CLIENT_ID, OpenIdProvider, an_openid_provider
 
 
-async def test_the_audit_log_tells_what_a_person_did_at_any_node(tmp_path: Path) -> None:
+async def test_audit_log_records_a_users_actions_on_every_node(tmp_path: Path) -> None:
     async with an_openid_provider(tmp_path) as provider:
         with cluster(2, "process", workers=1) as made:
             made.start()
@@ -41,7 +41,8 @@ def work_as_ada(made: Cluster, provider: OpenIdProvider, home: Path) -> None:
 
     run(f"context create voter {voter.host.address} --ca-file {home}/roots.pem")
     run("auth login --context voter")
-    run(f"context create lab http://{worker.host.address}")  # on loopback a worker has no address of its own to certify
+    # on loopback a worker has no address of its own for a certificate
+    run(f"context create lab http://{worker.host.address}")
     run("auth login")
     run(f"node cordon {worker.name}")
     run("auth oidc unset", status=1)

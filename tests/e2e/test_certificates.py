@@ -1,4 +1,4 @@
-"""Five real agents and a real certificate authority: every host answers by HTTPS, whoever leads, whatever changes."""
+"""Five real agents and a real ACME CA: every host keeps serving HTTPS through leader and key changes."""
 
 import socket
 import ssl
@@ -54,7 +54,7 @@ def five(settings: list[str]) -> Iterator[Cluster]:
 
 
 def greeted(agent: Agent, host: str, trusted_pem: str) -> bytes:
-    """What its host answers to whoever trusts this authority alone."""
+    """Return the start of the host's HTTPS response to a client that trusts only this CA."""
     context = ssl.create_default_context(cadata=trusted_pem)
     address = (agent.host.address, HTTPS_PORT)
     with socket.create_connection(address, 5) as plain, context.wrap_socket(plain, server_hostname=host) as secure:
@@ -71,7 +71,7 @@ def answers_everywhere(made: Cluster, host: str, trusted_pem: str) -> None:
         )
 
 
-def test_hosts_that_no_authority_certifies_have_the_clusters_own(five: Cluster) -> None:
+def test_non_public_hosts_get_a_certificate_from_the_cluster_ca(five: Cluster) -> None:
     five.deploy("shop", COMPOSE.format(hosts=INTERNAL))
 
     own = eventually(
@@ -81,12 +81,12 @@ def test_hosts_that_no_authority_certifies_have_the_clusters_own(five: Cluster) 
     answers_everywhere(five, INTERNAL, own)
 
 
-def test_a_leader_that_is_killed_between_order_and_finalisation_leaves_one_order_and_one_certificate(
+def test_leader_crash_during_an_acme_order_leaves_one_order_and_one_certificate(
     five: Cluster, authority: CertificateAuthority, settings: list[str]
 ) -> None:
     leader = five.leader()
     asked = next(agent for agent in five.agents if agent is not leader)
-    authority.point(SHOP, leader.host.address)  # the worst case: the authority asks the host that has no agent
+    authority.point(SHOP, leader.host.address)  # the worst case: the CA validates against the host whose agent is down
     five.deploy("shop", COMPOSE.format(hosts=f"{SHOP}, {INTERNAL}"))
     eventually("the leader polls its order", lambda: authority.logged(POLLED), ISSUED_WITHIN_S, pause_s=0.001)
 
@@ -103,7 +103,7 @@ def test_a_leader_that_is_killed_between_order_and_finalisation_leaves_one_order
     assert (authority.logged(ORDERED), authority.logged(ISSUED)) == (1, 1)
 
 
-def test_certificates_outlive_the_data_key_that_they_were_sealed_with(
+def test_certificates_survive_a_data_key_rotation(
     five: Cluster, authority: CertificateAuthority, settings: list[str]
 ) -> None:
     agent, root = five.agents[0], authority.root()

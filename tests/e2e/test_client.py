@@ -115,13 +115,13 @@ def test_a_dry_run_says_what_it_would_do_and_does_not_do_it(address: str, words:
     assert state() == before
 
 
-def test_the_dry_run_of_a_rotation_shows_all_stacks_and_confirms_no_guess(address: str) -> None:
+def test_rotation_dry_run_shows_all_stacks_and_does_not_confirm_a_guessed_value(address: str) -> None:
     plan = json.loads(typed(address, "secret rotate db --dry-run -o json", "value"))
 
     assert plan["changes"] and {each["id"] for each in plan["services"]} >= {"shop.web", "bank.web"}
 
 
-def test_a_new_token_is_alone_on_standard_output_and_its_end_is_told_beside_it(address: str) -> None:
+def test_new_token_is_printed_on_stdout_and_its_expiry_on_stderr(address: str) -> None:
     done = CliRunner().invoke(main.app, "auth token ada --role viewer", env={"SWARMLET_ADDR": address})
 
     assert done.stdout.startswith("swapi_") and len(done.stdout.split()) == 1

@@ -1,4 +1,4 @@
-"""Real agents under more connections than they can have, under strangers who say nothing, and as they stop."""
+"""Real agents under connection floods, idle unauthenticated clients and shutdown."""
 
 import http.client
 import os
@@ -35,9 +35,9 @@ sys.stdin.read()
 """
 CONNECTIONS, CONNECTIONS_A_PROCESS = 20_000, 4_000
 SPARE_DESCRIPTORS = 24
-"""Relays that ended wait for the next one (16 a peer); connections to tasks that are probed come and go."""
+"""Allowance for idle relay connections (16 per peer) and short-lived probe connections to tasks."""
 LINKS = 4
-"""Descriptors that are made at their first use and kept, as the link to a peer."""
+"""Allowance for descriptors that are opened on first use and kept, such as the link to a peer."""
 API_ANSWERS_WITHIN_S = 0.1
 
 
@@ -46,13 +46,13 @@ def made() -> Iterator[Cluster]:
     with cluster(2, "process") as made:
         made.start()
         made.agents[0].cli("deploy", "hello", "-f", str(EXAMPLE))
-        # Not by a request: the relay that it leaves would count as a descriptor that was there before.
+        # Send no request to the port: its idle relay would be counted in the descriptor baseline.
         eventually("the published port is open", lambda: made.agents[0].get("/v1/traffic")["items"])
         yield made
 
 
 def descriptors(agent: Agent) -> int:
-    """Of the agent and of its traffic process."""
+    """Count the open descriptors of the agent and its data plane."""
     assert agent.process is not None
     if os.geteuid() != 0:
         pytest.skip("needs root to look into processes that forbid core dumps")
@@ -61,7 +61,7 @@ def descriptors(agent: Agent) -> int:
 
 
 def api_answers_within_s(agent: Agent) -> float:
-    """The quickest of some answers, by TCP and by the Unix socket: what a busy machine adds is not the agent's."""
+    """Return the fastest of several round trips over TCP and the Unix socket, to exclude machine load."""
 
     def answer_s() -> float:
         began = time.monotonic()
@@ -77,7 +77,7 @@ def api_answers_within_s(agent: Agent) -> float:
 
 @contextmanager
 def flood(agent: Agent, connections: int) -> Iterator[None]:
-    """So many clients of a published port, who say nothing; they are gone when the block ends."""
+    """Hold this many idle connections to a published port until the block ends."""
     with ExitStack() as flooders:
         for done in range(0, connections, CONNECTIONS_A_PROCESS):
             count = min(connections - done, CONNECTIONS_A_PROCESS)
@@ -120,7 +120,7 @@ def begin_tls(client: socket.socket, rng: Random) -> None:
 
 @contextmanager
 def bad_manners(agent: Agent, for_s: float) -> Iterator[None]:
-    """Clients of all ports, strangers to any protocol. Give them longer than it takes to look for lost connections."""
+    """Run protocol-violating clients against all ports. `for_s` should exceed the lost-connection check interval."""
 
     def behave(seed: int) -> None:
         rng, until = Random(seed), time.monotonic() + for_s
@@ -139,7 +139,7 @@ def bad_manners(agent: Agent, for_s: float) -> Iterator[None]:
 
 
 def unharmed_by(agent: Agent, *troubles: AbstractContextManager[None]) -> None:
-    """It answers while each lasts and afterwards, keeps its traffic process, and has every descriptor back."""
+    """Check that the agent responds during and after each attack, keeps its data plane and leaks no descriptors."""
     ask(agent.host.address)
     before, traffic = descriptors(agent), traffic_processes(agent.data_directory)
     for trouble in troubles:
@@ -151,7 +151,7 @@ def unharmed_by(agent: Agent, *troubles: AbstractContextManager[None]) -> None:
         assert traffic_processes(agent.data_directory) == traffic
 
 
-def test_an_agent_outlives_floods_and_silent_strangers(made: Cluster) -> None:
+def test_agent_survives_connection_floods_and_idle_clients(made: Cluster) -> None:
     agent = made.agents[0]
     before = descriptors(agent)
 
@@ -160,7 +160,7 @@ def test_an_agent_outlives_floods_and_silent_strangers(made: Cluster) -> None:
     eventually("the relays that waited are closed, too", lambda: descriptors(agent) <= before + LINKS, 90, 0.3)
 
 
-def test_clients_without_manners_leave_nothing_behind(made: Cluster) -> None:
+def test_misbehaving_clients_leak_no_resources(made: Cluster) -> None:
     unharmed_by(made.agents[0], bad_manners(made.agents[0], for_s=12.0))
 
     assert "Traceback" not in made.agents[0].log_file.read_text()
@@ -176,7 +176,7 @@ def has_other_traffic(agent: Agent, before: list[int], limit: int) -> bool:
 
 
 @pytest.mark.parametrize("limit", [256, 64])
-def test_an_agent_that_may_open_few_files_tells_so_and_answers(
+def test_agent_with_a_low_file_limit_reports_it_and_keeps_responding(
     made: Cluster, monkeypatch: pytest.MonkeyPatch, limit: int
 ) -> None:
     agent = made.agents[1]
@@ -207,7 +207,7 @@ services:
 
 
 @pytest.mark.skipif(why_no_links() is not None, reason=str(why_no_links()))
-def test_a_client_whose_bytes_went_to_a_lost_host_is_told_so_soon() -> None:
+def test_connection_relayed_to_a_lost_host_is_reset_promptly() -> None:
     with cluster(2, "linked") as made:
         made.start()
         made.deploy("far", ONE_TASK)
@@ -215,7 +215,7 @@ def test_a_client_whose_bytes_went_to_a_lost_host_is_told_so_soon() -> None:
         eventually("the far task answers", lambda: ask(near.host.address), 30)
         with socket.create_connection((near.host.address, 8080), timeout=30) as client:
             client.sendall(b"GET / HTTP/1.1\r\n")
-            time.sleep(0.2)  # no sign is given of a request that has been passed on in part
+            time.sleep(0.2)  # there is no signal that a partial request has been forwarded
             far.host.cut()
             client.sendall(b"X-Lost: bytes that nobody will ever acknowledge\r\n")
 

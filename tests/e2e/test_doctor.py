@@ -1,4 +1,4 @@
-"""`swarmlet doctor` on an operator's own machine. `tests/system` has the hosts with faults."""
+"""`swarmlet doctor` on an operator's workstation. Faulty hosts are tested in `tests/system`."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from swarmlet.machines.install.config_file import default_config_path
 
 
 @pytest.mark.skipif(default_config_path().exists(), reason="this machine is a node")
-def test_a_machine_that_is_only_a_client_is_not_judged_as_a_node() -> None:
+def test_client_only_machine_skips_the_node_checks() -> None:
     with cluster(1, "process") as made:
         made.start()
 

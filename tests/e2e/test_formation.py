@@ -58,7 +58,7 @@ def test_the_first_node_stays_in_its_cluster_when_it_restarts_with_bootstrap(thr
     assert first.get("/v1/ca")["roots"] == roots
 
 
-def test_an_agent_on_a_copy_of_a_running_nodes_directory_ends_and_says_why(three: Cluster) -> None:
+def test_agent_on_a_copy_of_a_running_nodes_directory_exits_with_the_reason(three: Cluster) -> None:
     original, copy = three.agents[0], three.agents[2]
     copy.stop()
     copy.data_directory = copy.host.directory / "copy"

@@ -1,6 +1,6 @@
-"""Real agents that only gossip, on loopback: who is killed is dead soon, who is stopped or loses packets is not.
+"""Gossip-only agents on loopback: a killed agent is soon declared dead, but pauses and packet loss are tolerated.
 
-The benchmark does the same with 20 agents for ten minutes, beside Serf.
+The benchmark does the same with 20 agents for ten minutes, compared with Serf.
 """
 
 import os
@@ -44,11 +44,11 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
 
 
 def let_time_pass(for_s: float) -> None:
-    """The time itself is what is done to them."""
+    """Sleep deliberately: the duration is part of the injected fault."""
     Event().wait(for_s)
 
 
-def test_stopped_agents_and_lost_packets_raise_no_false_alarm_and_a_killed_agent_is_missed(
+def test_pauses_and_packet_loss_are_tolerated_and_a_killed_agent_is_detected(
     fleet: Fleet, rules: LoopbackRules
 ) -> None:
     since = time.monotonic()

@@ -1,4 +1,4 @@
-"""The life of certificates among real agents with clocks of their own: init, renewal, rotation, recovery, adoption."""
+"""The certificate lifecycle on real agents with separate clocks: init, renewal, rotation, recovery and adoption."""
 
 import json
 import shutil
@@ -63,7 +63,7 @@ def test_three_commands_make_three_voters() -> None:
         assert line[0] not in (two.host.directory / "node.toml").read_text()
 
 
-def test_a_node_that_was_away_is_missed_and_catches_up_with_a_rotation(four: Cluster) -> None:
+def test_offline_node_is_reported_and_catches_up_with_a_ca_rotation(four: Cluster) -> None:
     one, two, _, away = four.agents
     away.stop()
     before = max(certificates(one, "ends_at"))
@@ -80,8 +80,8 @@ def test_a_node_that_was_away_is_missed_and_catches_up_with_a_rotation(four: Clu
     told(away, "clock is 365 days ahead")
 
 
-def test_a_lone_node_gets_over_a_long_sleep_and_a_certificate_from_the_future() -> None:
-    """Swarm stops at both (moby/moby#24132, docker/for-linux#400)."""
+def test_single_node_recovers_from_an_expired_or_not_yet_valid_certificate() -> None:
+    """Docker Swarm fails in both cases (moby/moby#24132, docker/for-linux#400)."""
     with cluster(1, "process") as made:
         (alone,) = made.agents
         give_clock(alone)
@@ -95,7 +95,7 @@ def test_a_lone_node_gets_over_a_long_sleep_and_a_certificate_from_the_future() 
         eventually("it renews again", lambda: certificates(alone, "ends_at")[0] < later, WITHIN_S)
 
 
-def test_t1_14_ended_certificates_let_nobody_in_until_one_voter_is_recovered(four: Cluster) -> None:
+def test_t1_14_cluster_with_expired_certificates_needs_one_voter_recovered(four: Cluster) -> None:
     one, *_, worker = four.agents
     for agent in four.agents:
         agent.stop()
@@ -133,7 +133,7 @@ def test_a_cluster_whose_clocks_were_all_ahead_comes_back_by_itself() -> None:
         made.start()
 
 
-def test_t1_14_a_node_whose_certificate_has_ended_needs_a_token(four: Cluster) -> None:
+def test_t1_14_node_with_an_expired_certificate_needs_a_join_token(four: Cluster) -> None:
     one, *_, away = four.agents
     away.stop()
     before = max(certificates(one, "ends_at"))

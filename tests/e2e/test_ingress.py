@@ -1,4 +1,4 @@
-"""HTTP by host names with plain processes as tasks, on nodes without names; also while an agent is upgraded."""
+"""Host-based HTTP routing with the process runtime on nodes without service discovery, also during an agent upgrade."""
 
 import json
 from collections.abc import Iterator
@@ -48,7 +48,7 @@ def status(address: str, name: str) -> int:
         connection.close()
 
 
-def test_every_host_answers_also_one_without_a_task(made: Cluster) -> None:
+def test_every_node_serves_requests_even_without_a_local_task(made: Cluster) -> None:
     assert len({task["node"] for task in made.tasks("shop.web")}) < len(made.agents)
 
     for address in made.addresses:
@@ -72,7 +72,7 @@ def test_no_request_fails_while_an_agent_is_upgraded(made: Cluster) -> None:
     assert load["answered"] == load["sent"] > RATE
 
 
-def test_requests_promote_a_good_canary_and_roll_back_one_that_answers_with_errors(made: Cluster) -> None:
+def test_request_metrics_promote_a_good_canary_and_roll_back_a_failing_one(made: Cluster) -> None:
     name, agent = "blog.example.org", made.agents[0]
     canary = {"steps": ["50%"], "hold": "0s", "analysis": {"max_error_rate": "20%", "min_requests": 20}}
 

@@ -1,4 +1,4 @@
-"""Hostile joins at real agents: two voters and a worker."""
+"""Malicious join attempts against real agents: two voters and a worker."""
 
 import asyncio
 from base64 import b64encode
@@ -75,13 +75,13 @@ async def test_a_join_takes_role_and_labels_from_its_token_and_can_be_repeated(v
     assert last_token(voter)["used_by"] == [joiner.request.name]
 
 
-async def test_t1_6_another_cluster_hears_no_secret(voter: Agent) -> None:
+async def test_t1_6_join_secret_is_not_sent_to_another_cluster(voter: Agent) -> None:
     await Joiner().is_refused(voter, a_token(voter)._replace(root_hash=bytes(32)), "of another cluster")
 
     assert last_token(voter)["used_by"] == []
 
 
-async def test_t1_6_a_worker_hears_no_secret_and_names_the_voters(three: Cluster, voter: Agent) -> None:
+async def test_t1_6_join_secret_is_not_sent_to_a_worker_which_names_the_voters(three: Cluster, voter: Agent) -> None:
     client = JoinClient([at(three.agents[2])], a_token(voter))
 
     assert await client.cluster_name() == "swarmlet"
@@ -89,22 +89,22 @@ async def test_t1_6_a_worker_hears_no_secret_and_names_the_voters(three: Cluster
 
 
 @pytest.mark.parametrize("secret", ["", "0" * 32])
-async def test_t1_7_no_token_or_a_guessed_one(voter: Agent, secret: str) -> None:
+async def test_t1_7_missing_or_guessed_token_is_rejected(voter: Agent, secret: str) -> None:
     await Joiner().is_refused(voter, a_token(voter)._replace(secret=secret), "token is unknown")
 
 
-async def test_t1_7_an_expired_token(voter: Agent) -> None:
+async def test_t1_7_expired_token_is_rejected(voter: Agent) -> None:
     await Joiner().is_refused(voter, a_token(voter, ttl_s=1e-6), "token is expired")
 
 
-async def test_t1_7_a_revoked_token(three: Cluster, voter: Agent) -> None:
+async def test_t1_7_revoked_token_is_rejected(three: Cluster, voter: Agent) -> None:
     token = a_token(voter)
     voter.cli("cluster", "join-token", "rm", last_token(voter)["id"])
 
     await Joiner().is_refused(three.agents[1], token, "token is revoked")
 
 
-async def test_t1_7_a_token_is_used_up_also_by_many_at_once_through_two_voters(three: Cluster, voter: Agent) -> None:
+async def test_t1_7_token_use_limit_holds_for_concurrent_joins_through_two_voters(three: Cluster, voter: Agent) -> None:
     token = a_token(voter, uses=2)
 
     ends = await asyncio.gather(*(Joiner().join(each, token) for each in three.agents[:2] * 3), return_exceptions=True)
@@ -113,7 +113,7 @@ async def test_t1_7_a_token_is_used_up_also_by_many_at_once_through_two_voters(t
     assert sum("token is used up" in str(each) for each in ends) == 4
 
 
-async def test_t1_8_a_request_is_replayed(voter: Agent) -> None:
+async def test_t1_8_replayed_join_request_is_rejected(voter: Agent) -> None:
     joiner, recorded, answers = Joiner(secret=a_token(voter, uses=2).secret), b"", []
     for _ in range(2):
         async with join_stream(at(voter), create_join_tls_context()) as stream:
@@ -125,7 +125,7 @@ async def test_t1_8_a_request_is_replayed(voter: Agent) -> None:
     assert "not signed" in answers[1].problem
 
 
-async def test_t1_9_a_token_takes_over_no_id_name_or_key(voter: Agent) -> None:
+async def test_t1_9_join_cannot_take_over_another_nodes_id_name_or_key(voter: Agent) -> None:
     token, its_keys = a_token(voter), NodeKey.load_or_create(voter.data_directory).public
 
     await Joiner(node=id_of(voter), name=voter.name).is_refused(voter, token, "belongs to a node with other keys")
@@ -142,7 +142,7 @@ async def test_t1_9_a_token_takes_over_no_id_name_or_key(voter: Agent) -> None:
         await joiner.is_refused(voter, token, told)
 
 
-async def test_t1_9_two_hosts_ask_for_one_name_at_once(three: Cluster, voter: Agent) -> None:
+async def test_t1_9_only_one_of_two_concurrent_joins_gets_a_name(three: Cluster, voter: Agent) -> None:
     joins = [Joiner(name="twin").join(each, a_token(voter)) for each in three.agents[:2]]
 
     ends = await asyncio.gather(*joins, return_exceptions=True)
@@ -150,7 +150,7 @@ async def test_t1_9_two_hosts_ask_for_one_name_at_once(three: Cluster, voter: Ag
     assert sorted("name twin is taken" in str(each) for each in ends) == [False, True]
 
 
-async def test_t1_9_a_worker_asks_for_a_voters_certificate(three: Cluster, voter: Agent) -> None:
+async def test_t1_9_worker_cannot_obtain_a_voters_certificate(three: Cluster, voter: Agent) -> None:
     asked = RenewalRequest(keys=NodeKey.load_or_create(voter.data_directory).public, certificate="")
     async with posing_as(three.agents[2], three) as thief:
         with pytest.raises(RemoteError, match="with these keys"):
@@ -162,11 +162,11 @@ def test_a_join_request_without_a_relay_key_is_refused() -> None:
         Joiner().request.check("a nonce")
 
 
-async def test_a_node_of_another_cluster_does_not_bring_its_log(voter: Agent) -> None:
+async def test_node_with_another_clusters_log_is_rejected(voter: Agent) -> None:
     await Joiner(has_log=True).is_refused(voter, a_token(voter), "holds a log")
 
 
-async def test_t1_10_a_removed_node_comes_back_neither_by_its_key_nor_by_its_token(voter: Agent) -> None:
+async def test_t1_10_removed_node_cannot_rejoin_with_its_key_or_token(voter: Agent) -> None:
     token, removed = a_token(voter, uses=5), Joiner(name="stolen")
     await removed.join(voter, token)
 
@@ -188,7 +188,7 @@ async def test_t1_11_the_log_holds_no_token(three: Cluster, voter: Agent) -> Non
 
 
 @pytest.mark.parametrize("message", [b"", b"\xc1", b"\x81\x90\x01", b"\x91" * 2_000, bytes(100_000)], ids=len)
-async def test_t1_12_a_malformed_or_huge_request(voter: Agent, message: bytes) -> None:
+async def test_t1_12_malformed_or_huge_request_closes_the_connection(voter: Agent, message: bytes) -> None:
     async with join_stream(at(voter), create_join_tls_context()) as stream:
         await stream.receive(MESSAGE_BYTES_MAX)
         stream.send(message)
@@ -198,7 +198,7 @@ async def test_t1_12_a_malformed_or_huge_request(voter: Agent, message: bytes) -
     assert "Traceback" not in voter.log_file.read_text()
 
 
-async def test_t1_13_a_token_ends_with_its_root(voter: Agent) -> None:
+async def test_t1_13_token_becomes_invalid_when_its_root_ca_is_retired(voter: Agent) -> None:
     token = a_token(voter, uses=5)
     voter.request("POST", "/v1/ca/rotate", {})
     assert await Joiner().join(voter, token)
@@ -210,14 +210,14 @@ async def test_t1_13_a_token_ends_with_its_root(voter: Agent) -> None:
     await Joiner().is_refused(voter, a_token(voter)._replace(secret=token.secret), "of a retired root")
 
 
-async def test_a_join_at_the_apis_port_is_told_the_peers_port(voter: Agent) -> None:
+async def test_join_at_the_api_port_suggests_the_peer_port(voter: Agent) -> None:
     for host, why in ((voter.host.address, "takes no joins"), ("127.0.0.254", "refused")):
         with pytest.raises(JoinUnanswered, match=f"{why}.*the API's port.*write {host}:8421"):
             await JoinClient([Address(host, 8420)], a_token(voter)).cluster_name()
 
 
 @pytest.mark.parametrize("scheme", ["", "https://"])
-async def test_a_client_at_the_peers_port_is_told_the_apis_port(voter: Agent, scheme: str) -> None:
+async def test_client_at_the_peer_port_is_pointed_to_the_api_port(voter: Agent, scheme: str) -> None:
     told = f"the peers' port.*write {scheme}{voter.host.address}:8420"
 
     with pytest.raises(NoPeer, match=told):

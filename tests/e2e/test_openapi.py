@@ -1,4 +1,4 @@
-"""Runs `api_fuzzer` in a process of its own: schemathesis patches Hypothesis, which then prints no counterexamples."""
+"""Run `api_fuzzer` in a separate process: Schemathesis patches Hypothesis, which then prints no counterexamples."""
 
 import os
 import subprocess
@@ -12,7 +12,7 @@ from lab.cluster import ROOT
 pytestmark = pytest.mark.cluster
 
 
-def test_t5_17_no_request_fails_the_agent_or_succeeds_without_its_right() -> None:
+def test_t5_17_no_request_causes_a_server_error_or_succeeds_without_permission() -> None:
     environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT}/scripts", "PYTHONHASHSEED": "0"}
 
     # Each of its requests has a deadline.

@@ -1,4 +1,4 @@
-"""Real agents on loopback with the process runtime: what users and programs meet at the command and the API."""
+"""The CLI and API of real agents on loopback with the process runtime."""
 
 import base64
 import http.client
@@ -23,7 +23,8 @@ REPLICAS = 6
 @pytest.fixture(scope="module")
 def hello() -> Iterator[Cluster]:
     with cluster(3, "process") as made:
-        for agent in made.agents:  # no host is lost here, and on a busy machine a restart outlasts the lab's one second
+        # no host fails here, and on a busy machine a restart takes longer than the lab's 1 s grace period
+        for agent in made.agents:
             agent.own_settings["scheduling.agent_grace"] = "60s"
         made.start()
         made.agents[0].cli("deploy", "hello", "-f", str(EXAMPLE))
@@ -33,7 +34,7 @@ def hello() -> Iterator[Cluster]:
 
 @pytest.fixture(autouse=True)
 def restored(request: pytest.FixtureRequest) -> None:
-    """Each test finds three living agents and the stack as declared."""
+    """Ensure that each test starts with three running agents and a converged stack."""
     if "hello" not in request.fixturenames:
         return
     made: Cluster = request.getfixturevalue("hello")
@@ -55,7 +56,7 @@ def over_tcp(address: str, method: str, path: str, headers: dict[str, str]) -> t
 
 
 def events_from(made: Cluster, revision: int, count: int) -> list[dict[str, Any]]:
-    """The first agreed changes after a revision, as the event stream replays them."""
+    """Return the first committed changes after a revision, as replayed by the event stream."""
     connection = http.client.HTTPConnection(made.agents[1].host.address, 8420, timeout=5)
     try:
         headers = {"Authorization": f"Bearer {made.token}", "Last-Event-ID": str(revision)}
@@ -71,7 +72,7 @@ def events_from(made: Cluster, revision: int, count: int) -> list[dict[str, Any]
         connection.close()
 
 
-def test_every_nodes_port_answers_from_all_tasks(hello: Cluster) -> None:
+def test_published_port_on_every_node_reaches_all_tasks(hello: Cluster) -> None:
     wanted = {task["id"] for task in hello.tasks(WEB) if task["ready"]}
     assert len(wanted) == REPLICAS
 
@@ -120,7 +121,7 @@ def test_the_event_stream_resumes_without_a_gap(hello: Cluster) -> None:
     start = hello.agents[0].get("/v1/status")["revision"]
     for replicas in (7, 6):
         hello.agents[0].request("PATCH", f"/v1/services/{WEB}", {"replicas": replicas})
-        hello.wait_converged("hello")  # else the leader may see both at once, and makes no task
+        hello.wait_converged("hello")  # otherwise the leader may see both changes at once and create no task
 
     once = events_from(hello, start, 4)
     middle = once[1]["revision"]
@@ -163,7 +164,7 @@ def test_a_cold_start_of_all_agents_brings_everything_back(hello: Cluster) -> No
     assert all(task["restarts"] == 0 for task in hello.tasks())
 
 
-def test_requests_over_tcp_need_the_token_and_come_from_no_web_page(hello: Cluster) -> None:
+def test_tcp_requests_need_the_token_and_no_foreign_origin(hello: Cluster) -> None:
     address = hello.agents[1].host.address
     token = {"Authorization": f"Bearer {hello.token}"}
 
@@ -280,7 +281,7 @@ def test_every_listing_prints_json(hello: Cluster) -> None:
         assert json.loads(hello.agents[1].cli(*command.split(), "--output", "json").stdout)
 
 
-def test_people_choose_the_voters_and_give_the_choice_back(hello: Cluster) -> None:
+def test_voters_can_be_set_manually_and_reset_to_automatic(hello: Cluster) -> None:
     first, *others = hello.agents
     names = {agent.name for agent in others}
 
@@ -301,8 +302,8 @@ def test_people_choose_the_voters_and_give_the_choice_back(hello: Cluster) -> No
     eventually("all have the log", lambda: all(one["lag"] == 0 for one in first.get("/v1/voters")["items"]))
 
 
-def test_a_command_that_waits_outlives_a_restart_of_the_agent_it_asks(hello: Cluster) -> None:
-    """Which at first knows of no service at all."""
+def test_waiting_command_survives_a_restart_of_its_agent(hello: Cluster) -> None:
+    """Right after the restart, the agent knows no services at all."""
     asked = hello.agents[0]
     env = {**os.environ, "SWARMLET_ADDR": f"unix://{asked.socket}"}
 
@@ -374,8 +375,8 @@ def test_the_example_configuration_is_good(tmp_path: Path) -> None:
     assert not (tmp_path / "data").exists()
 
 
-def test_a_write_is_judged_by_all_that_other_peers_have_taken(hello: Cluster) -> None:
-    """Each judges by its own replica, which may be a moment behind: what is unknown there, or so already."""
+def test_write_is_validated_against_writes_acknowledged_by_other_agents(hello: Cluster) -> None:
+    """Each agent validates against its own replica, which may briefly miss a creation or a deletion."""
     compose = "services: {one: {image: sleep, command: [sleep, '60'], deploy: {replicas: 0}}}"
     headers = {"Authorization": f"Bearer {hello.token}", "Content-Type": "application/json"}
 
@@ -398,7 +399,7 @@ def test_a_write_is_judged_by_all_that_other_peers_have_taken(hello: Cluster) ->
             assert answered(one, "PATCH", service, {"replicas": 0}) == 404
 
 
-def test_many_stacks_with_configs_that_are_deployed_at_once_all_get_their_turn(hello: Cluster) -> None:
+def test_concurrent_deploys_of_many_stacks_with_configs_all_succeed(hello: Cluster) -> None:
     compose = "services: {one: {image: sleep, configs: [note], deploy: {replicas: 0}}}\nconfigs: {note: {content: hi}}"
     stacks = [f"rush{number}" for number in range(15)]
 

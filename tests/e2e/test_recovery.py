@@ -1,4 +1,4 @@
-"""Disasters, and the commands that end them: real agents on loopback, real files, a disk that really fails."""
+"""Disaster recovery with real agents on loopback, real files and real disk failures."""
 
 import contextlib
 import json
@@ -32,7 +32,7 @@ def made() -> Iterator[Cluster]:
 
 @pytest.fixture(autouse=True)
 def whole(made: Cluster) -> None:
-    """Each test finds three agents at their own addresses, all of them voters, and a stack that runs."""
+    """Ensure that each test starts with three voters at their original addresses and a running stack."""
     for agent in made.agents:
         if agent not in made.alive():
             agent.start(made.addresses)
@@ -50,7 +50,7 @@ def get(agent: Agent, key: str) -> str | None:
 
 
 def offline(made: Cluster, agent: Agent, *words: str, check: bool = True) -> subprocess.CompletedProcess[str]:
-    """A command that works on the data directory of an agent which does not run."""
+    """Run a command on the data directory of a stopped agent."""
     config = ROOT / "configs" / f"node{agent.host.index}.toml"
     settings = ["--config", str(config), *agent.settings(made.addresses), "--set", f"name={agent.name}"]
     return agent.cli(*words, *settings, check=check)
@@ -66,16 +66,16 @@ def gauge(agent: Agent, name: str) -> float:
     return float(found[1])
 
 
-# A disk that fails
+# Disk failure
 
 
 def copy_data(directory: Path, to: Path) -> None:
-    """But for the socket of a traffic process, which outlives the agent."""
+    """Copy a data directory except for sockets: the data plane's socket outlives the agent."""
     shutil.copytree(directory, to, dirs_exist_ok=True, symlinks=True, ignore=shutil.ignore_patterns("*.sock"))
 
 
 class FullFileSystem:
-    """The agent's data directory on a small file system that somebody else fills."""
+    """A fault that puts the agent's data directory on a small file system and fills it."""
 
     def __init__(self, made: Cluster, agent: Agent) -> None:
         self._agent, self._there = agent, made.addresses
@@ -100,7 +100,7 @@ class FullFileSystem:
         self._agent.stop()
         shutil.rmtree(self._before)
         copy_data(self._agent.data_directory, self._before)
-        # Lazily: containers that were started meanwhile outlive the agent, and write their logs there.
+        # Unmount lazily: containers started in the meantime outlive the agent and write their logs there.
         subprocess.run(["umount", "--lazy", str(self._agent.data_directory)], check=True)
         self._agent.data_directory.rmdir()
         self._before.rename(self._agent.data_directory)
@@ -128,7 +128,7 @@ class FileSizeLimit:
 
 
 @pytest.mark.parametrize("kind", [FullFileSystem, FileSizeLimit])
-def test_a_leader_whose_disk_fails_hands_over_serves_and_comes_back_by_itself(
+def test_leader_with_a_failed_disk_steps_down_keeps_serving_and_recovers(
     made: Cluster, kind: Callable[[Cluster, Agent], Any]
 ) -> None:
     if kind is FullFileSystem and os.geteuid() != 0:
@@ -162,7 +162,7 @@ def test_a_leader_whose_disk_fails_hands_over_serves_and_comes_back_by_itself(
 
 
 def _make_leader(made: Cluster, agent: Agent) -> None:
-    """On a busy machine another one may win an election in between."""
+    """Make the agent the leader, retrying because another may win the election on a busy machine."""
 
     def leads() -> bool:
         if (leader := made.leader()) is not agent:
@@ -173,7 +173,7 @@ def _make_leader(made: Cluster, agent: Agent) -> None:
 
 
 def _hand_over(made: Cluster, leader: Agent, agent: Agent) -> None:
-    """The leader is stopped while the third agent stands still: there is nobody but this one to hand over to."""
+    """Stop the leader while the third agent is paused, so that only `agent` can take over."""
     (third,) = (each for each in made.agents if each not in (leader, agent))
     third.signal(signal.SIGSTOP)
     try:
@@ -181,7 +181,7 @@ def _hand_over(made: Cluster, leader: Agent, agent: Agent) -> None:
         leader.stop()
     finally:
         third.signal(signal.SIGCONT)
-    made.leader()  # before the former one can stand again
+    made.leader()  # before the former leader can be a candidate again
     leader.start(made.addresses)
     made.wait_formed(30)
 
@@ -194,7 +194,7 @@ def _status_of(agent: Agent, asked: Agent) -> str:
 # A damaged log
 
 
-def test_an_agent_with_a_damaged_log_says_so_and_gets_it_anew_under_its_id(made: Cluster) -> None:
+def test_corrupt_log_is_reported_and_refetched_under_the_same_node_id(made: Cluster) -> None:
     agent = made.agents[2]
     node_id = agent.get("/v1/status")["node_id"]
     put(agent, "agreed", "yes")
@@ -221,7 +221,7 @@ def test_an_agent_with_a_damaged_log_says_so_and_gets_it_anew_under_its_id(made:
     eventually("it may vote again", lambda: gauge(agent, "swarmlet_storage_lost_tail") == 0)
 
 
-# All addresses are new
+# Address changes
 
 
 def test_a_cluster_whose_hosts_all_have_new_addresses_comes_back_by_itself(made: Cluster) -> None:
@@ -252,7 +252,7 @@ def test_a_cluster_whose_hosts_all_have_new_addresses_comes_back_by_itself(made:
 # A lost quorum
 
 
-def test_one_survivor_goes_on_and_those_taken_for_dead_join_it_by_themselves(made: Cluster) -> None:
+def test_survivor_recovers_the_cluster_and_the_other_nodes_rejoin(made: Cluster) -> None:
     survivor, *dead = made.agents
     put(survivor, "agreed", "yes")
     survivor.stop()
@@ -316,7 +316,7 @@ def test_a_backup_from_any_peer_becomes_a_new_cluster(made: Cluster, tmp_path: P
     made.wait_converged("hello", 60)
 
 
-def test_without_a_quorum_a_peer_still_gives_what_it_has(made: Cluster, tmp_path: Path) -> None:
+def test_local_backup_works_without_a_quorum(made: Cluster, tmp_path: Path) -> None:
     left, *gone = made.agents
     put(left, "kept", "yes")
     for agent in gone:
@@ -330,7 +330,7 @@ def test_without_a_quorum_a_peer_still_gives_what_it_has(made: Cluster, tmp_path
         left.get("/v1/backup")
 
 
-def test_a_file_that_is_no_good_backup_is_refused_in_one_line(made: Cluster, tmp_path: Path) -> None:
+def test_invalid_backup_file_is_rejected_in_one_line(made: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "backup"
     made.agents[0].cli("cluster", "backup", "save", str(file))
     good = file.read_bytes()

@@ -1,4 +1,4 @@
-"""What users are told, derived from agreed and observed state."""
+"""User-facing views derived from desired and observed state."""
 
 from typing import Any
 
@@ -115,7 +115,7 @@ def test_an_outdated_task_that_still_runs_keeps_a_service_from_having_converged(
     assert (view.state, view.outdated) == (ServiceState.PROGRESSING, 1)
 
 
-def test_a_task_that_ended_as_declared_fulfils_its_slot() -> None:
+def test_task_that_exited_successfully_counts_as_converged() -> None:
     task = a_task(1)
 
     (view,) = service_views(a_moment([task], [a_status(task, Phase.EXITED, Health.UNKNOWN, exit_code=0)], replicas=1))
@@ -123,7 +123,7 @@ def test_a_task_that_ended_as_declared_fulfils_its_slot() -> None:
     assert view.state is ServiceState.CONVERGED
 
 
-def test_a_task_that_ended_badly_and_stays_ended_is_stuck() -> None:
+def test_failed_task_that_is_not_restarted_makes_a_service_stuck() -> None:
     task = a_task(1)
     failed = a_status(task, Phase.EXITED, Health.UNKNOWN, exit_code=3, message="exited with status 3")
 
@@ -147,8 +147,8 @@ def test_a_service_that_cant_be_placed_is_stuck_and_says_why_per_node() -> None:
     assert view.per_node == {"host-n1": "needs 4 GiB"}
 
 
-def test_a_service_that_is_as_declared_has_no_reasons_either() -> None:
-    """Its tasks are to leave a node that is drained, and have nowhere to go: the node's drain says so."""
+def test_converged_service_shows_no_placement_problems() -> None:
+    """Its tasks must leave a draining node but fit nowhere else. The drain status reports that instead."""
     problem = ServiceProblem(service=WEB, message="the relocation waits", per_node={"host-n1": "is cordoned"})
     task = a_task(1)
 
@@ -158,7 +158,7 @@ def test_a_service_that_is_as_declared_has_no_reasons_either() -> None:
 
 
 @pytest.mark.parametrize("phase", [Phase.PENDING, Phase.PULLING])
-def test_an_image_that_could_not_be_had_makes_a_service_stuck_also_while_it_is_tried_again(phase: Phase) -> None:
+def test_failed_image_pull_makes_a_service_stuck_even_while_retrying(phase: Phase) -> None:
     task = a_task(1)
     status = a_status(task, phase, Health.UNKNOWN, message="no such image")
 
@@ -207,13 +207,13 @@ def test_nodes_are_listed_with_role_and_tasks() -> None:
     assert (second.name, second.role, second.tasks) == ("host-n2", RaftRole.VOTER, 0)
 
 
-def test_a_stack_is_as_far_as_its_worst_service() -> None:
+def test_stack_has_the_state_of_its_worst_service() -> None:
     view = stack_view(a_moment([], []), StackName("hello"))
 
     assert view.state is ServiceState.PROGRESSING
 
 
-def test_a_tasks_use_is_told_as_its_living_node_measured_it() -> None:
+def test_task_usage_is_shown_as_measured_by_its_node() -> None:
     task = a_task(1)
     moment = a_moment([task], [a_status(task)])
     usage = {N1: NodeUsage(tasks={task.id: (250, 2048)})}
@@ -226,7 +226,7 @@ def test_a_tasks_use_is_told_as_its_living_node_measured_it() -> None:
     assert (unmeasured.cpus_used, unmeasured.memory_used_bytes) == (None, None)
 
 
-def test_a_node_tells_what_keeps_it_from_its_work_while_it_lives() -> None:
+def test_node_problems_are_shown_only_while_it_is_alive() -> None:
     moment = a_moment([], [], liveness={N2: Liveness.DEAD})
     problems = NodeProblems(messages=("podman does not answer",), ports={22: "address already in use"})
     nodes = {id_: replace(node, node_problems=problems) for id_, node in moment.observed.nodes.items()}
@@ -237,7 +237,7 @@ def test_a_node_tells_what_keeps_it_from_its_work_while_it_lives() -> None:
     assert dead.problems == []
 
 
-def test_who_serves_counts_as_ready_whatever_its_revision() -> None:
+def test_serving_tasks_of_any_revision_count_as_ready() -> None:
     old = [a_task(number, revision=RevisionHash("old")) for number in (1, 2)]
     new = a_task(9, N2, slot=1)
 
@@ -257,10 +257,10 @@ def test_who_serves_counts_as_ready_whatever_its_revision() -> None:
         ),
     ],
 )
-def test_a_service_has_not_converged_while_a_task_is_where_it_may_not_stay(
+def test_service_has_not_converged_while_a_movable_task_violates_its_placement(
     mounts: tuple[Mount, ...], state: ServiceState, problem: str
 ) -> None:
-    """Somebody has just deployed another constraint: nothing has moved yet."""
+    """A new constraint has just been deployed and no task has moved yet."""
     task = a_task(1)
     moment = a_moment([task], [a_status(task)], replicas=1)
     elsewhere = Placement(constraints=(Constraint(attribute="node.hostname", value="host-n2"),))
@@ -278,7 +278,7 @@ def test_a_service_has_not_converged_while_a_task_is_where_it_may_not_stay(
     assert (view.state, view.ready, view.problem) == (state, 1, problem)
 
 
-def test_networks_are_listed_with_whom_they_join_and_by_which_names() -> None:
+def test_networks_are_listed_with_their_services_and_aliases() -> None:
     def a_service(name: str, **spec: Any) -> Service:
         made = ServiceSpec(name=name, template=TEMPLATE, **spec)
         return Service(id=ServiceId(f"hello.{name}"), stack=StackName("hello"), spec=made, revision=TEMPLATE.revision())

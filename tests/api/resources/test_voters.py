@@ -1,4 +1,4 @@
-"""What people see of the voters, and how they choose them."""
+"""Listing and setting the Raft voters."""
 
 from pathlib import Path
 
@@ -67,7 +67,7 @@ def test_voters_come_first_with_zone_lag_and_health() -> None:
     assert (view.automatic, view.problem, view.term, view.leader) == (True, "", 7, "node-id1")
 
 
-def test_without_a_leader_nobody_says_how_far_the_logs_are() -> None:
+def test_log_lag_is_unknown_without_a_leader() -> None:
     view = a_view(membership("123"), leads=False)
 
     assert [one.lag for one in view.items] == [None, None, None]
@@ -75,13 +75,13 @@ def test_without_a_leader_nobody_says_how_far_the_logs_are() -> None:
     assert view.problem.startswith("no leader")
 
 
-def test_a_member_that_lives_and_does_not_answer_the_leader_is_silent() -> None:
+def test_live_member_that_does_not_respond_to_the_leader_is_shown_as_silent() -> None:
     view = a_view(membership("12"), LogPositions(9, {N1: PeerProgress(9, True), N2: PeerProgress(9, False)}))
 
     assert [one.health for one in view.items] == ["healthy", "silent"]
 
 
-def test_a_list_that_is_not_followed_yet_says_for_whom_it_waits() -> None:
+def test_pending_voter_list_names_the_node_it_waits_for() -> None:
     view = a_view(membership("123"), listed=(N1, N2, N4))
 
     assert not view.automatic
@@ -90,14 +90,14 @@ def test_a_list_that_is_not_followed_yet_says_for_whom_it_waits() -> None:
     assert {one.id: (one.listed, one.votes) for one in view.items}[N4] == (True, False)
 
 
-def test_who_is_about_to_lose_its_vote_still_votes() -> None:
+def test_outgoing_voter_still_votes_during_a_membership_change() -> None:
     view = a_view(membership("124", "3", outgoing="123"), listed=(N1, N2, N4))
 
     assert view.changing
     assert [one.votes for one in view.items] == [True] * 4
 
 
-async def test_a_peer_shows_its_voters_and_takes_a_list_and_gives_it_up(tmp_path: Path) -> None:
+async def test_voters_can_be_set_manually_and_reset_to_automatic(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as api:
         peer.membership.join(())
         chosen = await api.put("/v1/voters", json={"voters": ["node1"]})
@@ -113,7 +113,7 @@ async def test_a_peer_shows_its_voters_and_takes_a_list_and_gives_it_up(tmp_path
     assert after["automatic"]
 
 
-async def test_what_can_not_be_followed_is_refused_in_words(tmp_path: Path) -> None:
+async def test_invalid_voter_list_is_rejected_with_the_reason(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as api:
         unknown = await api.put("/v1/voters", json={"voters": ["nobody"]})
         none = await api.put("/v1/voters", json={"voters": []})

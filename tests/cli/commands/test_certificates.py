@@ -1,4 +1,4 @@
-"""`swarmlet network cert` against a real little server that answers as a peer would."""
+"""`swarmlet network cert` against a stub API server."""
 
 import json
 from collections.abc import Iterator
@@ -78,5 +78,5 @@ def test_a_certificate_is_imported_from_files_renewed_and_removed(
     ]
 
 
-def test_the_authoritys_certificate_is_printed_as_it_is() -> None:
+def test_ca_certificate_is_printed_verbatim() -> None:
     assert CliRunner().invoke(app, ["network", "cert", "authority"]).stdout == "-----BEGIN"

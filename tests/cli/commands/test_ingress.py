@@ -1,4 +1,4 @@
-"""`swarmlet network ingress ls` against a real little server that answers as a peer would."""
+"""`swarmlet network ingress ls` against a stub API server."""
 
 import json
 from collections.abc import Iterator
@@ -49,7 +49,7 @@ def _peer(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
-def test_places_are_a_table_and_nodes_that_answer_are_named_for_dns() -> None:
+def test_lists_routes_and_the_serving_nodes_for_dns() -> None:
     shown = CliRunner().invoke(app, ["network", "ingress", "ls"])
 
     assert shown.stdout.splitlines() == [
@@ -65,13 +65,13 @@ def test_places_are_a_table_and_nodes_that_answer_are_named_for_dns() -> None:
     ]
 
 
-def test_programs_get_all_of_it() -> None:
+def test_json_output_includes_all_nodes() -> None:
     shown = CliRunner().invoke(app, ["network", "ingress", "ls", "--output", "json"])
 
     assert [node["node"] for node in json.loads(shown.stdout)["nodes"]] == ["n1", "n2"]
 
 
-def test_a_request_that_nobody_answers_fails_the_command() -> None:
+def test_trace_fails_if_no_service_handles_the_request() -> None:
     shown = CliRunner().invoke(app, ["network", "ingress", "trace", "x"])
 
     assert shown.stdout == "rule  no service answers at x/\n"

@@ -1,4 +1,4 @@
-"""`swarmlet logs` of services: whose logs, in which order, and what becomes of one that can't be had."""
+"""`swarmlet logs` for services: task selection, line order and unavailable logs."""
 
 import threading
 from collections.abc import Iterator
@@ -26,12 +26,12 @@ class Logs(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Answers)
         self.tasks: list[TaskView] = []
         self.lines: dict[str, list[float]] = {}
-        """By task: when it wrote a line. Who is missing has no log."""
+        """The timestamps of each task's log lines. A task without an entry has no log."""
         self.restarts = 0
-        """So often a log breaks off behind its first line; the node is away at the next request."""
+        """How many times a log is cut after its first line. Each time, the next request finds the node unreachable."""
         self.away = False
         self.runs = 0
-        """So often its task is asked for until it has ended for good; each run writes a line."""
+        """How many task queries it takes until the task has exited for good. Each run writes one line."""
 
 
 class Answers(JsonAnswers):
@@ -77,13 +77,13 @@ def peer(monkeypatch: pytest.MonkeyPatch) -> Iterator[Logs]:
     with asked_by_the_command(server, monkeypatch):
         before = set(threading.enumerate())
         yield server
-        # A reader that outlived its peer would go on asking for ever, in the midst of later tests.
+        # A reader that outlived its server would keep sending requests during later tests.
         for thread in set(threading.enumerate()) - before:
             if thread.is_alive():
                 thread.join(10)
 
 
-def test_lines_of_all_tasks_that_are_to_run_come_in_the_order_of_their_time(peer: Logs) -> None:
+def test_lines_of_all_running_tasks_are_merged_by_timestamp(peer: Logs) -> None:
     peer.tasks = [a_task("t1"), a_task("t2"), a_task("old", desired="stop")]
     peer.lines = {"t1": [1, 4], "t2": [2, 3], "old": [0.5]}
 
@@ -94,7 +94,7 @@ def test_lines_of_all_tasks_that_are_to_run_come_in_the_order_of_their_time(peer
     assert [line.split()[-1] for line in everything.stdout.splitlines()] == ["2", "3", "4"]
 
 
-def test_the_last_lines_of_a_service_are_those_of_each_of_its_tasks(peer: Logs) -> None:
+def test_tail_applies_to_each_task(peer: Logs) -> None:
     peer.tasks = [a_task("t1"), a_task("t2")]
     peer.lines = {"t1": [1, 5, 6], "t2": [2, 3, 4]}
 
@@ -103,7 +103,7 @@ def test_the_last_lines_of_a_service_are_those_of_each_of_its_tasks(peer: Logs) 
     assert [line.split()[-1] for line in shown.stdout.splitlines()] == ["3", "4", "5", "6"]
 
 
-def test_lines_of_a_whole_stack_say_whose_they_are_and_by_choice_when(peer: Logs) -> None:
+def test_stack_logs_show_the_task_and_optionally_the_timestamp(peer: Logs) -> None:
     peer.tasks = [a_task("t1"), a_task("t2", service="shop.db")]
     peer.lines = {"t1": [86_400.25], "t2": [86_400.5]}
 
@@ -114,7 +114,7 @@ def test_lines_of_a_whole_stack_say_whose_they_are_and_by_choice_when(peer: Logs
     assert names == ("shop.web.1@n", "shop.db.1@n")
 
 
-def test_a_log_that_ended_with_its_task_is_no_failure_and_one_of_a_task_that_is_to_run_is(peer: Logs) -> None:
+def test_missing_log_is_an_error_only_for_a_task_that_should_be_running(peer: Logs) -> None:
     peer.tasks = [a_task("t1"), a_task("old", desired="stop")]
     peer.lines = {"t1": [1]}
     assert CliRunner().invoke(app, ["logs", "shop.web", "--all"]).exit_code == 0
@@ -124,7 +124,7 @@ def test_a_log_that_ended_with_its_task_is_no_failure_and_one_of_a_task_that_is_
     assert "at 1" in failed.stdout and "t2: " in str(failed.exception)
 
 
-def test_as_many_logs_as_are_read_at_once_leave_room_for_other_commands_on_the_host() -> None:
+def test_concurrent_log_streams_stay_below_the_local_connection_limit() -> None:
     assert TASKS_MAX < LOCAL_CONNECTIONS_MAX
 
 
@@ -149,7 +149,7 @@ def test_tasks_that_begin_later_are_followed_too(peer: Logs) -> None:
     assert seen == ["t1", "t2"]
 
 
-def test_a_log_goes_on_behind_its_last_line_when_the_node_of_its_task_is_back(peer: Logs) -> None:
+def test_log_resumes_after_its_last_line_when_the_node_returns(peer: Logs) -> None:
     peer.tasks, peer.lines, peer.restarts = [a_task("t1")], {"t1": [1, 2, 3]}, 2
     seen: list[LogLineView] = []
 
@@ -170,7 +170,7 @@ def test_a_task_that_is_started_again_is_followed_through_all_its_runs(peer: Log
     assert seen == [1, 2, 3, 4], "also the last run, which came and went between two questions"
 
 
-def test_the_loss_of_a_logs_rest_is_said(peer: Logs) -> None:
+def test_lost_remainder_of_a_log_is_reported(peer: Logs) -> None:
     peer.lines, peer.restarts = {"t1": [1, 2]}, 1
     seen: list[LogLineView] = []
 
@@ -179,7 +179,7 @@ def test_the_loss_of_a_logs_rest_is_said(peer: Logs) -> None:
     assert [line.text for line in seen] == ["at 1", "the rest of its log is missing: the task is gone"]
 
 
-def test_a_tail_counts_the_lines_that_match_and_are_in_time(peer: Logs) -> None:
+def test_tail_is_applied_after_the_grep_and_time_filters(peer: Logs) -> None:
     peer.tasks, peer.lines = [a_task("t1")], {"t1": [1, 2, 3, 4, 5, 6, 7]}
 
     shown = CliRunner().invoke(app, ["logs", "shop", "-n2", "--grep", "[1357]", "--until", "1970-01-01T00:00:06+00:00"])
@@ -187,7 +187,7 @@ def test_a_tail_counts_the_lines_that_match_and_are_in_time(peer: Logs) -> None:
     assert [line.split()[-1] for line in shown.stdout.splitlines()] == ["3", "5"]
 
 
-def test_each_task_has_a_colour_and_only_a_programs_colours_pass(capsys: pytest.CaptureFixture[str]) -> None:
+def test_each_task_has_a_color_and_only_color_escapes_pass_through(capsys: pytest.CaptureFixture[str]) -> None:
     say = make_log_printer(False, {"t1": "a", "t2": "b"}, color=True)
 
     for task, text in (("t1", "\x1b]52;c;eA==\x07\x1b[2Jx"), ("t2", "\x1b[31mred")):

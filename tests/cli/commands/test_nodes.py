@@ -1,4 +1,4 @@
-"""`swarmlet node …` against a real little server that answers as a peer would."""
+"""`swarmlet node …` against a stub API server."""
 
 from collections.abc import Iterator
 from http.server import ThreadingHTTPServer
@@ -16,7 +16,7 @@ from tests.cli.cli_builders import JsonAnswers, asked_by_the_command
 
 
 class OneNode(ThreadingHTTPServer):
-    """Its drain needs one more look for each of `lefts`."""
+    """A server with one node, whose drain reports the next entry of `lefts` on each poll."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Answers)
@@ -70,7 +70,7 @@ def test_labels_are_set_and_with_a_hyphen_removed(peer: OneNode) -> None:
     assert asked_change(peer).labels == {"disk": "ssd", "rack": None}
 
 
-def test_taints_are_written_as_kubernetes_does_or_as_we_do(peer: OneNode) -> None:
+def test_taints_accept_kubernetes_and_native_syntax(peer: OneNode) -> None:
     CliRunner().invoke(
         app, ["node", "taint", "node1", "gpu=a100:NoExecute", "old:no-schedule", "gone-", "b:NoExecute-"]
     )
@@ -87,7 +87,7 @@ def test_taints_are_written_as_kubernetes_does_or_as_we_do(peer: OneNode) -> Non
     "words",
     [["label", "node1", "disk"], ["taint", "node1", "gpu"], ["taint", "node1", "gpu:evict"]],
 )
-def test_words_that_are_not_understood_say_what_to_write(peer: OneNode, words: list[str]) -> None:
+def test_invalid_label_or_taint_is_rejected_before_sending(peer: OneNode, words: list[str]) -> None:
     shown = CliRunner().invoke(app, ["node", *words])
 
     assert isinstance(shown.exception, InvalidArgument)
@@ -127,14 +127,14 @@ def test_a_drain_is_waited_for_beyond_its_deadline_by_the_declared_grace_period(
     assert CliRunner().invoke(app, ["node", "drain", "node1", "--deadline", "1ms"]).exit_code == status
 
 
-def test_a_drain_that_somebody_ended_is_not_done(peer: OneNode) -> None:
+def test_drain_fails_if_it_is_cancelled_elsewhere(peer: OneNode) -> None:
     peer.drains = False
 
     failure = CliRunner().invoke(app, ["node", "drain", "node1"]).exception
     assert isinstance(failure, ActionFailed) and failure.kind == "DrainEnded"
 
 
-def test_a_drain_is_left_to_itself(peer: OneNode) -> None:
+def test_detached_drain_does_not_wait(peer: OneNode) -> None:
     peer.lefts = [{"shop.web": 2}]
 
     shown = CliRunner().invoke(app, ["node", "drain", "node1", "--detach"])
@@ -144,14 +144,14 @@ def test_a_drain_is_left_to_itself(peer: OneNode) -> None:
 
 
 @pytest.mark.parametrize("deadline", ["soon", "5w", "-1s", "9" * 400, "²s"])
-def test_a_deadline_that_is_no_duration_says_what_to_write(peer: OneNode, deadline: str) -> None:
+def test_invalid_deadline_error_shows_the_expected_format(peer: OneNode, deadline: str) -> None:
     shown = CliRunner().invoke(app, ["node", "drain", "node1", f"--deadline={deadline}"])
 
     assert isinstance(shown.exception, InvalidArgument) and "90s, 5m or 1h" in str(shown.exception)
     assert peer.asked == []
 
 
-def test_the_question_before_forgetting_a_node_names_its_data(peer: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_forget_prompt_names_the_data_on_the_node(peer: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     peer.data, questions = ["volume shop_data"], []
     monkeypatch.setattr(node, "confirm", lambda question, _yes: questions.append(question))
 
@@ -161,6 +161,6 @@ def test_the_question_before_forgetting_a_node_names_its_data(peer: OneNode, mon
     assert "volume shop_data" in shown.stdout
 
 
-def test_a_node_is_forgotten(peer: OneNode) -> None:
+def test_node_forget_sends_a_delete(peer: OneNode) -> None:
     assert CliRunner().invoke(app, ["node", "forget", "node1"]).exit_code == 0
     assert peer.asked == [("DELETE", "/v1/nodes/node1", b"")]

@@ -1,4 +1,4 @@
-"""The words in the tables of `swarmlet service ls` and `swarmlet ps`."""
+"""The table contents of `swarmlet service ls` and `swarmlet ps`."""
 
 from collections.abc import Callable
 
@@ -15,7 +15,7 @@ Table = Callable[[str, Listing[ServiceView] | Listing[TaskView]], list[list[str]
 
 @pytest.fixture
 def table(raw_peer: Callable[..., RawPeer], monkeypatch: pytest.MonkeyPatch) -> Table:
-    """The words of each row that a command prints for a peer's answer."""
+    """A function that runs a command against a given listing and returns the words of each row."""
 
     def rows(command: str, listing: Listing[ServiceView] | Listing[TaskView]) -> list[list[str]]:
         monkeypatch.setenv("SWARMLET_ADDR", raw_peer(an_answer(200, listing.model_dump_json())).address)
@@ -31,14 +31,14 @@ def a_job(name: str, tasks: int) -> ServiceView:
     )  # fmt: skip
 
 
-def test_a_job_is_done_or_scheduled_and_one_that_waits_counts_no_tasks(table: Table) -> None:
+def test_job_is_shown_as_done_or_scheduled(table: Table) -> None:
     ended, waiting = table("service ls", Listing[ServiceView](revision=3, items=[a_job("once", 2), a_job("daily", 0)]))
 
     assert ended[:3] == ["shop.once", "done", "2/2"]
     assert waiting[:2] == ["shop.daily", "scheduled"] and "0/0" not in waiting
 
 
-def test_a_task_that_was_killed_as_it_was_told_shows_no_exit_status(table: Table) -> None:
+def test_deliberately_stopped_task_shows_no_exit_code(table: Table) -> None:
     tasks = [a_task("t1", desired="stop", phase="stopped", exit_code=137), a_task("t2", phase="backoff", exit_code=137)]
 
     stopped, crashed = table("ps", Listing[TaskView](revision=3, items=tasks))

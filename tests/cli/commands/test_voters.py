@@ -1,4 +1,4 @@
-"""`swarmlet cluster voters` against a real little server that answers as a peer would."""
+"""`swarmlet cluster voters` against a stub API server."""
 
 import json
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from swarmlet.errors import ActionFailed
 from tests.cli.cli_builders import JsonAnswers, asked_by_the_command
 
 FOLLOWED_AFTER = 2
-"""So many times it is asked who votes until a new list is followed."""
+"""The number of polls before a new voter list takes effect."""
 
 
 def a_voter(number: int, votes: bool, listed: bool = False) -> VoterView:
@@ -74,7 +74,7 @@ def test_the_table_shows_zone_health_and_lag_and_what_is_not_known(peer: FewVote
     assert rows[4] == ["node3", "learner", "-", "healthy", "-", "-", "id3"]
 
 
-def test_a_list_is_waited_for_and_its_warnings_are_shown(peer: FewVoters) -> None:
+def test_set_waits_for_the_new_voters_and_shows_warnings(peer: FewVoters) -> None:
     shown = CliRunner().invoke(app, ["cluster", "voters", "--set", "node1, node2", "-o", "json"])
 
     assert shown.exit_code == 0
@@ -83,7 +83,7 @@ def test_a_list_is_waited_for_and_its_warnings_are_shown(peer: FewVoters) -> Non
     assert json.loads(shown.stdout)["listed"] == ["node1", "node2"]
 
 
-def test_a_list_that_is_not_followed_in_time_says_why(peer: FewVoters) -> None:
+def test_set_times_out_with_the_reason(peer: FewVoters) -> None:
     peer.follows = False
 
     shown = CliRunner().invoke(app, ["cluster", "voters", "--set", "node1,node3", "--timeout", "0.1"])
@@ -92,7 +92,7 @@ def test_a_list_that_is_not_followed_in_time_says_why(peer: FewVoters) -> None:
     assert str(shown.exception) == "committed, but not so after 0.1 s: node3 not yet"
 
 
-def test_the_choice_is_given_back(peer: FewVoters) -> None:
+def test_auto_clears_the_voter_list(peer: FewVoters) -> None:
     peer.listed = ["node1"]
 
     shown = CliRunner().invoke(app, ["cluster", "voters", "--auto"])
@@ -101,6 +101,6 @@ def test_the_choice_is_given_back(peer: FewVoters) -> None:
     assert peer.listed is None
 
 
-def test_only_one_of_both(peer: FewVoters) -> None:
+def test_auto_and_set_are_mutually_exclusive(peer: FewVoters) -> None:
     failure = CliRunner().invoke(app, ["cluster", "voters", "--auto", "--set", "node1"]).exception
     assert isinstance(failure, ActionFailed) and failure.kind == "BothWays"
