@@ -5,6 +5,8 @@ Invariants:
   node deletes it, so it outlives tasks, revisions, stacks and leaders. What nodes gossip about volumes never counts.
 - Each replica (slot) has its own copy. A named volume is identified by its name, so replica N of every service that
   mounts it uses the same copy. Host paths and anonymous volumes belong to one service.
+- An unpinned service takes its locations along, except for a volume that a pinned service also mounts. It then gets a
+  private location, so that pinning it again reports the two copies instead of silently choosing one.
 - A location is ignored only when its node reports that the only task ever placed on it never got a container. This
   lets a first deployment leave a node that lacks the image or has a full disk. Once the task has started, that
   is recorded too, because a node that loses its containers would report the same of a task that has written data.
@@ -36,7 +38,8 @@ class DataLocations(Struct, frozen=True):
         """Return the locations that bind the replica's next task; empty if it may run anywhere."""
         if not service.spec.is_pinned_by_data:
             return []
-        stored = (self.state.data_locations.get(id_) for id_, _ in _data_of(service, slot))
+        ids = (each for id_, name in _data_of(service, slot) for each in (id_, _private_copy(service, slot, name)[0]))
+        stored = (self.state.data_locations.get(id_) for id_ in ids)
         return [each.value for each in stored if each is not None and not self._is_unused(each.value)]
 
     def nodes_of(self, service: Service, slot: int) -> frozenset[NodeId]:
@@ -57,7 +60,7 @@ class DataLocations(Struct, frozen=True):
     def record_placement(self, service: Service, task: Task) -> Transaction:
         """Return the step that records a new task's data on its node, to be committed together with the task."""
         step = Transaction((), ())
-        for id_, name in _data_of(service, task.slot):
+        for id_, name in self._copies_used_by(service, task):
             stored = self.state.data_locations.get(id_)
             if stored is None or stored.value.node != task.node or self._is_unused(stored.value):
                 location = DataLocation(id=id_, name=name, slot=task.slot, node=task.node, only_task=task.id)
@@ -74,6 +77,23 @@ class DataLocations(Struct, frozen=True):
             status = self._status(stored.value) if stored.value.only_task else None
             if status is not None and not status.never_started and stored.key not in written:
                 yield stored.build_update(only_task=NO_TASK)
+
+    def _copies_used_by(self, service: Service, task: Task) -> Iterator[tuple[str, str]]:
+        """Yield the id and name of each location that must point to the new task's node."""
+        for id_, name in _data_of(service, task.slot):
+            private_id, private_name = _private_copy(service, task.slot, name)
+            is_separate = not service.spec.pin_to_data and self._is_pinned_elsewhere(id_, task)
+            if not is_separate:
+                yield id_, name
+            if is_separate or private_id in self.state.data_locations:
+                yield private_id, private_name
+
+    def _is_pinned_elsewhere(self, location_id: str, task: Task) -> bool:
+        """Return whether the location pins any service to a node other than the task's."""
+        stored = self.state.data_locations.get(location_id)
+        if stored is None or stored.value.node == task.node:
+            return False
+        return any(stored.value in self.for_replica(other.value, task.slot) for other in self.state.services.values())
 
     def _is_unused(self, location: DataLocation) -> bool:
         status = self._status(location)
@@ -99,4 +119,14 @@ def _data_of(service: Service, slot: int) -> Iterator[tuple[str, str]]:
         else:
             names.add(f"anonymous volume {mount.target} of {service.id}")
     for name in sorted(names):
-        yield hashlib.sha256(f"{slot} {name}".encode()).hexdigest()[:24], name
+        yield _location_id(slot, name), name
+
+
+def _private_copy(service: Service, slot: int, name: str) -> tuple[str, str]:
+    """Return the id and name of the copy that an unpinned service uses when it runs away from the shared one."""
+    private_name = f"{name} of {service.id}"
+    return _location_id(slot, private_name), private_name
+
+
+def _location_id(slot: int, name: str) -> str:
+    return hashlib.sha256(f"{slot} {name}".encode()).hexdigest()[:24]

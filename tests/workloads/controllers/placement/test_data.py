@@ -385,6 +385,27 @@ def test_an_unpinned_service_moves_and_is_pinned_again_where_it_ran_last() -> No
     assert (deploy(cluster, stateful(version="2")), where(cluster)) == ("", ["n3"])
 
 
+@pytest.mark.parametrize("job", [None, JobPolicy()], ids=["service", "job"])
+def test_an_unpinned_service_does_not_move_the_pin_of_a_service_that_shares_its_volume(job: JobPolicy | None) -> None:
+    cluster = deployed(stateful(), stateful(name="other", pin_to_data=False, job=job))
+
+    assert "is on n2 (is down)" in lose(cluster)
+    assert (where(cluster), where(cluster, OTHER)) == ([], ["n1"])
+
+
+def test_a_service_that_moved_without_the_other_users_of_its_volume_does_not_return_to_the_stale_copy() -> None:
+    other = stateful(name="other")
+    cluster = deployed(stateful(), other)
+    deploy(cluster, stateful(pin_to_data=False, placement=on("n3")), other)
+
+    assert "volume web_data on n2, volume web_data of web.app on n3" in deploy(cluster, stateful(version="2"), other)
+    assert (where(cluster), where(cluster, OTHER)) == (["n3"], ["n2"])
+
+    deploy(cluster, *(stateful(name=name, pin_to_data=False, placement=on("n3")) for name in ("app", "other")))
+    assert deploy(cluster, stateful(version="3"), stateful(version="3", name="other")) == ""
+    assert where(cluster) == where(cluster, OTHER) == ["n3"]
+
+
 def test_explain_names_the_data_as_the_reason_for_every_other_node() -> None:
     cluster = deployed(stateful())
     lose(cluster)
