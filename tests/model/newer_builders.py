@@ -8,7 +8,7 @@ from swarmlet.model.frozen import Frozen, encode
 
 
 def newer(value: Frozen, **changes: Any) -> bytes:
-    """With fields (dots lead below) that this version doesn't know, or in which it doesn't expect such a value."""
+    """Encode `value` with unknown fields or unexpected values. `__` in a keyword separates nested fields."""
     plain = msgpack.unpackb(encode(value))
     for place, new in changes.items():
         *way, last = place.split("__")

@@ -1,8 +1,8 @@
-"""The shape of all stored and gossiped models as plain data, and what makes two shapes incompatible.
+"""The schema of all stored and gossiped models as plain data, and a compatibility check between two schemas.
+
+Record the schema when tagging a release, so that the next release is checked against it (docs/guides/upgrading.md):
 
     python tests/model/stored_schema.py > tests/model/released_schema.json
-
-records it when a release is tagged, so that the next release is checked against it (docs/guides/upgrading.md).
 """
 
 import json
@@ -30,11 +30,11 @@ GOSSIPED: dict[str, type[Frozen]] = {
     observed.STATE_HASHES_KEY: observed.StateHashes,
     observed.LEVEL_KEY: FeatureLevel,
 }
-"""What nodes gossip, by their record's key, or its prefix."""
+"""The gossiped models, by record key or key prefix."""
 
 
 def stored_schema() -> dict[str, Any]:
-    """Of each kind: the model's name. Of each model, by name: its fields; of each enumeration: its values."""
+    """Return the model name of each kind, the fields of each model and the values of each enum."""
     kinds = {prefix: kind.model for prefix, kind in KINDS.items()} | GOSSIPED
     found: dict[str, Any] = {"kinds": {key: kind.__name__ for key, kind in kinds.items()}, "models": {}}
     for kind in dict.fromkeys(kinds.values()):
@@ -85,7 +85,7 @@ def _shape(schema: dict[str, Any]) -> dict[str, Any]:
 
 
 def _bare(schema: Any) -> Any:
-    """Without words for people, and without defaults that are models: those have fields of their own."""
+    """Strip titles, descriptions and model-valued defaults, since those models are listed separately."""
     if isinstance(schema, dict):
         return {
             key: _bare(value)
@@ -96,7 +96,7 @@ def _bare(schema: Any) -> Any:
 
 
 def _lines(found: dict[str, Any]) -> str:
-    """A line a field."""
+    """Format the schema as JSON with one line per field."""
     models = [
         f"  {json.dumps(name)}: {{\n"
         + ",\n".join(f"    {json.dumps(k)}: {json.dumps(v)}" for k, v in each.items())

@@ -1,4 +1,4 @@
-"""Dirty sets: who is told of a change, and that nobody is told of anything else."""
+"""Change tracking: a change marks exactly the affected services and nodes as dirty."""
 
 from collections.abc import Callable
 
@@ -78,7 +78,7 @@ def test_nothing_is_dirty_where_nothing_changed() -> None:
     ],
     ids=["declared anew", "another task", "a task less", "removed"],
 )
-def test_what_changed_of_a_service_makes_that_one_dirty(change: Callable[[ClusterState], object]) -> None:
+def test_service_change_marks_only_that_service_dirty(change: Callable[[ClusterState], object]) -> None:
     state, observed, sets = a_cluster()
 
     change(state)
@@ -96,7 +96,7 @@ def test_a_status_makes_its_service_dirty_and_no_node() -> None:
     assert sets.take(state, after) == StateChanges(frozenset({API}), NONE, frozenset({N1}), cluster=False)
 
 
-def test_a_node_is_dirty_for_what_it_is_and_not_for_what_it_has_in_store() -> None:
+def test_node_is_dirty_for_liveness_and_disk_failure_but_not_cached_images() -> None:
     state, observed, sets = a_cluster()
     node = observed.nodes[N1]
 

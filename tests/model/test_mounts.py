@@ -1,4 +1,4 @@
-"""What becomes of a path that is to be mounted and is not there."""
+"""When a missing bind mount source may be created as a directory."""
 
 import pytest
 
@@ -21,12 +21,12 @@ from swarmlet.model.spec import Mount, MountKind
         ("/etc/localtime", "/etc/localtime", False),
     ],
 )
-def test_a_directory_is_made_where_no_program_looks_for_a_file_or_for_its_host(
+def test_missing_source_is_created_unless_it_looks_like_a_file_or_system_path(
     source: str, target: str, may_be_made: bool
 ) -> None:
     assert Mount(kind=MountKind.BIND, source=source, target=target).may_be_made is may_be_made
 
 
-def test_none_is_made_where_somebody_says_so_nor_for_a_volume() -> None:
+def test_source_is_not_created_when_disabled_or_for_a_volume() -> None:
     assert not Mount(kind=MountKind.BIND, source="/mnt/nas", target="/data", create_source=False).may_be_made
     assert not Mount(kind=MountKind.VOLUME, source="data", target="/data").may_be_made

@@ -1,4 +1,4 @@
-"""Objects survive their way through the log and the records."""
+"""Encoding of stored objects, and the indexes of `ClusterState`."""
 
 import re
 from pathlib import Path
@@ -58,7 +58,7 @@ def test_a_service_is_the_same_after_encoding_and_decoding(probe: Probe) -> None
     assert decode(Service, encode(service)) == service
 
 
-def test_a_cleared_entrypoint_differs_from_the_images_own() -> None:
+def test_cleared_entrypoint_differs_from_an_unset_one() -> None:
     cleared, own = TaskTemplate(image="a", entrypoint=()), TaskTemplate(image="a")
 
     assert decode(TaskTemplate, encode(cleared)).entrypoint == ()
@@ -73,7 +73,7 @@ def test_the_order_of_a_mapping_makes_no_new_revision() -> None:
     assert one.revision() == other.revision()
 
 
-def test_a_state_follows_puts_and_deletes_and_leaves_unknown_kinds_alone() -> None:
+def test_state_applies_puts_and_deletes_and_ignores_unknown_kinds() -> None:
     task = a_task()
     state = ClusterState()
 
@@ -90,8 +90,8 @@ OBJECTS = st.sampled_from([f"t{number}" for number in range(6)])
 
 
 @given(st.lists(st.tuples(OBJECTS, st.sampled_from(["n1", "n2", "n3", ""])), max_size=40))
-def test_a_nodes_tasks_are_those_that_are_on_record_for_it(changes: list[tuple[str, str]]) -> None:
-    """Empty: the task is deleted."""
+def test_tasks_on_matches_the_stored_tasks_of_a_node(changes: list[tuple[str, str]]) -> None:
+    """An empty node name deletes the task."""
     state = ClusterState()
     for revision, (name, node) in enumerate(changes, 1):
         task = a_task().model_copy(update={"id": TaskId(name), "node": NodeId(node)})
@@ -115,8 +115,8 @@ def a_run(name: str, service: str, number: int) -> JobRun:
 
 
 @given(st.lists(st.tuples(OBJECTS, st.sampled_from(["web.one", "web.two", ""]), st.integers(1, 3)), max_size=40))
-def test_a_jobs_runs_are_those_that_are_on_record_for_it_the_oldest_first(changes: list[tuple[str, str, int]]) -> None:
-    """Empty: the run is deleted."""
+def test_job_runs_of_returns_the_stored_runs_oldest_first(changes: list[tuple[str, str, int]]) -> None:
+    """An empty service name deletes the run."""
     state = ClusterState()
     for revision, (name, service, number) in enumerate(changes, 1):
         run = a_run(name, service, number)
@@ -133,8 +133,8 @@ def test_a_jobs_runs_are_those_that_are_on_record_for_it_the_oldest_first(change
             )
 
 
-def test_no_pattern_of_a_field_counts_unicode_letters() -> None:
-    """Pydantic compiles a copy of the class for each count, and no other thread runs meanwhile: 0.1 s for 128."""
+def test_no_field_pattern_has_a_large_counted_repeat_of_a_unicode_class() -> None:
+    """Pydantic compiles one copy of the class per repetition while blocking other threads: 0.1 s for 128."""
     counted = re.compile(r"(?i:pattern) ?= ?.*\\[wWpP][^\]\n]*\]?\{[0-9]*,?[0-9]{2}.*")
     sources = Path(swarmlet.__file__).parent.rglob("*.py")
 

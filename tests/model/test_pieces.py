@@ -1,3 +1,5 @@
+"""`ChunkedBytes` behaves like the concatenation of its chunks."""
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -8,7 +10,7 @@ PARTS = st.lists(st.binary(max_size=6), max_size=8)
 
 
 @given(PARTS, st.integers(0, 50), st.integers(0, 50))
-def test_a_slice_of_pieces_is_the_slice_of_what_they_make_together(parts: list[bytes], start: int, stop: int) -> None:
+def test_slice_matches_the_slice_of_the_joined_bytes(parts: list[bytes], start: int, stop: int) -> None:
     whole = b"".join(parts)
 
     assert len(ChunkedBytes(parts)) == len(whole)
@@ -17,7 +19,7 @@ def test_a_slice_of_pieces_is_the_slice_of_what_they_make_together(parts: list[b
 
 
 @given(PARTS, st.integers(1, 10))
-def test_pieces_are_cut_anew_without_a_byte_lost(parts: list[bytes], size_bytes: int) -> None:
+def test_rechunking_loses_no_bytes(parts: list[bytes], size_bytes: int) -> None:
     again = list(iter_chunks(ChunkedBytes(parts), size_bytes))
 
     assert b"".join(again) == b"".join(parts)
@@ -25,13 +27,13 @@ def test_pieces_are_cut_anew_without_a_byte_lost(parts: list[bytes], size_bytes:
 
 
 @pytest.mark.parametrize(("size_bytes", "kind"), [(CHUNK_SIZE_BYTES, bytes), (CHUNK_SIZE_BYTES + 1, ChunkedBytes)])
-def test_only_what_is_small_is_joined(size_bytes: int, kind: type) -> None:
+def test_only_small_data_is_joined(size_bytes: int, kind: type) -> None:
     parts = [b"x" * 1_000] * (size_bytes // 1_000) + [b"x" * (size_bytes % 1_000)]
 
     assert isinstance(combine_chunks(parts), kind)
     assert combine_chunks(parts) == b"x" * size_bytes
 
 
-def test_pieces_that_differ_are_not_equal() -> None:
+def test_different_contents_are_not_equal() -> None:
     assert ChunkedBytes([b"ab", b"c"]) != ChunkedBytes([b"ab", b"d"])
     assert ChunkedBytes([b"ab"]) != b"abc"

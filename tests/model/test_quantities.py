@@ -25,14 +25,14 @@ from swarmlet.model.quantities import BadQuantity, parse_duration_s, parse_size_
         ("1.s", 1),
     ],
 )
-def test_durations(text: str, seconds: float) -> None:
+def test_durations_are_parsed(text: str, seconds: float) -> None:
     assert parse_duration_s(text) == seconds
 
 
 @pytest.mark.parametrize(
     "text", ["", "s", "5", "1 s", "-1s", "+1s", "1d", "1s1", "1e3s", "1M", "٣s", "9000h", "1s" * 90]
 )
-def test_what_is_no_duration_is_refused_with_a_remedy(text: str) -> None:
+def test_invalid_duration_is_rejected_with_a_fix(text: str) -> None:
     with pytest.raises(BadQuantity, match="write "):
         parse_duration_s(text)
 
@@ -53,12 +53,12 @@ def test_what_is_no_duration_is_refused_with_a_remedy(text: str) -> None:
         ("1t", 2**40),
     ],
 )
-def test_sizes(text: str, size: int) -> None:
+def test_sizes_are_parsed(text: str, size: int) -> None:
     assert parse_size_bytes(text) == size
 
 
 @pytest.mark.parametrize("text", ["", "m", "-1m", "1x", "1mm", "1 0m", "1e3", "99999p", "0x10", "٣m", "9" * 50])
-def test_what_is_no_size_is_refused_with_a_remedy(text: str) -> None:
+def test_invalid_size_is_rejected_with_a_fix(text: str) -> None:
     with pytest.raises(BadQuantity, match="write "):
         parse_size_bytes(text)
 

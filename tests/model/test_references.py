@@ -1,4 +1,4 @@
-"""What many objects have is stored once, is there as long as anybody refers to it, and goes then."""
+"""Shared templates are stored once, kept while referenced, and garbage-collected afterwards."""
 
 from collections.abc import Iterator
 
@@ -40,7 +40,7 @@ def a_task(number: int, template: TaskTemplate) -> Task:
 
 
 class Replicated:
-    """A store, and how it looked at each of its revisions: whoever writes may be behind."""
+    """A store and its state at every revision, so that writers can act on stale state."""
 
     def __init__(self) -> None:
         self.store = Store()
@@ -80,7 +80,7 @@ def test_a_template_is_stored_once_and_read_whole() -> None:
     assert cluster.size_bytes(tasks[0].key) < 200
 
 
-def test_what_refers_to_something_that_is_not_there_can_not_be_read() -> None:
+def test_object_with_a_dangling_reference_is_unreadable() -> None:
     cluster, task = Replicated(), a_task(1, TEMPLATES_TRIED[0])
     cluster.write(task)
     (template,) = cluster.keys(TEMPLATES)
@@ -101,9 +101,10 @@ STEPS = st.one_of(
 
 
 @given(st.lists(STEPS, max_size=30))
-@example([*REPLACED, ("collect", 0, 0, 0), ("start unguarded", 0, 0, 2)])  # it sees what was collected meanwhile
-@example([*REPLACED, ("deploy", 0, 0, 0), ("collect", 0, 0, 1)])  # it collects what is referred to again
-def test_nothing_goes_that_is_referred_to_however_far_behind_its_writers_are(
+@example([*REPLACED, ("collect", 0, 0, 0), ("start unguarded", 0, 0, 2)])  # the writer still sees a collected template
+# the collector sees a re-referenced template as unused
+@example([*REPLACED, ("deploy", 0, 0, 0), ("collect", 0, 0, 1)])
+def test_referenced_template_is_never_collected_despite_stale_writers(
     steps: list[tuple[str, int, int, int]],
 ) -> None:
     cluster, wanted = Replicated(), dict[str, Frozen]()
@@ -125,7 +126,7 @@ def test_nothing_goes_that_is_referred_to_however_far_behind_its_writers_are(
 
 
 def _made(what: str, number: int, other: int, seen: ClusterState) -> Iterator[tuple[Transaction, dict[str, Frozen]]]:
-    """Transactions as somebody makes them who sees that state, and what they write."""
+    """Yield the transactions that a writer would build from the state `seen`, with the objects they write."""
     service = seen.services.get(ServiceId(f"web.{other}"))
     if what == "deploy":
         wanted = a_service(number, TEMPLATES_TRIED[other])

@@ -19,10 +19,10 @@ from swarmlet.model.signals import signal_name, signal_number
         ("9" * 5_000, None),
     ],
 )
-def test_a_signal_is_written_in_several_ways(written: str, number: int | None) -> None:
+def test_signal_is_parsed_from_name_or_number(written: str, number: int | None) -> None:
     assert signal_number(written) == number
 
 
 @pytest.mark.parametrize(("number", "name"), [(9, "SIGKILL"), (37, "SIGRTMIN+3"), (32, "signal 32")])
-def test_a_number_has_one_name(number: int, name: str) -> None:
+def test_signal_number_has_a_canonical_name(number: int, name: str) -> None:
     assert signal_name(number) == name

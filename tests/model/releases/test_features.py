@@ -1,4 +1,4 @@
-"""What older members can't read is registered, and what they are written instead is what the table says."""
+"""Features that older nodes cannot read are registered, and are downgraded as the feature table specifies."""
 
 import json
 import subprocess
@@ -17,7 +17,7 @@ from swarmlet.model.releases.versions import SUPPORTED_LEVEL, VERSIONED_FEATURES
 from tests.model.stored_schema import GOSSIPED, incompatibilities, stored_schema
 
 RELEASED_SCHEMA = Path(__file__).parents[1] / "released_schema.json"
-"""Of the latest release. It does not exist until the first one is tagged."""
+"""The schema of the latest release. The file does not exist until the first release is tagged."""
 
 
 def test_the_models_are_compatible_with_the_latest_release() -> None:
@@ -58,7 +58,7 @@ def test_an_incompatible_change_of_a_model_is_found(
     assert [text.startswith(str(fault)) for text in found] == ([True] if fault else [])
 
 
-def test_what_is_registered_exists_and_has_a_stand_in_where_it_is_gossiped() -> None:
+def test_registered_features_exist_and_gossiped_ones_have_a_fallback() -> None:
     now = stored_schema()["models"]
     gossiped = {kind.__name__ for kind in GOSSIPED.values()}
 
@@ -95,7 +95,7 @@ TABLE = {
 }
 
 
-def test_what_is_newer_than_the_level_is_replaced_at_any_depth() -> None:
+def test_features_above_the_level_are_downgraded_at_any_depth() -> None:
     tree = Tree(leaves=(Leaf(), Leaf(digest="abc")), by_name={"a": Leaf(colour=Colour.ULTRAVIOLET)})
 
     assert downgrade_to_level(tree, 1, TABLE) == Tree(leaves=(Leaf(), Leaf()), by_name={"a": Leaf()})
@@ -103,7 +103,7 @@ def test_what_is_newer_than_the_level_is_replaced_at_any_depth() -> None:
     assert downgrade_to_level(tree, 3, TABLE) is tree
 
 
-def test_what_has_no_stand_in_is_refused_by_its_name() -> None:
+def test_feature_without_a_fallback_is_rejected_by_name() -> None:
     with pytest.raises(
         NeedsUpgrade, match=r"^a port that is chosen can't be used before all nodes are upgraded"
     ) as refused:

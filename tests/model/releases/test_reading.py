@@ -1,4 +1,4 @@
-"""What a newer release wrote is read as far as it is understood, and given back as it was."""
+"""Objects written by a newer release are decoded as far as possible, and unknown parts are preserved on write."""
 
 import msgpack
 
@@ -20,7 +20,7 @@ TASK = Task(
 )  # fmt: skip
 
 
-def test_unknown_fields_and_values_cost_no_more_than_themselves() -> None:
+def test_unknown_fields_and_values_are_dropped_and_the_rest_is_kept() -> None:
     assert decode_tolerantly(Task, newer(TASK, gadget=1, template__ports__0__colour="red")).value == TASK
     assert decode_tolerantly(Task, newer(TASK, outcome="postponed")).value == TASK
     one_port = TASK.model_copy(update={"template": TEMPLATE.model_copy(update={"ports": PORTS[1:]})})
@@ -32,7 +32,7 @@ def test_unknown_fields_and_values_cost_no_more_than_themselves() -> None:
     assert decode_tolerantly(Task, newer(TASK, gadget=1)).problem == "gadget: Extra inputs are not permitted"
 
 
-def test_what_makes_no_sense_without_a_part_is_told_and_not_guessed() -> None:
+def test_object_with_an_invalid_required_part_is_reported_as_unreadable() -> None:
     assert decode_tolerantly(Task, newer(TASK, service=7)).value is None
     assert decode_tolerantly(Task, msgpack.packb([1, 2])).value is None
     assert decode_tolerantly(Task, b"\xc1").value is None
@@ -54,7 +54,7 @@ def test_an_object_that_becomes_unreadable_stays_as_it_was_last_read() -> None:
     assert not state.unreadable
 
 
-def test_whoever_writes_an_object_gives_back_what_it_did_not_understand() -> None:
+def test_rewriting_an_object_preserves_unknown_fields() -> None:
     node = Node(
         id=NodeId("n1"), name="n1", status=NodeStatus.UP, status_since=1.0, labels={"disk": "ssd"},
         taints=(Taint(key="a", effect=TaintEffect.NO_SCHEDULE),),

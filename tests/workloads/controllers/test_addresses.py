@@ -1,4 +1,4 @@
-"""Which service has which virtual address."""
+"""Allocation of service IPs and node subnets."""
 
 import pytest
 from msgspec.structs import replace
@@ -12,7 +12,7 @@ from swarmlet.workloads.controllers.addresses import allocate_node_subnets, allo
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_service, a_stack
 
 SMALL = "10.211.0.0/29"
-"""Five addresses besides the network's own, the name server's and the last one."""
+"""Five usable addresses, excluding the network, DNS server and broadcast addresses."""
 
 
 def addresses(state: ClusterState) -> dict[ServiceId, str]:
@@ -32,7 +32,7 @@ def give(state: ClusterState, virtual: str = SMALL) -> ClusterState:
     return state
 
 
-def test_each_service_gets_one_and_keeps_it() -> None:
+def test_each_service_gets_a_stable_ip() -> None:
     state = give(a_world("a", "b", "c"))
     found = addresses(state)
 
@@ -42,11 +42,11 @@ def test_each_service_gets_one_and_keeps_it() -> None:
     assert addresses(give(a_world("a", "b", "c"))) == found, "removed and deployed again, it has the same"
 
 
-def test_where_all_are_taken_the_rest_has_none() -> None:
+def test_exhausted_range_leaves_remaining_services_without_an_ip() -> None:
     assert len(addresses(give(a_world(*"abcdefgh")))) == 5
 
 
-def test_a_cluster_without_names_gives_none() -> None:
+def test_no_service_ips_are_allocated_without_a_range() -> None:
     assert not allocate_service_ips(a_world("a"), "")
 
 
@@ -59,7 +59,7 @@ def test_each_node_has_a_subnet_for_its_containers() -> None:
     assert not allocate_node_subnets(cluster.state, "")
 
 
-def test_another_range_brings_other_addresses() -> None:
+def test_changing_the_range_reallocates_service_ips() -> None:
     state = give(a_world("a", "b"))
     before = addresses(state)
     for transaction in allocate_service_ips(state, "10.212.0.0/24"):
@@ -76,7 +76,7 @@ def test_another_range_brings_other_addresses() -> None:
 
 
 def only(cluster: FakeCluster, names: str) -> dict[str, str]:
-    """Deploys a service for each letter. Their addresses, once the leader has nothing left to do."""
+    """Deploy one service per letter, let the cluster settle, and return the service IPs."""
     cluster.deploy(a_stack(*map(a_service, names)))
     cluster.settle()
     return {service[-1]: address for service, address in addresses(cluster.state).items()}
@@ -88,7 +88,7 @@ def with_ranges() -> FakeCluster:
     return cluster
 
 
-def test_a_removed_services_address_is_given_to_others_last_and_the_oldest_first() -> None:
+def test_released_ips_are_reused_last_and_oldest_first() -> None:
     cluster = with_ranges()
 
     given = [only(cluster, name)[name] for name in "abcdefg"]
@@ -97,7 +97,7 @@ def test_a_removed_services_address_is_given_to_others_last_and_the_oldest_first
     assert given[5:] == given[:2]
 
 
-def test_a_service_that_comes_back_has_its_address_again() -> None:
+def test_redeployed_service_gets_its_previous_ip() -> None:
     cluster = with_ranges()
     before = only(cluster, "vwxyz")
     only(cluster, "v")
@@ -117,7 +117,7 @@ def test_only_the_latest_released_addresses_are_remembered(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("forgotten", ["10.210.0.0", "10.210.1.0"])
-def test_a_forgotten_nodes_subnet_is_not_the_next_nodes(forgotten: str) -> None:
+def test_deleted_nodes_subnet_is_not_reused_by_the_next_node(forgotten: str) -> None:
     cluster = with_ranges()
     assert cluster.commit(build_write(Subnet(subnet=forgotten, node=NodeId("gone")), None))
 

@@ -1,4 +1,4 @@
-"""A leader's clock was two years ahead for a while: what it wrote down then holds up nothing afterwards."""
+"""Timestamps written by a leader whose clock was far ahead block nothing once the clock is correct again."""
 
 import pytest
 
@@ -16,7 +16,7 @@ TWO_YEARS_S = 2 * 365 * 86_400.0
 
 
 def ahead(cluster: FakeCluster, seconds: int = 8, lead_s: float = TWO_YEARS_S) -> None:
-    """The cluster lives on with a leader whose clock is ahead; then its clock is right again."""
+    """Run the cluster with the leader's clock ahead, then correct the clock."""
     cluster.now += lead_s
     for _ in range(seconds):
         cluster.reconcile()
@@ -26,7 +26,7 @@ def ahead(cluster: FakeCluster, seconds: int = 8, lead_s: float = TWO_YEARS_S) -
 
 
 @pytest.mark.parametrize(("lead_s", "told_as"), [(TWO_YEARS_S, "730.0 days"), (3600.0, "60 minutes")])
-def test_a_schedule_goes_on_at_its_next_moment(lead_s: float, told_as: str) -> None:
+def test_schedule_resumes_at_its_next_time_after_the_clock_is_corrected(lead_s: float, told_as: str) -> None:
     cluster = JobCluster()
     cluster.add_node("n1")
     cluster.deploy(a_job(schedule="*/20 * * * * *"))
@@ -64,7 +64,7 @@ def test_a_leader_whose_clock_is_behind_runs_nothing_a_second_time() -> None:
     assert 400 < told[-1] < 500, "and no longer than it is so"
 
 
-def test_a_job_that_failed_is_tried_again_after_its_back_off() -> None:
+def test_job_retry_backoff_recovers_from_a_future_timestamp() -> None:
     cluster = JobCluster(failures={1: 1})
     cluster.add_node("n1")
     cluster.now += TWO_YEARS_S
@@ -80,7 +80,7 @@ def test_a_job_that_failed_is_tried_again_after_its_back_off() -> None:
 
 
 @pytest.mark.parametrize("breaks", [False, True])
-def test_a_rollout_begun_then_goes_on_or_is_given_up_in_its_time(breaks: bool) -> None:
+def test_rollout_started_with_a_future_clock_finishes_or_rolls_back_on_time(breaks: bool) -> None:
     update = UpdatePolicy(monitor_s=5, failure_action=FailureAction.ROLLBACK)
     policy = RolloutPolicy(update=update, canary=Canary(steps=(30,), hold_s=20))
     cluster = FakeCluster.of("n1", "n2", "n3")
@@ -101,7 +101,7 @@ def test_a_rollout_begun_then_goes_on_or_is_given_up_in_its_time(breaks: bool) -
     assert [task.template.image for task in cluster.ready()] == ["web:1" if breaks else "web:2"] * 3
 
 
-def test_what_waits_for_the_return_of_a_node_does_not_wait_for_years() -> None:
+def test_node_grace_period_recovers_from_a_future_timestamp() -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
     cluster.deploy(a_stack(a_service(replicas=3)))
     cluster.settle()
@@ -117,7 +117,7 @@ def test_what_waits_for_the_return_of_a_node_does_not_wait_for_years() -> None:
     assert len(cluster.ready()) == 3
 
 
-def test_hosts_whose_clocks_differ_a_little_are_left_alone() -> None:
+def test_small_clock_skew_is_not_corrected() -> None:
     cluster = FakeCluster.of("n1")
     cluster.now += AHEAD_MAX_S
     cluster.deploy(a_stack(a_service()))

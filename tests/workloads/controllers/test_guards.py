@@ -1,4 +1,4 @@
-"""Two leaders, stale views, interruptions: every transaction knows what it would be wrong without."""
+"""Transaction preconditions protect against concurrent leaders, stale state and interruptions."""
 
 from collections.abc import Callable
 from copy import deepcopy
@@ -64,7 +64,7 @@ def test_a_second_leader_with_the_same_view_changes_nothing(happens: Happening) 
 
 
 @pytest.mark.parametrize("happens", CASES)
-def test_a_decision_is_void_once_the_services_have_changed(happens: Happening) -> None:
+def test_stale_decision_does_not_commit_after_the_services_change(happens: Happening) -> None:
     cluster = a_cluster_with(6)
     happens(cluster)
     decided = cluster.decide().transactions
@@ -88,7 +88,7 @@ def test_two_leaders_that_would_stop_different_tasks_do_not_stop_both() -> None:
 
 
 @pytest.mark.parametrize("happens", CASES)
-def test_an_interruption_after_any_transaction_leads_to_the_same_end(happens: Happening) -> None:
+def test_interruption_after_any_transaction_gives_the_same_result(happens: Happening) -> None:
     whole = a_cluster_with(6)
     happens(whole)
     interrupted = deepcopy(whole)
@@ -106,7 +106,7 @@ def end_of(cluster: FakeCluster) -> object:
     return tasks, {(node.value.id, node.value.status) for node in state.nodes.values()}
 
 
-def test_large_decisions_are_split_and_any_part_is_right_by_itself() -> None:
+def test_large_decisions_are_split_into_independently_valid_transactions() -> None:
     cluster = FakeCluster.of("n1", "n2")
     cluster.deploy(a_stack(a_service(replicas=1000)))
     cluster.reconcile()

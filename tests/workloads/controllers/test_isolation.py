@@ -1,4 +1,4 @@
-"""Faults kept apart: a decision that raises costs its own service its turn, and nobody else anything."""
+"""Fault isolation: an exception while planning one service skips that service and affects no other."""
 
 from collections.abc import Callable
 from importlib import import_module
@@ -38,7 +38,7 @@ Whose = Callable[..., ServiceId]
 
 
 def plant(patch: pytest.MonkeyPatch, place: str, whose: Whose, *services: ServiceId) -> None:
-    """From now on the decision raises what nobody foresaw, for these services."""
+    """Patch the function at `place` to raise an unexpected exception for these services."""
     file, _, name = place.rpartition(".")
     module = import_module(f"swarmlet.workloads.controllers.{file}")
     real = getattr(module, name)
@@ -64,7 +64,7 @@ def images(cluster: FakeCluster, service: ServiceId) -> list[str]:
 
 
 @pytest.mark.parametrize(("place", "whose"), PLACES)
-def test_a_service_that_can_t_be_decided_about_keeps_what_runs_and_holds_up_nobody(
+def test_faulty_service_keeps_its_tasks_and_blocks_no_other_service(
     place: str, whose: Whose, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
@@ -81,7 +81,7 @@ def test_a_service_that_can_t_be_decided_about_keeps_what_runs_and_holds_up_nobo
         assert "KeyError: 'nobody foresaw this'" in outcome.problems[BAD].message
         assert outcome.problems.keys() == {BAD}
 
-        # Whatever else the cluster goes through.
+        # The same holds during drains and node failures.
         assert cluster.commit(nodes.build_node_drain(cluster.state, "n1", cluster.now, None))
         cluster.set_liveness("n2", Liveness.DEAD)
         cluster.settle()
@@ -93,7 +93,7 @@ def test_a_service_that_can_t_be_decided_about_keeps_what_runs_and_holds_up_nobo
     assert cluster.settle().problems == {}
 
 
-def test_services_that_share_pods_are_left_alone_together(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_members_of_a_pod_are_quarantined_together(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
     cluster.deploy(both("1", pod="shared"))
     cluster.settle()
@@ -114,9 +114,7 @@ def test_services_that_share_pods_are_left_alone_together(monkeypatch: pytest.Mo
         ("placement.jobs.expire_runs", lambda _view, job: job),
     ],
 )
-def test_a_job_that_can_t_be_decided_about_holds_up_nobody(
-    place: str, whose: Whose, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_faulty_job_blocks_no_other_service(place: str, whose: Whose, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = JobCluster()
     cluster.add_node("n1")
     cluster.deploy(a_job("1"))
@@ -130,7 +128,7 @@ def test_a_job_that_can_t_be_decided_about_holds_up_nobody(
     assert "KeyError" in outcome.problems[WORK].message
 
 
-def test_a_service_at_fault_can_be_removed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_faulty_service_can_be_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
     cluster.deploy(both("1"))
     cluster.settle()
@@ -142,10 +140,10 @@ def test_a_service_at_fault_can_be_removed(monkeypatch: pytest.MonkeyPatch) -> N
     assert cluster.state.tasks == {}
 
 
-# What a leader remembers
+# State kept by the leader
 
 
-def test_a_service_at_fault_is_tried_again_ever_more_seldom_and_at_once_when_it_was_changed() -> None:
+def test_faulty_service_is_retried_with_backoff_and_immediately_when_changed() -> None:
     cluster = FakeCluster.of("n1")
     cluster.deploy(a_stack(a_service()))
     faults, now, waits = ServiceQuarantine(), 0.0, []
@@ -165,7 +163,7 @@ def test_a_service_at_fault_is_tried_again_ever_more_seldom_and_at_once_when_it_
     assert faults.retry_in_s(now) is None
 
 
-def test_a_service_that_fails_for_days_is_tried_on() -> None:
+def test_service_that_fails_for_days_is_still_retried() -> None:
     faults, state = ServiceQuarantine(), FakeCluster().state
 
     for _ in range(2_000):
@@ -174,7 +172,7 @@ def test_a_service_that_fails_for_days_is_tried_on() -> None:
     assert faults.retry_in_s(0.0) == RETRY.max_s
 
 
-def test_a_leader_that_fails_hands_over_once_and_then_stays_for_long() -> None:
+def test_failing_leader_steps_down_at_most_once_per_interval() -> None:
     tenure = StepDownPolicy()
     assert [tenure.should_step_down_after_failure(0.0) for _ in range(FAILED_ROUNDS_MAX)] == [False] * (
         FAILED_ROUNDS_MAX - 1
@@ -187,12 +185,12 @@ def test_a_leader_that_fails_hands_over_once_and_then_stays_for_long() -> None:
         tenure.record_success()
 
 
-def test_each_voter_has_its_turn() -> None:
+def test_leadership_is_handed_to_voters_in_ring_order() -> None:
     voters = frozenset(map(NodeId, "abc"))
     turns = [next_voter_in_ring(own, voters - {own}) for own in sorted(voters)]
     assert turns == ["b", "c", "a"]
     assert next_voter_in_ring(NodeId("a"), frozenset()) is None
 
 
-def test_a_fault_is_told_by_its_kind_and_text() -> None:
+def test_fault_message_has_the_exception_type_and_text() -> None:
     assert str(ServiceFault(APP, ValueError("no such thing"))) == "ValueError: no such thing"

@@ -1,4 +1,4 @@
-"""Passes that look only at what changed: they say what a whole one would (`FakeCluster` compares at every pass)."""
+"""Incremental reconcile passes match full passes (`FakeCluster` compares them on every pass)."""
 
 from importlib import import_module
 from random import Random
@@ -32,7 +32,7 @@ def a_settled_cluster(*stack_names: str) -> FakeCluster:
     return cluster
 
 
-def test_a_change_of_one_task_needs_no_whole_pass() -> None:
+def test_single_task_change_needs_no_full_pass() -> None:
     cluster = a_settled_cluster("big", "small")
     before = cluster.partial_passes
 
@@ -44,7 +44,7 @@ def test_a_change_of_one_task_needs_no_whole_pass() -> None:
     assert cluster.partial_passes == before + 2
 
 
-def test_who_found_no_room_is_placed_when_another_service_leaves_some() -> None:
+def test_pending_service_is_placed_when_another_frees_capacity() -> None:
     cluster = a_settled_cluster("small")
     cluster.deploy(a_stack(a_service(replicas=3, template=a_template(memory_mib=3500)), name="big"))
     cluster.settle()
@@ -56,7 +56,7 @@ def test_who_found_no_room_is_placed_when_another_service_leaves_some() -> None:
     assert len(cluster.running(BIG)) == 3
 
 
-def test_a_dependent_starts_when_what_it_waits_for_is_ready() -> None:
+def test_dependent_starts_when_its_dependency_is_ready() -> None:
     cluster = a_settled_cluster("other")
     waits = {"db": DependencyCondition.HEALTHY}
 
@@ -66,7 +66,7 @@ def test_a_dependent_starts_when_what_it_waits_for_is_ready() -> None:
     assert len(cluster.ready(ServiceId("web.app"))) == 1
 
 
-def test_while_a_pod_waits_to_leave_its_node_a_change_elsewhere_needs_no_whole_pass() -> None:
+def test_blocked_pod_eviction_does_not_force_full_passes() -> None:
     cluster = a_settled_cluster("small")
     pod = a_template().model_copy(update={"pod": "p"})
     spec = a_service("db", template=pod).model_copy(update={"max_unavailable": MaxUnavailable(count=0)})
@@ -84,7 +84,7 @@ def test_while_a_pod_waits_to_leave_its_node_a_change_elsewhere_needs_no_whole_p
     assert cluster.partial_passes == before + 1
 
 
-def test_while_a_service_is_set_aside_a_change_of_another_one_needs_no_whole_pass(
+def test_quarantined_service_does_not_force_full_passes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = a_settled_cluster("big", "small")
@@ -106,7 +106,7 @@ def sized(memory_mib: int, replicas: int = 1, priority: int = 0, version: str = 
     return service.model_copy(update={"priority": priority})
 
 
-def test_who_displaces_the_tasks_of_a_job_waits_like_any_other_once_the_job_is_removed() -> None:
+def test_preemptor_waits_normally_once_the_preempted_job_is_removed() -> None:
     cluster = JobCluster(endless=True)
     cluster.add_node("n1")
     cluster.deploy(a_job(memory_mib=2000, completions=2, parallelism=2))
@@ -120,7 +120,7 @@ def test_who_displaces_the_tasks_of_a_job_waits_like_any_other_once_the_job_is_r
     assert "until others that are stopping" in cluster.decide().problems[BIG].message
 
 
-def test_a_service_that_is_set_aside_does_not_count_as_one_that_could_give_way() -> None:
+def test_quarantined_service_is_not_a_preemption_candidate() -> None:
     cluster = FakeCluster.of("n1")
     cluster.deploy(a_stack(sized(2000), name="small"))
     cluster.deploy(a_stack(sized(0), name="faulty"))
@@ -137,7 +137,7 @@ def test_a_service_that_is_set_aside_does_not_count_as_one_that_could_give_way()
     assert "until others that are stopping" in outcome.problems[BIG].message
 
 
-def test_who_waits_for_room_gets_it_the_moment_that_a_task_unknown_to_its_node_counts_as_gone() -> None:
+def test_pending_task_is_placed_as_soon_as_an_unknown_task_times_out() -> None:
     cluster = FakeCluster.of("n1")
     cluster.deploy(a_stack(sized(2000), name="small"))
     cluster.reconcile()
@@ -154,7 +154,7 @@ def test_who_waits_for_room_gets_it_the_moment_that_a_task_unknown_to_its_node_c
     assert len(cluster.running(BIG)) == 1
 
 
-def test_who_waits_for_room_counts_on_a_stop_in_the_pass_that_decides_it() -> None:
+def test_pending_service_accounts_for_a_stop_decided_in_the_same_pass() -> None:
     cluster = FakeCluster.of("n1")
     cluster.deploy(a_stack(sized(2000), name="small"))
     cluster.deploy(a_stack(sized(1), name="slow"))
@@ -171,7 +171,7 @@ def test_who_waits_for_room_counts_on_a_stop_in_the_pass_that_decides_it() -> No
     assert "until others that are stopping" in cluster.decide().problems[BIG].message
 
 
-def test_who_waits_for_room_hears_at_once_that_a_node_misses_its_image() -> None:
+def test_pending_service_sees_a_missing_image_immediately() -> None:
     cluster = FakeCluster.of("n1")
     cluster.deploy(a_stack(sized(2000), name="small"))
     cluster.settle()
@@ -184,7 +184,7 @@ def test_who_waits_for_room_hears_at_once_that_a_node_misses_its_image() -> None
 
 
 def _break(patch: pytest.MonkeyPatch, faulty: set[ServiceId]) -> None:
-    """From now on nothing can be decided about these."""
+    """Make planning raise an exception for the services in `faulty`."""
     module = import_module("swarmlet.workloads.controllers.reconcile")
     finish = module.finalize_plan
 
@@ -197,7 +197,7 @@ def _break(patch: pytest.MonkeyPatch, faulty: set[ServiceId]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_whatever_happens_a_part_says_what_the_whole_would(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incremental_pass_matches_full_pass_under_random_changes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng, cluster, faulty = Random(seed), FakeCluster.of(*NAMES), set[ServiceId]()
     cluster.restarts_of_bad = 5
     _break(monkeypatch, faulty)

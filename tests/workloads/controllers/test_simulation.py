@@ -1,7 +1,7 @@
-"""A hostile life: deploys, scales, losses and returns of nodes, interrupted leaders and leaders with a stale view.
+"""Randomized simulation with deploys, scaling, node failures and recoveries, and interrupted or stale leaders.
 
-Checked at every step: a full pass leaves nothing to do; a rollout costs no ready slot; no more tasks run than
-wanted and surge allow; no slot is filled twice. At the end: whatever happened, the cluster converges.
+Invariants at every step: a full pass leaves nothing to do, a rollout loses no ready slot, running tasks never exceed
+replicas plus surge, and no slot is filled twice. At the end, the cluster must converge.
 """
 
 from collections import Counter
@@ -67,7 +67,7 @@ class ClusterLife(SlowLeaders):
 
     @rule(name=st.sampled_from(NODES))
     def the_voters_doubt_or_confirm(self, name: str) -> None:
-        """Whether a majority of the voters shares this leader's view of a node."""
+        """Toggle whether a majority of voters shares this leader's view of a node."""
         self.cluster.doubted ^= {NodeId(name)}
 
     @rule(share=st.floats(0, 1), random=st.randoms(use_true_random=False))
@@ -96,14 +96,14 @@ class ClusterLife(SlowLeaders):
         takes_back = any("is taken back" in transaction.reason for transaction in self.cluster.decide().transactions)
         self.cluster.reconcile()
         if takes_back:
-            self.cluster.reconcile()  # nothing else of a service moves by the pass that takes its revision back
+            self.cluster.reconcile()  # the pass that rolls a service back does nothing else for that service
         assert up <= self.doubted_but_up(), "no leader's view alone makes a node down"
-        # What was owned by what has gone now follows by the next pass.
+        # Objects whose owner was just deleted are garbage-collected in the next pass.
         assert {each.reason for each in self.cluster.decide().transactions} <= {GARBAGE_COLLECTION_REASON}
         self.check_rollout_costs_nothing(before)
         self.check_not_too_many()
 
-    # What must hold
+    # Invariants
 
     @invariant()
     def no_slot_is_filled_twice(self) -> None:
@@ -122,7 +122,7 @@ class ClusterLife(SlowLeaders):
         self.desired_once_stop |= {task.id for task in tasks if task.desired is DesiredTaskState.STOP}
 
     def doubted_but_up(self) -> set[NodeId]:
-        """Nodes that are up on record and dead for this leader, which no majority confirms."""
+        """Return the nodes stored as up that this leader sees as dead without a majority's confirmation."""
         return {
             id_
             for id_, node in self.cluster.state.nodes.items()

@@ -1,4 +1,4 @@
-"""A leader does nothing to what a newer agent wrote in a way that it can't read, and goes on with all else."""
+"""A leader leaves alone objects from newer agents that it cannot decode, and reconciles everything else."""
 
 import pytest
 from msgspec.structs import replace
@@ -41,7 +41,7 @@ def rewrite(cluster: FakeCluster, key: str, value: bytes) -> None:
     assert cluster.commit(Transaction((), (Put(key, value),)))
 
 
-def test_a_service_that_cant_be_read_keeps_all_it_has_while_others_are_looked_after() -> None:
+def test_unreadable_service_keeps_its_tasks_while_others_are_reconciled() -> None:
     cluster = two_stacks()
     service = cluster.state.services[WEB].value
     rewrite(cluster, service.key, newer(service, spec__replicas="many", spec__gadget=True))
@@ -55,7 +55,7 @@ def test_a_service_that_cant_be_read_keeps_all_it_has_while_others_are_looked_af
     assert not cluster.refused
 
 
-def test_a_service_with_a_task_that_cant_be_read_gets_no_other_in_its_place() -> None:
+def test_unreadable_task_is_not_replaced() -> None:
     cluster = two_stacks()
     task = cluster.tasks(WEB)[0]
     rewrite(cluster, task.key, newer(task, slot="first"))
@@ -64,7 +64,7 @@ def test_a_service_with_a_task_that_cant_be_read_gets_no_other_in_its_place() ->
     assert not cluster.refused
 
 
-def test_the_tasks_of_a_node_that_cant_be_read_are_not_taken_for_lost() -> None:
+def test_tasks_of_an_unreadable_node_are_not_treated_as_lost() -> None:
     cluster = two_stacks()
     node = cluster.state.nodes[NodeId("n2")].value
     rewrite(cluster, node.key, newer(node, status=5))
@@ -72,7 +72,7 @@ def test_the_tasks_of_a_node_that_cant_be_read_are_not_taken_for_lost() -> None:
     assert not cluster.decide().transactions
 
 
-def test_the_level_rises_when_the_last_known_node_is_upgraded_and_never_sinks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_feature_level_rises_after_the_last_node_upgrades_and_never_drops(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = two_stacks()
     monkeypatch.setattr(feature_level, "SUPPORTED_LEVEL", NEXT_LEVEL)
     for name in ("n1", "n2"):

@@ -1,4 +1,4 @@
-"""Exports for tests, and what must hold of every one of them."""
+"""Builders for Kubernetes exports, and the checks that every export must pass."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -14,9 +14,9 @@ from swarmlet.workloads.kubernetes import KubernetesExport, export_to_kubernetes
 from swarmlet.workloads.kubernetes.names import LENGTH_MAX
 
 VERSIONS = ("1.30", kubernetes_validate.latest_version())
-"""The oldest for which manifests are meant, and the newest known."""
+"""The oldest supported and the newest known Kubernetes version."""
 NEWEST = VERSIONS[-1:]
-"""Enough for most tests: a schema takes its time."""
+"""Enough for most tests, because schema validation is slow."""
 REAL = sorted((Path(__file__).parents[2] / "workloads" / "compose" / "data" / "real").glob("*.yaml"))
 SELECTORS = {
     "Deployment": lambda spec: spec["selector"]["matchLabels"],
@@ -40,14 +40,14 @@ def a_stack(text: str, contents: Mapping[str, str] | None = None) -> StackSpec:
 def exported(
     text: str, contents: Mapping[str, str] | None = None, *, reveal: bool = True, versions: Sequence[str] = NEWEST
 ) -> KubernetesExport:
-    """Checked, every time."""
+    """Export a Compose file and validate the result."""
     found = export_to_kubernetes(a_stack(text, contents), reveal=reveal)
     check(found, versions)
     return found
 
 
 def web(keys: str, rest: str = "", others: Mapping[str, str] | None = None) -> KubernetesExport:
-    """Of a file whose service `web` has these keys; `others` are images of further services."""
+    """Export a file whose service `web` has these keys. `others` maps further services to their images."""
     indented = "".join(f"    {line}\n" for line in dedent(keys).strip().splitlines())
     more = "".join(f"  {name}: {{image: {image}}}\n" for name, image in (others or {}).items())
     return exported(f"services:\n  web:\n    image: nginx\n{indented}{more}{dedent(rest)}")
@@ -74,12 +74,12 @@ def container(found: KubernetesExport, kind: str = "Deployment") -> dict[str, An
 
 
 def noted(found: KubernetesExport) -> set[str]:
-    """Keys that could not be said in full, less what every service has to say of rollbacks."""
+    """Return the keys that were not fully translated, ignoring the rollback note that every service gets."""
     return {note.key for note in found.notes if "rolled back by itself" not in note.message}
 
 
 def check(found: KubernetesExport, versions: Sequence[str] = NEWEST) -> None:
-    """Strictly valid, and whole: names are distinct, and whatever is referred to is there, before it is."""
+    """Assert that manifests pass the strict schemas, have unique names, and follow the objects they reference."""
     assert list(yaml.safe_load_all(render_export_yaml(found))) == list(found.documents)
     named = [(each["kind"], each["metadata"]["name"]) for each in found.documents]
     assert len(set(named)) == len(named)
@@ -100,7 +100,7 @@ def check(found: KubernetesExport, versions: Sequence[str] = NEWEST) -> None:
 
 
 def _check_restarts(kind: str, workload: dict[str, Any], policy: str) -> None:
-    """As Kubernetes' validation has it, beyond its schemas."""
+    """Check the restart rules that Kubernetes validates beyond its schemas."""
     assert (policy != "Always") is (kind in ("Job", "CronJob"))
     if "backoffLimitPerIndex" in workload:
         assert (workload["completionMode"], policy) == ("Indexed", "Never")

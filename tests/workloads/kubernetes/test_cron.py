@@ -1,4 +1,4 @@
-"""Schedules mean there what they mean here, or a note says what they don't."""
+"""Exported cron schedules mean the same in Kubernetes, or a note explains the difference."""
 
 from datetime import UTC, datetime, timedelta
 from itertools import takewhile
@@ -36,24 +36,24 @@ def converted(schedule: str) -> tuple[str, list[str]]:
         ("*", "*"),
     ],
 )
-def test_sunday_is_never_seven(written: str, weekday: str) -> None:
+def test_weekday_seven_is_converted_to_zero(written: str, weekday: str) -> None:
     assert converted(f"30 2 * * {written}") == (f"30 2 * * {weekday}", [])
 
 
 @pytest.mark.parametrize("days", ["L * *", "LW * *", "l * *", "* * 5L", "* * 1#2"])
-def test_what_is_unknown_there_is_noted(days: str) -> None:
+def test_unsupported_cron_syntax_is_noted(days: str) -> None:
     found, (message,) = converted(f"30 2 {days}")
 
     assert found == f"30 2 {days}"
     assert "L and #" in message
 
 
-def test_a_sixth_field_and_macros() -> None:
+def test_seconds_field_is_dropped_and_macros_are_normalized() -> None:
     assert converted("5 30 2 * * 7") == ("30 2 * * 0", ["seconds can't be said: it runs at the minute"])
     assert converted(" @Daily ") == ("@daily", [])
 
 
-def test_days_that_must_match_both_fields_here_are_noted() -> None:
+def test_differing_day_and_weekday_semantics_are_noted() -> None:
     assert converted("0 0 13 * 5") == ("0 0 13 * 5", [])
     assert converted("0 0 */2 * *")[1] == []
     assert converted("0 0 */2 * 7") == (
@@ -63,7 +63,7 @@ def test_days_that_must_match_both_fields_here_are_noted() -> None:
 
 
 def days_there(day: str, weekday: str) -> set[int]:
-    """Days of two months, from 0, on which robfig/cron's ParseStandard runs."""
+    """Return the days, numbered 0 to 59, on which robfig/cron's ParseStandard would run the schedule."""
     dom, dom_any = bits(day, 1, 31)
     dow, dow_any = bits(weekday, 0, 6)
     found = set()

@@ -1,4 +1,4 @@
-"""A service's container and pod: each key of Compose where Kubernetes has a word for it, else a note that names it."""
+"""Exporting containers and pods: each Compose key maps to a Kubernetes field or gets a note."""
 
 import base64
 import re
@@ -10,7 +10,7 @@ from swarmlet.workloads.kubernetes import export_to_kubernetes
 from tests.workloads.kubernetes.kubernetes_builders import VERSIONS, check, container, exported, noted, pod, the, web
 
 
-def test_a_program_is_command_and_args() -> None:
+def test_entrypoint_and_command_become_command_and_args() -> None:
     found = container(
         web("entrypoint: [run, $$(X)]\ncommand: [a, b]\nworking_dir: /w\nenvironment: {A: '1', B: '$$(C)'}")
     )
@@ -20,14 +20,14 @@ def test_a_program_is_command_and_args() -> None:
 
 
 def expanded(text: str) -> str:
-    """What Kubernetes makes of it where no variable is set (k8s.io/kubernetes/third_party/forked/golang/expansion)."""
+    """Expand text as Kubernetes does with no variables set (k8s.io/kubernetes/third_party/forked/golang/expansion)."""
     found = re.sub(r"\$(\$|\([^)]*\)|.)", lambda one: "$" if one[1] == "$" else one[0], text, flags=re.DOTALL)
     assert re.search(r"(?<!\$)(\$\$)*\$\(", text) is None, "a variable's value would be put in"
     return found
 
 
 @pytest.mark.parametrize("text", ["$(A)", "$A", "$$", "$$(A)", "$$$(A)", "a$", "$(A", "${A}", "$$A$$"])
-def test_programs_get_every_dollar_that_is_written(text: str) -> None:
+def test_dollar_signs_survive_kubernetes_variable_expansion(text: str) -> None:
     spec = ServiceSpec(
         name="web",
         template=TaskTemplate(
@@ -51,12 +51,12 @@ def test_a_cleared_entrypoint_leaves_the_command_as_the_program() -> None:
     assert noted(web("entrypoint: []")) == {"entrypoint"}
 
 
-def test_a_cleared_command_is_noted_where_the_images_own_would_count() -> None:
+def test_cleared_command_is_noted_when_the_image_default_would_apply() -> None:
     assert noted(web("command: []")) == {"command"}
     assert noted(web("entrypoint: [run]\ncommand: []")) == set()
 
 
-def test_resources_and_gpus() -> None:
+def test_resources_and_gpus_are_exported() -> None:
     found = web(
         """
         deploy:
@@ -96,8 +96,8 @@ def test_readiness_is_a_probe_of_its_own() -> None:
     assert found["readinessProbe"]["periodSeconds"] == 2
 
 
-def test_rights() -> None:
-    """Of which older versions know fewer."""
+def test_security_options_become_a_security_context() -> None:
+    """Also validated against the oldest supported version, which has fewer of these fields."""
     found = web(
         """
         user: "7:8"
@@ -127,7 +127,7 @@ def test_rights() -> None:
     }
 
 
-def test_the_nodes_own_namespaces_and_privileges() -> None:
+def test_host_namespaces_and_privileged_are_exported() -> None:
     found = web("network_mode: host\npid: host\nipc: host\nprivileged: true\ntty: true\nstdin_open: true")
 
     assert all(pod(found)[key] for key in ("hostNetwork", "hostPID", "hostIPC"))
@@ -135,7 +135,7 @@ def test_the_nodes_own_namespaces_and_privileges() -> None:
     assert container(found)["tty"] and container(found)["stdin"]
 
 
-def test_no_new_privileges_give_way_to_privileges() -> None:
+def test_privileged_overrides_no_new_privileges() -> None:
     found = web("privileged: true\nsecurity_opt: [no-new-privileges]")
 
     assert container(found)["securityContext"] == {"privileged": True}
@@ -158,7 +158,7 @@ def test_a_hostname_that_is_changed_is_noted() -> None:
     assert {note.service for note in together.notes if note.key == "hostname"} == {"b"}
 
 
-def test_names_and_addresses() -> None:
+def test_hostname_extra_hosts_and_dns_are_exported() -> None:
     found = web(
         "hostname: box\nextra_hosts: ['a:10.0.0.1', 'b:10.0.0.1', 'c:::1']\n"
         "dns: 9.9.9.9\ndns_search: x.org\ndns_opt: ['ndots:2']"
@@ -176,7 +176,7 @@ def test_names_and_addresses() -> None:
     }
 
 
-def test_labels_that_are_too_much_for_labels_become_annotations() -> None:
+def test_invalid_kubernetes_labels_become_annotations() -> None:
     found = web("labels: {tier: front, rule: 'Host(`x`)', 'no key!': x}\nannotations: {a: any thing}")
 
     metadata = the(found, "Deployment")["spec"]["template"]["metadata"]
@@ -207,11 +207,11 @@ def test_labels_that_are_too_much_for_labels_become_annotations() -> None:
         "dns: 9.9.9.9",
     ],
 )
-def test_what_can_only_be_said_in_part_is_noted_by_its_key(key: str) -> None:
+def test_partly_supported_key_is_noted(key: str) -> None:
     assert noted(web(key)) == {key.partition(":")[0]}
 
 
-def test_mounts_of_every_kind() -> None:
+def test_all_mount_kinds_are_exported() -> None:
     found = web(
         """
         volumes:
@@ -237,7 +237,7 @@ def test_mounts_of_every_kind() -> None:
     assert the(found, "Deployment")["spec"]["strategy"] == {"type": "Recreate"}
 
 
-def test_mounts_reach_the_node_from_privileged_containers_only() -> None:
+def test_bidirectional_propagation_requires_privileged() -> None:
     found = web("volumes: ['/mnt:/mnt:rshared']")
     privileged = web("volumes: ['/mnt:/mnt:rshared']\nprivileged: true")
 
@@ -246,21 +246,21 @@ def test_mounts_reach_the_node_from_privileged_containers_only() -> None:
     assert container(privileged)["volumeMounts"][0]["mountPropagation"] == "Bidirectional"
 
 
-def test_shared_memory_that_is_mounted_anyway_is_mounted_once() -> None:
+def test_explicit_dev_shm_mount_overrides_shm_size() -> None:
     found = web("tmpfs: ['/dev/shm:size=64m']\nshm_size: 1g")
 
     assert [each["emptyDir"]["sizeLimit"] for each in pod(found)["volumes"]] == ["64Mi"]
     assert noted(found) == {"shm_size"}
 
 
-def test_variables_without_a_proper_name_are_left_out() -> None:
+def test_variables_with_invalid_names_are_omitted() -> None:
     found = web("environment: {1A: x, A.b-c: y, 'A B': z}")
 
     assert [each["name"] for each in container(found)["env"]] == ["A.b-c"]
     assert noted(found) == {"environment"}
 
 
-def test_what_a_pod_has_one_of_is_noted_by_those_that_share_it() -> None:
+def test_pod_level_settings_are_noted_for_the_members_that_set_them() -> None:
     found = exported(
         """
         services:
@@ -284,7 +284,7 @@ def test_a_volume_of_several_services_is_claimed_once_for_all() -> None:
     assert [each["kind"] for each in found.documents].index("PersistentVolumeClaim") == 0
 
 
-def test_a_volume_of_several_services_of_one_pod_is_that_pods() -> None:
+def test_volume_shared_within_one_pod_is_read_write_once() -> None:
     found = exported(
         """
         services:
@@ -327,7 +327,7 @@ def test_configs_and_secrets_are_files() -> None:
     assert noted(found) == {"configs"}
 
 
-def test_a_volume_that_is_mounted_twice_is_one_of_its_pods() -> None:
+def test_volume_mounted_twice_is_one_pod_volume() -> None:
     found = web("volumes: ['d:/a', 'd:/b:ro']", "volumes: {d: }")
 
     assert len(pod(found)["volumes"]) == 1
@@ -343,7 +343,7 @@ def test_a_volume_that_is_mounted_twice_is_one_of_its_pods() -> None:
         ("{schedule: '@daily', concurrency: allow}", "ReadWriteMany"),
     ],
 )
-def test_a_jobs_claim_is_for_as_many_as_run_at_once(job: str, mode: str) -> None:
+def test_job_claim_access_mode_follows_its_concurrency(job: str, mode: str) -> None:
     found = web(f"volumes: ['d:/d']\nx-swarmlet: {{job: {job}}}", "volumes: {d: }")
 
     assert the(found, "PersistentVolumeClaim")["spec"]["accessModes"] == [mode]

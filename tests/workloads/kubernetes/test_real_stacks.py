@@ -1,4 +1,4 @@
-"""Stacks that people run become manifests that Kubernetes' strict schemas take, with every service in them."""
+"""Real-world stacks export completely to manifests that pass Kubernetes' strict schemas."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ CONTENTS = {"db/password.txt": "aHVzaA=="}
 WORKLOADS = ("Deployment", "DaemonSet", "Job")
 
 
-def test_all_of_them_are_here() -> None:
+def test_all_sample_stacks_are_found() -> None:
     assert len(REAL) == 19
 
 

@@ -1,4 +1,4 @@
-"""How many pods, where, how they are replaced, and how they are reached."""
+"""Exporting workloads: replicas, placement, updates and networking."""
 
 import re
 from pathlib import Path
@@ -24,10 +24,10 @@ MEANS_NOTHING_THERE = {
     ],
     ContainerOptions: [],
 }
-"""What the cluster needs for itself; and pods start in any order, and all names are DNS round robin."""
+"""Fields that are not exported: internal ones, start order (Kubernetes has none) and DNS round robin (always on)."""
 
 
-def test_a_service_is_a_deployment_behind_its_own_name() -> None:
+def test_service_becomes_a_deployment_and_a_headless_service() -> None:
     found = web("deploy: {replicas: 6}")
 
     assert kinds(found) == ["Deployment", "PodDisruptionBudget", "Service"]
@@ -38,7 +38,7 @@ def test_a_service_is_a_deployment_behind_its_own_name() -> None:
 
 
 @pytest.mark.parametrize("volume", ["/srv/data:/data", "/data"])
-def test_data_that_no_longer_pins_its_pod_is_noted(volume: str) -> None:
+def test_loss_of_data_pinning_is_noted(volume: str) -> None:
     keys = f"volumes: ['{volume}']"
 
     assert "x-swarmlet.pin_to_data" in noted(web(keys))
@@ -52,7 +52,7 @@ def test_a_global_service_is_a_daemon_set() -> None:
     assert the(found, "DaemonSet")["spec"]["updateStrategy"]["rollingUpdate"] == {"maxSurge": 0, "maxUnavailable": 2}
 
 
-def test_a_service_that_ends_is_a_job() -> None:
+def test_run_to_completion_service_becomes_a_job() -> None:
     found = web("restart: 'no'\ndeploy: {replicas: 2}")
     awaited = exported(
         "services:\n  web: {image: x, depends_on: {init: {condition: service_completed_successfully}}}\n"
@@ -68,7 +68,7 @@ def test_a_service_that_ends_is_a_job() -> None:
     assert noted(awaited) == {"depends_on", "restart"}
 
 
-def test_tasks_that_end_are_each_on_their_own() -> None:
+def test_job_replicas_fail_independently() -> None:
     found = web("restart: 'no'\ndeploy: {replicas: 2}")
     awaited = exported(
         "services:\n  web: {image: x, depends_on: {init: {condition: service_completed_successfully}}}\n"
@@ -84,11 +84,11 @@ def test_tasks_that_end_are_each_on_their_own() -> None:
 @pytest.mark.parametrize(
     "keys", ["restart: 'no'\ndeploy: {replicas: 3}", "deploy: {mode: replicated-job, replicas: 3}"]
 )
-def test_a_job_is_neither_scaled_nor_held_up_by_a_budget(keys: str) -> None:
+def test_job_gets_no_autoscaler_or_disruption_budget(keys: str) -> None:
     assert {"Job"} <= set(kinds(web(keys))) <= {"Job", "Service"}
 
 
-def test_what_would_scale_a_job_is_noted() -> None:
+def test_autoscale_on_a_job_is_noted() -> None:
     keys = "deploy: {resources: {reservations: {cpus: 1}}}\nx-swarmlet: {autoscale: {min: 1, max: 3, cpu: 60%}}"
     found = web(f"restart: 'no'\n{keys}")
 
@@ -96,7 +96,7 @@ def test_what_would_scale_a_job_is_noted() -> None:
     assert "x-swarmlet.autoscale" in noted(found)
 
 
-def test_a_rollout_goes_as_declared_as_far_as_it_can_be_said() -> None:
+def test_rollout_settings_are_exported_or_noted() -> None:
     found = web(
         """
         deploy:
@@ -120,14 +120,14 @@ def test_a_rollout_goes_as_declared_as_far_as_it_can_be_said() -> None:
     assert "x-swarmlet.rollout" in noted(web("x-swarmlet: {rollout: {strategy: blue-green}}"))
 
 
-def test_what_is_rolled_back_here_is_not_there() -> None:
+def test_lack_of_automatic_rollback_is_noted() -> None:
     (note,) = web("").notes
 
     assert note.key == "deploy.update_config.failure_action"
     assert note.message.endswith("kubectl rollout undo deployment/web")
 
 
-def test_published_ports_are_a_load_balancers() -> None:
+def test_published_ports_become_a_load_balancer_service() -> None:
     found = web("ports: ['8080:80', '8081:80', '127.0.0.1:9000:9']")
 
     public, private = the(found, "Service", "web-published"), the(found, "Service", "web-private")
@@ -138,7 +138,7 @@ def test_published_ports_are_a_load_balancers() -> None:
     assert noted(found) == {"ports"}
 
 
-def test_a_udp_port_is_one_there_too() -> None:
+def test_udp_port_keeps_its_protocol() -> None:
     found = web("ports: ['53:53/udp', '53:53']")
 
     ports = the(found, "Service", "web-published")["spec"]["ports"]
@@ -161,7 +161,7 @@ def test_hosts_and_paths_are_an_ingress() -> None:
     assert "host" not in the(web("x-swarmlet: {ingress: {port: 80}}"), "Ingress")["spec"]["rules"][0]
 
 
-def test_what_an_ingress_can_not_say_is_noted() -> None:
+def test_unsupported_ingress_settings_are_noted() -> None:
     found = web(
         "x-swarmlet: {ingress: [{host: a.example.org, path: {exact: /x}}, {host: old.example.org, "
         "redirect: 'https://a.example.org'}]}"
@@ -172,7 +172,7 @@ def test_what_an_ingress_can_not_say_is_noted() -> None:
     assert noted(found) == {"x-swarmlet.ingress"}
 
 
-def test_an_autoscaled_service_leaves_its_number_to_the_autoscaler() -> None:
+def test_autoscaled_service_gets_an_hpa_and_no_replica_count() -> None:
     found = web(
         """
         deploy: {resources: {reservations: {cpus: 1, memory: 64m}}}
@@ -197,7 +197,7 @@ def test_an_autoscaled_service_leaves_its_number_to_the_autoscaler() -> None:
     assert "replicas" not in the(found, "Deployment")["spec"]
 
 
-def test_where_pods_may_run() -> None:
+def test_placement_becomes_affinities_tolerations_and_priority() -> None:
     found = web(
         """
         platform: linux/arm64
@@ -244,7 +244,7 @@ def test_where_pods_may_run() -> None:
     assert noted(web("x-swarmlet: {placement: {strategy: binpack}}")) == {"x-swarmlet.placement.strategy"}
 
 
-def test_a_toleration_without_a_key_is_one_of_every_value() -> None:
+def test_toleration_without_a_key_uses_exists() -> None:
     found = web("x-swarmlet: {tolerations: [{value: b}, {effect: no-execute}]}")
 
     assert pod_of_web(found)["tolerations"] == [{"operator": "Exists"}, {"operator": "Exists", "effect": "NoExecute"}]
@@ -255,7 +255,7 @@ def pod_of_web(found):  # type: ignore[no-untyped-def]
     return the(found, "Deployment", "web")["spec"]["template"]["spec"]
 
 
-def test_names_are_made_fit_and_told() -> None:
+def test_invalid_names_are_converted_and_noted() -> None:
     found = exported("services:\n  my_db: {image: x}\n  my-db: {image: x}\n  9lives: {image: x}\n")
 
     names = {each["metadata"]["name"] for each in found.documents if each["kind"] == "Deployment"}
@@ -263,7 +263,7 @@ def test_names_are_made_fit_and_told() -> None:
     assert "" in noted(found)
 
 
-def test_a_service_keeps_its_name_where_another_ones_object_would_have_it() -> None:
+def test_service_names_take_precedence_over_derived_object_names() -> None:
     found = exported(
         """
         services:
@@ -292,14 +292,14 @@ def test_a_service_keeps_its_name_where_another_ones_object_would_have_it() -> N
 
 
 @pytest.mark.parametrize("text", ["a" * 100, "_", "1", "A.b_c", "-x-", "ü"])
-def test_any_name_becomes_one_of_kubernetes(text: str) -> None:
+def test_any_name_converts_to_a_valid_dns_label(text: str) -> None:
     name = to_dns_label(text)
 
     assert 1 <= len(name) <= 63 and name[0].isalpha() and name[-1] != "-"
     assert name.isascii() and name == name.lower()
 
 
-def test_names_that_become_one_are_told_apart() -> None:
+def test_colliding_names_are_made_unique() -> None:
     assert len(set(unique_dns_labels(["a_b", "a-b", "a.b", "x" * 80, "x" * 81]).values())) == 5
     second = unique_dns_labels(["a-b", "a_b"])["a_b"]
     assert len(set(unique_dns_labels([second, "a-b", "a_b"]).values())) == 3
@@ -308,14 +308,14 @@ def test_names_that_become_one_are_told_apart() -> None:
 
 
 @pytest.mark.parametrize("model", [ServiceSpec, TaskTemplate, ContainerOptions])
-def test_every_field_is_said_or_noted(model: type[Frozen]) -> None:
-    """So that one which is added to the model is never dropped silently."""
+def test_every_model_field_is_exported_or_noted(model: type[Frozen]) -> None:
+    """This ensures that a new model field is never dropped silently."""
     text = "".join(path.read_text() for path in Path(kubernetes.__file__).parent.glob("*.py"))
 
     assert [name for name in model.model_fields if not re.search(rf"\.{name}\b", text)] == MEANS_NOTHING_THERE[model]
 
 
-def test_services_that_share_a_pod_are_containers_of_one() -> None:
+def test_pod_members_become_containers_of_one_pod() -> None:
     found = exported(
         """
         services:
@@ -353,7 +353,7 @@ def test_services_that_share_a_pod_are_containers_of_one() -> None:
     assert "x-swarmlet.pod" in noted(found)
 
 
-def test_a_member_that_ends_and_is_waited_for_runs_before_the_others_of_its_pod() -> None:
+def test_awaited_pod_member_becomes_an_init_container() -> None:
     found = exported(
         """
         services:
@@ -384,7 +384,7 @@ def test_a_member_that_ends_and_is_waited_for_runs_before_the_others_of_its_pod(
     assert "depends_on" not in noted(found)
 
 
-def test_a_member_that_ends_beside_others_is_told_that_it_is_restarted() -> None:
+def test_terminating_sidecar_gets_a_note_that_it_is_restarted() -> None:
     found = exported(
         """
         services:
@@ -404,7 +404,7 @@ def test_a_member_that_ends_beside_others_is_told_that_it_is_restarted() -> None
     assert {note.service for note in found.notes if note.key == "restart"} == {"aside", "probe"}
 
 
-def test_a_pod_all_of_whose_members_end_is_a_job() -> None:
+def test_pod_of_only_terminating_members_becomes_a_job() -> None:
     found = exported(
         """
         services:
@@ -432,7 +432,7 @@ def test_a_pod_and_a_service_may_have_one_name() -> None:
     assert "front-pod" in names and len(names) == 2
 
 
-def test_a_job_is_one_with_retries_of_each_completion() -> None:
+def test_job_is_exported_with_retries_per_completion() -> None:
     found = web("x-swarmlet: {job: {completions: 5, parallelism: 2, retries: 1, backoff: 5s, deadline: 1m}}")
 
     assert kinds(found) == ["Job"]
@@ -469,7 +469,7 @@ def test_a_job_with_a_schedule_is_a_cron_job() -> None:
     assert the(web("x-swarmlet: {job: {schedule: '@daily'}}"), "CronJob")["spec"]["timeZone"] == "Etc/UTC"
 
 
-def test_a_job_on_every_node_is_told() -> None:
+def test_global_job_is_noted() -> None:
     assert "deploy.mode" in noted(web("deploy: {mode: global-job}"))
 
 
@@ -486,7 +486,7 @@ def test_an_exclusive_service_is_a_stateful_set() -> None:
     ("platform", "machine", "notes"),
     [("linux/arm64/v8", "arm64", {"platform"}), ("linux/x86_64", "amd64", set()), ("linux/aarch64", "arm64", set())],
 )
-def test_a_platform_is_asked_for_by_the_labels_that_nodes_have(platform: str, machine: str, notes: set[str]) -> None:
+def test_platform_becomes_node_affinity_on_os_and_arch_labels(platform: str, machine: str, notes: set[str]) -> None:
     found = web(f"platform: {platform}")
 
     required = pod_of_web(found)["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
@@ -494,7 +494,7 @@ def test_a_platform_is_asked_for_by_the_labels_that_nodes_have(platform: str, ma
     assert noted(found) == notes
 
 
-def test_what_kubernetes_would_refuse_is_noted() -> None:
+def test_values_invalid_in_kubernetes_are_noted() -> None:
     assert noted(web("deploy: {placement: {constraints: ['node.labels.owner==team a']}}")) == {
         "deploy.placement.constraints"
     }

@@ -1,4 +1,4 @@
-"""Voters tell the leader whom they hold for gone, over their streams; on real nodes."""
+"""On real nodes, voters send their failure reports to the leader."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ X = NodeId("x" * 16)
 OPINION = encode_ids([X])
 
 
-async def test_the_leader_goes_by_what_a_majority_of_voters_told_it(tmp_path: Path) -> None:
+async def test_leader_confirms_a_failure_reported_by_a_majority_of_voters(tmp_path: Path) -> None:
     async with nodes(tmp_path, 4) as made:
         leader = await made.led()
         voters = leader.consensus.raft.membership.voters
@@ -34,7 +34,7 @@ async def test_the_leader_goes_by_what_a_majority_of_voters_told_it(tmp_path: Pa
         await until(lambda: leader.deaths.malformed == 1)
 
 
-async def test_a_node_that_is_gone_for_all_is_down_and_one_that_is_alone_says_so_and_declares_nobody_down(
+async def test_failed_node_is_marked_down_but_an_isolated_leader_marks_none_down(
     tmp_path: Path,
 ) -> None:
     async with nodes(tmp_path) as made:

@@ -1,4 +1,4 @@
-"""A leader whose decisions go wrong, on real nodes: what is sound goes on, and no agent ends."""
+"""On real nodes, errors in the leader's reconciliation neither block healthy services nor crash an agent."""
 
 import threading
 import time
@@ -44,7 +44,7 @@ def a_stack(*names: str) -> StackSpec:
     ],
     ids=["stale", "beyond the limits"],
 )
-async def test_a_service_whose_transactions_fail_holds_up_no_other(
+async def test_service_with_failing_transactions_blocks_no_other_service(
     spoilt: Transaction, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def decide(passes: IncrementalReconciler, situation: ReconcileInput) -> ReconcileResult:
@@ -61,7 +61,7 @@ async def test_a_service_whose_transactions_fail_holds_up_no_other(
         assert BAD not in consensus.replica.state.rollouts
 
 
-async def test_a_service_whose_transactions_are_refused_is_tried_ever_more_seldom(
+async def test_service_with_rejected_transactions_is_retried_with_backoff(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tried_at: list[float] = []
@@ -86,7 +86,7 @@ async def test_a_service_whose_transactions_are_refused_is_tried_ever_more_seldo
         assert all(wait_s >= 0.05 * 2**times for times, wait_s in enumerate(waits_s))
 
 
-async def test_a_leader_that_can_decide_nothing_hands_over_to_each_of_the_others_and_then_one_stays(
+async def test_failing_leadership_rotates_through_all_voters_and_then_stays(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def decide(*_args: Any) -> ReconcileResult:
@@ -113,10 +113,11 @@ async def test_a_leader_that_can_decide_nothing_hands_over_to_each_of_the_others
         consensus = leader.consensus
         await consensus.submit(stacks.build_deploy(consensus.replica.state, a_stack("good"), now=1.0))
         await until(lambda: GOOD in consensus.replica.state.rollouts)
-        await until(lambda: leader.leadership.problems() == [])  # the round goes on for a moment after that commit
+        # the reconcile round continues briefly after that commit
+        await until(lambda: leader.leadership.problems() == [])
 
 
-async def test_a_leader_whose_clock_leaps_gives_nothing_up(tmp_path: Path) -> None:
+async def test_leader_clock_jump_does_not_fail_a_rollout(tmp_path: Path) -> None:
     paused = RolloutPolicy(update=UpdatePolicy(failure_action=FailureAction.PAUSE))
     service = ServiceSpec(name="good", template=TaskTemplate(image="web:1"), rollout=paused)
     async with nodes(tmp_path) as made:
@@ -142,7 +143,7 @@ async def test_a_leader_whose_clock_leaps_gives_nothing_up(tmp_path: Path) -> No
         assert "ahead of most voters' clocks" in str(leader.clocks.problem())
 
 
-async def test_a_whole_pass_over_many_tasks_runs_off_the_loop_and_a_partial_one_needs_no_thread(
+async def test_large_full_pass_runs_in_a_thread_and_an_incremental_one_does_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     threads: list[threading.Thread] = []
@@ -167,7 +168,9 @@ async def test_a_whole_pass_over_many_tasks_runs_off_the_loop_and_a_partial_one_
 
 
 @pytest.mark.parametrize("scope", [CLUSTER_SCOPE, "web"])
-async def test_passes_leave_the_loop_where_rules_are_many(scope: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_passes_run_in_a_thread_when_there_are_many_policy_rules(
+    scope: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     on_loop: list[bool] = []
 
     class Watched(IncrementalReconciler):

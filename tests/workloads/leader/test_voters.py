@@ -1,4 +1,4 @@
-"""Voters that look after themselves, or that people have chosen: real nodes on loopback."""
+"""Automatic and manual voter selection, on real nodes over loopback."""
 
 import asyncio
 from pathlib import Path
@@ -14,7 +14,7 @@ SOON = VoterSettings(dead_after_s=0.3)
 
 
 def voters(made: Nodes) -> frozenset[NodeId]:
-    """As all nodes know them; none while they differ or a change is under way."""
+    """Return the voters that all nodes agree on, or an empty set if they differ or a change is in progress."""
     known = {node.consensus.raft.membership for node in made}
     (membership, *others) = known
     return frozenset() if others or membership.is_joint else membership.voters
@@ -29,7 +29,7 @@ async def choose(made: Nodes, *names: str) -> None:
     assert (await consensus.submit(change)).succeeded
 
 
-async def test_a_list_moves_all_votes_and_the_leadership_and_is_kept_by_the_next_leader(tmp_path: Path) -> None:
+async def test_pinned_list_moves_votes_and_leadership_and_survives_a_leader_change(tmp_path: Path) -> None:
     async with nodes(tmp_path, count=4) as made:
         await choose(made, "b", "d")
         wanted = frozenset(made.by_name[name].id for name in "bd")
@@ -47,7 +47,7 @@ async def test_a_list_moves_all_votes_and_the_leadership_and_is_kept_by_the_next
         await until(lambda: len(voters(made)) == 3)
 
 
-async def test_a_leader_that_dies_loses_its_vote_to_the_learner(tmp_path: Path) -> None:
+async def test_dead_leader_is_replaced_as_voter_by_the_learner(tmp_path: Path) -> None:
     async with nodes(tmp_path, count=4, voter_settings=SOON) as made:
         await until(lambda: len(voters(made)) == 3)
         dead = await made.led()
@@ -57,7 +57,7 @@ async def test_a_leader_that_dies_loses_its_vote_to_the_learner(tmp_path: Path) 
         await until(lambda: voters(made) == frozenset(node.id for node in made))
 
 
-async def test_any_peer_says_how_far_the_logs_are(tmp_path: Path) -> None:
+async def test_follower_can_fetch_replication_progress(tmp_path: Path) -> None:
     async with nodes(tmp_path) as made:
         calls = {node.id: ReplicationProgressRpc(node.consensus, node.network) for node in made}
         leader = await made.led()

@@ -74,7 +74,7 @@ def beside(service: str, per: str = "node.id", required: bool = True) -> Service
 
 
 def place(request: PlacementRequest, nodes: Sequence[NodeAccount]) -> Placed | Unplaceable:
-    """One task by the rules alone, without any of the short cuts of `ClusterCapacity`. Changes nothing."""
+    """Place one task by the rules alone, without the shortcuts of `ClusterCapacity` and without side effects."""
     cluster = ClusterTopology(nodes)
     prepared = PreparedRules.of(request, cluster, RULES)
     fitting = [node for node in nodes if prepared.rejection_reason(node) is None]
@@ -84,7 +84,7 @@ def place(request: PlacementRequest, nodes: Sequence[NodeAccount]) -> Placed | U
 
 
 def refusal(ledger: ClusterCapacity, node: NodeId, request: PlacementRequest) -> str | None:
-    """Why a task can't go there as things are."""
+    """Return the reason why the node rejects the task, or None."""
     return ledger.prepare_filters(request).rejection_reason(ledger.cluster.nodes[node])
 
 
@@ -93,7 +93,7 @@ def nodes_of(ledger: ClusterCapacity) -> list[NodeAccount]:
 
 
 def has_overbooked(ledger: ClusterCapacity) -> bool:
-    """Whether more is reserved of a node than it has."""
+    """Return whether any node's reservations exceed its capacity."""
     return any(
         node.capacity is not None
         and (node.reserved_memory_bytes > node.capacity.memory_bytes or node.reserved_cpus > node.capacity.cpus + 0.001)

@@ -1,4 +1,4 @@
-"""The ledger: many placements in a row give what one at a time would, without counting anything twice."""
+"""`ClusterCapacity`: batch placement matches placing tasks one at a time, and nothing is counted twice."""
 
 import copy
 
@@ -56,7 +56,7 @@ requests = st.builds(
 rows = st.lists(st.tuples(requests, st.integers(1, 6)), max_size=8).map(
     lambda parts: [request for request, count in parts for _ in range(count)]
 )
-"""As they come: several equal ones after each other."""
+"""Runs of equal requests, as the scheduler receives them."""
 sizes = st.tuples(
     st.sampled_from([1, 2, 4]),
     st.sampled_from([512, 1024, 4096]),
@@ -78,7 +78,7 @@ clusters = st.lists(sizes, min_size=1, max_size=7).map(a_cluster)
 
 @settings(max_examples=scaled(300))
 @given(nodes=clusters, wanted=rows)
-def test_the_ledger_decides_as_single_placements_do(nodes: list[NodeAccount], wanted: list[PlacementRequest]) -> None:
+def test_batch_placement_matches_single_placements(nodes: list[NodeAccount], wanted: list[PlacementRequest]) -> None:
     one_by_one = copy.deepcopy(nodes)
     ledger = ClusterCapacity(nodes)
 
@@ -91,7 +91,7 @@ def test_the_ledger_decides_as_single_placements_do(nodes: list[NodeAccount], wa
 
 @settings(max_examples=scaled(50))
 @given(nodes=st.integers(1, 8), tasks=st.integers(0, 60))
-def test_the_spread_is_never_more_than_one_off_even(nodes: int, tasks: int) -> None:
+def test_tasks_per_node_differ_by_at_most_one(nodes: int, tasks: int) -> None:
     ledger = ClusterCapacity([a_node(f"n{i}", cpus=i + 1) for i in range(nodes)])
 
     for _ in range(tasks):
@@ -103,7 +103,7 @@ def test_the_spread_is_never_more_than_one_off_even(nodes: int, tasks: int) -> N
 
 @settings(max_examples=scaled(50))
 @given(zones=st.lists(st.sampled_from("abc"), min_size=1, max_size=8), tasks=st.integers(0, 60))
-def test_over_domains_too_the_spread_is_never_more_than_one_off_even(zones: list[str], tasks: int) -> None:
+def test_tasks_per_zone_differ_by_at_most_one(zones: list[str], tasks: int) -> None:
     ledger = ClusterCapacity([a_node(f"n{i}", labels={"zone": zone}) for i, zone in enumerate(zones)])
     request = a_request(placement=Placement(spread=("node.labels.zone",)))
 
@@ -118,7 +118,7 @@ def test_over_domains_too_the_spread_is_never_more_than_one_off_even(zones: list
 
 @settings(max_examples=scaled(50))
 @given(nodes=clusters, wanted=rows)
-def test_no_node_is_promised_more_than_it_has(nodes: list[NodeAccount], wanted: list[PlacementRequest]) -> None:
+def test_no_node_is_overcommitted(nodes: list[NodeAccount], wanted: list[PlacementRequest]) -> None:
     ledger = ClusterCapacity(nodes)
 
     for request in wanted:
@@ -127,7 +127,7 @@ def test_no_node_is_promised_more_than_it_has(nodes: list[NodeAccount], wanted: 
     assert not has_overbooked(ledger)
 
 
-def test_released_room_can_be_had_again() -> None:
+def test_released_capacity_is_reusable() -> None:
     ledger = ClusterCapacity([a_node("n1", memory_mib=512)])
     request = a_request(memory_mib=512)
     assert ledger.place(request) == Placed(NodeId("n1"), request)
@@ -149,7 +149,7 @@ def test_a_task_whose_node_is_given_still_has_to_fit() -> None:
     assert ledger.place_on(NodeId("n9"), request) == Unplaceable({NodeId("n9"): "is not a member"})
 
 
-def test_tasks_on_unknown_nodes_are_no_ones_load() -> None:
+def test_tasks_on_unknown_nodes_are_not_counted() -> None:
     ledger = ClusterCapacity([a_node("n1")])
 
     ledger.assign(NodeId("n9"), a_request())
@@ -159,7 +159,7 @@ def test_tasks_on_unknown_nodes_are_no_ones_load() -> None:
 
 
 def test_ten_thousand_tasks_of_a_hundred_services_visit_each_node_twice_per_service() -> None:
-    """The cost is counted, not timed: rules are asked about 2·N + T nodes per service, not N·T."""
+    """Count filter calls instead of timing: about 2·N + T per service for N nodes and T tasks, not N·T."""
     asked = 0
 
     def counting(node: NodeAccount) -> str | None:

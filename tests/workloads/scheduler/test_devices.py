@@ -1,4 +1,4 @@
-"""Devices by their names: which are chosen, which refused and why, and who holds them."""
+"""Named devices: allocation, rejection reasons and ownership."""
 
 import hypothesis.strategies as st
 import pytest
@@ -38,7 +38,7 @@ def given_to(node: NodeAccount, request: PlacementRequest) -> AllocatedDevices:
     return answer.request.allocated
 
 
-def test_the_first_free_ones_are_chosen_and_what_is_only_counted_is_not() -> None:
+def test_first_free_devices_are_allocated_and_unnamed_ones_only_counted() -> None:
     node = named()
 
     assert given_to(node, wants(1, licence=1)) == {"gpu": GPUS[:1]}
@@ -46,7 +46,7 @@ def test_the_first_free_ones_are_chosen_and_what_is_only_counted_is_not() -> Non
     assert why(wants(1), node) == "needs 1 × gpu, 0 of 3 free"
 
 
-def test_given_ids_are_chosen_by_their_end_too_and_others_go_round_them() -> None:
+def test_requested_ids_match_by_suffix_and_other_requests_skip_them() -> None:
     node = named()
 
     assert given_to(node, wants(ids=("1",))) == {"gpu": (GPUS[1],)}
@@ -64,21 +64,21 @@ def test_given_ids_are_chosen_by_their_end_too_and_others_go_round_them() -> Non
         (("1", "2"), ""),
     ],
 )
-def test_an_id_that_is_absent_or_taken_is_named(ids: tuple[str, ...], reason: str) -> None:
+def test_missing_or_taken_device_id_is_named_in_the_reason(ids: tuple[str, ...], reason: str) -> None:
     node = named()
     given_to(node, wants(1))
 
     assert why(wants(ids=ids), node) == reason
 
 
-def test_a_node_without_names_gives_no_ids() -> None:
+def test_node_without_device_ids_allocates_none() -> None:
     assert why(wants(ids=("0",)), a_node("n1", devices={"gpu": 2})) == "does not name its gpu"
     assert why(wants(ids=("0",)), a_node("n1")) == "has no gpu"
     node = a_node("n1", devices={"gpu": 2})
     assert given_to(node, wants(1)) == {}
 
 
-def test_while_nobody_knows_who_has_which_the_node_chooses() -> None:
+def test_node_assigns_devices_while_existing_allocations_are_unknown() -> None:
     node = named()
     node.book_task(wants(1))
 
@@ -86,7 +86,7 @@ def test_while_nobody_knows_who_has_which_the_node_chooses() -> None:
     assert why(wants(ids=("2",)), node).startswith("which of its gpu are taken is not known")
 
 
-def test_what_is_released_is_free_again() -> None:
+def test_released_device_is_free_again() -> None:
     node = named()
     holder = held(wants(1), GPUS[0])
     node.book_task(holder, leaving=True)
@@ -96,7 +96,7 @@ def test_what_is_released_is_free_again() -> None:
     assert given_to(node, wants(ids=("0",))) == {"gpu": (GPUS[0],)}
 
 
-def test_many_in_a_row_that_want_one_id_get_it_once_a_node() -> None:
+def test_specific_device_id_is_allocated_once_per_node() -> None:
     ledger = ClusterCapacity([named("n1"), named("n2")])
 
     first, second, third = (ledger.place(wants(ids=("1",))) for _ in range(3))
@@ -106,7 +106,7 @@ def test_many_in_a_row_that_want_one_id_get_it_once_a_node() -> None:
     assert third.reasons == {"n1": "its gpu 1 is taken", "n2": "its gpu 1 is taken"}
 
 
-def test_who_has_the_wanted_one_gives_way_and_nobody_else() -> None:
+def test_only_the_holder_of_the_requested_device_is_preempted() -> None:
     ledger = ClusterCapacity([named()])
     residents = [PreemptionCandidate(name, held(wants(1), gpu)) for name, gpu in zip("abc", GPUS, strict=True)]  # type: ignore[arg-type]
     for each in residents:
@@ -124,9 +124,7 @@ def test_who_has_the_wanted_one_gives_way_and_nobody_else() -> None:
     ),
     leave=st.lists(st.integers(0, 8), max_size=4),
 )
-def test_whatever_comes_and_goes_no_two_hold_the_same_and_all_that_fit_are_given_enough(
-    wishes: list[PlacementRequest], leave: list[int]
-) -> None:
+def test_devices_are_never_shared_and_placed_tasks_get_enough(wishes: list[PlacementRequest], leave: list[int]) -> None:
     ledger = ClusterCapacity([named("n1"), named("n2", GPUS[:2])])
     there: list[tuple[NodeAccount, PlacementRequest]] = []
     for turn, wish in enumerate(wishes):

@@ -1,4 +1,4 @@
-"""Each filter says no in words for people, by what the node is, what people said of it, and who else is there."""
+"""Scheduler filters reject nodes, with readable reasons, by their attributes, settings and existing tasks."""
 
 import pytest
 
@@ -32,7 +32,7 @@ def wants(*constraints: str, **more: object) -> PlacementRequest:
 
 
 def why(request: PlacementRequest, node: NodeAccount, *others: NodeAccount) -> str:
-    """Empty where the node takes the task."""
+    """Return the rejection reason for `node`, or an empty string if the task can be placed."""
     answer = place(request, [node, *others])
     return answer.reasons.get(node.id, "") if isinstance(answer, Unplaceable) else ""
 
@@ -56,7 +56,7 @@ def why(request: PlacementRequest, node: NodeAccount, *others: NodeAccount) -> s
         (wants(platform="windows/amd64"), "is linux/amd64, not windows/amd64"),
     ],
 )
-def test_a_node_is_what_the_service_asks_for_or_says_what_it_is(request_: PlacementRequest, reason: str) -> None:
+def test_constraints_and_platform_filter_nodes_with_a_reason(request_: PlacementRequest, reason: str) -> None:
     assert why(request_, a_node("n1", labels={"disk": "ssd"}, role="worker")) == reason
 
 
@@ -74,7 +74,9 @@ def test_a_node_is_what_the_service_asks_for_or_says_what_it_is(request_: Placem
         (NO_EXECUTE, Toleration(effect=TaintEffect.NO_SCHEDULE), False),
     ],
 )
-def test_a_taint_repels_what_does_not_tolerate_it(taint: Taint, toleration: Toleration | None, tolerated: bool) -> None:
+def test_taint_rejects_tasks_that_do_not_tolerate_it(
+    taint: Taint, toleration: Toleration | None, tolerated: bool
+) -> None:
     request = a_request(placement=Placement(tolerations=(toleration,) if toleration else ()))
 
     reason = why(request, a_node("n1", taints=(taint,)))
@@ -89,7 +91,7 @@ def test_a_cordoned_node_gets_nothing_but_global_services_tasks() -> None:
     assert why(a_request(on_every_node=True), node) == ""
 
 
-def test_a_node_with_a_full_disk_gets_only_what_belongs_there() -> None:
+def test_full_disk_accepts_only_global_tasks_and_tasks_with_data_there() -> None:
     node = a_node("n1", disk_failed=True, volumes=frozenset({"web_data"}))
 
     assert why(a_request(), node).startswith("takes no writes to its disk")
@@ -107,7 +109,7 @@ def test_devices_are_counted() -> None:
     assert why(a_request(devices={"fpga": 1}), node) == "has no fpga"
 
 
-def test_who_wants_all_devices_leaves_none_for_others_and_takes_none_away() -> None:
+def test_request_for_all_devices_needs_and_blocks_every_device() -> None:
     node, everything = a_node("n1", devices={"gpu": 2}), a_request("ml.train", devices={"gpu": ALL_DEVICES})
 
     assert why(everything, node) == ""
@@ -120,7 +122,7 @@ def test_who_wants_all_devices_leaves_none_for_others_and_takes_none_away() -> N
     assert why(everything, node) == "needs all × gpu, 1 of 2 free"
 
 
-def test_a_port_of_the_node_is_had_once_and_freed_when_its_task_is_gone() -> None:
+def test_host_port_is_exclusive_until_its_task_is_gone() -> None:
     node, holder = a_node("n1"), a_request("dns.app", host_ports=(53,))
     node.book_task(holder, leaving=True)
 
@@ -139,7 +141,7 @@ def test_a_node_gets_no_more_tasks_of_a_service_than_its_limit() -> None:
     assert why(limited, node) == "has 1 of its tasks, and 1 is the most a node may get"
 
 
-def test_a_task_goes_only_beside_the_service_that_it_needs() -> None:
+def test_required_affinity_places_a_task_with_the_other_service() -> None:
     lone, mate, near = a_node("n1"), a_node("n2", labels={"zone": "a"}), a_node("n3", labels={"zone": "a"})
     mate.book_task(a_request("web.db"))
 
@@ -152,7 +154,7 @@ def test_a_task_goes_only_beside_the_service_that_it_needs() -> None:
     assert why(by_zone, lone, mate, near) == f"no task of web.db is where {ZONE} is not set"
 
 
-def test_a_task_keeps_away_and_is_kept_away_from_both_sides() -> None:
+def test_anti_affinity_is_symmetric() -> None:
     shy, other = a_request("web.shy", placement=Placement(affinities=(away_from("web.db"),))), a_request("web.db")
     first, second = a_node("n1"), a_node("n2")
     first.book_task(other)
@@ -162,7 +164,7 @@ def test_a_task_keeps_away_and_is_kept_away_from_both_sides() -> None:
     assert why(other, second) == "a task that keeps away from it is there"
 
 
-def test_keeping_away_holds_over_whole_domains_and_among_the_same_service() -> None:
+def test_anti_affinity_applies_per_zone_and_within_a_service() -> None:
     ledger = ClusterCapacity([a_node(f"n{i}", labels={"zone": "ab"[i % 2]}) for i in range(4)])
     alone = a_request(placement=Placement(affinities=(away_from("web.app", ZONE),)))
 
@@ -172,7 +174,7 @@ def test_keeping_away_holds_over_whole_domains_and_among_the_same_service() -> N
     assert "a task of web.app is where node.labels.zone is a" in str(placed[2])
 
 
-def test_rules_that_have_nothing_to_do_with_a_task_are_not_asked() -> None:
+def test_task_without_requirements_passes_the_filters() -> None:
     nodes = ClusterTopology([a_node("n1")])
     capacity = ClusterCapacity(nodes.nodes.values())
 

@@ -1,4 +1,4 @@
-"""An important task displaces lesser ones, and never more than it needs."""
+"""A higher-priority task preempts lower-priority tasks, and never more than necessary."""
 
 from itertools import combinations
 
@@ -38,7 +38,7 @@ important = st.builds(
 
 
 def a_full_cluster(drawn: list[list[PlacementRequest]]) -> tuple[ClusterCapacity, Residents]:
-    """Each node gets those of its tasks that fit. Equal ones share one request, as a service's do."""
+    """Assign each node those of its tasks that fit. Equal tasks share one request object, as in a service."""
     ledger = ClusterCapacity(
         a_node(f"n{i}", cpus=2, memory_mib=1000, devices={"gpu": 1}, labels={"zone": "ab"[i % 2]})
         for i in range(len(drawn))
@@ -71,9 +71,7 @@ def fits_without(
 
 @settings(max_examples=scaled(300))
 @given(cluster=full_clusters, request=important)
-def test_none_of_the_displaced_can_be_spared(
-    cluster: tuple[ClusterCapacity, Residents], request: PlacementRequest
-) -> None:
+def test_victim_set_is_minimal(cluster: tuple[ClusterCapacity, Residents], request: PlacementRequest) -> None:
     ledger, residents = cluster
     before = {node.id: (node.tasks, node.reserved_memory_bytes) for node in nodes_of(ledger)}
 
@@ -91,12 +89,12 @@ def test_none_of_the_displaced_can_be_spared(
 
 @settings(max_examples=scaled(200))
 @given(cluster=full_clusters, request=important)
-def test_the_least_important_that_will_do_give_way_and_room_that_can_be_had_is_found(
+def test_lowest_sufficient_priority_is_preempted_whenever_possible(
     cluster: tuple[ClusterCapacity, Residents], request: PlacementRequest
 ) -> None:
     ledger, residents = cluster
     if any(refusal(ledger, node.id, request) is None for node in nodes_of(ledger)):
-        return  # nobody has to give way
+        return  # no preemption is needed
 
     found = Preemption(ledger, residents).find_victims(request)
 
@@ -114,12 +112,12 @@ def test_the_least_important_that_will_do_give_way_and_room_that_can_be_had_is_f
 rows = st.lists(st.tuples(important, st.integers(1, 4)), min_size=1, max_size=4).map(
     lambda parts: [request for request, count in parts for _ in range(count)]
 )
-"""As they come: several equal ones after each other."""
+"""Runs of equal requests, as the scheduler receives them."""
 
 
 @settings(max_examples=scaled(300))
 @given(cluster=full_clusters, wanted=rows)
-def test_many_in_a_row_displace_the_same_as_one_at_a_time(
+def test_batch_preemption_matches_single_preemptions(
     cluster: tuple[ClusterCapacity, Residents], wanted: list[PlacementRequest]
 ) -> None:
     ledger, residents = cluster
@@ -154,7 +152,7 @@ def test_equal_tasks_search_only_the_nodes_where_something_changed() -> None:
     assert preemption.searched <= 10 + 4
 
 
-def test_one_large_task_gives_way_rather_than_many_small_ones_and_a_small_one_rather_than_a_large_one() -> None:
+def test_preemption_prefers_fewer_victims_then_smaller_ones() -> None:
     ledger = ClusterCapacity([a_node("n1", memory_mib=800)])
     residents = []
     for name, size in (("a", 100), ("b", 100), ("c", 100), ("d", 200), ("e", 300)):
@@ -174,7 +172,7 @@ def test_one_large_task_gives_way_rather_than_many_small_ones_and_a_small_one_ra
     assert victims(900) == []
 
 
-def test_equals_never_give_way_to_each_other() -> None:
+def test_equal_priorities_never_preempt() -> None:
     ledger = ClusterCapacity([a_node("n1", memory_mib=100)])
     lesser = a_request("a.x", memory_mib=100, priority=3)
     ledger.assign(NodeId("n1"), lesser)

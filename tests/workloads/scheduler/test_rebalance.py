@@ -1,4 +1,4 @@
-"""Few moves make a cluster even; an even one has none."""
+"""Rebalancing evens out a cluster in few moves and leaves a balanced one alone."""
 
 import hypothesis.strategies as st
 from hypothesis import given, settings
@@ -70,7 +70,7 @@ def moved(found: Services, done: list[TaskMove]) -> Services:
 
 @settings(max_examples=scaled(150))
 @given(drawn=services)
-def test_it_ends_and_no_task_is_moved_back(drawn: list[tuple[Placement, int, Counts]]) -> None:
+def test_rebalancing_terminates_and_moves_no_task_back(drawn: list[tuple[Placement, int, Counts]]) -> None:
     ledger, found = a_cluster(drawn)
     total = sum(node.tasks for node in nodes_of(ledger))
 
@@ -95,7 +95,7 @@ def test_it_ends_and_no_task_is_moved_back(drawn: list[tuple[Placement, int, Cou
 
 @settings(max_examples=scaled(100))
 @given(counts=st.lists(st.integers(0, 9), min_size=5, max_size=5))
-def test_a_lone_service_gets_even_in_no_more_moves_than_it_takes(counts: Counts) -> None:
+def test_single_service_is_balanced_with_the_minimum_of_moves(counts: Counts) -> None:
     ledger, found = a_cluster([(Placement(), 0, counts)], zones=False)
     low, rest = divmod(sum(counts), 5)
     ideal = sorted([low + 1] * rest + [low] * (5 - rest), reverse=True)
@@ -108,7 +108,7 @@ def test_a_lone_service_gets_even_in_no_more_moves_than_it_takes(counts: Counts)
     assert len(done) == needed
 
 
-def test_a_move_says_which_rule_tells_the_nodes_apart() -> None:
+def test_move_names_the_deciding_score() -> None:
     ledger, found = a_cluster([(Placement(), 0, [3, 0, 1, 1, 1])], zones=False)
 
     (move,) = find_rebalancing_moves(ledger, found, 10)
@@ -117,13 +117,13 @@ def test_a_move_says_which_rule_tells_the_nodes_apart() -> None:
     assert move.why == "fewest-tasks-of-service: 0 tasks of s0.x there, 2 tasks of s0.x here without it"
 
 
-def test_no_more_are_moved_than_were_asked_for() -> None:
+def test_move_limit_is_respected() -> None:
     ledger, found = a_cluster([(Placement(), 0, [9, 0, 0, 0, 0])])
 
     assert len(find_rebalancing_moves(ledger, found, 2)) == 2
 
 
-def test_an_image_or_a_little_more_room_moves_nothing() -> None:
+def test_image_locality_or_spare_capacity_causes_no_move() -> None:
     ledger = ClusterCapacity([a_node("n1", memory_mib=500), a_node("n2", images=frozenset(["web:1"]))])
     request = a_request(memory_mib=400, image="web:1")
     ledger.assign(NodeId("n1"), request)

@@ -1,4 +1,4 @@
-"""The benchmark replays a backup: whoever has a slow case can bring it."""
+"""The scheduler benchmark replays a backup, so that users can share a slow case."""
 
 from pathlib import Path
 
@@ -28,7 +28,7 @@ def a_backup(path: Path, nodes: int) -> Path:
     return path
 
 
-def test_all_services_of_a_backup_are_placed_anew_as_far_as_there_is_room(tmp_path: Path) -> None:
+def test_replay_places_all_services_of_a_backup_up_to_capacity(tmp_path: Path) -> None:
     backup = a_backup(tmp_path / "backup", nodes=3)
 
     roomy = {row.name: row.value for row in replay_rows(backup, Resources(cpus=4, memory_bytes=1 << 30), 1)}

@@ -1,4 +1,4 @@
-"""Each rule says no in words for people, or ranks; the first score that differs decides."""
+"""Scheduler rules either reject a node with a readable reason or rank it. The first differing score decides."""
 
 import pytest
 
@@ -35,7 +35,7 @@ def test_a_node_is_refused_with_a_reason(node: NodeAccount, reason: str) -> None
     assert answer.reasons == {node.id: reason}
 
 
-def test_without_nodes_there_is_nothing_to_give_reasons_for() -> None:
+def test_cluster_without_nodes_gives_no_rejection_reasons() -> None:
     assert place(a_request(), []) == Unplaceable({})
 
 
@@ -64,14 +64,14 @@ def test_the_node_with_the_fewest_tasks_of_the_service_comes_first() -> None:
     assert chosen(place(a_request(), [lone, busy])) == "busy"
 
 
-def test_then_the_node_with_the_fewest_tasks_in_all() -> None:
+def test_tie_is_broken_by_fewest_total_tasks() -> None:
     busy, idle = a_node("busy"), a_node("idle")
     busy.book_task(a_request("other.app"))
 
     assert chosen(place(a_request(), [busy, idle])) == "idle"
 
 
-def test_then_the_node_with_most_room() -> None:
+def test_tie_is_broken_by_most_free_capacity() -> None:
     small, large = a_node("a-small"), a_node("b-large", memory_mib=8192)
     for node in (small, large):
         node.book_task(a_request("other.app", memory_mib=1024))
@@ -79,13 +79,13 @@ def test_then_the_node_with_most_room() -> None:
     assert chosen(place(a_request(), [small, large])) == "b-large"
 
 
-def test_then_the_name_decides_whatever_the_order_of_the_nodes() -> None:
+def test_final_tie_is_broken_by_name_regardless_of_node_order() -> None:
     nodes = [a_node(name) for name in ("n3", "n1", "n2")]
 
     assert chosen(place(a_request(), nodes)) == chosen(place(a_request(), nodes[::-1])) == "n1"
 
 
-def test_a_task_that_is_about_to_go_takes_room_but_is_no_part_of_the_spread() -> None:
+def test_leaving_task_holds_capacity_but_does_not_count_for_spread() -> None:
     node, other = a_node("n1", memory_mib=1024), a_node("n2")
     node.book_task(a_request(memory_mib=600), leaving=True)
     other.book_task(a_request())

@@ -1,4 +1,4 @@
-"""Each score ranks what the filters left; an earlier one decides, a later one breaks ties."""
+"""Scores rank the nodes that pass the filters. Earlier scores decide and later ones break ties."""
 
 import copy
 
@@ -32,7 +32,7 @@ def chosen(request: PlacementRequest, *nodes: NodeAccount) -> str:
     return answer.node
 
 
-def test_a_flapping_node_is_avoided_as_long_as_another_will_do() -> None:
+def test_flapping_node_is_avoided_while_another_fits() -> None:
     flapping, busy, small = a_node("a", downs=3), a_node("b", downs=2), a_node("c", memory_mib=10)
     busy.book_task(a_request())
 
@@ -54,7 +54,7 @@ def test_preferred_nodes_come_first_and_avoided_ones_last() -> None:
     assert chosen(request, plain, aged) == "a"
 
 
-def test_wished_neighbours_are_wished_and_no_more() -> None:
+def test_preferred_affinities_rank_nodes_but_exclude_none() -> None:
     near = a_request(placement=Placement(affinities=(beside("web.db", required=False),)))
     far = a_request(placement=Placement(affinities=(away_from("web.db", ZONE, required=False),)))
     first, second = a_node("a", labels={"zone": "x"}), a_node("b", labels={"zone": "y"})
@@ -65,7 +65,7 @@ def test_wished_neighbours_are_wished_and_no_more() -> None:
     assert chosen(far, second) == "b"
 
 
-def test_the_weights_of_all_wishes_add_up() -> None:
+def test_preference_weights_add_up() -> None:
     db, cache = (beside(name, required=False).model_copy(update={"weight": 2}) for name in ("web.db", "web.cache"))
     log = beside("web.log", required=False).model_copy(update={"weight": 3})
     fast = NodePreference(constraint=a_constraint("node.labels.disk==ssd"), weight=2)
@@ -89,7 +89,7 @@ def test_a_spread_over_domains_comes_before_the_spread_over_nodes() -> None:
     assert chosen(request, *nodes) == "b1"
 
 
-def test_without_being_asked_zones_break_ties_only() -> None:
+def test_zones_only_break_ties_by_default() -> None:
     nodes = [a_node("a1", labels={"zone": "a"}), a_node("a2", labels={"zone": "a"}), a_node("b1", labels={"zone": "b"})]
     nodes[0].book_task(a_request())
     assert chosen(a_request(), *nodes) == "b1"

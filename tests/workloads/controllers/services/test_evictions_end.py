@@ -1,4 +1,4 @@
-"""Tasks that have to leave their nodes do leave them, whatever else goes on: drains end, changed constraints move."""
+"""Evictions make progress whatever else happens: drains finish, and changed constraints move tasks."""
 
 import pytest
 from hypothesis import HealthCheck, example, given, settings
@@ -45,7 +45,7 @@ def run(cluster: FakeCluster, steps: int) -> None:
 def a_spec(version: str, replicas: int, policy: RolloutPolicy, budget: MaxUnavailable, *, data: bool) -> ServiceSpec:
     template = a_template(version).model_copy(update={"mounts": (DATA,) if data else ()})
     return a_service(replicas=replicas, template=template, rollout=policy).model_copy(
-        update={"max_unavailable": budget, "pin_to_data": False}  # pinned tasks do not leave
+        update={"max_unavailable": budget, "pin_to_data": False}  # pinned tasks are not evicted
     )
 
 
@@ -64,7 +64,7 @@ def a_spec(version: str, replicas: int, policy: RolloutPolicy, budget: MaxUnavai
 @example(5, ONE_BY_ONE_FOR_EVER, MaxUnavailable(count=1), False, True, 1, False, 0, {"n1"})
 @example(3, RolloutPolicy(), MaxUnavailable(count=1), False, False, 4, True, 0, {"n1"})
 @example(6, RolloutPolicy(blue_green=True), MaxUnavailable(count=1), False, False, 1, False, 0, {"n1", "n2"})
-def test_a_drain_ends_whatever_a_rollout_does(
+def test_drain_finishes_in_any_rollout_state(
     replicas: int,
     policy: RolloutPolicy,
     budget: MaxUnavailable,
@@ -75,7 +75,7 @@ def test_a_drain_ends_whatever_a_rollout_does(
     behind_s: int,
     drained: set[str],
 ) -> None:
-    """`behind_s`: the next leader's clock."""
+    """`behind_s` is how far the next leader's clock is behind."""
     cluster = FakeCluster.of(*NODES)
     cluster.restarts_of_bad = 5
     cluster.deploy(a_stack(a_spec("1", replicas, policy, budget, data=data)))
@@ -102,8 +102,8 @@ def test_a_drain_ends_whatever_a_rollout_does(
 
 
 @pytest.mark.parametrize("data", [False, True])
-def test_a_drain_passes_a_paused_rollout_whose_failed_task_has_used_up_the_surge(data: bool) -> None:
-    """Of the slot with the failed task, too; what serves is followed by what served."""
+def test_drain_proceeds_when_a_paused_rollout_has_used_up_the_surge(data: bool) -> None:
+    """Even in the failed task's slot, a serving task is replaced by one of its own revision."""
     pauses = RolloutPolicy(update=UpdatePolicy(failure_action=FailureAction.PAUSE, parallelism=1))
     cluster = FakeCluster.of(*NODES)
     cluster.restarts_of_bad = 5
@@ -125,7 +125,7 @@ def test_a_drain_passes_a_paused_rollout_whose_failed_task_has_used_up_the_surge
 @pytest.mark.parametrize(
     ("phase", "never_served"), [(Phase.PENDING, True), (Phase.BACKOFF, True), (Phase.BACKOFF, False)]
 )
-def test_a_task_that_never_served_uses_up_no_budget_of_a_drain(phase: Phase, never_served: bool) -> None:
+def test_task_that_never_served_does_not_count_against_the_drain_budget(phase: Phase, never_served: bool) -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
     cluster.deploy(a_stack(a_spec("1", 2, RolloutPolicy(), MaxUnavailable(), data=True)))
     cluster.settle()
@@ -153,7 +153,7 @@ def test_a_task_that_never_served_uses_up_no_budget_of_a_drain(phase: Phase, nev
     pod=st.sampled_from(["", "shared"]),
     exclusive=st.booleans(),
 )
-def test_a_changed_constraint_moves_what_may_move(
+def test_changed_constraint_moves_movable_tasks(
     replicas: int, policy: RolloutPolicy, mode: ServiceMode, pod: str, exclusive: bool
 ) -> None:
     cluster = FakeCluster.of(*NODES)
@@ -179,7 +179,7 @@ def test_a_changed_constraint_moves_what_may_move(
 @pytest.mark.parametrize("order", UpdateOrder)
 @pytest.mark.parametrize("pod", ["", "shared"])
 @pytest.mark.parametrize("version", ["1", "2"])
-def test_a_constraint_that_no_node_meets_stops_nothing_and_is_told(order: UpdateOrder, pod: str, version: str) -> None:
+def test_unsatisfiable_constraint_stops_no_tasks_and_is_reported(order: UpdateOrder, pod: str, version: str) -> None:
     cluster = FakeCluster.of("n1", "n2")
     template = a_template().model_copy(update={"pod": pod})
     spec = a_service(replicas=2, template=template, rollout=RolloutPolicy(update=UpdatePolicy(order=order)))
@@ -197,7 +197,7 @@ def test_a_constraint_that_no_node_meets_stops_nothing_and_is_told(order: Update
 @pytest.mark.parametrize("labelled", [None, "n3"])
 @pytest.mark.parametrize("order", UpdateOrder)
 @pytest.mark.parametrize("held", [{"canary": Canary(steps=(50,), hold_s=None)}, {"blue_green": True}])
-def test_what_stands_in_for_old_tasks_stays_where_the_new_revision_would_not(
+def test_old_revision_replacements_ignore_constraints_of_the_new_revision(
     held: dict[str, object], order: UpdateOrder, labelled: str | None
 ) -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
@@ -216,8 +216,8 @@ def test_what_stands_in_for_old_tasks_stays_where_the_new_revision_would_not(
     assert cluster.ready()
 
 
-def test_data_stays_where_it_is_and_so_does_its_pod() -> None:
-    """On a node that its service no longer asks for: elsewhere it would find none."""
+def test_pod_with_local_data_stays_when_its_constraints_change() -> None:
+    """The node no longer matches, but no other node has the data."""
     cluster = FakeCluster.of("n1", "n2")
     keeper = a_template().model_copy(update={"mounts": (DATA,), "pod": "shared"})
     mate = a_template().model_copy(update={"pod": "shared"})
@@ -236,7 +236,7 @@ def test_data_stays_where_it_is_and_so_does_its_pod() -> None:
 
 
 def test_a_blue_green_service_is_drained_without_losing_a_ready_task() -> None:
-    """Compose's own default for an `update_config` that is there is stop-first, which such a service does not obey."""
+    """Compose defaults to stop-first if `update_config` is present. Blue-green services ignore that order."""
     update = UpdatePolicy(order=UpdateOrder.STOP_FIRST)
     cluster = FakeCluster.of("n1", "n2", "n3")
     cluster.deploy(a_stack(a_service(replicas=3, rollout=RolloutPolicy(update=update, blue_green=True))))

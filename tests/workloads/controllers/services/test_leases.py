@@ -1,4 +1,4 @@
-"""Exclusive services: what the leader's book grants, when a task is replaced, and that two never run at once."""
+"""Exclusive services: granting leases, replacing tasks, and the guarantee that two tasks never run at once."""
 
 from collections import Counter
 
@@ -50,17 +50,17 @@ def the_task(cluster: FakeCluster) -> Task:
 
 
 def look(cluster: FakeCluster, leases: Leases) -> list[str]:
-    """Commits what the leader decides; the reasons."""
+    """Commit one reconcile pass and return its problem messages."""
     outcome = cluster.decide(leases=leases)
     for transaction in outcome.transactions:
         assert cluster.commit(transaction)
     return [problem.message for problem in outcome.problems.values()]
 
 
-# The times
+# Timings
 
 
-def test_a_leader_waits_longer_than_any_lease_lasts_however_their_clocks_drift() -> None:
+def test_leader_waits_longer_than_any_lease_under_maximum_clock_drift() -> None:
     shortest_wait = (LEASE_S + MARGIN_S) / (1 + DRIFT_MAX)
     longest_lease = LEASE_S / (1 - DRIFT_MAX)
 
@@ -75,10 +75,10 @@ def test_a_node_has_the_time_to_stop_a_task_before_its_guard_kills_it() -> None:
     assert HELD_S - STOP_AHEAD_S > 2 * RENEW_S, "two renewals may be lost"
 
 
-# The book
+# The lease table
 
 
-def test_a_task_on_record_gets_its_lease_and_no_other() -> None:
+def test_lease_is_granted_only_to_the_assigned_node() -> None:
     cluster, book = a_cluster(), LeaseTable()
     task = the_task(cluster)
     book.begin_term(1, 100.0)
@@ -89,7 +89,7 @@ def test_a_task_on_record_gets_its_lease_and_no_other() -> None:
     assert book.expiry_times(cluster.state.tasks, 105.0, START).ends == {task.id: START - 4.0 + LEASE_S + MARGIN_S}
 
 
-def test_a_new_leader_takes_all_leases_for_granted_when_it_began_to_lead() -> None:
+def test_new_leader_assumes_all_leases_were_granted_at_its_election() -> None:
     cluster, book = a_cluster(), LeaseTable()
     task = the_task(cluster)
     book.begin_term(1, 100.0)
@@ -100,7 +100,7 @@ def test_a_new_leader_takes_all_leases_for_granted_when_it_began_to_lead() -> No
     assert book.expiry_times(cluster.state.tasks, 200.0, START).ends[task.id] == START + LEASE_S + MARGIN_S
 
 
-def test_a_task_that_was_told_to_stop_gets_leases_for_its_grace_period() -> None:
+def test_stopping_task_gets_leases_for_its_grace_period() -> None:
     cluster, book = a_cluster(), LeaseTable()
     task = the_task(cluster)
     book.begin_term(1, 100.0)
@@ -112,7 +112,7 @@ def test_a_task_that_was_told_to_stop_gets_leases_for_its_grace_period() -> None
     assert book.grant(task.node, [task.id], cluster.state.tasks, 101.0 + 10 + STOPPING_SLACK_S) == []
 
 
-def test_one_that_was_taken_for_gone_gets_no_lease_any_more() -> None:
+def test_stopping_task_with_an_expired_lease_gets_no_new_lease() -> None:
     cluster, book = a_cluster(), LeaseTable()
     task = the_task(cluster)
     book.begin_term(1, 100.0)
@@ -123,7 +123,7 @@ def test_one_that_was_taken_for_gone_gets_no_lease_any_more() -> None:
     assert book.grant(task.node, [task.id], cluster.state.tasks, 112.0) == []
 
 
-def test_one_that_is_to_run_gets_its_lease_however_long_it_had_none() -> None:
+def test_task_that_should_run_gets_a_lease_even_after_expiry() -> None:
     cluster, book = a_cluster(), LeaseTable()
     task = the_task(cluster)
     book.begin_term(1, 100.0)
@@ -153,7 +153,7 @@ def test_a_lost_nodes_task_is_replaced_when_its_lease_is_over_and_not_before() -
     assert the_task(cluster).node != lost.node
 
 
-def test_a_task_whose_agent_alone_is_gone_is_replaced_when_its_guard_has_killed_it() -> None:
+def test_task_of_a_crashed_agent_is_replaced_when_its_lease_expires() -> None:
     cluster = a_cluster()
     before = the_task(cluster)
     cluster.set_liveness(before.node, Liveness.DEAD)
@@ -186,7 +186,7 @@ def test_the_leader_reconciles_again_when_the_lease_is_over() -> None:
     assert outcome.wake_at == cluster.now + 11
 
 
-def test_one_that_stopped_is_replaced_at_once() -> None:
+def test_stopped_task_is_replaced_without_waiting_for_its_lease() -> None:
     cluster = a_cluster()
     before = the_task(cluster)
     assert cluster.commit(nodes.build_node_drain(cluster.state, before.node, cluster.now, None))
@@ -216,7 +216,7 @@ def test_a_removed_service_that_is_deployed_again_waits_for_its_old_task() -> No
     assert [task.id for task in cluster.tasks()] == [before.id]
 
 
-def test_a_node_that_was_forgotten_may_still_run_its_task() -> None:
+def test_task_of_a_deleted_node_is_not_replaced_before_its_lease_expires() -> None:
     cluster = a_cluster()
     before = the_task(cluster)
     leases = Leases({before.id: RUNS_ON})
@@ -234,7 +234,7 @@ def test_an_exclusive_service_is_not_scaled_beyond_one() -> None:
         stacks.build_scale(a_cluster().state, APP, 2)
 
 
-# The world
+# Simulation
 
 
 def test_two_tasks_of_an_exclusive_service_never_run_at_once() -> None:
@@ -261,7 +261,7 @@ def test_two_tasks_of_an_exclusive_service_never_run_at_once() -> None:
         (lease_world, "KILL_S", 6.0),
     ],
 )
-def test_the_world_finds_leases_that_are_too_long_and_waits_that_are_too_short(
+def test_simulation_detects_too_long_leases_and_too_short_waits(
     where: object, name: str, value: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(where, name, value)
@@ -270,14 +270,14 @@ def test_the_world_finds_leases_that_are_too_long_and_waits_that_are_too_short(
         go_on_until_two_run()
 
 
-def test_the_world_finds_a_leader_that_does_not_wait_for_what_others_granted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_detects_a_leader_ignoring_leases_of_earlier_terms(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LeaseTable, "begin_term", lambda self, term, now: None)
 
     with pytest.raises(TwoAtOnce):
         go_on_until_two_run()
 
 
-def test_the_world_finds_a_leader_that_grants_what_it_took_for_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_detects_a_leader_renewing_an_expired_stopping_task(monkeypatch: pytest.MonkeyPatch) -> None:
     def may_run(self: LeaseTable, node: NodeId, task: Task, *_: object) -> bool:
         return task.node == node
 

@@ -1,4 +1,4 @@
-"""Rollouts, start-first; and the order in which services start for the first time."""
+"""Start-first rollouts, and the dependency order of a service's first start."""
 
 import pytest
 
@@ -64,7 +64,7 @@ def test_a_rollout_ends_as_evenly_spread_as_a_fresh_start() -> None:
     assert sorted(sum(task.node == node for task in cluster.running()) for node in cluster.nodes) == [3, 3, 3]
 
 
-def test_a_revision_that_never_gets_ready_leaves_the_old_one_serving_and_says_why() -> None:
+def test_unready_revision_keeps_the_old_one_serving_and_reports_why() -> None:
     cluster = a_cluster_with(3)
     cluster.bad_images.add("web:2")
     deploy(cluster, "2", 3)
@@ -78,7 +78,7 @@ def test_a_revision_that_never_gets_ready_leaves_the_old_one_serving_and_says_wh
     assert [reason.endswith("exits at once") for reason in problem.per_node.values()] == [True]
 
 
-def test_a_new_task_that_ended_well_does_not_replace_one_that_serves() -> None:
+def test_new_task_that_exits_zero_does_not_replace_a_serving_task() -> None:
     cluster = a_cluster_with(1)
     deploy(cluster, "2", 1)
     cluster.reconcile()
@@ -92,7 +92,7 @@ def test_a_new_task_that_ended_well_does_not_replace_one_that_serves() -> None:
 
 
 @pytest.mark.parametrize(("exit_code", "left"), [(0, ["web:2"]), (1, ["web:1", "web:2"])])
-def test_a_new_task_that_has_done_its_work_replaces_one_that_is_not_ready(exit_code: int, left: list[str]) -> None:
+def test_successfully_completed_new_task_replaces_an_unready_task(exit_code: int, left: list[str]) -> None:
     cluster = a_cluster_with(1)
     cluster.publish(cluster.running()[0], Phase.BACKOFF)
     deploy(cluster, "2", 1)
@@ -147,7 +147,7 @@ def test_going_back_to_the_old_revision_stops_the_new_tasks_only() -> None:
     assert {task.id for task in cluster.running()} == old
 
 
-def test_a_revision_that_does_not_fit_beside_the_old_one_waits_and_says_why() -> None:
+def test_rollout_without_surge_capacity_waits_and_reports_why() -> None:
     cluster = a_cluster_with(3, memory_mib=600, needs_mib=512)
     deploy(cluster, "2", 3, needs_mib=512)
 
@@ -168,7 +168,7 @@ def test_a_change_of_replicas_alone_replaces_nothing() -> None:
     assert before < {task.id for task in cluster.running()}
 
 
-def test_a_lost_node_in_mid_rollout_is_made_up_for_with_the_new_revision() -> None:
+def test_tasks_lost_mid_rollout_are_replaced_with_the_new_revision() -> None:
     cluster = a_cluster_with(6)
     deploy(cluster, "2", 6)
     cluster.reconcile()
@@ -228,7 +228,7 @@ def test_the_first_start_waits_until_the_dependency_is_healthy() -> None:
     assert len(cluster.ready()) == 1
 
 
-def test_a_dependency_that_is_healthy_early_is_still_waited_for() -> None:
+def test_provisional_health_of_a_dependency_does_not_count_as_ready() -> None:
     cluster = FakeCluster.of("n1")
     cluster.deploy(dependent_stack(DependencyCondition.HEALTHY))
     cluster.reconcile()
@@ -244,7 +244,7 @@ def test_a_dependency_that_is_healthy_early_is_still_waited_for() -> None:
     assert len(cluster.tasks()) == 1
 
 
-def test_a_dependency_that_runs_or_has_ended_has_started() -> None:
+def test_running_or_exited_dependency_satisfies_service_started() -> None:
     cluster = FakeCluster.of("n1")
     cluster.deploy(dependent_stack(DependencyCondition.STARTED))
     cluster.reconcile()
@@ -288,8 +288,8 @@ def test_a_stack_that_was_removed_and_comes_back_starts_in_order_again() -> None
     assert len(cluster.ready()) == 1
 
 
-def test_a_node_whose_engine_is_gone_for_a_while_fails_no_rollout() -> None:
-    """Its agent was started meanwhile, and can't say whether the new tasks run."""
+def test_temporarily_unreachable_engine_does_not_fail_a_rollout() -> None:
+    """The agent restarted during the outage and cannot tell whether the new tasks are running."""
     cluster = a_cluster_with(3)
     deploy(cluster, "2", 3)
     cluster.settle()

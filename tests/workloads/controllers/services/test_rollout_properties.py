@@ -1,10 +1,11 @@
-"""Rollouts in a hostile life: whatever comes between, no healthy task is lost to one, none runs too many, each ends.
+"""Randomized rollouts: none loses a healthy task or runs too many tasks, and each one finishes.
 
-Deploys under every kind of policy, scales, rollbacks and other words from people, nodes lost, drained and come back,
-versions that fail. Checked at every pass of a leader: what it takes away and what it adds. At the end: with what is
-broken still broken every rollout comes to its end, and with all mended the service is whole and of one revision.
+The simulation covers deploys under every kind of policy, scaling, rollbacks and other user commands, nodes that fail,
+drain and return, and broken versions. Every reconcile pass is checked for the tasks it stops and creates. At the end,
+every rollout must reach a final state with the faults still present. Once they are fixed, all replicas must be ready
+and on one revision.
 
-And a leader that is replaced after every single transaction comes to the same end as one that stays.
+Replacing the leader after every transaction must give the same result as keeping it.
 """
 
 import math
@@ -68,7 +69,7 @@ def a_spec(version: str, replicas: int, policy: RolloutPolicy, budget: MaxUnavai
 
 
 def asked(cluster: FakeCluster, make: Callable[[ClusterState], Transaction]) -> None:
-    """A word from somebody, which may make no sense at the moment."""
+    """Commit a user command, ignoring it if it is rejected in the current state."""
     try:
         transaction = make(cluster.state)
     except Refused:
@@ -102,7 +103,7 @@ class RolloutLife(InterruptedLeaders):
         self.cluster.deploy(a_stack(a_spec("1", replicas, policy, budget)))
         self.until_quiet()
 
-    # People
+    # Users
 
     @rule(version=st.sampled_from(VERSIONS), replicas=st.integers(1, 7), policy=policies, budget=budgets)
     def deploy(self, version: str, replicas: int, policy: RolloutPolicy, budget: MaxUnavailable) -> None:
@@ -139,7 +140,7 @@ class RolloutLife(InterruptedLeaders):
             change = nodes.build_node_update(self.cluster.state, name, cordoned=False)
             assert not change.operations or self.cluster.commit(change)
 
-    # What breaks, and what mends
+    # Faults and recovery
 
     @rule(image=st.sampled_from([f"web:{version}" for version in VERSIONS]))
     def break_or_mend_an_image(self, image: str) -> None:
@@ -168,7 +169,7 @@ class RolloutLife(InterruptedLeaders):
         self.decide()
 
     def decide(self) -> bool:
-        """One pass, and all that must hold of what it did."""
+        """Run one reconcile pass, check its invariants, and return whether it wrote anything."""
         cluster = self.cluster
         before, with_new, had_new = serving_slots(cluster), new_slots(cluster.running(), cluster), self.had_new()
         stopping, running = self.stopping(), {task.id for task in cluster.running()}
@@ -196,19 +197,19 @@ class RolloutLife(InterruptedLeaders):
         return bool(outcome.transactions)
 
     def stopping(self) -> set[int]:
-        """The slots of tasks that were told to stop, and of which their nodes say that they are still there."""
+        """Return the slots of stopping tasks that their nodes still report as present."""
         told = [task for task in self.cluster.tasks() if task.desired is DesiredTaskState.STOP]
         alive = [task for task in told if self.cluster.nodes[task.node].liveness is Liveness.ALIVE]
         statuses = [(task.slot, self.cluster.status(task)) for task in alive]
         return {slot for slot, status in statuses if status is not None and status.phase is not Phase.STOPPED}
 
     def had_new(self) -> set[int]:
-        """The slots in which the youngest task on record is one of the present revision."""
+        """Return the slots whose newest stored task has the current revision."""
         youngest = {task.slot: task for task in sorted(self.cluster.tasks(), key=lambda each: each.generation)}
         return new_slots(youngest.values(), self.cluster)
 
     def keeps_its_share(self, rollout: Rollout, now: set[int], before: set[int], had: set[int]) -> None:
-        """Nothing, not even a lost node, gives a new revision more than the rollout may have at the time."""
+        """Assert that the new revision has no more slots than the rollout allows, even after a node failure."""
         cluster = self.cluster
         if revision_history.service_at_last_healthy(cluster.state, cluster.state.services[APP].value) is None:
             return
@@ -227,7 +228,7 @@ class RolloutLife(InterruptedLeaders):
             self.cluster.now += 1
 
     def come_to_an_end(self) -> None:
-        """Time passes until nothing moves but what waits for people, or for a version to be mended."""
+        """Advance time until the rollout is done, or waits for a user or for a fixed image."""
         for _ in range(END_ROUNDS_MAX):
             self.until_quiet()
             rollout = rollout_of(self.cluster)
@@ -276,7 +277,7 @@ RolloutLife.TestCase.settings = settings(
 TestRolloutLife = RolloutLife.TestCase
 
 
-# Lives that were found
+# Regressions found by the simulation
 
 
 def a_policy(
@@ -286,8 +287,8 @@ def a_policy(
     return RolloutPolicy(update=update, blue_green=blue_green, deadline_s=DEADLINE_S)
 
 
-def test_going_back_before_a_new_task_serves_keeps_the_old_one() -> None:
-    """The old task's revision is wanted again, and the new one of its slot, which does not serve yet, has to go."""
+def test_reverting_before_a_new_task_serves_keeps_the_old_task() -> None:
+    """The old revision is desired again, so the new task in the slot, which is not serving yet, must stop."""
     life, one = RolloutLife(), MaxUnavailable(count=1)
     life.start(2, a_policy(blue_green=True), one)
     life.deploy("2", 1, a_policy(UpdateOrder.STOP_FIRST, blue_green=True), one)
@@ -301,7 +302,7 @@ def test_going_back_before_a_new_task_serves_keeps_the_old_one() -> None:
     life.teardown()
 
 
-def test_a_rollout_whose_policy_is_no_longer_blue_green_ends_as_any_other() -> None:
+def test_rollout_finishes_when_blue_green_is_turned_off_midway() -> None:
     life, one = RolloutLife(), MaxUnavailable(count=1)
     life.start(2, a_policy(), one)
     life.deploy("2", 2, a_policy(blue_green=True), one)
@@ -328,7 +329,7 @@ class Happening:
 class Step:
     what: Happening
     seconds: float
-    """Later than the cluster came to rest."""
+    """The delay after the cluster has settled."""
 
 
 def deploys(version: str, replicas: int, policy: RolloutPolicy, budget: MaxUnavailable) -> Happening:
@@ -366,7 +367,7 @@ lives = st.lists(st.builds(Step, happenings, seconds=st.sampled_from([0.0, 10.0,
 
 
 def live(steps: list[Step], *, is_replaced: bool) -> FakeCluster:
-    """`is_replaced`: no leader commits more than one transaction of what it decided."""
+    """Run the steps. With `is_replaced`, each leader commits only the first transaction of its pass."""
     cluster = FakeCluster.of(*NODES)
     cluster.restarts_of_bad = 5
 
@@ -396,7 +397,7 @@ def live(steps: list[Step], *, is_replaced: bool) -> FakeCluster:
 
 
 def end_of(cluster: FakeCluster) -> object:
-    """What counts of a state: not the ids of tasks, which are derived from store revisions."""
+    """Return the comparable part of the state, without task ids, which derive from store revisions."""
     state = cluster.state
     return (
         sorted((task.slot, task.revision, cluster.is_ready(task)) for task in cluster.running()),
@@ -409,11 +410,11 @@ def end_of(cluster: FakeCluster) -> object:
 
 @settings(max_examples=scaled(30), suppress_health_check=list(HealthCheck))
 @given(steps=lives)
-def test_leaders_replaced_after_every_transaction_come_to_the_same_end(steps: list[Step]) -> None:
+def test_leader_change_after_every_transaction_gives_the_same_result(steps: list[Step]) -> None:
     assert end_of(live(steps, is_replaced=True)) == end_of(live(steps, is_replaced=False))
 
 
-def test_the_life_of_a_rollout_that_fails_is_among_those_compared() -> None:
+def test_leader_change_comparison_covers_a_failing_rollout() -> None:
     steps = [Step(breaks("2"), 0.0), Step(deploys("2", 4, RolloutPolicy(), MaxUnavailable()), 10.0)]
 
     cluster = live(steps, is_replaced=True)

@@ -1,4 +1,4 @@
-"""Tasks of services: created, spread, scaled, replaced when their node is lost, forgotten when long dead."""
+"""Service tasks: creation, spreading, scaling, replacement after node failure, and garbage collection."""
 
 from collections import Counter
 
@@ -64,7 +64,7 @@ def test_a_task_without_a_status_on_a_living_node_is_presumed_starting() -> None
     assert cluster.tasks() == before
 
 
-def test_a_task_that_crashes_is_left_to_its_node() -> None:
+def test_crashed_task_is_left_for_its_node_to_restart() -> None:
     cluster = a_cluster_with(3)
 
     cluster.publish(cluster.running()[0], Phase.BACKOFF, message="exit 1")
@@ -72,7 +72,7 @@ def test_a_task_that_crashes_is_left_to_its_node() -> None:
     assert cluster.decide().transactions == []
 
 
-def test_a_task_that_ended_for_good_keeps_its_slot() -> None:
+def test_completed_task_keeps_its_slot() -> None:
     cluster = a_cluster_with(2)
     ended = cluster.running()[0]
     cluster.publish(ended, Phase.EXITED, exit_code=0)
@@ -121,7 +121,7 @@ def test_scaling_down_thins_out_the_most_crowded_nodes() -> None:
     assert per_node(cluster) == {"n1": 2, "n2": 2}
 
 
-def test_scaling_to_nothing_stops_everything() -> None:
+def test_scaling_to_zero_stops_all_tasks() -> None:
     cluster = a_cluster_with(5)
 
     assert cluster.commit(stacks.build_scale(cluster.state, APP, 0))
@@ -130,7 +130,7 @@ def test_scaling_to_nothing_stops_everything() -> None:
     assert cluster.running() == []
 
 
-def test_tasks_of_a_lost_node_are_replaced_in_one_transaction_with_its_death() -> None:
+def test_node_failure_and_task_replacement_commit_in_one_transaction() -> None:
     cluster = a_cluster_with(6)
     lost = {task.id for task in cluster.running() if task.node == "n2"}
     cluster.set_liveness("n2", Liveness.DEAD)
@@ -225,7 +225,7 @@ def test_a_service_may_change_its_mode_both_ways() -> None:
     assert {task.template.image for task in cluster.running()} == {"web:2"}
 
 
-def test_removal_stops_the_tasks_and_forgets_them_once_they_have_stopped() -> None:
+def test_removal_stops_tasks_and_deletes_them_once_stopped() -> None:
     cluster = a_cluster_with(3)
     assert cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
 
@@ -248,7 +248,7 @@ def test_removal_does_not_wait_for_a_dead_node() -> None:
     assert {task.node for task in cluster.tasks()} == {"n2", "n3"}
 
 
-def test_a_stopped_task_that_its_node_does_not_know_is_forgotten_after_a_while() -> None:
+def test_stopping_task_unknown_to_its_node_is_deleted_after_a_timeout() -> None:
     cluster = a_cluster_with(1, "n1")
     assert cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
     cluster.reconcile()
@@ -262,7 +262,7 @@ def test_a_stopped_task_that_its_node_does_not_know_is_forgotten_after_a_while()
     assert cluster.tasks() == []
 
 
-def test_dead_tasks_of_a_living_service_are_kept_for_a_quarter_of_an_hour() -> None:
+def test_dead_tasks_of_an_existing_service_are_kept_for_15_minutes() -> None:
     cluster = a_cluster_with(2)
     assert cluster.commit(stacks.build_scale(cluster.state, APP, 1))
     stopped_at = cluster.now
@@ -302,7 +302,7 @@ def test_the_last_task_of_a_wanted_slot_is_kept_until_it_has_a_successor() -> No
     assert [task.id != dead.id for task in cluster.ready()] == [True]
 
 
-def test_a_service_that_fits_nowhere_says_why_per_node_and_is_tried_again() -> None:
+def test_unschedulable_service_reports_reasons_per_node_and_is_retried() -> None:
     cluster = FakeCluster.of("n1", "n2", memory_mib=200)
     cluster.deploy(a_stack(a_service(replicas=2, template=a_template(memory_mib=512))))
 
@@ -320,7 +320,7 @@ def test_a_service_that_fits_nowhere_says_why_per_node_and_is_tried_again() -> N
     assert per_node(cluster) == {"n3": 2}
 
 
-def test_a_task_that_is_stopping_still_takes_its_room() -> None:
+def test_stopping_task_still_holds_its_capacity() -> None:
     cluster = FakeCluster.of("n1", memory_mib=600)
     cluster.deploy(a_stack(a_service("app", template=a_template(memory_mib=512))))
     cluster.settle()
@@ -332,7 +332,7 @@ def test_a_task_that_is_stopping_still_takes_its_room() -> None:
     assert len(cluster.ready(ServiceId("web.other"))) == 1
 
 
-def test_two_tasks_in_one_slot_are_one_too_many() -> None:
+def test_duplicate_task_in_a_slot_is_stopped() -> None:
     cluster = a_cluster_with(2)
     twin = cluster.running()[0].model_copy(update={"id": "twin", "created_at": cluster.now})
     cluster.commit(Transaction((), (put(twin.key, twin),)))

@@ -1,4 +1,4 @@
-"""The time that counts leaps while a service is rolled out: nobody has had the time that was skipped."""
+"""Clock jumps during a rollout: skipped time does not count toward deadlines or holds."""
 
 import pytest
 
@@ -20,7 +20,7 @@ def rolling_out(policy: RolloutPolicy, replicas: int) -> FakeCluster:
 
 
 @pytest.mark.parametrize("leaps_s", [(2 * YEAR,), (2 * YEAR, -2 * YEAR), (-HOUR, HOUR)])
-def test_a_new_task_has_its_whole_deadline_from_then_on_whoever_leads(leaps_s: tuple[float, ...]) -> None:
+def test_task_deadline_restarts_after_a_clock_jump_and_survives_a_leader_change(leaps_s: tuple[float, ...]) -> None:
     cluster = rolling_out(RolloutPolicy(deadline_s=100), replicas=1)
     (new,) = (task for task in cluster.running() if task.template.image == "web:2")
     cluster.publish(new, Phase.RUNNING)
@@ -29,7 +29,7 @@ def test_a_new_task_has_its_whole_deadline_from_then_on_whoever_leads(leaps_s: t
         cluster.leap(leap_s)
         cluster.reconcile()
         cluster.reconcile()
-    cluster.leapt_at = 0.0  # the next leader was started since
+    cluster.leapt_at = 0.0  # the next leader started after the jump
     cluster.now += 99
     cluster.reconcile()
     assert cluster.state.rollouts[APP].value.state is RolloutState.RUNNING
@@ -39,7 +39,7 @@ def test_a_new_task_has_its_whole_deadline_from_then_on_whoever_leads(leaps_s: t
     assert "is not ready after 100 s" in cluster.state.rollouts[APP].value.reason
 
 
-def test_a_canary_is_not_let_through_by_it() -> None:
+def test_clock_jump_does_not_promote_a_canary() -> None:
     policy = RolloutPolicy(update=UpdatePolicy(parallelism=0), canary=Canary(steps=(10,), hold_s=30))
     cluster = rolling_out(policy, replicas=10)
     cluster.settle()
@@ -53,7 +53,7 @@ def test_a_canary_is_not_let_through_by_it() -> None:
     assert cluster.state.rollouts[APP].value.state is RolloutState.DONE
 
 
-def test_of_a_rollout_that_is_done_nothing_is_written() -> None:
+def test_clock_jump_does_not_rewrite_a_finished_rollout() -> None:
     cluster = rolling_out(RolloutPolicy(), replicas=1)
     cluster.settle()
     done = cluster.state.rollouts[APP]

@@ -1,4 +1,4 @@
-"""What a declared update policy does: order, pace, trial, failure, rollback, canary, blue-green; and the history."""
+"""Update policies (order, pacing, monitoring, failure, rollback, canary, blue-green) and revision history."""
 
 from collections.abc import Callable
 
@@ -44,7 +44,7 @@ def rollout_state(cluster: FakeCluster) -> RolloutState:
 
 
 def watch(cluster: FakeCluster, look: Callable[[], None], rounds_max: int = 200) -> None:
-    """Until nothing moves any more, with a look at every step on the way."""
+    """Run until the cluster settles, calling `look` after every step."""
     for _ in range(rounds_max):
         outcome = cluster.reconcile()
         look()
@@ -55,7 +55,7 @@ def watch(cluster: FakeCluster, look: Callable[[], None], rounds_max: int = 200)
     raise AssertionError("does not end")
 
 
-# Order and pace
+# Order and pacing
 
 
 def test_stop_first_starts_nothing_before_the_old_task_is_gone() -> None:
@@ -90,7 +90,7 @@ def test_stop_first_of_a_global_service_goes_node_by_node() -> None:
     assert {task.node for task in cluster.running()} == {"n1", "n2", "n3"}
 
 
-def test_stop_first_stops_no_serving_task_while_another_slot_serves_nobody() -> None:
+def test_stop_first_stops_no_serving_task_while_another_slot_is_unavailable() -> None:
     cluster = a_cluster(3, STOP_FIRST)
     cluster.bad_images.add("web:2")
     deploy(cluster, "2", 3, RolloutPolicy(update=UpdatePolicy(order=UpdateOrder.STOP_FIRST, parallelism=1,
@@ -131,7 +131,7 @@ def test_a_new_task_takes_over_when_it_has_been_ready_for_the_monitor_window() -
     assert images(cluster) == ["web:1", "web:2", "web:2"], "and it is the next one's turn"
 
 
-def test_after_the_delay_it_is_the_next_ones_turn() -> None:
+def test_next_task_is_updated_after_the_delay() -> None:
     policy = RolloutPolicy(update=UpdatePolicy(parallelism=1, delay_s=30))
     cluster = a_cluster(2, policy)
     deploy(cluster, "2", 2, policy)
@@ -151,7 +151,7 @@ def test_after_the_delay_it_is_the_next_ones_turn() -> None:
 # Failure
 
 
-def test_a_revision_that_fails_is_rolled_back_as_a_whole_and_no_healthy_task_ever_stops() -> None:
+def test_failed_revision_is_rolled_back_without_stopping_healthy_tasks() -> None:
     cluster = a_cluster(6, RolloutPolicy())
     cluster.bad_images.add("web:2")
     deploy(cluster, "2", 6, RolloutPolicy())
@@ -175,7 +175,7 @@ def test_a_revision_that_fails_is_rolled_back_as_a_whole_and_no_healthy_task_eve
     assert "exits at once" in rollout.reason
 
 
-def test_a_revision_that_fails_midway_leaves_no_mix() -> None:
+def test_revision_that_fails_midway_is_fully_rolled_back() -> None:
     policy = RolloutPolicy(update=UpdatePolicy(parallelism=1))
     cluster = a_cluster(4, policy)
     deploy(cluster, "2", 4, policy)
@@ -195,7 +195,7 @@ def test_a_revision_that_fails_midway_leaves_no_mix() -> None:
     assert rollout_state(cluster) is RolloutState.DONE
 
 
-def test_one_accident_is_not_a_failure() -> None:
+def test_single_crash_does_not_fail_a_rollout() -> None:
     cluster = a_cluster(3, RolloutPolicy())
     deploy(cluster, "2", 3, RolloutPolicy())
     cluster.reconcile()
@@ -226,8 +226,8 @@ def test_a_new_task_that_reports_no_failure_fails_at_its_deadline() -> None:
     assert "is not ready after 100 s" in cluster.state.rollouts[APP].value.reason
 
 
-def test_a_new_task_that_is_tried_again_and_again_gets_no_new_deadline_for_it() -> None:
-    """Its node lacks space on its disk: each try changes its phase."""
+def test_repeated_start_attempts_do_not_reset_the_deadline() -> None:
+    """The node's disk is full, and each attempt changes the task's phase."""
     policy = RolloutPolicy(deadline_s=100)
     cluster = a_cluster(1, policy)
     deploy(cluster, "2", 1, policy)
@@ -242,7 +242,7 @@ def test_a_new_task_that_is_tried_again_and_again_gets_no_new_deadline_for_it() 
     assert "no space left on device" in cluster.state.rollouts[APP].value.reason
 
 
-def test_a_revision_that_finds_no_room_is_rolled_back_at_the_deadline() -> None:
+def test_unschedulable_revision_is_rolled_back_at_the_deadline() -> None:
     policy = RolloutPolicy(deadline_s=100)
     cluster = a_cluster(1, policy)
     cluster.deploy(a_stack(a_service(template=a_template("2", memory_mib=9000), rollout=policy)))
@@ -256,7 +256,7 @@ def test_a_revision_that_finds_no_room_is_rolled_back_at_the_deadline() -> None:
     assert "nothing has moved for 100 s: there is no room for new tasks" in cluster.state.history[APP][2].value.reason
 
 
-def test_so_large_a_share_of_failures_is_put_up_with() -> None:
+def test_failures_within_max_failure_ratio_are_tolerated_until_the_deadline() -> None:
     policy = RolloutPolicy(update=UpdatePolicy(parallelism=4, failure_ratio_max=0.25), deadline_s=100)
     cluster = a_cluster(4, policy)
     deploy(cluster, "2", 4, policy)
@@ -276,7 +276,7 @@ def test_so_large_a_share_of_failures_is_put_up_with() -> None:
     assert cluster.state.rollouts[APP].value.rollback, "but not for ever: that would be a mix of revisions"
 
 
-def test_with_the_action_pause_a_failed_rollout_waits_for_somebody() -> None:
+def test_failure_action_pause_waits_for_a_manual_resume() -> None:
     policy = RolloutPolicy(update=UpdatePolicy(failure_action=FailureAction.PAUSE))
     cluster = a_cluster(3, policy)
     cluster.bad_images.add("web:2")
@@ -309,7 +309,7 @@ def test_a_rollback_is_not_rolled_back() -> None:
     assert len(cluster.state.history[APP]) == 3
 
 
-def test_a_first_revision_that_fails_has_nothing_to_go_back_to_and_is_tried_on() -> None:
+def test_failed_first_revision_is_retried_since_there_is_no_rollback_target() -> None:
     cluster = FakeCluster.of("n1")
     cluster.restarts_of_bad = 5
     cluster.bad_images.add("web:1")
@@ -355,8 +355,8 @@ def test_a_canary_without_tasks_goes_through_its_steps() -> None:
     assert rollout_state(cluster) is RolloutState.DONE
 
 
-def test_a_canary_that_was_ready_for_a_moment_only_is_not_promoted() -> None:
-    """Its hold is one of health: it begins anew whenever that is lost, also where no leader saw it."""
+def test_briefly_ready_canary_is_not_promoted() -> None:
+    """The hold requires continuous health and restarts after any lapse, even one that no leader observed."""
     policy = RolloutPolicy(
         update=UpdatePolicy(failure_action=FailureAction.CONTINUE), canary=Canary(steps=(25,), hold_s=300)
     )
@@ -369,7 +369,7 @@ def test_a_canary_that_was_ready_for_a_moment_only_is_not_promoted() -> None:
     cluster.reconcile()
     cluster.now += 295
     cluster.publish(canary, Phase.RUNNING, Health.HEALTHY)
-    for _ in range(2):  # the second time nobody looks while it is unhealthy
+    for _ in range(2):  # the second time, no pass runs while it is unhealthy
         cluster.reconcile()
         cluster.now += 290
         assert images(cluster).count("web:2") == 1
@@ -384,7 +384,7 @@ def test_a_canary_that_was_ready_for_a_moment_only_is_not_promoted() -> None:
     assert images(cluster) == ["web:2"] * 4
 
 
-def test_a_canary_that_is_held_by_hand_goes_on_when_it_is_resumed() -> None:
+def test_manually_held_canary_continues_when_resumed() -> None:
     policy = RolloutPolicy(canary=Canary(steps=(10,)))
     cluster = a_cluster(4, policy)
     deploy(cluster, "2", 4, policy)
@@ -419,7 +419,7 @@ def test_a_canary_that_fails_is_rolled_back() -> None:
 # Blue-green
 
 
-def test_blue_green_switches_when_all_new_tasks_are_ready_and_only_then_stops_the_old_ones() -> None:
+def test_blue_green_switches_when_all_new_tasks_are_ready_then_stops_old_ones() -> None:
     policy = RolloutPolicy(blue_green=True)
     cluster = a_cluster(3, policy)
     blue, green = a_template("1").revision(), a_template("2").revision()
@@ -464,7 +464,7 @@ def test_a_green_that_fails_never_gets_the_traffic() -> None:
     assert {task.id for task in cluster.running()} == old
 
 
-# By hand
+# Manual control
 
 
 def test_a_paused_rollout_begins_nothing_new_and_goes_on_when_resumed() -> None:
@@ -483,7 +483,7 @@ def test_a_paused_rollout_begins_nothing_new_and_goes_on_when_resumed() -> None:
     assert images(cluster) == ["web:2"] * 3
 
 
-def test_an_aborted_rollout_is_taken_back() -> None:
+def test_aborted_rollout_is_rolled_back() -> None:
     policy = RolloutPolicy(update=UpdatePolicy(parallelism=1))
     cluster = a_cluster(3, policy)
     deploy(cluster, "2", 3, policy)
@@ -498,7 +498,7 @@ def test_an_aborted_rollout_is_taken_back() -> None:
         revision_history.abort_rollout(cluster.state, APP, cluster.now)
 
 
-def test_a_rollback_goes_to_the_last_healthy_revision_or_to_a_number_and_keeps_the_replicas() -> None:
+def test_rollback_targets_last_healthy_or_given_revision_and_keeps_replicas() -> None:
     cluster = a_cluster(1, RolloutPolicy())
     for version in ("2", "3"):
         deploy(cluster, version, 2, RolloutPolicy())
@@ -520,14 +520,14 @@ def test_a_rollback_goes_to_the_last_healthy_revision_or_to_a_number_and_keeps_t
         revision_history.roll_back_service(cluster.state, APP, 1, cluster.now)
 
 
-def test_there_is_nothing_to_go_back_to_after_one_deploy() -> None:
+def test_rollback_is_rejected_after_a_single_deploy() -> None:
     cluster = a_cluster(1, RolloutPolicy())
 
     with refused("no-healthy-revision"):
         revision_history.roll_back_service(cluster.state, APP, None, cluster.now)
 
 
-def test_a_failed_deploy_that_also_changed_the_number_of_replicas_is_undone_with_it() -> None:
+def test_automatic_rollback_also_restores_the_replica_count() -> None:
     cluster = a_cluster(2, RolloutPolicy())
     cluster.bad_images.add("web:2")
     deploy(cluster, "2", 4, RolloutPolicy())
@@ -539,7 +539,7 @@ def test_a_failed_deploy_that_also_changed_the_number_of_replicas_is_undone_with
     assert images(cluster) == ["web:1"] * 2
 
 
-def test_going_back_to_an_exclusive_revision_leaves_one_task() -> None:
+def test_rollback_to_an_exclusive_revision_leaves_one_task() -> None:
     alone = a_template("1").model_copy(update={"exclusive": True})
     cluster = FakeCluster.of("n1", "n2", "n3")
     cluster.deploy(a_stack(a_service(replicas=1, template=alone, rollout=STOP_FIRST)))
@@ -555,7 +555,7 @@ def test_going_back_to_an_exclusive_revision_leaves_one_task() -> None:
 
 
 @pytest.mark.parametrize("automatic", [False, True])
-def test_a_member_of_a_pod_that_goes_back_keeps_the_pods_number(automatic: bool) -> None:
+def test_rolled_back_pod_member_keeps_the_pod_replica_count(automatic: bool) -> None:
     def a_pod(version: str, replicas: int) -> StackSpec:
         templates = {"app": a_template(version), "proxy": a_template()}
         return a_stack(
@@ -583,8 +583,8 @@ def test_a_member_of_a_pod_that_goes_back_keeps_the_pods_number(automatic: bool)
     assert {each.value.spec.replicas for each in cluster.state.services.values()} == {3}
 
 
-def test_when_a_rollback_is_done_its_policy_is_out_of_force() -> None:
-    """What was right for going back in haste says nothing of how tasks leave a drained node."""
+def test_rollback_policy_stops_applying_once_the_rollback_is_done() -> None:
+    """A policy chosen for a fast rollback must not govern later drains."""
     in_haste = UpdatePolicy(order=UpdateOrder.STOP_FIRST, parallelism=0)
     cluster = a_cluster(3, RolloutPolicy(rollback=in_haste))
     deploy(cluster, "2", 3, RolloutPolicy(rollback=in_haste))
@@ -616,7 +616,7 @@ def test_a_revision_without_tasks_is_not_healthy_before_one_of_them_works() -> N
     assert outcomes(cluster) == {1: RevisionOutcome.HEALTHY, 2: RevisionOutcome.HEALTHY}
 
 
-def test_later_tasks_of_a_revision_get_the_image_that_its_first_one_fetched() -> None:
+def test_later_tasks_of_a_revision_use_the_digest_of_its_first_pull() -> None:
     cluster = FakeCluster.of("n1", "n2")
     cluster.deploy(a_stack(a_service()))
     cluster.settle()
@@ -649,7 +649,7 @@ def test_the_history_is_bounded_and_keeps_the_last_healthy_revision() -> None:
     assert list(history.values())[1:-1] == [RevisionOutcome.SUPERSEDED] * (HISTORY_MAX - 1)
 
 
-def test_rollouts_and_history_go_with_their_service() -> None:
+def test_rollouts_and_history_are_deleted_with_their_service() -> None:
     cluster = a_cluster(1, RolloutPolicy())
 
     cluster.commit(stacks.build_stack_removal(cluster.state, StackName("web")))
@@ -659,7 +659,7 @@ def test_rollouts_and_history_go_with_their_service() -> None:
     assert cluster.state.history == {}
 
 
-def test_a_silent_node_fails_no_rollout() -> None:
+def test_missing_statuses_do_not_fail_a_rollout() -> None:
     cluster = a_cluster(3, RolloutPolicy())
     deploy(cluster, "2", 3, RolloutPolicy())
     cluster.reconcile()
@@ -672,7 +672,7 @@ def test_a_silent_node_fails_no_rollout() -> None:
     assert cluster.decide().transactions == []
 
 
-def test_a_revision_keeps_the_policy_and_the_nodes_with_which_it_became_healthy() -> None:
+def test_revision_records_the_policy_and_nodes_with_which_it_became_healthy() -> None:
     cluster = a_cluster(1, STOP_FIRST)
     (first,) = cluster.running()
 

@@ -1,4 +1,4 @@
-"""Which slots open, and as which revision: also where the rollout may not have them all yet."""
+"""Which revision fills a vacant slot, including while the rollout is limited to some of the slots."""
 
 from collections import Counter
 
@@ -59,7 +59,7 @@ def node_of(cluster: FakeCluster, image: str) -> NodeId:
 
 @pytest.mark.parametrize("goes", [lose, drain])
 @pytest.mark.parametrize("whose", ["web:1", "web:2"])
-def test_a_canary_keeps_its_share_when_a_node_goes(goes: object, whose: str) -> None:
+def test_canary_keeps_its_share_when_a_node_fails_or_drains(goes: object, whose: str) -> None:
     cluster = a_cluster(CANARY, 8)
     deploy(cluster, "2", CANARY, 8)
     cluster.settle()
@@ -74,7 +74,7 @@ def test_a_canary_keeps_its_share_when_a_node_goes(goes: object, whose: str) -> 
     assert serving(cluster) == {"web:2": 8}
 
 
-def test_a_node_that_refuses_marked_tasks_of_two_revisions_is_no_lack_of_room() -> None:
+def test_rejected_eviction_targets_of_two_revisions_report_no_problem() -> None:
     cluster = a_cluster(CANARY, 8)
     deploy(cluster, "2", CANARY, 8)
     cluster.settle()
@@ -101,7 +101,7 @@ def test_a_drained_task_serves_until_its_successor_of_the_old_revision_does() ->
     assert reason
 
 
-def test_a_paused_rollout_gets_no_more_slots_and_none_is_left_to_a_failing_task() -> None:
+def test_paused_rollout_replaces_lost_tasks_with_the_old_revision() -> None:
     cluster = a_cluster(PAUSING, 6)
     cluster.bad_images.add("web:2")
     deploy(cluster, "2", PAUSING, 6)
@@ -118,7 +118,7 @@ def test_a_paused_rollout_gets_no_more_slots_and_none_is_left_to_a_failing_task(
     assert serving(cluster) == {"web:1": 6}
 
 
-def test_while_an_init_service_runs_what_is_lost_is_replaced_as_it_was() -> None:
+def test_lost_tasks_get_the_old_revision_while_an_init_service_runs() -> None:
     once = RestartPolicy(condition=RestartCondition.NEVER)
 
     def a_stack_with_init(version: str) -> StackSpec:
@@ -149,7 +149,7 @@ def test_while_an_init_service_runs_what_is_lost_is_replaced_as_it_was() -> None
     assert serving(cluster) == {"web:2": 6}
 
 
-def test_before_blue_green_switches_what_is_lost_of_those_that_serve_is_replaced() -> None:
+def test_blue_green_replaces_lost_serving_tasks_before_the_switch() -> None:
     cluster = a_cluster(BLUE_GREEN, 4)
     cluster.bad_images.add("web:2")
     deploy(cluster, "2", BLUE_GREEN, 4)
@@ -163,7 +163,7 @@ def test_before_blue_green_switches_what_is_lost_of_those_that_serve_is_replaced
     assert len(cluster.running()) <= 8
 
 
-def test_a_global_blue_green_service_gets_no_new_task_on_a_node_whose_drain_cannot_end_yet() -> None:
+def test_global_blue_green_starts_no_task_on_a_node_with_a_blocked_drain() -> None:
     big, agent = a_service("db", template=a_template(memory_mib=8000)), ServiceId("web.agent")
     cluster = FakeCluster.of("n2")
     cluster.add_node("n1", memory_mib=16000)
@@ -182,9 +182,10 @@ def test_a_global_blue_green_service_gets_no_new_task_on_a_node_whose_drain_cann
     assert {(task.node, task.template.image) for task in cluster.ready(agent)} == {("n2", "web:2"), ("n3", "web:2")}
 
 
-def test_stop_first_starts_nothing_beside_a_task_whose_slot_is_above_the_wanted_number() -> None:
+def test_stop_first_counts_tasks_in_slots_above_the_replica_count() -> None:
     cluster = a_cluster(STOP_FIRST, 4)
-    for _ in range(6):  # until a slot above the number stays: the tasks of lower slots are lost when the others go
+    # scale down until a slot above the replica count remains: the failing tasks in lower slots are stopped first
+    for _ in range(6):
         lowest = min(cluster.running(), key=lambda task: task.slot)
         if lowest.slot > 2:
             break

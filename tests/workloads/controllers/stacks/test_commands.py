@@ -1,4 +1,4 @@
-"""Deploy, remove, scale: only what differs is written, and what can't be is refused with its reason."""
+"""Deploy, remove and scale: only differences are written, and invalid changes are rejected with a reason."""
 
 import pytest
 
@@ -60,7 +60,7 @@ def test_a_redeploy_writes_only_what_differs_and_deletes_what_is_gone() -> None:
     assert deleted_keys(transaction) == ["services/web.old"]
 
 
-def test_of_two_deploys_at_once_one_is_refused() -> None:
+def test_only_one_of_two_concurrent_deploys_commits() -> None:
     cluster = deployed(a_stack(a_service()))
     one = stacks.build_deploy(cluster.state, a_stack(a_service(replicas=2)), START)
     other = stacks.build_deploy(cluster.state, a_stack(a_service(), a_service("db")), START)
@@ -69,7 +69,7 @@ def test_of_two_deploys_at_once_one_is_refused() -> None:
     assert not cluster.commit(other)
 
 
-def test_a_port_of_another_stack_is_refused_by_name() -> None:
+def test_port_conflict_names_the_service_of_the_other_stack() -> None:
     cluster = deployed(a_stack(a_service(template=a_template(ports=[80])), name="shop"))
 
     error = refusal(cluster.state, a_stack(a_service(template=a_template(ports=[80]))))
@@ -91,7 +91,7 @@ def test_a_stack_may_move_a_port_from_one_service_to_another() -> None:
 
 
 @pytest.mark.parametrize(("one", "other", "conflict"), [("", "127.0.0.1", True), ("10.0.0.1", "10.0.0.2", False)])
-def test_ports_conflict_where_their_addresses_meet(one: str, other: str, conflict: bool) -> None:
+def test_ports_conflict_only_when_their_addresses_overlap(one: str, other: str, conflict: bool) -> None:
     def at(address: str, name: str) -> StackSpec:
         port = PublishedPort(target=80, published=80, host_address=address)
         return a_stack(a_service(template=a_template().model_copy(update={"ports": (port,)})), name=name)
@@ -104,7 +104,7 @@ def test_ports_conflict_where_their_addresses_meet(one: str, other: str, conflic
         cluster.deploy(at(other, "web"))
 
 
-def test_dependencies_must_exist_and_must_not_run_in_circles() -> None:
+def test_unknown_and_cyclic_dependencies_are_rejected() -> None:
     started = DependencyCondition.STARTED
 
     unknown = refusal(ClusterState(), a_stack(a_service(depends_on={"db": started})))
@@ -158,7 +158,7 @@ def test_scaling_a_service_with_large_configs_writes_two_kilobytes_at_most() -> 
     assert cluster.logged_bytes - before <= 2_000
 
 
-def test_scaling_what_can_not_be_scaled_is_refused() -> None:
+def test_invalid_scale_requests_are_rejected() -> None:
     cluster = deployed(a_stack(a_service("app"), a_service("agent", mode=ServiceMode.GLOBAL)))
 
     with refused("unknown-service"):
@@ -169,7 +169,7 @@ def test_scaling_what_can_not_be_scaled_is_refused() -> None:
         stacks.build_scale(cluster.state, APP, 10_001)
 
 
-def test_a_revision_tells_nothing_of_its_secrets_and_the_same_file_is_still_the_same() -> None:
+def test_revisions_are_salted_and_an_identical_deploy_is_a_no_op() -> None:
     spec = a_stack(a_service("app", depends_on={"init": DependencyCondition.COMPLETED}), a_service("init"))
     clusters = FakeCluster(), FakeCluster()
     for salt, cluster in zip(("1f", "2e"), clusters, strict=True):
@@ -182,7 +182,7 @@ def test_a_revision_tells_nothing_of_its_secrets_and_the_same_file_is_still_the_
     assert set(one.spec.template.bound_to.values()).isdisjoint(other.spec.template.bound_to.values())
 
 
-def test_the_same_file_changes_nothing_while_older_nodes_keep_a_part_of_it_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_identical_deploy_is_a_no_op_when_the_feature_level_drops_a_field(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(
         VERSIONED_FEATURES,
         "TaskTemplate.exposed_ports",
@@ -211,7 +211,7 @@ def test_a_field_above_the_feature_level_is_refused_until_the_level_rises(monkey
     assert cluster.state.services[APP].value.spec.template.exposed_ports
 
 
-def test_a_version_that_comes_back_is_the_revision_that_it_was() -> None:
+def test_redeployed_earlier_version_gets_its_earlier_revision() -> None:
     cluster = FakeCluster.of("n1")
     revisions = []
     for version, salt in ("1", "a"), ("2", "b"), ("1", "c"):
@@ -224,7 +224,7 @@ def test_a_version_that_comes_back_is_the_revision_that_it_was() -> None:
     assert revisions[0] == revisions[2] != revisions[1]
 
 
-def test_a_restart_is_a_new_revision_also_of_who_restarts_with_it_and_a_deploy_keeps_it() -> None:
+def test_restart_changes_revisions_of_dependents_and_survives_a_deploy() -> None:
     follower = a_service("cache").model_copy(
         update={"depends_on": {"app": DependencyCondition.STARTED}, "restarts_with": ("app",)}
     )

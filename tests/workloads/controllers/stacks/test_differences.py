@@ -1,4 +1,4 @@
-"""What a deploy changes, field by field, without giving any secret away."""
+"""Field-level deploy diffs that reveal no secrets."""
 
 import base64
 from typing import Any
@@ -48,7 +48,7 @@ def test_services_are_added_removed_and_left_alone() -> None:
     assert the_change(a_service(), a_service()).action is ChangeAction.UNCHANGED
 
 
-def test_a_change_of_number_replaces_no_task() -> None:
+def test_replica_change_replaces_no_task() -> None:
     change = the_change(a_service(1), a_service(3))
 
     assert (change.action, change.replaces_tasks) == (ChangeAction.CHANGE, False)
@@ -62,7 +62,7 @@ def test_a_change_of_the_template_replaces_tasks() -> None:
     assert [(each.key, each.before, each.after) for each in change.fields] == [("image", "web:1", "web:2")]
 
 
-def test_fields_are_called_as_in_a_compose_file() -> None:
+def test_diff_uses_compose_field_names() -> None:
     check = HealthCheck(probe=TcpProbe(port=80))
     slower = check.model_copy(update={"interval_s": 60.0})
 
@@ -74,7 +74,7 @@ def test_fields_are_called_as_in_a_compose_file() -> None:
     ]
 
 
-def test_items_of_lists_are_told_apart() -> None:
+def test_list_items_are_diffed_individually() -> None:
     one, two = (PublishedPort(target=80, published=port) for port in (8080, 8081))
 
     ((key, before, after),) = fields(a_service(ports=(one,)), a_service(ports=(one, two)))
@@ -83,7 +83,7 @@ def test_items_of_lists_are_told_apart() -> None:
     assert after and '"published": 8081' in after
 
 
-def test_contents_of_secrets_are_shown_in_no_way() -> None:
+def test_secret_contents_are_hidden() -> None:
     before, after = (a_service(files=(a_file(text, secret=True),)) for text in (b"hunter2", b"hunter3"))
 
     ((key, old, new),) = fields(before, after)
@@ -102,7 +102,7 @@ def test_contents_of_configs_are_hidden_too() -> None:
     assert base64.b64encode(b"other").decode() not in new
 
 
-def test_variables_that_sound_like_secrets_are_hidden() -> None:
+def test_variables_with_secret_like_names_are_hidden() -> None:
     before = a_service(environment={"DB_PASSWORD": "one", "MODE": "a", "URL": "pg://me:pass@db/x", "API_TOKEN": "t"})
     after = a_service(environment={"DB_PASSWORD": "two", "MODE": "b", "URL": "pg://me:word@db/y"})
 
@@ -114,7 +114,7 @@ def test_variables_that_sound_like_secrets_are_hidden() -> None:
     ]
 
 
-def test_an_ingress_is_told_by_its_places_and_without_its_users_passwords() -> None:
+def test_ingress_diff_is_keyed_by_route_and_hides_password_hashes() -> None:
     def answering(**policy: Any) -> Versioned[Service]:
         route = HttpRoute(host="a.example.org", port=80, policy=HttpPolicy(**policy))
         service = a_service().value
@@ -129,7 +129,7 @@ def test_an_ingress_is_told_by_its_places_and_without_its_users_passwords() -> N
     assert "$2y$" not in str(declared_fields(answering(users={"ann": "$2y$one"}).value.spec))
 
 
-def test_a_long_value_is_cut() -> None:
+def test_long_value_is_truncated() -> None:
     ((_, _, new),) = fields(a_service(), a_service(environment={"A": "x" * 10_000}))
 
     assert new and len(new) == TEXT_CHARS_MAX

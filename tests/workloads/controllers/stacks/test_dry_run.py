@@ -1,4 +1,4 @@
-"""Dry runs: what they predict is what then happens, and they change nothing."""
+"""Dry runs predict what a deploy would do and change nothing."""
 
 import pytest
 from msgspec.structs import replace
@@ -25,7 +25,7 @@ def a_foresight(cluster: FakeCluster, spec: StackSpec) -> DryRun:
     return simulate_deploy(state, cluster.observed, stacks.build_deploy(state, spec, cluster.now), watched, cluster.now)
 
 
-def test_a_new_stack_is_foreseen_as_it_is_then_placed() -> None:
+def test_dry_run_predicts_the_placement_of_a_new_stack() -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
     spec = a_stack(
         a_service("db", 2),
@@ -44,7 +44,7 @@ def test_a_new_stack_is_foreseen_as_it_is_then_placed() -> None:
         assert foreseen == {(task.slot, task.node) for task in cluster.running(service)}
 
 
-def test_a_changed_constraint_is_foreseen_to_move_tasks_whose_template_stays() -> None:
+def test_dry_run_predicts_moves_caused_by_a_changed_constraint() -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
     spec = a_service(replicas=3, rollout=RolloutPolicy(update=UpdatePolicy(order=UpdateOrder.STOP_FIRST)))
     cluster.deploy(a_stack(spec))
@@ -60,7 +60,7 @@ def test_a_changed_constraint_is_foreseen_to_move_tasks_whose_template_stays() -
     }
 
 
-def test_nothing_is_done_by_foreseeing() -> None:
+def test_dry_run_does_not_change_the_cluster() -> None:
     cluster = FakeCluster.of("n1", "n2")
     cluster.deploy(a_stack(a_service(replicas=2)))
     cluster.settle()
@@ -72,7 +72,7 @@ def test_nothing_is_done_by_foreseeing() -> None:
     assert cluster.observed == observed
 
 
-def test_a_state_that_is_watched_does_not_change_with_its_copy() -> None:
+def test_dry_run_does_not_mutate_its_input_state() -> None:
     cluster = FakeCluster.of("n1")
     cluster.deploy(a_stack(a_service()))
     cluster.settle()
@@ -86,7 +86,7 @@ def test_a_state_that_is_watched_does_not_change_with_its_copy() -> None:
     assert state == cluster.state
 
 
-def test_a_rollout_is_foreseen_to_its_end() -> None:
+def test_dry_run_simulates_a_rollout_to_completion() -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
     cluster.deploy(a_stack(a_service(replicas=6)))
     cluster.settle()
@@ -100,7 +100,7 @@ def test_a_rollout_is_foreseen_to_its_end() -> None:
     assert len(played.surviving_tasks) == 6
 
 
-def test_what_cant_be_placed_is_told_with_every_nodes_reason() -> None:
+def test_dry_run_reports_unschedulable_tasks_with_reasons_per_node() -> None:
     cluster = FakeCluster.of("n1", "n2", memory_mib=1024)
 
     played = a_foresight(cluster, a_stack(a_service(replicas=3, template=a_template(memory_mib=800))))
@@ -112,7 +112,7 @@ def test_what_cant_be_placed_is_told_with_every_nodes_reason() -> None:
     assert problem.per_node == {name: "needs 800 MiB of memory, 224 MiB free" for name in ("n1", "n2")}
 
 
-def test_an_update_without_room_is_foreseen_to_be_taken_back() -> None:
+def test_dry_run_predicts_the_rollback_of_an_unschedulable_update() -> None:
     cluster = FakeCluster.of("n1", "n2")
     cluster.deploy(a_stack(a_service(replicas=2)))
     cluster.settle()
@@ -126,7 +126,7 @@ def test_an_update_without_room_is_foreseen_to_be_taken_back() -> None:
     assert played.after.services[APP].value.spec.template.image == "web:2", "told is the deploy, not what undoes it"
 
 
-def test_a_canary_that_waits_for_people_is_foreseen_up_to_there() -> None:
+def test_dry_run_stops_at_a_manual_canary_hold() -> None:
     cluster = FakeCluster.of("n1", "n2")
     cluster.deploy(a_stack(a_service(replicas=4)))
     cluster.settle()
@@ -141,7 +141,7 @@ def test_a_canary_that_waits_for_people_is_foreseen_up_to_there() -> None:
     assert (by_time.settled, len(by_time.stopped)) == (True, 4)
 
 
-def test_init_services_are_foreseen_to_end_well() -> None:
+def test_dry_run_assumes_init_services_succeed() -> None:
     init = a_service("init").model_copy(
         update={
             "template": a_template().model_copy(update={"restart": RestartPolicy(condition=RestartCondition.NEVER)})
@@ -154,7 +154,7 @@ def test_init_services_are_foreseen_to_end_well() -> None:
     assert played.settled and len(played.surviving_tasks) == 3
 
 
-def test_nothing_is_foreseen_where_nothing_changes() -> None:
+def test_dry_run_of_an_unchanged_stack_predicts_no_changes() -> None:
     cluster = FakeCluster.of("n1", "n2")
     spec = a_stack(a_service(replicas=2))
     cluster.deploy(spec)
@@ -165,14 +165,14 @@ def test_nothing_is_foreseen_where_nothing_changes() -> None:
     assert (played.settled, played.created, played.stopped, played.passes) == (True, {}, {}, 1)
 
 
-def test_a_cluster_without_a_node_is_told() -> None:
+def test_dry_run_reports_a_cluster_without_nodes() -> None:
     played = a_foresight(FakeCluster(), a_stack(a_service(replicas=3)))
 
     assert not played.settled
     assert "no node" in played.problems[APP].message
 
 
-def test_nodes_that_do_not_live_get_nothing() -> None:
+def test_dry_run_places_no_tasks_on_suspect_nodes() -> None:
     cluster = FakeCluster.of("n1", "n2")
     cluster.deploy(a_stack(a_service(replicas=2)))
     cluster.settle()
@@ -183,7 +183,7 @@ def test_nodes_that_do_not_live_get_nothing() -> None:
     assert {task.node for task in played.surviving_tasks.values()} == {"n1"}
 
 
-def test_a_scale_down_is_foreseen_with_the_tasks_that_go() -> None:
+def test_dry_run_predicts_which_tasks_a_scale_down_stops() -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")
     cluster.deploy(a_stack(a_service(replicas=6)))
     cluster.settle()
@@ -195,7 +195,7 @@ def test_a_scale_down_is_foreseen_with_the_tasks_that_go() -> None:
     assert played.stopped.keys() == {task.id for task in cluster.tasks() if task.desired is DesiredTaskState.STOP}
 
 
-def test_a_play_is_bounded() -> None:
+def test_dry_run_ends_early_when_it_makes_no_progress() -> None:
     cluster = FakeCluster.of("n1")
     cluster.deploy(a_stack(a_service()))
     cluster.settle()
@@ -207,7 +207,7 @@ def test_a_play_is_bounded() -> None:
     assert played.passes < PASSES_MAX
 
 
-def test_a_rollout_too_long_to_be_foreseen_is_told_from_one_that_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dry_run_distinguishes_a_truncated_rollout_from_a_blocked_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dry_run, "PASSES_MAX", 8)
     cluster, one_by_one = FakeCluster.of("n1", "n2"), RolloutPolicy(update=UpdatePolicy(parallelism=1))
     cluster.deploy(a_stack(a_service(replicas=20)))
@@ -222,7 +222,7 @@ def test_a_rollout_too_long_to_be_foreseen_is_told_from_one_that_waits(monkeypat
     assert (without_room.settled, without_room.cut_short) == (False, False)
 
 
-def test_a_job_is_foreseen_to_its_end() -> None:
+def test_dry_run_simulates_a_job_to_completion() -> None:
     cluster = FakeCluster.of("n1", "n2")
 
     played = a_foresight(cluster, a_job(completions=4, parallelism=2))

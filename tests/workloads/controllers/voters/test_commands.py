@@ -1,4 +1,4 @@
-"""People's choice of the voters: what is refused, with its reason, and what enters the store."""
+"""Pinning the voters manually: validation and the stored voter list."""
 
 import pytest
 
@@ -21,7 +21,7 @@ def chosen(cluster: FakeCluster, *names: str, voters: tuple[str, ...] = ("n1", "
     return pin_voters(cluster.state, cluster.observed, frozenset(map(NodeId, voters)), names)
 
 
-def test_a_list_is_kept_in_the_store_until_it_is_released() -> None:
+def test_voter_list_is_stored_until_unpinned() -> None:
     cluster = a_cluster()
 
     assert cluster.commit(chosen(cluster, "n3", "n1", "n4"))
@@ -32,7 +32,7 @@ def test_a_list_is_kept_in_the_store_until_it_is_released() -> None:
     assert cluster.state.voter_list is None
 
 
-def test_what_is_so_already_is_not_written() -> None:
+def test_unchanged_voter_list_writes_nothing() -> None:
     cluster = a_cluster()
     assert unpin_voters(cluster.state).operations == ()
 
@@ -40,7 +40,7 @@ def test_what_is_so_already_is_not_written() -> None:
     assert chosen(cluster, "n2", "n1", "n1").operations == ()
 
 
-def test_of_two_lists_at_once_one_is_made_anew() -> None:
+def test_only_one_of_two_concurrent_voter_lists_commits() -> None:
     cluster = a_cluster()
     ours, theirs = chosen(cluster, "n1"), chosen(cluster, "n2")
 
@@ -97,6 +97,6 @@ def test_no_voters_and_too_many_are_refused() -> None:
 @pytest.mark.parametrize(
     ("count", "said"), [(1, "one voter alone"), (2, "no more failures than 1"), (4, "no more failures than 3")]
 )
-def test_few_and_even_numbers_are_warned_of(count: int, said: str) -> None:
+def test_single_voter_and_even_voter_counts_warn(count: int, said: str) -> None:
     assert said in voter_count_warnings(count)[0]
     assert voter_count_warnings(count + 1 if count % 2 == 0 else 3) == []

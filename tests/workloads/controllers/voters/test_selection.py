@@ -1,4 +1,4 @@
-"""Who votes: the examples that the rules are about, and a simulation that no rule breaks a quorum."""
+"""Voter selection: an example for each rule, and a property test that no change breaks the quorum."""
 
 import hypothesis.strategies as st
 import pytest
@@ -41,9 +41,9 @@ def scene(
     zones: str = "",
     workers: str = "",
 ) -> tuple[ConsensusStatus, GossipView]:
-    """Node `a` leads; all that are named live unless said otherwise, and have caught up unless `behind`.
+    """Build a cluster led by `a`. Named nodes are alive and caught up unless an argument says otherwise.
 
-    `zones` names nodes by zone: "ab c" are a and b in one zone, and c in another.
+    `zones` groups nodes by zone: "ab c" puts a and b in one zone and c in another.
     """
     consensus = ConsensusStatus(
         leader=NodeId("a"),
@@ -74,7 +74,7 @@ def test_t2_5_a_worker_never_gets_a_vote() -> None:
     assert change("abc", "d", zones="abc d", workers="d") is None
 
 
-def test_a_demoted_voter_is_replaced_at_once_also_a_leader() -> None:
+def test_demoted_voter_is_replaced_immediately_even_if_it_leads() -> None:
     assert change("abc", "d", workers="c") == voting("abd")
     assert change("abc", "de", listed="abe", behind="e", workers="c") == voting("abd")
     assert change("a", "b", workers="a") == voting("b")
@@ -88,7 +88,7 @@ def test_a_new_live_member_becomes_a_learner_first() -> None:
     assert change("a", outside="cb") == AddLearners(frozenset({NodeId("b"), NodeId("c")}))
 
 
-def test_a_dead_stranger_is_left_alone() -> None:
+def test_dead_non_member_is_not_added() -> None:
     assert change("a", outside="b", dead="b") is None
 
 
@@ -98,7 +98,7 @@ def test_a_learner_that_left_for_good_is_removed() -> None:
     assert change("abc", learners="de", dead="d", gone_for_s=3600) is None
 
 
-# How many
+# Voter count
 
 
 @pytest.mark.parametrize(
@@ -117,7 +117,7 @@ def test_a_learner_that_left_for_good_is_removed() -> None:
         (2, 2, 2, 3, 1),
     ],
 )
-def test_the_wanted_number_grows_with_the_living_and_shrinks_late(
+def test_target_voter_count_grows_with_live_nodes_and_shrinks_late(
     live: int, lasting: int, staying: int, voters: int, wanted: int
 ) -> None:
     assert target_voter_count(live, lasting, staying, voters) == wanted
@@ -132,7 +132,7 @@ def test_three_nodes_get_three_voters_in_one_change() -> None:
     assert change("abc") is None
 
 
-def test_two_voters_bear_less_than_one_so_one_waits_for_both_others() -> None:
+def test_single_voter_waits_until_two_learners_have_caught_up() -> None:
     assert change("a", learners="bc", behind="c") is None
 
 
@@ -147,13 +147,13 @@ def test_three_voters_stay_three_when_some_of_them_die() -> None:
     assert change("abc", dead="c", gone_for_s=3600) is None
 
 
-def test_five_voters_become_three_when_fewer_than_five_nodes_last() -> None:
+def test_five_voters_become_three_when_fewer_than_five_nodes_remain() -> None:
     assert change("abcde", dead="e", gone_for_s=9) is None
     assert change("abcde", dead="e") == voting("acd")
     assert change("abcde", learners="fg", dead="fg") is None
 
 
-def test_of_a_pair_whose_third_left_for_good_one_votes() -> None:
+def test_three_voters_become_one_when_one_leaves_permanently() -> None:
     assert change("abc", left="c", gone_for_s=29) is None
     assert change("abc", left="c", gone_for_s=30) == voting("a", removed="c")
 
@@ -164,30 +164,30 @@ def test_a_pair_that_can_not_become_three_becomes_one() -> None:
     assert change("ab", learners="c") == voting("abc")
 
 
-def test_of_four_one_goes_the_dead_first() -> None:
+def test_four_voters_become_three_dropping_a_dead_one_first() -> None:
     assert change("abcd", dead="b") == voting("acd")
     assert change("abcd") == voting("acd")
 
 
-# The dead
+# Failed voters
 
 
-def test_a_dead_voter_gives_its_place_to_a_learner_that_has_caught_up_in_one_change() -> None:
+def test_dead_voter_is_replaced_by_a_caught_up_learner_in_one_change() -> None:
     assert change("abc", learners="d", dead="c") == voting("abd")
     assert change("abcde", learners="fgh", dead="e") == voting("abcdf")
 
 
-def test_a_dead_voter_stays_while_nobody_can_take_its_place() -> None:
+def test_dead_voter_stays_while_no_learner_can_replace_it() -> None:
     assert change("abc", learners="d", dead="c", behind="d") is None
     assert change("abc", learners="d", dead="cd") is None
 
 
-def test_a_voter_that_has_just_died_or_is_only_suspected_may_return() -> None:
+def test_recently_dead_or_suspect_voter_is_not_replaced() -> None:
     assert change("abc", learners="d", dead="c", gone_for_s=9.9) is None
     assert change("abc", learners="d", suspect="c") is None
 
 
-def test_how_long_is_a_setting() -> None:
+def test_dead_voter_timeout_is_configurable() -> None:
     consensus, members = scene("abc", learners="d", dead="c", gone_for_s=60)
 
     assert next_membership_change(consensus, members, NOW, settings=VoterSettings(dead_after_s=61)) is None
@@ -205,7 +205,7 @@ def test_nothing_is_tried_without_a_quorum() -> None:
     assert change("abc", learners="de", dead="bc") is None
 
 
-def test_one_change_at_a_time() -> None:
+def test_no_membership_change_while_another_is_in_flight() -> None:
     consensus = ConsensusStatus(NodeId("a"), ids("a"), frozenset(), 0, {}, change_in_flight=True)
 
     assert next_membership_change(consensus, GossipView({NodeId("b"): Liveness.ALIVE}), NOW) is None
@@ -214,7 +214,7 @@ def test_one_change_at_a_time() -> None:
 # Zones
 
 
-def test_places_go_to_the_zones_with_the_fewest_voters() -> None:
+def test_new_voters_come_from_the_zones_with_the_fewest_voters() -> None:
     assert change("a", learners="bcde", zones="abc d e") == voting("ade")
     assert change("a", learners="bcd", zones="abc d") == voting("abd")
     assert change("abc", learners="def", dead="c", zones="a b cf de") == voting("abd")
@@ -224,41 +224,41 @@ def test_a_node_without_a_zone_is_a_zone_of_its_own() -> None:
     assert change("a", learners="bcd", zones="ab") == voting("acd")
 
 
-def test_a_voter_of_a_crowded_zone_gives_its_place_to_a_learner_of_an_emptier_one() -> None:
+def test_voter_in_a_crowded_zone_is_swapped_for_a_learner_in_an_emptier_one() -> None:
     assert change("abc", learners="d", zones="abc d") == voting("acd")
     assert change("abc", learners="d", zones="ab c d") == voting("acd")
     assert change("abc", learners="d", zones="ab cd") is None
     assert change("abc", learners="d", zones="abc d", behind="d") is None
 
 
-def test_voters_are_not_spread_better_while_one_is_not_well() -> None:
+def test_no_zone_rebalancing_while_a_voter_is_suspect() -> None:
     assert change("abc", learners="d", zones="abc d", suspect="c") is None
 
 
-# Lists
+# Pinned voter lists
 
 
-def test_a_list_is_followed_in_one_change_when_all_on_it_can_vote() -> None:
+def test_pinned_list_is_applied_in_one_change_once_all_are_caught_up() -> None:
     assert change("abc", learners="de", listed="ade") == voting("ade")
     assert change("abc", learners="de", listed="ade", behind="e") is None
     assert change("abc", listed="ade", outside="de") == AddLearners(frozenset({NodeId("d"), NodeId("e")}))
 
 
-def test_a_list_may_leave_the_leader_out_and_may_be_even() -> None:
+def test_pinned_list_may_exclude_the_leader_and_have_even_size() -> None:
     assert change("abc", learners="de", listed="bcde") == voting("bcde")
 
 
-def test_a_list_is_kept_to_through_deaths_and_departures() -> None:
+def test_pinned_list_is_kept_despite_dead_and_departed_nodes() -> None:
     assert change("abc", learners="defgh", listed="abc", dead="c") is None
     assert change("abc", learners="defgh", listed="abc", left="c") is None
     assert change("abc", learners="d", listed="abc", zones="abc d") is None
 
 
-def test_a_list_whose_majority_is_dead_is_not_followed() -> None:
+def test_pinned_list_with_a_dead_majority_is_not_applied() -> None:
     assert change("abcd", listed="bcd", dead="bc") is None
 
 
-def test_without_the_list_the_rules_choose_again() -> None:
+def test_automatic_selection_resumes_without_a_pinned_list() -> None:
     assert change("abcd", listed="abcd") is None
     assert change("abcd") == voting("acd")
 
@@ -276,7 +276,7 @@ nodes = st.sampled_from([NodeId(name) for name in "bcdefghij"])
     zones=st.dictionaries(nodes, st.sampled_from(["", "x", "y", "z"])),
     listed=st.none() | st.frozensets(nodes, min_size=1, max_size=5),
 )
-def test_no_change_breaks_a_quorum_and_changes_come_to_an_end(
+def test_membership_changes_keep_the_quorum_and_converge(
     voters: frozenset[NodeId],
     learners: frozenset[NodeId],
     liveness: dict[NodeId, Liveness],
