@@ -1,4 +1,4 @@
-"""Whom a process spends its descriptors on."""
+"""How a process divides its file descriptors between kinds of connections."""
 
 import pytest
 
@@ -13,7 +13,7 @@ from swarmlet._util.connection_budget import (
 
 
 @pytest.mark.parametrize("descriptors", [64, 256, 1_024, 20_000, 1 << 30])
-def test_all_kinds_of_clients_together_leave_the_control_plane_its_part(descriptors: int) -> None:
+def test_client_quotas_leave_a_descriptor_reserve_for_the_control_plane(descriptors: int) -> None:
     budget = ConnectionBudget.from_descriptor_limit(descriptors)
 
     limits = [
@@ -24,7 +24,7 @@ def test_all_kinds_of_clients_together_leave_the_control_plane_its_part(descript
     assert sum(limits) <= descriptors - min(descriptors // 4, 2_048)
 
 
-def test_descriptors_go_back_when_the_last_holder_lets_go() -> None:
+def test_descriptors_are_returned_when_the_last_holder_releases_them() -> None:
     account = DescriptorQuota("clients", 3)
     client = account.take(2, 0.0)
     assert client is not None
@@ -38,7 +38,7 @@ def test_descriptors_go_back_when_the_last_holder_lets_go() -> None:
     assert account.take(2, 0.0) is not None
 
 
-def test_another_account_pays_when_it_has_enough_left() -> None:
+def test_a_grant_transfers_to_another_quota_only_if_it_has_capacity() -> None:
     first, second = DescriptorQuota("strangers", 2), DescriptorQuota("relays", 1)
     grants = [first.take(1, 0.0), first.take(1, 0.0)]
 
@@ -53,7 +53,7 @@ def test_another_account_pays_when_it_has_enough_left() -> None:
     assert (first.used, second.used) == (0, 0)
 
 
-def test_one_who_takes_all_leaves_the_last_part_to_others() -> None:
+def test_a_greedy_client_cannot_take_the_last_quarter_of_a_shared_quota() -> None:
     account, greedy = DescriptorQuota("clients", 100), 0
     while account.take(1, 0.0, greedy, sharers=2):
         greedy += 1
@@ -66,7 +66,7 @@ def test_one_who_takes_all_leaves_the_last_part_to_others() -> None:
     assert DescriptorQuota("clients", 100).take(100, 0.0) is not None, "one alone may have all"
 
 
-def test_refusals_are_told_while_they_last() -> None:
+def test_recent_refusals_produce_a_warning_that_expires() -> None:
     account = DescriptorQuota("API", 0)
     assert account.refusal_warning(0.0) is None
 
@@ -78,7 +78,7 @@ def test_refusals_are_told_while_they_last() -> None:
     assert account.refusal_warning(110.0 + WARNING_DURATION_S + 1) is None
 
 
-def test_buffers_shrink_as_connections_come() -> None:
+def test_the_buffer_limit_shrinks_as_connections_increase() -> None:
     sizes = [compute_buffer_limit(count) for count in (0, 100, 1_000, 100_000)]
 
     assert sizes == sorted(sizes, reverse=True)

@@ -1,4 +1,4 @@
-"""The date of HTTP answers."""
+"""The Date header of HTTP responses."""
 
 import pytest
 

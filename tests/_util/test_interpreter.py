@@ -1,4 +1,4 @@
-"""How the interpreter is set: what lives long is looked at once, and not while an event loop runs."""
+"""Interpreter tuning: garbage collector freezing, imports, memory release and the open file limit."""
 
 import gc
 import resource
@@ -20,14 +20,14 @@ def as_before() -> Iterator[None]:
     sys.setswitchinterval(interval)
 
 
-def test_what_is_there_at_the_start_is_never_looked_at_again() -> None:
+def test_objects_that_exist_at_startup_are_frozen_out_of_garbage_collection() -> None:
     interpreter.tune_interpreter()
 
     assert gc.get_freeze_count() > 10_000
     assert len(gc.get_objects()) < 1_000
 
 
-def test_what_has_come_since_is_kept_without_a_collection() -> None:
+def test_freeze_gc_freezes_new_objects_without_a_collection() -> None:
     interpreter.tune_interpreter()
     collections = [each["collections"] for each in gc.get_stats()]
     made = [[] for _ in range(2_000)]  # type: ignore[var-annotated]
@@ -39,7 +39,7 @@ def test_what_has_come_since_is_kept_without_a_collection() -> None:
     assert len(gc.get_objects()) < 1_000
 
 
-def test_an_agent_has_nothing_loaded_that_it_has_no_use_for() -> None:
+def test_the_agent_does_not_import_unneeded_libraries() -> None:
     program = """
 import sys
 import swarmlet.agent.process
@@ -48,7 +48,7 @@ assert not {"prometheus_client", "typer", "yaml", "dnslib", "h2"} & sys.modules.
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
-def test_memory_that_was_freed_between_blocks_in_use_goes_back_to_the_system() -> None:
+def test_fragmented_free_memory_is_returned_to_the_os() -> None:
     program = """
 import asyncio
 from swarmlet._util import interpreter
@@ -68,7 +68,7 @@ asyncio.run(main())
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
-def test_the_limit_of_open_files_is_raised_as_far_as_there_is_use_for() -> None:
+def test_the_open_file_limit_is_raised_up_to_its_cap() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, 512), hard))
     try:

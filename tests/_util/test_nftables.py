@@ -1,4 +1,4 @@
-"""The ways to nftables, also in a process whose clients have taken all descriptors that select(2) can take."""
+"""The nftables backends, including in a process that has used all descriptors that select(2) supports."""
 
 import pytest
 
@@ -71,7 +71,7 @@ print("8423" in nftables.ruleset(), "192.0.2.7" in nftables.ruleset(), "192.0.2.
     assert said_in_own_network(BEGINNING + program).split() == ["True", "False", "True"]
 
 
-def test_a_firewall_that_cannot_be_read_is_told_as_that() -> None:
+def test_an_unreadable_firewall_is_reported_as_unknown() -> None:
     program = """
 import swarmlet._util.nftables
 os.environ["PATH"] = swarmlet._util.nftables.SYSTEM_PROGRAMS = "/nowhere"

@@ -6,7 +6,7 @@ import threading
 from swarmlet._util.diagnostic_threads import THREADS, run_in_diagnostic_thread
 
 
-async def test_any_amount_of_side_work_leaves_the_default_threads_free() -> None:
+async def test_diagnostic_work_does_not_block_the_default_executor() -> None:
     released = threading.Event()
     waiting = [run_in_diagnostic_thread(released.wait, 10) for _ in range(40)]
 
@@ -15,7 +15,7 @@ async def test_any_amount_of_side_work_leaves_the_default_threads_free() -> None
     assert all(in_time)
 
 
-def test_all_are_started_beforehand_so_that_the_loop_starts_none() -> None:
+def test_all_diagnostic_threads_are_started_up_front() -> None:
     program = "from swarmlet._util.diagnostic_threads import *; start_side_threads(); print(threading.active_count())"
 
     assert int(subprocess.check_output([sys.executable, "-c", program], timeout=60)) == 1 + THREADS

@@ -1,4 +1,4 @@
-"""An alarm rings when the moment that was set last has come, and not at those that were set before."""
+"""`DeadlineTimer` fires at the most recently set deadline, and not at earlier settings."""
 
 import asyncio
 import time
@@ -14,7 +14,7 @@ async def rings_at(alarm: DeadlineTimer) -> float:
     return time.monotonic()
 
 
-async def test_it_rings_at_its_moment_and_once() -> None:
+async def test_the_timer_fires_once_at_its_deadline() -> None:
     alarm = DeadlineTimer()
     for _ in range(2):
         moment = time.monotonic() + 0.05
@@ -23,18 +23,18 @@ async def test_it_rings_at_its_moment_and_once() -> None:
         assert await rings_at(alarm) >= moment - TIMER_STEP_S
 
 
-async def test_a_moment_that_moves_on_wakes_nobody() -> None:
+async def test_a_postponed_deadline_does_not_fire_early() -> None:
     alarm = DeadlineTimer()
     waiting = asyncio.create_task(rings_at(alarm))
     await asyncio.sleep(0)
     began = time.monotonic()
-    for step in range(1, 11):  # without a wait in between, in which a moment could really come
+    for step in range(1, 11):  # no await in between, during which a deadline could expire
         alarm.set(began + step * 0.05)
 
     assert await waiting >= began + 0.5 - TIMER_STEP_S
 
 
-async def test_a_moment_that_comes_nearer_counts_at_once() -> None:
+async def test_an_earlier_deadline_takes_effect_immediately() -> None:
     alarm = DeadlineTimer()
     alarm.set(time.monotonic() + 2 * DEADLINE_S)
     alarm.set(time.monotonic() + 0.01)
@@ -42,7 +42,7 @@ async def test_a_moment_that_comes_nearer_counts_at_once() -> None:
     await rings_at(alarm)
 
 
-async def test_it_can_be_rung_by_hand_before_anybody_waits() -> None:
+async def test_the_timer_can_be_fired_manually_before_waiting() -> None:
     alarm = DeadlineTimer()
     alarm.fire()
 

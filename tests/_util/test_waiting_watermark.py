@@ -1,11 +1,11 @@
-"""Waiting for a number to be reached: each waiter is woken when its own is, and not before."""
+"""`Watermark` wakes each waiter when its value is reached, and not before."""
 
 import asyncio
 
 from swarmlet._util.waiting import Watermark
 
 
-async def test_who_waits_for_what_is_reached_already_does_not_wait() -> None:
+async def test_waiting_for_an_already_reached_value_returns_immediately() -> None:
     assert await Watermark(7).wait_until_reached(7, 0.0)
 
 
@@ -22,7 +22,7 @@ async def test_each_waiter_is_woken_when_its_own_number_is_reached() -> None:
     assert await waiting[3]
 
 
-async def test_waiting_ends_with_its_time_and_leaves_others_alone() -> None:
+async def test_a_timed_out_waiter_does_not_affect_others() -> None:
     mark = Watermark()
     patient = asyncio.create_task(mark.wait_until_reached(1, 5.0))
 
@@ -32,7 +32,7 @@ async def test_waiting_ends_with_its_time_and_leaves_others_alone() -> None:
     assert await patient
 
 
-async def test_those_whose_time_is_over_do_not_pile_up_while_the_number_stands_still() -> None:
+async def test_timed_out_waiters_do_not_accumulate() -> None:
     mark = Watermark()
     patient = asyncio.create_task(mark.wait_until_reached(1, 5.0))
 

@@ -1,4 +1,4 @@
-"""What an agent makes of its configuration."""
+"""Values that an agent derives from its configuration."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ from swarmlet.model.spec import Resources
 from swarmlet.node.config import Config
 
 
-def test_a_node_offers_what_its_machine_has_or_what_its_configuration_says(tmp_path: Path) -> None:
+def test_allocatable_resources_default_to_the_machine_and_can_be_configured(tmp_path: Path) -> None:
     config = Config(name="node1", address="127.0.0.1:8421", data_dir=tmp_path)
     told = config.model_copy(update={"resources": config.resources.model_copy(update={"cpus": 0.5, "memory": 7})})
 

@@ -1,4 +1,4 @@
-"""Whom an agent asks for its cluster: the nodes that it has met, for as long as they are the cluster's."""
+"""An agent remembers peer addresses for rejoining, as long as those nodes belong to the cluster."""
 
 import asyncio
 from pathlib import Path
@@ -11,7 +11,7 @@ from tests.cluster.drivers_builders import nodes, until
 CONFIGURED, OF_OLD = Address("192.0.2.1", 8421), Address("192.0.2.2", 8421)
 
 
-async def test_a_node_that_the_cluster_has_forgotten_is_no_longer_asked_or_kept(tmp_path: Path) -> None:
+async def test_a_node_unknown_to_the_cluster_is_dropped_from_the_saved_peers(tmp_path: Path) -> None:
     with DataDirectory.open(tmp_path / "data", "test", "a") as data:
         data.save_peers({NodeId("z" * 16): OF_OLD})
         peers = KnownPeers(data, [CONFIGURED])

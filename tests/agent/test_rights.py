@@ -1,4 +1,4 @@
-"""Who may ask an agent what."""
+"""Authorization of peer RPCs on an agent."""
 
 import asyncio
 from pathlib import Path
@@ -28,7 +28,7 @@ runtime.kind = "process"
 """
 
 
-async def test_an_unknown_node_with_a_certificate_may_ask_what_a_new_node_has_to_and_no_more(tmp_path: Path) -> None:
+async def test_an_unknown_certified_node_may_call_only_the_rpcs_needed_to_join(tmp_path: Path) -> None:
     address = a_free_address()
     text = CONFIG.format(address=address, api=a_free_address(), directory=tmp_path)
     config = Config.parse(ConfigFile(tmp_path / "node.toml", text))

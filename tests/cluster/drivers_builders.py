@@ -45,7 +45,7 @@ RAFT = RaftSettings(heartbeat_interval_s=0.05, election_timeout_min_s=0.3, elect
 
 async def until(condition: Callable[[], object], deadline_s: float = DEADLINE_S) -> None:
     async with asyncio.timeout(deadline_s):
-        while not condition():  # noqa: ASYNC110 - what is waited for has no event
+        while not condition():  # noqa: ASYNC110 - there is no event to wait on
             await asyncio.sleep(0.005)
 
 

@@ -84,7 +84,7 @@ async def test_a_closed_port_is_reported_each_time_and_the_socket_stays_usable(h
 
         for attempt in range(1, 4):
             assert alice.endpoint.send(gone, b"anybody?")
-            await until(lambda: len(alice.unreachable) == attempt)  # noqa: B023 - awaited within the turn
+            await until(lambda: len(alice.unreachable) == attempt)  # noqa: B023 - awaited within the iteration
             await asyncio.sleep(2 * HELLO_GAP_S)  # handshakes with one address are rate limited
         alice.endpoint.send(gone, b"and again")
         assert alice.endpoint.send(bob.endpoint.address, b"hi")

@@ -34,7 +34,7 @@ class HttpClient(threading.Thread):
         self.history: list[Operation] = []
         self.answered_at = 0.0
         self.has_finished = False
-        """Whether it went on until it was told to stop."""
+        """Whether the client ran without an error until it was stopped."""
         self._agents, self._keys, self._end = agents, keys, stop
         self._pause_max_s = pause_max_s
         self._rng = Random(seed)

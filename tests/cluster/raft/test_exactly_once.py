@@ -1,4 +1,4 @@
-"""A write is applied exactly once across retries and leader changes, and rejected with a reason if the store is full."""
+"""A write is applied exactly once across retries and leader changes, or rejected if the store is full."""
 
 from pathlib import Path
 

@@ -32,7 +32,7 @@ class Asked:
 
     async def begun_calls(self, count: int) -> None:
         async with asyncio.timeout(5.0):
-            while len(self.begun) < count:  # noqa: ASYNC110 - what is waited for has no event
+            while len(self.begun) < count:  # noqa: ASYNC110 - there is no event to wait on
                 await asyncio.sleep(0)
 
     def lead(self, leader: NodeId | None) -> None:

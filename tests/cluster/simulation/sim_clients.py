@@ -33,7 +33,7 @@ class Client:
         self._sequence = 0
         self._attempt = 0
         self._seen: dict[str, tuple[Value, int]] = dict.fromkeys(KEYS, (None, 0))
-        """By key: what it knew last, a value and its revision."""
+        """The last value and revision that the client saw for each key."""
         self._leader_id: NodeId | None = None
         self._key, self._called_at = "", 0.0
         self._action: Read | Write | Swap = Read()

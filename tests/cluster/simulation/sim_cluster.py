@@ -67,7 +67,7 @@ class SimCluster:
         self._directory = tempfile.mkdtemp(prefix="swarmlet-sim-", dir=DISKS if DISKS.is_dir() else None)
         self._disks: list[Disk] = []
         self.close = weakref.finalize(self, _discard, self._disks, self._directory)
-        """Closes and removes the disks; happens by itself, too, when the cluster goes."""
+        """Close and remove the disks. Also runs when the cluster is garbage collected."""
         names = [NodeId(f"n{number}") for number in range(1, size + 1)]
         self.servers: dict[NodeId, SimServer] = {}
         for name in names:

@@ -38,7 +38,7 @@ class Disk:
         self._waiting: list[Persist] = []
         self._free_at = 0.0
         self._may_be: list[LogImage] = []
-        """What the log is instead if a transaction is there that was being written at a crash. A later crash may even
+        """Alternative logs, in case a transaction torn by a crash survived. A later crash may even
         bring back one that seemed lost, as long as nothing was synced in its place."""
         self._must_be = False
         self._rotten = False

@@ -1,4 +1,4 @@
-"""What happens to a cluster in a run, as its profile says: faults, and the maintenance that goes on meanwhile."""
+"""Fault injection and background maintenance during a simulation run, as specified by its profile."""
 
 from collections.abc import Callable
 from random import Random
@@ -25,7 +25,7 @@ CHANGES: tuple[Callable[[NodeId, frozenset[NodeId]], MembershipChange], ...] = (
     lambda node, _: RemoveMember(node),
 )
 JOINT_CHANGES = 0.4
-"""So many of the changes are of several voters at once; many are refused, since not all are learners."""
+"""The fraction of changes that affect several voters. Many are rejected: new voters must be learners."""
 SLOW_DISK_LATENCY_S = 0.15
 
 
@@ -41,7 +41,7 @@ class Faults:
         self._ended = False
 
     def run(self) -> None:
-        """Lets it all happen for the profile's duration."""
+        """Inject faults for the profile's duration."""
         profile, rng, network = self._profile, self._rng, self._cluster.network
         network.loss = rng.uniform(0, profile.loss_max)
         network.repetition = rng.uniform(0, profile.repetition_max)
@@ -174,7 +174,7 @@ class Faults:
             server.step(CompactLog(server.machine.index, server.machine.snapshot()))
 
     def _upgrade(self) -> None:
-        """Or back. One server after the other starts again with the other version, and perhaps with other settings."""
+        """Start a rolling upgrade or downgrade, possibly with different timeouts."""
         if self._upgrading:
             return
         self._upgrading = True

@@ -1,4 +1,4 @@
-"""What must hold after every step, whatever goes wrong (Raft figure 3, and what clients rely on)."""
+"""Invariants checked after every step: Raft's safety properties (figure 3) and the guarantees to clients."""
 
 from collections.abc import Iterable, Mapping
 
@@ -14,7 +14,7 @@ from tests.cluster.simulation.sim_machine import Machine, Reference
 from tests.cluster.simulation.sim_violation import check
 
 HASH_EVERY = 8
-"""A state's hash reads all of it; between those indices results and revisions are compared."""
+"""Entries between hash comparisons. Hashing is costly, so other indices compare only results and revisions."""
 
 
 class Invariants:
@@ -25,24 +25,24 @@ class Invariants:
         self._leaders: dict[int, NodeId] = {}
         self._written: dict[tuple[int, int], tuple[int | None, Entry]] = {}
         self._committed_in: dict[int, tuple[int, int]] = {}
-        """By the term of a leader: index and term of the last entry that it committed."""
+        """The index and term of the last entry committed by the leader of each term."""
         self._committed_terms: dict[int, int] = {}
         self._acknowledged_revision = 0
         self._last_membership: tuple[int, Membership] = (0, Membership())
 
     def begin(self, snapshot: Snapshot) -> None:
-        """With a state that there was before the log."""
+        """Start from a snapshot instead of an empty log."""
         self.reference.begin(snapshot)
         self._last_membership = (snapshot.last_index, snapshot.membership)
 
     @property
     def applied_index(self) -> int:
-        """The highest index that anybody has applied."""
+        """The highest index that any server has applied."""
         return self.reference.index
 
     @property
     def acknowledged_revision(self) -> int:
-        """The last one that a client was told of."""
+        """The last revision acknowledged to a client."""
         return self._acknowledged_revision
 
     # The log
@@ -54,7 +54,7 @@ class Invariants:
         check(log.covers(*earlier), "leader completeness", node, term, earlier)
 
     def written(self, node: NodeId, led: bool, persist: Persist, before: LogImage, log: LogImage) -> None:
-        """`log` is the server's log with the write carried out."""
+        """Check a log write. `log` is the server's log after the write."""
         check(not led or persist.truncate_from is None, "leader append-only", node, persist.truncate_from)
         if persist.truncate_from is not None:
             for index, term in self._committed_terms.items():
@@ -75,7 +75,7 @@ class Invariants:
         membership: Membership,
         disks: Mapping[NodeId, LogImage],
     ) -> None:
-        """A leader counts an entry as committed: a quorum has it on disk."""
+        """Check that an entry committed by a leader is on the disks of a quorum."""
         term = log.term_at(index)
         assert term is not None
         acked = {other: index for other, durable in disks.items() if durable.covers(index, term)}
@@ -89,7 +89,7 @@ class Invariants:
             index -= 1
 
     def said(self, node: NodeId, to: NodeId, message: Message, durable: LogImage) -> None:
-        """What a server says of its disk is on its disk, or was when a later term came over it."""
+        """Check that a sent ack or vote is durable, unless a later term has superseded it."""
         term = durable.hard_state.term
         match message:
             case AppendAccepted(said_term, match_index):
@@ -104,10 +104,10 @@ class Invariants:
     # Configurations
 
     def membership_proposed(self, node: NodeId, in_term: int, commit_index: int, log: LogImage, index: int) -> None:
-        """A leader has put a membership into its log: the one before it is committed, and so is its own term's start.
+        """Check that the previous membership and the term's first entry are committed.
 
-        Otherwise two memberships may be in force whose majorities don't meet (Ongaro, "Bug in single-server
-        membership changes", 2015).
+        Otherwise two memberships with disjoint majorities may be in force (Ongaro, "Bug in single-server membership
+        changes", 2015).
         """
         settled = log.term_at(commit_index) == in_term
         check(settled, "configuration safety: a change before the term's first commit", node, in_term, index)
@@ -146,10 +146,10 @@ class Invariants:
         facts = [(node, machine.index, machine.store.state_hash()) for node, machine in reached]
         check(len({(index, state) for _, index, state in facts}) <= 1, "the same state everywhere", facts)
 
-    # What clients are told
+    # Responses to clients
 
     def write_acknowledged(self, node: NodeId, request: RequestId, index: int, result: TransactionResult) -> None:
-        """It is in the one log, where it is said to be, with the result that was told."""
+        """Check that an acknowledged write is in the log at its index, with the reported result."""
         entry = self.applied.get(index)
         told = entry is not None and decode_transaction(entry.data).request == request
         check(told, "no acknowledged write is lost", node, request, index, entry)

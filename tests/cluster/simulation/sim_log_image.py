@@ -1,6 +1,6 @@
-"""What a log looks like after some writes: the yardstick for the real storage, and what invariants are checked against.
+"""An in-memory model of a Raft log, against which the real storage and the invariants are checked.
 
-It refuses writes that would leave a hole, as the real storage does.
+Like the real storage, it rejects writes that would leave a gap.
 """
 
 from collections.abc import Callable

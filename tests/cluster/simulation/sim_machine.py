@@ -1,10 +1,10 @@
-"""The real store as a server's state machine, and the one that says what every other must be: the reference."""
+"""The real store as a simulated server's state machine, and a reference machine that all servers must match."""
 
 from swarmlet.cluster.raft.core.durable import Entry, EntryKind, Snapshot
 from swarmlet.cluster.store import Store, StoredObject, TransactionResult, decode_transaction
 
 HISTORY_CHANGES_MAX = 30
-"""So few that slow watchers find them compacted."""
+"""Small enough that slow watchers run into compaction."""
 
 
 class Machine:
@@ -38,7 +38,7 @@ Content = dict[str, StoredObject]
 
 
 class Reference(Machine):
-    """Applies each committed entry once, when the first server does, and remembers every state that there was."""
+    """A machine that applies each committed entry when the first server does, and keeps every past state."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -47,7 +47,7 @@ class Reference(Machine):
         self._contents: dict[int, Content] = {0: {}}
 
     def begin(self, snapshot: Snapshot) -> None:
-        """With a state that there was before the log."""
+        """Start from a snapshot instead of an empty log."""
         self.install(snapshot)
         self._remember()
 

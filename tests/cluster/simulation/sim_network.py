@@ -1,7 +1,7 @@
-"""Links between servers that lose, delay, repeat and reorder, and that can be cut in one direction or both.
+"""A simulated network that loses, delays, duplicates and reorders messages, and can be partitioned per direction.
 
-A node is an id, not an address. Each server has its own idea of where the others are; what is sent to an address that
-its node has left is lost. Servers learn a new address from the node itself, once they hear it, and from gossip.
+Nodes are identified by id. Each server has its own view of the others' addresses, and messages to an outdated address
+are lost. A server learns a new address from a message of that node, or from gossip.
 """
 
 from collections.abc import Callable, Collection
@@ -11,7 +11,7 @@ from swarmlet.model.ids import NodeId
 from tests.cluster.simulation.sim_clock import Timeline
 
 GOSSIP_MAX_S = 1.5
-"""How long it takes until a server has heard of a new address from others."""
+"""The longest time for a new address to reach a server through gossip."""
 
 
 class Network:
@@ -27,7 +27,7 @@ class Network:
         self._servers: set[NodeId] = set()
 
     def join(self, server: NodeId) -> None:
-        """From now on it has its own idea of where the others are; at first, the right one. Clients always have."""
+        """Give a server its own, initially correct, view of addresses. Clients always use current addresses."""
         self._servers.add(server)
         for node, moves in self._moves.items():
             self._learn(server, node, moves)
@@ -42,7 +42,7 @@ class Network:
             delay_s = rng.uniform(0.0002, self.delay_max_s)
             self._timeline.after(delay_s, lambda: self._arrive(sender, to, at_address, deliver))
 
-    # Cuts
+    # Partitions
 
     def cut(self, sender: NodeId, to: NodeId) -> None:
         """One direction only."""

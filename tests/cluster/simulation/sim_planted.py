@@ -1,7 +1,7 @@
-"""Known bugs, each planted on demand in the code that runs in production, and the invariant that has to find it.
+"""Known bugs that can be injected into production code, each with the invariant that must detect it.
 
-A simulator is worth something only if it finds bugs. They are put in and taken out again by patches from here:
-nothing in the code itself knows of them.
+They prove that the simulator finds bugs. They are applied and removed by monkeypatching, so the production code has no
+hooks for them.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -57,10 +57,10 @@ class Planted(Struct, frozen=True):
     plant: Callable[[Patch], None]
     profile: str
     found_as: tuple[str, ...]
-    """How a violation may begin that is natural to it."""
+    """Expected prefixes of the violation message."""
 
 
-# What must be on disk first
+# Durability ordering
 
 
 def acknowledge_before_fsync(patch: Patch) -> None:
@@ -117,7 +117,7 @@ def cut_the_log_at_every_append(patch: Patch) -> None:
 
 
 def install_a_snapshot_over_a_newer_log(patch: Patch) -> None:
-    """The follower does not look whether it has all that the snapshot brings, and more."""
+    """Make the follower install a snapshot even if its log already extends past it."""
     original = Follower._take_chunk
 
     def take_chunk(follower: Follower, leader: NodeId, chunk: InstallSnapshot) -> None:
@@ -130,7 +130,7 @@ def install_a_snapshot_over_a_newer_log(patch: Patch) -> None:
         finally:
             RaftLog.term_at = known  # type: ignore[method-assign]
         if server.commit_index != chunk.last_index:
-            server.commit_index = commit_index  # it is not complete yet
+            server.commit_index = commit_index  # the snapshot is not complete yet
 
     patch.set(Follower, "_take_chunk", take_chunk)
 
@@ -168,7 +168,7 @@ def read_without_asking_whether_it_still_leads(patch: Patch) -> None:
 
 
 def believe_a_lease_by_a_clock_that_stood_still(patch: Patch) -> None:
-    """The server's own clock is cut while it is stopped; the lease runs out all the same."""
+    """Check the lease with a clock that skips most of a process pause."""
 
     def lease_holds(rounds: HeartbeatRounds) -> bool:
         return rounds.time_without_quorum_s() < rounds._server.settings.lease_s
@@ -184,7 +184,7 @@ def keep_a_lease_longer_than_followers_do(patch: Patch) -> None:
 
 
 def forget_requests_when_the_leader_changes(patch: Patch) -> None:
-    """As if the table of requests were the leader's own, and not a part of the state."""
+    """Treat the deduplication table as leader-local instead of replicated state."""
     original = SimServer._role_changed
 
     def role_changed(server: SimServer, changed: RoleChanged) -> None:
@@ -267,7 +267,7 @@ def planted(bug: Planted) -> Iterator[None]:
 
 
 def find(bug: Planted, schedules_max: int = SCHEDULES_MAX) -> tuple[int, Violation] | None:
-    """The first schedule that finds it, counted from 1, and how; None when none does."""
+    """Return the number (from 1) and the violation of the first schedule that detects the bug, or None."""
     with planted(bug):
         for seed in range(schedules_max):
             try:

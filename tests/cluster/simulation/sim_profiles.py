@@ -1,4 +1,4 @@
-"""Profiles: what goes wrong in a run, and how often. A seed decides when and to whom."""
+"""Simulation profiles: which faults occur and how often. The seed decides their timing and targets."""
 
 from msgspec import Struct
 
@@ -17,20 +17,20 @@ class Profile(Struct, frozen=True):
     power_cuts: float = 0.0
     """All servers at once."""
     rot: float = 0.0
-    """The chance that a bit on a crashed server's disk is wrong when it starts."""
+    """The probability of a flipped bit on a crashed server's disk at restart."""
     sleeps: float = 0.0
     stalls: float = 0.0
     slow_disks: float = 0.0
     changes: float = 0.0
     transfers: float = 0.0
     doubts: float = 0.0
-    """Servers that are told, mostly wrongly, that their leader's process is gone."""
+    """Reports to a server, mostly false, that its leader has crashed."""
     lease_reads: bool = False
     compactions: float = 0.0
     moves: float = 0.0
     """Addresses that change."""
     upgrades: float = 0.0
-    """Rolling ones, from the present version of the protocol to a later one and back, some with other settings."""
+    """Rolling upgrades to a later protocol version and back, some with different settings."""
     backups: float = 0.0
     watchers: int = 1
     clients: int = 4

@@ -1,4 +1,4 @@
-"""One whole run: a cluster forms, faults happen, they end, and it has to recover; then its history is examined."""
+"""A complete simulation run: form a cluster, inject faults, end them, require recovery and check the history."""
 
 from itertools import chain
 
@@ -19,7 +19,7 @@ CHUNK_BYTES = (128, 4096)
 
 
 class Tally(Struct):
-    """What runs did, so that one can tell whether they are worth anything."""
+    """Counts of what the runs exercised, to judge their coverage."""
 
     schedules: int = 0
     virtual_seconds: float = 0.0
@@ -88,7 +88,7 @@ def _check_history(faults: Faults) -> None:
 
 
 def _restore(seed: int, faults: Faults) -> None:
-    """The last backup, into a new cluster."""
+    """Restore the last backup into a new cluster and check it."""
     backup, first = faults.backups.taken[-1], NodeId("n1")
     cluster = SimCluster(seed, 3, first=first_state(backup, first))
     try:

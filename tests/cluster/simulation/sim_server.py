@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 TICK_S, TICK_S_MIN = 0.05, 0.001
 TURN_MAX_S = 0.002
-"""How long one turn of the event loop takes at most."""
+"""The longest duration of an event loop iteration."""
 COMPACT_EVERY = 25
 """Entries between two snapshots: small, so that every run compacts and installs many."""
 
@@ -57,9 +57,9 @@ class SimServer:
         self.incarnation = 0
         self.asleep_until = 0.0
         self.crash_while_writing = False
-        """It is to crash at some point of its next write."""
+        """Whether to crash at a random point of the next write."""
         self.damaged = False
-        """Its disk has lost what it held: it stays down for good."""
+        """Whether the disk has lost data, which keeps the server down permanently."""
         self.starts = self.snapshots_installed = self.versions_unknown = 0
         self._wire = wire_of(later=False)
         self._image = self.disk.durable
@@ -77,7 +77,7 @@ class SimServer:
     def is_awake(self) -> bool:
         return self.raft is not None and self.cluster.timeline.now >= self.asleep_until
 
-    # Life
+    # Lifecycle
 
     def start(self) -> None:
         assert self.raft is None and not self.damaged
@@ -117,28 +117,28 @@ class SimServer:
             self.crash()
 
     def sleep(self, duration_s: float) -> None:
-        """As with SIGSTOP: nothing is handled until it wakes, then everything that came meanwhile."""
+        """Pause the server as SIGSTOP does. Events queue up until it wakes."""
         self.asleep_until = self.cluster.timeline.now + duration_s
 
     def if_same(self, incarnation: int, happening: Callable[..., object], *arguments: Any) -> None:
-        """Unless it has crashed since, and once it is awake."""
+        """Run a callback once the server is awake, unless it has crashed since `incarnation`."""
         if incarnation == self.incarnation and self.raft is not None:
             self._when_awake(partial(happening, *arguments))
 
     # Events
 
     def serve(self, request: Callable[[Service], None]) -> None:
-        """A client or a peer asks for something. Nobody answers while it is down."""
+        """Handle a request from a client or peer. It is dropped if the server is down."""
         if self.raft is not None:
             self._when_awake(lambda: request(self.service))
 
     def read(self) -> None:
-        """Ask for the index that a linearizable read waits for, and no more."""
+        """Request only the read index of a linearizable read."""
         if self.raft is not None:
             self.service.read_index(lambda _index: None)
 
     def post(self, event: Event) -> None:
-        """As one turn of the event loop does: what has come until then is one step. On servers that gather."""
+        """Deliver an event. Batching servers handle all events of one loop iteration in a single step."""
         if not self._gathers:
             self.step(event)
             return
@@ -148,7 +148,7 @@ class SimServer:
             self.cluster.timeline.after(turn_s, partial(self.if_same, self.incarnation, self.step))
 
     def step(self, *events: Event) -> list[Effect]:
-        """What was posted so far and then these, at once. Nothing while it is down."""
+        """Handle the posted events and then `events` in one step. Do nothing if the server is down."""
         posted, self._posted = [*self._posted, *events], []
         if self.raft is None or not posted:
             return []
@@ -162,7 +162,7 @@ class SimServer:
         if self.is_leader and self.raft.commit_index > commit_before:
             self._check_commit(self.raft)
         if self.raft is not None:
-            self._tick_within(self.raft.next_tick_in_s)  # any event may bring it forward, as the real shell knows
+            self._tick_within(self.raft.next_tick_in_s)  # as in the real driver, any event may move the tick earlier
         return effects
 
     def receive(self, sender: NodeId, data: bytes) -> None:

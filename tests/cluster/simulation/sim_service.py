@@ -1,6 +1,6 @@
-"""What a server does for clients: writes through its log, linearizable reads, backups. As `drivers/consensus` does it.
+"""A simulated server's client API, modelled on the consensus driver: writes, linearizable reads and backups.
 
-It lives as long as its server does without a crash; who was waiting then never gets an answer.
+A crash discards the service, so pending requests never get a response.
 """
 
 from collections.abc import Callable
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Refused(Struct, frozen=True):
-    """Not taken; perhaps this one would."""
+    """A rejection, with a hint about the current leader."""
 
     leader_id: NodeId | None
 
@@ -59,7 +59,7 @@ class Service:
         self._server.post(ReadRequest(request))
 
     def read(self, answer: OnRead) -> None:
-        """Linearizable, from this server's own store once it has caught up; the leader says with what."""
+        """Read linearizably from the local store, once it has reached the leader's read index."""
         raft, node_id, network = self._server.raft, self._server.node_id, self._server.cluster.network
         leader_id = raft.leader_id if raft is not None else None
         if leader_id is None:
@@ -84,7 +84,7 @@ class Service:
             self._waiting.append((index, answer))
             self.applied()
 
-    # What the core says
+    # Effects of the core
 
     def accepted(self, effect: ProposalAccepted) -> None:
         write = self._proposing.pop(effect.request, None)
@@ -119,7 +119,7 @@ class Service:
         write.answer(result)
 
     def applied(self) -> None:
-        """The store has moved on: who waits for it may read."""
+        """Serve the reads whose index has now been applied."""
         machine = self._server.machine
         ready = [answer for index, answer in self._waiting if index <= machine.index]
         self._waiting = [(index, answer) for index, answer in self._waiting if index > machine.index]

@@ -1,13 +1,14 @@
-"""What a power cut may leave of a file that was being written: any of the sectors written since the last sync.
+"""Torn writes: after a power failure, a file may contain any subset of the sectors written since the last sync.
 
-SQLite syncs the write-ahead log before a commit counts, its new header before the frames that follow it, and touches
-the database only once the log is synced (https://sqlite.org/wal.html; `walRestartHdr` and `sqlite3WalFrames` in
-wal.c). So a commit goes through three stages, and a cut may come in any:
-- the log's new header is written, where the log begins again;
-- the transaction's frames are written: until the sync is over, it may be there or not, but never in part;
-  what stood in the same sectors before is left alone (SQLITE_POWERSAFE_OVERWRITE, the default);
-- pages move from the log to the database: the transaction is there, whatever has become of the pages. Only now is the
-  mark beside the database written (`storage.progress`), and it waits longer for its own sync.
+SQLite syncs the write-ahead log (WAL) before a commit counts, syncs a new WAL header before the frames that follow it,
+and writes to the database only after the WAL is synced (https://sqlite.org/wal.html; `walRestartHdr` and
+`sqlite3WalFrames` in wal.c). A commit therefore has three stages, and power may fail in any of them:
+
+- A new header is written, if the WAL restarts.
+- The transaction's frames are written. Until the sync completes, the transaction may be present or absent, but never
+  partial. Other data in the same sectors is untouched (SQLITE_POWERSAFE_OVERWRITE, the default).
+- Pages are checkpointed into the database. The transaction is durable whatever happens to those pages. Only now is the
+  progress file written, and it is synced later.
 """
 
 from pathlib import Path
@@ -42,7 +43,7 @@ class Files(Struct, frozen=True):
 class Remains(Struct, frozen=True):
     files: Files
     committed: bool
-    """The transaction was synced: it has to be there."""
+    """Whether the transaction was synced and so must survive."""
 
 
 def wal_of(path: Path) -> Path:
@@ -50,7 +51,7 @@ def wal_of(path: Path) -> Path:
 
 
 def cut_while_writing(before: Files, after: Files, rng: Random) -> Remains:
-    """One transaction led from one state of the files to the other."""
+    """Simulate a power failure during the transaction that turned `before` into `after`."""
     restarted = before.wal[:WAL_HEADER_BYTES] != after.wal[:WAL_HEADER_BYTES]
     stage = rng.choice(("header", "frames", "frames", "pages"))
     if stage == "header" and restarted:
@@ -65,7 +66,7 @@ def cut_while_writing(before: Files, after: Files, rng: Random) -> Remains:
 
 
 def torn(before: bytes, after: bytes, rng: Random) -> bytes:
-    """A file of which some of what was written since the last sync is there."""
+    """Return file content that has only some of the writes since the last sync."""
     changed = [at for at in range(0, len(after), SECTOR_BYTES) if _sector(before, at) != _sector(after, at)]
     if not changed:
         return after
@@ -86,7 +87,7 @@ def torn(before: bytes, after: bytes, rng: Random) -> bytes:
 
 
 def flipped(content: bytes, positions: list[int], rng: Random) -> bytes:
-    """One bit is wrong in each of these bytes."""
+    """Flip one bit in each of the bytes at `positions`."""
     damaged = bytearray(content)
     for position in positions:
         damaged[position] ^= 1 << rng.randrange(8)
@@ -94,7 +95,7 @@ def flipped(content: bytes, positions: list[int], rng: Random) -> bytes:
 
 
 def _written_in(before: bytes, after: bytes, start: int) -> list[int]:
-    """What was written of a sector. SQLite relies on the rest of it being left alone (powersafe overwrite)."""
+    """Return the changed offsets in a sector. SQLite assumes that the rest is untouched (powersafe overwrite)."""
     old = _sector(before, start).ljust(SECTOR_BYTES, b"\0")
     return [start + offset for offset, new in enumerate(_sector(after, start)) if new != old[offset]] or [start]
 

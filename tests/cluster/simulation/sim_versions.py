@@ -1,6 +1,6 @@
-"""Two versions of the protocol: the present one, and one that a later release might bring.
+"""Two wire protocol versions: the current one and a hypothetical later one.
 
-The later one says the same with named fields, which no server of the present version can read.
+The later version encodes the same messages with named fields, which the current version cannot decode.
 """
 
 import msgpack
@@ -39,7 +39,7 @@ def decode_named(data: bytes) -> Message:
 
 
 def wire_of(later: bool) -> VersionedMessageCodec:
-    """What a server of the present release speaks, or one of the later."""
+    """Return the codec of the current release, or of the later one."""
     return VersionedMessageCodec(
         {**WIRE_FORMATS, LATER: WireFormat(encode_named, decode_named)} if later else WIRE_FORMATS
     )

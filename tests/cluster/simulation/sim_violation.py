@@ -1,4 +1,4 @@
-"""How a run is told that it has failed."""
+"""Reporting of invariant violations in a simulation run."""
 
 
 class Violation(AssertionError):

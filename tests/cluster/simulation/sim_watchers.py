@@ -1,7 +1,7 @@
-"""Slow watchers: they come by now and then, at this server or that, and must never miss a change.
+"""Slow watchers that poll random servers at random intervals and must never miss a change.
 
-What a watcher has put together from changes is, at its revision, what the store was at that revision. Where changes are
-compacted it is told so, reads everything, and goes on from there.
+The state that a watcher builds from changes must equal the store at the same revision. If the changes were compacted,
+it gets an error, reads the full state and resumes from there.
 """
 
 from random import Random
@@ -45,7 +45,7 @@ class Watcher:
         except RevisionCompacted:
             self.compacted += 1
             if store.revision < self._revision:
-                return  # this server is behind what the watcher has seen: another one may help
+                return  # this server is behind the watcher; try another one next time
             self._content, self._revision = content_of(store), store.revision
             self._check()
             return

@@ -1,4 +1,4 @@
-"""Gossip in virtual time: what users wait for, with crashes, loss, cuts, stalls and restarts."""
+"""Gossip detection and convergence times in virtual time, under crashes, loss, partitions, stalls and restarts."""
 
 from random import Random
 from statistics import median
@@ -21,7 +21,7 @@ def time_to_death(size: int, seed: int, refuse: bool = False) -> float:
     return network.now - crashed_at
 
 
-def test_three_nodes_know_each_other_soon_after_their_start() -> None:
+def test_three_nodes_converge_soon_after_starting() -> None:
     network = GossipNetwork(seed=1)
     network.start("a")
     network.start("b", "c", join="a")
@@ -41,21 +41,21 @@ def test_a_node_whose_join_address_is_silent_tries_until_it_answers() -> None:
     assert network.run_until(network.agree, 14.0)
 
 
-def test_a_lost_host_of_three_is_dead_to_all_within_three_seconds() -> None:
+def test_a_host_failure_in_three_nodes_is_detected_within_three_seconds() -> None:
     times = [time_to_death(3, seed) for seed in range(5)]
 
     assert median(times) <= 2.5
     assert max(times) <= 3.5
 
 
-def test_a_killed_agent_of_three_is_dead_to_all_within_two_seconds() -> None:
+def test_an_agent_crash_in_three_nodes_is_detected_within_two_seconds() -> None:
     times = [time_to_death(3, seed, refuse=True) for seed in range(5)]
 
     assert median(times) <= 1.5
     assert max(times) <= 2.5
 
 
-def test_a_lost_host_of_twenty_is_dead_to_all_in_two_and_a_half_seconds() -> None:
+def test_a_host_failure_in_twenty_nodes_is_detected_in_two_and_a_half_seconds() -> None:
     times = [time_to_death(20, seed) for seed in range(5)]
 
     assert median(times) <= 2.6
@@ -94,7 +94,7 @@ def test_nobody_is_declared_dead_in_bursts_of_stopped_agents_and_loss(seed: int)
     assert sum(node.core.counters.stalled_probes for node in network.running()) > 0
 
 
-def test_an_agent_that_stands_still_for_good_is_dead_in_the_end() -> None:
+def test_a_permanently_stalled_agent_is_eventually_declared_dead() -> None:
     network = GossipNetwork(seed=5)
     names = network.form(5)
 
@@ -106,7 +106,7 @@ def test_an_agent_that_stands_still_for_good_is_dead_in_the_end() -> None:
     )
 
 
-def test_a_node_that_stood_still_blames_nobody_and_comes_back() -> None:
+def test_a_stalled_node_declares_no_peer_dead_and_recovers() -> None:
     network = GossipNetwork(seed=4)
     names = network.form(5)
     others = names[1:]
@@ -124,7 +124,7 @@ def test_a_node_that_stood_still_blames_nobody_and_comes_back() -> None:
 
 
 @pytest.mark.parametrize("seconds_cut", [5.0, pytest.param(90.0, marks=pytest.mark.full)])
-def test_two_halves_agree_soon_after_their_cut_heals(seconds_cut: float) -> None:
+def test_the_cluster_converges_soon_after_a_partition_heals(seconds_cut: float) -> None:
     network = GossipNetwork(seed=5)
     names = network.form(20)
     left = set(names[:10])
@@ -138,7 +138,7 @@ def test_two_halves_agree_soon_after_their_cut_heals(seconds_cut: float) -> None
     assert network.agree()
 
 
-def test_each_half_holds_the_other_for_dead() -> None:
+def test_each_side_of_a_partition_declares_the_other_dead() -> None:
     network = GossipNetwork(seed=6)
     names = network.form(6)
     left = set(names[:3])
@@ -151,7 +151,7 @@ def test_each_half_holds_the_other_for_dead() -> None:
     assert network.run_until(lambda: network.everyone_has(names[0], "side", b"left"), 5.0)
 
 
-def test_a_one_way_link_makes_nobody_dead() -> None:
+def test_a_one_way_link_failure_causes_no_dead_verdict() -> None:
     network = GossipNetwork(seed=7)
     names = network.form(5)
     network.cut(lambda sender, receiver: sender == names[0] and receiver == names[1])
@@ -161,7 +161,7 @@ def test_a_one_way_link_makes_nobody_dead() -> None:
     assert sum(node.core.counters.deaths for node in network.running()) == 0
 
 
-def test_a_restarted_node_supersedes_its_earlier_life() -> None:
+def test_a_restarted_node_supersedes_its_previous_generation() -> None:
     network = GossipNetwork(seed=8)
     network.form(3)
     network.feed("n3", SetRecord("task/old", b"1"))
@@ -195,7 +195,7 @@ def test_a_node_that_restarts_before_anyone_noticed_is_the_same_node() -> None:
     assert network.agree()
 
 
-def test_a_restart_with_an_earlier_generation_outbids_what_is_left_of_the_later_one() -> None:
+def test_a_restart_with_a_lower_generation_still_supersedes_old_records() -> None:
     network = GossipNetwork(seed=10)
     network.form(3)
     network.restart("n3", join="n1")
@@ -229,7 +229,7 @@ def test_a_node_that_returns_with_another_address_is_the_same_node() -> None:
     assert network.agree()
 
 
-def test_a_node_whose_host_gets_another_address_is_never_taken_for_lost() -> None:
+def test_an_address_change_does_not_cause_suspicion() -> None:
     network = GossipNetwork(seed=12)
     network.form(5)
     node_id, home = network.nodes["n2"].node_id, network.nodes["n2"].address
@@ -290,7 +290,7 @@ def test_a_record_larger_than_a_datagram_arrives_by_exchange() -> None:
     assert network.run_until(lambda: network.everyone_has("n1", "large", large), 8.0)
 
 
-def test_thousands_of_changes_under_loss_end_in_one_view() -> None:
+def test_records_converge_after_many_changes_under_packet_loss() -> None:
     network = GossipNetwork(seed=17)
     names = network.form(5)
     network.loss = 0.3
@@ -313,7 +313,7 @@ def test_thousands_of_changes_under_loss_end_in_one_view() -> None:
     assert all(records == reported[0] for records in reported)
 
 
-def test_a_late_joiner_learns_the_records_of_the_dead() -> None:
+def test_a_late_joiner_learns_the_records_of_dead_nodes() -> None:
     network = GossipNetwork(seed=18)
     network.form(3)
     network.feed("n3", SetRecord("facts", b"f"))
@@ -327,7 +327,7 @@ def test_a_late_joiner_learns_the_records_of_the_dead() -> None:
     assert network.run_until(lambda: network.everyone_has("n3", "facts", b"f"), 2.0)
 
 
-def test_the_dead_are_forgotten_everywhere_and_stay_so() -> None:
+def test_dead_nodes_are_eventually_forgotten_everywhere() -> None:
     network = GossipNetwork(seed=19, settings=GossipSettings(forget_dead_after_s=60.0))
     network.form(3)
     network.feed("n3", SetRecord("facts", b"f"))

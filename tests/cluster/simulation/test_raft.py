@@ -1,6 +1,6 @@
-"""Hostile schedules for consensus, storage and store: every invariant after every step, progress once the faults end.
+"""Randomized fault schedules for Raft, storage and store: invariants hold at each step, and progress resumes.
 
-`scripts/simulate` runs as many as one likes; a failure says how to replay it.
+`scripts/simulate` runs any number of schedules. A failure prints the command that replays it.
 """
 
 import pytest

@@ -1,4 +1,4 @@
-"""Changes of several voters at once, over crashes and cuts in the middle of them."""
+"""Joint consensus changes interrupted by crashes and partitions."""
 
 from swarmlet.cluster.raft.core.raft import Raft
 from swarmlet.model.ids import NodeId
@@ -19,7 +19,7 @@ def raft(server: SimServer) -> Raft:
 
 
 def with_learners(seed: int) -> SimCluster:
-    """Voters n1, n2, n3; learners n4, n5, n6 that have it all."""
+    """Return a cluster with voters n1 to n3 and up-to-date learners n4 to n6."""
     cluster = SimCluster(seed, size=6)
     leader = cluster.form(voters=3)
     for node in names(4, 5, 6):
@@ -44,8 +44,8 @@ def test_all_voters_are_replaced_at_once():
     cluster.check_end()
 
 
-def test_a_change_goes_on_under_the_next_leader_wherever_the_first_one_crashes():
-    """The crash comes in every moment of the change in turn: before, while and after the joint entry is committed."""
+def test_a_joint_change_finishes_whenever_the_leader_crashes():
+    """The crash is tried at each stage: before, during and after the commit of the joint entry."""
     for step in range(30):
         cluster = with_learners(seed=2)
         leader = cluster.elect()
@@ -56,7 +56,7 @@ def test_a_change_goes_on_under_the_next_leader_wherever_the_first_one_crashes()
         cluster.run(1.0)
         leader.start()
 
-        # A joint entry that nobody else had is lost, as any other; in no case is a joint membership kept.
+        # An unreplicated joint entry may be lost like any other entry, but the cluster never stays in joint consensus.
         cluster.run_until(
             lambda cluster=cluster: (
                 voters_everywhere(cluster, names(3, 4, 5)) or voters_everywhere(cluster, names(1, 2, 3))
@@ -67,7 +67,7 @@ def test_a_change_goes_on_under_the_next_leader_wherever_the_first_one_crashes()
         cluster.check_end()
 
 
-def test_a_change_that_the_new_voters_do_not_answer_holds_up_but_loses_nothing():
+def test_a_joint_change_stalls_safely_while_the_new_voters_are_partitioned():
     cluster = with_learners(seed=3)
     cut_off = names(4, 5)
 

@@ -1,4 +1,4 @@
-"""Reads by lease under faults: clocks at rates up to 22 % apart, stopped leaders, crashes, cuts, handovers, changes."""
+"""Lease reads under faults: up to 22 % clock drift, pauses, crashes, partitions, transfers and membership changes."""
 
 import pytest
 from msgspec.structs import replace
@@ -38,7 +38,7 @@ def a_cluster_that_reads_by_lease(seed: int) -> tuple[SimCluster, SimServer]:
 
 
 def wake_up_a_leader(seed: int) -> None:
-    """It slept while another was elected, and reads before it has heard of that."""
+    """Pause the leader until another is elected, then read from it before it learns of the new term."""
     cluster, leader = a_cluster_that_reads_by_lease(seed)
     leader.sleep(10.0)
     cluster.run_until(lambda: len(cluster.leaders()) > 1, 3.0, "a new leader")
@@ -51,7 +51,7 @@ def wake_up_a_leader(seed: int) -> None:
 
 
 def restart_the_follower_that_renewed_the_lease(seed: int) -> None:
-    """Right after its answer it starts again and is asked for its vote by the third server, which was cut off."""
+    """Restart the follower that renewed the lease while the partitioned third server is seeking votes."""
     cluster, leader = a_cluster_that_reads_by_lease(seed)
     one, other = (server for server in cluster.servers.values() if server is not leader)
     cluster.network.cut_between([other.node_id], [leader.node_id])
@@ -65,7 +65,7 @@ def restart_the_follower_that_renewed_the_lease(seed: int) -> None:
 
 
 def hand_over_unheard(seed: int) -> None:
-    """The leader's followers hear it, but it hears neither of them any more when its successor is elected."""
+    """Transfer leadership while the old leader can send to its followers but not receive from them."""
     cluster, leader = a_cluster_that_reads_by_lease(seed)
     for server in cluster.servers.values():
         if server is not leader:
@@ -77,7 +77,7 @@ def hand_over_unheard(seed: int) -> None:
 
 
 def read_and_write(cluster: SimCluster, former: SimServer) -> None:
-    """The latest leader takes writes, the former one reads, for as long as a lease might last and some more."""
+    """Write through the newest leader and read from the former one, for a little longer than a lease."""
     for _ in range(60):
         cluster.run(0.01)
         if (current := cluster.leader()) is not None:
@@ -118,7 +118,7 @@ def forget_the_leader_at_a_restart(patch: pytest.MonkeyPatch) -> None:
         (keep_the_lease_during_a_handover, hand_over_unheard),
     ],
 )
-def test_the_scenarios_find_what_is_planted(plant, scenario, monkeypatch):
+def test_the_scenarios_detect_injected_lease_bugs(plant, scenario, monkeypatch):
     plant(monkeypatch)
 
     with pytest.raises(Violation, match="no stale read"):

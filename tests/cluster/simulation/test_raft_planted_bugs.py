@@ -1,6 +1,6 @@
-"""The simulator is worth something only if it finds bugs: each of these is planted in the code, and has to be found.
+"""The simulator must detect each planted bug.
 
-Here within few schedules; `scripts/simulate --planted` says in which one. Those that need more are left to it.
+`scripts/simulate --planted` reports the schedule that detects each bug, including bugs that need many schedules.
 """
 
 import pytest
@@ -19,7 +19,7 @@ def test_a_planted_bug_is_found(bug: Planted):
     assert is_natural(bug, str(found[1]))
 
 
-def test_a_bug_is_gone_when_its_time_is_over():
+def test_a_planted_bug_is_removed_when_its_context_exits():
     bug = BUGS[0]
     with planted(bug):
         pass

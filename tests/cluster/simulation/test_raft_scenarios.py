@@ -1,4 +1,4 @@
-"""Traps that others have met, each as one run: links and disks are arranged, the real cores do the rest."""
+"""Known Raft failure scenarios, each run on the real cores with scripted network and disk faults."""
 
 from functools import partial
 from statistics import median
@@ -47,8 +47,8 @@ def test_a_dead_leader_is_replaced_within_little_more_than_an_election_timeout()
     cluster.check_end()
 
 
-def test_a_leader_whose_process_is_seen_to_be_gone_is_mostly_replaced_in_a_fraction_of_an_election_timeout() -> None:
-    """Not where both followers campaign at the same moment."""
+def test_a_crashed_leader_reported_unreachable_is_usually_replaced_quickly() -> None:
+    """The exception is a split vote, when both followers campaign simultaneously."""
     taken_s = []
     for seed in range(20):
         cluster = SimCluster(seed=seed, size=3)
@@ -75,7 +75,7 @@ def test_wrong_evidence_that_the_leader_is_gone_does_not_depose_it():
     assert cluster.leaders() == [leader] and raft(leader).term == term
 
 
-def test_a_server_back_from_a_cut_does_not_depose_a_healthy_leader():
+def test_a_server_returning_from_a_partition_does_not_depose_the_leader():
     cluster = SimCluster(seed=3, size=3)
     leader = cluster.form(voters=3)
     cut_off = followers(cluster, leader)[0]
@@ -90,7 +90,7 @@ def test_a_server_back_from_a_cut_does_not_depose_a_healthy_leader():
     assert raft(cut_off).leader_id == leader.node_id
 
 
-def test_a_server_that_hears_nobody_but_is_heard_does_not_depose_the_leader():
+def test_a_follower_that_can_send_but_not_receive_does_not_depose_the_leader():
     cluster = SimCluster(seed=4, size=3)
     leader = cluster.form(voters=3)
     deaf = followers(cluster, leader)[0]
@@ -103,7 +103,7 @@ def test_a_server_that_hears_nobody_but_is_heard_does_not_depose_the_leader():
     assert cluster.leaders() == [leader] and raft(leader).term == term
 
 
-def test_a_leader_that_is_heard_but_hears_nobody_gives_way():
+def test_a_leader_that_can_send_but_not_receive_is_replaced():
     cluster = SimCluster(seed=5, size=3)
     leader = cluster.form(voters=3)
 
@@ -114,7 +114,7 @@ def test_a_leader_that_is_heard_but_hears_nobody_gives_way():
 
 
 def test_two_servers_that_have_both_lost_their_leader_elect_one_of_them():
-    """A pre-candidate that still counted itself as hearing the leader would refuse the other for ever."""
+    """A pre-candidate that kept its leader stickiness would reject the other forever."""
     for seed in range(20):
         cluster = SimCluster(seed, size=3)
         leader = cluster.form(voters=3)
@@ -124,8 +124,8 @@ def test_two_servers_that_have_both_lost_their_leader_elect_one_of_them():
         cluster.run_until(partial(another_leads, cluster, leader), 3.0, "a new leader")
 
 
-def test_an_old_leader_that_reaches_only_a_bridge_does_not_block_the_quorum_that_needs_the_bridge():
-    """Five voters, one of them down: the old leader reaches the bridge alone, which two others need as their third."""
+def test_a_leader_connected_only_to_a_bridge_node_does_not_block_the_quorum():
+    """Of five voters one is down. The old leader reaches only the bridge, which two others need for a quorum."""
     cluster = SimCluster(seed=7, size=5)
     leader = cluster.form(voters=5)
     bridge, one, other, down = followers(cluster, leader)
@@ -154,7 +154,7 @@ def test_a_chain_in_which_only_the_middle_reaches_both_ends_keeps_one_leader():
     assert raft(middle).leader_id == leader.node_id
 
 
-def test_a_disk_that_stalls_for_ten_seconds_does_not_keep_its_leader_in_office():
+def test_a_leader_with_a_stalled_disk_is_replaced():
     cluster = SimCluster(seed=9, size=3)
     leader = cluster.form(voters=3)
 
@@ -200,7 +200,7 @@ def test_a_leader_that_was_stopped_for_long_serves_no_stale_read():
     assert raft(leader).role is Role.FOLLOWER
 
 
-def test_all_servers_start_again_at_once_and_have_lost_nothing():
+def test_a_full_cluster_restart_loses_no_entries():
     cluster = SimCluster(seed=12, size=3)
     leader = cluster.form(voters=3)
     for _ in range(100):
@@ -237,7 +237,7 @@ def test_a_handover_takes_less_than_an_election_timeout():
     cluster.check_end()
 
 
-def test_a_cluster_that_is_upgraded_server_by_server_has_a_leader_all_along():
+def test_a_rolling_upgrade_and_downgrade_keep_the_cluster_available():
     """Two versions of the protocol, and other timeouts with the new one: mixed settings must not block an election."""
     for slower in (1.0, 2.0, 4.0):
         cluster = SimCluster(seed=15, size=3)
@@ -254,8 +254,8 @@ def test_a_cluster_that_is_upgraded_server_by_server_has_a_leader_all_along():
         cluster.check_end()
 
 
-def test_a_learner_that_went_back_to_the_old_version_is_understood_again():
-    """It never speaks first: only its answer to what it can't read tells the leader."""
+def test_the_wire_version_is_renegotiated_after_a_learner_downgrades():
+    """A learner never sends first, so the leader finds out only from its reply to an undecodable message."""
     cluster = SimCluster(seed=16, size=3)
     for server in cluster.servers.values():
         server.crash()

@@ -25,13 +25,13 @@ def a_trail_up_to(index: int) -> StateHashHistory:
     return trail
 
 
-def test_voters_that_hold_the_same_agree() -> None:
+def test_voters_with_equal_hashes_show_no_divergence() -> None:
     known = {A: [a_point("x"), a_point("y", 128)], B: [a_point("x")], C: [a_point("y", 128)]}
 
     assert compare_state_hashes(known, VOTERS) == StateHashComparison()
 
 
-def test_the_minority_is_wrong() -> None:
+def test_the_minority_hash_is_reported_as_diverged() -> None:
     comparison = compare_state_hashes({A: [a_point("x")], B: [a_point("x")], C: [a_point("other")]}, VOTERS)
 
     assert comparison.wrong.keys() == {C}
@@ -40,7 +40,7 @@ def test_the_minority_is_wrong() -> None:
     assert not comparison.undecided
 
 
-def test_a_learner_is_wrong_against_the_voters_and_has_no_say() -> None:
+def test_learners_are_checked_against_voters_but_do_not_count_as_a_majority() -> None:
     known = {A: [a_point("x")], B: [a_point("x")], D: [a_point("other")]}
     learners = {A: [a_point("x")], B: [a_point("other")], C: [a_point("other")], D: [a_point("other")]}
 
@@ -66,24 +66,24 @@ def test_a_voter_that_may_still_decide_is_awaited() -> None:
     assert compare_state_hashes({**known, C: [a_point("y")]}, VOTERS, awaited=VOTERS).wrong.keys() == {A}
 
 
-def test_points_of_other_indices_or_terms_are_no_evidence() -> None:
+def test_hashes_at_different_indices_or_terms_are_not_compared() -> None:
     known = {A: [a_point("x", term=1)], B: [a_point("x", term=1)], C: [a_point("y", term=2), a_point("z", 128)]}
 
     assert compare_state_hashes(known, VOTERS) == StateHashComparison()
 
 
-def test_the_latest_disagreement_is_told() -> None:
+def test_the_latest_divergent_index_is_reported() -> None:
     states = {A: "x", B: "x", C: "y"}
     known = {node: [a_point(state, 64), a_point(state, 128)] for node, state in states.items()}
 
     assert compare_state_hashes(known, VOTERS).wrong[C].point.index == 128
 
 
-def test_a_trail_is_short_however_long_the_log_is() -> None:
+def test_the_hash_history_is_bounded_regardless_of_log_length() -> None:
     assert len(a_trail_up_to(3 * CHECKPOINT_SPACINGS[-1]).recent_hashes()) <= 2 * len(CHECKPOINT_SPACINGS)
 
 
-def test_replicas_that_are_not_equally_far_have_a_point_in_common() -> None:
+def test_replicas_at_different_indices_share_a_checkpoint() -> None:
     ahead = {point.index for point in a_trail_up_to(3 * CHECKPOINT_SPACINGS[-1]).recent_hashes()}
 
     for lag in (0, *CHECKPOINT_SPACINGS, 7 * HASH_INTERVAL_ENTRIES, 5 * CHECKPOINT_SPACINGS[1]):
@@ -91,7 +91,7 @@ def test_replicas_that_are_not_equally_far_have_a_point_in_common() -> None:
         assert ahead & behind, f"{lag} entries behind"
 
 
-def test_a_cleared_trail_says_nothing() -> None:
+def test_a_cleared_hash_history_is_empty() -> None:
     trail = a_trail_up_to(10 * HASH_INTERVAL_ENTRIES)
 
     trail.clear()

@@ -14,17 +14,17 @@ RESULTS = st.builds(
 
 
 @given(TRANSACTIONS)
-def test_a_transaction_survives_being_encoded(transaction: Transaction) -> None:
+def test_transactions_round_trip(transaction: Transaction) -> None:
     assert decode_transaction(encode_transaction(transaction)) == transaction
 
 
 @given(RESULTS)
-def test_a_result_survives_being_encoded(result: TransactionResult) -> None:
+def test_transaction_results_round_trip(result: TransactionResult) -> None:
     assert decode_result(encode_result(result)) == result
 
 
 @given(st.binary(max_size=60))
-def test_foreign_bytes_are_refused_with_one_typed_error(data: bytes) -> None:
+def test_random_bytes_raise_undecodable_transaction(data: bytes) -> None:
     for decode in (decode_transaction, decode_result):
         with pytest.raises(UndecodableTransaction):
             decode(data)

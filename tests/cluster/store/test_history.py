@@ -20,7 +20,7 @@ def test_changes_after_a_revision_come_in_order() -> None:
     ]
 
 
-def test_a_replica_that_lags_behind_the_revision_asked_for_has_nothing_yet() -> None:
+def test_changes_since_a_future_revision_is_empty() -> None:
     assert Store().changes_since(7) == []
 
 
@@ -42,7 +42,7 @@ def test_the_oldest_transactions_are_dropped_beyond_the_size_kept() -> None:
     assert [change.revision for change in history.changes_since(1)] == [2, 3]
 
 
-def test_asking_for_what_was_dropped_says_where_the_history_begins() -> None:
+def test_requesting_compacted_changes_reports_the_history_floor() -> None:
     history = ChangeHistory(changes_max=1)
     history.record(changes_of(1, 1))
     history.record(changes_of(2, 1))

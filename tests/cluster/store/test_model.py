@@ -1,4 +1,4 @@
-"""The store against a model of it that is too simple to be wrong: a list of whole states, one a revision."""
+"""Model-based tests of the store against a trivial model: a list of full states, one per revision."""
 
 from dataclasses import dataclass, field
 
@@ -63,7 +63,7 @@ def test_the_store_does_what_its_model_does(transactions: list[Transaction]) -> 
 
 
 @given(st.lists(TRANSACTIONS, max_size=15))
-def test_the_changes_since_any_revision_lead_from_it_to_the_present(transactions: list[Transaction]) -> None:
+def test_replaying_changes_since_any_revision_yields_the_current_state(transactions: list[Transaction]) -> None:
     store, model = Store(), Model()
     for index, transaction in enumerate(transactions, start=1):
         store.apply(index, transaction)

@@ -10,7 +10,7 @@ OBJECT_BYTES = OBJECT_OVERHEAD_BYTES + 1 + 100
 
 
 def a_full_store(quota: StoreQuota) -> Store:
-    """Two objects, for which there is room, and none for a third."""
+    """Return a store with two objects and no quota left for a third."""
     store = Store()
     for index, key in enumerate("ab", start=1):
         transaction = a_transaction(a_put(key, b"x" * 100))
@@ -25,7 +25,7 @@ def quota() -> StoreQuota:
     return StoreQuota(size_bytes_max=2 * OBJECT_BYTES + 50)
 
 
-def test_what_would_make_the_store_too_large_is_refused_with_the_figures(quota: StoreQuota) -> None:
+def test_a_write_over_the_quota_is_rejected_with_the_sizes(quota: StoreQuota) -> None:
     store = a_full_store(quota)
 
     told = f"holds {2 * OBJECT_BYTES} bytes, this would add {OBJECT_BYTES}, and {quota.size_bytes_max} are allowed"
@@ -33,7 +33,7 @@ def test_what_would_make_the_store_too_large_is_refused_with_the_figures(quota: 
         quota.take(store, a_transaction(a_put("c", b"x" * 100)))
 
 
-def test_a_full_store_takes_what_makes_it_no_larger(quota: StoreQuota) -> None:
+def test_a_full_store_accepts_transactions_that_do_not_grow_it(quota: StoreQuota) -> None:
     store = a_full_store(quota)
 
     for transaction in (
@@ -47,7 +47,7 @@ def test_a_full_store_takes_what_makes_it_no_larger(quota: StoreQuota) -> None:
         assert quota.take(store, transaction) == 0
 
 
-def test_quota_is_set_aside_until_it_is_used_or_given_back(quota: StoreQuota) -> None:
+def test_quota_stays_reserved_until_it_is_released(quota: StoreQuota) -> None:
     store = Store()
     first, second, third = (a_transaction(a_put(key, b"x" * 100)) for key in "abc")
     quota.take(store, first)
@@ -71,6 +71,6 @@ def test_growth_counts_the_last_operation_on_each_key() -> None:
     assert grown == 30 - OBJECT_BYTES + OBJECT_BYTES
 
 
-def test_people_are_told_when_it_is_nearly_full(quota: StoreQuota) -> None:
+def test_a_nearly_full_store_produces_a_warning(quota: StoreQuota) -> None:
     assert quota.nearly_full_warning(Store()) is None
     assert "store.size_max" in (quota.nearly_full_warning(a_full_store(quota)) or "")

@@ -19,7 +19,7 @@ def a_store(transactions: list[Transaction]) -> Store:
 
 
 @given(st.lists(TRANSACTIONS, max_size=12), st.lists(TRANSACTIONS, max_size=6))
-def test_a_replica_from_a_snapshot_goes_on_like_the_one_that_made_it(
+def test_a_store_restored_from_a_snapshot_behaves_like_the_original(
     before: list[Transaction], after: list[Transaction]
 ) -> None:
     original = a_store(before)
@@ -51,7 +51,7 @@ def test_a_restored_store_has_its_floor_at_the_snapshots_revision() -> None:
     assert refused.value.floor == 2
 
 
-def test_the_client_that_was_silent_for_longest_is_forgotten_first() -> None:
+def test_the_deduplication_table_evicts_the_least_recently_active_client() -> None:
     table = RequestDeduplicationTable(clients_max=2)
     store = Store()
     for client, sequence in (("alice", 1), ("bob", 1), ("alice", 2), ("carol", 1)):
@@ -62,7 +62,7 @@ def test_the_client_that_was_silent_for_longest_is_forgotten_first() -> None:
 
 
 @given(st.lists(TRANSACTIONS, max_size=12), st.lists(TRANSACTIONS, max_size=6), st.integers(1, 50))
-def test_a_view_is_the_store_of_its_moment_in_whatever_pieces_it_is_read(
+def test_a_view_is_isolated_from_later_writes_for_any_chunk_size(
     before: list[Transaction], after: list[Transaction], size_bytes: int
 ) -> None:
     store = a_store(before)
@@ -77,7 +77,7 @@ def test_a_view_is_the_store_of_its_moment_in_whatever_pieces_it_is_read(
     assert restoring.finish().snapshot() == snapshot
 
 
-def test_a_snapshot_is_made_in_pieces_that_take_a_moment_each() -> None:
+def test_a_snapshot_is_produced_in_bounded_chunks() -> None:
     store = a_store([a_transaction(*(a_put(f"kv/{n}/{m}", b"x" * 1_000) for m in range(100))) for n in range(20)])
     store.apply(30, a_transaction(*(a_put(f"small/{n}", b"") for n in range(1_500))))
 
@@ -89,7 +89,7 @@ def test_a_snapshot_is_made_in_pieces_that_take_a_moment_each() -> None:
 
 
 @given(st.lists(TRANSACTIONS, max_size=25))
-def test_the_hash_kept_up_to_date_is_the_one_that_is_computed_anew(transactions: list[Transaction]) -> None:
+def test_the_incremental_hash_equals_the_recomputed_hash(transactions: list[Transaction]) -> None:
     store = a_store(transactions)
 
     assert Store.restore(store.snapshot()).state_hash() == store.state_hash()
@@ -108,7 +108,7 @@ def test_the_hash_kept_up_to_date_is_the_one_that_is_computed_anew(transactions:
     ],
     ids=["value", "key", "where the key ends", "request", "revisions", "revision of the store"],
 )
-def test_stores_that_differ_in_anything_agreed_have_different_hashes(other: list[Transaction]) -> None:
+def test_any_difference_in_replicated_state_changes_the_hash(other: list[Transaction]) -> None:
     assert a_store(other).state_hash() != a_store([a_transaction(a_put(value=b"1"))]).state_hash()
 
 
@@ -145,13 +145,13 @@ def packed(*values: object) -> bytes:
         "no result",
     ],
 )
-def test_foreign_bytes_are_refused_with_a_typed_error(data: bytes) -> None:
+def test_a_malformed_snapshot_raises_unreadable_snapshot(data: bytes) -> None:
     with pytest.raises(UnreadableSnapshot):
         Store.restore(data)
 
 
-def test_the_hash_of_a_state_changes_only_with_its_format() -> None:
-    """During an upgrade replicas of two releases compare theirs, and one that differs is taken for damaged."""
+def test_the_state_hash_is_stable_across_releases() -> None:
+    """Replicas of different releases compare hashes during an upgrade, and a mismatch counts as divergence."""
     transactions = []
     for index, number in enumerate((0, 127, 128, 2**16, 2**32, 2**63 - 1), start=1):
         client, key = "é" * 12 * index, f"kv/ü{index}"

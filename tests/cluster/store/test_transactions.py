@@ -43,7 +43,7 @@ def test_writing_the_same_value_again_is_a_change() -> None:
     assert store.apply(2, a_transaction(a_put())).revision == 2
 
 
-def test_deleting_what_is_not_there_is_no_change() -> None:
+def test_deleting_a_missing_key_does_not_change_the_revision() -> None:
     store = Store()
 
     result = store.apply(1, a_transaction(Delete("tasks/a")))
@@ -86,7 +86,7 @@ def test_a_scan_is_sorted_and_stops_at_the_end_of_its_prefix() -> None:
     assert [found.key for found in store.scan("tasks/")] == ["tasks/a", "tasks/c"]
 
 
-def test_an_index_that_was_applied_already_is_a_broken_invariant() -> None:
+def test_applying_an_index_twice_fails_an_assertion() -> None:
     store = Store()
     store.apply(5, a_transaction(a_put()))
 

@@ -1,4 +1,4 @@
-"""Calls that are begun in one turn travel as one, and each still ends in its own way."""
+"""Calls started in the same event loop iteration are sent as one batch but complete individually."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -24,7 +24,7 @@ class Unwelcome(SwarmletError):
 
 
 class Pair:
-    """Alice asks; Bob answers `hold` when the test says so."""
+    """Alice makes calls; Bob responds to `hold` when the test releases it."""
 
     def __init__(self, alice: PeerNetwork, bob: PeerNetwork) -> None:
         self.alice, self.bob = alice, bob
@@ -49,7 +49,7 @@ class Pair:
 
 @asynccontextmanager
 async def a_pair() -> AsyncIterator[Pair]:
-    """Connected: they have heard each other's hello."""
+    """Start two peers that have already exchanged hellos."""
     async with asyncio.timeout(DEADLINE_S), a_cluster() as cluster:
         pair = Pair(await cluster.start(ALICE), await cluster.start(BOB))
         await pair.alice.start_batched_call(BOB, "echo", b"")
@@ -68,7 +68,7 @@ async def test_many_calls_take_few_streams_and_each_gets_its_own_answer(monkeypa
         assert await asyncio.gather(*answers) == [body + b"!" for body in bodies]
 
 
-async def test_each_call_of_a_bundle_counts_against_what_a_peer_may_have_running(
+async def test_each_call_in_a_batch_counts_against_the_per_peer_concurrency_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(rpc_server, "RUNNING_MAX", 3)
@@ -85,7 +85,7 @@ async def test_each_call_of_a_bundle_counts_against_what_a_peer_may_have_running
         assert await pair.alice.start_batched_call(BOB, "echo", b"room again") == b"room again"
 
 
-async def test_a_refusal_or_a_fault_is_that_of_one_call() -> None:
+async def test_an_error_fails_only_its_own_call_in_a_batch() -> None:
     async with a_pair() as pair:
         answers = await pair.begin(b"good", b"at once", b"later", b"fault")
         pair.held[b"fault"].set_exception(KeyError("secret"))
@@ -101,7 +101,7 @@ async def test_a_refusal_or_a_fault_is_that_of_one_call() -> None:
         assert "secret" not in str(errors[2])
 
 
-async def test_who_may_not_ask_may_not_in_a_bundle_either() -> None:
+async def test_batched_calls_are_subject_to_authorization() -> None:
     async with a_pair() as pair:
         pair.bob.set_authorizer(lambda _peer, _method: False)
 
@@ -112,7 +112,7 @@ async def test_who_may_not_ask_may_not_in_a_bundle_either() -> None:
         assert not pair.held
 
 
-async def test_one_who_loses_interest_costs_the_others_nothing() -> None:
+async def test_cancelling_one_batched_call_does_not_affect_the_others() -> None:
     async with a_pair() as pair:
         first, second = await pair.begin(b"1", b"2")
         second.cancel()
@@ -123,7 +123,7 @@ async def test_one_who_loses_interest_costs_the_others_nothing() -> None:
         assert await first == b"1"
 
 
-async def test_the_peer_stops_when_nobody_waits_any_longer() -> None:
+async def test_handlers_are_cancelled_when_all_batched_calls_are_abandoned() -> None:
     async with a_pair() as pair:
         first, second = await pair.begin(b"1", b"2")
         second.cancel()
@@ -133,7 +133,7 @@ async def test_the_peer_stops_when_nobody_waits_any_longer() -> None:
         await until(lambda: all(held.cancelled() for held in pair.held.values()))
 
 
-async def test_what_is_given_up_before_it_left_is_not_sent() -> None:
+async def test_a_call_cancelled_before_sending_is_not_sent() -> None:
     async with a_pair() as pair:
         pair.alice.start_batched_call(BOB, "hold", b"never").cancel()
         await pair.begin(b"wanted")
@@ -142,7 +142,7 @@ async def test_what_is_given_up_before_it_left_is_not_sent() -> None:
 
 
 @pytest.mark.parametrize("has_left", [False, True])
-async def test_all_fail_with_their_connection(has_left: bool) -> None:
+async def test_all_batched_calls_fail_when_the_connection_drops(has_left: bool) -> None:
     async with a_pair() as pair:
         answers = [pair.alice.start_batched_call(BOB, "hold", body) for body in (b"1", b"2")]
         if has_left:
@@ -156,7 +156,7 @@ async def test_all_fail_with_their_connection(has_left: bool) -> None:
 
 
 @pytest.mark.parametrize("answered", [b"", b"\xc1", encode([1]), encode([]), encode([(True, b"")] * 2)])
-async def test_an_answer_that_does_not_fit_fails_the_calls(answered: bytes) -> None:
+async def test_a_malformed_batch_response_fails_the_calls(answered: bytes) -> None:
     whole: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
     whole.set_result(answered)
 
@@ -165,7 +165,7 @@ async def test_an_answer_that_does_not_fit_fails_the_calls(answered: bytes) -> N
 
 
 @pytest.mark.parametrize("bundle", [b"", b"\xc1", encode(["text"]), encode([]), encode([b""] * (CALLS_MAX + 1))])
-def test_what_is_no_bundle_is_refused(bundle: bytes) -> None:
+def test_a_malformed_batch_is_rejected(bundle: bytes) -> None:
     with pytest.raises(RemoteError) as refused:
         decode_batch(bundle)
 

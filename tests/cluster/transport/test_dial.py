@@ -1,4 +1,4 @@
-"""Dials that are called off, or fail late."""
+"""Dials that are cancelled or fail late."""
 
 import asyncio
 from contextlib import AsyncExitStack, suppress
@@ -30,8 +30,8 @@ class Recording(PeerProtocol):
         self.heard.append("lost")
 
 
-async def test_a_protocol_hears_nothing_of_a_dial_that_was_called_off_whenever_that_was() -> None:
-    """Another dial is made for it then, and it must not take the end of the first connection for that of its own."""
+async def test_a_cancelled_dial_never_invokes_protocol_callbacks() -> None:
+    """The protocol is reused for the next dial and must not mistake the first connection's loss for its own."""
     credentials = CA.credentials(ALICE)
     context = credentials.client_context
     called_off = 0
@@ -71,7 +71,7 @@ async def test_a_dial_that_fails_after_its_handshake_keeps_no_descriptor() -> No
         await until(lambda: sockets() <= before)
 
 
-async def test_an_agent_that_is_slow_to_answer_has_longer_than_its_host(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_handshake_may_take_longer_than_the_connect_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dialling, "CONNECT_TIMEOUT_S", 0.5)
     credentials, protocol = CA.credentials(BOB), Recording()
     async with AsyncExitStack() as stack:
@@ -87,7 +87,7 @@ async def test_an_agent_that_is_slow_to_answer_has_longer_than_its_host(monkeypa
 
 
 @pytest.mark.parametrize(("turn_s", "begun"), [(3_600.0, CONCURRENT_DIALS_MAX), (0.01, 20)])
-async def test_a_few_dials_begin_at_a_time_and_those_that_wait_give_way(
+async def test_concurrent_dials_are_limited_and_slow_dials_release_their_slot(
     turn_s: float, begun: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dialling, "SLOT_HOLD_MAX_S", turn_s)

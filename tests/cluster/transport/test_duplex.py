@@ -60,7 +60,9 @@ async def test_a_peer_without_the_method_is_sent_nothing_but_the_request() -> No
 
 
 @pytest.mark.parametrize("cause", ["leaves", "is lost", "is demoted"])
-async def test_the_handler_is_cancelled_when_the_asker(cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_handler_is_cancelled_when_the_caller_leaves_or_loses_access(
+    cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(handlers, "RECHECK_EVERY_S", 0.01)
     ended = asyncio.Event()
 

@@ -15,7 +15,7 @@ SECRET = b"my-password"
 
 
 class Echo(asyncio.Protocol):
-    """A task: says everything back, and ends when its client does."""
+    """An echo server that stands in for a task and closes when its client does."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -37,12 +37,12 @@ class Client(asyncio.Protocol):
 
 
 class Wire:
-    """Between two hosts: hears what the one that dials says."""
+    """A TCP proxy that records the bytes sent by the dialling host."""
 
     def __init__(self, target: Address) -> None:
         self.target = target
         self.heard: list[bytes] = []
-        """By connections."""
+        """The recorded bytes of each connection."""
 
     async def carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         there_reader, there = await asyncio.open_connection(*self.target)
@@ -85,7 +85,7 @@ async def start(cluster: Cluster, node: NodeId) -> PeerNetwork:
 
 
 async def say(network: PeerNetwork, *, ends: bool = True) -> Client:
-    """The secret, to a task of Bob's, which answers."""
+    """Send the secret through a relay to Bob's task and wait for the echo."""
     client = Client()
     transport = await network.open_relay(BOB, b"task", lambda: client, timeout_s=5)
     transport.write(SECRET)
@@ -106,7 +106,7 @@ async def test_relays_are_always_encrypted() -> None:
             alice.abort_connections(BOB)
 
 
-async def test_a_recorded_connection_opens_no_other_one() -> None:
+async def test_a_replayed_connection_is_rejected() -> None:
     async with a_cluster() as cluster:
         alice, bob = await start(cluster, ALICE), await start(cluster, BOB)
         async with a_wire(cluster, bob) as wire:

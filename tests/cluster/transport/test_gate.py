@@ -1,4 +1,4 @@
-"""Peers whose certificates are valid, and who get no connection all the same."""
+"""Peers that are rejected despite valid certificates."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -64,7 +64,7 @@ async def test_t2_8_streams_end_in_both_directions_and_the_removed_node_learns_w
     ("claimed", "why"),
     [(MEMBER, PeerRejection.OTHER_KEY), (HERE, PeerRejection.OTHER_KEY), (NEW, PeerRejection.UNKNOWN)],
 )
-async def test_t2_9_a_former_voter_signs_itself_a_certificate(claimed: NodeId, why: PeerRejection) -> None:
+async def test_t2_9_a_certificate_forged_by_a_former_voter_is_rejected(claimed: NodeId, why: PeerRejection) -> None:
     async with a_peer(HERE, KEYS[HERE]) as here, a_peer(claimed, KEYS[FORMER]) as forger:
         here.set_gate(a_gate(has_removed=True))
 
@@ -84,7 +84,7 @@ async def test_an_unknown_node_is_let_in_while_no_former_voter_can_sign() -> Non
             assert here.certified_roles(NEW) == {NodeRole.VOTER}
 
 
-def test_t2_9_a_certificate_with_another_kind_of_key_opens_nothing() -> None:
+def test_t2_9_a_certificate_with_another_key_type_is_rejected() -> None:
     gate = a_gate(has_removed=False)
 
     assert (gate.check_agent(MEMBER, ""), gate.check_agent(NEW, "")) == (PeerRejection.OTHER_KEY, PeerRejection.UNKNOWN)

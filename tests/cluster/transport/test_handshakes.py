@@ -1,4 +1,4 @@
-"""Who may begin a handshake when many want to."""
+"""Admission and eviction of TLS handshakes under load."""
 
 from swarmlet.cluster.transport.handshake_limiter import (
     BURST,
@@ -10,7 +10,7 @@ from swarmlet.cluster.transport.handshake_limiter import (
 )
 
 
-def test_a_member_gets_through_however_many_strangers_say_nothing() -> None:
+def test_idle_unknown_clients_cannot_block_member_handshakes() -> None:
     handshakes = HandshakeLimiter(strangers_max=4)
     for number in range(100):
         assert handshakes.begin(f"10.{number}.0.1", False, 0.0).begun
@@ -18,7 +18,7 @@ def test_a_member_gets_through_however_many_strangers_say_nothing() -> None:
     assert all(handshakes.begin("10.0.0.1", True, 0.0).begun for _ in range(300))
 
 
-def test_one_who_says_nothing_makes_room_for_the_next_and_one_who_speaks_does_not() -> None:
+def test_an_idle_handshake_is_evicted_but_an_active_one_is_not() -> None:
     handshakes = HandshakeLimiter(strangers_max=2)
     speaking, silent = [handshakes.begin(host, False, 0.0).begun for host in ("10.1.0.1", "10.2.0.1")]
     assert speaking and silent
@@ -26,7 +26,7 @@ def test_one_who_says_nothing_makes_room_for_the_next_and_one_who_speaks_does_no
 
     third = handshakes.begin("10.3.0.1", False, 0.0)
     assert third.begun and third.evicted is silent
-    handshakes.end(silent)  # as its shell does when it hears of it
+    handshakes.end(silent)  # as the listener does after an eviction
     handshakes.mark_data_received(third.begun)
     assert handshakes.begin("10.4.0.1", False, 0.0).begun is None
 
@@ -34,7 +34,7 @@ def test_one_who_says_nothing_makes_room_for_the_next_and_one_who_speaks_does_no
     assert handshakes.begin("10.4.0.1", False, 0.0).begun
 
 
-def test_one_who_has_spoken_and_does_not_get_on_makes_room_after_a_while() -> None:
+def test_a_stalled_handshake_becomes_evictable_after_a_delay() -> None:
     handshakes = HandshakeLimiter(strangers_max=1)
     slow = handshakes.begin("10.1.0.1", False, 0.0).begun
     assert slow
@@ -44,7 +44,7 @@ def test_one_who_has_spoken_and_does_not_get_on_makes_room_after_a_while() -> No
     assert handshakes.begin("10.2.0.1", False, EVICTABLE_AFTER_S + 0.1).evicted is slow
 
 
-def test_a_network_of_strangers_has_a_rate_which_others_do_not_feel() -> None:
+def test_unknown_clients_are_rate_limited_per_network() -> None:
     handshakes = HandshakeLimiter(strangers_max=10)
 
     begun = [handshakes.begin(f"10.0.0.{number}", False, 0.0).begun for number in range(200)]
@@ -58,7 +58,7 @@ def test_a_network_of_strangers_has_a_rate_which_others_do_not_feel() -> None:
     assert len(handshakes._rates) == NETWORKS_MAX
 
 
-def test_whoever_else_dials_from_a_members_host_and_says_nothing_makes_room_for_it() -> None:
+def test_idle_handshakes_from_a_members_host_are_evicted_for_the_member() -> None:
     handshakes = HandshakeLimiter(strangers_max=1)
     neighbour = handshakes.begin("10.0.0.2", True, 0.0).begun
     silent = [handshakes.begin("10.0.0.1", True, 0.0).begun for _ in range(MEMBER_HANDSHAKES_MAX)]
@@ -71,7 +71,7 @@ def test_whoever_else_dials_from_a_members_host_and_says_nothing_makes_room_for_
     assert neighbour and handshakes.begin("10.0.0.2", True, 0.0).evicted is None
 
 
-def test_of_a_members_handshakes_that_get_nowhere_the_first_gives_way() -> None:
+def test_the_oldest_stalled_handshake_of_a_member_host_is_evicted_first() -> None:
     handshakes = HandshakeLimiter(strangers_max=1)
     begun = [handshakes.begin("10.0.0.1", True, 0.0).begun for _ in range(MEMBER_HANDSHAKES_MAX)]
     for each in begun:

@@ -1,4 +1,4 @@
-"""Peers that break, and strangers who want nothing good: what an agent's network does meanwhile."""
+"""The peer network's behaviour with faulty peers and malicious unauthenticated clients."""
 
 import asyncio
 import socket
@@ -25,7 +25,7 @@ Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 async def carol_as(
     serve: Serve, cluster: Cluster, *, speaks_tls: bool = True
 ) -> AsyncIterator[list[asyncio.StreamWriter]]:
-    """A peer that has the cluster's key and its own ways. Gives the connections that it got."""
+    """Run a peer with valid credentials and custom behaviour. Yield the connections that it accepts."""
     writers: list[asyncio.StreamWriter] = []
 
     async def begin(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -56,7 +56,7 @@ async def echo(_sender: NodeId, body: bytes) -> bytes:
     return body
 
 
-async def test_a_peer_that_takes_connections_and_ends_them_is_not_dialled_in_a_storm() -> None:
+async def test_a_peer_that_drops_every_connection_is_redialled_with_backoff() -> None:
     async with a_cluster() as cluster, carol_as(hang_up, cluster) as connections:
         alice = await cluster.start(ALICE)
         until_s = asyncio.get_running_loop().time() + 1.5
@@ -67,7 +67,9 @@ async def test_a_peer_that_takes_connections_and_ends_them_is_not_dialled_in_a_s
         assert 2 <= len(connections) <= 8
 
 
-async def test_a_peer_that_stands_still_is_given_up_by_those_who_wait_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_requests_to_a_stalled_peer_fail_but_an_idle_live_stream_stays_open(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(peers, "HOUSEKEEPING_INTERVAL_S", 0.05)
     monkeypatch.setattr(mux_connection, "PING_AFTER_S", 2.0)  # the living peer must answer in time on a busy machine
     async with a_cluster() as cluster, carol_as(say_nothing, cluster):
@@ -93,7 +95,7 @@ async def test_a_peer_that_stands_still_is_given_up_by_those_who_wait_for_it(mon
         await asyncio.gather(more, return_exceptions=True)
 
 
-async def test_a_handshake_that_stalls_is_given_up_and_leaves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_stalled_handshake_times_out_without_leaking_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dialling, "CONNECT_TIMEOUT_S", 0.2)
     monkeypatch.setattr(dialling, "HANDSHAKE_TIMEOUT_S", 0.3)
     async with a_cluster() as cluster, carol_as(say_nothing, cluster, speaks_tls=False) as connections:
@@ -110,13 +112,13 @@ async def test_a_handshake_that_stalls_is_given_up_and_leaves_nothing(monkeypatc
 
 @pytest.fixture
 def patient_listeners(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No handshake is given up for its time: whoever gets in has not just waited for that."""
+    """Lengthen handshake timeouts, so that a client cannot get in merely because others timed out."""
     monkeypatch.setattr(listener, "FIRST_BYTES_TIMEOUT_S", 3 * DEADLINE_S)
     monkeypatch.setattr(listener, "HANDSHAKE_TIMEOUT_S", 3 * DEADLINE_S)
 
 
 @pytest.mark.usefixtures("patient_listeners")
-async def test_silent_strangers_keep_neither_members_nor_new_peers_out() -> None:
+async def test_idle_unauthenticated_connections_block_neither_members_nor_new_peers() -> None:
     async with a_cluster() as cluster:
         alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
         alice.on_call("echo", echo)
@@ -145,7 +147,7 @@ async def test_silent_connections_from_a_members_own_host_do_not_keep_it_out() -
 
 
 @pytest.mark.usefixtures("patient_listeners")
-async def test_nor_do_those_that_begin_a_handshake_and_never_end_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_handshakes_from_a_members_host_do_not_block_the_member(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handshake_limiter, "MEMBER_HANDSHAKES_MAX", 32)
     async with a_cluster() as cluster:
         alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
@@ -159,7 +161,7 @@ async def test_nor_do_those_that_begin_a_handshake_and_never_end_it(monkeypatch:
             assert await bob.call(ALICE, "echo", b"member", timeout_s=5) == b"member"
 
 
-async def test_members_are_known_by_either_family_of_addresses() -> None:
+async def test_member_hosts_are_recognized_on_a_dual_stack_listener() -> None:
     async with a_cluster() as cluster:
         alice = await cluster.start(ALICE, listen=Address("::", 0))
         alice.inbound.member_hosts = {"127.0.0.1"}
@@ -173,7 +175,7 @@ async def test_members_are_known_by_either_family_of_addresses() -> None:
 
 async def test_a_member_may_open_hundreds_of_relays_at_once() -> None:
     async with a_cluster() as cluster:
-        cluster.descriptors = 4_096  # the usual ones have room for 192 relays; an agent raises its limit
+        cluster.descriptors = 4_096  # the default allows only 192 relays; an agent raises its limit
         alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
         bob.inbound.member_hosts = {"127.0.0.1"}
 
@@ -190,7 +192,7 @@ async def test_a_member_may_open_hundreds_of_relays_at_once() -> None:
         await until(lambda: not alice._relays.connections and bob.counters.inbound.accepted == 300)
 
 
-async def test_a_stream_goes_on_though_its_readers_backlog_was_full() -> None:
+async def test_a_stream_resumes_after_its_readers_send_backlog_was_full() -> None:
     async with a_cluster() as cluster:
         alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
 
@@ -218,7 +220,7 @@ async def test_a_stream_goes_on_though_its_readers_backlog_was_full() -> None:
     [(rpc_client, "OPEN_REQUESTS_MAX", PeerBusy), (rpc_server, "RUNNING_MAX", RemoteError)],
     ids=["of the caller", "of the peer"],
 )
-async def test_a_call_over_the_limit_is_refused_at_once_and_room_comes_back(
+async def test_a_call_over_the_concurrency_limit_is_rejected_until_others_finish(
     monkeypatch: pytest.MonkeyPatch, side: object, limit: str, error: type[Exception]
 ) -> None:
     monkeypatch.setattr(side, limit, 3)

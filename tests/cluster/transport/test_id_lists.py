@@ -1,4 +1,4 @@
-"""Lists of ids from peers: whatever comes is such a list or refused."""
+"""Id lists from peers: any input either decodes to a valid list or is rejected."""
 
 from contextlib import suppress
 
@@ -13,7 +13,7 @@ WORDS = st.lists(st.one_of(st.text(max_size=70), st.integers(), st.none(), st.bi
 
 
 @given(st.one_of(st.binary(max_size=60), WORDS.map(lambda words: encode_ids(map(str, words)))))
-def test_what_is_read_is_what_was_packed(body: bytes) -> None:
+def test_any_decodable_id_list_is_valid_and_round_trips(body: bytes) -> None:
     with suppress(InvalidIdList, UnicodeEncodeError):
         ids = decode_ids(body)
         assert all(1 <= len(each) <= 64 for each in ids)
@@ -21,11 +21,11 @@ def test_what_is_read_is_what_was_packed(body: bytes) -> None:
 
 
 @pytest.mark.parametrize("ids", [[1], [""], ["x" * 65], "x", {"x": 1}, None, ["x"] * (IDS_MAX + 1)])
-def test_what_is_no_list_of_ids_is_refused(ids: object) -> None:
+def test_an_invalid_id_list_is_rejected(ids: object) -> None:
     with pytest.raises(InvalidIdList, match="must be a list of at most"):
         decode_ids(msgpack.packb(ids))
 
 
-def test_bytes_that_are_no_message_are_refused() -> None:
+def test_invalid_msgpack_is_rejected() -> None:
     with pytest.raises(InvalidIdList):
         decode_ids(b"\xc1")

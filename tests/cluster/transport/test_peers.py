@@ -72,7 +72,7 @@ async def test_a_large_body_passes_and_one_over_the_limit_is_refused_without_har
             await alice.call(BOB, "echo", bytes(MESSAGE_BYTES_MAX + 1), timeout_s=5)
         assert not alice.notify(BOB, "log", bytes(MESSAGE_BYTES_MAX + 1))
         with pytest.raises(RemoteError) as refused:
-            # The question fits, its answer does not: the handler puts the sender's id in front.
+            # The request fits but its response does not, because the handler prepends the sender's id.
             await alice.call(BOB, "echo", bytes(MESSAGE_BYTES_MAX), timeout_s=10)
 
         assert refused.value.code == "FrameTooLarge"
@@ -267,7 +267,7 @@ async def test_a_peer_that_restarts_is_reached_again_and_open_calls_fail_at_once
             assert await alice.call(BOB, "echo", b"back", timeout_s=5) == ALICE.encode() + b":back"
 
 
-async def test_a_peer_whose_process_ends_is_found_gone_without_being_asked_anything() -> None:
+async def test_a_peer_crash_is_detected_without_a_pending_call() -> None:
     async with a_cluster() as cluster:
         alice = await cluster.start(ALICE)
         gone: list[str] = []
@@ -324,7 +324,7 @@ async def test_a_changed_address_is_followed_at_once() -> None:
         await until(lambda: moved.counters.inbound.accepted == 1 and not bob.inbound.connections)
 
 
-async def test_an_address_where_another_node_answers_is_not_the_peer() -> None:
+async def test_an_address_served_by_another_node_is_rejected() -> None:
     async with a_cluster() as cluster:
         alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
         cluster.addresses[CAROL] = bob.address
@@ -358,7 +358,7 @@ async def test_a_foreign_certificate_is_refused_in_both_directions() -> None:
         assert alice.counters.inbound.accepted == 0
 
 
-async def test_strangers_without_tls_are_counted_and_dropped() -> None:
+async def test_clients_without_tls_are_counted_and_dropped() -> None:
     async with a_cluster() as cluster:
         alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
         alice.on_call("echo", echo)
@@ -374,12 +374,12 @@ async def test_strangers_without_tls_are_counted_and_dropped() -> None:
         assert await bob.call(ALICE, "echo", b"", timeout_s=5)
 
 
-async def test_why_a_stranger_was_refused_is_told_also_where_the_error_has_no_words() -> None:
+async def test_a_rejected_handshake_logs_a_reason_even_if_the_error_message_is_empty() -> None:
     async with a_cluster() as cluster:
         alice = await cluster.start(ALICE)
         with capture_logs() as logged:
             with socket.create_connection(alice.address) as stranger:
-                stranger.sendall(b"\x16\x03\x01")  # TLS begins so
+                stranger.sendall(b"\x16\x03\x01")  # the start of a TLS record
             await until(lambda: alice.counters.inbound.strangers == 1)
 
     (refused,) = (line for line in logged if line["event"] == "stranger_refused")
@@ -413,7 +413,7 @@ async def said_to(network: PeerNetwork, protocol: str | None, bytes_sent: bytes)
         ),
     ],
 )
-async def test_what_is_not_the_protocol_closes_the_connection(protocol: str, bytes_sent: bytes) -> None:
+async def test_a_protocol_violation_closes_the_connection(protocol: str, bytes_sent: bytes) -> None:
     async with a_cluster() as cluster:
         alice = await cluster.start(ALICE)
 
@@ -423,7 +423,7 @@ async def test_what_is_not_the_protocol_closes_the_connection(protocol: str, byt
         assert alice.counters.violations == 1
 
 
-async def test_a_peer_without_a_known_protocol_is_refused_and_told_as_that() -> None:
+async def test_a_peer_without_a_known_alpn_protocol_is_rejected_with_a_reason() -> None:
     async with a_cluster() as cluster:
         alice, old = await cluster.start(ALICE), await cluster.start_old(BOB)
 
@@ -436,7 +436,7 @@ async def test_a_peer_without_a_known_protocol_is_refused_and_told_as_that() -> 
 
 
 @pytest.mark.parametrize("protocol", [ALPN_RPC, ALPN_RELAY])
-async def test_a_peer_that_says_no_hello_is_not_waited_for(protocol: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_connection_without_a_hello_times_out(protocol: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "HELLO_TIMEOUT_S", 0.1)
     async with a_cluster() as cluster:
         alice = await cluster.start(ALICE)
@@ -447,7 +447,7 @@ async def test_a_peer_that_says_no_hello_is_not_waited_for(protocol: str, monkey
         assert alice.counters.violations == 0
 
 
-async def test_a_notification_that_its_handler_can_not_read_is_counted_and_the_connection_goes_on() -> None:
+async def test_a_failing_notification_handler_is_counted_and_keeps_the_connection() -> None:
     async with a_cluster() as cluster:
         alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
         numbers: list[int] = []
@@ -480,7 +480,7 @@ async def test_notifications_to_a_peer_that_reads_nothing_are_bounded(monkeypatc
         assert alice.counters.notifies_dropped == 1
 
 
-async def test_a_taken_port_is_reported_with_the_systems_words() -> None:
+async def test_a_port_in_use_is_reported_with_the_os_error() -> None:
     async with a_cluster() as cluster:
         alice = await cluster.start(ALICE)
 

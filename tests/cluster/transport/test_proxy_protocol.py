@@ -1,4 +1,4 @@
-"""What a task hears of its client, as bytes."""
+"""Encoding and parsing of the PROXY protocol header that passes a client's address to a task."""
 
 import pytest
 
@@ -19,7 +19,9 @@ from swarmlet.model.ids import Address
         (("2001:db8::7", 50_000), ("::1", 443), f"21210024 20010db8{'0' * 23}7 {'0' * 31}1 c350 01bb"),
     ],
 )
-def test_a_client_is_told_as_the_protocol_says(client: tuple[str, int], asked: tuple[str, int], rest: str) -> None:
+def test_the_proxy_header_matches_the_v2_wire_format(
+    client: tuple[str, int], asked: tuple[str, int], rest: str
+) -> None:
     signature = "0d0a0d0a000d0a515549540a"
     assert encode_proxy_header(Address(*client), Address(*asked)) == bytes.fromhex(signature + rest)
     assert parse_proxy_header(bytes.fromhex(signature + rest)) == (client, asked)
@@ -28,13 +30,13 @@ def test_a_client_is_told_as_the_protocol_says(client: tuple[str, int], asked: t
 WHOLE = encode_proxy_header(Address("192.0.2.7", 50_000), Address("10.0.0.1", 443))
 
 
-def test_the_head_says_how_much_follows() -> None:
+def test_the_fixed_header_gives_the_remaining_length() -> None:
     assert remaining_header_bytes(WHOLE[: HEAD.size]) == len(WHOLE) - HEAD.size
 
 
 @pytest.mark.parametrize(
     "odd", [b"", LOCAL_HEADER, WHOLE[:-1], WHOLE + b"\x16", b"PROXY TCP4 192.0.2.7 10.0.0.1 1 2\r\n"]
 )
-def test_what_names_no_client_is_refused(odd: bytes) -> None:
+def test_a_header_without_a_client_address_is_rejected(odd: bytes) -> None:
     with pytest.raises(ValueError, match="names a client"):
         parse_proxy_header(odd)

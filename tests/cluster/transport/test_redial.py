@@ -1,11 +1,11 @@
-"""How often a peer is dialled, by what became of the dials before."""
+"""Redial backoff, depending on the outcome of earlier dials."""
 
 from random import Random
 
 from swarmlet.cluster.transport.redial import BACKOFF_MAX_S, REDIALS_MAX, STABLE_AFTER_S, RedialPolicy
 
 
-def test_a_peer_that_takes_connections_and_ends_them_is_dialled_as_seldom_as_one_that_refuses() -> None:
+def test_immediately_dropped_connections_back_off_like_failed_dials() -> None:
     redial, now, dials = RedialPolicy(Random(1)), 0.0, 0
 
     while now < 10.0:
@@ -18,7 +18,7 @@ def test_a_peer_that_takes_connections_and_ends_them_is_dialled_as_seldom_as_one
     assert redial.remaining_backoff_s(now - 0.001) <= BACKOFF_MAX_S
 
 
-def test_a_lost_connection_that_was_good_is_dialled_again_at_once_until_it_is_refused() -> None:
+def test_a_lost_healthy_connection_is_redialled_immediately_until_refused() -> None:
     for answered, stood_s in ((True, 0.0), (False, STABLE_AFTER_S)):
         redial = RedialPolicy(Random(1))
         redial.on_dial_failed(0.0, refused=False)
@@ -30,7 +30,7 @@ def test_a_lost_connection_that_was_good_is_dialled_again_at_once_until_it_is_re
         assert not redial.on_dial_failed(4.0, refused=False)
 
 
-def test_dials_that_nobody_asked_for_come_to_an_end() -> None:
+def test_automatic_redials_are_limited() -> None:
     redial = RedialPolicy(Random(1))
     redial.on_connected(0.0)
     redial.on_connection_lost(0.0, answered=True)
@@ -40,7 +40,7 @@ def test_dials_that_nobody_asked_for_come_to_an_end() -> None:
     assert unasked == [True] * REDIALS_MAX + [False] * (10 - REDIALS_MAX)
 
 
-def test_word_from_the_peer_ends_a_pause_once_a_second() -> None:
+def test_contact_from_the_peer_resets_the_backoff_at_most_once_a_second() -> None:
     redial = RedialPolicy(Random(1))
     assert not redial.reset_backoff(0.0)
     for _ in range(8):

@@ -25,7 +25,7 @@ class NoSuchTask(SwarmletError):
 
 
 class Recorder(asyncio.Protocol):
-    """Keeps what happens to it; closes once both directions have ended, as a relay's user must."""
+    """A protocol that records its events and closes once both directions have ended, as relay users must."""
 
     def __init__(self) -> None:
         self.received = bytearray()
@@ -60,7 +60,7 @@ class Recorder(asyncio.Protocol):
 
 
 class Answerer(Recorder):
-    """Echoes everything once the asker's direction has ended."""
+    """A protocol that echoes all data after the client has half-closed."""
 
     def eof_received(self) -> bool:
         self.ended = True
@@ -148,7 +148,7 @@ async def test_a_burst_reuses_the_connections_of_the_last_one_and_a_reserve_stay
 
 
 @pytest.mark.parametrize("idle_max", [0, 1])
-async def test_what_was_said_last_arrives_though_the_connection_is_not_kept(
+async def test_the_last_bytes_arrive_even_if_the_connection_is_not_pooled(
     idle_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "IDLE_PER_PEER_MAX", idle_max)
@@ -174,7 +174,7 @@ async def test_what_was_said_last_arrives_though_the_connection_is_not_kept(
         assert (len(task.received), task.lost) == (LARGE_BYTES, [None])
 
 
-async def test_a_refusal_carries_the_handlers_words_and_costs_no_connection() -> None:
+async def test_a_rejected_relay_carries_the_error_code_and_keeps_the_connection() -> None:
     async with a_cluster() as cluster:
         alice, bob = await two_agents(cluster, [])
 
@@ -187,7 +187,7 @@ async def test_a_refusal_carries_the_handlers_words_and_costs_no_connection() ->
         assert bob.counters.inbound.accepted == 1
 
 
-async def test_an_undecided_or_unreachable_peer_times_out() -> None:
+async def test_a_relay_to_a_hanging_or_unreachable_peer_fails() -> None:
     async with a_cluster() as cluster:
         alice, _ = await two_agents(cluster, [])
 
@@ -201,7 +201,7 @@ async def test_an_undecided_or_unreachable_peer_times_out() -> None:
             await open_recorder(alice)
 
 
-async def test_tasks_that_take_long_to_connect_delay_no_relay_to_another_on_their_node() -> None:
+async def test_slow_relays_do_not_delay_other_relays_to_the_same_node() -> None:
     async with a_cluster() as cluster:
         alice, bob = await two_agents(cluster, [])
         slow = [asyncio.create_task(open_recorder(alice, b"hang", timeout_s=60)) for _ in range(DIALS_PER_PEER_MAX)]
@@ -217,7 +217,7 @@ async def test_tasks_that_take_long_to_connect_delay_no_relay_to_another_on_thei
 
 @pytest.fixture
 def handshakes_go_on(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
-    """While it is clear, whoever is dialled is too busy to answer."""
+    """Return an event that blocks all inbound handshakes while it is clear."""
     go_on, take_over = asyncio.Event(), listener.PeerListener._take_over
 
     async def later(*given: Any) -> None:
@@ -237,7 +237,7 @@ async def give_up_during_the_dial(alice: PeerNetwork, bob: PeerNetwork) -> None:
     await asyncio.wait([given_up])
 
 
-async def test_a_dial_that_is_too_late_for_its_relay_serves_the_next(handshakes_go_on: asyncio.Event) -> None:
+async def test_a_dial_for_a_cancelled_relay_is_reused_by_the_next(handshakes_go_on: asyncio.Event) -> None:
     async with a_cluster() as cluster:
         alice, bob = await two_agents(cluster, [])
         await give_up_during_the_dial(alice, bob)
@@ -250,7 +250,7 @@ async def test_a_dial_that_is_too_late_for_its_relay_serves_the_next(handshakes_
 
 
 async def test_a_connection_that_becomes_idle_goes_to_the_newest_relay(handshakes_go_on: asyncio.Event) -> None:
-    """The oldest would be given up while it is asked for, and take the connection with it."""
+    """The oldest relay could time out mid-request, which would also close the connection."""
     served: list[int] = []
     async with a_cluster() as cluster:
         alice, bob = await two_agents(cluster, [])
@@ -276,7 +276,7 @@ async def test_a_connection_that_becomes_idle_goes_to_the_newest_relay(handshake
     [(1, 600, 1), (0, 600, DIALS_PER_PEER_MAX), (1, 0, DIALS_PER_PEER_MAX)],
     ids=["near", "far", "none freed lately"],
 )
-async def test_a_rush_of_short_relays_to_a_near_peer_causes_no_rush_of_handshakes(
+async def test_a_burst_of_short_relays_to_a_nearby_peer_needs_few_handshakes(
     handshakes_go_on: asyncio.Event, monkeypatch: pytest.MonkeyPatch, near_s: float, turnover_s: float, dials: int
 ) -> None:
     monkeypatch.setattr(client, "NEAR_S", near_s)
@@ -297,7 +297,7 @@ async def test_a_rush_of_short_relays_to_a_near_peer_causes_no_rush_of_handshake
         assert len(alice._relays.connections) == 1 + dials
 
 
-async def test_a_dial_that_fails_costs_no_relay_that_came_later(handshakes_go_on: asyncio.Event) -> None:
+async def test_a_failed_dial_does_not_fail_a_later_relay(handshakes_go_on: asyncio.Event) -> None:
     async with a_cluster() as cluster:
         alice, bob = await two_agents(cluster, [])
         await give_up_during_the_dial(alice, bob)
@@ -309,7 +309,7 @@ async def test_a_dial_that_fails_costs_no_relay_that_came_later(handshakes_go_on
         assert (await later).transport is not None
 
 
-async def test_a_relay_on_a_kept_connection_is_told_when_its_agent_stops() -> None:
+async def test_a_relay_opening_on_a_pooled_connection_fails_when_the_agent_stops() -> None:
     async with a_cluster() as cluster:
         alice, bob = await two_agents(cluster, [])
         (await open_recorder(alice)).end()
@@ -325,7 +325,7 @@ async def test_a_relay_on_a_kept_connection_is_told_when_its_agent_stops() -> No
 
 
 @pytest.mark.usefixtures("handshakes_go_on")
-async def test_relays_that_wait_for_dials_are_told_when_their_agent_stops() -> None:
+async def test_relays_waiting_for_dials_fail_when_the_agent_stops() -> None:
     async with a_cluster() as cluster:
         alice, _ = await two_agents(cluster, [])
         opening = (open_recorder(alice, timeout_s=DEADLINE_S) for _ in range(2 * DIALS_PER_PEER_MAX))
@@ -351,7 +351,7 @@ async def test_an_abort_is_seen_as_a_reset_by_the_other_side() -> None:
         assert not answerers[0].ended
 
 
-async def test_a_dead_idle_connection_is_replaced_unseen() -> None:
+async def test_a_dead_idle_connection_is_replaced_transparently() -> None:
     async with a_cluster() as cluster:
         alice = await cluster.start(ALICE)
         listen = a_free_address()

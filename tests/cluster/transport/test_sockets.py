@@ -1,4 +1,4 @@
-"""What the kernel can say of a connection whose other end is silent."""
+"""Detecting lost connections from the kernel's TCP state when the other end is silent."""
 
 import os
 import select
@@ -99,12 +99,12 @@ def test_a_connection_that_is_closed_already_is_not_lost() -> None:
 
 @pytest.mark.skipif(why_no_links() is not None, reason=str(why_no_links()))
 @pytest.mark.parametrize("program", [SILENT_AND_LOST, RELAY_TO_A_SILENT_PEER], ids=["socket", "relay"])
-def test_a_lost_host_is_told_from_one_whose_kernel_answers(program: str) -> None:
+def test_an_unreachable_host_is_distinguished_from_one_whose_kernel_responds(program: str) -> None:
     _run_in_a_network_of_its_own(program)
 
 
 @pytest.mark.skipif(why_no_links() is not None, reason=str(why_no_links()))
-def test_an_idle_relay_outlives_lost_probes() -> None:
+def test_an_idle_relay_survives_lost_keepalive_probes() -> None:
     _run_in_a_network_of_its_own(IDLE_THROUGH_AN_OUTAGE)
 
 
@@ -118,8 +118,8 @@ def _run_in_a_network_of_its_own(program: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_a_connection_that_both_have_ended_is_not_lost_while_its_last_bytes_wait_to_be_read() -> None:
-    """So it is in a proxy whose client has half-closed, and takes its time with the answer."""
+def test_a_closed_connection_with_unread_bytes_is_not_considered_lost() -> None:
+    """This happens in a proxy whose client has half-closed and reads the response slowly."""
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as slow:
         slow.shutdown(socket.SHUT_WR)
         with server.accept()[0] as task:

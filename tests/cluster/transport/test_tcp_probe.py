@@ -1,4 +1,4 @@
-"""Whether a host takes connections: for an agent that works, one that stands still, and one that is gone."""
+"""TCP probes of a host whose agent is running, stalled or gone."""
 
 import asyncio
 import resource
@@ -13,17 +13,17 @@ from swarmlet.model.observed import Address
 from tests.cluster.transport.transport_builders import ALICE, DEADLINE_S, a_cluster, until
 
 
-async def test_a_process_that_stands_still_takes_connections() -> None:
+async def test_a_stalled_process_still_accepts_connections() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:  # and never accepts
         assert await accepts_connections(Address(*listening.getsockname()), DEADLINE_S)
 
 
-async def test_where_nobody_listens_the_host_says_so() -> None:
+async def test_a_closed_port_raises_connection_refused() -> None:
     with pytest.raises(ConnectionRefusedError):
         await accepts_connections(a_free_address(), DEADLINE_S)
 
 
-async def test_who_has_no_descriptor_left_says_nothing_about_the_other_host() -> None:
+async def test_local_descriptor_exhaustion_raises_instead_of_reporting_the_host_down() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     address = a_free_address()
     resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
@@ -41,7 +41,7 @@ async def test_a_full_queue_looks_like_a_lost_host() -> None:
         assert not await accepts_connections(Address(*full.getsockname()), 0.3)
 
 
-async def test_a_peer_counts_knocks_apart_from_strangers() -> None:
+async def test_tcp_probes_are_counted_separately_from_unauthenticated_clients() -> None:
     async with a_cluster() as cluster:
         alice = await cluster.start(ALICE)
 
@@ -51,7 +51,7 @@ async def test_a_peer_counts_knocks_apart_from_strangers() -> None:
         assert alice.counters.inbound.strangers == 0
 
 
-async def test_connections_that_have_waited_for_a_frozen_agent_are_taken_a_few_a_turn() -> None:
+async def test_backlogged_connections_are_accepted_a_few_per_loop_iteration() -> None:
     async with a_cluster() as cluster, asyncio.timeout(10):
         alice = await cluster.start(ALICE)
         for _ in range(48):

@@ -12,7 +12,7 @@ def a_fine_grain(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time_limits, "RESOLUTION_S", 0.005)
 
 
-async def test_what_takes_too_long_is_cancelled_and_the_rest_goes_on() -> None:
+async def test_a_timeout_cancels_only_the_expired_operation() -> None:
     limits, ended = CoarseTimeouts(), list[str]()
 
     async def work(name: str, done: asyncio.Event) -> str:
@@ -31,7 +31,7 @@ async def test_what_takes_too_long_is_cancelled_and_the_rest_goes_on() -> None:
     assert await patient == "patient"
 
 
-async def test_a_failure_and_a_cancellation_stay_what_they_are() -> None:
+async def test_errors_and_cancellation_propagate_unchanged() -> None:
     limits = CoarseTimeouts()
 
     async def fail() -> None:
@@ -46,7 +46,7 @@ async def test_a_failure_and_a_cancellation_stay_what_they_are() -> None:
         await waiting
 
 
-async def test_one_who_cleans_up_for_long_is_cancelled_once() -> None:
+async def test_an_operation_with_slow_cleanup_is_cancelled_only_once() -> None:
     limits, cancelled = CoarseTimeouts(), 0
 
     async def stubborn() -> None:
@@ -63,7 +63,7 @@ async def test_one_who_cleans_up_for_long_is_cancelled_once() -> None:
     assert cancelled == 1
 
 
-async def test_nothing_ticks_when_nobody_waits() -> None:
+async def test_the_timer_stops_when_no_timeouts_are_pending() -> None:
     limits = CoarseTimeouts()
     assert await limits.wait_for(1, asyncio.sleep(0, "done")) == "done"
 

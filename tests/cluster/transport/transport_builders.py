@@ -1,4 +1,4 @@
-"""Agents' networks on loopback, and waiting for what must come true."""
+"""Peer networks on loopback, and a helper that waits for a condition."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -18,7 +18,7 @@ DEADLINE_S = 30.0
 
 async def until(condition: Callable[[], bool], deadline_s: float = DEADLINE_S) -> None:
     async with asyncio.timeout(deadline_s):
-        while not condition():  # noqa: ASYNC110 - what is waited for has no event
+        while not condition():  # noqa: ASYNC110 - there is no event to wait on
             await asyncio.sleep(0.002)
 
 

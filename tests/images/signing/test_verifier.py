@@ -1,4 +1,4 @@
-"""Signatures at admission, against a real registry; and registries that lie, flood and stall."""
+"""Image signature verification at admission, against a real registry and against malicious or stalled ones."""
 
 import asyncio
 import base64
@@ -116,7 +116,7 @@ async def test_t8_5_a_short_name_does_not_get_past_the_scope_of_a_signer(image: 
     assert (await deploy(cluster, "example.org/other/web:1")).signed_by == ""
 
 
-async def test_t8_5_neither_a_cached_image_nor_a_withdrawn_key_will_do(repository: Repository) -> None:
+async def test_t8_5_pull_policy_never_and_a_withdrawn_key_are_rejected(repository: Repository) -> None:
     repository.sign()
     cluster = trusting()
     with refused("policy:signature", match="remove 'pull_policy'"):
@@ -166,16 +166,16 @@ async def test_t8_4_a_hostile_answer_is_refused_and_not_quoted(settings: Path, a
     assert why in told and "internal" not in told
 
 
-async def test_t8_4_a_registry_that_stalls_meets_the_deadline(settings: Path) -> None:
+async def test_t8_4_a_stalled_registry_times_out(settings: Path) -> None:
     async with answering(lambda _: asyncio.Event().wait(), settings) as address:
         assert "did not answer within" in await why_not(f"{address}/web", 0.2)
 
 
-async def test_t8_4_plain_http_needs_the_word_of_the_host(served: str, settings: Path) -> None:
+async def test_t8_4_plain_http_requires_an_insecure_registry_setting(served: str, settings: Path) -> None:
     assert "no trusted certificate" in await why_not(f"{served}/web")
 
 
-async def test_t8_4_the_login_buys_a_token_that_follows_no_redirect(settings: Path) -> None:
+async def test_t8_4_the_bearer_token_is_not_forwarded_on_redirects(settings: Path) -> None:
     seen_elsewhere = []
 
     async def elsewhere(request: web.Request) -> web.Response:
@@ -197,7 +197,7 @@ async def test_t8_4_the_login_buys_a_token_that_follows_no_redirect(settings: Pa
     assert seen_elsewhere == [None, None]
 
 
-async def test_t8_4_a_registry_with_tls_needs_its_authority_in_certs_d(
+async def test_t8_4_a_tls_registry_needs_its_ca_in_certs_d(
     served: str, settings: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def passed_on(request: web.Request) -> web.Response:

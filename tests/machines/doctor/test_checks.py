@@ -1,4 +1,4 @@
-"""The pure checks, above all of what no test can provoke on its machine."""
+"""The doctor's pure checks, especially for conditions that a test cannot reproduce on its own machine."""
 
 from typing import Any
 
@@ -96,12 +96,12 @@ FLAWED = {
 
 
 @pytest.mark.parametrize("case", FINE)
-def test_nothing_is_found_where_nothing_is_wrong(case: str) -> None:
+def test_healthy_facts_pass_all_checks(case: str) -> None:
     assert {each.grade for each in FINE[case]} == {"ok"}
 
 
 @pytest.mark.parametrize("expected", FLAWED)
-def test_a_flaw_is_told_with_its_fix(expected: str) -> None:
+def test_a_problem_is_reported_with_its_fix(expected: str) -> None:
     first = next(each for each in FLAWED[expected] if each.grade != "ok")
 
     assert f"{first.grade}: {first.message}".startswith(expected)

@@ -1,4 +1,4 @@
-"""What a voter believes of the nodes that it surveys."""
+"""How a voter validates the responses of the nodes that it probes."""
 
 import time
 from functools import partial
@@ -40,17 +40,17 @@ async def surveyed(answers: dict[str, bytes]) -> NodeProbeResult:
         return (await ClusterProber(voter, membership).probe_nodes(NODES))[OTHER]
 
 
-def test_only_voters_may_have_links_tried() -> None:
+def test_only_voters_may_request_link_probes() -> None:
     assert RPC_PERMISSIONS[TRY_LINKS] is PeerTrustLevel.VOTER
 
 
-async def test_a_node_that_cannot_try_its_links_still_tells_the_time() -> None:
+async def test_a_node_without_link_probes_still_reports_its_clock() -> None:
     found = await surveyed({CLOCK: A_TIME})
 
     assert "has no method" in found.problem and found.ahead_s is not None
 
 
-async def test_a_time_that_is_no_number_and_links_that_nobody_asked_about_are_left_out() -> None:
+async def test_a_nan_clock_and_unrequested_links_are_ignored() -> None:
     links = encode({VOTER: ConnectivityResult(), "stranger": ConnectivityResult(hears=False)})
 
     found = await surveyed({CLOCK: SECONDS.pack(float("nan")), TRY_LINKS: links})
@@ -60,5 +60,5 @@ async def test_a_time_that_is_no_number_and_links_that_nobody_asked_about_are_le
 
 @pytest.mark.parametrize("method", [CLOCK, TRY_LINKS])
 @pytest.mark.parametrize("answer", [b"\xc1", b"\x81\xa1\xff\x80", b"\x81\xa1x" * 100_000], ids=["junk", "text", "deep"])
-async def test_a_malformed_answer_is_told(method: str, answer: bytes) -> None:
+async def test_a_malformed_response_is_reported(method: str, answer: bytes) -> None:
     assert (await surveyed({CLOCK: A_TIME, method: answer})).problem == "its answer is malformed"

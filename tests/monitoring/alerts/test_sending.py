@@ -1,4 +1,4 @@
-"""Notifications arrive at real HTTP and SMTP servers, and failures give no credential away."""
+"""Notifications reach real HTTP and SMTP servers, and failures do not leak credentials."""
 
 import asyncio
 import email.policy
@@ -109,7 +109,7 @@ async def test_mail_arrives(server: MailServer, mode: str) -> None:
 
 
 @pytest.mark.parametrize(("mode", "why"), [("plain", "STARTTLS"), ("starttls", "verify"), ("tls", "verify")])
-async def test_no_password_goes_to_a_server_that_has_not_proved_itself(server: MailServer, mode: str, why: str) -> None:
+async def test_no_password_is_sent_to_an_unverified_server(server: MailServer, mode: str, why: str) -> None:
     async with server.at(mode, ca="") as address:
         with pytest.raises(NotificationNotDelivered, match=why):
             await send_notification(address, ALERT)
@@ -120,7 +120,9 @@ async def test_no_password_goes_to_a_server_that_has_not_proved_itself(server: M
 @pytest.mark.parametrize(
     ("changes", "why"), [({"password": "wrong"}, "535"), ({"to": ("o@x.org", "nobody@x.org")}, "refused nobody@x.org")]
 )
-async def test_a_test_says_what_the_mail_server_refuses(server: MailServer, changes: dict, why: str) -> None:
+async def test_a_test_notification_reports_the_mail_servers_rejection(
+    server: MailServer, changes: dict, why: str
+) -> None:
     async with server.at("plain", plaintext=True, **changes) as address:
         with pytest.raises(NotificationNotDelivered, match=why):
             await send_notification(address, replace(ALERT, status="test"))

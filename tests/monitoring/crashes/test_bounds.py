@@ -1,4 +1,4 @@
-"""What the archive and a run's journal keep, and what quoted text loses."""
+"""Retention limits of the crash archive and the run journal, and redaction of secrets from quoted text."""
 
 import resource
 from collections.abc import Iterator
@@ -21,7 +21,7 @@ def a_death(at: float = 1.0, by: TerminationCause = TerminationCause.SIGNAL) -> 
     return TaskSnapshot(at=at, end=TaskTermination(by=by))
 
 
-def test_many_ends_of_one_service_displace_no_rare_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_stops_of_one_service_do_not_evict_a_rare_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(archive, "TASKS_MAX", 4)
     kept = CrashArchive(tmp_path)
     kept.add_record(a_task("other").model_copy(update={"service": "demo.db"}), a_death())
@@ -45,7 +45,7 @@ def test_old_and_torn_files_are_dropped(tmp_path: Path) -> None:
     assert [each.stem for each in tmp_path.iterdir()] == list(kept.index) == ["young"]
 
 
-def test_a_record_that_the_disk_does_not_take_can_be_read() -> None:
+def test_a_record_that_cannot_be_written_to_disk_is_still_readable() -> None:
     kept = CrashArchive(Path("/proc/takes-nothing"))
 
     kept.add_record(a_task(), a_death())
@@ -63,7 +63,7 @@ def without_descriptors() -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
-def test_deaths_while_the_agent_has_no_descriptors_cost_no_earlier_record(tmp_path: Path) -> None:
+def test_crashes_during_descriptor_exhaustion_keep_earlier_records(tmp_path: Path) -> None:
     kept, task = CrashArchive(tmp_path), a_task()
     kept.add_record(task, a_death(1))
 
@@ -90,7 +90,7 @@ def test_an_unwritten_record_is_not_joined_to_the_file_of_an_old_task_with_its_i
     assert kept.records_for_task(new).deaths == (a_death(2),)
 
 
-def test_a_new_task_does_not_inherit_the_deaths_of_an_old_one_with_its_id(tmp_path: Path) -> None:
+def test_a_new_task_does_not_inherit_the_crashes_of_an_old_task_with_its_id(tmp_path: Path) -> None:
     kept = CrashArchive(tmp_path)
     kept.add_record(a_task(), a_death())
 
@@ -123,19 +123,19 @@ def test_pressure_is_read_where_the_kernel_has_it(tmp_path: Path) -> None:
         ("second \x1b[1mline\x1b]0;title\x07\r", "${secret}"),
     ],
 )
-def test_values_are_taken_out_of_quoted_text(printed: str, quoted: str) -> None:
+def test_secret_values_are_redacted_from_quoted_text(printed: str, quoted: str) -> None:
     environment = {"HOST": "database", "PORT": "5432", "URL": "pg://me:s3cret@db/x", "API_KEY": "open"}
 
     assert SecretRedactor(environment, [b"first line\nsecond line\n"])(printed) == quoted
 
 
-def test_a_name_that_stands_for_a_value_is_not_replaced_again() -> None:
+def test_a_redaction_placeholder_is_not_redacted_again() -> None:
     mask = SecretRedactor({"KEY_" + "b" * 1000: "aaaa", "KEY_" + "c" * 1000: "bbbb"}, [])
 
     assert mask("aaaa") == "${KEY_" + "b" * 60 + "}"
 
 
-def test_neither_an_overlap_nor_the_cut_nor_a_resolver_leaves_a_part_of_a_secret() -> None:
+def test_overlapping_truncated_and_lowercased_secrets_are_fully_redacted() -> None:
     mask = SecretRedactor({}, [b"ABCDEF", b"DEFGHI"])
 
     assert mask("<ABCDEFGHI>") == "<${secret}>"

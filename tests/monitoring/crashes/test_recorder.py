@@ -1,4 +1,4 @@
-"""The recorder beside a node loop, against the fake runtime."""
+"""The crash recorder together with a node reconciler, on the fake runtime."""
 
 import asyncio
 import time
@@ -67,7 +67,9 @@ async def a_node(folder: Path, task: Task = TASK, runtime: FakeRuntime | None = 
     ("exit_code", "by", "signal"),
     [(1, "itself", ""), (139, "itself", "SIGSEGV"), (137, "signal", "SIGKILL"), (None, "unknown", "")],
 )
-async def test_a_death_says_who_ended_the_run(tmp_path: Path, exit_code: int | None, by: str, signal: str) -> None:
+async def test_a_crash_record_has_the_termination_cause_and_signal(
+    tmp_path: Path, exit_code: int | None, by: str, signal: str
+) -> None:
     async with a_node(tmp_path) as node:
         (death,) = (await node.crash("bye", exit_code)).deaths
         status = node.recorder.attach_last_crash(TASK.id, node.loop.statuses()[TASK.id])
@@ -76,7 +78,7 @@ async def test_a_death_says_who_ended_the_run(tmp_path: Path, exit_code: int | N
     assert status is not None and status.last_death is not None and status.last_death.by == by
 
 
-async def test_a_crash_loop_keeps_its_first_and_its_latest_deaths_each_with_its_own_lines(tmp_path: Path) -> None:
+async def test_a_crash_loop_keeps_the_first_and_latest_crashes_with_their_logs(tmp_path: Path) -> None:
     async with a_node(tmp_path) as node:
         for run in range(7):
             kept = await node.crash(str(run))
@@ -110,7 +112,9 @@ async def test_a_restart_does_not_wait_for_the_record(tmp_path: Path, monkeypatc
         await node.running()
 
 
-async def test_a_source_that_hangs_costs_its_own_facts_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_hanging_evidence_source_does_not_block_the_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(recorder, "RECORD_TIMEOUT_S", 0.1)
     async with a_node(tmp_path, runtime=HangingRuntime(clock=time.time)) as node:
         (death,) = (await node.crash("bye")).deaths
@@ -128,7 +132,7 @@ async def test_no_secret_reaches_the_disk_even_where_the_node_has_lost_it(tmp_pa
     assert "hunter2" not in (tmp_path / "t1.json").read_text()
 
 
-async def test_the_next_agent_does_not_record_a_death_again(tmp_path: Path) -> None:
+async def test_a_restarted_agent_does_not_record_a_crash_again(tmp_path: Path) -> None:
     async with a_node(tmp_path, ONCE) as node:
         before = await node.crash("bye")
 
@@ -139,7 +143,7 @@ async def test_the_next_agent_does_not_record_a_death_again(tmp_path: Path) -> N
     assert recalled == met_again == before and told.deaths == before.deaths and told.now is not None
 
 
-async def test_a_death_that_no_agent_saw_does_not_get_the_nodes_later_state(tmp_path: Path) -> None:
+async def test_a_crash_while_the_agent_was_down_omits_later_node_state(tmp_path: Path) -> None:
     async with a_node(tmp_path, ONCE) as node:
         await node.running()
     node.runtime.exit(TASK.id, 2)

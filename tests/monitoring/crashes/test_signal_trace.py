@@ -31,11 +31,11 @@ def named(*lines: bytes, sig: int = 9, seen_at: float = 1.0, is_init: bool = Fal
     return find_signal_sender(sig, ExitedProcess(FIRST, seen_at, 100.0), trace, is_init=is_init)
 
 
-def test_the_sender_of_that_signal_to_that_process_is_named() -> None:
+def test_the_sender_is_matched_by_signal_and_target_process() -> None:
     assert named(a_line(15, by=1), a_line(), a_line(by=2, to=9)) == REAPER
 
 
-def test_a_signal_to_another_owner_of_the_pid_or_long_ago_does_not_count() -> None:
+def test_old_signals_and_signals_to_a_reused_pid_are_ignored() -> None:
     assert named(a_line(at=98), a_line(at=100.1), seen_at=99) is None
     assert named(a_line(at=80)) is None
 
@@ -48,7 +48,7 @@ def test_no_process_is_blamed_for_a_signal_of_the_kernel() -> None:
     assert named(a_line(code=128)) is None
 
 
-def test_only_an_init_process_stands_for_its_one_killed_child() -> None:
+def test_only_for_an_init_process_is_a_single_killed_child_attributed() -> None:
     lines = a_line(to=CHILD), a_line(17, by=CHILD, code=2)
 
     assert named(*lines, is_init=True) == REAPER
@@ -70,7 +70,7 @@ def test_a_hostile_name_forges_and_hides_nothing(name: bytes) -> None:
     assert sender is not None and sender.pid == 77 and str(sender).isprintable()
 
 
-def test_a_name_that_the_kernel_forgot_leaves_the_pid() -> None:
+def test_a_sender_without_a_name_is_shown_by_pid() -> None:
     assert str(named(a_line(name=b"<...>"))) == "a process (host pid 77)"
 
 

@@ -1,4 +1,4 @@
-"""Facts of a stack `shop` on node1."""
+"""Builders for diagnosis facts about a stack `shop` on node1."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ MIB = 2**20
 
 
 def a_run(*lines: str, ran_s: float = 0.5, ago_s: float = 0.0, **fields: Any) -> TaskSnapshot:
-    """`lines`: one a second, up to `ago_s` before now."""
+    """Return a task snapshot with one log line per second, ending `ago_s` before now."""
     printed = [
         {"at": NOW - ago_s + n, "stream": "stderr", "text": text} for n, text in enumerate(lines, 1 - len(lines))
     ]

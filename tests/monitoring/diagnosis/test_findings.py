@@ -1,4 +1,4 @@
-"""Chains of services, and the circumstances of a failure."""
+"""Root causes across dependent services, and the evidence reported with a finding."""
 
 import pytest
 
@@ -22,7 +22,7 @@ API = a_service("api", dying("connection refused", refused=refused("db")))
 
 
 @pytest.mark.parametrize("ask", ["", "shop.web"])
-def test_a_chain_is_one_finding_at_its_root(ask: str) -> None:
+def test_a_dependency_chain_is_one_finding_at_its_root_cause(ask: str) -> None:
     web = a_service("web", dying(by="health_check", probes=failed_probe("503"), refused=refused("api")))
 
     (found,) = diagnosed(web, API, FULL_DB, ask=ask)
@@ -35,19 +35,19 @@ def test_a_chain_is_one_finding_at_its_root(ask: str) -> None:
     )
 
 
-def test_a_cause_of_its_own_is_not_blamed_on_a_dependency() -> None:
+def test_an_independent_failure_is_not_blamed_on_a_dependency() -> None:
     api = a_service("api", dying("No module named 'flask'"), depends_on=["shop.db"])
 
     assert causes(api, FULL_DB) == ["shop.api missing-library", "shop.db disk-full"]
 
 
-def test_a_client_that_repeats_its_servers_error_is_a_victim() -> None:
+def test_a_client_that_logs_its_servers_error_is_not_the_root_cause() -> None:
     api = a_service("api", dying("could not extend file: No space left on device"), depends_on=["shop.db"])
 
     assert causes(api, FULL_DB) == ["shop.db disk-full"]
 
 
-def test_a_full_server_is_named_though_only_its_client_says_so() -> None:
+def test_a_server_out_of_connections_is_diagnosed_from_its_clients_logs() -> None:
     api = a_service("api", dying('connection to server at "db" failed: sorry, too many clients already'))
 
     assert causes(api, a_service("db", serving())) == ["shop.db dependency-full"]
@@ -72,24 +72,24 @@ def test_services_that_wait_for_each_other_are_one_finding() -> None:
     assert len(diagnosed(API, a_service("db", dying("connection refused", refused=refused("api"))))) == 1
 
 
-def test_a_name_in_another_network_is_forbidden_but_that_of_a_stranger_is_wrong() -> None:
+def test_an_unresolved_name_is_network_policy_in_the_same_stack_else_a_wrong_name() -> None:
     api = a_service("api", dying("lookup db: no such host"))
 
     assert causes(api, a_service("db", networks={"back": ()})) == ["shop.api network-rule"]
     assert causes(api, a_service("db", id="blog.db", networks={"back": ()})) == ["shop.api wrong-name"]
 
 
-def test_a_right_name_that_got_no_answer_is_not_called_wrong() -> None:
+def test_a_temporary_dns_failure_for_a_valid_name_is_not_a_wrong_name() -> None:
     api = a_service("api", dying("db:5432: Temporary failure in name resolution"))
 
     assert causes(api, a_service("db", serving())) == ["shop.api unknown"]
 
 
-def test_a_certificate_only_looks_expired_to_a_node_whose_clock_is_ahead() -> None:
+def test_an_expired_certificate_error_is_blamed_on_a_node_clock_that_is_ahead() -> None:
     assert causes(a_service("api", dying("certificate has expired")), clock_ahead_s=1e7) == ["node1 clock-off"]
 
 
-def test_a_failing_revision_is_told_with_its_changes_and_what_else_began() -> None:
+def test_a_failing_revision_is_reported_with_its_diff_and_concurrent_deploys() -> None:
     second = {"number": 2, "revision": "r2", "begun_at": NOW - 30, "healthy_before": 1, "changes": ["command changed"]}
     web = a_service("web", dying(task={"id": "t2", "revision": "r2"}), serving(), revision="r2", revisions=[second])
 
@@ -103,7 +103,7 @@ def test_a_failing_revision_is_told_with_its_changes_and_what_else_began() -> No
     }
 
 
-def test_changes_are_no_finding_but_are_told_of_a_service_that_no_node_takes() -> None:
+def test_policy_changes_are_evidence_for_an_unplaceable_service_but_no_finding() -> None:
     then = {"number": 1, "policy_changes": ["required none -> limits"]}
     second = {"number": 2, "revision": "r1", "begun_at": NOW, "healthy_before": 1, "baselines": [then]}
 
@@ -113,7 +113,7 @@ def test_changes_are_no_finding_but_are_told_of_a_service_that_no_node_takes() -
     assert diagnosed(a_service("web", serving(), revisions=[second])) == []
 
 
-def test_a_rollback_whose_tasks_left_no_trace_tells_the_changes_of_the_undone_revision() -> None:
+def test_a_rollback_without_task_evidence_reports_the_reverted_revisions_changes() -> None:
     second = {"number": 2, "revision": "r2", "begun_at": NOW - 30, "healthy_before": 1, "changes": ["command changed"]}
     third = {"number": 3, "revision": "r1", "begun_at": NOW, "healthy_before": 1}
 
@@ -128,7 +128,7 @@ def test_a_failure_on_one_node_says_where_the_service_is_healthy() -> None:
     assert "it fails only on node1: the same revision is healthy on node2" in found.evidence
 
 
-def test_a_revision_that_was_rolled_back_is_explained_but_explains_nothing_else() -> None:
+def test_a_rolled_back_revision_is_diagnosed_but_not_blamed_for_other_failures() -> None:
     undone = dying("exec format error", task={"id": "t2", "is_wanted": False, "is_of_failed_attempt": True})
 
     first, second = diagnosed(a_service("db", undone, serving(), failure="1 new task failed"), API)
@@ -137,7 +137,7 @@ def test_a_revision_that_was_rolled_back_is_explained_but_explains_nothing_else(
     assert second.summary.startswith("shop.db was rolled back: its new revision has a program")
 
 
-def test_what_a_node_gossips_cannot_steer_a_terminal() -> None:
+def test_terminal_escapes_in_gossiped_problems_are_stripped() -> None:
     (found,) = diagnosed(problems=["a\x1b[2J\nb"])
 
     assert found.evidence == ("a b",)
@@ -155,7 +155,7 @@ def test_a_throttled_service_is_a_remark_with_the_change_of_its_limit() -> None:
     assert causes(db) == []
 
 
-def test_one_line_of_a_server_about_a_shortage_counts_only_when_its_client_fails() -> None:
+def test_a_single_disk_full_log_line_counts_only_when_a_client_fails() -> None:
     db = a_service("db", serving("No space left on device", "saving failed"))
 
     assert causes(db) == []
@@ -172,13 +172,15 @@ def test_one_line_of_a_server_about_a_shortage_counts_only_when_its_client_fails
         (["environment.REGION removed"], "permission denied", "permission-denied"),
     ],
 )
-def test_what_the_same_program_has_lost_explains_a_bare_crash(changes: list[str], line: str, cause: str) -> None:
+def test_a_config_change_with_the_same_image_explains_an_otherwise_unknown_crash(
+    changes: list[str], line: str, cause: str
+) -> None:
     second = {"number": 2, "revision": "r1", "begun_at": NOW, "healthy_before": 1, "changes": changes}
 
     assert causes(a_service("web", dying(line), revisions=[second])) == [f"shop.web {cause}"]
 
 
-def test_a_young_task_that_was_ready_and_is_no_longer_does_not_pass_for_starting() -> None:
+def test_a_new_task_that_lost_readiness_is_not_treated_as_starting() -> None:
     def young(was_ready: bool) -> list[str]:
         now = a_run(ran_s=3, was_ready=was_ready, probes=failed_probe("GET / answered 500"))
         return causes(a_service("web", a_task("running", {"health": "healthy", "unready": True}, now=now)))

@@ -1,4 +1,4 @@
-"""Each rule, on one service. `last_words.txt` has lines of real programs under the cause that they mean."""
+"""Each diagnosis rule on a single service. `last_words.txt` lists real programs' log lines by root cause."""
 
 import re
 from pathlib import Path
@@ -83,17 +83,17 @@ HARMLESS = {
 
 
 @pytest.mark.parametrize(("cause", "line"), LAST_WORDS)
-def test_the_last_words_of_a_program_name_the_cause(cause: str, line: str) -> None:
+def test_the_last_log_lines_identify_the_cause(cause: str, line: str) -> None:
     assert causes(a_service("web", dying("version 1.2", line, "exiting"))) == [f"shop.web {cause}"]
 
 
 @pytest.mark.parametrize(("cause", "task"), FAULTS)
-def test_what_the_node_saw_names_the_cause(cause: str, task: TaskFacts) -> None:
+def test_node_observations_identify_the_cause(cause: str, task: TaskFacts) -> None:
     assert causes(a_service("web", task)) == [f"shop.web {cause}"]
 
 
 @pytest.mark.parametrize("name", HARMLESS)
-def test_what_is_harmless_is_no_finding(name: str) -> None:
+def test_harmless_conditions_produce_no_finding(name: str) -> None:
     assert causes(a_service("web", HARMLESS[name])) == []
 
 
@@ -106,7 +106,7 @@ def test_what_is_harmless_is_no_finding(name: str) -> None:
         ("unknown", {"failure": "9 % of its requests failed"}),
     ],
 )
-def test_a_service_has_faults_that_no_task_shows(cause: str, service: dict[str, Any]) -> None:
+def test_service_level_faults_are_diagnosed_without_tasks(cause: str, service: dict[str, Any]) -> None:
     assert causes(a_service("web", **service)) == [f"shop.web {cause}"]
 
 
@@ -124,13 +124,13 @@ def test_a_fault_of_a_node_is_one_finding(cause: str, host: dict[str, Any]) -> N
     assert causes(a_service("web", serving()), a_service("db", serving()), **host) == [f"node1 {cause}"]
 
 
-def test_a_fact_that_agrees_raises_the_confidence() -> None:
+def test_corroborating_evidence_raises_the_confidence() -> None:
     tasks = dying(disks=[FULL]), dying("disk full"), dying("disk full", disks=[FULL])
 
     assert [diagnosed(a_service("db", task))[0].confidence for task in tasks] == ["low", "medium", "high"]
 
 
-def test_a_gossiped_verdict_quotes_nothing() -> None:
+def test_a_gossiped_diagnosis_contains_no_log_text() -> None:
     verdicts = {diagnose_crash(TASK, a_death(f"{line} hunter2")) for _, line in LAST_WORDS}
 
     assert "it needs an environment variable that is not set" in verdicts

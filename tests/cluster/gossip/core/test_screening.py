@@ -28,7 +28,7 @@ class SignedCluster:
     def __init__(self, workers: str = "cdw") -> None:
         self.nodes, self.now, self.cut = certified_nodes("ab", workers), START, ""
         self.doubted: set[str] = set()
-        """Whom anybody has ever held for anything but alive."""
+        """Names of the nodes that any core has ever seen as not alive."""
         self.cores: dict[str, Gossip] = {}
         self._names = {address(name): name for name in self.nodes}
         for name in self.nodes:

@@ -1,4 +1,4 @@
-"""Two ends of a connection and the bytes between them, which arrive as the test says."""
+"""Two ends of a multiplexed connection, with byte delivery controlled by the test."""
 
 from collections import defaultdict
 
@@ -8,7 +8,7 @@ ALL = 1 << 40
 
 
 class End:
-    """One side, with what it was told; it reads everything at once unless `is_slow`."""
+    """One end of a connection and its received events. It consumes data immediately unless `is_slow`."""
 
     def __init__(self, *, has_dialled: bool, is_slow: bool = False, is_shared: bool = True) -> None:
         self.mux = Connection(has_dialled=has_dialled, is_shared=is_shared)
@@ -39,17 +39,17 @@ class End:
         return b"".join(self.mux.take(size_bytes))
 
     def of(self, stream: Stream) -> list[Event]:
-        """What was told of one stream."""
+        """Return the events of one stream."""
         return [event for event in self.events if getattr(event, "stream", None) is stream]
 
 
 def a_pair(*, is_slow: bool = False) -> tuple[End, End]:
-    """Who dialled, and who was dialled; `is_slow` is said of the latter."""
+    """Return the dialling end and the accepting end. `is_slow` applies to the latter."""
     return End(has_dialled=True), End(has_dialled=False, is_slow=is_slow)
 
 
 def talk(one: End, other: End) -> None:
-    """Until both have said all that they can."""
+    """Exchange bytes until neither end has anything to send."""
     while True:
         there, back = one.said(), other.said()
         if not there and not back:

@@ -1,8 +1,8 @@
-"""Two ends that do anything at any time, with the bytes between them split anywhere, late, or lost for good.
+"""Stateful property test of the multiplexer: arbitrary operations, with bytes split, delayed or lost.
 
-What must hold, whatever happens: what one side is told of a stream is a beginning of what the other sent, in order,
-once, with the same boundaries of messages; nothing is told after an end or a reset. And when both read on, everything
-arrives, and every stream that was ended or reset is over on both sides.
+Safety: each side receives a prefix of what the other sent on a stream, in order, once and with the same message
+boundaries, and receives nothing after an end or a reset. Liveness: if both sides keep reading, all data arrives and
+every ended or reset stream is closed on both sides.
 """
 
 import random
@@ -16,19 +16,19 @@ from swarmlet.cluster.transport.mux import Connection, DataReceived, Stream, Str
 from tests.tiers import scaled
 
 PATTERN = random.Random(0).randbytes(3 << 20)
-"""What is sent at position N of a stream is this from N on: enough to tell whether it arrives in order."""
+"""Stream offset N carries byte N of this pattern, which reveals reordering."""
 SIZES = st.sampled_from([0, 1, 100, 4095, 4096, 65_536, 65_537, 200_000, 1 << 20])
 SIDES = st.integers(0, 1)
 
 
 @dataclass
 class Direction:
-    """What one side has sent on a stream, or was told of it."""
+    """The data that one side has sent or received on a stream."""
 
     size_bytes: int = 0
     boundaries: list[int] = field(default_factory=list)
     end: bytes | None = None
-    """The failure's words, or nothing for a regular end."""
+    """The failure message, or empty for a normal end."""
 
 
 class Side:
@@ -38,10 +38,10 @@ class Side:
         self.sent: dict[Stream, Direction] = {}
         self.told: dict[Stream, Direction] = {}
         self.reset: set[Stream] = set()
-        """By either side, as this one knows."""
+        """Streams that this side knows to be reset, by either side."""
         self.unread: list[DataReceived] = []
         self.wire = bytearray()
-        """On its way to this side."""
+        """Bytes in flight to this side."""
 
     def add(self, stream: Stream) -> None:
         self.streams.append(stream)
@@ -140,7 +140,7 @@ class AnySchedule(RuleBasedStateMachine):
 
     @rule(kept_bytes=st.integers(0, 100))
     def lose_the_connection(self, kept_bytes: int) -> None:
-        """What is on its way may arrive in part; after that nothing does."""
+        """Drop the connection. Only a prefix of the bytes in flight still arrives."""
         self.is_lost = True
         for side in self.sides:
             del side.wire[kept_bytes:]

@@ -1,4 +1,4 @@
-"""The protocol's sentences, one by one."""
+"""The multiplexing protocol, one rule per test."""
 
 import pytest
 
@@ -27,7 +27,7 @@ from swarmlet.cluster.transport.mux.frames import (
 from tests.cluster.transport.mux.mux_builders import End, a_pair, talk
 
 
-def test_a_question_and_its_answer_are_a_stream_that_is_over_on_both_sides() -> None:
+def test_a_request_and_its_response_close_the_stream_on_both_sides() -> None:
     alice, bob = a_pair()
     question = alice.mux.open()
 
@@ -75,7 +75,7 @@ def test_a_failure_comes_after_what_was_sent_before_it() -> None:
     assert bob.of(there)[-1] == StreamEnded(there, b"the disk is full")
 
 
-def test_a_reset_ends_both_directions_and_forgets_what_has_not_left() -> None:
+def test_a_reset_ends_both_directions_and_discards_queued_data() -> None:
     alice, bob = a_pair()
     stream = alice.mux.open()
     alice.mux.send(stream, b"first")
@@ -93,7 +93,7 @@ def test_a_reset_ends_both_directions_and_forgets_what_has_not_left() -> None:
     assert not bob.mux.queued_bytes
 
 
-def test_a_stream_that_is_reset_before_it_left_is_never_heard_of() -> None:
+def test_a_stream_reset_before_sending_never_reaches_the_peer() -> None:
     alice, bob = a_pair()
     stream = alice.mux.open()
     alice.mux.send(stream, b"on second thoughts")
@@ -142,7 +142,7 @@ def test_a_message_larger_than_the_window_passes_and_a_second_one_waits_for_the_
         bob.mux.mark_consumed(bob.opened[0], cost_bytes)
 
 
-def test_a_message_over_its_readers_limit_is_not_gathered() -> None:
+def test_a_message_over_the_assembler_limit_is_rejected() -> None:
     alice, bob = a_pair()
     alice.mux.send(alice.mux.open(), bytes(200_000), ends_message=True)
     talk(alice, bob)
@@ -169,7 +169,7 @@ def test_a_heartbeat_waits_for_one_frame_of_a_blob_at_most() -> None:
     assert len(bob.data[bob.opened[0]]) == PAYLOAD_BYTES_MAX
 
 
-def test_streams_of_one_urgency_take_turns() -> None:
+def test_streams_of_equal_urgency_are_served_round_robin() -> None:
     alice, bob = a_pair()
     for _ in range(3):
         alice.mux.send(alice.mux.open(), bytes(200_000))
@@ -198,7 +198,7 @@ def test_a_slow_reader_holds_up_its_own_stream_only() -> None:
     assert len(bob.data[held]) == 3 << 20
 
 
-def test_streams_that_nobody_reads_leave_room_for_what_is_more_urgent() -> None:
+def test_unread_bulk_streams_leave_window_for_more_urgent_streams() -> None:
     alice, bob = a_pair(is_slow=True)
     for _ in range(80):
         alice.mux.send(alice.mux.open(Urgency.BULK), bytes(1 << 20))
@@ -249,7 +249,7 @@ def test_frames_of_unknown_kinds_are_skipped() -> None:
     assert [type(event) for event in bob.events] == [HelloReceived, DataReceived]
 
 
-def test_a_peer_that_is_silent_while_it_is_waited_for_is_asked_and_then_given_up() -> None:
+def test_a_silent_peer_with_open_streams_is_pinged_and_then_times_out() -> None:
     alice, bob = a_pair()
     talk(alice, bob)
     assert all(alice.mux.tick(now) for now in range(0, 100, 5)) and not alice.said(), "nobody waits for anything"
@@ -264,7 +264,7 @@ def test_a_peer_that_is_silent_while_it_is_waited_for_is_asked_and_then_given_up
     assert given_up[0] == 195 + 5 * PINGS_MAX, "it was asked at 195 for the first time"
 
 
-def test_a_process_that_stood_still_itself_asks_its_peer_before_it_gives_it_up() -> None:
+def test_after_a_local_stall_the_peer_is_pinged_before_it_times_out() -> None:
     alice, bob = a_pair()
     talk(alice, bob)
     alice.mux.send(alice.mux.open(), b"a question", ends=True)

@@ -1,4 +1,4 @@
-"""What a peer can do to this side's memory, and what ends its connection."""
+"""A malicious peer cannot exhaust memory, and protocol violations end its connection."""
 
 import tracemalloc
 from collections.abc import Callable
@@ -48,12 +48,12 @@ def data(number: int, payload: bytes = b"", flags: int = 0) -> bytes:
         (HELLO + data(1, flags=OPENS) + data(1, bytes(60_000)) * 18, "stream 1 has room"),
     ],
 )
-def test_what_the_protocol_does_not_allow_ends_the_connection(sent: bytes, problem: str) -> None:
+def test_a_protocol_violation_ends_the_connection(sent: bytes, problem: str) -> None:
     with pytest.raises(ProtocolViolation, match=problem):
         Connection(has_dialled=False).receive(sent)
 
 
-def test_all_streams_together_may_send_no_more_than_the_connection_has_room_for() -> None:
+def test_all_streams_together_may_not_exceed_the_connection_window() -> None:
     victim = Connection(has_dialled=False)
     victim.receive(HELLO)
     chunk = bytes(60_000)
@@ -81,7 +81,7 @@ def flood_of_opened_and_reset(victim: Connection, number: int) -> None:
 
 
 @pytest.mark.parametrize("flood", [flood_of_opened, flood_of_pings, flood_of_opened_and_reset])
-def test_a_peer_that_reads_no_answers_costs_little(flood: Callable[[Connection, int], None]) -> None:
+def test_memory_stays_bounded_when_a_peer_floods_without_reading(flood: Callable[[Connection, int], None]) -> None:
     victim = Connection(has_dialled=False)
     victim.receive(HELLO)
 
@@ -98,7 +98,7 @@ def test_a_peer_that_reads_no_answers_costs_little(flood: Callable[[Connection, 
 
 
 @pytest.mark.parametrize("message", [b"", b"x"])
-def test_tiny_messages_that_nobody_reads_cost_no_more_than_large_ones(message: bytes) -> None:
+def test_memory_stays_bounded_for_tiny_unread_messages(message: bytes) -> None:
     victim = End(has_dialled=False, is_slow=True)
     victim.hear(HELLO + data(1, flags=OPENS))
     frame, count = data(1, message, flags=2), STREAM_WINDOW_BYTES // (FRAME_COST_BYTES + len(message)) - 1
@@ -114,7 +114,7 @@ def test_tiny_messages_that_nobody_reads_cost_no_more_than_large_ones(message: b
         victim.hear(frame * 2)
 
 
-def test_bytes_that_trickle_in_become_no_objects_of_their_own() -> None:
+def test_bytes_that_arrive_one_at_a_time_are_coalesced() -> None:
     victim = End(has_dialled=False, is_slow=True)
     victim.hear(HELLO)
     sent = data(1, bytes(60_000), OPENS)
@@ -127,8 +127,8 @@ def test_bytes_that_trickle_in_become_no_objects_of_their_own() -> None:
 
 
 @pytest.mark.parametrize("is_slow", [False, True])
-def test_what_was_sent_on_a_stream_that_is_reset_gives_its_room_back(is_slow: bool) -> None:
-    """Whether it was here, and nobody had read it, or was still on its way."""
+def test_resetting_a_stream_returns_its_flow_control_credit(is_slow: bool) -> None:
+    """This holds both for unread data and for data still in flight."""
     alice, bob = a_pair(is_slow=is_slow)
     for _ in range(100):
         stream = alice.mux.open()

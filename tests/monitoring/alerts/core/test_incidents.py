@@ -1,4 +1,4 @@
-"""From conditions to notifications, and from measurements to readings."""
+"""Turning alert conditions into incidents and notifications, and measurements into node readings."""
 
 import pytest
 
@@ -47,7 +47,7 @@ class Leader:
         return sent
 
 
-def test_a_condition_must_hold_without_a_break_and_in_sight() -> None:
+def test_a_condition_must_be_observed_continuously_before_it_fires() -> None:
     leader = Leader()
     assert leader.sends(4, SICK) + leader.sends(1) + leader.sends(4, SICK) == []
 
@@ -56,7 +56,7 @@ def test_a_condition_must_hold_without_a_break_and_in_sight() -> None:
     assert leader.sends(500, SICK) + leader.sends(500) == ["sick"]
 
 
-def test_a_new_leader_sends_neither_what_was_sent_nor_what_is_inhibited() -> None:
+def test_a_new_leader_does_not_resend_or_send_inhibited_alerts() -> None:
     leader = Leader(send_resolved=True)
     assert leader.sends(10, SICK, LOST) == ["lost"]
 
@@ -74,14 +74,14 @@ def test_two_leaders_give_an_incident_one_id() -> None:
     assert one.incidents.keys() == other.incidents.keys()
 
 
-def test_an_effect_that_outlasts_its_cause_is_told() -> None:
+def test_an_inhibited_alert_is_sent_if_it_outlasts_its_cause() -> None:
     leader = Leader()
 
     assert leader.sends(10, SICK, LOST) + leader.sends(70, SICK) == ["lost", "sick"]
 
 
 @pytest.mark.parametrize(("well_s", "told"), [(30, 1), (120, 2), (600, 3)])
-def test_what_keeps_flapping_stays_one_incident(well_s: int, told: int) -> None:
+def test_a_flapping_condition_stays_one_incident(well_s: int, told: int) -> None:
     leader = Leader()
 
     assert sum(len(leader.sends(5, LOST) + leader.sends(well_s)) for _ in range(10)) == told
@@ -95,7 +95,7 @@ def test_a_silence_holds_back_its_own_subject_until_it_ends() -> None:
     assert leader.sends(20, SICK) == ["sick"]
 
 
-def test_under_a_silence_just_what_was_told_is_resolved() -> None:
+def test_during_a_silence_only_previously_sent_alerts_get_a_resolution() -> None:
     leader = Leader(send_resolved=True)
     leader.sends(10, SICK)
     leader.put(AlertSilence(id="1", ends_at=90, created_by=""))
@@ -104,13 +104,13 @@ def test_under_a_silence_just_what_was_told_is_resolved() -> None:
     assert leader.sends(100) == []
 
 
-def test_a_pager_gets_no_warnings() -> None:
+def test_a_critical_only_receiver_gets_no_warnings() -> None:
     leader = Leader(only_critical=True)
 
     assert leader.sends(10, SICK) + leader.sends(10, LOST) == ["lost"]
 
 
-def test_retries_end_and_that_is_shown() -> None:
+def test_delivery_retries_are_limited_and_giving_up_is_reported() -> None:
     leader = Leader()
     leader.outcome = {"problem": "status 503"}
 
@@ -118,7 +118,7 @@ def test_retries_end_and_that_is_shown() -> None:
     assert "given up after 14 attempts: status 503" in next(delivery_problems(leader.state, leader.incidents.values()))
 
 
-def test_an_attempt_without_an_outcome_is_repeated_late() -> None:
+def test_an_attempt_without_an_outcome_is_retried_after_a_delay() -> None:
     leader = Leader()
     leader.outcome = {}
     leader.sends(3, LOST)
@@ -138,15 +138,15 @@ def test_old_incidents_are_forgotten() -> None:
 @pytest.mark.parametrize(
     ("free", "found_at"),
     [
-        (lambda at: 30_000 - 3 * at, 1800),  # in under three hours
-        (lambda at: 30_000 - at, None),  # in eight
+        (lambda at: 30_000 - 3 * at, 1800),  # full in under three hours
+        (lambda at: 30_000 - at, None),  # full in eight hours
         (lambda at: 30_000 - 600 * at, 6),
         (lambda at: 30_000 - 100 * min(max(at - 900, 0), 50), None),  # an image is pulled
         (lambda at: 90_000 - 20 * at, None),  # most of it is free
         (lambda at: 2_000, 0),
     ],
 )
-def test_a_disk_fills_by_a_trend_and_not_by_a_burst(free, found_at: int | None) -> None:
+def test_the_disk_full_forecast_follows_trends_and_ignores_bursts(free, found_at: int | None) -> None:
     trend = DiskFullForecast(4 * 3600)
 
     found = (at for at in range(0, 2400, 2) if trend.forecast_full_in_s(free(at), 100_000, at) is not None)
@@ -154,10 +154,10 @@ def test_a_disk_fills_by_a_trend_and_not_by_a_burst(free, found_at: int | None) 
     assert next(found, None) == found_at
 
 
-def test_memory_has_to_fall_well_below_the_threshold() -> None:
+def test_the_memory_alert_has_hysteresis() -> None:
     assert tasks_near_memory_limit({"a": 87, "b": 87, "c": 90}, dict.fromkeys("abcd", 100), {"a"}) == {"a": 87, "c": 90}
 
 
 @pytest.mark.parametrize(("others", "ahead_s"), [([-60, -60], 60), ([3600, 0], 0), ([3600], 0), ([4, 5], 0), ([], 0)])
-def test_a_clock_is_off_only_against_most_voters(others: list[float], ahead_s: int) -> None:
+def test_clock_skew_is_reported_only_against_a_majority_of_voters(others: list[float], ahead_s: int) -> None:
     assert estimate_clock_skew_s(others, 3) == ahead_s

@@ -1,4 +1,4 @@
-"""Which incidents come of what happens to a cluster: the leader's controllers and the alert rules, second by second."""
+"""The incidents that cluster events cause, with the leader's controllers and alert rules run once per second."""
 
 import pytest
 from msgspec.structs import replace
@@ -42,7 +42,7 @@ class World(FakeCluster):
         return AlertContext(self.state, self.observed, own, self.now, frozenset(self.nodes), frozenset(silent))
 
     def after(self, seconds: int, *, nodes_act: bool = False) -> list[str]:
-        """All incidents so far."""
+        """Run for `seconds` and return all incidents so far."""
         for _ in range(seconds):
             self.nodes["n1"] = replace(self.nodes["n1"], problems=self.reconcile().problems)
             conditions = [*evaluate_cluster_rules(facts := self.facts()), *evaluate_service_rules(facts)]
@@ -69,7 +69,7 @@ def world() -> World:
     return World()
 
 
-def test_slow_starts_scaling_and_what_people_do_to_rollouts_are_no_alerts(world: World) -> None:
+def test_slow_starts_scaling_and_manual_rollout_actions_raise_no_alerts(world: World) -> None:
     world.version("2", replicas=9)
     world.after(100)
     world.commit(revision_history.pause_rollout(world.state, APP, PAUSED_MANUALLY))
@@ -93,7 +93,7 @@ def test_a_degraded_service_that_goes_down_is_the_same_incident_and_critical(wor
         assert (world.after(6), world.last.severity) == (["service-degraded web.app"], severity)
 
 
-def test_a_lost_node_is_one_incident_and_excuses_no_later_deploy(world: World) -> None:
+def test_a_lost_node_is_one_incident_and_does_not_inhibit_later_deploy_alerts(world: World) -> None:
     big = a_service(replicas=3, template=a_template(memory_mib=3000))
     world.deploy(a_stack(big, name="big"))
     world.settle()
@@ -122,7 +122,7 @@ def test_a_drained_voter_that_is_switched_off_is_not_lost_but_risks_the_quorum(w
     assert world.after(7) == ["quorum-at-risk cluster"]
 
 
-def test_five_voters_can_spare_one(world: World) -> None:
+def test_quorum_of_five_voters_is_at_risk_only_after_two_failures(world: World) -> None:
     world.add_node("n4")
     world.add_node("n5")
     world.silent.add("n5")
@@ -132,7 +132,7 @@ def test_five_voters_can_spare_one(world: World) -> None:
     assert world.after(6) == ["quorum-at-risk cluster"]
 
 
-def test_one_voter_of_a_partition_tells_of_a_lost_quorum(world: World) -> None:
+def test_only_one_voter_of_a_partition_reports_lost_quorum(world: World) -> None:
     world.set_liveness("n1", Liveness.DEAD)
 
     assert [len([*check_quorum_lost(world.facts(own))]) for own in ("n2", "n3")] == [1, 0]
@@ -157,7 +157,7 @@ def test_a_crash_loop_is_one_incident(world: World, action: str, severity: str) 
     assert (world.after(130), world.last.severity) == (["crash-loop web.app"], severity)
 
 
-def test_a_crash_loop_takes_a_finished_rollout_back_and_no_rollback(world: World) -> None:
+def test_a_crash_loop_rolls_back_a_finished_rollout_but_not_a_rollback(world: World) -> None:
     for version in "23":
         world.version(version, "rollback")
         world.settle()
@@ -195,7 +195,7 @@ def test_a_rolling_restart_replaces_one_task_at_a_time_and_alerts_nobody(world: 
         stacks.build_rolling_restart(world.state, APP, "pepper", world.now)
 
 
-def test_a_failing_dependency_inhibits_those_that_need_it(world: World) -> None:
+def test_a_failing_dependency_inhibits_alerts_of_its_dependents(world: World) -> None:
     world.deploy(a_stack(a_service(depends_on={"db": DependencyCondition.STARTED}), a_service("db")))
     world.settle()
     world.loop()
@@ -212,7 +212,7 @@ def test_a_failed_job_is_an_alert(world: World) -> None:
     assert world.after(3) == ["job-failed night.app"]
 
 
-def test_a_nodes_readings_count_for_itself_and_its_own_tasks(world: World) -> None:
+def test_node_readings_apply_only_to_that_node_and_its_tasks(world: World) -> None:
     task = next(each for each in world.running() if each.node == "n3")
     disk = DiskReading(path="/\x1b[2J\n" * 500, free_bytes=2**30, full_in_s=3 * 3600)
     world.reads("n2", clock_ahead_s=-300, disk=disk, memory_percent={task.id: 99})
